@@ -36,7 +36,7 @@ nsqlookupd:
   # Topics with their channels, which exist before their first message, such as {orders: [billing], audit: []}. What is
   # removed from here is no longer kept; {} removes all. See docs/kubernetes.md.
   topics:
-  # Secret whose key `token` may change topics, if there are tokens.
+  # If there are tokens: a Secret whose key `token` has one with the scopes read and write.
   topicsTokenSecret:
 
   # With another policy, a new cluster never becomes ready: its members wait for each other.
