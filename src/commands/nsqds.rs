@@ -63,8 +63,8 @@ enum Verb {
     /// nsqd does not register at a new member within 30 seconds, it gets its old list back. A restart of nsqd
     /// forgets all this: put the members into its own configuration as well.
     #[command(after_help = "\
-Exit status: 0 nothing is left to do, or without --yes, it was shown; 1 an nsqd could not be changed; 3 no endpoint
-answers.")]
+Exit status: 0 done, or without --yes, shown; 1 an nsqd could not be changed; 3 no endpoint answers; 5 there is no such
+nsqd; 6 a member does not answer, so nothing can be dropped.")]
     Update(Update),
 }
 
@@ -184,6 +184,21 @@ async fn run_update(client: &ClusterClient, output: Output, update: Update) -> R
     for (name, reason) in &skipped {
         note(&format!("{name} is left out: {reason}"));
     }
+    let mut all_connected = true;
+    for nsqd in &met {
+        let listed = nsqd
+            .known
+            .list
+            .iter()
+            .filter_map(|entry| entry.member.as_ref());
+        for member in listed.filter(|name| !nsqd.known.connected.contains(*name)) {
+            all_connected = false;
+            note(&format!(
+                "{} has {member} in its list, but is not connected to it",
+                nsqd.name
+            ));
+        }
+    }
     if update.yes {
         for (nsqd, change) in &changes {
             apply(client, nsqd, change, &members).await?;
@@ -191,7 +206,7 @@ async fn run_update(client: &ClusterClient, output: Output, update: Update) -> R
         }
     }
     match (changes.is_empty(), update.yes) {
-        (true, _) if skipped.is_empty() => note("every nsqd has its members"),
+        (true, _) if skipped.is_empty() && all_connected => note("every nsqd has its members"),
         (true, _) => {}
         (false, true) => note(
             "a restart of nsqd forgets this: change --lookupd-tcp-address in its configuration as well",
@@ -326,12 +341,12 @@ async fn apply(
         if let Some(missing) = registers(client, nsqd, &change.added).await {
             let restored = set_lookupds(nsqd.http, &old).await;
             let outcome = match restored {
-                Ok(()) => "it has its old list again".into(),
-                Err(reason) => format!("and its old list could not be restored: {reason}"),
+                Ok(()) => "has its old list again".into(),
+                Err(reason) => format!("could not get its old list back: {reason}"),
             };
             let address = members.get(&missing).map_or("", String::as_str);
             return Err(failed(format!(
-                "it does not register at {missing}, so {outcome}; does it reach {address}?"
+                "it does not register at {missing}, and {outcome}; does it reach {address}?"
             )));
         }
     }

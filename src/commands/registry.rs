@@ -77,7 +77,7 @@ Example:
         /// The same as --output=declared: a file for raftlookupd apply
         #[arg(long)]
         declared: bool,
-        /// nsqlookupds to read instead of the cluster
+        /// With --declared: nsqlookupds to read instead of the cluster
         #[arg(long, value_name = "URL,...", value_delimiter = ',', value_parser = Address::parse,
             requires = "declared")]
         from: Vec<Address>,

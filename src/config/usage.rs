@@ -27,6 +27,8 @@ pub fn usage() -> String {
          \x20 raftlookupd events          show what changed, when, and who caused it\n\
          \x20 raftlookupd topic VERB      create, delete or pin a topic; also: channel VERB, idle\n\
          \x20 raftlookupd cluster VERB    show and change the members of a cluster\n\
+         \x20 raftlookupd apply FILE      declare topics and channels before their first message\n\
+         \x20 raftlookupd nsqds           show the members that nsqds use, and give them others\n\
          \x20 raftlookupd doctor          find out why consumers do not reach nsqds\n\
          \x20 raftlookupd health          check whether a member is ready, for health checks\n\
          \x20 raftlookupd dev [flags]     run a test cluster on this machine\n\
