@@ -11,7 +11,9 @@ use std::time::{Duration, Instant};
 
 use raftlookupd_raft::health::CommonSetting;
 use raftlookupd_raft::storage::store::is_in_use;
-use raftlookupd_raft::{Forming, MemberConfig, Networks, Registry, Startup, registration_patience};
+use raftlookupd_raft::{
+    Forming, MemberConfig, Networks, Registry, Startup, UnusableFiles, registration_patience,
+};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
@@ -86,6 +88,7 @@ pub async fn run(config: Config, log: Log, stop: watch::Receiver<bool>) -> Resul
         listener: peers,
         most_connections: most_connections.peers,
         security: security.peers.clone(),
+        files: security.unusable.clone(),
         startup,
         tcp_address: join_host_port(&config.broadcast_address, address(&tcp)?.port()),
     };
@@ -245,6 +248,7 @@ struct PeerInterface {
     listener: Option<TcpListener>,
     most_connections: usize,
     security: raftlookupd_raft::Security,
+    files: UnusableFiles,
     startup: Startup,
     /// Where nsqds reach this member, which the others learn.
     tcp_address: String,
@@ -357,6 +361,7 @@ fn registry_config(
         scrub_interval: config.scrub_interval,
         registration_retention: config.registration_retention,
         startup: peers.startup.clone(),
+        files: peers.files.clone(),
         common: common_settings(config),
         tcp_address: peers.tcp_address.clone(),
     })

@@ -15,7 +15,7 @@ mod watched;
 
 use std::sync::Arc;
 
-use raftlookupd_raft::{ClusterSecret, Security as PeerSecurity};
+use raftlookupd_raft::{ClusterSecret, Security as PeerSecurity, UnusableFiles};
 
 use crate::access::{AccessRules, AuthFile, Scope};
 use crate::config::{Config, TlsFiles};
@@ -34,6 +34,8 @@ pub(crate) struct InterfaceSecurity {
     pub(crate) clients: Option<Clients>,
     /// The tokens of HTTP clients; `None` if everybody may do everything.
     pub(crate) auth: Option<Arc<AuthFile>>,
+    /// The changed files that cannot be used.
+    pub(crate) unusable: UnusableFiles,
     watched: Vec<Box<dyn Check>>,
 }
 
@@ -44,11 +46,12 @@ impl InterfaceSecurity {
             peers: PeerSecurity::default(),
             clients: None,
             auth: None,
+            unusable: UnusableFiles::default(),
             watched: Vec::new(),
         };
         if let Some(file) = &config.cluster_secret_file {
             let files = vec![("cluster-secret-file", file.clone())];
-            let watched = Watched::load(files, metrics, |contents| {
+            let watched = Watched::load(files, metrics, &security.unusable, |contents| {
                 Ok(Loaded::new(ClusterSecret::parse(text(contents)?)?))
             })?;
             security.peers.secret = Some(watched.subscribe());
@@ -56,19 +59,19 @@ impl InterfaceSecurity {
         }
         if let Some(files) = &config.peer_tls {
             let named = named(files, PEER_TLS);
-            let watched = Watched::load(named, metrics, tls::for_peers)?;
+            let watched = Watched::load(named, metrics, &security.unusable, tls::for_peers)?;
             security.peers.transport = Some(Arc::new(Peers::new(watched.subscribe())));
             security.watched.push(Box::new(watched));
         }
         if let Some(files) = &config.tls {
             let named = named(files, TLS);
-            let watched = Watched::load(named, metrics, tls::for_clients)?;
+            let watched = Watched::load(named, metrics, &security.unusable, tls::for_clients)?;
             security.clients = Some(Clients::new(watched.subscribe()));
             security.watched.push(Box::new(watched));
         }
         if let Some(file) = &config.auth_file {
             let files = vec![("auth-file", file.clone())];
-            let watched = Watched::load(files, metrics, rules)?;
+            let watched = Watched::load(files, metrics, &security.unusable, rules)?;
             security.auth = Some(Arc::new(AuthFile::new(watched.subscribe())));
             security.watched.push(Box::new(watched));
         }

@@ -151,6 +151,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot write scheduled backups"
 
+      - alert: RaftlookupdFileUnusable
+        expr: nsqlookup_alarm{type="file_unusable"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} cannot use a changed file, and would not start again"
+
       - alert: RaftlookupdBackupOld
         expr: |
           time() - max by (job) (nsqlookup_backup_last_success_timestamp_seconds > 0) > 2 * 86400

@@ -385,6 +385,26 @@ tests:
               summary: "a:4161 cannot write scheduled backups"
 
   - interval: 30s
+    name: RaftlookupdFileUnusable
+    input_series:
+      - series: 'nsqlookup_alarm{job="raftlookupd",instance="a:4161",type="file_unusable"}'
+        values: '0x4 1x20'
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: RaftlookupdFileUnusable
+        exp_alerts: []
+      - eval_time: 8m
+        alertname: RaftlookupdFileUnusable
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              job: raftlookupd
+              instance: a:4161
+              type: file_unusable
+            exp_annotations:
+              summary: "a:4161 cannot use a changed file, and would not start again"
+
+  - interval: 30s
     name: RaftlookupdBackupOld
     input_series:
       - series: 'nsqlookup_backup_last_success_timestamp_seconds{job="raftlookupd",instance="a:4161"}'

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use raftlookupd_storage::registry::values::UnixMillis;
 
 use crate::error::{Error, Result};
-use crate::health::CommonSetting;
+use crate::health::{Alarm, CommonSetting};
 use crate::networks::Networks;
 use crate::peer::connection::Security;
 use crate::startup::Startup;
@@ -95,6 +95,32 @@ pub struct MemberConfig {
     pub common: Vec<CommonSetting>,
     /// Shows what the member waits for while it starts.
     pub startup: Startup,
+    /// The changed files that the member cannot use.
+    pub files: UnusableFiles,
+}
+
+/// The changed files of a member that cannot be used, by setting. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct UnusableFiles(Arc<Mutex<BTreeMap<String, String>>>);
+
+impl UnusableFiles {
+    /// Records why the file of a setting cannot be used; `None` if it can.
+    pub fn note(&self, flag: &str, reason: Option<String>) {
+        let mut reasons = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        match reason {
+            Some(reason) => drop(reasons.insert(flag.into(), reason)),
+            None => drop(reasons.remove(flag)),
+        }
+    }
+
+    pub(crate) fn alarms(&self) -> Vec<Alarm> {
+        let reasons = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let alarm = |(flag, reason): (&String, &String)| Alarm::FileUnusable {
+            flag: flag.clone(),
+            reason: reason.clone(),
+        };
+        reasons.iter().map(alarm).collect()
+    }
 }
 
 impl MemberConfig {
@@ -116,6 +142,7 @@ impl MemberConfig {
             election_timeout: self.election_timeout.clone(),
             common: self.common.clone(),
             startup: self.startup.clone(),
+            files: self.files.clone(),
             ..*self
         })
     }

@@ -127,11 +127,19 @@ pub enum Alarm {
     },
     /// Scheduled backups of this member cannot be written, for this reason.
     BackupsFail(String),
+    /// The file of a setting was changed, and cannot be used: the member goes on with its previous content, but would
+    /// not start again.
+    FileUnusable {
+        /// The setting.
+        flag: String,
+        /// Why.
+        reason: String,
+    },
 }
 
 impl Alarm {
     /// The labels of all alarms.
-    pub const KINDS: [&str; 8] = [
+    pub const KINDS: [&str; 9] = [
         "no_space",
         "no_memory",
         "leader_no_space",
@@ -140,6 +148,7 @@ impl Alarm {
         "settings_differ",
         "writes_slow",
         "backups_fail",
+        "file_unusable",
     ];
 
     /// Its label value in metrics.
@@ -153,6 +162,7 @@ impl Alarm {
             Alarm::SettingsDiffer(_) => "settings_differ",
             Alarm::WritesSlow { .. } => "writes_slow",
             Alarm::BackupsFail(_) => "backups_fail",
+            Alarm::FileUnusable { .. } => "file_unusable",
         }
     }
 
@@ -199,6 +209,9 @@ impl Alarm {
             Alarm::BackupsFail(reason) => {
                 format!("{member} cannot write scheduled backups: {reason}")
             }
+            Alarm::FileUnusable { flag, reason } => format!(
+                "{member} cannot use its changed --{flag}, and would not start again: {reason}"
+            ),
         };
         RaisedAlarm {
             member: member.into(),
@@ -603,6 +616,10 @@ mod tests {
             its: "1m0s".into(),
         });
         let setting = Alarm::SettingsDiffer(others.into());
+        let unusable = Alarm::FileUnusable {
+            flag: "tls-cert".into(),
+            reason: "it has no certificate".into(),
+        };
         let alarms = [
             (setting, "a"),
             (full, "a"),
@@ -611,6 +628,7 @@ mod tests {
             (slow("b"), "a"),
             (slow("b"), "b"),
             (Alarm::BackupsFail("no such folder".into()), "c"),
+            (unusable, "c"),
         ];
         let alarms = alarms.iter().map(|(alarm, member)| alarm.raised_by(member));
         health.alarms = alarms.collect();
@@ -627,6 +645,7 @@ mod tests {
                 "writes at a take 2.3 s: check the disk of b, the leader, and the link between the two",
                 "writes at b take 2.3 s: check the disk of b, the leader, and its links to the others",
                 "c cannot write scheduled backups: no such folder",
+                "c cannot use its changed --tls-cert, and would not start again: it has no certificate",
             ]
         );
     }

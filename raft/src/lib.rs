@@ -62,7 +62,7 @@ mod write;
 
 pub use change::{Changed, MembershipChange, Progress};
 pub use cluster::identity::is_alone;
-pub use config::{Forming, MemberConfig};
+pub use config::{Forming, MemberConfig, UnusableFiles};
 pub use error::{Error, Result};
 pub use log::registry_state::Watch;
 pub use log::scrub::ScrubCounts;

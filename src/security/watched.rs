@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftlookupd_raft::UnusableFiles;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use xxhash_rust::xxh3::xxh3_128;
@@ -50,6 +51,7 @@ pub(super) struct Watched<T> {
     files: Vec<Named>,
     parse: Parse<T>,
     metrics: Arc<Metrics>,
+    unusable: UnusableFiles,
     current: watch::Sender<T>,
     /// The contents that were last parsed, whether they could be used or not.
     parsed: u128,
@@ -68,7 +70,12 @@ pub(super) trait Check: Send {
 
 impl<T: Send + Sync> Watched<T> {
     /// Reads the value for the first time.
-    pub(super) fn load(files: Vec<Named>, metrics: &Arc<Metrics>, parse: Parse<T>) -> Result<Self> {
+    pub(super) fn load(
+        files: Vec<Named>,
+        metrics: &Arc<Metrics>,
+        unusable: &UnusableFiles,
+        parse: Parse<T>,
+    ) -> Result<Self> {
         let wrong = |at: usize, reason: String| {
             let (flag, file) = files.get(at).cloned().unwrap_or_default();
             Error::SettingFile {
@@ -84,6 +91,7 @@ impl<T: Send + Sync> Watched<T> {
             files,
             parse,
             metrics: metrics.clone(),
+            unusable: unusable.clone(),
             current: watch::Sender::new(loaded.value),
             parsed: fingerprint(&contents),
             changed: None,
@@ -136,6 +144,7 @@ impl<T: Send + Sync> Check for Watched<T> {
         let loaded = contents.and_then(|contents| (self.parse)(&contents));
         let (flag, file) = self.files.first().cloned().unwrap_or_default();
         let file = file.display();
+        self.unusable.note(flag, loaded.as_ref().err().cloned());
         match loaded {
             Ok(loaded) => {
                 tracing::info!(flag, %file, "using the changed files");
@@ -228,7 +237,13 @@ mod tests {
         let write = |text: &str| std::fs::write(&file, text).unwrap();
         write("1");
         let files = vec![("tls-cert", file.clone())];
-        let mut watched = Watched::load(files, &Arc::new(Metrics::new()), number).unwrap();
+        let mut watched = Watched::load(
+            files,
+            &Arc::new(Metrics::new()),
+            &UnusableFiles::default(),
+            number,
+        )
+        .unwrap();
         let value = watched.subscribe();
         let (regularly, told) = (false, true);
         // (content, check, value)
@@ -262,7 +277,12 @@ mod tests {
         let file = folder.path().join("number");
         let load = || {
             let files = vec![("tls-cert", file.clone())];
-            let loaded = Watched::load(files, &Arc::new(Metrics::new()), number);
+            let loaded = Watched::load(
+                files,
+                &Arc::new(Metrics::new()),
+                &UnusableFiles::default(),
+                number,
+            );
             loaded.err().unwrap().to_string()
         };
         assert!(load().contains("--tls-cert: cannot read "), "{}", load());

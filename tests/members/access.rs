@@ -68,6 +68,9 @@ fn tokens_decide_who_may_write() {
     fs::write(&file, "anonymous = \"all\"").unwrap();
     let said = "cannot use the changed files, keeping the previous ones: correct them";
     wait_until("it is reported", || member.log().contains(said));
+    let health = with_token(member, &reader, &["status"]).expect(1);
+    let alarm = "a cannot use its changed --auth-file, and would not start again";
+    assert!(health.out.contains(alarm), "{health:?}");
     with_token(member, &writer, &["topic", "create", "mails"]).expect(0);
     fs::write(
         &file,

@@ -17,7 +17,7 @@ use crate::cluster::identity::{Identity, IdentityFile, Incarnation, OwnMembershi
 use crate::cluster::leader_contact::{QuorumContact, Resignation};
 use crate::cluster::view::View;
 use crate::cluster::{forming, identity};
-use crate::config::{Forming, MemberConfig};
+use crate::config::{Forming, MemberConfig, UnusableFiles};
 use crate::error::{Error, Result};
 use crate::health::CommonSetting;
 use crate::log::log_store::{LogStore, log_report};
@@ -89,6 +89,7 @@ pub(crate) struct Settings {
     pub(crate) registration_retention: Duration,
     pub(crate) common: Vec<CommonSetting>,
     pub(crate) tcp_address: String,
+    pub(crate) files: UnusableFiles,
     pub(crate) startup: Startup,
 }
 
@@ -109,6 +110,7 @@ impl Settings {
             registration_retention: config.registration_retention,
             common: config.common,
             tcp_address: config.tcp_address,
+            files: config.files,
             startup: config.startup,
         }
     }

@@ -285,10 +285,10 @@ impl Parts {
             rounds,
             reachable,
         );
-        let tcp_address = settings.tcp_address.clone();
+        let (tcp_address, files) = (settings.tcp_address.clone(), settings.files.clone());
         let settings = SettingsReport::new(settings.common.clone());
         let writes = slow_writes(link.clone(), view.clone(), leader_contact.clone());
-        let alarms = Alarms::new(hello.name.clone(), space.clone(), settings, writes);
+        let alarms = Alarms::new(hello.name.clone(), space.clone(), settings, writes, files);
         alarms.note_tcp_address(loaded.own.id, tcp_address);
         Parts {
             batcher: Batcher::start(batcher, tasks),

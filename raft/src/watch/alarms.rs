@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use crate::change::Progress;
 use crate::cluster::levels::Levels;
+use crate::config::UnusableFiles;
 use crate::health::{Alarm, RaisedAlarm, SILENT};
 use crate::peer::client::{ANSWER, CallError, PeerClient};
 use crate::peer::message::{AskAlarms, AskProgress, AskReport, MemberReport};
@@ -34,6 +35,7 @@ pub(crate) struct Alarms {
     writes: OwnWrites,
     /// Why scheduled backups fail.
     backups: Mutex<Option<String>>,
+    files: UnusableFiles,
     pub(crate) compared: Arc<StateReport>,
     pub(crate) settings: SettingsReport,
     /// Those of members that do not answer are missing.
@@ -52,12 +54,14 @@ impl Alarms {
         space: Arc<DiskSpace>,
         settings: SettingsReport,
         writes: OwnWrites,
+        files: UnusableFiles,
     ) -> Alarms {
         Alarms {
             name,
             space,
             writes,
             backups: Mutex::default(),
+            files,
             compared: Arc::default(),
             settings,
             others: Mutex::default(),
@@ -98,6 +102,7 @@ impl Alarms {
         }
         raised.extend((self.writes)());
         raised.extend(self.backups().clone().map(Alarm::BackupsFail));
+        raised.extend(self.files.alarms());
         raised
     }
 
@@ -291,7 +296,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let space = Arc::new(DiskSpace::new(folder.path().into(), Some(0), Some(0)));
         let settings = SettingsReport::new(Vec::new());
-        let alarms = Alarms::new("m1".into(), space, settings, Box::new(|| None));
+        let files = UnusableFiles::default();
+        let alarms = Alarms::new("m1".into(), space, settings, Box::new(|| None), files);
         let differ = Alarm::SettingsDiffer(Vec::new());
         for (id, name) in [(2, "m2"), (3, "m3")] {
             let raised = [&differ, &Alarm::NoMemory].map(|alarm| alarm.raised_by(name));
@@ -338,7 +344,14 @@ mod tests {
             let folder = tempfile::tempdir().unwrap();
             let space = Arc::new(DiskSpace::new(folder.path().into(), Some(0), Some(0)));
             let settings = SettingsReport::new(Vec::new());
-            let alarms = Alarms::new("m1".into(), space.clone(), settings, Box::new(|| None));
+            let files = UnusableFiles::default();
+            let alarms = Alarms::new(
+                "m1".into(),
+                space.clone(),
+                settings,
+                Box::new(|| None),
+                files,
+            );
             let alarms = Arc::new(alarms);
             let collection = AlarmCollection {
                 levels,

@@ -15,6 +15,7 @@ use raftlookupd_raft::storage::registry::db::{Note, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{MemberId, UnixMillis};
 use raftlookupd_raft::{
     Changed, Error, Forming, MemberConfig, MembershipChange, Registry, Security, Startup,
+    UnusableFiles,
 };
 use tempfile::TempDir;
 use tokio::sync::Notify;
@@ -205,6 +206,7 @@ impl Place {
             common: Vec::new(),
             tcp_address: String::new(),
             startup: Startup::default(),
+            files: UnusableFiles::default(),
         };
         let owner = SharedOwner::new(self.sessions.clone(), Arc::new(Notify::new()));
         let registry = Registry::start(config, owner).await.unwrap();
