@@ -4,7 +4,7 @@
 //! (file, environment, command line) and parsed such that the last setting counts, which gives the
 //! order of precedence.
 //!
-//! - `flags` declares the flags; `settings` fills in the defaults.
+//! - `flags` declares the settings; `settings` combines and checks them.
 //! - `go_args` (the command line), `environment` and `file` read the sources; `canonical` parses
 //!   the settings; `usage` prints the help.
 
@@ -26,12 +26,12 @@ pub(crate) use addresses::{
 };
 pub use announcements::Announcements;
 pub(crate) use environment::{ENDPOINTS, TOKEN};
-pub use settings::{BackupSchedule, Config, TlsFiles};
+pub use flags::Config;
+pub use settings::{BackupSchedule, TlsFiles};
 pub use usage::usage;
 
 use crate::error::Result;
 use canonical::Source;
-use flags::Flags;
 use go_args::CommandLine;
 
 /// What the command line requests.
@@ -67,7 +67,7 @@ pub fn read(
     let ignored = ignored.map(|word| {
         format!("ignoring {word:?} and everything after it on the command line: it is not a flag")
     });
-    let flags = Flags::parse_canonical(&from_flags, Source::CommandLine)?;
+    let flags = Config::parse_canonical(&from_flags, Source::CommandLine)?;
     if flags.version == Some(true) {
         return Ok(Invocation::Version);
     }
@@ -75,17 +75,16 @@ pub fn read(
         settings: from_environment,
         warnings,
     } = environment::read(variables)?;
-    let environment = Flags::parse_canonical(&from_environment, Source::Environment)?;
+    let environment = Config::parse_canonical(&from_environment, Source::Environment)?;
     let file = match flags.config.or(environment.config).as_deref() {
         None | Some("") => file::File::default(),
         Some(path) => file::load(path.as_ref())?,
     };
-    Flags::parse_canonical(&file.settings, Source::File)?;
+    Config::parse_canonical(&file.settings, Source::File)?;
 
     let settings = [file.settings, from_environment, from_flags].concat();
-    let flags = Flags::parse_canonical(&settings, Source::CommandLine)?;
-    let config = Config::resolve(flags, hostname)?;
-    let address = addresses::doubt_host("broadcast-address", &config.broadcast_address);
+    let config = Config::parse_canonical(&settings, Source::CommandLine)?.on_host(hostname)?;
+    let address = addresses::doubt_host("broadcast-address", config.broadcast_address());
     Ok(Invocation::Member {
         config: Box::new(config),
         warnings: ignored
@@ -107,7 +106,7 @@ pub(crate) fn first_ignored(words: &[OsString]) -> Option<String> {
 
 /// Declares the flags of a member, to generate completions and man pages.
 pub(crate) fn declaration() -> clap::Command {
-    <Flags as clap::CommandFactory>::command()
+    <Config as clap::CommandFactory>::command()
 }
 
 #[cfg(test)]
@@ -135,9 +134,9 @@ mod tests {
     fn defaults() {
         let config = config(&[]);
         assert_eq!(config.tcp_address, "0.0.0.0:4160");
-        assert_eq!(config.broadcast_address, "here");
-        assert_eq!(config.name, "here");
-        assert_eq!(config.log.prefix, "[nsqlookupd] ");
+        assert_eq!(config.broadcast_address(), "here");
+        assert_eq!(config.name(), "here");
+        assert_eq!(config.log_prefix, "[nsqlookupd] ");
         assert_eq!(config.peer_broadcast_address(4162), "here:4162");
         assert!(config.initial_cluster.is_none());
     }
@@ -156,9 +155,9 @@ mod tests {
             ("RAFTLOOKUPD_TCP_ADDRESS", ""),
         ];
         let config = try_config(&["-name", "flag"], &variables).unwrap();
-        assert_eq!(config.name, "flag");
-        assert_eq!(config.log.prefix, "env");
-        assert_eq!(config.http_address.as_deref(), Some("file:1"));
+        assert_eq!(config.name(), "flag");
+        assert_eq!(config.log_prefix, "env");
+        assert_eq!(config.http_address(), Some("file:1"));
         assert_eq!(config.tcp_address, "0.0.0.0:4160");
 
         let words = [format!("--config={file}")].map(OsString::from);
@@ -224,20 +223,17 @@ mod tests {
         ] {
             let config = config(&[word]);
             let millis = |duration: std::time::Duration| duration.as_millis();
-            let found = config.election_timeout;
+            let (interval, found) = config.timing();
             let found = (millis(found.start), millis(found.end));
-            assert_eq!(
-                (millis(config.heartbeat_interval), found),
-                (heartbeat, election)
-            );
+            assert_eq!((millis(interval), found), (heartbeat, election));
         }
     }
 
     #[test]
     fn tls() {
         let config = config(&["--https-address=:1", "--tls-cert=c", "--tls-key=k"]);
-        assert_eq!(config.tls.unwrap().authorities, None);
-        assert_eq!(config.http_address.as_deref(), Some("0.0.0.0:4161"));
+        assert_eq!(config.tls().unwrap().authorities, None);
+        assert_eq!(config.http_address(), Some("0.0.0.0:4161"));
         for (words, text) in [
             (
                 &["--https-address=:1"][..],
@@ -273,8 +269,8 @@ mod tests {
 
     #[test]
     fn scheduled_backups() {
-        assert_eq!(config(&[]).backups, None);
-        let backups = config(&["--backup-folder=/b", "--backup-keep=3"]).backups;
+        assert_eq!(config(&[]).backups(), None);
+        let backups = config(&["--backup-folder=/b", "--backup-keep=3"]).backups();
         let backups = backups.unwrap();
         assert_eq!(backups.interval, std::time::Duration::from_secs(86_400));
         assert_eq!(backups.keep, 3);

@@ -52,7 +52,7 @@ fn member(words: Vec<OsString>) -> ExitCode {
             ExitCode::SUCCESS
         }
         Ok(Invocation::Member { config, warnings }) => {
-            let settings = config.log.clone();
+            let settings = config.log();
             if let Err(error) = system_limits::check() {
                 return failed(|reason| settings.fatal(reason), &error);
             }

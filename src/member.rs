@@ -60,8 +60,9 @@ pub async fn run(config: Config, log: Log, stop: watch::Receiver<bool>) -> Resul
     let (loaded, registry) = watch::channel(None);
     let most_connections = raise_limit();
     let timeout = config.inactive_producer_timeout;
+    let (_, election_timeout) = config.timing();
     let sessions = Settings {
-        patience: registration_patience(config.election_timeout.start),
+        patience: registration_patience(election_timeout.start),
         ..Settings::with_timeout(timeout)
     };
     let keeper = Keeper::new(sessions, registry.clone(), metrics.clone());
@@ -83,14 +84,14 @@ pub async fn run(config: Config, log: Log, stop: watch::Receiver<bool>) -> Resul
         tls: security.clients.clone(),
     };
     let context = common.context(&config, log, &security, registry);
-    let schedule = config.backups.clone();
+    let schedule = config.backups();
     let peers = PeerInterface {
         listener: peers,
         most_connections: most_connections.peers,
         security: security.peers.clone(),
         files: security.unusable.clone(),
         startup,
-        tcp_address: join_host_port(&config.broadcast_address, address(&tcp)?.port()),
+        tcp_address: join_host_port(config.broadcast_address(), address(&tcp)?.port()),
     };
     let peer_port = peers.port()?;
     let mut serving = Serving::start((tcp, interface), (http, context))?;
@@ -157,7 +158,9 @@ impl Common {
         Context {
             inactive_producer_timeout: config.inactive_producer_timeout,
             tombstone_lifetime: config.tombstone_lifetime,
-            request_limit: config.max_request_rate_per_client.map(RequestLimit::new),
+            request_limit: config
+                .max_request_rate_per_client
+                .map(|most| RequestLimit::new(most.try_into().unwrap_or(u32::MAX))),
             auth: security.auth.clone(),
             log,
             metrics: self.metrics,
@@ -180,7 +183,9 @@ fn slots(what: &'static str, most: usize, config: &Config, allowed: &Option<Netw
     Slots::limited(Limits {
         what,
         most,
-        most_per_client: config.max_connections_per_client,
+        most_per_client: config
+            .max_connections_per_client
+            .map(|most| most.try_into().unwrap_or(usize::MAX)),
         allowed: allowed.clone(),
     })
 }
@@ -210,7 +215,7 @@ fn report(
 /// What the member tells nsqd in its answer to IDENTIFY.
 fn identity(config: &Config, tcp: &TcpListener, http: &HttpListeners) -> Result<IdentifyAnswer> {
     Ok(IdentifyAnswer {
-        broadcast_address: config.broadcast_address.clone(),
+        broadcast_address: config.broadcast_address().into(),
         hostname: config.hostname.clone(),
         tcp_port: address(tcp)?.port(),
         http_port: http.port()?,
@@ -339,20 +344,21 @@ fn registry_config(
         action: "duplicate the peer listener",
         source,
     })?;
+    let (heartbeat_interval, election_timeout) = config.timing();
     Ok(MemberConfig {
         most_peer_connections: peers.most_connections,
         security: peers.security.clone(),
         peer_broadcast_address: config.peer_broadcast_address(peer_port),
         peer_listener: listener,
         peer_allow: config.peer_allow.clone(),
-        name: config.name.clone(),
+        name: config.name().into(),
         data_path,
         forming: match &config.initial_cluster {
             Some(members) => Forming::Initial(members.clone()),
             None => Forming::Alone,
         },
-        heartbeat_interval: config.heartbeat_interval,
-        election_timeout: config.election_timeout.clone(),
+        heartbeat_interval,
+        election_timeout,
         member_timeout: config.inactive_producer_timeout,
         wall_clock: unix_millis,
         snapshot_count: config.snapshot_count,

@@ -57,13 +57,13 @@ impl InterfaceSecurity {
             security.peers.secret = Some(watched.subscribe());
             security.watched.push(Box::new(watched));
         }
-        if let Some(files) = &config.peer_tls {
+        if let Some(files) = &config.peer_tls() {
             let named = named(files, PEER_TLS);
             let watched = Watched::load(named, metrics, &security.unusable, tls::for_peers)?;
             security.peers.transport = Some(Arc::new(Peers::new(watched.subscribe())));
             security.watched.push(Box::new(watched));
         }
-        if let Some(files) = &config.tls {
+        if let Some(files) = &config.tls() {
             let named = named(files, TLS);
             let watched = Watched::load(named, metrics, &security.unusable, tls::for_clients)?;
             security.clients = Some(Clients::new(watched.subscribe()));

@@ -152,12 +152,12 @@ pub(super) fn member() -> Result<LocalMember, Failed> {
     let invocation = config::read(flags(&command_line), std::env::vars_os(), "localhost");
     match invocation.map_err(|error| unknown(error.to_string()))? {
         Invocation::Member { config, .. } => {
-            let (scheme, listening, tls) = match (config.http_address, config.https_address) {
+            let (scheme, listening, tls) = match (config.http_address(), config.https_address()) {
                 (Some(address), _) => ("http", address, None),
-                (None, Some(address)) => ("https", address, config.tls),
+                (None, Some(address)) => ("https", address, config.tls()),
                 (None, None) => return Err(unknown("the member does not serve HTTP".into())),
             };
-            let address = Address::parse(&format!("{scheme}://{}", dialled(&listening)));
+            let address = Address::parse(&format!("{scheme}://{}", dialled(listening)));
             let address = address.map_err(unknown)?;
             Ok(LocalMember { address, tls })
         }

@@ -3,7 +3,7 @@
 use clap::Parser;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-use super::flags::Flags;
+use super::flags::Config;
 use crate::error::{Error, Result};
 
 /// The source of a value, for error messages.
@@ -29,10 +29,10 @@ pub(super) fn key(name: &str) -> String {
     name.replace('-', "_")
 }
 
-impl Flags {
+impl Config {
     /// Parses settings in the canonical form. The last of repeated settings counts.
-    pub(super) fn parse_canonical(settings: &[String], source: Source) -> Result<Flags> {
-        Flags::try_parse_from(settings).map_err(|error| explain(&error, source))
+    pub(super) fn parse_canonical(settings: &[String], source: Source) -> Result<Config> {
+        Config::try_parse_from(settings).map_err(|error| explain(&error, source))
     }
 }
 
@@ -77,7 +77,7 @@ mod tests {
 
     fn said(setting: &str, source: Source) -> String {
         let settings = [setting.to_string()];
-        Flags::parse_canonical(&settings, source)
+        Config::parse_canonical(&settings, source)
             .unwrap_err()
             .to_string()
     }
@@ -142,8 +142,8 @@ mod tests {
     #[test]
     fn the_last_value_counts() {
         let settings = ["--name=a", "--name=b", "--log-prefix=--x=y"].map(String::from);
-        let flags = Flags::parse_canonical(&settings, Source::CommandLine).unwrap();
+        let flags = Config::parse_canonical(&settings, Source::CommandLine).unwrap();
         assert_eq!(flags.name.as_deref(), Some("b"));
-        assert_eq!(flags.log_prefix.as_deref(), Some("--x=y"));
+        assert_eq!(flags.log_prefix, "--x=y");
     }
 }

@@ -125,7 +125,6 @@ mod tests {
     use super::*;
     use crate::config::Config;
     use crate::config::canonical::Source;
-    use crate::config::flags::Flags;
 
     fn parse(text: &str) -> Result<File> {
         let folder = tempfile::tempdir().unwrap();
@@ -222,8 +221,8 @@ mod tests {
             let file = parse(text).unwrap();
             assert_eq!(file.warnings, [""; 0]);
             assert_eq!(file.settings.len(), keys, "{:?}", file.settings);
-            let flags = Flags::parse_canonical(&file.settings, Source::File).unwrap();
-            Config::resolve(flags, "host1").unwrap();
+            let flags = Config::parse_canonical(&file.settings, Source::File).unwrap();
+            flags.on_host("host1").unwrap();
         }
     }
 

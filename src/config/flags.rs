@@ -1,11 +1,11 @@
-//! Declares the flags of a member. Environment variables, configuration keys and the usage text are
-//! derived from them.
+//! Declares each setting of a member, with its default. The flag, the environment variable, the configuration key and
+//! the usage text are derived from that.
 
 use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Arg, CommandFactory, Parser};
+use clap::{Arg, ArgAction, CommandFactory, Parser};
 use raftlookupd_raft::Networks;
 
 use super::addresses::check_host_port;
@@ -20,9 +20,10 @@ pub(super) const UPSTREAM: &str = "nsqlookupd";
 /// The heading of raftlookupd's own flags.
 pub(super) const OWN: &str = "raftlookupd";
 
-/// The values of all given flags. The value names are those of Go's flag package, as in
-/// nsqlookupd's usage text; they also determine the types in the configuration file.
-#[derive(Debug, Default, Parser)]
+/// The configuration of a member. Settings that depend on others are read through its methods.
+// The value names are those of Go's flag package, as in nsqlookupd's usage text; they also determine the types in the
+// configuration file.
+#[derive(Debug, PartialEq, Eq, Parser)]
 #[command(
     name = "raftlookupd",
     no_binary_name = true,
@@ -30,31 +31,37 @@ pub(super) const OWN: &str = "raftlookupd";
     disable_help_flag = true,
     disable_version_flag = true
 )]
-pub(super) struct Flags {
+pub struct Config {
     /// address of this lookupd node, (default to the OS hostname)
     #[arg(long, value_name = "string", help_heading = UPSTREAM)]
     pub(super) broadcast_address: Option<String>,
     /// path to config file
     #[arg(long, value_name = "string", help_heading = UPSTREAM)]
     pub(super) config: Option<String>,
-    /// <addr>:<port> to listen on for HTTP clients (default "0.0.0.0:4161")
+    /// <addr>:<port> to listen on for HTTP clients
     #[arg(long, value_name = "string", help_heading = UPSTREAM)]
-    pub(super) http_address: Option<String>,
-    /// duration of time a producer will remain in the active list since its last ping (default 5m0s)
+    #[arg(default_value = "0.0.0.0:4161")]
+    pub(super) http_address: String,
+    /// duration of time a producer will remain in the active list since its last ping
     #[arg(long, value_name = "duration", help_heading = UPSTREAM, value_parser = parse_duration)]
-    pub(super) inactive_producer_timeout: Option<Duration>,
-    /// set log verbosity: debug, info, warn, error, or fatal (default INFO)
+    #[arg(default_value = "5m0s")]
+    pub(crate) inactive_producer_timeout: Duration,
+    /// set log verbosity: debug, info, warn, error, or fatal
     #[arg(long, value_name = "value", help_heading = UPSTREAM)]
-    pub(super) log_level: Option<LogLevel>,
-    /// log message prefix (default "[nsqlookupd] ")
+    #[arg(default_value = "INFO")]
+    pub(super) log_level: LogLevel,
+    /// log message prefix
     #[arg(long, value_name = "string", help_heading = UPSTREAM)]
-    pub(super) log_prefix: Option<String>,
-    /// <addr>:<port> to listen on for TCP clients (default "0.0.0.0:4160")
+    #[arg(default_value = "[nsqlookupd] ")]
+    pub(super) log_prefix: String,
+    /// <addr>:<port> to listen on for TCP clients
     #[arg(long, value_name = "string", help_heading = UPSTREAM)]
-    pub(super) tcp_address: Option<String>,
-    /// duration of time a producer will remain tombstoned if registration remains (default 45s)
+    #[arg(default_value = "0.0.0.0:4160")]
+    pub(crate) tcp_address: String,
+    /// duration of time a producer will remain tombstoned if registration remains
     #[arg(long, value_name = "duration", help_heading = UPSTREAM, value_parser = parse_duration)]
-    pub(super) tombstone_lifetime: Option<Duration>,
+    #[arg(default_value = "45s")]
+    pub(crate) tombstone_lifetime: Duration,
     /// [deprecated] has no effect, use --log-level
     #[arg(long, value_name = "bool", help_heading = UPSTREAM)]
     pub(super) verbose: Option<bool>,
@@ -68,15 +75,15 @@ pub(super) struct Flags {
     /// directory for persistent state (default: ./raftlookupd-data or, while another process uses that,
     /// ./raftlookupd-data-PORT with the port of --tcp-address)
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_folder)]
-    pub(super) data_path: Option<PathBuf>,
+    pub(crate) data_path: Option<PathBuf>,
     /// initial members as name=host:port,..., with their peer ports; must be the same on every
     /// member (default: a cluster of one)
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_initial_cluster)]
-    pub(super) initial_cluster: Option<InitialCluster>,
+    pub(crate) initial_cluster: Option<InitialCluster>,
     /// <addr>:<port> to listen on for other members (default: 0.0.0.0:4162; none for a cluster of
     /// one)
     #[arg(long, value_name = "string", help_heading = OWN)]
-    pub(super) peer_address: Option<String>,
+    pub(crate) peer_address: Option<String>,
     /// host:port at which other members reach this one (default: its entry in --initial-cluster, or
     /// the broadcast address with the port of --peer-address)
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_host_port)]
@@ -84,7 +91,7 @@ pub(super) struct Flags {
     /// file with the secret that members prove to each other; must be the same on every member
     /// (default: none)
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_file)]
-    pub(super) cluster_secret_file: Option<PathBuf>,
+    pub(crate) cluster_secret_file: Option<PathBuf>,
     /// certificate for TLS between members, as a PEM file (default: no TLS)
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_file)]
     pub(super) peer_tls_cert: Option<PathBuf>,
@@ -120,66 +127,77 @@ pub(super) struct Flags {
     /// (default 250ms..400ms)
     #[arg(long, value_name = "range", help_heading = OWN, value_parser = parse_range)]
     pub(super) election_timeout: Option<Range<Duration>>,
-    /// number of log entries between snapshots; older entries are purged (default 10000)
+    /// number of log entries between snapshots; older entries are purged
     #[arg(long, value_name = "int", help_heading = OWN, value_parser = parse_count)]
-    pub(super) snapshot_count: Option<u64>,
+    #[arg(default_value = "10000")]
+    pub(crate) snapshot_count: u64,
     /// free disk space below which this member only accepts deletes, until there is space again, in
     /// bytes (default: 67108864, or a twentieth of a smaller disk; 0 disables the check)
     #[arg(long, value_name = "int", help_heading = OWN, value_parser = parse_bytes)]
-    pub(super) min_free_bytes: Option<u64>,
+    pub(crate) min_free_bytes: Option<u64>,
     /// memory above which this member only accepts deletes, until it uses less, in bytes (default: three
     /// quarters of the memory of the machine or container; 0 disables the check)
     #[arg(long, value_name = "int", help_heading = OWN, value_parser = parse_bytes)]
-    pub(super) max_memory_bytes: Option<u64>,
+    pub(crate) max_memory_bytes: Option<u64>,
     /// interval between background checks of log and snapshot files, which repair damage; 0s
-    /// disables them (default 24h0m0s)
+    /// disables them
     #[arg(long, value_name = "duration", help_heading = OWN, value_parser = parse_long_duration)]
-    pub(super) scrub_interval: Option<Duration>,
+    #[arg(default_value = "24h0m0s")]
+    pub(crate) scrub_interval: Duration,
     /// how long topics and channels are kept after their last nsqd is gone; 0s keeps them
-    /// indefinitely (default 720h0m0s)
+    /// indefinitely
     #[arg(long, value_name = "duration", help_heading = OWN, value_parser = parse_long_duration)]
-    pub(super) registration_retention: Option<Duration>,
+    #[arg(default_value = "720h0m0s")]
+    pub(crate) registration_retention: Duration,
     /// existing directory for scheduled backups, which the leader writes; set it on every member
     /// (default: no scheduled backups)
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_folder)]
     pub(super) backup_folder: Option<PathBuf>,
-    /// interval between scheduled backups (default 24h0m0s)
+    /// interval between scheduled backups
     #[arg(long, value_name = "duration", help_heading = OWN, value_parser = parse_long_duration)]
-    pub(super) backup_interval: Option<Duration>,
-    /// number of scheduled backups to keep; older ones are removed (default 7)
+    #[arg(default_value = "24h0m0s")]
+    pub(super) backup_interval: Duration,
+    /// number of scheduled backups to keep; older ones are removed
     #[arg(long, value_name = "int", help_heading = OWN, value_parser = parse_count)]
-    pub(super) backup_keep: Option<u64>,
+    #[arg(default_value = "7")]
+    pub(super) backup_keep: u64,
     /// file with the tokens of HTTP clients, as `raftlookupd token` prints them; read again when it
     /// changes (default: all clients may do everything)
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_file)]
-    pub(super) auth_file: Option<PathBuf>,
+    pub(crate) auth_file: Option<PathBuf>,
     /// networks that nsqds may connect from, as 10.0.0.0/8,... (default: all)
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = Networks::parse)]
-    pub(super) tcp_allow: Option<Networks>,
+    pub(crate) tcp_allow: Option<Networks>,
     /// the same for HTTP clients, which include all nsqds (default: all)
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = Networks::parse)]
-    pub(super) http_allow: Option<Networks>,
+    pub(crate) http_allow: Option<Networks>,
     /// the same for other members (default: all)
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = Networks::parse)]
-    pub(super) peer_allow: Option<Networks>,
+    pub(crate) peer_allow: Option<Networks>,
     /// broadcast addresses that nsqds may announce, as NETWORK=ADDRESS,... with host names, *.domain
     /// or networks as addresses (default: any)
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = Announcements::parse)]
-    pub(super) announce_allow: Option<Announcements>,
+    pub(crate) announce_allow: Option<Announcements>,
     /// most connections of one client to each of the TCP and HTTP ports (default: no limit; when all
     /// are taken, the client with the most loses one for each new client)
     #[arg(long, value_name = "int", help_heading = OWN, value_parser = parse_count)]
-    pub(super) max_connections_per_client: Option<u64>,
+    pub(crate) max_connections_per_client: Option<u64>,
     /// most HTTP requests a second of one client; further ones get 429 (default: no limit)
     #[arg(long, value_name = "int", help_heading = OWN, value_parser = parse_count)]
-    pub(super) max_request_rate_per_client: Option<u64>,
-    /// log format: text (as in nsqlookupd) or json (default text)
+    pub(crate) max_request_rate_per_client: Option<u64>,
+    /// log format: text (as in nsqlookupd) or json
     #[arg(long, value_name = "value", help_heading = OWN)]
-    pub(super) log_format: Option<LogFormat>,
+    #[arg(default_value = "text")]
+    pub(super) log_format: LogFormat,
     /// Stop when standard input ends. `raftlookupd dev` starts its members with it: a pipe ends even
     /// if its writer is killed with SIGKILL.
     #[arg(long, value_name = "bool", hide = true)]
-    pub(super) stop_on_stdin_eof: Option<bool>,
+    #[arg(default_value = "false", action = ArgAction::Set)]
+    pub stop_on_stdin_eof: bool,
+
+    /// The machine's name, which is not a setting.
+    #[arg(skip)]
+    pub(crate) hostname: String,
 }
 
 /// Whether TLS clients need a certificate. nsqd also has `require`, which accepts any certificate
@@ -192,7 +210,7 @@ pub(super) enum ClientAuthPolicy {
 
 /// Returns the declared flags.
 pub(super) fn declared() -> Vec<Arg> {
-    Flags::command().get_arguments().cloned().collect()
+    Config::command().get_arguments().cloned().collect()
 }
 
 /// Returns the name of a flag's type.
@@ -280,7 +298,7 @@ mod tests {
 
     #[test]
     fn the_declaration_is_valid() {
-        Flags::command().debug_assert();
+        Config::command().debug_assert();
         for flag in declared() {
             assert!(!type_name(&flag).is_empty(), "{flag:?}");
         }

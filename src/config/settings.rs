@@ -1,18 +1,25 @@
-//! Holds the configuration of a member: every setting, with defaults filled in.
+//! Derives the settings that depend on several flags, and checks that the flags are consistent.
 
 use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use raftlookupd_raft::Networks;
-
-use super::addresses::join_host_port;
-use super::announcements::Announcements;
-use super::flags::{ClientAuthPolicy, Flags};
-use crate::config::addresses::{InitialCluster, parse_name};
+use super::addresses::{join_host_port, parse_name};
+use super::canonical::Source;
+use super::flags::{ClientAuthPolicy, Config};
 use crate::durations::format_duration;
 use crate::error::{Error, Result};
-use crate::logging::{LogFormat, LogLevel, LogSettings};
+use crate::logging::LogSettings;
+
+const HEARTBEAT: Duration = Duration::from_millis(100);
+
+const ELECTION: Range<Duration> = Duration::from_millis(250)..Duration::from_millis(400);
+
+/// Turns plain HTTP off.
+const NO_ADDRESS: &str = "-";
+
+/// Minimum time between two backups.
+const SHORTEST_BACKUP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// When and where the leader writes backups.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,319 +43,202 @@ pub struct TlsFiles {
     pub authorities: Option<PathBuf>,
 }
 
-/// The configuration of a member.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Config {
-    /// Where nsqds connect.
-    pub tcp_address: String,
-    /// Where HTTP clients connect; `None` if they must use HTTPS.
-    pub http_address: Option<String>,
-    /// Where HTTPS clients connect.
-    pub https_address: Option<String>,
-    /// The certificate for HTTPS, and for nsqds that use TLS.
-    pub tls: Option<TlsFiles>,
-    /// The certificate for connections between members, which always has authorities.
-    pub peer_tls: Option<TlsFiles>,
-    /// The secret that members prove to each other.
-    pub cluster_secret_file: Option<PathBuf>,
-    /// Sent to nsqds in the answer to IDENTIFY; may be empty, as in nsqlookupd.
-    pub broadcast_address: String,
-    /// Time without PING after which a producer is not listed.
-    pub inactive_producer_timeout: Duration,
-    /// How long a tombstone hides a producer.
-    pub tombstone_lifetime: Duration,
-    /// Level and format of the log.
-    pub log: LogSettings,
-    /// The hostname.
-    pub hostname: String,
-    /// The member's name, unique in the cluster.
-    pub name: String,
-    /// The directory for persistent state; `None` for the default.
-    pub data_path: Option<PathBuf>,
-    /// Where other members connect.
-    pub peer_address: Option<String>,
-    /// The configured address at which other members reach this one.
-    pub peer_broadcast_address: Option<String>,
-    /// The initial members, including this one; `None` for a cluster of one.
-    pub initial_cluster: Option<InitialCluster>,
-    /// The leader sends a heartbeat after each 1.5 of these intervals.
-    pub heartbeat_interval: Duration,
-    /// The upper bound is the leader's lease: without a heartbeat for this long, followers elect another
-    /// one.
-    pub election_timeout: Range<Duration>,
-    /// The number of log entries between snapshots.
-    pub snapshot_count: u64,
-    /// Free disk space in bytes below which the member is read-only; `None` for the default.
-    pub min_free_bytes: Option<u64>,
-    /// Memory in bytes above which the member is read-only; `None` for the default.
-    pub max_memory_bytes: Option<u64>,
-    /// The interval between checks of the files on disk; zero disables them.
-    pub scrub_interval: Duration,
-    /// How long topics and channels without nsqds are kept; zero keeps them indefinitely.
-    pub registration_retention: Duration,
-    /// The schedule of backups, if any.
-    pub backups: Option<BackupSchedule>,
-    /// The file with the tokens of HTTP clients; `None` if they need none.
-    pub auth_file: Option<PathBuf>,
-    /// The networks that nsqds may connect from; `None` for all.
-    pub tcp_allow: Option<Networks>,
-    /// The networks that HTTP clients may connect from; `None` for all.
-    pub http_allow: Option<Networks>,
-    /// The networks that other members may connect from; `None` for all.
-    pub peer_allow: Option<Networks>,
-    /// Which nsqds may announce which addresses; `None` if all may announce any.
-    pub announce_allow: Option<Announcements>,
-    /// The most connections of one client to each interface.
-    pub max_connections_per_client: Option<usize>,
-    /// The most HTTP requests a second of one client; `None` for no limit.
-    pub max_request_rate_per_client: Option<u32>,
-    /// Whether the member stops when standard input ends.
-    pub stop_on_stdin_eof: bool,
-}
-
 impl Config {
-    /// Fills in the defaults, and checks that the settings are consistent.
-    pub(super) fn resolve(mut flags: Flags, hostname: &str) -> Result<Config> {
-        let or = |given: Option<String>, default: &str| given.unwrap_or_else(|| default.into());
-        let (tls, peer_tls) = (tls(&mut flags)?, peer_tls(&mut flags)?);
-        let (heartbeat_interval, election_timeout) =
-            timing(flags.heartbeat_interval, flags.election_timeout);
-        let config = Config {
-            tcp_address: or(flags.tcp_address, "0.0.0.0:4160"),
-            http_address: Some(or(flags.http_address, "0.0.0.0:4161"))
-                .filter(|address| address != NO_ADDRESS),
-            https_address: flags.https_address.filter(|address| !address.is_empty()),
-            tls,
-            peer_tls,
-            cluster_secret_file: flags.cluster_secret_file,
-            broadcast_address: or(flags.broadcast_address, hostname),
-            inactive_producer_timeout: flags
-                .inactive_producer_timeout
-                .unwrap_or(Duration::from_secs(300)),
-            tombstone_lifetime: flags.tombstone_lifetime.unwrap_or(Duration::from_secs(45)),
-            log: LogSettings {
-                level: flags.log_level.unwrap_or(LogLevel::Info),
-                prefix: or(flags.log_prefix, "[nsqlookupd] "),
-                format: flags.log_format.unwrap_or(LogFormat::Text),
-            },
-            hostname: hostname.into(),
-            name: or(flags.name, hostname),
-            data_path: flags.data_path,
-            peer_address: flags.peer_address,
-            peer_broadcast_address: flags.peer_broadcast_address,
-            initial_cluster: flags.initial_cluster,
-            heartbeat_interval,
-            election_timeout,
-            snapshot_count: flags.snapshot_count.unwrap_or(10_000),
-            min_free_bytes: flags.min_free_bytes,
-            max_memory_bytes: flags.max_memory_bytes,
-            scrub_interval: flags
-                .scrub_interval
-                .unwrap_or(Duration::from_secs(24 * 60 * 60)),
-            registration_retention: flags
-                .registration_retention
-                .unwrap_or(REGISTRATION_RETENTION),
-            backups: schedule(
-                flags.backup_folder,
-                flags.backup_interval,
-                flags.backup_keep,
-            )?,
-            auth_file: flags.auth_file,
-            tcp_allow: flags.tcp_allow,
-            http_allow: flags.http_allow,
-            peer_allow: flags.peer_allow,
-            announce_allow: flags.announce_allow,
-            max_connections_per_client: flags
-                .max_connections_per_client
-                .map(|most| usize::try_from(most).unwrap_or(usize::MAX)),
-            max_request_rate_per_client: flags
-                .max_request_rate_per_client
-                .map(|most| u32::try_from(most).unwrap_or(u32::MAX)),
-            stop_on_stdin_eof: flags.stop_on_stdin_eof.unwrap_or(false),
-        };
-        config.check()?;
-        Ok(config)
+    /// The member's name, unique in the cluster.
+    pub(crate) fn name(&self) -> &str {
+        self.name.as_deref().unwrap_or(&self.hostname)
     }
 
-    fn check(&self) -> Result<()> {
-        if let Err(reason) = parse_name(&self.name) {
-            return wrong("name", self.name.clone(), reason);
-        }
-        if self.https_address.is_none() && self.http_address.is_none() {
-            return wrong(
-                "http-address",
-                NO_ADDRESS.into(),
-                "needs https-address".into(),
-            );
-        }
-        if let Some(address) = &self.https_address
-            && self.tls.is_none()
-        {
-            let right = "needs tls-cert and tls-key".into();
-            return wrong("https-address", address.clone(), right);
-        }
-        let heartbeat = self.heartbeat_interval;
-        if heartbeat < Duration::from_millis(1) || heartbeat >= self.election_timeout.start {
-            let right = format!(
-                "must be at least 1ms, and shorter than the shortest election-timeout, {}",
-                format_duration(self.election_timeout.start)
-            );
-            return wrong("heartbeat-interval", format_duration(heartbeat), right);
-        }
-        if let Some(members) = &self.initial_cluster
-            && !members.contains_key(&self.name)
-        {
-            let names: Vec<&str> = members.keys().map(String::as_str).collect();
-            let right = format!(
-                "must be a name that initial-cluster lists: {}",
-                names.join(", ")
-            );
-            return wrong("name", self.name.clone(), right);
-        }
-        Ok(())
+    /// Sent to nsqds in the answer to IDENTIFY; may be empty, as in nsqlookupd.
+    pub(crate) fn broadcast_address(&self) -> &str {
+        self.broadcast_address.as_deref().unwrap_or(&self.hostname)
     }
 
-    /// Returns the address at which other members reach this one if it listens on this port.
-    pub fn peer_broadcast_address(&self, port: u16) -> String {
-        let listed = || self.initial_cluster.as_ref()?.get(&self.name).cloned();
+    /// The address at which other members reach this one if it listens on this port.
+    pub(crate) fn peer_broadcast_address(&self, port: u16) -> String {
+        let listed = || self.initial_cluster.as_ref()?.get(self.name()).cloned();
         let given = self.peer_broadcast_address.clone().or_else(listed);
-        given.unwrap_or_else(|| {
-            let host = match self.broadcast_address.as_str() {
-                "" => &self.hostname,
-                host => host,
-            };
-            join_host_port(host, port)
+        given.unwrap_or_else(|| match self.broadcast_address() {
+            "" => join_host_port(&self.hostname, port),
+            host => join_host_port(host, port),
         })
     }
-}
 
-const HEARTBEAT: Duration = Duration::from_millis(100);
-
-const ELECTION: Range<Duration> = Duration::from_millis(250)..Duration::from_millis(400);
-
-/// Fills in the interval between heartbeats and the election timeout. If only one is given, the other
-/// keeps the ratio of the defaults where it would not fit.
-fn timing(
-    heartbeat: Option<Duration>,
-    election: Option<Range<Duration>>,
-) -> (Duration, Range<Duration>) {
-    match (heartbeat, election) {
-        (Some(heartbeat), Some(election)) => (heartbeat, election),
-        (Some(heartbeat), None) if heartbeat > HEARTBEAT => {
-            (heartbeat, heartbeat * 5 / 2..heartbeat * 4)
-        }
-        (Some(heartbeat), None) => (heartbeat, ELECTION),
-        (None, Some(election)) => {
-            let shorter = election.start * 2 / 5;
-            (shorter.clamp(Duration::from_millis(1), HEARTBEAT), election)
-        }
-        (None, None) => (HEARTBEAT, ELECTION),
+    /// Where HTTP clients connect; `None` if they must use HTTPS.
+    pub(crate) fn http_address(&self) -> Option<&str> {
+        (self.http_address != NO_ADDRESS).then_some(&self.http_address)
     }
-}
 
-/// Turns plain HTTP off.
-const NO_ADDRESS: &str = "-";
+    /// Where HTTPS clients connect.
+    pub(crate) fn https_address(&self) -> Option<&str> {
+        let address = self.https_address.as_deref();
+        address.filter(|address| !address.is_empty())
+    }
 
-/// Combines the files for HTTPS and for nsqds that use TLS.
-fn tls(flags: &mut Flags) -> Result<Option<TlsFiles>> {
-    let (certificate, key) = (flags.tls_cert.take(), flags.tls_key.take());
-    let authorities = flags.tls_root_ca_file.take();
-    let shown = |file: &PathBuf| file.display().to_string();
-    let verify = flags.tls_client_auth_policy == Some(ClientAuthPolicy::RequireVerify);
-    match (certificate, key) {
-        (Some(certificate), None) => wrong("tls-cert", shown(&certificate), "needs tls-key".into()),
-        (None, Some(key)) => wrong("tls-key", shown(&key), "needs tls-cert".into()),
-        (None, None) if verify => {
-            let right = "needs tls-cert, tls-key and tls-root-ca-file".into();
-            wrong("tls-client-auth-policy", "require-verify".into(), right)
+    /// Level and format of the log.
+    pub fn log(&self) -> LogSettings {
+        LogSettings {
+            level: self.log_level,
+            prefix: self.log_prefix.clone(),
+            format: self.log_format,
         }
-        (None, None) => Ok(None),
-        (Some(certificate), Some(key)) => match &authorities {
+    }
+
+    /// The interval between heartbeats and the election timeout. If only one is given, the other keeps the ratio of
+    /// the defaults where it would not fit.
+    pub(crate) fn timing(&self) -> (Duration, Range<Duration>) {
+        match (self.heartbeat_interval, self.election_timeout.clone()) {
+            (Some(heartbeat), Some(election)) => (heartbeat, election),
+            (Some(heartbeat), None) if heartbeat > HEARTBEAT => {
+                (heartbeat, heartbeat * 5 / 2..heartbeat * 4)
+            }
+            (Some(heartbeat), None) => (heartbeat, ELECTION),
+            (None, Some(election)) => {
+                let shorter = election.start * 2 / 5;
+                (shorter.clamp(Duration::from_millis(1), HEARTBEAT), election)
+            }
+            (None, None) => (HEARTBEAT, ELECTION),
+        }
+    }
+
+    /// The certificate for HTTPS, and for nsqds that use TLS.
+    pub(crate) fn tls(&self) -> Option<TlsFiles> {
+        Some(TlsFiles {
+            certificate: self.tls_cert.clone()?,
+            key: self.tls_key.clone()?,
+            authorities: self.tls_root_ca_file.clone(),
+        })
+    }
+
+    /// The certificate for connections between members, which always has authorities.
+    pub(crate) fn peer_tls(&self) -> Option<TlsFiles> {
+        Some(TlsFiles {
+            certificate: self.peer_tls_cert.clone()?,
+            key: self.peer_tls_key.clone()?,
+            authorities: Some(self.peer_tls_root_ca_file.clone()?),
+        })
+    }
+
+    /// The schedule of backups. Without a folder there are none.
+    pub(crate) fn backups(&self) -> Option<BackupSchedule> {
+        Some(BackupSchedule {
+            folder: self.backup_folder.clone()?,
+            interval: self.backup_interval,
+            keep: usize::try_from(self.backup_keep).unwrap_or(usize::MAX),
+        })
+    }
+
+    /// Completes the configuration for this machine, if its settings are consistent.
+    pub(super) fn on_host(mut self, hostname: &str) -> Result<Config> {
+        self.hostname = hostname.into();
+        self.check_tls()?;
+        self.check_peer_tls()?;
+        self.check_backups()?;
+        self.check_http()?;
+        self.check_timing()?;
+        self.check_name()?;
+        Ok(self)
+    }
+
+    fn check_tls(&self) -> Result<()> {
+        let verify = self.tls_client_auth_policy == Some(ClientAuthPolicy::RequireVerify);
+        let policy = |reason| wrong("tls-client-auth-policy", "require-verify", reason);
+        match (&self.tls_cert, &self.tls_key, &self.tls_root_ca_file) {
+            (Some(file), None, _) => wrong("tls-cert", file.display(), "needs tls-key"),
+            (None, Some(file), _) => wrong("tls-key", file.display(), "needs tls-cert"),
+            (None, None, _) if verify => policy("needs tls-cert, tls-key and tls-root-ca-file"),
+            (Some(_), Some(_), None) if verify => policy("needs tls-root-ca-file"),
             // Otherwise the member would seem to verify its clients.
-            Some(file) if !verify => {
-                let right = "needs tls-client-auth-policy=require-verify".into();
-                wrong("tls-root-ca-file", shown(file), right)
+            (Some(_), Some(_), Some(file)) if !verify => {
+                let right = "needs tls-client-auth-policy=require-verify";
+                wrong("tls-root-ca-file", file.display(), right)
             }
-            None if verify => {
-                let right = "needs tls-root-ca-file".into();
-                wrong("tls-client-auth-policy", "require-verify".into(), right)
+            _ => Ok(()),
+        }
+    }
+
+    /// TLS between members needs all three files, or none.
+    fn check_peer_tls(&self) -> Result<()> {
+        let flags = ["peer-tls-cert", "peer-tls-key", "peer-tls-root-ca-file"];
+        let files = [
+            &self.peer_tls_cert,
+            &self.peer_tls_key,
+            &self.peer_tls_root_ca_file,
+        ];
+        let mut given = flags.into_iter().zip(files).rev();
+        match given.find_map(|(flag, file)| Some((flag, file.as_ref()?))) {
+            Some((flag, file)) if self.peer_tls().is_none() => {
+                let others: Vec<_> = flags.into_iter().filter(|other| *other != flag).collect();
+                wrong(
+                    flag,
+                    file.display(),
+                    &format!("needs {}", others.join(" and ")),
+                )
             }
-            _ => Ok(Some(TlsFiles {
-                certificate,
-                key,
-                authorities,
-            })),
-        },
+            _ => Ok(()),
+        }
     }
-}
 
-/// Combines the files for TLS between members: all three, or none.
-fn peer_tls(flags: &mut Flags) -> Result<Option<TlsFiles>> {
-    let (certificate, key) = (flags.peer_tls_cert.take(), flags.peer_tls_key.take());
-    let authorities = flags.peer_tls_root_ca_file.take();
-    let flags = ["peer-tls-cert", "peer-tls-key", "peer-tls-root-ca-file"];
-    match (certificate, key, authorities) {
-        (None, None, None) => Ok(None),
-        (Some(certificate), Some(key), Some(authorities)) => Ok(Some(TlsFiles {
-            certificate,
-            key,
-            authorities: Some(authorities),
-        })),
-        (certificate, key, authorities) => {
-            let given = flags.into_iter().zip([certificate, key, authorities]);
-            let mut given = given.filter_map(|(flag, file)| Some((flag, file?)));
-            let (flag, file) = given.next_back().unwrap_or_default();
-            let others = flags.into_iter().filter(|other| *other != flag);
-            let right = format!("needs {}", others.collect::<Vec<_>>().join(" and "));
-            wrong(flag, file.display().to_string(), right)
+    fn check_backups(&self) -> Result<()> {
+        let interval = format_duration(self.backup_interval);
+        if self.backup_interval < SHORTEST_BACKUP_INTERVAL {
+            return wrong("backup-interval", interval, "must be at least 1s");
+        }
+        let defaults = Config::parse_canonical(&[], Source::CommandLine)?;
+        match self.backup_folder {
+            None if self.backup_interval != defaults.backup_interval => {
+                wrong("backup-interval", interval, "needs backup-folder")
+            }
+            None if self.backup_keep != defaults.backup_keep => {
+                wrong("backup-keep", self.backup_keep, "needs backup-folder")
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn check_http(&self) -> Result<()> {
+        match (self.http_address(), self.https_address()) {
+            (None, None) => wrong("http-address", NO_ADDRESS, "needs https-address"),
+            (_, Some(address)) if self.tls().is_none() => {
+                wrong("https-address", address, "needs tls-cert and tls-key")
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn check_timing(&self) -> Result<()> {
+        let (heartbeat, election) = self.timing();
+        if (Duration::from_millis(1)..election.start).contains(&heartbeat) {
+            return Ok(());
+        }
+        let right = format!(
+            "must be at least 1ms, and shorter than the shortest election-timeout, {}",
+            format_duration(election.start)
+        );
+        wrong("heartbeat-interval", format_duration(heartbeat), &right)
+    }
+
+    fn check_name(&self) -> Result<()> {
+        let name = self.name();
+        if let Err(reason) = parse_name(name) {
+            return wrong("name", name, &reason);
+        }
+        match &self.initial_cluster {
+            Some(members) if !members.contains_key(name) => {
+                let names: Vec<&str> = members.keys().map(String::as_str).collect();
+                let names = names.join(", ");
+                let right = format!("must be a name that initial-cluster lists: {names}");
+                wrong("name", name, &right)
+            }
+            _ => Ok(()),
         }
     }
 }
 
-/// 30 days.
-const REGISTRATION_RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
-
-/// Minimum time between two backups.
-const SHORTEST_BACKUP_INTERVAL: Duration = Duration::from_secs(1);
-
-const BACKUP_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
-
-const BACKUP_KEEP: u64 = 7;
-
-/// Fills in the defaults of a schedule. Without a folder there are no backups.
-fn schedule(
-    folder: Option<PathBuf>,
-    interval: Option<Duration>,
-    keep: Option<u64>,
-) -> Result<Option<BackupSchedule>> {
-    let interval = interval.unwrap_or(BACKUP_INTERVAL);
-    let keep = keep.unwrap_or(BACKUP_KEEP);
-    if interval < SHORTEST_BACKUP_INTERVAL {
-        let right = "must be at least 1s".into();
-        return wrong("backup-interval", format_duration(interval), right);
-    }
-    match folder {
-        None if interval != BACKUP_INTERVAL => {
-            let right = "needs backup-folder".into();
-            wrong("backup-interval", format_duration(interval), right)
-        }
-        None if keep != BACKUP_KEEP => {
-            let right = "needs backup-folder".into();
-            wrong("backup-keep", keep.to_string(), right)
-        }
-        None => Ok(None),
-        Some(folder) => Ok(Some(BackupSchedule {
-            folder,
-            interval,
-            keep: usize::try_from(keep).unwrap_or(usize::MAX),
-        })),
-    }
-}
-
-fn wrong<T>(flag: &'static str, value: String, reason: String) -> Result<T> {
+fn wrong(flag: &'static str, value: impl ToString, reason: &str) -> Result<()> {
     Err(Error::Setting {
         flag,
-        value,
-        reason,
+        value: value.to_string(),
+        reason: reason.into(),
     })
 }

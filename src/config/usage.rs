@@ -81,7 +81,12 @@ fn name(flag: &Arg) -> &str {
 
 fn help(flag: &Arg) -> String {
     let help = flag.get_help().map(ToString::to_string);
-    help.unwrap_or_default()
+    let help = help.unwrap_or_default();
+    match (flag.get_default_values(), type_name(flag)) {
+        ([default], "string") => format!("{help} (default {default:?})"),
+        ([default], _) => format!("{help} (default {})", default.display()),
+        _ => help,
+    }
 }
 
 #[cfg(test)]
@@ -89,7 +94,6 @@ mod tests {
     use super::*;
     use crate::config::Config;
     use crate::config::canonical::{Source, canonical};
-    use crate::config::flags::Flags;
 
     #[test]
     fn nsqlookupds_flags_have_gos_format() {
@@ -106,7 +110,7 @@ mod tests {
         assert!(!usage.contains("stdin"), "{usage}");
     }
 
-    /// Parses the defaults in the help texts, and compares them with the real ones.
+    /// The timing has no declared defaults, since each of its two flags follows from the other.
     #[test]
     fn the_documented_defaults_are_right() {
         let told: Vec<String> = declared()
@@ -119,10 +123,7 @@ mod tests {
             })
             .collect();
         assert!(told.len() > 8, "{told:?}");
-        let told = Flags::parse_canonical(&told, Source::CommandLine).unwrap();
-        assert_eq!(
-            Config::resolve(told, "h").unwrap(),
-            Config::resolve(Flags::default(), "h").unwrap()
-        );
+        let parsed = |settings| Config::parse_canonical(settings, Source::CommandLine).unwrap();
+        assert_eq!(parsed(&told).timing(), parsed(&[]).timing());
     }
 }

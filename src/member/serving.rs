@@ -121,14 +121,11 @@ const PEERS: &str = "0.0.0.0:4162";
 
 impl Listeners {
     pub(super) fn bind(config: &Config) -> Result<Listeners> {
-        let bind = |address: &Option<String>| {
-            let address = address.as_deref();
-            address.map(listen::bind).transpose()
-        };
+        let bind = |address: Option<&str>| address.map(listen::bind).transpose();
         let tcp = listen::bind(&config.tcp_address)?;
         let http = HttpListeners {
-            plain: bind(&config.http_address)?,
-            tls: bind(&config.https_address)?,
+            plain: bind(config.http_address())?,
+            tls: bind(config.https_address())?,
         };
         let data_path = DataPath::choose(config, address(&tcp)?.port());
         let is_alone = || {

@@ -128,7 +128,7 @@ impl TrialCluster {
         let words = self.flags(first).into_iter().map(Into::into);
         // If the plan's flags were ignored, the name would be the hostname.
         match config::read(words, [], "unread")? {
-            Invocation::Member { config, .. } if config.name == first.name => Ok(()),
+            Invocation::Member { config, .. } if config.name() == first.name => Ok(()),
             _ => Err(Error::Usage(format!(
                 "not all of these are flags of a member: {}",
                 self.member_flags.join(" ")
