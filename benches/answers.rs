@@ -5,7 +5,7 @@
 use std::hint::black_box;
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use raftlookupd::http::body;
+use raftlookupd::http::pages::Listing;
 use raftlookupd_raft::storage::event::{Event, MemberBatch, Proposal};
 use raftlookupd_raft::storage::registry::db::{Lifetimes, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
@@ -63,9 +63,12 @@ fn lookup(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("lookup");
     for nsqds in [1, 10, 100] {
         let db = registry(nsqds, 1);
+        let lookup = Listing::Lookup("topic-00000".into());
         let answer = || {
-            let found = body::lookup(&db, black_box("topic-00000"), LIFETIMES);
-            serde_json::to_vec(&found.expect("a topic that is listed")).expect("JSON")
+            black_box(&lookup)
+                .at_once(&db, LIFETIMES)
+                .expect("a topic")
+                .0
         };
         group.throughput(Throughput::Bytes(answer().len() as u64));
         group.bench_function(BenchmarkId::new("producers", nsqds), |bencher| {
@@ -79,7 +82,7 @@ fn nodes(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("nodes");
     for topics in [10, 1_000, 20_000] {
         let db = registry(10, topics);
-        let answer = || serde_json::to_vec(&body::nodes(&db, LIFETIMES)).expect("JSON");
+        let answer = || Listing::Nodes.at_once(&db, LIFETIMES).expect("a list").0;
         group.throughput(Throughput::Bytes(answer().len() as u64));
         group.bench_function(BenchmarkId::new("topics", topics), |bencher| {
             bencher.iter(answer);

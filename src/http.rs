@@ -13,15 +13,14 @@
 //! - `audit` records who changed what.
 //! - `misread` changes answers that some clients would misread.
 //! - `context` is shared by all requests; handlers return an `answer` or an `error`.
-//! - `body` builds short answers under one read of the registry. `pages` builds long answers from many reads,
-//!   and `long_answers` limits their memory. `lookup_cache` keeps both.
+//! - `pages` writes the answers about the registry, `long_answers` limits their memory, and `cache` keeps them.
 //!   `explanation` words the answers to /explain, `history` those to /events. `backup_body` streams a file.
 
 mod answer;
 mod arguments;
 mod audit;
 mod backup_body;
-pub mod body;
+pub(crate) mod cache;
 mod connection;
 pub(crate) mod context;
 #[cfg(test)]
@@ -33,9 +32,8 @@ mod history;
 mod index;
 pub(crate) mod limits;
 pub(crate) mod long_answers;
-pub(crate) mod lookup_cache;
 mod misread;
-mod pages;
+pub mod pages;
 mod read;
 mod router;
 mod watching;

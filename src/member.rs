@@ -21,10 +21,10 @@ use crate::accept::{Limits, Slots};
 use crate::config::{Config, join_host_port};
 use crate::durations::{format_duration, unix_millis};
 use crate::error::{Error, Result};
+use crate::http::cache::AnswerCache;
 use crate::http::context::{BACKUPS, Context, watch_slots};
 use crate::http::limits::RequestLimit;
 use crate::http::long_answers::LongAnswers;
-use crate::http::lookup_cache::{ListCache, LookupCache};
 use crate::logging::Log;
 use crate::metrics::Metrics;
 use crate::nsqd::keeper::Keeper;
@@ -165,8 +165,7 @@ impl Common {
             log,
             metrics: self.metrics,
             long_answers: LongAnswers::default(),
-            list_cache: ListCache::default(),
-            lookup_cache: LookupCache::default(),
+            cache: AnswerCache::default(),
             backups: Arc::new(Semaphore::new(BACKUPS)),
             keeper: self.keeper,
             watch_slots: watch_slots(self.http_slots.most()),

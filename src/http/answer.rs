@@ -14,7 +14,7 @@ use crate::api::ErrorMessage;
 use crate::http::backup_body::BackupBody;
 use crate::http::error::HttpError;
 use crate::http::index::Index;
-use crate::http::long_answers::LongBody;
+use crate::http::long_answers::BuiltBody;
 use crate::json;
 use crate::metrics::Format;
 
@@ -50,16 +50,11 @@ impl Answer {
     /// 200 with a JSON body.
     pub(super) fn json<T: Serialize + ?Sized>(body: &T) -> Result<Answer, HttpError> {
         let body = json::to_vec(body).map_err(|_| HttpError::Internal)?;
-        Ok(Answer::json_bytes(body.into()))
+        Ok(Answer::nsq(StatusCode::OK, body.into()).with(header::CONTENT_TYPE, JSON))
     }
 
-    /// 200 with a JSON body that is already serialized.
-    pub(super) fn json_bytes(body: Bytes) -> Answer {
-        Answer::nsq(StatusCode::OK, Body::from(body)).with(header::CONTENT_TYPE, JSON)
-    }
-
-    /// 200 with a JSON body that was built page by page.
-    pub(super) fn long(body: LongBody) -> Answer {
+    /// 200 with a JSON body that is already written.
+    pub(super) fn built(body: BuiltBody) -> Answer {
         Answer::nsq(StatusCode::OK, Body::new(body)).with(header::CONTENT_TYPE, JSON)
     }
 
@@ -239,7 +234,7 @@ impl Complete {
     /// The response to a long poll: the same answer, with its index as a header.
     pub(super) fn into_answer(self, waited: Duration) -> Answer {
         let index = HeaderValue::from_str(&self.index.to_string());
-        let body = Body::new(LongBody::from(self.chunks));
+        let body = Body::new(BuiltBody::from(self.chunks));
         let mut response = Response::from_parts(self.head, body);
         response.extensions_mut().insert(Waited(waited));
         match index {

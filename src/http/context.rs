@@ -11,10 +11,10 @@ use tokio::sync::{Semaphore, watch};
 use crate::accept::Slots;
 use crate::access::AuthFile;
 use crate::durations::millis;
+use crate::http::cache::AnswerCache;
 use crate::http::error::HttpError;
 use crate::http::limits::RequestLimit;
 use crate::http::long_answers::LongAnswers;
-use crate::http::lookup_cache::{ListCache, LookupCache};
 use crate::logging::Log;
 use crate::metrics::Metrics;
 use crate::nsqd::keeper::Keeper;
@@ -60,10 +60,8 @@ pub(crate) struct Context {
     pub(crate) metrics: Arc<Metrics>,
     /// Builds long answers.
     pub(crate) long_answers: LongAnswers,
-    /// Cached lists of the whole registry.
-    pub(crate) list_cache: ListCache,
-    /// Cached lookup answers.
-    pub(crate) lookup_cache: LookupCache,
+    /// The answers since the last change of the registry.
+    pub(crate) cache: AnswerCache,
     /// Permits for concurrent backups.
     pub(crate) backups: Arc<Semaphore>,
     /// The sessions of nsqds.

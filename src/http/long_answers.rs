@@ -119,8 +119,8 @@ impl LongAnswers {
         &self,
         scope: AnswerPool,
         client: &ClientSocket,
-        build: impl FnOnce(&mut Page) -> Result<T, E> + Send + 'static,
-    ) -> Result<(T, LongBody), E> {
+        build: impl FnOnce(&mut PooledPage) -> Result<T, E> + Send + 'static,
+    ) -> Result<(T, BuiltBody), E> {
         let pool = match scope {
             AnswerPool::Registry => &self.registry,
             AnswerPool::Topic => &self.topic,
@@ -151,12 +151,12 @@ impl Pool {
     async fn build<T: Send + 'static, E: From<NotBuilt> + Send + 'static>(
         &self,
         client: &ClientSocket,
-        build: impl FnOnce(&mut Page) -> Result<T, E> + Send + 'static,
-    ) -> Result<(T, LongBody), E> {
+        build: impl FnOnce(&mut PooledPage) -> Result<T, E> + Send + 'static,
+    ) -> Result<(T, BuiltBody), E> {
         let until = Instant::now() + self.patience;
         let turn = self.turn(client, until).await?;
         let (presence, seen) = watch::channel(Presence::Open);
-        let page = Page {
+        let page = PooledPage {
             chunks: Vec::new(),
             current: Vec::new(),
             current_room: None,
@@ -225,7 +225,32 @@ impl Drop for Waiting {
 }
 
 /// An answer that is being built.
-pub(crate) struct Page {
+pub(super) trait Page: Write + Sized {
+    /// Ends a page. Fails if anything could not be written, or no client waits for the answer.
+    fn done(&mut self) -> Result<(), NotBuilt>;
+
+    /// Appends bytes as they are.
+    fn raw(&mut self, bytes: &[u8]) {
+        // Reported by `done`.
+        let _ = self.write_all(bytes);
+    }
+
+    /// Appends a value as JSON.
+    fn json<T: serde::Serialize + ?Sized>(&mut self, value: &T) {
+        // Reported by `done`; texts, numbers and lists can always be written as JSON.
+        let _ = json::to_writer(self, value);
+    }
+}
+
+/// A short answer needs no limits.
+impl Page for Vec<u8> {
+    fn done(&mut self) -> Result<(), NotBuilt> {
+        Ok(())
+    }
+}
+
+/// A long answer, in the memory of its pool.
+pub(super) struct PooledPage {
     chunks: Vec<Bytes>,
     current: Vec<u8>,
     current_room: Option<OwnedSemaphorePermit>,
@@ -239,30 +264,16 @@ pub(crate) struct Page {
     runtime: Handle,
 }
 
-impl Page {
-    /// Appends bytes as they are. A failure is reported by [`Page::done`].
-    pub(super) fn raw(&mut self, bytes: &[u8]) {
-        // Kept in `failure`.
-        let _ = self.write_all(bytes);
-    }
-
-    /// Appends a value as JSON. A failure is reported by [`Page::done`].
-    pub(super) fn json<T: serde::Serialize + ?Sized>(&mut self, value: &T) {
-        // Kept in `failure`; texts, numbers and lists can always be written as JSON.
-        let _ = json::to_writer(self, value);
-    }
-
-    /// Ends a page, and stops the build if no client waits for the answer.
-    pub(super) fn done(&mut self) -> Result<(), NotBuilt> {
+impl Page for PooledPage {
+    fn done(&mut self) -> Result<(), NotBuilt> {
         if self.failure.is_none() {
             self.failure = self.interruption();
         }
-        match self.failure {
-            Some(failure) => Err(failure),
-            None => Ok(()),
-        }
+        self.failure.map_or(Ok(()), Err)
     }
+}
 
+impl PooledPage {
     fn interruption(&self) -> Option<NotBuilt> {
         if self.presence.has_changed().is_err() {
             return Some(NotBuilt::Abandoned);
@@ -319,14 +330,14 @@ impl Page {
         }
     }
 
-    fn finish(mut self) -> Result<LongBody, NotBuilt> {
+    fn finish(mut self) -> Result<BuiltBody, NotBuilt> {
         self.done()?;
         self.seal();
-        Ok(LongBody::from(self.chunks))
+        Ok(BuiltBody::from(self.chunks))
     }
 }
 
-impl Write for Page {
+impl Write for PooledPage {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let is_full = self.current_room.is_none() || self.current.len() == CHUNK;
         if is_full && let Err(failure) = self.next_chunk() {
@@ -356,34 +367,29 @@ impl AsRef<[u8]> for Chunk {
 }
 
 /// A complete answer that is being sent.
-#[derive(Debug)]
-pub(super) struct LongBody {
+#[derive(Debug, Clone)]
+pub(super) struct BuiltBody {
     chunks: IntoIter<Bytes>,
     left: u64,
 }
 
-impl LongBody {
-    /// The bytes that are still to be sent.
-    pub(super) fn chunks(&self) -> &[Bytes] {
-        self.chunks.as_slice()
-    }
-
+impl BuiltBody {
     /// The number of bytes that are still to be sent.
     pub(super) fn length(&self) -> u64 {
         self.left
     }
 }
 
-impl From<Vec<Bytes>> for LongBody {
+impl From<Vec<Bytes>> for BuiltBody {
     fn from(chunks: Vec<Bytes>) -> Self {
-        LongBody {
+        BuiltBody {
             left: chunks.iter().map(|chunk| chunk.len() as u64).sum(),
             chunks: chunks.into_iter(),
         }
     }
 }
 
-impl Body for LongBody {
+impl Body for BuiltBody {
     type Data = Bytes;
     type Error = std::convert::Infallible;
 

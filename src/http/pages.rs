@@ -1,6 +1,6 @@
-//! Writes long answers page by page, with the same content as [`body`](super::body), and all explanations of a topic.
+//! Writes the answers that list the registry, page by page.
 //!
-//! Each page is a short read of the registry, which delays the state machine and other readers by
+//! A short answer is written under one lock. Each page of a long one is a read of its own, which delays others by
 //! at most a millisecond. Changes between two pages are visible only in the later one, so a
 //! producer that disconnects and returns, or moves to another member, may be missing or listed
 //! twice.
@@ -11,7 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftlookupd_raft::Registry;
-use raftlookupd_raft::storage::registry::db::{Lifetimes, NodePage, ProducerCopy, RegistrationDb};
+use raftlookupd_raft::storage::registry::db::{
+    Lifetimes, NodePage, ProducerCopy, ProducerView, RegistrationDb,
+};
 use raftlookupd_raft::storage::registry::rows::Pin;
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId};
 
@@ -20,6 +22,7 @@ use crate::api::{
     RegisteredNsqd, ScrapeLabels, ScrapeTarget,
 };
 use crate::config::join_host_port;
+use crate::http::error::HttpError;
 use crate::http::explanation::{Around, of_topic};
 use crate::http::long_answers::{NotBuilt, Page};
 
@@ -28,6 +31,89 @@ const NAMES: usize = 500;
 
 /// Number of producers, or of nodes and their topics, per page.
 const PRODUCERS: usize = 200;
+
+/// Limit of names and claims in a short answer about producers.
+const SHORT: usize = 500;
+
+/// Limit of names in a short list.
+const SHORT_LIST: usize = 1000;
+
+/// One of nsqlookupd's reads.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub enum Listing {
+    /// GET /lookup of this topic.
+    Lookup(String),
+    /// GET /channels of this topic.
+    Channels(String),
+    /// GET /topics.
+    Topics,
+    /// GET /nodes.
+    Nodes,
+    /// GET /debug.
+    Debug,
+}
+
+impl Listing {
+    /// The topic that it is about; `None` for the whole registry.
+    pub(super) fn topic(&self) -> Option<&str> {
+        match self {
+            Listing::Lookup(topic) | Listing::Channels(topic) => Some(topic),
+            Listing::Topics | Listing::Nodes | Listing::Debug => None,
+        }
+    }
+
+    /// Whether the answer may be written under one lock, by a thread that serves sockets.
+    pub(super) fn is_short(&self, db: &RegistrationDb) -> bool {
+        match self {
+            Listing::Lookup(topic) => db.size_of(topic) <= SHORT,
+            Listing::Channels(topic) => {
+                db.channels(topic).is_none_or(|all| all.len() <= SHORT_LIST)
+            }
+            Listing::Topics => db.topics().len() <= SHORT_LIST,
+            Listing::Nodes | Listing::Debug => {
+                let totals = db.totals();
+                totals.topics + totals.channels + totals.producers + totals.claims <= SHORT
+            }
+        }
+    }
+
+    /// The whole answer, and whether to keep it until the next event. `None` if the topic is not listed.
+    pub fn at_once(&self, db: &RegistrationDb, lifetimes: Lifetimes) -> Option<(Vec<u8>, bool)> {
+        let mut body = Vec::new();
+        let is_lasting = self
+            .write(db, Sizes::default(), lifetimes, &mut body)
+            .ok()?;
+        Some((body, is_lasting))
+    }
+
+    /// Writes the answer. Returns whether to keep it until the next event.
+    pub(super) fn write(
+        &self,
+        source: &impl Source,
+        sizes: Sizes,
+        lifetimes: Lifetimes,
+        page: &mut impl Page,
+    ) -> Result<bool, HttpError> {
+        match self {
+            Listing::Lookup(topic) => {
+                lookup(source, sizes, topic, lifetimes, page)?.ok_or(HttpError::TopicNotFound)?;
+                return Ok(source.read(|db| db.is_timeless(topic)));
+            }
+            Listing::Nodes => {
+                let has_tombstones = nodes(source, sizes, lifetimes, page)?;
+                return Ok(!has_tombstones && source.read(RegistrationDb::no_member_is_away));
+            }
+            Listing::Channels(topic) => channels(source, sizes, topic, page)?,
+            Listing::Topics => topics(source, sizes, page)?,
+            Listing::Debug => {
+                debug(source, sizes, page)?;
+                // It is the largest, and rarely repeated.
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
 
 /// The source of the pages.
 pub(super) trait Source {
@@ -38,6 +124,12 @@ pub(super) trait Source {
 impl Source for Registry {
     fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T {
         Registry::read(self, query)
+    }
+}
+
+impl Source for RegistrationDb {
+    fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T {
+        query(self)
     }
 }
 
@@ -62,7 +154,7 @@ impl Default for Sizes {
 fn collect<T: Ord, P>(
     source: &impl Source,
     after: impl Fn(&RegistrationDb, Option<P>) -> Option<(Vec<T>, Option<P>)>,
-    page: &mut Page,
+    page: &mut impl Page,
 ) -> Result<Option<Vec<T>>, NotBuilt> {
     let mut items = BTreeSet::new();
     let mut behind = None;
@@ -80,7 +172,7 @@ fn collect<T: Ord, P>(
 }
 
 /// GET /topics.
-pub(super) fn topics(source: &impl Source, sizes: Sizes, page: &mut Page) -> Result<(), NotBuilt> {
+fn topics(source: &impl Source, sizes: Sizes, page: &mut impl Page) -> Result<(), NotBuilt> {
     page.raw(b"{\"topics\":");
     let after = |last: Option<&str>| Some(source.read(|db| db.topics_after(last, sizes.names)));
     names(after, page)?;
@@ -89,11 +181,11 @@ pub(super) fn topics(source: &impl Source, sizes: Sizes, page: &mut Page) -> Res
 }
 
 /// GET /channels.
-pub(super) fn channels(
+fn channels(
     source: &impl Source,
     sizes: Sizes,
     topic: &str,
-    page: &mut Page,
+    page: &mut impl Page,
 ) -> Result<(), NotBuilt> {
     page.raw(b"{\"channels\":");
     names(channels_of(source, sizes, topic), page)?;
@@ -102,12 +194,12 @@ pub(super) fn channels(
 }
 
 /// GET /lookup; `None` if the topic is not listed.
-pub(super) fn lookup(
+fn lookup(
     source: &impl Source,
     sizes: Sizes,
     topic: &str,
     lifetimes: Lifetimes,
-    page: &mut Page,
+    page: &mut impl Page,
 ) -> Result<Option<()>, NotBuilt> {
     let listed =
         |db: &RegistrationDb, behind| db.listed_after(topic, behind, lifetimes, sizes.names);
@@ -119,10 +211,15 @@ pub(super) fn lookup(
     page.raw(b",\"producers\":[");
     let mut first = true;
     for some in numbers.chunks(sizes.producers) {
-        for copy in source.read(|db| db.listed_copies(topic, some, lifetimes)) {
-            comma(&mut first, page);
-            page.json(&Producer::from(&copy));
-        }
+        // The page may wait for memory, which it must not do while the registry is locked.
+        let mut written = Vec::new();
+        source.read(|db| {
+            for view in db.listed_among(topic, some, lifetimes) {
+                comma(&mut first, &mut written);
+                written.json(&Producer::from(view));
+            }
+        });
+        page.raw(&written);
         page.done()?;
     }
     page.raw(b"]}");
@@ -130,11 +227,11 @@ pub(super) fn lookup(
 }
 
 /// GET /nodes. Returns whether a tombstone is shown, which ends without an event.
-pub(super) fn nodes(
+fn nodes(
     source: &impl Source,
     sizes: Sizes,
     lifetimes: Lifetimes,
-    page: &mut Page,
+    page: &mut impl Page,
 ) -> Result<bool, NotBuilt> {
     page.raw(b"{\"producers\":[");
     let mut first = true;
@@ -165,7 +262,7 @@ pub(super) fn nsqds<'a>(
     sizes: Sizes,
     lifetimes: Lifetimes,
     name: impl Fn(MemberId) -> Option<&'a str>,
-    page: &mut Page,
+    page: &mut impl Page,
 ) -> Result<(), NotBuilt> {
     page.raw(b"{\"nsqds\":[");
     let (mut first, mut behind) = (true, None);
@@ -181,7 +278,7 @@ pub(super) fn nsqds<'a>(
         for (members, nsqd) in &nsqds {
             comma(&mut first, page);
             page.json(&RegisteredNsqd {
-                producer: Producer::from(nsqd),
+                producer: Producer::from(nsqd.view()),
                 members: members.iter().filter_map(|id| name(*id)).collect(),
             });
         }
@@ -201,7 +298,7 @@ pub(super) fn scrape_targets(
     sizes: Sizes,
     lifetimes: Lifetimes,
     port: Option<u16>,
-    page: &mut Page,
+    page: &mut impl Page,
 ) -> Result<(), NotBuilt> {
     page.raw(b"[");
     let (mut first, mut behind) = (true, None);
@@ -230,7 +327,7 @@ pub(super) fn pinned(
     source: &impl Source,
     sizes: Sizes,
     set: Option<&str>,
-    page: &mut Page,
+    page: &mut impl Page,
 ) -> Result<(), NotBuilt> {
     page.raw(b"{\"pinned\":[");
     let (mut first, mut behind) = (true, None);
@@ -264,7 +361,7 @@ impl From<(Pin, bool)> for PinnedName {
 }
 
 /// GET /debug. Keys are sorted as strings: channels, clients, topics.
-pub(super) fn debug(source: &impl Source, sizes: Sizes, page: &mut Page) -> Result<(), NotBuilt> {
+fn debug(source: &impl Source, sizes: Sizes, page: &mut impl Page) -> Result<(), NotBuilt> {
     let mut topics: Vec<Arc<str>> = Vec::new();
     loop {
         let last = topics.last().map(|name| &**name);
@@ -304,7 +401,7 @@ fn clients(
     source: &impl Source,
     sizes: Sizes,
     first: &mut bool,
-    page: &mut Page,
+    page: &mut impl Page,
 ) -> Result<(), NotBuilt> {
     let mut behind = None;
     let mut none = true;
@@ -316,7 +413,7 @@ fn clients(
                 page.raw(b"\"client::\":[");
             }
             comma(&mut none, page);
-            page.json(&DebugProducer::from((copy, None)));
+            page.json(&DebugProducer::from((copy.view(), None)));
         }
         page.done()?;
         if next.is_none() {
@@ -336,7 +433,7 @@ fn debug_entry(
     topic: &str,
     channel: Option<&Arc<str>>,
     first: &mut bool,
-    page: &mut Page,
+    page: &mut impl Page,
 ) -> Result<(), NotBuilt> {
     let channel = channel.map(|channel| &**channel);
     let claims =
@@ -358,7 +455,7 @@ fn debug_entry(
                 page.raw(b":[");
             }
             comma(&mut none, page);
-            page.json(&DebugProducer::from((&copy, tombstoned_at)));
+            page.json(&DebugProducer::from((copy.view(), tombstoned_at)));
         }
         page.done()?;
     }
@@ -375,7 +472,7 @@ fn complete(
     sizes: Sizes,
     lifetimes: Lifetimes,
     node: &mut NodePage,
-    page: &mut Page,
+    page: &mut impl Page,
 ) -> Result<(), NotBuilt> {
     while node.more {
         let last = node.topics.last().map(|(name, _)| name.clone());
@@ -391,7 +488,7 @@ fn complete(
     Ok(())
 }
 
-fn write_node(node: &NodePage, page: &mut Page) {
+fn write_node(node: &NodePage, page: &mut impl Page) {
     let tombstones: Vec<bool> = node
         .topics
         .iter()
@@ -399,7 +496,7 @@ fn write_node(node: &NodePage, page: &mut Page) {
         .collect();
     let topics = node.topics.iter().map(|(name, _)| &**name);
     page.json(&ListedNsqd {
-        producer: Producer::from(&node.producer),
+        producer: Producer::from(node.producer.view()),
         tombstones,
         topics: topics.collect(),
     });
@@ -416,7 +513,7 @@ fn channels_of<'a, S: Source>(
 /// Writes a list of names, page by page until one is empty.
 fn names(
     after: impl Fn(Option<&str>) -> Option<Vec<Arc<str>>>,
-    page: &mut Page,
+    page: &mut impl Page,
 ) -> Result<(), NotBuilt> {
     page.raw(b"[");
     let mut first = true;
@@ -433,7 +530,7 @@ fn names(
     Ok(())
 }
 
-fn comma(first: &mut bool, page: &mut Page) {
+fn comma(first: &mut bool, page: &mut impl Page) {
     if !std::mem::take(first) {
         page.raw(b",");
     }
@@ -467,15 +564,41 @@ impl<'a> ScrapeTarget<&'a str> {
     }
 }
 
-impl<'a> From<&'a ProducerCopy> for Producer<&'a str> {
-    fn from(copy: &'a ProducerCopy) -> Self {
-        Producer::from(copy.view())
+impl<'a> From<ProducerView<'a>> for Producer<&'a str> {
+    fn from(view: ProducerView<'a>) -> Self {
+        Producer {
+            remote_address: view.remote_address,
+            hostname: &view.info.hostname,
+            broadcast_address: &view.id.broadcast_address,
+            tcp_port: view.id.tcp_port,
+            http_port: view.info.http_port,
+            version: &view.info.version,
+            topology_zone: &view.info.topology_zone,
+            topology_region: &view.info.topology_region,
+        }
     }
 }
 
-impl<'a> From<(&'a ProducerCopy, Option<u64>)> for DebugProducer<&'a str> {
-    fn from((copy, tombstoned_at): (&'a ProducerCopy, Option<u64>)) -> Self {
-        DebugProducer::from((copy.view(), tombstoned_at))
+/// Go's zero time in nanoseconds since the epoch, after overflow.
+const NEVER: i64 = -6_795_364_578_871_345_152;
+
+impl<'a> From<(ProducerView<'a>, Option<u64>)> for DebugProducer<&'a str> {
+    fn from((view, tombstoned_at): (ProducerView<'a>, Option<u64>)) -> Self {
+        let nanos = |millis: u64| i64::try_from(millis).unwrap_or(0).saturating_mul(1_000_000);
+        DebugProducer {
+            broadcast_address: &view.id.broadcast_address,
+            hostname: &view.info.hostname,
+            http_port: view.info.http_port,
+            id: view.remote_address,
+            // PINGs are not replicated, so this is the start of the session.
+            last_update: nanos(view.attached_at),
+            tcp_port: view.id.tcp_port,
+            tombstoned: tombstoned_at.is_some(),
+            tombstoned_at: tombstoned_at.map_or(NEVER, nanos),
+            topology_region: &view.info.topology_region,
+            topology_zone: &view.info.topology_zone,
+            version: &view.info.version,
+        }
     }
 }
 
@@ -485,7 +608,7 @@ pub(in crate::http) fn explain(
     sizes: Sizes,
     (topic, lifetimes): (&str, Lifetimes),
     (heard, around): (impl Fn(&ProducerId) -> Option<Duration>, &Around),
-    page: &mut Page,
+    page: &mut impl Page,
 ) -> Result<Option<()>, NotBuilt> {
     let claims = |db: &RegistrationDb, behind| db.claimants_after(topic, None, behind, sizes.names);
     let Some(numbers) = collect(source, claims, page)? else {

@@ -12,8 +12,8 @@ use crate::http::arguments::Arguments;
 use crate::http::connection::client::ClientSocket;
 use crate::http::context::Context;
 use crate::http::error::HttpError;
-use crate::http::long_answers::{AnswerPool, Page};
-use crate::http::lookup_cache::List;
+use crate::http::long_answers::{AnswerPool, BuiltBody, PooledPage};
+use crate::http::pages::{Listing, Sizes};
 use crate::metrics::Read;
 
 /// Deadline of a barrier: longer than an election, and short enough to answer within a second.
@@ -102,16 +102,65 @@ pub(super) async fn begin_read(
 }
 
 impl RegistryRead {
-    /// Answers inline, under one read of the registry; `None` if the answer would not be short.
-    pub(super) fn short(
+    /// Answers from the cache; else under one lock if the answer is short; else page by page.
+    pub(super) async fn list(
         &self,
-        is_short: impl FnOnce(&RegistrationDb) -> bool,
-        query: impl FnOnce(&RegistrationDb, Lifetimes) -> Result<Answer, HttpError>,
-    ) -> Option<Answer> {
-        let answer = self
+        client: (&Context, &ClientSocket),
+        listing: &Listing,
+    ) -> Answer {
+        let body = match self
             .registry
-            .read(|db| is_short(db).then(|| query(db, self.lifetimes)))?;
-        Some(self.marked(answer))
+            .read(|db| self.list_short(client.0, listing, db))
+        {
+            Some(short) => short,
+            // Boxed, because all reads have room for this one: moving it would slow down the short ones.
+            None => Box::pin(self.list_long(client, listing)).await,
+        };
+        self.marked(body.map(Answer::built))
+    }
+
+    /// `None` if the answer is long, and not cached.
+    fn list_short(
+        &self,
+        context: &Context,
+        listing: &Listing,
+        db: &RegistrationDb,
+    ) -> Option<Result<BuiltBody, HttpError>> {
+        if let Some(body) = context.cache.get(db.state_hash(), listing) {
+            return Some(Ok(body));
+        }
+        listing.is_short(db).then(|| {
+            let written = listing.at_once(db, self.lifetimes);
+            let (body, is_lasting) = written.ok_or(HttpError::TopicNotFound)?;
+            // Without spare capacity, which the cache would not count.
+            let body = BuiltBody::from(vec![body.into_boxed_slice().into()]);
+            if is_lasting {
+                context.cache.keep(db.state_hash(), listing, &body);
+            }
+            Ok(body)
+        })
+    }
+
+    async fn list_long(
+        &self,
+        (context, client): (&Context, &ClientSocket),
+        listing: &Listing,
+    ) -> Result<BuiltBody, HttpError> {
+        let pool = listing
+            .topic()
+            .map_or(AnswerPool::Registry, |_| AnswerPool::Topic);
+        let (registry, lifetimes, asked) = (self.registry.clone(), self.lifetimes, listing.clone());
+        let state = registry.read(RegistrationDb::state_hash);
+        let build =
+            move |page: &mut PooledPage| asked.write(&registry, Sizes::default(), lifetimes, page);
+        let (is_lasting, body) = context.long_answers.build(pool, client, build).await?;
+        // Changes between two pages may be in the later one only.
+        let is_lasting = is_lasting && self.registry.read(RegistrationDb::state_hash) == state;
+        // Kept answers about many topics would use up their pool.
+        if is_lasting && pool == AnswerPool::Registry {
+            context.cache.keep(state, listing, &body);
+        }
+        Ok(body)
     }
 
     /// Builds a short answer from several reads of the registry.
@@ -164,45 +213,14 @@ impl RegistryRead {
         self,
         (context, client): (&Context, &ClientSocket),
         scope: AnswerPool,
-        build: impl FnOnce(&Registry, &mut Page, Lifetimes) -> Result<(), HttpError> + Send + 'static,
+        build: impl FnOnce(&Registry, &mut PooledPage, Lifetimes) -> Result<(), HttpError>
+        + Send
+        + 'static,
     ) -> Answer {
         let (registry, lifetimes) = (self.registry.clone(), self.lifetimes);
-        let build = move |page: &mut Page| build(&registry, page, lifetimes);
-        // Boxed, because all reads have room for this one: moving it would slow down the short ones.
-        let built = Box::pin(context.long_answers.build(scope, client, build)).await;
-        self.marked(built.map(|((), body)| Answer::long(body)))
-    }
-
-    /// Builds a long list of the whole registry, or repeats the last one if nothing has changed. `build`
-    /// returns whether the list stays the same until the next event.
-    pub(super) async fn long_list(
-        self,
-        (context, client): (&Context, &ClientSocket),
-        list: List,
-        build: impl FnOnce(&Registry, &mut Page, Lifetimes) -> Result<bool, HttpError> + Send + 'static,
-    ) -> Answer {
-        let state = self.registry.read(RegistrationDb::state_hash);
-        if let Some(body) = context.list_cache.get(list, state) {
-            return self.marked(Ok(Answer::long(body)));
-        }
-        let (registry, lifetimes) = (self.registry.clone(), self.lifetimes);
-        let build = move |page: &mut Page| {
-            let is_lasting = build(&registry, page, lifetimes)?;
-            // Changes between two pages may be in the later one only.
-            Ok(is_lasting && registry.read(RegistrationDb::state_hash) == state)
-        };
-        let built = Box::pin(
-            context
-                .long_answers
-                .build(AnswerPool::Registry, client, build),
-        );
-        let built = built.await.map(|(is_lasting, body)| {
-            if is_lasting {
-                context.list_cache.keep(list, state, &body);
-            }
-            Answer::long(body)
-        });
-        self.marked(built)
+        let build = move |page: &mut PooledPage| build(&registry, page, lifetimes);
+        let built = context.long_answers.build(scope, client, build).await;
+        self.marked(built.map(|((), body)| Answer::built(body)))
     }
 
     /// Marks a stale answer. Errors can be stale as well.

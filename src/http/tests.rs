@@ -17,8 +17,8 @@ use tokio::sync::Semaphore;
 use super::*;
 use crate::accept::Slots;
 use crate::access::{AccessRules, AuthFile};
+use crate::http::cache::AnswerCache;
 use crate::http::long_answers::LongAnswers;
-use crate::http::lookup_cache::{ListCache, LookupCache};
 use crate::logging::{LogLevel, LogSettings};
 use crate::metrics::Metrics;
 use crate::nsqd::keeper::Keeper;
@@ -57,8 +57,7 @@ impl TestMember {
             log,
             metrics: metrics.clone(),
             long_answers: LongAnswers::default(),
-            list_cache: ListCache::default(),
-            lookup_cache: LookupCache::default(),
+            cache: AnswerCache::default(),
             backups: Arc::new(Semaphore::new(1)),
             keeper: Keeper::new(Settings::with_timeout(timeout), registry.clone(), metrics),
             registry,

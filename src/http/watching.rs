@@ -28,6 +28,7 @@ use crate::http::connection::client::ClientSocket;
 use crate::http::context::{Context, Shared};
 use crate::http::error::HttpError;
 use crate::http::index::Index;
+use crate::http::pages::Listing;
 use crate::http::read::{BARRIER, RegistryRead};
 
 /// The longest time that a long poll waits. Longer ones are shortened.
@@ -68,39 +69,36 @@ impl LongPoll {
         })
     }
 
-    /// Answers a read: at once, or when the answer is not the one that the client has. `topic` is
-    /// the one that `ask` reads; `None` if it lists all topics.
-    pub(super) async fn answer<F: Future<Output = Answer>>(
+    /// Answers a read: at once, or when the answer is not the one that the client has.
+    pub(super) async fn answer(
         self,
         (context, client): (&Context, &ClientSocket),
-        topic: Option<&str>,
+        listing: Listing,
         read: RegistryRead,
-        ask: impl Fn(RegistryRead) -> F,
     ) -> Result<Answer, HttpError> {
         match self.wait {
-            None => Ok(ask(read).await),
+            None => Ok(read.list((context, client), &listing).await),
             // Boxed, so that reads which do not wait stay small.
             Some(wait) => {
-                Box::pin(self.wait_for_another((context, client), topic, wait, read, ask)).await
+                Box::pin(self.wait_for_another((context, client), listing, wait, read)).await
             }
         }
     }
 
-    async fn wait_for_another<F: Future<Output = Answer>>(
+    async fn wait_for_another(
         self,
         (context, client): (&Context, &ClientSocket),
-        topic: Option<&str>,
+        listing: Listing,
         wait: Duration,
         read: RegistryRead,
-        ask: impl Fn(RegistryRead) -> F,
     ) -> Result<Answer, HttpError> {
         let started = Instant::now();
         let until = started + wait;
-        let mut watcher = Watcher::new(client, topic, read);
+        let mut watcher = Watcher::new(client, listing, read);
         let mut waited = Duration::ZERO;
         let mut woken = Woken::Changed;
         loop {
-            let answer = watcher.ask(context, &ask).await;
+            let answer = watcher.ask(context).await;
             if Some(answer.index) != self.seen || woken != Woken::Changed {
                 return Ok(answer.into_answer(waited));
             }
@@ -126,7 +124,7 @@ enum Woken {
 /// Waits for changes on behalf of one client.
 pub(super) struct Watcher {
     client: ClientSocket,
-    topic: Option<String>,
+    listing: Listing,
     watch: Watch,
     begun: RegistryRead,
     /// When the last answer may change without an event.
@@ -137,11 +135,11 @@ pub(super) struct Watcher {
 
 impl Watcher {
     /// Starts to watch a topic, or the list of topics.
-    pub(super) fn new(client: &ClientSocket, topic: Option<&str>, read: RegistryRead) -> Watcher {
+    pub(super) fn new(client: &ClientSocket, listing: Listing, read: RegistryRead) -> Watcher {
         Watcher {
             client: client.clone(),
-            topic: topic.map(String::from),
-            watch: read.watch(topic),
+            watch: read.watch(listing.topic()),
+            listing,
             begun: read,
             expires: None,
             slot: None,
@@ -176,16 +174,13 @@ impl Watcher {
     }
 
     /// Reads the answer as it is now.
-    async fn ask<F: Future<Output = Answer>>(
-        &mut self,
-        context: &Context,
-        ask: impl Fn(RegistryRead) -> F,
-    ) -> Complete {
+    async fn ask(&mut self, context: &Context) -> Complete {
         let read = self.begun.again(context);
-        let expires = self.topic.as_deref();
+        let expires = self.listing.topic();
         let expires = expires.and_then(|topic| read.until_expiry(topic));
         self.expires = expires.map(|left| Instant::now() + left);
-        ask(read).await.complete().await
+        let answer = read.list((context, &self.client), &self.listing).await;
+        answer.complete().await
     }
 
     /// Waits until this moment. Returns `false` if the watcher must end before.
@@ -249,19 +244,18 @@ const COMMENT: Bytes = Bytes::from_static(b":\n\n");
 
 /// A stream of events. The next one is built once hyper has room for it, so a slow client delays
 /// only itself, and nothing is queued for it.
-pub(in crate::http) struct Events<F> {
+pub(in crate::http) struct Events {
     chunks: IntoIter<Bytes>,
-    next: Pin<Box<dyn Future<Output = Next<F>> + Send>>,
+    next: Pin<Box<dyn Future<Output = Next> + Send>>,
 }
 
 /// The chunks to send, and what follows them; `None` at the end of the stream.
-type Next<F> = Option<(Vec<Bytes>, Between<F>)>;
+type Next = Option<(Vec<Bytes>, Between)>;
 
 /// A stream between two events.
-struct Between<F> {
+struct Between {
     context: Shared,
     watcher: Watcher,
-    ask: F,
     /// The last answer that the client has.
     seen: Option<Index>,
     /// Whether the answer may have changed since it was last read.
@@ -272,23 +266,17 @@ struct Between<F> {
     retry: Duration,
 }
 
-impl<F, A> Events<F>
-where
-    F: Fn(RegistryRead) -> A + Send + Sync + 'static,
-    A: Future<Output = Answer> + Send + 'static,
-{
-    /// Starts a stream of the answers of `ask`. The client already has the answer `seen`.
+impl Events {
+    /// Starts a stream of the watcher's answers. The client already has the answer `seen`.
     pub(in crate::http) fn new(
         context: Shared,
         mut watcher: Watcher,
         seen: Option<Index>,
-        ask: F,
-    ) -> Result<Events<F>, HttpError> {
+    ) -> Result<Events, HttpError> {
         watcher.admit(&context)?;
         let start = Between {
             context,
             watcher,
-            ask,
             seen,
             is_due: true,
             earliest: Instant::now(),
@@ -301,20 +289,16 @@ where
     }
 }
 
-impl<F, A> Between<F>
-where
-    F: Fn(RegistryRead) -> A + Send + Sync + 'static,
-    A: Future<Output = Answer> + Send + 'static,
-{
+impl Between {
     /// Waits for the next event or comment.
-    async fn next(mut self) -> Next<F> {
+    async fn next(mut self) -> Next {
         loop {
             if self.is_due {
                 // A client that has only closed its sending side still gets the first event.
                 if self.earliest > Instant::now() && !self.watcher.pause(self.earliest).await {
                     return None;
                 }
-                let answer = self.watcher.ask(&self.context, &self.ask).await;
+                let answer = self.watcher.ask(&self.context).await;
                 if !answer.is_state() {
                     self.earliest = Instant::now() + self.retry;
                     self.retry = (2 * self.retry).min(KEEP_ALIVE);
@@ -358,11 +342,7 @@ fn event(answer: Complete) -> Vec<Bytes> {
     chunks
 }
 
-impl<F, A> Body for Events<F>
-where
-    F: Fn(RegistryRead) -> A + Send + Sync + 'static,
-    A: Future<Output = Answer> + Send + 'static,
-{
+impl Body for Events {
     type Data = Bytes;
     type Error = Infallible;
 

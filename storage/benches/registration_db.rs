@@ -80,13 +80,6 @@ fn query(criterion: &mut Criterion) {
         group.bench_function(BenchmarkId::new("topics", topics), |bencher| {
             bencher.iter(|| db.topics().map(str::len).sum::<usize>());
         });
-        group.bench_function(BenchmarkId::new("nodes", topics), |bencher| {
-            bencher.iter(|| {
-                db.nodes(LIFETIMES)
-                    .map(|node| node.topics.len())
-                    .sum::<usize>()
-            });
-        });
         let nsqd = producer(0);
         group.bench_function(BenchmarkId::new("is_recorded", topics), |bencher| {
             bencher.iter(|| db.is_recorded(1, &nsqd, black_box(&name), Some("channel-0")));

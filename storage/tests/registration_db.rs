@@ -189,11 +189,24 @@ impl Story {
         Some(hosts.collect())
     }
 
-    fn nodes(&self) -> Vec<(&str, Vec<(&str, bool)>)> {
-        let nodes = self.db.nodes(LIFETIMES);
-        nodes
-            .map(|node| (node.producer.id.broadcast_address.as_str(), node.topics))
-            .collect()
+    /// Each listed host with its topics. Tombstoned ones are in brackets.
+    fn nodes(&self) -> Vec<String> {
+        let (nodes, _) = self.db.nodes_after(None, LIFETIMES, 1_000_000);
+        let lines = nodes.iter().map(|node| {
+            let topics = node
+                .topics
+                .iter()
+                .map(|(name, tombstoned)| match tombstoned {
+                    true => format!(" ({name})"),
+                    false => format!(" {name}"),
+                });
+            format!(
+                "{}:{}",
+                node.producer.id.broadcast_address,
+                topics.collect::<String>()
+            )
+        });
+        lines.collect()
     }
 
     fn is_recorded(
@@ -259,7 +272,7 @@ fn a_channel_claim_also_claims_the_topic() {
     assert_eq!(story.topics(), ["orders"]);
     assert_eq!(story.channels("orders").unwrap(), ["billing"]);
     assert_eq!(story.producers("orders").unwrap(), ["h1"]);
-    assert_eq!(story.nodes(), [("h1", vec![("orders", false)])]);
+    assert_eq!(story.nodes(), ["h1: orders"]);
     assert_eq!(story.db.totals().claims, 2);
     assert_eq!(story.channels("unknown"), None);
     assert_eq!(story.producers("unknown"), None);
@@ -486,9 +499,14 @@ fn an_inactive_attachment_is_hidden() {
     story.event(1, set_active(false));
     assert!(story.producers("orders").unwrap().is_empty());
     assert!(story.nodes().is_empty());
+    let (clients, _) = story.db.producers_after(None, None, 9);
+    let (claimants, _) = story.db.claimants_after("orders", None, None, 9).unwrap();
     assert_eq!(
-        story.db.debug().count(),
-        2,
+        (
+            clients.len(),
+            story.db.debug_copies("orders", None, &claimants).len()
+        ),
+        (1, 1),
         "/debug includes inactive producers"
     );
     story.event(1, set_active(true));
@@ -781,7 +799,7 @@ fn deleted_names_come_back_only_with_a_new_claim() {
     let topic = "orders".to_string();
     story.event(1, Event::DeleteTopic { topic });
     assert!(story.topics().is_empty());
-    assert_eq!(story.nodes(), [("h1", vec![])]);
+    assert_eq!(story.nodes(), ["h1:"]);
     assert!(!story.is_recorded(1, "h1", "orders", None));
     story.event(1, Event::DeleteTopic { topic: "*".into() });
     story.claim(1, "h1", "orders", Some("billing"));
@@ -857,7 +875,7 @@ fn a_tombstone_hides_one_producer_of_one_topic_for_a_while() {
     assert_eq!(story.producers("orders").unwrap(), ["h2"]);
     assert_eq!(story.producers("mails").unwrap(), ["h1", "h2"]);
     let nodes = story.nodes();
-    assert_eq!(nodes[0], ("h1", vec![("mails", false), ("orders", true)]));
+    assert_eq!(nodes[0], "h1: mails (orders)");
     let before_its_end = story.producers_at("orders", 144_999);
     assert_eq!(before_its_end.unwrap(), ["h2"]);
     let after_its_end = story.producers_at("orders", 145_000);
@@ -1022,12 +1040,12 @@ fn a_large_nsqd_that_returns_gets_none_of_its_remaining_claims() {
     story.event(1, tombstone("t19999", "h1:4151", LIFETIMES.now));
     story.detach(1, "h1");
     story.attach(1, "h1");
-    assert_eq!(story.nodes(), [("h1", vec![])]);
+    assert_eq!(story.nodes(), ["h1:"]);
     assert_eq!(story.producers("t19999"), Some(vec![]));
     story.claim(1, "h1", "t19999", None);
     assert_eq!(story.producers("t19999"), Some(vec!["h1"]));
     story.sweep();
-    assert_eq!(story.nodes(), [("h1", vec![("t19999", false)])]);
+    assert_eq!(story.nodes(), ["h1: t19999"]);
     assert_eq!(story.db.totals().claims, 1);
 }
 
@@ -1075,7 +1093,7 @@ fn many_ephemeral_channels_are_removed_step_by_step() {
         Some(vec![]),
         "the claim is ignored"
     );
-    assert!(story.nodes()[0].1.is_empty());
+    assert!(story.nodes()[0].ends_with(':'));
     assert!(!story.is_recorded(1, "h1", "large", None));
     let again = claim("h1", "large", None);
     assert_eq!(story.refused(1, again.clone()), Refusal::Releasing);

@@ -159,12 +159,13 @@ fn write(mut out: impl Write, description: &Description, db: &RegistrationDb) ->
     };
     write!(out, "{{\"backup\":")?;
     json::to_writer(&mut out, description)?;
-    let clients = db.debug().take_while(|entry| entry.category == "client");
-    let producers = clients.flat_map(|entry| entry.producers);
+    let (producers, _) = db.producers_after(None, None, usize::MAX);
     list(
         &mut out,
         "producers",
-        producers.map(|(view, _)| ExportedProducer::from(view)),
+        producers
+            .iter()
+            .map(|copy| ExportedProducer::from(copy.view())),
     )?;
     let topics = db.topics().map(|topic| ExportedTopic {
         topic,

@@ -31,7 +31,7 @@ pub(in crate::http) async fn info() -> Result<Answer, HttpError> {
 
 /// GET /openapi.json: the description of the HTTP interface.
 pub(in crate::http) async fn openapi() -> Answer {
-    Answer::json_bytes(Bytes::from_static(include_bytes!("../openapi.json")))
+    Answer::built(vec![Bytes::from_static(include_bytes!("../openapi.json"))].into())
 }
 
 /// GET /cluster/status.

@@ -9,8 +9,8 @@ use crate::http::arguments::Arguments;
 use crate::http::connection::client::ClientSocket;
 use crate::http::context::Shared;
 use crate::http::error::HttpError;
-use crate::http::handlers::lists;
 use crate::http::index::Index;
+use crate::http::pages::Listing;
 use crate::http::read::{BARRIER, Consistency, begin_read};
 use crate::http::watching::{Events, Watcher};
 
@@ -35,12 +35,7 @@ pub(in crate::http) async fn watch(
     let resumed = headers.get(LAST_EVENT_ID);
     let resumed = resumed.and_then(|index| Index::parse(index.to_str().ok()?));
     let seen = resumed.or_else(|| Index::parse(&arguments.get("index")?));
-    let watcher = Watcher::new(&client, Some(&topic), read);
-    let shared = context.clone();
-    let ask = move |read| {
-        let (context, client, topic) = (shared.clone(), client.clone(), topic.clone());
-        async move { lists::answer((&context, &client), &topic, read).await }
-    };
-    let events = Events::new(context, watcher, seen, ask)?;
+    let watcher = Watcher::new(&client, Listing::Lookup(topic), read);
+    let events = Events::new(context, watcher, seen)?;
     Ok(Answer::events(Body::new(events)))
 }

@@ -45,9 +45,9 @@ fn pool(chunks: usize) -> Arc<Pool> {
 }
 
 /// Builds an answer of this length.
-async fn fill(pool: &Pool, bytes: usize) -> Result<LongBody, NotBuilt> {
+async fn fill(pool: &Pool, bytes: usize) -> Result<BuiltBody, NotBuilt> {
     let caller = Caller::new().await;
-    let build = move |page: &mut Page| {
+    let build = move |page: &mut PooledPage| {
         for some in vec![b'x'; bytes].chunks(1000) {
             page.raw(some);
             page.done()?;
@@ -66,7 +66,7 @@ fn endless(pool: &Arc<Pool>, caller: &Caller) -> (JoinHandle<Result<(), NotBuilt
     let (pages, written) = mpsc::unbounded_channel();
     let (pool, client) = (pool.clone(), caller.client.clone());
     let task = tokio::spawn(async move {
-        let build = move |page: &mut Page| -> Result<(), NotBuilt> {
+        let build = move |page: &mut PooledPage| -> Result<(), NotBuilt> {
             loop {
                 let page = page.done();
                 let _ = pages.send(page);
@@ -114,7 +114,7 @@ async fn bytes_arrive_as_they_were_written() {
     let pool = pool(10);
     let numbers: Vec<u32> = (0..50_000).collect();
     let expected = serde_json::to_vec(&numbers).unwrap();
-    let build = move |page: &mut Page| {
+    let build = move |page: &mut PooledPage| {
         page.json(&numbers);
         Ok::<(), NotBuilt>(())
     };
@@ -206,7 +206,7 @@ async fn the_pools_do_not_wait_for_each_other() {
     });
     let topic = async {
         is_begun.await.unwrap();
-        let build = |page: &mut Page| {
+        let build = |page: &mut PooledPage| {
             page.raw(b"topic");
             Ok::<(), NotBuilt>(())
         };
@@ -274,7 +274,7 @@ async fn a_half_closed_client_is_answered_unless_others_wait() {
         .shutdown(std::net::Shutdown::Write)
         .unwrap();
     watched(caller.client.closed()).await;
-    let build = |page: &mut Page| {
+    let build = |page: &mut PooledPage| {
         page.raw(b"all of it");
         page.done()
     };
@@ -298,7 +298,7 @@ async fn a_half_closed_client_does_not_queue() {
     SockRef::from(&caller.peer)
         .shutdown(std::net::Shutdown::Write)
         .unwrap();
-    let build = |page: &mut Page| page.done();
+    let build = |page: &mut PooledPage| page.done();
     let refused = watched(pool.build(&caller.client, build)).await;
     assert_eq!(refused.unwrap_err(), NotBuilt::Busy);
     task.abort();

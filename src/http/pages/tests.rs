@@ -1,21 +1,14 @@
-//! Compares answers written page by page with those of `body`.
+//! Tests that answers do not depend on the size of pages, and stay valid while the registry changes.
 
 use std::cell::{Cell, RefCell};
-use std::time::Duration;
 
-use http_body_util::BodyExt;
 use raftlookupd_raft::storage::event::{Event, MemberBatch, Proposal};
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::http::body;
-use crate::http::connection::client::ClientSocket;
-use crate::http::error::HttpError;
-use crate::http::long_answers::{AnswerPool, LongAnswers};
-
-const WATCHDOG: Duration = Duration::from_secs(60);
+use crate::api::{Channels, Lookup, Nodes, Registrations, Topics};
 
 const LIFETIMES: Lifetimes = Lifetimes {
     now: 1_000,
@@ -25,14 +18,6 @@ const LIFETIMES: Lifetimes = Lifetimes {
 
 /// Names that sort differently before a colon.
 const TOPICS: [&str; 6] = ["a", "a-b", "a.b", "a#ephemeral", "ab", "b"];
-
-struct Fixed(Arc<RegistrationDb>);
-
-impl Source for Fixed {
-    fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T {
-        query(&self.0)
-    }
-}
 
 /// A registry that changes between any two reads.
 struct Changing {
@@ -165,113 +150,92 @@ fn random_registry(seed: u64) -> RegistrationDb {
     db
 }
 
-async fn write<S: Send + 'static>(
-    source: S,
-    build: impl FnOnce(&S, &mut Page) -> Result<(), HttpError> + Send + 'static,
-) -> (S, Result<String, HttpError>) {
-    let (client, _server, _peer) = ClientSocket::connected().await;
-    let answers = LongAnswers::default();
-    let built = answers.build(AnswerPool::Registry, &client, move |page| {
-        let built = build(&source, page);
-        Ok::<_, HttpError>((source, built))
-    });
-    let built = tokio::time::timeout(WATCHDOG, built).await.unwrap();
-    let ((source, built), body) = built.unwrap();
-    let bytes = body.collect().await.unwrap().to_bytes();
-    let text = String::from_utf8(bytes.to_vec()).unwrap();
-    (source, built.map(|()| text))
+/// The answer, written in pages of this size; `None` if the topic is not listed.
+fn paged(listing: &Listing, source: &impl Source, size: usize) -> Option<String> {
+    let sizes = Sizes {
+        names: size,
+        producers: size,
+    };
+    let mut body = Vec::new();
+    listing.write(source, sizes, LIFETIMES, &mut body).ok()?;
+    Some(String::from_utf8(body).unwrap())
 }
 
-async fn paged(
-    db: &Arc<RegistrationDb>,
-    build: impl FnOnce(&Fixed, &mut Page) -> Result<(), HttpError> + Send + 'static,
-) -> String {
-    write(Fixed(db.clone()), build).await.1.unwrap()
+/// The answer, which must be the same for all sizes of pages, and exactly the JSON of its declared type.
+fn answer<T>(listing: &Listing, db: &RegistrationDb) -> Option<T>
+where
+    T: serde::Serialize + serde::de::DeserializeOwned,
+{
+    let whole = paged(listing, db, 100)?;
+    for size in [1, 2] {
+        assert_eq!(paged(listing, db, size).unwrap(), whole, "{listing:?}");
+    }
+    let parsed = serde_json::from_str(&whole).unwrap();
+    assert_eq!(serde_json::to_string(&parsed).unwrap(), whole);
+    Some(parsed)
 }
 
-fn at_once(value: impl serde::Serialize) -> String {
-    serde_json::to_string(&value).unwrap()
-}
-
-#[tokio::test]
-async fn pages_and_bodies_are_equal() {
+#[test]
+fn answers_do_not_depend_on_the_size_of_pages() {
     for seed in 0..60 {
-        let db = Arc::new(random_registry(seed));
-        for size in [1, 2, 100] {
-            let sizes = Sizes {
-                names: size,
-                producers: size,
-            };
-            let long = paged(&db, move |db, page| Ok(topics(db, sizes, page)?)).await;
-            assert_eq!(long, at_once(body::topics(&db)), "seed {seed}");
-            let long = paged(&db, move |db, page| {
-                nodes(db, sizes, LIFETIMES, page)?;
-                Ok(())
+        let db = random_registry(seed);
+        answer::<Registrations>(&Listing::Debug, &db).unwrap();
+        let nodes: Nodes = answer(&Listing::Nodes, &db).unwrap();
+        let all: Topics = answer(&Listing::Topics, &db).unwrap();
+        assert!(db.topics().eq(&all.topics), "seed {seed}");
+        for topic in TOPICS {
+            let known: Channels = answer(&Listing::Channels(topic.into()), &db).unwrap();
+            let channels = db.channels(topic).into_iter().flatten();
+            assert!(channels.eq(&known.channels), "seed {seed}, {topic}");
+            let found = answer::<Lookup>(&Listing::Lookup(topic.into()), &db);
+            assert_eq!(found.is_some(), db.channels(topic).is_some());
+            let found = found.unwrap_or_default();
+            assert_eq!(found.channels, known.channels);
+
+            let hosts = || found.producers.iter().map(|nsqd| &nsqd.broadcast_address);
+            let listed = db.producers(topic, LIFETIMES).into_iter().flatten();
+            assert!(
+                hosts().eq(listed.map(|view| &view.id.broadcast_address)),
+                "seed {seed}"
+            );
+            let nodes = nodes.producers.iter().filter(|node| {
+                let mut topics = node.topics.iter().zip(&node.tombstones);
+                topics.any(|(name, tombstoned)| name == topic && !tombstoned)
             });
-            let long = long.await;
-            assert_eq!(long, at_once(body::nodes(&db, LIFETIMES)), "seed {seed}");
-            let long = paged(&db, move |db, page| Ok(debug(db, sizes, page)?)).await;
-            assert_eq!(long, at_once(body::debug(&db)), "seed {seed}");
-            for topic in TOPICS {
-                let long = paged(&db, move |db, page| Ok(channels(db, sizes, topic, page)?)).await;
-                assert_eq!(long, at_once(body::channels(&db, topic)), "seed {seed}");
-                let Some(found) = body::lookup(&db, topic, LIFETIMES) else {
-                    continue;
-                };
-                let long = paged(&db, move |db, page| {
-                    lookup(db, sizes, topic, LIFETIMES, page)?.ok_or(HttpError::TopicNotFound)
-                });
-                assert_eq!(long.await, at_once(found), "seed {seed}, {topic}");
-            }
+            assert!(
+                hosts().eq(nodes.map(|node| &node.producer.broadcast_address)),
+                "seed {seed}"
+            );
         }
     }
 }
 
 /// An answer must be well-formed, and must not contain anything that was never true.
-#[tokio::test]
-async fn answers_stay_valid_if_the_registry_changes_between_pages() {
-    let sizes = Sizes {
-        names: 1,
-        producers: 1,
-    };
+#[test]
+fn answers_stay_valid_if_the_registry_changes_between_pages() {
     for seed in 0..60 {
-        let topic = TOPICS[seed as usize % TOPICS.len()];
-        let (source, answer) = write(Changing::new(seed), move |db, page| {
-            lookup(db, sizes, topic, LIFETIMES, page)?.ok_or(HttpError::TopicNotFound)
-        })
-        .await;
-        if let Ok(answer) = answer {
-            let json: serde_json::Value = serde_json::from_str(&answer).unwrap();
-            for producer in json["producers"].as_array().unwrap() {
-                let host = producer["broadcast_address"].as_str().unwrap();
-                let listed = source.listed.borrow();
-                let fact = (topic.to_string(), host.to_string());
-                assert!(listed.contains(&fact), "seed {seed}, {topic}, {host}");
+        let was_listed = |source: &Changing, topic: &str, nsqd: &Producer| {
+            let fact = (topic.to_string(), nsqd.broadcast_address.clone());
+            assert!(
+                source.listed.borrow().contains(&fact),
+                "seed {seed}, {fact:?}"
+            );
+        };
+        let (source, topic) = (Changing::new(seed), TOPICS[seed as usize % TOPICS.len()]);
+        if let Some(answer) = paged(&Listing::Lookup(topic.into()), &source, 1) {
+            for nsqd in serde_json::from_str::<Lookup>(&answer).unwrap().producers {
+                was_listed(&source, topic, &nsqd);
             }
         }
-        let (source, answer) = write(Changing::new(seed), move |db, page| {
-            nodes(db, sizes, LIFETIMES, page)?;
-            Ok(())
-        })
-        .await;
-        let json: serde_json::Value = serde_json::from_str(&answer.unwrap()).unwrap();
-        for node in json["producers"].as_array().unwrap() {
-            let (tombstones, topics) = (&node["tombstones"], &node["topics"]);
-            let topics = topics.as_array().unwrap();
-            assert_eq!(tombstones.as_array().unwrap().len(), topics.len());
-            for topic in topics {
-                let host = node["broadcast_address"].as_str().unwrap();
-                let fact = (topic.as_str().unwrap().to_string(), host.to_string());
-                assert!(
-                    source.listed.borrow().contains(&fact),
-                    "seed {seed}, {fact:?}"
-                );
+        let source = Changing::new(seed);
+        let answer = paged(&Listing::Nodes, &source, 1).unwrap();
+        for node in serde_json::from_str::<Nodes>(&answer).unwrap().producers {
+            assert_eq!(node.tombstones.len(), node.topics.len());
+            for topic in &node.topics {
+                was_listed(&source, topic, &node.producer);
             }
         }
-        let (_, answer) = write(Changing::new(seed), move |db, page| {
-            Ok(debug(db, sizes, page)?)
-        })
-        .await;
-        let _: serde_json::Value = serde_json::from_str(&answer.unwrap()).unwrap();
+        let answer = paged(&Listing::Debug, &Changing::new(seed), 1).unwrap();
+        serde_json::from_str::<Registrations>(&answer).unwrap();
     }
 }

@@ -88,9 +88,7 @@ use members::Member;
 use number_pool::NumberPool;
 pub use owned::{Inherited, Name, Recorded};
 pub use pages::{NodePage, ProducerCopy};
-pub use queries::{
-    DebugEntry, Hidden, Lifetimes, NodeView, ProducerCount, ProducerStates, ProducerView, Totals,
-};
+pub use queries::{Hidden, Lifetimes, ProducerCount, ProducerStates, ProducerView, Totals};
 pub use released::{ExpirableName, ReleasedCursor};
 use retention::Retention;
 pub use retention::{Idle, IdleMark, Keeping};

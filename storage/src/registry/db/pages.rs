@@ -241,21 +241,19 @@ impl RegistrationDb {
     }
 
     /// The given producers that a topic lists.
-    pub fn listed_copies(
+    pub fn listed_among(
         &self,
         topic: &str,
         numbers: &[ProducerNumber],
         lifetimes: Lifetimes,
-    ) -> Vec<ProducerCopy> {
-        let Some(topic) = self.topics.get(topic) else {
-            return Vec::new();
-        };
-        let listed = numbers.iter().filter_map(|number| {
+    ) -> impl Iterator<Item = ProducerView<'_>> {
+        let topic = self.topics.get(topic);
+        numbers.iter().filter_map(move |number| {
+            let topic = topic?;
             let producer = self.producers.get(number)?;
             let mut listed = self.listed_attachments(producer, lifetimes);
             let is_listed = listed.any(|(attachment, _)| topic.is_claimed_by(attachment, None));
             (is_listed && !topic.is_tombstoned(*number, lifetimes)).then(|| self.view(producer))?
-        });
-        listed.map(ProducerCopy::from).collect()
+        })
     }
 }

@@ -37,28 +37,6 @@ pub struct ProducerView<'a> {
     pub attached_at: UnixMillis,
 }
 
-/// A producer as listed by /nodes.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NodeView<'a> {
-    /// The producer.
-    pub producer: ProducerView<'a>,
-    /// Its topics in order, each with whether it is tombstoned for it.
-    pub topics: Vec<(&'a str, bool)>,
-}
-
-/// A registration as listed by /debug, with its producers.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DebugEntry<'a> {
-    /// `client`, `topic` or `channel`.
-    pub category: &'static str,
-    /// The topic; empty for clients.
-    pub key: &'a str,
-    /// The channel; empty for clients and topics.
-    pub subkey: &'a str,
-    /// The registered producers, inactive ones included, each with the time of its tombstone.
-    pub producers: Vec<(ProducerView<'a>, Option<UnixMillis>)>,
-}
-
 /// The registry's totals.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Totals {
@@ -98,85 +76,6 @@ impl RegistrationDb {
             .into_iter()
             .filter(move |number| !topic.is_tombstoned(*number, lifetimes));
         Some(shown.filter_map(|number| self.view(self.producers.get(&number)?)))
-    }
-
-    /// All active producers with their topics.
-    pub fn nodes(&self, lifetimes: Lifetimes) -> impl Iterator<Item = NodeView<'_>> {
-        self.producers.iter().filter_map(move |(number, producer)| {
-            let mut listed = self.listed_attachments(producer, lifetimes).peekable();
-            listed.peek()?;
-            let names: BTreeSet<&str> = listed
-                .flat_map(|(number, attachment)| {
-                    let topics = attachment.topics.iter().map(|name| &**name);
-                    topics.filter(move |name| !self.is_releasing(name, number))
-                })
-                .collect();
-            let topics = names.into_iter().map(|name| {
-                let topic = self.topics.get(name);
-                let tombstoned = topic.is_some_and(|topic| topic.is_tombstoned(*number, lifetimes));
-                (name, tombstoned)
-            });
-            Some(NodeView {
-                topics: topics.collect(),
-                producer: self.view(producer)?,
-            })
-        })
-    }
-
-    /// Every registration that has a producer: clients, then each topic and its channels.
-    pub fn debug(&self) -> impl Iterator<Item = DebugEntry<'_>> {
-        let clients = DebugEntry {
-            category: "client",
-            key: "",
-            subkey: "",
-            producers: self
-                .producers
-                .values()
-                .filter_map(|producer| Some((self.view(producer)?, None)))
-                .collect(),
-        };
-        let topics = self.topics.iter().flat_map(move |(key, topic)| {
-            let channels = topic.channels.names();
-            let channels = channels.map(move |subkey| DebugEntry {
-                category: "channel",
-                key,
-                subkey,
-                producers: self.debug_producers(topic, Some(subkey)),
-            });
-            let of_topic = DebugEntry {
-                category: "topic",
-                key,
-                subkey: "",
-                producers: self.debug_producers(topic, None),
-            };
-            std::iter::once(of_topic).chain(channels)
-        });
-        std::iter::once(clients)
-            .chain(topics)
-            .filter(|entry| !entry.producers.is_empty())
-    }
-
-    /// The producers registered for a topic, or for one of its channels, inactive ones included,
-    /// each with the time of its tombstone.
-    fn debug_producers<'a>(
-        &'a self,
-        topic: &Topic,
-        channel: Option<&str>,
-    ) -> Vec<(ProducerView<'a>, Option<UnixMillis>)> {
-        let claims = topic.claims_of(channel);
-        let claims = claims.filter(|(_, claim)| !claim.releasing);
-        let attachments = claims.filter_map(|(number, _)| self.attachments.get(&number));
-        let numbers: BTreeSet<ProducerNumber> = attachments
-            .filter(|attachment| !attachment.row.leaving)
-            .map(|attachment| attachment.row.producer)
-            .collect();
-        let entry = |number: ProducerNumber| {
-            let view = self.view(self.producers.get(&number)?)?;
-            // As in nsqlookupd, a tombstone applies to the topic only, not to its channels.
-            let tombstoned_at = topic.tombstones.get(&number).filter(|_| channel.is_none());
-            Some((view, tombstoned_at.copied()))
-        };
-        numbers.into_iter().filter_map(entry).collect()
     }
 
     /// The registry's totals.
