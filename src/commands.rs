@@ -34,10 +34,8 @@ pub mod migrate;
 mod nsqd_client;
 pub mod nsqds;
 mod output;
-mod parallel;
 pub mod recover;
 pub mod registry;
-mod target;
 pub mod token;
 
 use std::ffi::{OsStr, OsString};
@@ -92,7 +90,7 @@ static GROUPS: [Group; 13] = [
     },
     Group {
         names: &["nsqds"],
-        declare: nsqds::Nsqds::command,
+        declare: nsqds::NsqdsCommand::command,
         read: |words| Ok(parse(words)?.map(|nsqds| work(nsqds::run(nsqds)))),
     },
     Group {

@@ -4,35 +4,29 @@
 //! (file, environment, command line) and parsed such that the last setting counts, which gives the
 //! order of precedence.
 //!
-//! - `flags` declares the settings; `settings` combines and checks them.
-//! - `go_args` (the command line), `environment` and `file` read the sources; `canonical` parses
-//!   the settings; `usage` prints the help.
+//! - `flags` declares and parses the settings; `settings` combines and checks them.
+//! - `go_args` (the command line and its help), `environment` and `file` read the sources.
 
 mod addresses;
-mod announcements;
-mod canonical;
 mod environment;
 mod file;
 mod flags;
 mod go_args;
 mod settings;
-mod usage;
 
 use std::ffi::OsString;
 
-pub use addresses::InitialCluster;
+use crate::error::Result;
+pub use addresses::{Announcements, InitialCluster};
 pub(crate) use addresses::{
     check_host_port, join_host_port, parse_initial_cluster, parse_name, split_host_port,
 };
-pub use announcements::Announcements;
 pub(crate) use environment::{ENDPOINTS, TOKEN};
 pub use flags::Config;
-pub use settings::{BackupSchedule, TlsFiles};
-pub use usage::usage;
-
-use crate::error::Result;
-use canonical::Source;
+use flags::Source;
 use go_args::CommandLine;
+pub use go_args::usage;
+pub use settings::{BackupSchedule, TlsFiles};
 
 /// What the command line requests.
 #[derive(Debug, PartialEq, Eq)]

@@ -6,20 +6,18 @@
 //! - `router` maps paths and methods to `handlers`.
 //! - `arguments` parses the query by Go's rules; `read` provides the registry with the requested
 //!   consistency.
-//! - `watching` repeats a read when its topic changes, for `/watch` and long polls; `index`
-//!   identifies an answer.
+//! - `watching` repeats a read when its topic changes, for `/watch` and long polls.
 //! - `ui/` has the files of the page for operators.
 //! - `description` (tests only) makes `openapi.json` and `docs/http.md` from the source.
 //! - `audit` records who changed what.
 //! - `misread` changes answers that some clients would misread.
 //! - `context` is shared by all requests; handlers return an `answer` or an `error`.
 //! - `pages` writes the answers about the registry, `long_answers` limits their memory, and `cache` keeps them.
-//!   `explanation` words the answers to /explain, `history` those to /events. `backup_body` streams a file.
+//!   `explanation` words the answers to /explain and /events.
 
 mod answer;
 mod arguments;
 mod audit;
-mod backup_body;
 pub(crate) mod cache;
 mod connection;
 pub(crate) mod context;
@@ -28,8 +26,6 @@ mod description;
 pub(crate) mod error;
 mod explanation;
 mod handlers;
-mod history;
-mod index;
 pub(crate) mod limits;
 pub(crate) mod long_answers;
 mod misread;

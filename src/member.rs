@@ -1,10 +1,9 @@
-//! Runs one member: binds, loads, serves, stops.
+//! Runs one member: binds its interfaces before it changes anything on disk, loads, serves, stops.
 
 mod data_path;
 mod scheduled_backups;
-mod serving;
 
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,12 +14,13 @@ use raftlookupd_raft::{
     Forming, MemberConfig, Networks, Registry, Startup, UnusableFiles, registration_patience,
 };
 use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinSet;
+use tokio::task::{JoinHandle, JoinSet};
 
 use crate::accept::{Limits, Slots};
 use crate::config::{Config, join_host_port};
 use crate::durations::{format_duration, unix_millis};
 use crate::error::{Error, Result};
+use crate::http::Listening;
 use crate::http::cache::AnswerCache;
 use crate::http::context::{BACKUPS, Context, watch_slots};
 use crate::http::limits::RequestLimit;
@@ -29,15 +29,14 @@ use crate::logging::Log;
 use crate::metrics::Metrics;
 use crate::nsqd::keeper::Keeper;
 use crate::nsqd::owner::Settings;
-use crate::nsqd::{IdentifyAnswer, TcpInterface};
+use crate::nsqd::{IdentifyAnswer, TcpInterface, connection};
 use crate::security::InterfaceSecurity;
 use crate::service_manager::ServiceManager;
 use crate::signals::stopped;
 use crate::system_limits::raise_limit;
-use crate::version;
+use crate::{http, listen, version};
 use data_path::{DataPath, explain, is_taken};
 use scheduled_backups::ScheduledBackups;
-use serving::{HttpListeners, Listeners, Serving, address};
 
 /// Deadline for closing the registry. All acknowledged data is on disk already.
 const CLOSE: Duration = Duration::from_secs(3);
@@ -369,5 +368,141 @@ fn registry_config(
         files: peers.files.clone(),
         common: common_settings(config),
         tcp_address: peers.tcp_address.clone(),
+    })
+}
+
+/// How long to wait for connections to close. Only clients that do not read need this long.
+const DRAIN: Duration = Duration::from_millis(400);
+
+/// The tasks that serve V1 and HTTP, and the switch that stops them.
+struct Serving {
+    addresses: Vec<(&'static str, SocketAddr)>,
+    closing: watch::Sender<bool>,
+    tcp: JoinHandle<()>,
+    http: JoinHandle<()>,
+}
+
+impl Serving {
+    fn start(tcp: (TcpListener, TcpInterface), http: (HttpListeners, Context)) -> Result<Serving> {
+        let (closing, closed) = watch::channel(false);
+        let listeners = [
+            ("TCP", Some(&tcp.0)),
+            ("HTTP", http.0.plain.as_ref()),
+            ("HTTPS", http.0.tls.as_ref()),
+        ];
+        let listeners = listeners.into_iter();
+        let addresses = listeners.filter_map(|(what, listener)| Some((what, address(listener?))));
+        let addresses = addresses.map(|(what, address)| Ok((what, address?)));
+        let addresses: Vec<(&str, SocketAddr)> = addresses.collect::<Result<_>>()?;
+        for (what, address) in &addresses {
+            tracing::info!("{what}: listening on {address}");
+        }
+        let (interface, context) = (Arc::new(tcp.1), Arc::new(http.1));
+        let tcp = listen::into_tokio(tcp.0)?;
+        let http = Listening {
+            plain: http.0.plain.map(listen::into_tokio).transpose()?,
+            tls: match (http.0.tls, &interface.tls) {
+                (Some(listener), Some(tls)) => Some((listen::into_tokio(listener)?, tls.clone())),
+                _ => None,
+            },
+        };
+        let tcp = connection::accept_nsqds(tcp, interface, closed.clone());
+        let http = http::serve(http, context, closed);
+        Ok(Serving {
+            addresses,
+            closing,
+            tcp: tokio::spawn(tcp),
+            http: tokio::spawn(http),
+        })
+    }
+
+    /// Resolves when one of the servers ends by itself, which is a bug.
+    async fn ended(&mut self) -> &'static str {
+        tokio::select! {
+            _ = &mut self.tcp => "the V1 server",
+            _ = &mut self.http => "the HTTP server",
+        }
+    }
+
+    /// Stops both servers, and closes their connections.
+    async fn stop(self) {
+        for (what, address) in self.addresses {
+            tracing::info!("{what}: closing {address}");
+        }
+        self.closing.send_replace(true);
+        let both = async {
+            for task in [self.tcp, self.http] {
+                // A task that `ended` has polled to completion must not be polled again.
+                if !task.is_finished() {
+                    let _ = task.await;
+                }
+            }
+        };
+        if tokio::time::timeout(DRAIN, both).await.is_err() {
+            tracing::debug!("some connections did not close in time");
+        }
+    }
+}
+
+/// The listeners of a member.
+struct Listeners {
+    tcp: TcpListener,
+    /// Plain HTTP, HTTPS or both.
+    http: HttpListeners,
+    /// `None` for a cluster of one without `--peer-address`. Several nsqlookupds can share a host,
+    /// so their replacements must not all use the same additional port.
+    peers: Option<TcpListener>,
+    data_path: DataPath,
+}
+
+/// The listeners of the HTTP interface, of which there is at least one.
+struct HttpListeners {
+    plain: Option<TcpListener>,
+    tls: Option<TcpListener>,
+}
+
+impl HttpListeners {
+    /// The port that the answer to IDENTIFY reports.
+    fn port(&self) -> Result<u16> {
+        let listener = self.plain.as_ref().or(self.tls.as_ref());
+        listener.map_or(Ok(0), |listener| Ok(address(listener)?.port()))
+    }
+}
+
+/// Default address for the peer interface.
+const PEERS: &str = "0.0.0.0:4162";
+
+impl Listeners {
+    fn bind(config: &Config) -> Result<Listeners> {
+        let bind = |address: Option<&str>| address.map(listen::bind).transpose();
+        let tcp = listen::bind(&config.tcp_address)?;
+        let http = HttpListeners {
+            plain: bind(config.http_address())?,
+            tls: bind(config.https_address())?,
+        };
+        let data_path = DataPath::choose(config, address(&tcp)?.port());
+        let is_alone = || {
+            let alone = raftlookupd_raft::is_alone(&data_path.first);
+            alone.map_err(|error| explain(Error::Start(error), &data_path.first))
+        };
+        let peers = match (&config.peer_address, &config.initial_cluster) {
+            (Some(address), _) => Some(listen::bind(address)?),
+            (None, None) if is_alone()? => None,
+            (None, _) => Some(listen::bind(PEERS)?),
+        };
+        Ok(Listeners {
+            tcp,
+            http,
+            peers,
+            data_path,
+        })
+    }
+}
+
+/// Returns the actual address of a listener, whose port may have been chosen by the system.
+fn address(listener: &TcpListener) -> Result<SocketAddr> {
+    listener.local_addr().map_err(|source| Error::System {
+        action: "ask for the address of a listener",
+        source,
     })
 }

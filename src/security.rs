@@ -2,13 +2,9 @@
 //! their files change.
 //!
 //! - `watched`: values read from files, which are read again when the files change.
-//! - `certificates`: parses the files. PURE.
-//! - `tls`: creates rustls' settings from them, accepts handshakes, and words their errors.
-//! - `peers`: TLS between members.
-//! - `socket`: a client's connection with or without TLS.
+//! - `tls`: parses certificates, creates rustls' settings from them, accepts handshakes, and words their errors.
+//! - `socket`: the connections of clients and members.
 
-pub(crate) mod certificates;
-mod peers;
 pub(crate) mod socket;
 pub(crate) mod tls;
 mod watched;
@@ -22,8 +18,7 @@ use crate::config::{Config, TlsFiles};
 use crate::error::Result;
 use crate::metrics::Metrics;
 use crate::toml_text::decode;
-use peers::Peers;
-use socket::Clients;
+use socket::{Clients, Peers};
 use watched::{Check, Loaded, Watched};
 
 /// How the interfaces of a member are protected.

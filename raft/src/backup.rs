@@ -11,7 +11,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use raftlookupd_storage::backup::{Origin, header};
-use raftlookupd_storage::new_file::NewFile;
+use raftlookupd_storage::disk::fs::NewFile;
 use raftlookupd_storage::registry::values::UnixMillis;
 use raftlookupd_storage::snapshots::SnapshotFiles;
 

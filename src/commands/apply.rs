@@ -16,10 +16,9 @@ use raftlookupd_raft::storage::registry::values::Listed;
 use serde_json::{Value, json};
 
 use crate::api::{PinnedName, PinnedNames};
-use crate::commands::endpoints::{ClusterClient, parse};
+use crate::commands::endpoints::{ClusterClient, Target, parse};
+use crate::commands::http_client::each;
 use crate::commands::output::{note, print};
-use crate::commands::parallel::each;
-use crate::commands::target::Target;
 use crate::durations::parse_duration;
 use crate::error::{Failed, FailureKind};
 use file::Declaration;

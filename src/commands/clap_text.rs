@@ -6,7 +6,7 @@ use clap::error::ErrorKind;
 use clap::{Command, Parser};
 
 use crate::error::{Error, Result};
-use crate::nsqd::protocol::names::is_valid_name;
+use crate::nsqd::protocol::command::is_valid_name;
 
 /// What the words after a command request.
 #[derive(Debug)]

@@ -2,20 +2,23 @@
 //!
 //! It uses the HTTP interface of the first endpoint that responds; that member forwards changes to
 //! the leader. Exit statuses distinguish the kinds of failures, so that scripts need not parse
-//! text. `verbs` does what the flags say, and `show` prints the results.
+//! text. `show` prints the results.
 
 mod show;
-mod verbs;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::{Parser, Subcommand};
+use raftlookupd_raft::health::SILENT;
+use serde_json::{Value, json};
 
-use crate::commands::target::Target;
+use crate::api::{Member, Members, Nsqds};
+use crate::commands::endpoints::{ClusterClient, Target, parse};
+use crate::commands::output::{Output, note, print};
 use crate::config::{check_host_port, parse_name};
 use crate::durations::parse_duration;
+use crate::error::{Failed, FailureKind};
 pub(in crate::commands) use show::status;
-pub use verbs::run;
 
 /// Shows and changes the members of a cluster
 #[derive(Debug, Parser)]
@@ -113,6 +116,334 @@ pub(super) struct Wait {
 
 fn host_port(text: &str) -> std::result::Result<String, String> {
     check_host_port(text).map(|()| text.into())
+}
+
+/// Interval between checks of a joining member.
+const LOOK: Duration = Duration::from_millis(250);
+
+/// A leader is elected within this time, if there can be one.
+const ELECTION: Duration = Duration::from_secs(5);
+
+/// An announced member that is not listed for this long was removed. The responding member may lag
+/// behind, in particular the new member itself, which learns of its announcement from the log.
+const GONE: Duration = Duration::from_secs(10);
+
+/// Runs a verb. Results go to standard output, progress to standard error.
+///
+/// # Errors
+/// [`Failed`].
+pub async fn run(cluster: Cluster) -> Result<(), Failed> {
+    let client = cluster.target.client()?;
+    let output = cluster.target.output;
+    match cluster.verb {
+        Verb::Status => status(&client, output).await,
+        Verb::Members => {
+            let answer = client.get("/cluster/members").await?;
+            let members = Members::parse(&answer)?;
+            if members.leader.is_none() {
+                note("there is no leader with a quorum: this is what one member knows");
+            }
+            print(output, &answer, &members.table());
+            Ok(())
+        }
+        Verb::Add {
+            name,
+            address,
+            wait,
+        } => add(&client, output, &name, &address, &wait).await,
+        Verb::Remove { member, force } => remove(&client, output, &member, force).await,
+        Verb::Replace {
+            member,
+            name,
+            address,
+            timeout,
+        } => {
+            let newcomer = Newcomer {
+                name: &name,
+                address: &address,
+                timeout,
+            };
+            replace(&client, output, &member, &newcomer).await
+        }
+        Verb::Move { member, address } => {
+            let arguments = [("name", &*member), ("address", &*address)];
+            let done = client.post("/cluster/move", &arguments).await?;
+            let text = format!("{}: new address {address}\n", named(&done));
+            print(output, &done, &text);
+            point_to_nsqds(&client, "update --replace").await;
+            Ok(())
+        }
+        Verb::TransferLeader { to } => {
+            let arguments: Vec<_> = to.iter().map(|to| ("to", to.as_str())).collect();
+            let done = client.post("/cluster/transfer-leader", &arguments).await?;
+            print(output, &done, &format!("{} is the leader\n", named(&done)));
+            Ok(())
+        }
+    }
+}
+
+async fn add(
+    client: &ClusterClient,
+    output: Output,
+    name: &str,
+    address: &str,
+    wait: &Wait,
+) -> Result<(), Failed> {
+    let arguments = [("name", name), ("address", address)];
+    let done = client.post("/cluster/add", &arguments).await?;
+    let start = start_command(client, name, address).await?;
+    let text = format!("{} may join: {start}\n", named(&done));
+    if wait.wait {
+        note(text.trim_end());
+        wait_for_voter(client, name, Since::Announced(id_in(&done)), wait.timeout).await?;
+        print(output, &done, &format!("{} is a voter\n", named(&done)));
+    } else {
+        print(output, &done, &text);
+    }
+    point_to_nsqds(client, "update").await;
+    Ok(())
+}
+
+/// The replacement.
+struct Newcomer<'a> {
+    name: &'a str,
+    address: &'a str,
+    timeout: Duration,
+}
+
+/// Replaces a member. The new member becomes a voter before the old one is removed, so the cluster
+/// never shrinks. With the same name, the leader does both in one step.
+async fn replace(
+    client: &ClusterClient,
+    output: Output,
+    member: &str,
+    newcomer: &Newcomer<'_>,
+) -> Result<(), Failed> {
+    let Newcomer {
+        name,
+        address,
+        timeout,
+    } = *newcomer;
+    let members = led_members(client).await?;
+    let Some(old) = members.find(member).cloned() else {
+        let what = format!("there is no member {member}; see raftlookupd cluster members");
+        return Err(Failed::new(FailureKind::NotFound, what));
+    };
+    let since = if old.name == name {
+        if !falls_silent(client, old.id).await? {
+            let what = format!(
+                "{name} (id {}) is still running: stop it first, or give the new member another \
+                 name",
+                old.id
+            );
+            return Err(Failed::new(FailureKind::Refused, what));
+        }
+        let start = start_command(client, name, address).await?;
+        note(&format!("{name} may join: {start}"));
+        Since::Lost(old.id)
+    } else if let Some(there) = members.find(name)
+        && there.peer_address == address
+        && there.role != "announced"
+    {
+        // It has joined in an earlier attempt, which was interrupted.
+        Since::Announced(there.id)
+    } else {
+        let arguments = [("name", name), ("address", address)];
+        let done = client.post("/cluster/add", &arguments).await?;
+        let start = start_command(client, name, address).await?;
+        note(&format!("{} may join: {start}", named(&done)));
+        Since::Announced(id_in(&done))
+    };
+    let new = wait_for_voter(client, name, since, timeout).await?;
+    let done = json!({
+        "id": new, "name": name, "replaced": { "id": old.id, "name": old.name },
+    });
+    if old.name != name {
+        match take_out(client, &old.id.to_string(), false).await {
+            Err(failed) if failed.kind != FailureKind::NotFound => return Err(failed),
+            Ok(_) | Err(_) => {}
+        }
+    }
+    let text = format!(
+        "{} is a voter and replaces {} (id {})\n",
+        named(&done),
+        old.name,
+        old.id
+    );
+    print(output, &done, &text);
+    if old.name == name {
+        note(&format!(
+            "nsqds reconnect to {name} within half a minute: wait for them before you replace another member"
+        ));
+    }
+    point_to_nsqds(
+        client,
+        "update --replace: run it before you replace another member",
+    )
+    .await;
+    Ok(())
+}
+
+/// The members, if they have a leader. Without one, none can join.
+async fn led_members(client: &ClusterClient) -> Result<Members, Failed> {
+    let begun = Instant::now();
+    loop {
+        let members = Members::parse(&client.get("/cluster/members").await?)?;
+        if members.leader.is_some() {
+            return Ok(members);
+        }
+        if begun.elapsed() > ELECTION {
+            let what = "nothing was changed, since there is no quorum: see raftlookupd status";
+            return Err(Failed::new(FailureKind::NoQuorum, what));
+        }
+        tokio::time::sleep(LOOK).await;
+    }
+}
+
+/// The operator's next step after announcing a member: the command that starts it, with all members.
+async fn start_command(
+    client: &ClusterClient,
+    name: &str,
+    address: &str,
+) -> Result<String, Failed> {
+    let members = Members::parse(&client.get("/cluster/members").await?)?;
+    Ok(format!(
+        "start it with an empty data path, and with the secret and the certificates of the others if \
+         they have any\n\n  {}",
+        members.start_command(name, address)
+    ))
+}
+
+/// Whether a member does not answer. One that has just been stopped still counts as heard for a moment.
+async fn falls_silent(client: &ClusterClient, id: u64) -> Result<bool, Failed> {
+    let begun = Instant::now();
+    loop {
+        let members = Members::parse(&client.get("/cluster/members").await?)?;
+        let member = members.members.iter().find(|member| member.id == id);
+        if !member.is_some_and(Member::is_heard) {
+            return Ok(true);
+        }
+        if begun.elapsed() > SILENT + LOOK {
+            return Ok(false);
+        }
+        tokio::time::sleep(LOOK).await;
+    }
+}
+
+/// Identifies the member to wait for, since an older one of the same name may still be listed.
+#[derive(Debug, Clone, Copy)]
+enum Since {
+    /// The member announced with this id.
+    Announced(u64),
+    /// A member that replaces the lost one with this id.
+    Lost(u64),
+}
+
+/// Shows the progress of a member until it is a voter. Returns its id.
+async fn wait_for_voter(
+    client: &ClusterClient,
+    name: &str,
+    since: Since,
+    timeout: Duration,
+) -> Result<u64, Failed> {
+    let begun = Instant::now();
+    let mut said = String::new();
+    let mut listed = Instant::now();
+    loop {
+        let state = match client.get("/cluster/members").await {
+            Ok(answer) => {
+                let members = Members::parse(&answer)?;
+                let is_led = members.leader.is_some();
+                let (from, is_announced) = match since {
+                    Since::Announced(id) => (id, true),
+                    Since::Lost(id) => (id.saturating_add(1), false),
+                };
+                match members.newest(name, from) {
+                    Some(member) if member.role == "voter" => return Ok(member.id),
+                    Some(member) => {
+                        listed = Instant::now();
+                        progress(member)
+                    }
+                    None if is_announced && listed.elapsed() > GONE => {
+                        let gone = format!("{name} is no longer a member");
+                        return Err(Failed::new(FailureKind::NotFound, gone));
+                    }
+                    None if !is_led => "no member can join until there is a quorum".into(),
+                    None => format!("{name} has not joined yet"),
+                }
+            }
+            // The endpoint may be restarting.
+            Err(failed) => failed.reason,
+        };
+        if state != said {
+            note(&state);
+            said = state;
+        }
+        if begun.elapsed() > timeout {
+            let what = format!("stopped waiting: {said}; it may still join");
+            return Err(Failed::new(FailureKind::Failed, what));
+        }
+        tokio::time::sleep(LOOK).await;
+    }
+}
+
+fn progress(member: &Member) -> String {
+    let name = &member.name;
+    match (&*member.role, member.lag) {
+        ("announced", _) => format!("{name} has not joined yet"),
+        (_, None) => format!("{name} has joined, but has received no entries yet"),
+        (_, Some(0)) => format!("{name} has caught up, and is becoming a voter"),
+        (_, Some(lag)) => format!("{name} is catching up: {lag} entries behind"),
+    }
+}
+
+async fn remove(
+    client: &ClusterClient,
+    output: Output,
+    member: &str,
+    force: bool,
+) -> Result<(), Failed> {
+    let done = take_out(client, member, force).await?;
+    print(output, &done, &format!("{} was removed\n", named(&done)));
+    point_to_nsqds(client, "update --replace").await;
+    Ok(())
+}
+
+/// Says how nsqds learn of a change, if there are any. Each has its own list of members.
+async fn point_to_nsqds(client: &ClusterClient, command: &str) {
+    let answer = client.get("/nsqds").await;
+    let known = answer.and_then(|answer| parse::<Nsqds>(&answer));
+    if known.is_ok_and(|known| !known.nsqds.is_empty()) {
+        note(&format!(
+            "nsqds learn the new addresses from raftlookupd nsqds {command}"
+        ));
+    }
+}
+
+async fn take_out(client: &ClusterClient, member: &str, force: bool) -> Result<Value, Failed> {
+    let before = client.get("/cluster/members").await?;
+    let there = Members::parse(&before)?.find(member).cloned();
+    let force = if force { "true" } else { "false" };
+    let arguments = [("name", member), ("force", force)];
+    match (client.post("/cluster/remove", &arguments).await, there) {
+        // The endpoint itself was removed, and exited before it responded; another endpoint
+        // confirms the removal.
+        (Err(failed), Some(there)) if failed.kind == FailureKind::NotFound => {
+            Ok(json!({ "id": there.id, "name": there.name }))
+        }
+        (done, _) => done,
+    }
+}
+
+/// Returns the node id in the response to a change.
+fn id_in(done: &Value) -> u64 {
+    done["id"].as_u64().unwrap_or_default()
+}
+
+/// Formats a member as `d (id 4)`.
+fn named(done: &Value) -> String {
+    let name = done["name"].as_str().unwrap_or("?");
+    format!("{name} (id {})", done["id"])
 }
 
 #[cfg(test)]

@@ -1,32 +1,37 @@
 //! Runs `raftlookupd dev`: a test cluster on this machine.
 //!
 //! Every member is a separate process, so `kill -9` has the same effect as in production. A
-//! [`TrialCluster`] (pure) determines what to start. `process` starts the members and prints their lines; `story`
-//! observes them, and turns the observations into messages for the user.
+//! [`TrialCluster`] (pure) determines what to start. `story` observes the members,
+//! and turns the observations into messages for the user.
 //!
 //! The members stop when this process ends, even if it is killed: each one reads from a pipe that
 //! only this process holds open. A member that dies is not restarted; instead, the command for it
 //! is printed.
 
 mod plan;
-mod process;
 mod secured;
 mod story;
 
 use std::ffi::OsString;
+use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
+use std::process::{ExitStatus, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
 
 use clap::Parser;
-use tokio::sync::mpsc;
+use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
+use tokio::process::{Child, ChildStdin, Command};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use crate::commands::clap_text::{Request, parse};
 use crate::error::{Error, Result};
 use crate::signals::{stop_when_told, stopped};
+use plan::Place;
 pub use plan::TrialCluster;
-use process::Screen;
 use secured::Secured;
-use story::Story;
+use story::{STATUS_TARGET, Story};
 
 /// Reads the words after `dev`.
 ///
@@ -54,7 +59,7 @@ pub async fn run(plan: TrialCluster) -> Result<()> {
     let started: Result<Vec<_>> = plan
         .members
         .iter()
-        .map(|place| process::start(&plan, place))
+        .map(|place| start(&plan, place))
         .collect();
     let started = started?;
     let pids: Vec<u32> = started.iter().map(|process| process.pid).collect();
@@ -125,6 +130,161 @@ pub(in crate::commands) struct Args {
     /// Flags for every member, such as --log-level=debug
     #[arg(last = true, value_name = "MEMBER FLAGS")]
     pub(super) member_flags: Vec<String>,
+}
+
+/// How long a member may take to stop.
+const STOP: Duration = Duration::from_secs(5);
+
+/// A running member.
+struct Process {
+    pid: u32,
+    child: Child,
+    /// The member stops when this is closed, at the latest by the system when this process ends.
+    stdin: Option<ChildStdin>,
+}
+
+/// Starts a member.
+fn start(plan: &TrialCluster, place: &Place) -> Result<Process> {
+    let mut command = Command::new(&plan.program);
+    for (name, _) in std::env::vars_os() {
+        // These variables are meant for a single member.
+        if name.to_string_lossy().starts_with("RAFTLOOKUPD_") {
+            command.env_remove(name);
+        }
+    }
+    command
+        .args(plan.flags(place))
+        .args(["--log-prefix=", "--stop-on-stdin-eof"])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        // Ctrl-C in this terminal must not reach the members: a second signal would end them
+        // immediately.
+        .process_group(0)
+        .kill_on_drop(true);
+    let mut child = command.spawn().map_err(|source| Error::System {
+        action: "start a member process",
+        source,
+    })?;
+    Ok(Process {
+        pid: child.id().unwrap_or(0),
+        stdin: child.stdin.take(),
+        child,
+    })
+}
+
+impl Process {
+    /// Shows the member's output until it ends, or is stopped because `stop` became true; returns how
+    /// it ended.
+    async fn tend(
+        mut self,
+        index: usize,
+        screen: Screen,
+        mut stop: watch::Receiver<bool>,
+    ) -> (usize, String) {
+        let mut readers = JoinSet::new();
+        if let Some(stdout) = self.child.stdout.take() {
+            readers.spawn(show_lines(stdout, index, screen.clone()));
+        }
+        if let Some(stderr) = self.child.stderr.take() {
+            readers.spawn(show_lines(stderr, index, screen));
+        }
+        let ended = tokio::select! {
+            ended = self.child.wait() => Some(ended),
+            () = stopped(&mut stop) => None,
+        };
+        let ended = match ended {
+            Some(ended) => ended,
+            None => {
+                self.stdin.take();
+                match tokio::time::timeout(STOP, self.child.wait()).await {
+                    Ok(ended) => ended,
+                    Err(_) => match self.child.kill().await {
+                        Ok(()) => self.child.wait().await,
+                        Err(error) => Err(error),
+                    },
+                }
+            }
+        };
+        // Print its last lines before the message about its end.
+        readers.join_all().await;
+        (index, describe(ended))
+    }
+}
+
+fn describe(ended: std::io::Result<ExitStatus>) -> String {
+    use std::os::unix::process::ExitStatusExt;
+    match ended {
+        Ok(status) => match (status.code(), status.signal()) {
+            (Some(code), _) => format!("ended with exit code {code}"),
+            (None, Some(signal)) => format!("was killed by signal {signal}"),
+            (None, None) => format!("ended: {status}"),
+        },
+        Err(error) => format!("cannot be watched: {error}"),
+    }
+}
+
+async fn show_lines(from: impl AsyncRead + Unpin, index: usize, screen: Screen) {
+    let mut from = BufReader::new(from);
+    let mut line = Vec::new();
+    while let Ok(1..) = from.read_until(b'\n', &mut line).await {
+        let text = String::from_utf8_lossy(&line);
+        // Hide log lines about our own status requests.
+        if !text.contains(STATUS_TARGET) {
+            screen.member_line(index, text.trim_end());
+        }
+        line.clear();
+    }
+}
+
+/// Standard output. Cheap to clone.
+#[derive(Clone)]
+struct Screen {
+    names: Arc<Vec<String>>,
+    colours: bool,
+}
+
+impl Screen {
+    fn new(plan: &TrialCluster) -> Screen {
+        let names = plan.members.iter().map(|place| place.name.clone());
+        let wanted = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+        Screen {
+            names: Arc::new(names.collect()),
+            colours: wanted && std::io::stdout().is_terminal(),
+        }
+    }
+
+    /// Prints a member's log line.
+    fn member_line(&self, index: usize, line: &str) {
+        let name = self.names.get(index).map_or("?", String::as_str);
+        // Cyan, yellow, green, magenta, blue.
+        let colour = [36, 33, 32, 35, 34][index % 5];
+        self.write(&format!("{} | {line}\n", self.coloured(name, colour)));
+    }
+
+    /// Prints a message. Only its first line is marked, so that commands on the following lines can
+    /// be copied.
+    fn say(&self, line: &str) {
+        self.write(&format!("{} {line}\n", self.coloured("==>", 1)));
+    }
+
+    /// Prints several lines unchanged.
+    fn block(&self, text: &str) {
+        self.write(&format!("{text}\n"));
+    }
+
+    fn coloured(&self, text: &str, colour: u8) -> String {
+        if self.colours {
+            format!("\u{1b}[{colour}m{text}\u{1b}[0m")
+        } else {
+            text.to_string()
+        }
+    }
+
+    fn write(&self, text: &str) {
+        // A single write, so that lines do not mix. A closed pipe does not stop the cluster.
+        let _ = std::io::stdout().lock().write_all(text.as_bytes());
+    }
 }
 
 #[cfg(test)]

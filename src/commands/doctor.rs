@@ -1,19 +1,34 @@
 //! Runs `raftlookupd doctor`: tries what consumers and new nsqds would do, and says what is wrong.
 //!
-//! - `survey` asks the members, and dials the nsqds.
-//! - `findings` judges what was seen. PURE.
+//! This file asks the members, and dials the nsqds. `findings` (PURE) judges what was seen.
 
 mod findings;
-mod survey;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
 use clap::Parser;
+use hyper::Method;
+use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
+use serde::de::DeserializeOwned;
 use serde_json::json;
+use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout, timeout_at};
 
-use super::output::{note, print};
+use crate::api::{ClusterHealth, ClusterStatus, Explained, ListedNsqd, Nodes, Producer, Topics};
+use crate::commands::address::Address;
 use crate::commands::clap_text::name;
-use crate::commands::target::Target;
+use crate::commands::credentials::authorization;
+use crate::commands::endpoints::Target;
+use crate::commands::http_client::HttpClient;
+use crate::commands::nsqd_client::{STEP, info, is_unusable, resolve};
+use crate::commands::output::{note, print};
 use crate::error::{Failed, FailureKind};
-use findings::{Finding, Seen, judge};
+use findings::{Finding, Member, Nsqd, Said, Seen, Visit, judge};
 
 /// Finds out why consumers do not reach nsqds, or nsqds their lookupds
 ///
@@ -44,8 +59,8 @@ pub struct Doctor {
 /// # Errors
 /// [`Failed`] if no member answers, or if anything is wrong.
 pub async fn run(doctor: Doctor) -> std::result::Result<(), Failed> {
-    let mut seen = survey::survey(&doctor.target, doctor.topic.as_deref()).await?;
-    survey::visit_all(&mut seen.nsqds).await;
+    let mut seen = survey(&doctor.target, doctor.topic.as_deref()).await?;
+    visit_all(&mut seen.nsqds).await;
     let found = judge(&seen);
     let checked = checked(&seen);
     let answer = json!({ "checked": checked, "findings": found });
@@ -79,4 +94,221 @@ fn checked(seen: &Seen) -> String {
         all => format!("{visited} of {all} nsqds"),
     };
     format!("{members} and {nsqds}")
+}
+
+/// nsqd waits this long for a connection when it asks for channels.
+const CONNECT: Duration = Duration::from_secs(2);
+
+/// nsqd waits this long for the channels.
+const ANSWER: Duration = Duration::from_secs(5);
+
+/// Size limit of an answer, in bytes: the names of very many topics.
+const LONGEST: usize = 64 * 1024 * 1024;
+
+/// The most topics that are explained, to learn where nsqds are connected.
+const EXPLAINED: usize = 100;
+
+/// Asks all endpoints.
+async fn survey(target: &Target, topic: Option<&str>) -> Result<Seen, Failed> {
+    let operator = client(target, authorization(target.token_file.as_deref())?)?;
+    let nsqd = client(target, None)?;
+    let mut members = Vec::new();
+    let mut answering = None;
+    for endpoint in &target.endpoints {
+        let said = ask_member(&operator, &nsqd, endpoint, topic).await;
+        if said.is_ok() {
+            answering = answering.or(Some(endpoint));
+        }
+        members.push(Member {
+            endpoint: endpoint.to_string(),
+            said,
+        });
+    }
+    let silent = members.iter().filter_map(|member| {
+        let reason = member.said.as_ref().err()?;
+        Some(format!("{}: {reason}", member.endpoint))
+    });
+    let silent: Vec<String> = silent.collect();
+    let Some(endpoint) = answering else {
+        return Err(Failed::new(FailureKind::Unreachable, silent.join("; ")));
+    };
+    let registry = ask_registry(&operator, endpoint, topic).await;
+    let (topics, nsqds) = registry.map_err(|reason| {
+        let reason = format!("{endpoint}: {reason}");
+        Failed::new(FailureKind::Unreachable, reason)
+    })?;
+    Ok(Seen {
+        members,
+        topic: topic.map(String::from),
+        topics,
+        nsqds,
+    })
+}
+
+fn client(target: &Target, token: Option<HeaderValue>) -> Result<HttpClient, Failed> {
+    let tls = target.https.tls(&target.endpoints);
+    let tls = tls.map_err(|reason| Failed::new(FailureKind::Failed, reason))?;
+    let mut headers = HeaderMap::new();
+    headers.extend(token.map(|token| (AUTHORIZATION, token)));
+    Ok(HttpClient::new(tls, CONNECT, headers))
+}
+
+/// Reads an answer of one member, however stale.
+async fn ask<T: DeserializeOwned>(
+    http: &HttpClient,
+    endpoint: &Address,
+    path: &str,
+    arguments: &[(&str, &str)],
+) -> Result<T, String> {
+    let url = endpoint.url(path, arguments);
+    let answer = http.ask(&Method::GET, &url, |_| LONGEST, ANSWER).await?;
+    let status = answer.status.as_u16();
+    serde_json::from_slice(&answer.body).map_err(|_| match status {
+        200 => format!("{path} is not that of a raftlookupd"),
+        _ => format!("{path} was answered {status}"),
+    })
+}
+
+async fn ask_member(
+    operator: &HttpClient,
+    nsqd: &HttpClient,
+    endpoint: &Address,
+    topic: Option<&str>,
+) -> Result<Said, String> {
+    let status: ClusterStatus = ask(operator, endpoint, "/cluster/status", &[]).await?;
+    let health: ClusterHealth = ask(operator, endpoint, "/cluster/health", &[]).await?;
+    let url = endpoint.url("/channels", &[("topic", topic.unwrap_or("doctor"))]);
+    let channels = nsqd.ask(&Method::GET, &url, |_| LONGEST, ANSWER).await;
+    let refused = match channels {
+        Ok(answer) if answer.status.is_success() => None,
+        Ok(answer) => Some(format!("it answers {}", answer.status.as_u16())),
+        Err(reason) => Some(reason.into()),
+    };
+    Ok(Said {
+        name: status.name,
+        cluster_id: status.cluster_id,
+        members: status.members.len(),
+        applied_index: status.applied_index,
+        state_hash: status.state_hash,
+        complaints: health.complaints,
+        channels: refused,
+    })
+}
+
+/// Returns all topics, and the listed nsqds: those of one topic, or all.
+async fn ask_registry(
+    http: &HttpClient,
+    endpoint: &Address,
+    topic: Option<&str>,
+) -> Result<(Vec<String>, Vec<Nsqd>), String> {
+    let topics: Topics = ask(http, endpoint, "/topics", &[]).await?;
+    let nodes: Nodes = ask(http, endpoint, "/nodes", &[]).await?;
+    let of_topic =
+        |node: &ListedNsqd| topic.is_none_or(|topic| node.topics.iter().any(|name| name == topic));
+    let nodes: Vec<ListedNsqd> = nodes.producers.into_iter().filter(of_topic).collect();
+    let mut connections = ask_connections(http, endpoint, topic, &nodes).await?;
+    let nsqds = nodes.into_iter().map(|ListedNsqd { producer, .. }| Nsqd {
+        connected: connections.remove(&key(&producer)).unwrap_or_default(),
+        tcp_port: port(producer.tcp_port),
+        http_port: port(producer.http_port),
+        host: producer.broadcast_address,
+        visit: None,
+    });
+    Ok((topics.topics, nsqds.collect()))
+}
+
+fn key(producer: &Producer) -> (String, i64) {
+    (producer.broadcast_address.clone(), producer.tcp_port)
+}
+
+/// An nsqd can announce any number. Nothing listens on port 0.
+fn port(announced: i64) -> u16 {
+    announced.try_into().unwrap_or_default()
+}
+
+/// For each nsqd, the members that have a connection from it, and from where. Nothing for those whose topics
+/// are not among the explained ones.
+async fn ask_connections(
+    http: &HttpClient,
+    endpoint: &Address,
+    topic: Option<&str>,
+    nodes: &[ListedNsqd],
+) -> Result<BTreeMap<(String, i64), BTreeMap<String, String>>, String> {
+    let mut known = BTreeMap::new();
+    let mut explained = BTreeSet::new();
+    for node in nodes {
+        let Some(of) = topic.or(node.topics.first().map(String::as_str)) else {
+            continue;
+        };
+        let is_done = known.contains_key(&key(&node.producer)) || explained.contains(of);
+        if is_done || explained.len() == EXPLAINED {
+            continue;
+        }
+        explained.insert(of.to_string());
+        let answer: Explained = ask(http, endpoint, "/explain", &[("topic", of)]).await?;
+        for producer in answer.producers {
+            let members = producer.members.into_iter();
+            let members = members.filter(|one| one.hidden.as_deref() != Some("member_removed"));
+            let connected = members.filter_map(|member| {
+                let (host, _) = member.remote_address.rsplit_once(':')?;
+                Some((member.name, host.to_string()))
+            });
+            let key = (producer.broadcast_address, producer.tcp_port);
+            known.insert(key, connected.collect());
+        }
+    }
+    Ok(known)
+}
+
+/// The most nsqds that are dialled at the same time.
+const AT_ONCE: usize = 16;
+
+/// Deadline for all nsqds together. Those that are left are not judged.
+const ALL: Duration = Duration::from_secs(60);
+
+/// Dials all nsqds, some at a time.
+async fn visit_all(nsqds: &mut [Nsqd]) {
+    let places = Arc::new(Semaphore::new(AT_ONCE));
+    let end = Instant::now() + ALL;
+    let mut visits = JoinSet::new();
+    for (number, nsqd) in nsqds.iter().cloned().enumerate() {
+        let places = places.clone();
+        visits.spawn(async move {
+            let _place = places.acquire_owned().await;
+            (number, visit(&nsqd).await)
+        });
+    }
+    while let Ok(Some(Ok((number, met)))) = timeout_at(end, visits.join_next()).await {
+        if let Some(nsqd) = nsqds.get_mut(number) {
+            nsqd.visit = Some(met);
+        }
+    }
+}
+
+async fn visit(nsqd: &Nsqd) -> Visit {
+    let address = match resolve(&nsqd.host, nsqd.tcp_port).await {
+        Ok(address) => address,
+        Err(reason) => return Visit::Unknown(reason),
+    };
+    if is_unusable(address.ip()) {
+        return Visit::Unusable(address.ip().to_string());
+    }
+    match timeout(STEP, TcpStream::connect(address)).await {
+        Ok(Ok(_)) => {}
+        Ok(Err(error)) => return Visit::Unreachable(error.to_string()),
+        Err(_) => return Visit::Unreachable("no connection within 2s".into()),
+    }
+    match info(SocketAddr::new(address.ip(), nsqd.http_port)).await {
+        Ok(info) if info.broadcast_address == nsqd.host && info.tcp_port == nsqd.tcp_port => {
+            Visit::Met
+        }
+        Ok(info) => {
+            let port = info.tcp_port;
+            let (version, host) = (info.version, info.broadcast_address);
+            Visit::Other(format!(
+                "another nsqd {version}, which announces {host}:{port}"
+            ))
+        }
+        Err(reason) => Visit::Silent(reason),
+    }
 }

@@ -1,9 +1,8 @@
 //! Runs `raftlookupd import` and `raftlookupd diff`, which help to migrate from nsqlookupd to a
 //! cluster.
 //!
-//! Both read what the sources and the cluster list (`lookupd` sends requests, `fetch` combines the
-//! responses in an `Inventory`) and compare it (`difference`, pure). `diff` prints the outcome;
-//! `import` creates in the cluster what only the sources have (`plan`, pure). Everything uses the
+//! Both `fetch` what the sources and the cluster list, as an `inventory` of each side. `diff` prints how they differ;
+//! `import` creates in the cluster what only the sources have. Everything uses the
 //! public HTTP interface, so each side can be an nsqlookupd or a member.
 //!
 //! # Invariants
@@ -14,18 +13,17 @@
 
 mod args;
 mod diff;
-mod difference;
 mod fetch;
 mod import;
 mod inventory;
-mod lookupd;
-mod plan;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::commands::address::Address;
-use crate::commands::target::Target;
+use crate::commands::endpoints::Target;
 use crate::error::{Error, Failed, FailureKind, Result};
+pub use args::{Diff, Import, Migrate, read};
+pub use diff::Ended;
 
 /// The topics and channels that last longer than their nsqds, at these nsqlookupds or else in the cluster.
 pub(in crate::commands) async fn durable_names(
@@ -39,9 +37,6 @@ pub(in crate::commands) async fn durable_names(
     })?;
     Ok(inventory.durable_names())
 }
-
-pub use args::{Diff, Import, Migrate, read};
-pub use diff::Ended;
 
 /// Runs `import` or `diff`. Results go to standard output, everything else to standard error.
 ///

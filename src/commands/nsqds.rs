@@ -19,11 +19,10 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::api::{self, RegisteredNsqd};
-use crate::commands::endpoints::{ClusterClient, parse};
+use crate::commands::endpoints::{ClusterClient, Target, parse};
+use crate::commands::http_client::each;
 use crate::commands::nsqd_client::{STEP, info, is_unusable, lookupds, resolve, set_lookupds};
 use crate::commands::output::{Output, align, note, print};
-use crate::commands::parallel::each;
-use crate::commands::target::Target;
 use crate::config::{join_host_port, split_host_port};
 use crate::error::{Failed, FailureKind};
 use plan::{Change, Entry, Members, Nsqd, Wish, plan};
@@ -48,7 +47,7 @@ Examples:
   raftlookupd nsqds update          what would change
   raftlookupd nsqds update --yes    after a member was added"
 )]
-pub struct Nsqds {
+pub struct NsqdsCommand {
     #[command(flatten)]
     target: Target,
     #[command(subcommand)]
@@ -88,7 +87,7 @@ struct Update {
 ///
 /// # Errors
 /// [`Failed`].
-pub async fn run(nsqds: Nsqds) -> Result<(), Failed> {
+pub async fn run(nsqds: NsqdsCommand) -> Result<(), Failed> {
     let client = nsqds.target.client()?;
     let output = nsqds.target.output;
     match nsqds.verb {

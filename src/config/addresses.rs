@@ -1,8 +1,10 @@
-//! Splits, joins and checks addresses of the form `host:port`, and lists of them: `--initial-cluster
-//! a=host1:4162,b=host2:4162`, as in etcd.
+//! Parses the addresses in settings: `host:port`, the members of `--initial-cluster`, and which networks may announce
+//! which nsqds. PURE.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
+
+use raftlookupd_raft::Networks;
 
 /// Splits at the last colon, and removes the brackets around an IPv6 host.
 pub(crate) fn split_host_port(address: &str) -> Result<(&str, &str), &'static str> {
@@ -87,6 +89,81 @@ pub(crate) fn parse_name(text: &str) -> Result<String, String> {
         return Err("a name must not be empty, nor contain a comma, = or white space".into());
     }
     Ok(text.into())
+}
+
+/// Pairs of a network, and of addresses that nsqds there may announce.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Announcements(Vec<(Networks, Pattern)>);
+
+/// Some broadcast addresses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Pattern {
+    /// All IP addresses in a network.
+    Network(Networks),
+    /// All host names that end with this, from a dot on.
+    Suffix(String),
+    /// One host name.
+    Host(String),
+}
+
+impl Announcements {
+    /// Parses a list such as `10.1.0.0/16=10.1.0.0/16,10.1.0.0/16=*.dc1.example.com`.
+    pub(super) fn parse(text: &str) -> Result<Announcements, String> {
+        let entries = text.split(',').map(|entry| {
+            let (network, address) = entry.trim().split_once('=').ok_or_else(|| {
+                format!("{entry:?} must be NETWORK=ADDRESS, like 10.1.0.0/16=*.dc1.example.com")
+            })?;
+            let networks = Networks::parse(network)?;
+            Ok((networks, Pattern::parse(address)?))
+        });
+        entries.collect::<Result<_, String>>().map(Announcements)
+    }
+
+    /// Whether an nsqd that connects from `client` may announce this address.
+    pub fn allow(&self, client: IpAddr, announced: &str) -> bool {
+        let mut entries = self.0.iter();
+        entries.any(|(networks, pattern)| networks.contains(client) && pattern.matches(announced))
+    }
+}
+
+impl Pattern {
+    fn parse(text: &str) -> Result<Pattern, String> {
+        let text = text.to_ascii_lowercase();
+        if let Ok(network) = Networks::parse(&text) {
+            return Ok(Pattern::Network(network));
+        }
+        let (is_suffix, name) = match text.strip_prefix('*') {
+            Some(rest) => (true, rest),
+            None => (false, &*text),
+        };
+        if !is_host_name(name) || is_suffix && !name.starts_with('.') {
+            return Err(format!(
+                "{text:?} must be a host name, *.domain, a network or an address"
+            ));
+        }
+        Ok(match is_suffix {
+            true => Pattern::Suffix(name.into()),
+            false => Pattern::Host(name.into()),
+        })
+    }
+
+    fn matches(&self, announced: &str) -> bool {
+        match self {
+            Pattern::Network(networks) => announced.parse().is_ok_and(|ip| networks.contains(ip)),
+            Pattern::Suffix(suffix) => {
+                let announced = announced.to_ascii_lowercase();
+                let host = announced.strip_suffix(&**suffix);
+                // Others build URLs from it, where `evil.org/.example.com` is evil.org.
+                host.is_some_and(is_host_name)
+            }
+            Pattern::Host(host) => announced.eq_ignore_ascii_case(host),
+        }
+    }
+}
+
+fn is_host_name(text: &str) -> bool {
+    let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    !text.is_empty() && text.chars().all(is_valid)
 }
 
 #[cfg(test)]
@@ -188,6 +265,47 @@ mod tests {
         ] {
             let error = parse_initial_cluster(text).expect_err(text);
             assert!(error.contains(said), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn announced_addresses() {
+        let list = "10.1.0.0/16=10.1.0.0/16,10.1.0.0/16=*.dc1.example.com,10.2.0.7=nsqd7";
+        let list = Announcements::parse(list).unwrap();
+        for (client, announced, expected) in [
+            ("10.1.0.1", "10.1.9.9", true),
+            ("10.1.0.1", "::ffff:10.1.9.9", true),
+            ("10.1.0.1", "10.2.9.9", false),
+            ("10.1.0.1", "h1.DC1.example.com", true),
+            ("10.1.0.1", "dc1.example.com", false),
+            ("10.1.0.1", "h1.dc1.example.com.evil.org", false),
+            ("10.1.0.1", ".dc1.example.com", false),
+            ("10.1.0.1", "evil.org/.dc1.example.com", false),
+            ("10.1.0.1", "u@evil.org?.dc1.example.com", false),
+            ("10.1.0.1", "h1\n.dc1.example.com", false),
+            ("10.1.0.1", "nsqd7", false),
+            ("10.2.0.7", "NSQD7", true),
+            ("::ffff:10.2.0.7", "nsqd7", true),
+            ("10.2.0.8", "nsqd7", false),
+            ("10.3.0.1", "10.1.9.9", false),
+        ] {
+            let found = list.allow(client.parse().unwrap(), announced);
+            assert_eq!(found, expected, "{announced} from {client}");
+        }
+    }
+
+    #[test]
+    fn invalid_lists() {
+        for (text, reason) in [
+            ("", "must be NETWORK=ADDRESS"),
+            ("10.1.0.0/16", "must be NETWORK=ADDRESS"),
+            ("host=host", "must be a network like"),
+            ("10.1.0.0/16=", "must be a host name"),
+            ("10.1.0.0/16=*example.com", "must be a host name"),
+            ("10.1.0.0/16=a b", "must be a host name"),
+        ] {
+            let said = Announcements::parse(text).unwrap_err();
+            assert!(said.contains(reason), "{text}: {said}");
         }
     }
 }

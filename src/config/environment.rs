@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
-use super::canonical::{canonical, environment_name};
-use super::flags::{declared, type_name};
+use crate::config::flags::{canonical, declared, environment_name, type_name};
 use crate::error::{Error, Result};
 use crate::suggestion::closest;
 

@@ -5,8 +5,7 @@ use std::path::Path;
 use clap::Arg;
 use toml::{Table, Value};
 
-use super::canonical::{canonical, key};
-use super::flags::{declared, type_name};
+use crate::config::flags::{canonical, declared, key, type_name};
 use crate::error::{Error, Result};
 use crate::suggestion::closest;
 use crate::toml_text::{decode, explain};
@@ -124,7 +123,7 @@ fn unknown(found: &str, flags: &[&Arg]) -> String {
 mod tests {
     use super::*;
     use crate::config::Config;
-    use crate::config::canonical::Source;
+    use crate::config::flags::Source;
 
     fn parse(text: &str) -> Result<File> {
         let folder = tempfile::tempdir().unwrap();

@@ -1,12 +1,13 @@
-//! Parses the command line by the rules of Go's flag package, like nsqlookupd.
+//! Parses the command line by the rules of Go's flag package, like nsqlookupd, and prints the usage text in its format.
 //!
 //! One dash or two; `-flag=value` or `-flag value`; a switch takes a value only after `=`;
 //! everything from the first word that is not a flag, or after `--`, is ignored.
 
 use std::ffi::OsString;
 
-use super::canonical::canonical;
-use super::flags::{declared, type_name};
+use clap::Arg;
+
+use crate::config::flags::{OWN, UPSTREAM, canonical, declared, type_name};
 use crate::error::{Error, Result};
 
 /// What a command line requests.
@@ -94,9 +95,96 @@ fn text(word: OsString) -> Result<String> {
         .map_err(|word| Error::Usage(format!("{word:?} is not valid UTF-8")))
 }
 
+/// The column widths of raftlookupd's own flags and their help.
+const COLUMNS: (usize, usize) = (36, 60);
+
+/// Returns the text of `--help`.
+pub fn usage() -> String {
+    let flags = declared();
+    let under = |heading| {
+        flags
+            .iter()
+            .filter(move |flag| flag.get_help_heading() == Some(heading))
+    };
+    let upstream: String = under(UPSTREAM).map(as_go_prints).collect();
+    let own: String = under(OWN).map(in_columns).collect();
+    format!(
+        "Usage of raftlookupd:\n\
+         \x20 raftlookupd [flags]         run a member; without --initial-cluster, a cluster of one\n\
+         \x20 raftlookupd status          show members, registry size and problems\n\
+         \x20 raftlookupd lookup TOPIC    show a topic's nsqds; also: topics, channels TOPIC, nodes\n\
+         \x20 raftlookupd watch TOPIC     print each change of a topic's nsqds and channels\n\
+         \x20 raftlookupd explain TOPIC   explain why nsqds are listed or hidden; also: tombstone\n\
+         \x20 raftlookupd events          show what changed, when, and who caused it\n\
+         \x20 raftlookupd topic VERB      create, delete or pin a topic; also: channel VERB, idle\n\
+         \x20 raftlookupd cluster VERB    show and change the members of a cluster\n\
+         \x20 raftlookupd apply FILE      declare topics and channels before their first message\n\
+         \x20 raftlookupd nsqds           show the members that nsqds use, and give them others\n\
+         \x20 raftlookupd doctor          find out why consumers do not reach nsqds\n\
+         \x20 raftlookupd health          check whether a member is ready, for health checks\n\
+         \x20 raftlookupd dev [flags]     run a test cluster on this machine\n\
+         \x20 raftlookupd import [flags]  copy topics and channels from running nsqlookupds\n\
+         \x20 raftlookupd diff [flags]    compare running nsqlookupds with a cluster\n\
+         \x20 raftlookupd backup FILE     save a cluster's registry to a file\n\
+         \x20 raftlookupd restore FILE    restore a backup into a new cluster\n\
+         \x20 raftlookupd recover [flags] inspect data paths; recover from a lost quorum\n\
+         \x20 raftlookupd token NAME      make a token for HTTP clients, for --auth-file\n\
+         \x20 raftlookupd completion SHELL\n\
+         \x20                             print shell completions; also: man FOLDER\n\
+         \x20 raftlookupd help [command]  show this text, or the flags of a command\n\
+         \x20 raftlookupd version         show the versions\n\n\
+         nsqlookupd's flags, with one dash or two:\n{upstream}\n\
+         raftlookupd's own flags:\n{own}\n\
+         Each flag can also be set by an environment variable (--data-path: RAFTLOOKUPD_DATA_PATH) or\n\
+         a key in the config file (data_path). Flags take precedence over the environment, and the\n\
+         environment over the file.\n"
+    )
+}
+
+fn as_go_prints(flag: &Arg) -> String {
+    let kind = match type_name(flag) {
+        "bool" => String::new(),
+        kind => format!(" {kind}"),
+    };
+    format!("  -{}{kind}\n    \t{}\n", name(flag), help(flag))
+}
+
+fn in_columns(flag: &Arg) -> String {
+    let (left, right) = COLUMNS;
+    let mut rows = vec![String::new()];
+    for word in help(flag).split(' ') {
+        match rows.last_mut() {
+            Some(row) if row.is_empty() => row.push_str(word),
+            Some(row) if row.len() + 1 + word.len() <= right => *row += &format!(" {word}"),
+            _ => rows.push(word.to_string()),
+        }
+    }
+    let flag_and_type = format!("--{} {}", name(flag), type_name(flag));
+    let firsts = std::iter::once(flag_and_type.as_str()).chain(std::iter::repeat(""));
+    let rows = firsts.zip(rows);
+    rows.map(|(first, row)| format!("  {first:<left$} {row}\n"))
+        .collect()
+}
+
+fn name(flag: &Arg) -> &str {
+    flag.get_long().unwrap_or_default()
+}
+
+fn help(flag: &Arg) -> String {
+    let help = flag.get_help().map(ToString::to_string);
+    let help = help.unwrap_or_default();
+    match (flag.get_default_values(), type_name(flag)) {
+        ([default], "string") => format!("{help} (default {default:?})"),
+        ([default], _) => format!("{help} (default {})", default.display()),
+        _ => help,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::Config;
+    use crate::config::flags::{Source, canonical};
 
     fn read_words(words: &[&str]) -> Result<CommandLine> {
         read(words.iter().map(OsString::from))
@@ -185,5 +273,37 @@ mod tests {
         ] {
             assert_eq!(read_words(words).unwrap_err().to_string(), text);
         }
+    }
+
+    #[test]
+    fn nsqlookupds_flags_have_gos_format() {
+        let usage = usage();
+        assert!(usage.starts_with("Usage of "), "{usage}");
+        for text in [
+            "  -config string\n    \tpath to config file\n",
+            "  -tombstone-lifetime duration\n    \tduration of time a producer will remain tombstoned if registration remains (default 45s)\n",
+            "  -verbose\n    \t[deprecated] has no effect, use --log-level\n",
+            "  --data-path string ",
+        ] {
+            assert!(usage.contains(text), "{text:?} is not in {usage}");
+        }
+        assert!(!usage.contains("stdin"), "{usage}");
+    }
+
+    /// The timing has no declared defaults, since each of its two flags follows from the other.
+    #[test]
+    fn the_documented_defaults_are_right() {
+        let told: Vec<String> = declared()
+            .iter()
+            .filter_map(|flag| {
+                let help = help(flag);
+                let (_, default) = help.rsplit_once("(default ")?;
+                let default = default.strip_suffix(')')?.trim_matches('"');
+                (!default.starts_with("to ")).then(|| canonical(name(flag), default))
+            })
+            .collect();
+        assert!(told.len() > 8, "{told:?}");
+        let parsed = |settings| Config::parse_canonical(settings, Source::CommandLine).unwrap();
+        assert_eq!(parsed(&told).timing(), parsed(&[]).timing());
     }
 }

@@ -4,9 +4,8 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::addresses::{join_host_port, parse_name};
-use super::canonical::Source;
-use super::flags::{ClientAuthPolicy, Config};
+use crate::config::addresses::{join_host_port, parse_name};
+use crate::config::flags::{ClientAuthPolicy, Config, Source};
 use crate::durations::format_duration;
 use crate::error::{Error, Result};
 use crate::logging::LogSettings;

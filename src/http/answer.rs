@@ -1,6 +1,7 @@
 //! Builds HTTP responses with nsqlookupd's statuses, headers and bodies.
 
 use std::borrow::Cow;
+use std::fmt;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
@@ -9,11 +10,10 @@ use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use http_body_util::BodyExt;
 use serde::Serialize;
+use xxhash_rust::xxh3::Xxh3;
 
 use crate::api::ErrorMessage;
-use crate::http::backup_body::BackupBody;
 use crate::http::error::HttpError;
-use crate::http::index::Index;
 use crate::http::long_answers::BuiltBody;
 use crate::json;
 use crate::metrics::Format;
@@ -67,8 +67,8 @@ impl Answer {
     }
 
     /// 200 with a backup, as a file.
-    pub(super) fn backup(body: BackupBody) -> Answer {
-        Answer::nsq(StatusCode::OK, Body::new(body))
+    pub(super) fn backup(body: Body) -> Answer {
+        Answer::nsq(StatusCode::OK, body)
             .with(header::CONTENT_TYPE, BYTES)
             .with(header::X_CONTENT_TYPE_OPTIONS, NO_SNIFF)
     }
@@ -284,6 +284,59 @@ impl From<HttpError> for Answer {
                 answer.with(header::RETRY_AFTER, HeaderValue::from_static("1"))
             }
             _ => answer,
+        }
+    }
+}
+
+/// The index of an answer: a hash of its body. It is the same at every member, and after a restart,
+/// as long as the answer is the same.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Index(u64);
+
+impl Index {
+    /// The index of a body in any number of chunks.
+    pub(super) fn of(chunks: &[Bytes]) -> Index {
+        let mut hash = Xxh3::new();
+        for chunk in chunks {
+            hash.update(chunk);
+        }
+        Index(hash.digest())
+    }
+
+    /// Parses what a client sends back; `None` if it is not an index, and so matches no answer.
+    pub(super) fn parse(text: &str) -> Option<Index> {
+        let is_index = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let hash = is_index.then(|| u64::from_str_radix(text, 16));
+        hash?.ok().map(Index)
+    }
+}
+
+impl fmt::Display for Index {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{:016x}", self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_index_depends_on_the_content_only() {
+        let index = |chunks: &[&'static str]| {
+            let chunks = chunks
+                .iter()
+                .map(|chunk| Bytes::from_static(chunk.as_bytes()));
+            Index::of(&chunks.collect::<Vec<_>>())
+        };
+        let whole = index(&["{\"topics\":[]}"]);
+        assert_eq!(index(&["{\"topics\"", ":", "", "[]}"]), whole);
+        assert_ne!(index(&["{\"topics\":[\"a\"]}"]), whole);
+        // Clients keep it across upgrades.
+        assert_eq!(whole.to_string(), "398243393bc4ef61");
+        assert_eq!(Index::parse(&whole.to_string()), Some(whole));
+        for other in ["", "17", "+123456789abcdef", "0123456789abcdefg"] {
+            assert_eq!(Index::parse(other), None, "{other}");
         }
     }
 }

@@ -1,18 +1,22 @@
-//! Puts explanations of the registry into JSON for programs and a sentence for people. PURE.
+//! Puts explanations of the registry, and entries of its history, into JSON for programs and a sentence for people.
+//! PURE.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use raftlookupd_raft::storage::history::{Action, Cause, HistoryEntry, Kind};
 use raftlookupd_raft::storage::registry::db::{
     ExplainedAttachment, Explanation, Hidden, Keeping, Loss, TopicExplanation,
 };
-use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis, is_ephemeral};
+use raftlookupd_raft::storage::registry::values::{
+    MemberId, ProducerId, Requester, UnixMillis, is_ephemeral,
+};
 
 use crate::api::{
     DeletedChannel, ExplainedConnection, ExplainedProducer, ExplainedTopic, FormerProducer,
+    HistoryEvent,
 };
 use crate::durations::{format_duration, millis};
-use crate::http::history::{address_of, by};
 
 /// What an explanation needs to know besides the registry.
 #[derive(Debug, Clone)]
@@ -270,6 +274,141 @@ fn names<'a>(
 /// In whole seconds.
 fn time(millis: u64) -> String {
     format_duration(Duration::from_secs(millis / 1_000))
+}
+
+impl HistoryEvent {
+    /// `name` returns the name of a member.
+    pub(super) fn new(
+        id: u64,
+        entry: HistoryEntry,
+        name: impl Fn(MemberId) -> String,
+    ) -> HistoryEvent {
+        let member = entry.member.map(name);
+        let (by, address) = match &entry.cause {
+            Cause::Client(client) => ("http", client.as_ref().map(|client| &client.address)),
+            Cause::Nsqd(address) => ("nsqd", address.as_ref()),
+            Cause::Member => ("member", None),
+            Cause::Leader => ("leader", None),
+        };
+        let token = match &entry.cause {
+            Cause::Client(Some(client)) => client.token.clone(),
+            _ => None,
+        };
+        HistoryEvent {
+            id,
+            at_ms: entry.at,
+            event: word(entry.action).into(),
+            summary: sentence(&entry, member.as_deref().unwrap_or("a member")),
+            producer: entry.producer.as_ref().map(address_of),
+            topic: entry.topic,
+            channel: entry.channel,
+            member,
+            by: by.into(),
+            address: address.cloned(),
+            token,
+            change: entry.change,
+        }
+    }
+}
+
+fn word(action: Action) -> &'static str {
+    match action {
+        Action::Created => "created",
+        Action::Deleted => "deleted",
+        Action::Tombstoned => "tombstoned",
+        Action::Unregistered => "unregistered",
+        Action::Connected => "connected",
+        Action::Disconnected => "disconnected",
+        Action::Inactive => "inactive",
+        Action::Active => "active",
+        Action::Joined => "joined",
+        Action::Restarted => "restarted",
+        Action::Away => "away",
+        Action::Returned => "returned",
+        Action::Removed => "removed",
+        Action::Expired => "expired",
+        Action::Pinned => "pinned",
+        Action::Unpinned => "unpinned",
+        Action::Administered => "administered",
+        Action::Omitted(_) => "omitted",
+    }
+}
+
+/// `channel billing of orders was deleted by the HTTP client 10.0.0.7:51544`.
+pub(super) fn sentence(entry: &HistoryEntry, member: &str) -> String {
+    let word = word(entry.action);
+    let nsqd = match &entry.producer {
+        Some(producer) => format!("nsqd {}", address_of(producer)),
+        None => "an nsqd".into(),
+    };
+    match entry.action {
+        Action::Expired => {
+            let name = name_of(entry);
+            format!("{name} was removed: it had no nsqd for --registration-retention")
+        }
+        Action::Created
+        | Action::Deleted
+        | Action::Unregistered
+        | Action::Pinned
+        | Action::Unpinned => {
+            let by = by(&entry.cause, entry.producer.as_ref());
+            format!("{} was {word} by {by}", name_of(entry))
+        }
+        Action::Tombstoned => {
+            let topic = entry.topic.as_deref().unwrap_or_default();
+            let by = by(&entry.cause, None);
+            format!("{nsqd} was tombstoned for {topic} by {by}")
+        }
+        Action::Connected => format!("{nsqd} connected to {member}"),
+        Action::Disconnected if entry.cause == Cause::Leader => {
+            format!("{nsqd} did not return, and is unlisted")
+        }
+        Action::Disconnected => format!("{nsqd} disconnected from {member}"),
+        Action::Inactive => format!("{nsqd} stopped sending PINGs to {member}"),
+        Action::Active => format!("{nsqd} sends PINGs to {member} again"),
+        Action::Joined => format!("{member} joined the cluster"),
+        Action::Restarted => format!("{member} restarted"),
+        Action::Away => format!("{member} stopped answering"),
+        Action::Returned => format!("{member} answers again"),
+        Action::Removed => format!("{member} was removed from the cluster"),
+        Action::Administered => {
+            let change = entry.change.as_deref().unwrap_or_default();
+            let by = by(&entry.cause, None);
+            format!("{change} was requested at {member} by {by}")
+        }
+        Action::Omitted(Kind::Admin) => "operators changed more".into(),
+        Action::Omitted(Kind::Nsqd) => "more nsqds connected or disconnected".into(),
+        Action::Omitted(_) => "more topics or channels were created or unregistered".into(),
+    }
+}
+
+fn name_of(entry: &HistoryEntry) -> String {
+    let topic = entry.topic.as_deref().unwrap_or_default();
+    match &entry.channel {
+        Some(channel) => format!("channel {channel} of {topic}"),
+        None => format!("topic {topic}"),
+    }
+}
+
+/// `the HTTP client 10.0.0.7:51544 with the token deploy`.
+pub(super) fn by(cause: &Cause, producer: Option<&ProducerId>) -> String {
+    match (cause, producer) {
+        (Cause::Client(Some(Requester { address, token })), _) => match token {
+            Some(token) => format!("the HTTP client {address} with the token {token}"),
+            None => format!("the HTTP client {address}"),
+        },
+        (Cause::Client(None), _) => "an HTTP client".into(),
+        (Cause::Nsqd(_), Some(producer)) => format!("nsqd {}", address_of(producer)),
+        (Cause::Nsqd(_), None) => "an nsqd".into(),
+        (Cause::Member, _) => "a member".into(),
+        (Cause::Leader, _) => "the leader".into(),
+    }
+}
+
+/// Escaped, since it may be printed on a terminal and an nsqd can give any text as its address.
+pub(super) fn address_of(producer: &ProducerId) -> String {
+    let address = producer.broadcast_address.escape_debug();
+    format!("{address}:{}", producer.tcp_port)
 }
 
 #[cfg(test)]

@@ -6,8 +6,6 @@ pub(super) mod cluster;
 pub(super) mod explain;
 pub(super) mod health;
 pub(super) mod lists;
-pub(super) mod log_level;
 pub(super) mod pprof;
 pub(super) mod status;
 pub(super) mod ui;
-pub(super) mod watch;

@@ -23,9 +23,7 @@ use crate::http::audit::Requester;
 use crate::http::connection::client::ClientSocket;
 use crate::http::context::Shared;
 use crate::http::error::HttpError;
-use crate::http::handlers::{
-    backup, changes, cluster, explain, health, lists, log_level, pprof, status, ui, watch,
-};
+use crate::http::handlers::{backup, changes, cluster, explain, health, lists, pprof, status, ui};
 
 /// Values of `Allow`.
 const GET: &str = "GET, OPTIONS";
@@ -80,7 +78,7 @@ pub(super) fn router(context: Shared) -> (Router, Arc<Paths>) {
         .get("/debug/pprof/profile", DEBUG, pprof::profile)
         .get("/debug/pprof/heap", DEBUG, pprof::heap)
         // Not in nsqlookupd.
-        .get("/watch", READ, watch::watch)
+        .get("/watch", READ, lists::watch)
         .get("/explain", READ, explain::explain)
         .get("/events", READ, explain::events)
         .get("/idle", READ, explain::idle)
@@ -108,8 +106,8 @@ pub(super) fn router(context: Shared) -> (Router, Arc<Paths>) {
         .get_put(
             "/config/log_level",
             DEBUG,
-            log_level::show,
-            log_level::change,
+            status::log_level,
+            status::set_log_level,
         );
     let routes = ui::paths().fold(routes, |routes, path| routes.get(path, OPEN, ui::file));
     let Routes { router, paths, .. } = routes;

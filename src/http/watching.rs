@@ -22,12 +22,11 @@ use tokio::time::Instant;
 
 use crate::accept::Slot;
 use crate::durations::parse_duration;
-use crate::http::answer::{Answer, Complete};
+use crate::http::answer::{Answer, Complete, Index};
 use crate::http::arguments::Arguments;
 use crate::http::connection::client::ClientSocket;
 use crate::http::context::{Context, Shared};
 use crate::http::error::HttpError;
-use crate::http::index::Index;
 use crate::http::pages::Listing;
 use crate::http::read::{BARRIER, RegistryRead};
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use chrono::{DateTime, NaiveDateTime};
 use raftlookupd_raft::storage::backup::Origin;
-use raftlookupd_raft::storage::new_file::UNFINISHED;
+use raftlookupd_raft::storage::disk::fs::UNFINISHED;
 use raftlookupd_raft::{Error, Registry};
 
 use crate::config::BackupSchedule;

@@ -65,13 +65,12 @@
 //! - `commands` of clients, and their `answers`.
 //! - `reconcile` finds the differences of one producer; `batches` proposes them, and handles what was
 //!   applied.
-//! - `ticking`: what happens with time. `departed`: ends that are not recorded yet.
+//! - `ticking`: what happens with time.
 
 mod answers;
 mod batches;
 mod calls;
 mod commands;
-mod departed;
 mod producer;
 mod reconcile;
 mod session;
@@ -81,15 +80,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd_raft::owner::{Departed, GracePeriod};
-use raftlookupd_raft::storage::registry::db::{Inherited, Name};
-use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
-
 pub use calls::{
     CloseReason, CommandReply, Effect, Moment, Now, OwnerCounts, SessionId, Settings, Ticket,
     Verdict,
 };
 use producer::{Fact, Producer, Want};
+use raftlookupd_raft::owner::{Departed, GracePeriod};
+use raftlookupd_raft::storage::registry::db::{Inherited, Name};
+use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 use session::{Channels, Session};
 
 /// Limit of batches that are not applied here yet. A member at the limit is lagging behind.

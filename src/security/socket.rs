@@ -1,4 +1,5 @@
-//! A client's connection, with or without TLS, and how it is accepted.
+//! Wraps connections in TLS: those of clients, if they begin a handshake, and those between members. Both members need
+//! a certificate of their CA, and the one that is dialled must have its address in it.
 
 use std::io;
 use std::pin::Pin;
@@ -6,13 +7,17 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use raftlookupd_raft::{Connecting, Stream, Transport};
 use rustls::ServerConfig;
+use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
+use tokio_rustls::TlsConnector;
 use tokio_rustls::server::TlsStream;
 
-use crate::security::tls::accept;
+use crate::config::split_host_port;
+use crate::security::tls::{PeerTls, accept, explain, explain_later};
 
 /// The first byte of a TLS connection. No V1 client begins with it.
 const HANDSHAKE: u8 = 0x16;
@@ -97,5 +102,90 @@ impl Clients {
     {
         let current = self.0.borrow().clone();
         tokio::time::timeout(DEADLINE, accept(current, stream)).await?
+    }
+}
+
+/// TLS with the current certificate.
+#[derive(Debug)]
+pub(super) struct Peers(watch::Receiver<PeerTls>);
+
+impl Peers {
+    pub(super) fn new(current: watch::Receiver<PeerTls>) -> Self {
+        Peers(current)
+    }
+}
+
+impl Transport for Peers {
+    fn dialled(&self, stream: Box<dyn Stream>, address: &str) -> Connecting {
+        let connector = TlsConnector::from(self.0.borrow().client.clone());
+        let name = name_of(address);
+        Box::pin(async move {
+            let connected = connector.connect(name?, stream).await;
+            Ok(Box::new(Dialled(connected.map_err(explain)?)) as Box<dyn Stream>)
+        })
+    }
+
+    fn accepted(&self, stream: Box<dyn Stream>) -> Connecting {
+        let current = self.0.borrow().server.clone();
+        Box::pin(async move { Ok(Box::new(accept(current, stream).await?) as Box<dyn Stream>) })
+    }
+}
+
+/// A connection to another member. In TLS 1.3, the client learns only from its first read whether the
+/// server accepts its certificate.
+struct Dialled(tokio_rustls::client::TlsStream<Box<dyn Stream>>);
+
+impl AsyncRead for Dialled {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let read = Pin::new(&mut self.0).poll_read(context, buffer);
+        read.map_err(explain_later)
+    }
+}
+
+impl AsyncWrite for Dialled {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(context)
+    }
+}
+
+/// The name or IP address that the certificate of a process at this address must have.
+fn name_of(address: &str) -> io::Result<ServerName<'static>> {
+    let wrong = |reason: String| io::Error::new(io::ErrorKind::InvalidInput, reason);
+    let (host, _) = split_host_port(address).map_err(|reason| wrong(reason.into()))?;
+    let name = ServerName::try_from(host.to_string());
+    name.map_err(|_| wrong(format!("{host} cannot be the name in a certificate")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_and_ip_addresses() {
+        for (address, name) in [
+            ("b.example:4162", "b.example"),
+            ("my_host:1", "my_host"),
+            ("10.0.0.2:4162", "10.0.0.2"),
+            ("[::1]:4162", "::1"),
+        ] {
+            assert_eq!(name_of(address).unwrap().to_str(), name);
+        }
+        assert!(name_of("-:1").is_err());
     }
 }

@@ -8,10 +8,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use chrono::{NaiveDate, NaiveDateTime};
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::version::TLS13;
@@ -23,7 +25,6 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use crate::security::certificates::{Chain, authorities, chain, expiry, key};
 use crate::security::watched::Loaded;
 
 /// The settings for connections between members: one for those that a member dials, one for those
@@ -373,5 +374,132 @@ impl ServerCertVerifier for Pinned {
         self.provider
             .signature_verification_algorithms
             .supported_schemes()
+    }
+}
+
+/// Certificates, each with the one that issued it behind it.
+pub(crate) type Chain = Vec<CertificateDer<'static>>;
+
+/// Parses a certificate and those of its issuers.
+pub(crate) fn chain(pem: &[u8]) -> Result<Chain, String> {
+    let certificates: Result<Chain, _> = CertificateDer::pem_slice_iter(pem).collect();
+    match certificates {
+        Ok(certificates) if certificates.is_empty() => {
+            Err("it has no certificate: it must be a PEM file with a CERTIFICATE block".into())
+        }
+        Ok(certificates) => Ok(certificates),
+        Err(error) => Err(format!("it is not a PEM file: {error}")),
+    }
+}
+
+/// Parses a private key.
+/// Errors do not quote the text.
+pub(crate) fn key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
+    // The library's errors may quote a line.
+    PrivateKeyDer::from_pem_slice(pem)
+        .map_err(|_| "it has no private key: it must be a PEM file, without a password".into())
+}
+
+/// Makes these certificates the trusted authorities.
+pub(crate) fn authorities(certificates: &Chain) -> Result<RootCertStore, String> {
+    let mut store = RootCertStore::empty();
+    for (at, certificate) in certificates.iter().enumerate() {
+        let added = store.add(certificate.clone());
+        added.map_err(|error| format!("certificate {} is invalid: {error}", at + 1))?;
+    }
+    Ok(store)
+}
+
+/// When a certificate expires, in seconds since the Unix epoch; `None` if it is invalid.
+pub(crate) fn expiry(certificate: &CertificateDer<'_>) -> Option<u64> {
+    // Certificate, then its signed part: version, serial number, algorithm, issuer, validity.
+    let (_, signed, _) = value(certificate)?;
+    let (_, mut fields, _) = value(signed)?;
+    if fields.first() == Some(&VERSION) {
+        fields = value(fields)?.2;
+    }
+    for _ in ["serial number", "algorithm", "issuer"] {
+        fields = value(fields)?.2;
+    }
+    let (_, validity, _) = value(fields)?;
+    let (_, _, end) = value(validity)?;
+    let (kind, end, _) = value(end)?;
+    let time = time(kind, str::from_utf8(end).ok()?)?;
+    u64::try_from(time.and_utc().timestamp()).ok()
+}
+
+const VERSION: u8 = 0xa0;
+const UTC_TIME: u8 = 0x17;
+const GENERALIZED_TIME: u8 = 0x18;
+
+/// Splits DER into the first value's type, its content, and the rest.
+fn value(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
+    let (&[kind, length], rest) = der.split_first_chunk()?;
+    let (length, rest) = match usize::from(length) {
+        short @ ..0x80 => (short, rest),
+        long => {
+            let (bytes, rest) = rest.split_at_checked(long - 0x80)?;
+            let length = bytes.iter().try_fold(0_usize, |length, byte| {
+                length.checked_mul(256)?.checked_add(usize::from(*byte))
+            });
+            (length?, rest)
+        }
+    };
+    let (content, rest) = rest.split_at_checked(length)?;
+    Some((kind, content, rest))
+}
+
+/// Parses `YYMMDDhhmmssZ` or `YYYYMMDDhhmmssZ`.
+fn time(kind: u8, text: &str) -> Option<NaiveDateTime> {
+    let (year, rest) = match kind {
+        UTC_TIME => {
+            let (year, rest) = text.split_at_checked(2)?;
+            let year: i32 = year.parse().ok()?;
+            (if year < 50 { 2000 } else { 1900 } + year, rest)
+        }
+        GENERALIZED_TIME => {
+            let (year, rest) = text.split_at_checked(4)?;
+            (year.parse().ok()?, rest)
+        }
+        _ => return None,
+    };
+    let part = |at: usize| rest.get(at..at + 2)?.parse::<u32>().ok();
+    NaiveDate::from_ymd_opt(year, part(0)?, part(2)?)?.and_hms_opt(part(4)?, part(6)?, part(8)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{CertificateParams, KeyPair, date_time_ymd};
+
+    use super::*;
+
+    #[test]
+    fn expiries() {
+        for (year, seconds) in [(2031, 1_924_992_000), (2060, 2_840_140_800)] {
+            let mut params = CertificateParams::new(vec!["a".into()]).unwrap();
+            params.not_after = date_time_ymd(year, 1, 1);
+            let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+            assert_eq!(expiry(certificate.der()), Some(seconds), "{year}");
+            for end in 0..100 {
+                let cut = CertificateDer::from_slice(&certificate.der()[..end]);
+                assert_eq!(expiry(&cut), None);
+            }
+        }
+    }
+
+    #[test]
+    fn wrong_files() {
+        let pair = KeyPair::generate().unwrap();
+        let params = CertificateParams::new(vec!["a".into()]).unwrap();
+        let certificate = params.self_signed(&pair).unwrap().pem();
+        assert_eq!(chain(certificate.as_bytes()).unwrap().len(), 1);
+        assert!(key(pair.serialize_pem().as_bytes()).is_ok());
+        for text in ["", "text", &pair.serialize_pem()] {
+            let said = chain(text.as_bytes()).unwrap_err();
+            assert!(said.contains("PEM"), "{said}");
+        }
+        for text in ["", "text", &certificate] {
+            assert!(key(text.as_bytes()).is_err());
+        }
     }
 }

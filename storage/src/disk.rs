@@ -2,14 +2,12 @@
 //!
 //! - [`record_file`]: one small value, replaced atomically.
 //! - `slot_file`: the same, with one sync per change.
-//! - [`new_file`]: a file that gets its name only when it is complete.
 //! - `write_gate`: the exclusive right to write to a data path, revoked by the first failure.
 //! - [`space`]: the free space on the disk.
 //! - [`pace`]: rate-limited background reads.
-//! - `fs`: durable creation of folders and names.
+//! - [`fs`]: durable folders, and files that get their names only when they are complete.
 
-pub(crate) mod fs;
-pub mod new_file;
+pub mod fs;
 pub mod pace;
 pub mod record_file;
 pub(crate) mod slot_file;

@@ -78,7 +78,7 @@ pub mod snapshots;
 pub mod store;
 
 // Short paths for what the other crates import.
-pub use disk::{new_file, record_file};
+pub use disk::record_file;
 pub use error::{Error, Result};
 pub use registry::{event, feature_level, history, rows};
 pub use store::registration_store;

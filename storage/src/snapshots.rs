@@ -4,12 +4,469 @@
 //! The tables in sled can be rebuilt from the newest file and the log, so a member can afford to
 //! lose them. In return, the log is purged only up to the last entry in a file.
 //!
-//! - `format`: the byte format of a snapshot, written and read as a stream. Peers send each other
-//!   the same bytes.
-//! - `files`: the files of a data path. Only complete files have names; the last two are kept.
+//! `format` has the bytes of a snapshot, written and read as a stream. Peers send each other the same bytes.
+//!
+//! A file is named after the index of its last entry, and only when it is complete and durable. So
+//! a named file is intact unless the disk has damaged it since. The last two are kept, so that the
+//! registry survives one damaged file if the log reaches back to the other.
 
-pub(crate) mod files;
 pub(crate) mod format;
 
-pub use files::{SnapshotCounts, SnapshotFiles};
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{BufReader, BufWriter, ErrorKind, Seek};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use crate::disk::fs::{
+    create_private_folder, forget_cached, names_in, number_in, numbered, sync_folder,
+};
+use crate::disk::pace::{Pace, Paced};
+use crate::disk::write_gate::WriteGate;
+use crate::error::{Error, Result};
+use crate::histogram::{Counts, Histogram};
+use format::SnapshotWriter;
 pub use format::{Decoded, Head};
+
+/// Name of the files' folder in the data path.
+pub(crate) const FOLDER: &str = "snapshots";
+
+const EXTENSION: &str = "snapshot";
+
+/// Name of the file that is being written.
+const WRITTEN: &str = "written.tmp";
+
+/// Name of the file that is being received from another member.
+const RECEIVED: &str = "received.tmp";
+
+/// Name of the copy of a received file that has lost its name. A snapshot may be written meanwhile.
+const COPIED: &str = "copied.tmp";
+
+/// Name of the file that last turned out to be damaged.
+const DAMAGED: &str = "damaged";
+
+/// The number of files kept.
+const KEPT: usize = 2;
+
+/// The snapshot files of one data path. Clones share them.
+#[derive(Clone)]
+pub struct SnapshotFiles(Arc<Inner>);
+
+struct Inner {
+    gate: WriteGate,
+    folder: PathBuf,
+    /// The index of each file. Locked while files are named or removed.
+    indexes: Mutex<BTreeSet<u64>>,
+    counters: Counters,
+}
+
+/// Bucket bounds for the time to write a snapshot, in microseconds: from 1 ms to 5 minutes.
+const TAKEN_MICROS: &[u64] = &[
+    1_000,
+    5_000,
+    25_000,
+    100_000,
+    500_000,
+    1_000_000,
+    5_000_000,
+    30_000_000,
+    300_000_000,
+];
+
+/// Counts of snapshots since the start.
+#[derive(Debug, Clone)]
+pub struct SnapshotCounts {
+    /// Time to write each snapshot that was taken, in microseconds.
+    pub taken: Counts,
+    /// Snapshots that could not be written.
+    pub failed: u64,
+    /// Snapshots received from other members and installed.
+    pub installed: u64,
+}
+
+struct Counters {
+    taken: Histogram,
+    failed: AtomicU64,
+    installed: AtomicU64,
+}
+
+impl SnapshotFiles {
+    /// Lists the files in the gate's data path, and changes nothing. They will be read from the disk: see
+    /// [`read_stored`](crate::disk::fs::read_stored).
+    pub(crate) fn list(gate: &WriteGate) -> Result<SnapshotFiles> {
+        let folder = gate.data_path().join(FOLDER);
+        let names = names_in(&folder)?;
+        let indexes = names.iter().filter_map(|name| number_in(name, EXTENSION));
+        let indexes: BTreeSet<u64> = indexes.collect();
+        for index in &indexes {
+            // One that cannot be opened is found when it is needed.
+            if let Ok(file) = File::open(folder.join(numbered(*index, EXTENSION))) {
+                forget_cached(&file);
+            }
+        }
+        Ok(SnapshotFiles(Arc::new(Inner {
+            gate: gate.clone(),
+            folder,
+            indexes: Mutex::new(indexes),
+            counters: Counters {
+                taken: Histogram::new(TAKEN_MICROS),
+                failed: AtomicU64::new(0),
+                installed: AtomicU64::new(0),
+            },
+        })))
+    }
+
+    /// Creates the folder, removes unfinished files, and makes the names durable: the log is purged behind
+    /// these files. Comes before anything is written.
+    pub(crate) fn prepare(&self) -> Result<()> {
+        create_private_folder(&self.0.folder)?;
+        for unfinished in [WRITTEN, RECEIVED, COPIED] {
+            remove(&self.0.folder.join(unfinished))?;
+        }
+        sync_folder(&self.0.folder)
+    }
+
+    /// The index of the last entry that the newest file contains.
+    pub fn newest(&self) -> Option<u64> {
+        self.indexes().last().copied()
+    }
+
+    /// The index of the file before the newest one.
+    pub fn second_newest(&self) -> Option<u64> {
+        self.indexes().iter().nth_back(1).copied()
+    }
+
+    /// Whether a file includes the entries up to this index, so that the log need not keep them.
+    pub fn contain(&self, upto: u64) -> bool {
+        self.newest() >= Some(upto)
+    }
+
+    /// The indexes of all files, newest first.
+    pub fn newest_first(&self) -> Vec<u64> {
+        self.indexes().iter().rev().copied().collect()
+    }
+
+    /// Writes a snapshot of the registry up to the entry at `index`. It becomes durable under its
+    /// name, or does not exist. Returns its length.
+    /// After an error, the unfinished file is removed.
+    pub(crate) fn write(
+        &self,
+        index: u64,
+        state_hash: u128,
+        mark: &[u8],
+        fill: impl FnOnce(&mut SnapshotWriter<'_, BufWriter<File>>) -> Result<()>,
+    ) -> Result<u64> {
+        let path = self.0.folder.join(WRITTEN);
+        let begun = Instant::now();
+        let outcome = self.write_to(&path, index, state_hash, mark, fill);
+        if outcome.is_err() {
+            // The file may be what fills the disk. If this fails, the next start removes it.
+            let _ = std::fs::remove_file(&path);
+            self.0.counters.failed.fetch_add(1, Ordering::Relaxed);
+        } else {
+            self.0.counters.taken.observe_micros(begun.elapsed());
+        }
+        outcome
+    }
+
+    /// Returns the counts since the start.
+    pub fn counts(&self) -> SnapshotCounts {
+        let counters = &self.0.counters;
+        SnapshotCounts {
+            taken: counters.taken.counts(),
+            failed: counters.failed.load(Ordering::Relaxed),
+            installed: counters.installed.load(Ordering::Relaxed),
+        }
+    }
+
+    fn write_to(
+        &self,
+        path: &Path,
+        index: u64,
+        state_hash: u128,
+        mark: &[u8],
+        fill: impl FnOnce(&mut SnapshotWriter<'_, BufWriter<File>>) -> Result<()>,
+    ) -> Result<u64> {
+        self.0.gate.check()?;
+        let file = File::create(path).map_err(Error::io("create", path))?;
+        let buffered = BufWriter::with_capacity(256 << 10, file);
+        let mut writer = SnapshotWriter::begin(buffered, path, state_hash, mark)?;
+        fill(&mut writer)?;
+        let (buffered, length) = writer.finish()?;
+        let file = buffered
+            .into_inner()
+            .map_err(|error| Error::io("write", path)(error.into_error()))?;
+        self.name(path, &file, index)?;
+        Ok(length)
+    }
+
+    /// Creates the file for a snapshot from another member. It replaces an earlier one.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if it cannot be created.
+    pub fn receive(&self) -> Result<File> {
+        self.0.gate.check()?;
+        let path = self.0.folder.join(RECEIVED);
+        remove(&path)?;
+        File::options()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .open(&path)
+            .map_err(Error::io("create", &path))
+    }
+
+    /// Reads and syncs the received file. It is not used before [`adopt`](Self::adopt).
+    ///
+    /// # Errors
+    /// [`Error::Encoding`] if it is not a complete snapshot, [`Error::Io`] if it cannot be written
+    /// or read.
+    pub fn read_received(&self, file: &mut File) -> Result<Decoded> {
+        let path = self.0.folder.join(RECEIVED);
+        file.sync_all().map_err(Error::io("sync", &path))?;
+        let (input, length) = from_beginning(file, &path)?;
+        format::read(input, length, &path)
+    }
+
+    /// Makes the received file the snapshot of the registry up to the entry at `index`, durably.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if it cannot be written.
+    pub fn adopt(&self, file: &mut File, index: u64) -> Result<()> {
+        self.0.gate.check()?;
+        self.0.counters.installed.fetch_add(1, Ordering::Relaxed);
+        let path = self.0.folder.join(RECEIVED);
+        if is_file_at(file, &path) {
+            return self.name(&path, file, index);
+        }
+        let path = self.0.folder.join(COPIED);
+        let copy = File::create(&path).and_then(|mut copy| {
+            file.rewind()?;
+            std::io::copy(file, &mut copy)?;
+            Ok(copy)
+        });
+        self.name(&path, &copy.map_err(Error::io("write", &path))?, index)
+    }
+
+    /// Opens a file after checking that it is intact. Also returns its head.
+    ///
+    /// # Errors
+    /// [`Error::Encoding`] if it is damaged, [`Error::Io`] if it cannot be read.
+    pub fn open_whole(&self, index: u64) -> Result<(File, Head)> {
+        let path = self.path(index);
+        let mut file = File::open(&path).map_err(Error::io("open", &path))?;
+        let (input, length) = from_beginning(&mut file, &path)?;
+        format::verify(input, length, &path)?;
+        let (input, length) = from_beginning(&mut file, &path)?;
+        let head = format::read_head(input, length, &path)?;
+        file.rewind().map_err(Error::io("read", &path))?;
+        Ok((file, head))
+    }
+
+    /// The newest intact file that has the entries up to `upto`: the index of its last entry, and its
+    /// beginning.
+    pub(crate) fn newest_intact(&self, upto: u64) -> Result<Option<(u64, Head)>> {
+        let indexes = self.newest_first().into_iter();
+        first_intact(indexes.take_while(|index| *index >= upto), |index| {
+            Ok(self.open_whole(index)?.1)
+        })
+    }
+
+    /// Checks that a file is intact, reading at this pace.
+    ///
+    /// # Errors
+    /// [`Error::Encoding`] if it is damaged, [`Error::Io`] if it cannot be read or reading was
+    /// stopped.
+    pub fn check(&self, index: u64, pace: &mut Pace<'_>) -> Result<()> {
+        let path = self.path(index);
+        let mut file = File::open(&path).map_err(Error::io("open", &path))?;
+        forget_cached(&file);
+        let (input, length) = from_beginning(&mut file, &path)?;
+        format::verify(Paced { input, pace }, length, &path)
+    }
+
+    /// Reads a file.
+    pub(crate) fn load(&self, index: u64) -> Result<Decoded> {
+        let path = self.path(index);
+        let mut file = File::open(&path).map_err(Error::io("open", &path))?;
+        let (input, length) = from_beginning(&mut file, &path)?;
+        format::read(input, length, &path)
+    }
+
+    /// Stops using a file that turned out to be damaged. It is renamed for inspection, replacing an
+    /// earlier one.
+    pub fn set_aside(&self, index: u64) {
+        let mut indexes = self.indexes();
+        let to = self.0.folder.join(DAMAGED);
+        if let Err(error) = std::fs::rename(self.path(index), &to) {
+            tracing::warn!(%error, index, "could not rename a damaged snapshot file");
+        }
+        indexes.remove(&index);
+    }
+
+    /// Whether there is no file because the last one was damaged.
+    pub fn all_damaged(&self) -> bool {
+        self.newest().is_none() && self.0.folder.join(DAMAGED).exists()
+    }
+
+    /// The size of a file.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if it cannot be measured.
+    pub fn bytes(&self, index: u64) -> Result<u64> {
+        let path = self.path(index);
+        let measured = std::fs::metadata(&path);
+        Ok(measured.map_err(Error::io("measure", &path))?.len())
+    }
+
+    /// Syncs an unfinished file, names it, and removes the oldest files beyond the limit.
+    fn name(&self, unfinished: &Path, file: &File, index: u64) -> Result<()> {
+        file.sync_all().map_err(Error::io("sync", unfinished))?;
+        let mut indexes = self.indexes();
+        let path = self.path(index);
+        std::fs::rename(unfinished, &path).map_err(Error::io("create", &path))?;
+        sync_folder(&self.0.folder)?;
+        indexes.insert(index);
+        while indexes.len() > KEPT
+            && let Some(oldest) = indexes.pop_first()
+        {
+            if let Err(error) = remove(&self.path(oldest)) {
+                // An old file only takes space.
+                tracing::warn!(%error, "could not remove an old snapshot file");
+            }
+        }
+        Ok(())
+    }
+
+    fn path(&self, index: u64) -> PathBuf {
+        self.0.folder.join(numbered(index, EXTENSION))
+    }
+
+    fn indexes(&self) -> MutexGuard<'_, BTreeSet<u64>> {
+        self.0
+            .indexes
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The first of these files that is not damaged.
+fn first_intact<T>(
+    indexes: impl Iterator<Item = u64>,
+    mut open: impl FnMut(u64) -> Result<T>,
+) -> Result<Option<(u64, T)>> {
+    for index in indexes {
+        match open(index) {
+            Ok(opened) => return Ok(Some((index, opened))),
+            Err(error) if matches!(error, Error::Encoding { .. }) || error.is_unreadable() => {
+                tracing::warn!(index, %error, "a snapshot file is damaged");
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(None)
+}
+
+/// A reader that starts at the beginning of the file, and the file's length.
+fn from_beginning<'a>(file: &'a mut File, path: &Path) -> Result<(BufReader<&'a mut File>, u64)> {
+    let length = file
+        .rewind()
+        .and_then(|()| file.metadata())
+        .map_err(Error::io("read", path))?
+        .len();
+    Ok((BufReader::with_capacity(256 << 10, file), length))
+}
+
+/// Whether this module wrote the file with this name in its folder.
+pub(crate) fn is_own(name: &str) -> bool {
+    [WRITTEN, RECEIVED, COPIED, DAMAGED].contains(&name) || number_in(name, EXTENSION).is_some()
+}
+
+/// Whether this path still leads to the open file.
+pub(crate) fn is_file_at(file: &File, path: &Path) -> bool {
+    match (file.metadata(), std::fs::metadata(path)) {
+        (Ok(file), Ok(named)) => (file.dev(), file.ino()) == (named.dev(), named.ino()),
+        _ => false,
+    }
+}
+
+fn remove(path: &Path) -> Result<()> {
+    match std::fs::remove_file(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        outcome => outcome.map_err(Error::io("remove", path)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use rustix::io::Errno;
+
+    use super::*;
+
+    #[test]
+    fn a_received_file_is_adopted_while_a_snapshot_is_written() {
+        let folder = tempfile::tempdir().unwrap();
+        let files = SnapshotFiles::list(&WriteGate::for_tests(folder.path())).unwrap();
+        files.prepare().unwrap();
+        let mut received = files.receive().unwrap();
+        received.write_all(b"received").unwrap();
+        // Another transfer has taken its name.
+        let _other = files.receive().unwrap();
+        let write = files.write(9, 0, b"mark", |_| files.adopt(&mut received, 5));
+        write.unwrap();
+        assert_eq!(files.newest_first(), [9, 5]);
+        assert_eq!(files.open_whole(9).unwrap().1.mark, b"mark");
+        assert_eq!(std::fs::read(files.path(5)).unwrap(), b"received");
+    }
+
+    #[test]
+    fn only_own_files_are_listed_and_removed() {
+        let folder = tempfile::tempdir().unwrap();
+        let own = folder.path().join(FOLDER);
+        std::fs::create_dir(&own).unwrap();
+        let all = [
+            "monday.snapshot",
+            "12.snapshot",
+            "x.tmp",
+            WRITTEN,
+            "0000000000000007.snapshot",
+        ];
+        for name in all {
+            std::fs::write(own.join(name), "").unwrap();
+        }
+        let files = SnapshotFiles::list(&WriteGate::for_tests(folder.path())).unwrap();
+        assert_eq!(files.newest_first(), [7]);
+        files.prepare().unwrap();
+        let left = names_in(&own).unwrap();
+        assert!(
+            all.iter()
+                .all(|name| left.iter().any(|left| left == name) != (*name == WRITTEN))
+        );
+    }
+
+    #[test]
+    fn an_older_file_is_used_only_if_the_newest_is_damaged() {
+        let failed = |errno: Errno| Err(Error::io("read", Path::new("9.snapshot"))(errno.into()));
+        let damaged = Err(Error::Encoding {
+            what: "a snapshot",
+            reason: "it is truncated".into(),
+        });
+        let outcomes = [
+            (Ok(()), Some(9)),
+            (damaged, Some(4)),
+            (failed(Errno::IO), Some(4)),
+            (failed(Errno::MFILE), None),
+        ];
+        for (newest, expected) in outcomes {
+            let mut opened = [newest, Ok(())].into_iter();
+            let found = first_intact([9, 4].into_iter(), |_| opened.next().unwrap());
+            let found = found.ok().flatten().map(|(index, ())| index);
+            assert_eq!(found, expected);
+        }
+    }
+}

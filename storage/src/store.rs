@@ -21,7 +21,6 @@ mod layout;
 mod loading;
 pub mod own_files;
 pub mod registration_store;
-mod set_aside;
 
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -32,12 +31,11 @@ use crate::disk::space::folder_bytes;
 use crate::disk::write_gate::WriteGate;
 use crate::error::{Error, Result};
 use crate::log::{RaftLog, Value, segments};
-use crate::snapshots::{SnapshotFiles, files as snapshot_files};
-pub use layout::{FORMAT_FILE, is_in_use};
+use crate::snapshots::{self, SnapshotFiles};
+pub use layout::{FORMAT_FILE, is_in_use, set_aside};
 pub use loading::LoadedRegistry;
 use registration_store::RegistrationStore;
 use registration_store::expendable::{self, is_damage, set_aside as set_tables_aside};
-pub use set_aside::set_aside;
 
 /// The format version of the data path that this code writes.
 pub const FORMAT: u32 = 9;
@@ -68,7 +66,7 @@ impl DiskBytes {
         let bytes = |folder| folder_bytes(&data_path.join(folder));
         Ok(DiskBytes {
             log: bytes(segments::FOLDER)?,
-            snapshots: bytes(snapshot_files::FOLDER)?,
+            snapshots: bytes(snapshots::FOLDER)?,
             tables: bytes(expendable::FOLDER)?,
         })
     }
@@ -149,7 +147,7 @@ impl Store {
         check: impl Fn(Value<'_>) -> Result<()>,
     ) -> Result<Store> {
         let data_path = gate.data_path();
-        set_aside::finish(data_path)?;
+        layout::finish_setting_aside(data_path)?;
         let found = layout::check(data_path)?;
         layout::create_missing(data_path, &found)?;
         let snapshots = SnapshotFiles::list(&gate)?;

@@ -122,7 +122,7 @@ impl fmt::Display for NsqdAddress {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::migrate::difference::tests::inventory;
+    use crate::commands::migrate::diff::tests::inventory;
 
     #[test]
     fn together() {

@@ -12,8 +12,8 @@ use crate::http::arguments::Arguments;
 use crate::http::audit::Requester;
 use crate::http::context::Context;
 use crate::http::error::HttpError;
+use crate::nsqd::protocol::command::is_valid_name;
 use crate::nsqd::protocol::identify::LONGEST_TEXTS;
-use crate::nsqd::protocol::names::is_valid_name;
 
 /// Time after which the outcome of a change is reported as unknown. nsqadmin waits 5 seconds.
 const CHANGE: Duration = Duration::from_secs(2);

@@ -1,13 +1,7 @@
 //! Answers /debug/pprof: profiles for `go tool pprof`, at the same paths as in Go programs.
 
-#[cfg(not(feature = "profiles"))]
-mod absent;
 #[cfg(feature = "profiles")]
-mod cpu;
-#[cfg(feature = "profiles")]
-mod encode;
-#[cfg(feature = "profiles")]
-mod heap;
+mod profilers;
 
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
@@ -16,8 +10,6 @@ use crate::http::answer::Answer;
 use crate::http::arguments::Arguments;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::{HttpError, ProfileError};
-#[cfg(not(feature = "profiles"))]
-use absent::{cpu, heap};
 
 /// Default duration of a CPU profile in seconds, as in Go.
 const SECONDS: u64 = 30;
@@ -61,7 +53,7 @@ pub(in crate::http) async fn profile(
 ) -> Result<Answer, HttpError> {
     let seconds = seconds(&arguments).ok_or(ProfileError::Seconds)?;
     let profile = tokio::select! {
-        profile = cpu::profile(Duration::from_secs(seconds)) => profile?,
+        profile = profilers::cpu(Duration::from_secs(seconds)) => profile?,
         // As in Go. Otherwise the next client could not take a profile for up to five minutes.
         () = client.closed() => return Err(ProfileError::Left.into()),
     };
@@ -70,7 +62,7 @@ pub(in crate::http) async fn profile(
 
 /// GET /debug/pprof/heap.
 pub(in crate::http) async fn heap() -> Result<Answer, HttpError> {
-    Ok(Answer::profile("heap", heap::profile().await?))
+    Ok(Answer::profile("heap", profilers::heap().await?))
 }
 
 fn seconds(arguments: &Arguments) -> Option<u64> {
@@ -79,6 +71,20 @@ fn seconds(arguments: &Arguments) -> Option<u64> {
     };
     let seconds = text.parse().ok();
     seconds.filter(|seconds| (1..=MOST_SECONDS).contains(seconds))
+}
+
+/// Replaces the profilers in programs that are built without them, as `cargo dev` does.
+#[cfg(not(feature = "profiles"))]
+mod profilers {
+    use super::{Duration, ProfileError};
+
+    pub(super) async fn cpu(_: Duration) -> Result<Vec<u8>, ProfileError> {
+        Err(ProfileError::Absent)
+    }
+
+    pub(super) async fn heap() -> Result<Vec<u8>, ProfileError> {
+        Err(ProfileError::Absent)
+    }
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Answers /ping, /info, /openapi.json, /cluster/status and /metrics.
+//! Answers about the member itself: /ping, /info, /openapi.json, /cluster/status, /metrics, and /config/log_level,
+//! whose path and bodies are nsqd's, so that scripts for nsqd work here as well.
 
 use std::io::Write;
 
@@ -12,8 +13,11 @@ use raftlookupd_raft::{MemberStatus, Registry, Status};
 
 use crate::api::{ClusterStatus, Info, StatusMember};
 use crate::http::answer::Answer;
+use crate::http::audit::Requester;
 use crate::http::context::{Context, Shared};
 use crate::http::error::HttpError;
+use crate::http::limits::KEPT;
+use crate::logging::LogLevel;
 use crate::metrics::{Format, Scraped};
 use crate::version;
 
@@ -166,6 +170,47 @@ impl From<MemberStatus> for StatusMember {
             last_contact_ms: member.last_contact.map(|ago| ago.as_millis() as u64),
         }
     }
+}
+
+/// Limit of a value's length, in bytes.
+const LONGEST_VALUE: usize = 16;
+
+// Otherwise the start of a longer body could be mistaken for a value.
+const _: () = assert!(KEPT > LONGEST_VALUE);
+
+/// GET: the level as nsqd numbers them, 1 (debug) to 5 (fatal).
+pub(in crate::http) async fn log_level(State(context): State<Shared>) -> Result<Answer, HttpError> {
+    Answer::json(&context.log.level().number())
+}
+
+/// PUT: the level's name as the body, in any case, without quotes. Applies until this member
+/// restarts.
+pub(in crate::http) async fn set_log_level(
+    State(context): State<Shared>,
+    requester: Requester,
+    body: Bytes,
+) -> Result<Answer, HttpError> {
+    if body.is_empty() || body.len() > LONGEST_VALUE {
+        return Err(HttpError::ValueSize);
+    }
+    let name = std::str::from_utf8(&body).map_err(|_| HttpError::InvalidValue)?;
+    let level: LogLevel = name.parse().map_err(|_| HttpError::InvalidValue)?;
+    let before = context.log.level();
+    let change = format!("log level {}", name.to_ascii_lowercase());
+    if level.number() > before.number() {
+        // Afterwards, the line might be filtered out.
+        requester.log(&change, &Ok(()));
+    }
+    context.log.set_level(level);
+    if level.number() < before.number() {
+        requester.log(&change, &Ok(()));
+    }
+    if level != before
+        && let Some(registry) = &*context.registry.borrow()
+    {
+        requester.record(registry, &change);
+    }
+    Answer::json(&level.number())
 }
 
 #[cfg(test)]

@@ -1,16 +1,18 @@
-//! Checks all producers in turn for silent and abandoned sessions, and audits one per tick.
+//! Checks all producers in turn for silent and abandoned sessions, and for ends that are not recorded yet. Audits one
+//! per tick.
 
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
+use raftlookupd_raft::owner::Departed;
 use raftlookupd_raft::storage::registry::db::RegistrationDb;
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
-use super::calls::{CloseReason, Effect, Moment, Now, SessionId};
-use super::producer::{Producer, Review};
-use super::session::Session;
-use super::{Me, Owner};
 use crate::durations::millis;
+use crate::nsqd::owner::calls::{CloseReason, Effect, Moment, Now, SessionId};
+use crate::nsqd::owner::producer::{Producer, Review};
+use crate::nsqd::owner::session::Session;
+use crate::nsqd::owner::{Me, Owner};
 
 /// Minimum number of producers checked per tick.
 const LOOKED_AT_ONCE: usize = 64;
@@ -231,4 +233,52 @@ impl Owner {
             sessions.any(|session| !self.is_silent(session))
         })
     }
+}
+
+/// How many ends of earlier incarnations are looked at per tick.
+const AT_ONCE: usize = 512;
+
+impl Owner {
+    /// The nsqds whose last session has ended without a record of it. Some may never have been recorded.
+    pub fn departed(&self) -> Departed {
+        let mut departed = self.departed.clone();
+        // Whatever is unrecorded waits for a batch.
+        if !self.ready.is_empty() || !self.flights.is_empty() {
+            let ended = self
+                .producers
+                .iter()
+                .filter(|(_, known)| has_departed(known));
+            departed.extend(ended.map(|(id, known)| (id.clone(), known.ended)));
+        }
+        departed
+    }
+
+    /// Continues with what an earlier process knew, except of nsqds that have already returned.
+    pub fn remember(&mut self, departed: Departed) {
+        let earlier = departed
+            .into_iter()
+            .filter(|(id, _)| !self.producers.contains_key(id));
+        self.departed.extend(earlier);
+    }
+
+    /// The ends of earlier incarnations that must still be recorded. Forgets the others.
+    fn find_departed(&mut self, me: Me, db: &RegistrationDb) -> Vec<(Arc<ProducerId>, UnixMillis)> {
+        let some = self.departed.iter().take(AT_ONCE);
+        let mut some: Vec<_> = some.map(|(id, ended)| (id.clone(), *ended)).collect();
+        some.retain(|(id, ended)| {
+            let recorded = db.recorded(me.member, id);
+            // Otherwise, the nsqd has returned since, or the end is recorded.
+            let is_missing = recorded.is_some_and(|recorded| recorded.at <= *ended);
+            if !is_missing {
+                self.departed.remove(id);
+            }
+            is_missing && !self.producers.contains_key(id)
+        });
+        some
+    }
+}
+
+/// Whether the last session has ended, and its names are not kept for a return.
+fn has_departed(producer: &Producer) -> bool {
+    producer.sessions.is_empty() && producer.inherits_until.is_none() && producer.ended > 0
 }

@@ -10,9 +10,8 @@ use std::io::{ErrorKind, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use super::fs::{parent_of, read_stored};
-use super::new_file::NewFile;
-use super::record_file::{Damage, VERSION, seal, unseal};
+use crate::disk::fs::{NewFile, parent_of, read_stored};
+use crate::disk::record_file::{Damage, VERSION, seal, unseal};
 use crate::error::{Error, Result};
 
 /// The length of a slot. Each slot has a sector of its own.

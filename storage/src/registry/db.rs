@@ -50,21 +50,16 @@ mod attachments;
 mod channels;
 mod check;
 mod claims;
-mod deleted;
 mod explain;
 mod history;
 mod load;
 mod members;
-mod number_pool;
 mod owned;
 mod pages;
 mod queries;
-mod recording;
-mod released;
 mod retention;
 mod row_log;
 mod topic;
-mod topic_changes;
 mod topics;
 
 use std::borrow::Borrow;
@@ -78,24 +73,23 @@ use crate::registry::rows::{
     AttachmentNumber, AttachmentRow, ClockRow, Pin, ProducerNumber, ProducerRow,
 };
 use crate::registry::values::{MemberId, ProducerId, Requester, UnixMillis};
+pub use absence::{ExpirableName, ReleasedCursor};
 pub use applying::{Applied, Applying, Step};
-use deleted::DeletedChannels;
+use attachments::NumberPool;
 pub use explain::{ChannelDeletion, ExplainedAttachment, Explanation, Loss, TopicExplanation};
 use history::History;
 pub use history::HistoryFilter;
 pub(crate) use load::{Loader, topic_hash};
 use members::Member;
-use number_pool::NumberPool;
 pub use owned::{Inherited, Name, Recorded};
 pub use pages::{NodePage, ProducerCopy};
 pub use queries::{Hidden, Lifetimes, ProducerCount, ProducerStates, ProducerView, Totals};
-pub use released::{ExpirableName, ReleasedCursor};
 use retention::Retention;
 pub use retention::{Idle, IdleMark, Keeping};
 use row_log::RowLog;
 pub use row_log::{Broad, Change, Discarded};
 use topic::Topic;
-use topics::find_or_create;
+use topics::{DeletedChannels, find_or_create};
 
 /// The topics, channels and claims of the whole cluster.
 #[derive(Debug, Default)]

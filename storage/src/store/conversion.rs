@@ -14,10 +14,6 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use super::own_files::{CONVERSION, FORMAT, IDENTITY};
-use super::registration_store::format_3 as tables;
-use super::set_aside::unused_name;
-use super::{layout, registration_store};
 use crate::disk::fs::{create_private_folder, names_in, sync_folder};
 use crate::disk::record_file::RecordFile;
 use crate::disk::write_gate::WriteGate;
@@ -27,6 +23,10 @@ use crate::log::durable_mark::OLD_FILE as MARK;
 use crate::log::segments::FOLDER as LOG;
 use crate::log::{RaftLog, StoredVote};
 use crate::registry::format_3::Registry3;
+use crate::store::layout::unused_name;
+use crate::store::own_files::{CONVERSION, FORMAT, IDENTITY};
+use crate::store::registration_store::format_3 as tables;
+use crate::store::{layout, registration_store};
 
 /// The format that is converted.
 pub const CONVERTED: u32 = 3;

@@ -8,11 +8,11 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::Path;
 
+use crate::disk::fs;
 use crate::disk::fs::{create_private_folder, names_in, sync_folder};
-use crate::disk::new_file;
 use crate::error::{Error, Result};
 use crate::log::{durable_mark, segments};
-use crate::snapshots::files as snapshot_files;
+use crate::snapshots as snapshot_files;
 
 /// Locked while a process uses the data path.
 pub const LOCK: &str = "LOCK";
@@ -47,7 +47,7 @@ const RECORDS: [&str; 7] = [
 ];
 
 /// The suffixes of a record's name while it is being replaced.
-const UNFINISHED: [&str; 2] = [".tmp", new_file::UNFINISHED];
+const UNFINISHED: [&str; 2] = [".tmp", fs::UNFINISHED];
 
 const FOLDERS: [OwnFolder; 4] = [
     OwnFolder {
@@ -225,10 +225,11 @@ fn rename(from: &Path, to: &Path) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::store::Store;
     use crate::store::registration_store::expendable;
-    use std::fs;
 
     /// Files that nsqd and an operator keep in the same folder, some under names that raftlookupd uses, too.
     const FOREIGN: [&str; 12] = [

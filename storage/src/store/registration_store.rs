@@ -15,7 +15,6 @@ mod parcels;
 mod sled_engine;
 mod table;
 mod unwritten;
-mod writing;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,11 +24,11 @@ use crate::disk::record_file::unseal;
 use crate::disk::write_gate::WriteGate;
 use crate::error::{Error, Result};
 use crate::registry::db::{Change as RegistryChange, Loader, RegistrationDb};
+use crate::snapshots::SnapshotFiles;
 use expendable::close_if_failed;
 use sled_engine::{Engine, PairChange, Table, guarded};
-use table::{Record, RegistryTable};
+use table::{Contents, Record, RegistryTable};
 use unwritten::Unwritten;
-pub use writing::{Frozen, Writing};
 
 /// The tables' folder in the data path.
 pub(crate) const FOLDER: &str = expendable::FOLDER;
@@ -320,6 +319,117 @@ fn read_sealed(data_path: &Path, table: &Table, key: &[u8]) -> Result<Option<Vec
             let what = format!("the registry's `{name}` {damage}");
             Err(Error::corrupt(data_path, what))
         }
+    }
+}
+
+/// Changes taken from the store, with the mark that they lead to. They are written when this is
+/// dropped, at the latest: no later changes may be written before them.
+pub struct Writing {
+    store: RegistrationStore,
+    rows: Table,
+    batch: Option<Vec<PairChange>>,
+}
+
+impl Writing {
+    fn new(store: &RegistrationStore, rows: Table, batch: Vec<PairChange>) -> Writing {
+        Writing {
+            store: store.clone(),
+            rows,
+            batch: Some(batch),
+        }
+    }
+
+    /// Writes the changes, which takes milliseconds. Not synced.
+    ///
+    /// # Errors
+    /// [`Error::Corrupt`](crate::error::Error::Corrupt) if the tables are damaged: the caller must
+    /// [replace](RegistrationStore::replace_damaged) them.
+    /// [`Error::Io`](crate::error::Error::Io) if the changes cannot be written. Later writes are refused,
+    /// and the member must stop.
+    pub fn finish(mut self) -> Result<()> {
+        self.write()
+    }
+
+    fn write(&mut self) -> Result<()> {
+        let Some(batch) = self.batch.take() else {
+            return Ok(());
+        };
+        // The changes are lost from memory: after a failure, no later ones may be written.
+        close_if_failed(&self.store.0.gate, self.rows.batch(batch))
+    }
+}
+
+impl Drop for Writing {
+    fn drop(&mut self) {
+        // If this fails, the gate is closed, so the next write reports it.
+        let _ = self.write();
+        let inner = &*self.store.0;
+        inner.current().writing = false;
+        inner.written.notify_all();
+    }
+}
+
+/// Tables that keep the registry as it was when they were frozen. Dropping this unfreezes them.
+pub struct Frozen {
+    store: RegistrationStore,
+    engine: Engine,
+    contents: Contents,
+    state_hash: u128,
+    mark: Vec<u8>,
+}
+
+impl Frozen {
+    fn new(
+        store: &RegistrationStore,
+        engine: &Engine,
+        contents: Contents,
+        db: &RegistrationDb,
+        mark: &[u8],
+    ) -> Frozen {
+        Frozen {
+            store: store.clone(),
+            engine: engine.clone(),
+            contents,
+            state_hash: db.state_hash(),
+            mark: mark.to_vec(),
+        }
+    }
+
+    /// Writes a snapshot file of the registry up to the entry at `index`, durably. Returns its
+    /// length. The tables are durable up to there as well.
+    ///
+    /// # Errors
+    /// [`Error::Corrupt`] if the tables are damaged, [`Error::Io`] if the file cannot be written or
+    /// the store is being closed.
+    pub fn write_to(self, files: &SnapshotFiles, index: u64) -> Result<u64> {
+        // The tables first: after a power failure, tables that end before the newest file are
+        // rebuilt.
+        self.engine.sync()?;
+        let data_path = self.store.0.data_path();
+        let stopping = &self.store.0.stopping;
+        let written = files.write(index, self.state_hash, &self.mark, |writer| {
+            guarded(data_path, || {
+                self.contents.for_each(|record| {
+                    if stopping.load(Ordering::Relaxed) {
+                        let stopped = std::io::Error::other("the store is being closed");
+                        return Err(Error::io("copy", data_path)(stopped));
+                    }
+                    match record {
+                        Record::Row(key, value) => writer.row(key, value),
+                        Record::Topic(name, packed) => writer.topic(name, packed),
+                    }
+                })
+            })
+        });
+        // Encoding errors and hash mismatches mean that the tables are damaged.
+        written.map_err(|error| in_registry(data_path, error))
+    }
+}
+
+impl Drop for Frozen {
+    fn drop(&mut self) {
+        self.contents.release();
+        self.store.0.current().frozen = false;
     }
 }
 

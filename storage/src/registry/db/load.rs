@@ -9,11 +9,10 @@ use serde::{Deserialize, Serialize};
 use crate::compact_map::CompactMap;
 use crate::encoding::{decode, encode};
 use crate::error::{Error, Result};
+use crate::registry::db::attachments::NumberPool;
 use crate::registry::db::channels::{Channels, Found};
-use crate::registry::db::number_pool::NumberPool;
-use crate::registry::db::present_mut;
 use crate::registry::db::topic::{Topic, TopicClaim};
-use crate::registry::db::{Attachment, Producer, RegistrationDb};
+use crate::registry::db::{Attachment, Producer, RegistrationDb, present_mut};
 use crate::registry::rows::{
     AttachmentNumber, MemberRow, ProducerNumber, Row, Start, TopicFact, row_hash,
 };

@@ -1,13 +1,16 @@
-//! Takes CPU profiles: a signal interrupts the running thread a hundred times per second of CPU
-//! time, and its stack is recorded.
+//! Takes profiles, and encodes them for `go tool pprof`. For a CPU profile, a signal interrupts the running thread a
+//! hundred times per second of CPU time. A heap profile has the live allocations among those that jemalloc has sampled.
 
+use std::fmt::Display;
+use std::io::{self, Write};
 use std::time::Duration;
 
-use pprof::protos::{Mapping, Profile};
+use flate2::Compression;
+use flate2::write::{GzDecoder, GzEncoder};
+use pprof::protos::{Mapping, Message, Profile};
 use pprof::{Error, ProfilerGuard, ProfilerGuardBuilder};
 use tokio::runtime::Handle;
 
-use super::encode::{encode, failed, intern};
 use crate::http::error::ProfileError;
 
 /// Stacks per second of CPU time, as Go's runtime takes them.
@@ -20,7 +23,7 @@ const LEFT_ALONE: [&str; 4] = ["libc", "libgcc", "pthread", "vdso"];
 const PROFILER: &str = "perf_signal_handler|.*pprof::backtrace::.*";
 
 /// Samples the whole process for this time, or until the future is dropped.
-pub(super) async fn profile(duration: Duration) -> Result<Vec<u8>, ProfileError> {
+pub(super) async fn cpu(duration: Duration) -> Result<Vec<u8>, ProfileError> {
     // The first start reads the program's symbols, which takes a moment.
     let guard = tokio::task::spawn_blocking(start).await;
     let running = Running::new(guard.map_err(|error| failed(&error))??);
@@ -88,4 +91,56 @@ fn name_program(profile: &mut Profile) {
     for location in &mut profile.location {
         location.mapping_id = 1;
     }
+}
+
+/// The allocator's own frames at the top of each stack, which `go tool pprof` drops.
+const ALLOCATOR: &str = "_rjem_.*|prof_.*|do_rallocx|.*tikv_jemallocator::Jemalloc.*|__rustc::.*";
+
+/// Returns the live allocations by allocating stack.
+pub(super) async fn heap() -> Result<Vec<u8>, ProfileError> {
+    // Absent if _RJEM_MALLOC_CONF=prof:false is set, or jemalloc was built without our settings.
+    let control = jemalloc_pprof::PROF_CTL.clone();
+    let control = control.ok_or(ProfileError::NoHeap)?;
+    let control = control.try_lock_owned();
+    let mut control = control.map_err(|_| ProfileError::HeapInUse)?;
+    let profile = tokio::task::spawn_blocking(move || {
+        let profile = control.dump_pprof().map_err(|error| failed(&error))?;
+        let profile = decode(&profile).map_err(|error| failed(&error))?;
+        encode(profile, ALLOCATOR).map_err(|error| failed(&error))
+    });
+    profile.await.map_err(|error| failed(&error))?
+}
+
+/// Encodes as gzipped protobuf, like Go's runtime. The tool drops calls that match `drop_frames`
+/// (an RE2 expression for whole names) from the top of each stack.
+fn encode(mut profile: Profile, drop_frames: &str) -> io::Result<Vec<u8>> {
+    profile.drop_frames = intern(&mut profile, drop_frames);
+    for mapping in &mut profile.mapping {
+        // Otherwise a tool that finds the program's file replaces our symbol names with worse ones.
+        mapping.has_functions = true;
+        mapping.has_filenames = true;
+        mapping.has_line_numbers = true;
+    }
+    let mut gzip = GzEncoder::new(Vec::new(), Compression::default());
+    gzip.write_all(&profile.encode_to_vec())?;
+    gzip.finish()
+}
+
+/// Adds a string to the profile, and returns its index.
+fn intern(profile: &mut Profile, text: &str) -> i64 {
+    profile.string_table.push(text.to_string());
+    i64::try_from(profile.string_table.len() - 1).unwrap_or(0)
+}
+
+/// The reverse of [`encode`], for profiles made by a library.
+fn decode(bytes: &[u8]) -> io::Result<Profile> {
+    let mut gzip = GzDecoder::new(Vec::new());
+    gzip.write_all(bytes)?;
+    Ok(Profile::decode(gzip.finish()?.as_slice())?)
+}
+
+/// Logs the error because of which a profile is missing.
+fn failed(error: &dyn Display) -> ProfileError {
+    tracing::warn!(%error, "no profile");
+    ProfileError::Failed
 }
