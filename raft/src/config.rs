@@ -124,29 +124,6 @@ impl UnusableFiles {
 }
 
 impl MemberConfig {
-    /// The same configuration, for a member that starts over.
-    pub(crate) fn again(&self) -> Result<MemberConfig> {
-        let shared = self.peer_listener.as_ref();
-        let shared = shared.map(std::net::TcpListener::try_clone).transpose();
-        let peer_listener =
-            shared.map_err(|error| Error::Fatal(format!("peer listener: {error}")))?;
-        Ok(MemberConfig {
-            peer_listener,
-            name: self.name.clone(),
-            data_path: self.data_path.clone(),
-            peer_broadcast_address: self.peer_broadcast_address.clone(),
-            tcp_address: self.tcp_address.clone(),
-            security: self.security.clone(),
-            forming: self.forming.clone(),
-            peer_allow: self.peer_allow.clone(),
-            election_timeout: self.election_timeout.clone(),
-            common: self.common.clone(),
-            startup: self.startup.clone(),
-            files: self.files.clone(),
-            ..*self
-        })
-    }
-
     pub(crate) fn openraft(&self) -> Result<Arc<openraft::Config>> {
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let lease = millis(self.election_timeout.end);

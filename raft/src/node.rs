@@ -1,7 +1,9 @@
 //! Connects the parts of a member. It may use all other folders; only the registry handle uses it.
 //!
 //! - `runtime`: the threads that all of it runs on.
-//! - `opening`, `running`: the two steps of a member's start, and its end.
+//! - `context`: the parts of a member, in one struct.
+//! - `opening`: opens the data path, and builds those parts.
+//! - `running`: starts the member's tasks, and stops it.
 //! - `standing`: whether this process may speak for its member, and how one that was restored from an older copy
 //!   may again.
 //! - `departures`: ends of nsqds that could not be recorded before a restart.
@@ -10,10 +12,11 @@
 //! - `peer_service`: answers peers.
 
 pub(crate) mod append_calls;
+pub(crate) mod context;
 pub(crate) mod departures;
 pub(crate) mod network;
-pub(crate) mod opening;
-pub(crate) mod peer_service;
-pub(crate) mod running;
+mod opening;
+mod peer_service;
+mod running;
 pub(crate) mod runtime;
-pub(crate) mod standing;
+mod standing;

@@ -1,14 +1,14 @@
 //! Offers the interface that the rest of the program uses: write, barrier, read, status.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::feature_level::UNKNOWN;
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::{MemberId, Requester, UnixMillis};
-
+use raftlookupd_storage::store::Store;
 use tokio::runtime::Handle;
 
 use crate::backup::{self, ReadyBackup, Source};
@@ -17,7 +17,7 @@ use crate::config::MemberConfig;
 use crate::error::{self, Error, Result};
 use crate::health::{Alarm, Health, MemberHealth, Role, VoterChange, WriteTimes};
 use crate::log::registry_state::Watch;
-use crate::node::running::Node;
+use crate::node::context::Node;
 use crate::node::runtime::RaftRuntime;
 use crate::owner::SharedOwner;
 use crate::status::{Measures, MemberStatus, Status};
@@ -28,6 +28,8 @@ use crate::write::space::SpaceLevel;
 #[derive(Clone)]
 pub struct Registry {
     node: Arc<Node>,
+    /// Closed by the last handle at the latest, while connections of peers may still hold the node.
+    store: Arc<Mutex<Option<Store>>>,
     runtime: Arc<RaftRuntime>,
 }
 
@@ -52,10 +54,11 @@ impl Registry {
     pub async fn start(config: MemberConfig, owner: SharedOwner) -> Result<Registry> {
         let runtime = RaftRuntime::start()?;
         let handle = runtime.handle()?;
-        let node =
+        let (node, store) =
             RaftRuntime::run(&handle, Node::start(config, owner, Handle::current())).await??;
         Ok(Registry {
-            node: Arc::new(node),
+            node,
+            store: Arc::new(Mutex::new(Some(store))),
             runtime: Arc::new(runtime),
         })
     }
@@ -187,12 +190,12 @@ impl Registry {
         change: MembershipChange,
         deadline: Duration,
     ) -> Result<Changed> {
-        self.node.changes.change(change, deadline).await
+        self.node.changes().change(change, deadline).await
     }
 
     /// The progress of all members, as seen by the leader; `None` if no leader answers.
     pub async fn progress(&self) -> Option<Vec<Progress>> {
-        self.node.changes.progress().await
+        self.node.changes().progress().await
     }
 
     /// Takes a backup of everything that this member has applied; after a
@@ -207,7 +210,7 @@ impl Registry {
         let wanted = node.state.applied_log_id().ok_or(Error::Loading)?;
         let source = Source {
             cluster: node.own.cluster,
-            member: node.name.clone(),
+            member: node.hello.name.clone(),
             software,
             now: self.now(),
             stale,
@@ -250,7 +253,7 @@ impl Registry {
         Status {
             cluster_id: format!("{:032x}", self.node.own.cluster),
             id: self.node.own.id,
-            name: self.node.name.clone(),
+            name: self.node.hello.name.clone(),
             leader: leader.filter(|leader| contact.isolated() != Some(*leader)),
             term: metrics.current_term,
             last_log_index: metrics.last_log_index.unwrap_or(0),
@@ -381,8 +384,9 @@ impl Registry {
         let Ok(handle) = self.runtime.handle() else {
             return;
         };
-        let node = self.node.clone();
-        if let Err(error) = RaftRuntime::run(&handle, async move { node.stop().await }).await {
+        let (node, store) = (self.node.clone(), self.store.clone());
+        let stop = async move { node.stop(&store).await };
+        if let Err(error) = RaftRuntime::run(&handle, stop).await {
             tracing::warn!(%error, "did not stop cleanly; no acknowledged write is lost");
         }
     }

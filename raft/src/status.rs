@@ -11,7 +11,7 @@ use raftlookupd_storage::store::DiskBytes;
 
 use crate::health::SILENT;
 use crate::log::scrub::ScrubCounts;
-use crate::node::running::Node;
+use crate::node::context::Node;
 use crate::watch::state_check::StateComparisons;
 use crate::write::outcomes::ProposalCounts;
 
@@ -121,7 +121,7 @@ pub struct PeerMeasures {
 
 impl Measures {
     pub(crate) fn of(node: &Node) -> Measures {
-        let progress = node.changes.local_progress();
+        let progress = node.changes().local_progress();
         let heard = |ago: Option<Duration>| ago.is_some_and(|ago| ago <= SILENT);
         let failure_tolerance = progress.as_ref().map(|progress| {
             let heard = progress.iter().filter(|member| heard(member.heard));

@@ -1,31 +1,33 @@
 //! Opens the data path, listens for peers, finds this member's place in a cluster, loads the log and the registry, and
 //! starts Raft over them.
 
-use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::AtomicUsize;
 
-use raftlookupd_storage::registry::values::UnixMillis;
+use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::store::{FORMAT_FILE, Store};
 use tokio::net::TcpListener;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::identity::{Identity, IdentityFile, Incarnation, OwnMembership, begin_start};
-use crate::cluster::leader_contact::{QuorumContact, Resignation};
+use crate::cluster::leader_contact::{LeaderContact, QuorumContact, Resignation};
+use crate::cluster::levels::Levels;
 use crate::cluster::view::View;
 use crate::cluster::{forming, identity};
-use crate::config::{Forming, MemberConfig, UnusableFiles};
+use crate::config::{Forming, MemberConfig};
 use crate::error::{Error, Result};
-use crate::health::CommonSetting;
+use crate::health::Alarm;
 use crate::log::log_store::{LogStore, log_report};
-use crate::log::registry_state::RegistryState;
-use crate::log::scrub::ScrubReport;
 use crate::log::state_machine::StateMachine;
 use crate::log::tables;
+use crate::members::handover::Handover;
+use crate::members::membership::Membership;
 use crate::node::append_calls::ReadSignals;
+use crate::node::context::Node;
 use crate::node::departures::Departures;
 use crate::node::network::Network;
 use crate::node::peer_service::PeerService;
@@ -38,9 +40,19 @@ use crate::peer::message::Hello;
 use crate::peer::server::{Doors, Server};
 use crate::peer::speakers;
 use crate::peer::speakers::Speakers;
+use crate::read::barrier::Barrier;
+use crate::read::clock::ClusterClock;
+use crate::read::round::{ReadAuthority, ReadRound};
 use crate::recovery::format_3::convert_if_alone;
-use crate::startup::Startup;
 use crate::types::{PeerNode, Raft};
+use crate::watch::alarms::{Alarms, OwnWrites};
+use crate::watch::elections::{Collecting, Elections, RaftCore};
+use crate::watch::leadership::Rules;
+use crate::watch::state_check::SettingsReport;
+use crate::write::batcher;
+use crate::write::batcher::Batcher;
+use crate::write::leader_link::LeaderLink;
+use crate::write::proposer::{Proposer, SharedLog};
 use crate::write::space::DiskSpace;
 
 /// One in this many connections to the peer port is reserved for clients that are not known to be
@@ -51,87 +63,44 @@ const GUESTS: usize = 4;
 const FEWEST_GUESTS: usize = 8;
 
 /// A member that has read its data path, but may not belong to a cluster yet.
-pub(crate) struct Opened {
-    pub(crate) base: Base,
-    pub(crate) file: IdentityFile,
-    pub(crate) identity: Identity,
-}
-
-/// The parts that a member has from start to end.
-pub(crate) struct Base {
-    pub(crate) settings: Settings,
-    pub(crate) store: Store,
-    pub(crate) space: Arc<DiskSpace>,
-    pub(crate) hello: Hello,
-    pub(crate) me: Arc<Me>,
-    pub(crate) peers: PeerClient,
-    pub(crate) speakers: Arc<Speakers>,
-    pub(crate) server: Arc<Server<PeerService>>,
-    pub(crate) tasks: JoinSet<()>,
-    /// Cancels the tasks and closes the connections of peers.
-    pub(crate) stop: CancellationToken,
-}
-
-/// The settings that are still needed after the start.
-pub(crate) struct Settings {
-    pub(crate) raft: Arc<openraft::Config>,
-    pub(crate) data_path: PathBuf,
-    pub(crate) address: String,
-    pub(crate) forming: Forming,
+pub(super) struct Opened {
+    pub(super) config: Arc<MemberConfig>,
     /// Whether this member accepts connections from others.
-    pub(crate) reachable: bool,
-    pub(crate) heartbeat_interval: Duration,
-    pub(crate) election_timeout: Range<Duration>,
-    pub(crate) member_timeout: Duration,
-    pub(crate) wall_clock: fn() -> UnixMillis,
-    pub(crate) snapshot_count: u64,
-    pub(crate) scrub_interval: Duration,
-    pub(crate) registration_retention: Duration,
-    pub(crate) common: Vec<CommonSetting>,
-    pub(crate) tcp_address: String,
-    pub(crate) files: UnusableFiles,
-    pub(crate) startup: Startup,
-}
-
-impl Settings {
-    fn of(config: MemberConfig, raft: Arc<openraft::Config>, reachable: bool) -> Settings {
-        Settings {
-            raft,
-            data_path: config.data_path,
-            address: config.peer_broadcast_address,
-            reachable,
-            forming: config.forming,
-            heartbeat_interval: config.heartbeat_interval,
-            election_timeout: config.election_timeout,
-            member_timeout: config.member_timeout,
-            wall_clock: config.wall_clock,
-            snapshot_count: config.snapshot_count,
-            scrub_interval: config.scrub_interval,
-            registration_retention: config.registration_retention,
-            common: config.common,
-            tcp_address: config.tcp_address,
-            files: config.files,
-            startup: config.startup,
-        }
-    }
+    pub(super) reachable: bool,
+    file: IdentityFile,
+    pub(super) identity: Identity,
+    pub(super) store: Store,
+    space: Arc<DiskSpace>,
+    pub(super) hello: Hello,
+    pub(super) me: Arc<Me>,
+    pub(super) peers: PeerClient,
+    pub(super) speakers: Arc<Speakers>,
+    pub(super) server: Arc<Server<PeerService>>,
+    pub(super) tasks: JoinSet<()>,
+    /// Cancels the tasks and closes the connections of peers.
+    pub(super) stop: CancellationToken,
 }
 
 /// Who may connect to the peer port.
-fn doors(config: &mut MemberConfig, listener: TcpListener) -> Doors {
+fn doors(config: &MemberConfig, listener: TcpListener) -> Doors {
     let guests = (config.most_peer_connections / GUESTS).max(FEWEST_GUESTS);
     Doors {
         listener,
         most: config.most_peer_connections.max(2 * guests),
         guests,
-        allowed: config.peer_allow.take(),
+        allowed: config.peer_allow.clone(),
         security: config.security.clone(),
     }
 }
 
 impl Opened {
     /// Opens the data path. From here on, the member answers the Hello of its peers.
-    pub(crate) async fn open(mut config: MemberConfig) -> Result<Opened> {
-        let raft = config.openraft()?;
+    pub(super) async fn open(
+        config: Arc<MemberConfig>,
+        listener: Option<&std::net::TcpListener>,
+    ) -> Result<Opened> {
+        // Invalid settings are refused before the data path is touched.
+        config.openraft()?;
         let data_path = config.data_path.clone();
         let old = data_path.clone();
         blocking(move || convert_if_alone(&old)).await?;
@@ -180,14 +149,16 @@ impl Opened {
         let service = PeerService::new(me.clone(), hello.clone(), speakers.clone(), found);
         let server = Server::new(service);
         let (mut tasks, stop) = (JoinSet::new(), CancellationToken::new());
-        let listener = config.peer_listener.take();
         let reachable = listener.is_some();
         if let Some(listener) = listener {
-            let doors = doors(&mut config, into_tokio(listener)?);
+            let doors = doors(&config, share(listener)?);
             tasks.spawn(server.clone().serve(doors, stop.clone()));
         }
-        let base = Base {
-            settings: Settings::of(config, raft, reachable),
+        Ok(Opened {
+            config,
+            reachable,
+            file,
+            identity,
             store,
             space: Arc::new(space),
             hello,
@@ -197,44 +168,207 @@ impl Opened {
             server,
             tasks,
             stop,
-        };
-        Ok(Opened {
-            base,
-            file,
-            identity,
         })
     }
 
     /// Returns this member's place in a cluster: the recorded one, or a new one in a cluster that
     /// it forms or joins. Waits for the other members indefinitely.
-    pub(crate) async fn join(&mut self) -> Result<OwnMembership> {
+    pub(super) async fn join(&mut self) -> Result<OwnMembership> {
         if let Some(own) = &self.identity.membership {
             return Ok(own.clone());
         }
-        let Base {
-            settings,
-            store,
-            hello,
-            peers,
-            ..
-        } = &self.base;
-        check_unused(store)?;
-        let address = &settings.address;
-        let own = match &settings.forming {
+        let (config, hello) = (&self.config, &self.hello);
+        check_unused(&self.store)?;
+        let address = &config.peer_broadcast_address;
+        let own = match &config.forming {
             Forming::Alone => forming::alone(PeerNode {
                 name: hello.name.clone(),
                 address: address.clone(),
                 instance: hello.instance,
             }),
             Forming::Initial(_) => {
-                forming::with_others(hello, address, peers, &settings.startup).await?
+                forming::with_others(hello, address, &self.peers, &config.startup).await?
             }
         };
         self.identity.membership = Some(own.clone());
         self.file.save(&self.identity)?;
-        self.base.me.take_place(own.place());
-        self.base.settings.startup.proceeds();
+        self.me.take_place(own.place());
+        config.startup.proceeds();
         Ok(own)
+    }
+
+    /// Loads the log and the registry, starts Raft, and builds each part from those before it. From here on, the owner
+    /// is notified and peers get all answers. Returns the tasks that run so far as well.
+    pub(super) async fn load(
+        self,
+        own: OwnMembership,
+        owner: SharedOwner,
+        readers: &Handle,
+    ) -> Result<(Arc<Node>, Store, JoinSet<()>)> {
+        let (config, peers, store, mut tasks) = (self.config, self.peers, self.store, self.tasks);
+
+        // The log and the registry.
+        let log = LogStore::new(store.log())?;
+        let its_log = log.clone();
+        let load = move || Ok((StateMachine::load(&store, &its_log)?, store));
+        let (mut state_machine, store) = blocking(load).await?;
+        let (state, rebuilt) = (state_machine.state(), state_machine.rebuilt());
+        let scrubbed = state_machine.scrubbed();
+        found(&log, &own).await?;
+        let log = log.purged_behind(state.clone(), store.snapshots());
+        let incarnation = Incarnation::of(self.file, self.identity, self.me.clone());
+        let incarnations = incarnation.watch();
+        let departures = Departures::load(store.data_path(), owner.clone());
+        state_machine.serve(own.id, owner.clone(), incarnation);
+
+        // Raft.
+        let contact = Arc::new(QuorumContact::default());
+        let read_signals = ReadSignals::default();
+        let resignation = Arc::<Resignation>::default();
+        let network = Network {
+            peers: peers.clone(),
+            durable: log.durable_index(),
+            facts: log.facts(),
+            contact: contact.clone(),
+            heartbeat_interval: config.heartbeat_interval,
+            speakers: self.speakers.clone(),
+            read_signals: read_signals.clone(),
+            resignation: resignation.clone(),
+        };
+        let (settings, election) = (config.openraft()?, config.election_timeout.start);
+        let raft = Raft::new(own.id, settings, network, log.clone(), state_machine).await;
+        let raft = raft.map_err(|error| Error::Fatal(error.to_string()))?;
+        let view = View::new(own.id, raft.server_metrics(), contact, election);
+        let leader_contact = Arc::<LeaderContact>::default();
+
+        // Reads.
+        let clock = Arc::new(ClusterClock::starting_at((config.wall_clock)()));
+        let read_authority = ReadAuthority {
+            view: view.clone(),
+            facts: log.facts(),
+            state: state.clone(),
+        };
+        let round = |peers| ReadRound::new(read_authority.clone(), clock.clone(), peers);
+        let rounds = Arc::new(round(peers.clone()));
+        let reads = round(peers.with_own_connections());
+        let barrier = Barrier::start(reads, view.clone(), state.clone(), &mut tasks, readers);
+
+        // Writes.
+        let its_state = state.clone();
+        let levels = Levels {
+            cluster: own.cluster,
+            view: view.clone(),
+            speakers: self.speakers.clone(),
+            used: Arc::new(move || its_state.read(RegistrationDb::used_level)),
+        };
+        let writer = SharedLog {
+            raft: raft.clone(),
+            rounds: rounds.clone(),
+        };
+        let proposer = Proposer::start(writer, levels.clone(), clock.clone(), &mut tasks);
+        let link = LeaderLink::new(
+            view.clone(),
+            proposer.clone(),
+            peers.clone(),
+            leader_contact.clone(),
+        );
+        let failure = watch::Sender::new(None);
+        let batcher = batcher::Parts {
+            member: own.id,
+            incarnation: incarnations,
+            owner,
+            state: state.clone(),
+            view: view.clone(),
+            link: link.clone(),
+            barrier: barrier.clone(),
+            clock: clock.clone(),
+            failure: failure.clone(),
+            space: self.space.clone(),
+        };
+
+        // Leadership, membership and alarms.
+        let lease = config.election_timeout.end;
+        let handover = Arc::new(Handover {
+            raft: raft.clone(),
+            view: view.clone(),
+            peers: peers.clone(),
+            proposer: proposer.clone(),
+            facts: log.facts(),
+            resignation: resignation.clone(),
+            lease,
+            attempts: AtomicUsize::default(),
+        });
+        let elections = Elections {
+            core: RaftCore {
+                me: own.id,
+                raft: raft.clone(),
+                durable: log.durable_index(),
+            },
+            rules: Rules { lease },
+            heartbeat: config.heartbeat_interval,
+            hello: self.hello.clone(),
+            view: view.clone(),
+            peers: peers.clone(),
+            speakers: self.speakers.clone(),
+            contact: leader_contact.clone(),
+            resignation,
+            collecting: Collecting::default(),
+        };
+        let membership = Membership::new(
+            self.hello.clone(),
+            own.cluster,
+            state.clone(),
+            handover.clone(),
+            rounds,
+            self.reachable,
+        );
+        let alarms = Alarms::new(
+            self.hello.name.clone(),
+            self.space.clone(),
+            SettingsReport::new(config.common.clone()),
+            slow_writes(link.clone(), view.clone(), leader_contact.clone()),
+            config.files.clone(),
+        );
+        alarms.note_tcp_address(own.id, config.tcp_address.clone());
+
+        let node = Arc::new(Node {
+            config,
+            own,
+            hello: self.hello,
+            me: self.me,
+            speakers: self.speakers,
+            peers,
+            denied_peers: self.server.denied().clone(),
+            raft,
+            log_store: log,
+            log: store.log(),
+            snapshots: store.snapshots(),
+            state,
+            space: self.space,
+            departures: Arc::new(departures),
+            rebuilt,
+            scrubbed,
+            batcher: Batcher::start(batcher, &mut tasks),
+            link,
+            proposer,
+            barrier,
+            read_authority,
+            read_signals,
+            clock,
+            view,
+            levels,
+            membership: Arc::new(membership),
+            handover,
+            elections: Arc::new(elections),
+            leader_contact,
+            keep_alives: Arc::default(),
+            alarms: Arc::new(alarms),
+            has_data: watch::Sender::new(false),
+            failure,
+            stop: self.stop,
+        });
+        self.server.service().run_as(node.clone());
+        Ok((node, store, tasks))
     }
 }
 
@@ -262,108 +396,12 @@ fn check_complete(data_path: &Path) -> Result<()> {
     }))
 }
 
-fn into_tokio(listener: std::net::TcpListener) -> Result<TcpListener> {
+/// Duplicates the listener, so that the port stays bound if the member starts over.
+fn share(listener: &std::net::TcpListener) -> Result<TcpListener> {
     let unusable = |error: std::io::Error| Error::Fatal(format!("peer listener: {error}"));
+    let listener = listener.try_clone().map_err(unusable)?;
     listener.set_nonblocking(true).map_err(unusable)?;
     TcpListener::from_std(listener).map_err(unusable)
-}
-
-/// Deadline for a new Raft to publish the membership that it has loaded.
-const MEMBERSHIP: Duration = Duration::from_secs(5);
-
-/// Raft, and everything that it works on.
-pub(crate) struct LoadedMember {
-    pub(crate) base: Base,
-    pub(crate) own: OwnMembership,
-    pub(crate) raft: Raft,
-    pub(crate) log: LogStore,
-    pub(crate) state: Arc<RegistryState>,
-    pub(crate) view: View,
-    /// Whether the registry's tables were damaged and have been rebuilt.
-    pub(crate) rebuilt: bool,
-    /// Damage that is found later.
-    pub(crate) scrubbed: Arc<ScrubReport>,
-    pub(crate) read_signals: ReadSignals,
-    pub(crate) resignation: Arc<Resignation>,
-    pub(crate) departures: Arc<Departures>,
-    /// This member's incarnation. It changes when a snapshot replaces the registry.
-    pub(crate) incarnation: watch::Receiver<u64>,
-}
-
-impl LoadedMember {
-    /// Loads the log and the registry. From here on, the owner is notified.
-    pub(crate) async fn load(
-        opened: Opened,
-        own: OwnMembership,
-        owner: SharedOwner,
-    ) -> Result<LoadedMember> {
-        let base = opened.base;
-        let log = LogStore::new(base.store.log())?;
-        let its_log = log.clone();
-        let load = move || {
-            let loaded = StateMachine::load(&base.store, &its_log);
-            Ok((loaded?, base))
-        };
-        let (mut state_machine, base) = blocking(load).await?;
-        let (state, rebuilt) = (state_machine.state(), state_machine.rebuilt());
-        let scrubbed = state_machine.scrubbed();
-        found(&log, &own).await?;
-        let log = log.purged_behind(state.clone(), base.store.snapshots());
-        let incarnation = Incarnation::of(opened.file, opened.identity, base.me.clone());
-        let incarnations = incarnation.watch();
-        let departures = Departures::load(base.store.data_path(), owner.clone());
-        state_machine.serve(own.id, owner, incarnation);
-        let contact = Arc::new(QuorumContact::default());
-        let read_signals = ReadSignals::default();
-        let resignation = Arc::<Resignation>::default();
-        let network = Network {
-            peers: base.peers.clone(),
-            durable: log.durable_index(),
-            facts: log.facts(),
-            contact: contact.clone(),
-            heartbeat_interval: base.settings.heartbeat_interval,
-            speakers: base.speakers.clone(),
-            read_signals: read_signals.clone(),
-            resignation: resignation.clone(),
-        };
-        let settings = &base.settings;
-        let (config, election) = (settings.raft.clone(), settings.election_timeout.start);
-        let raft = Raft::new(own.id, config, network, log.clone(), state_machine).await;
-        let raft = raft.map_err(|error| Error::Fatal(error.to_string()))?;
-        Ok(LoadedMember {
-            view: View::new(own.id, raft.server_metrics(), contact, election),
-            base,
-            own,
-            raft,
-            log,
-            state,
-            rebuilt,
-            scrubbed,
-            read_signals,
-            resignation,
-            departures: Arc::new(departures),
-            incarnation: incarnations,
-        })
-    }
-
-    /// Checks that the others can reach this member, if there are any.
-    pub(crate) async fn check_reachable(&self) -> Result<()> {
-        if self.base.settings.reachable {
-            return Ok(());
-        }
-        // Raft publishes the membership only once it runs. If it fails, others report that.
-        let mut metrics = self.raft.metrics();
-        let known = metrics.wait_for(|metrics| metrics.membership_config.nodes().next().is_some());
-        let _ = tokio::time::timeout(MEMBERSHIP, known).await;
-        if self.view.nodes().len() > 1 {
-            return Err(Error::Membership(
-                "its cluster has other members, but it does not listen for their connections: start it with \
-                 --peer-address"
-                    .into(),
-            ));
-        }
-        Ok(())
-    }
 }
 
 /// Writes the first entry if this member forms the cluster. This happens before Raft starts: Raft
@@ -378,4 +416,17 @@ async fn found(log: &LogStore, own: &OwnMembership) -> Result<()> {
         tracing::info!(members = names.join(", "), "formed a new cluster");
     }
     Ok(())
+}
+
+/// Reports slow writes. Without a leader they wait as well, but that is another problem.
+fn slow_writes(link: LeaderLink, view: View, contact: Arc<LeaderContact>) -> OwnWrites {
+    Box::new(move || {
+        let leader = view.node(view.confirmed_leader(contact.heard())?)?;
+        let times = link.times()?;
+        times.slow_for?;
+        Some(Alarm::WritesSlow {
+            slowest: times.slowest,
+            leader: leader.name,
+        })
+    })
 }

@@ -12,16 +12,11 @@ use openraft::raft::{
 use raftlookupd_storage::event::{BatchResult, MemberBatch};
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::MemberId;
-use tokio_util::sync::CancellationToken;
 
 use crate::cluster::leader_contact::{Goodbye, LeaderContact};
-use crate::cluster::view::View;
 use crate::log::durable_index::DurableIndex;
-use crate::log::log_store::LogStore;
 use crate::log::plausibility::{Implausible, check_entries, check_snapshot, check_vote};
-use crate::log::registry_state::RegistryState;
-use crate::members::membership::Membership;
-use crate::node::append_calls::ReadSignals;
+use crate::node::context::Node;
 use crate::peer::handshake::{ConnectionRefusal, Introduction, Me, Party, Place, Sender};
 use crate::peer::lineage::{Known, Promises};
 use crate::peer::message::{
@@ -32,41 +27,9 @@ use crate::peer::message::{
 use crate::peer::rate_limit::RateLimit;
 use crate::peer::server::Service;
 use crate::peer::speakers::Speakers;
-use crate::read::barrier::Barrier;
-use crate::read::clock::ClusterClock;
-use crate::read::round::ReadAuthority;
 use crate::types::{LeaderId, PeerNode, Raft, TypeConfig, Vote};
-use crate::watch::alarms::Alarms;
-use crate::watch::commit_trial::CommitTrial;
-use crate::watch::elections::{Elections, RaftCore};
-use crate::watch::liveness::KeepAlives;
-use crate::write::proposer::Proposer;
 use crate::write::requests::is_late;
-use crate::write::space::{DiskSpace, SpaceLevel};
-
-/// The parts that answer requests once this member has loaded.
-pub(crate) struct Answering {
-    pub(crate) cluster: u128,
-    pub(crate) view: View,
-    pub(crate) raft: Raft,
-    pub(crate) appending: Appending,
-    pub(crate) log: LogStore,
-    pub(crate) state: Arc<RegistryState>,
-    pub(crate) proposer: Arc<Proposer>,
-    pub(crate) membership: Arc<Membership>,
-    pub(crate) leader_contact: Arc<LeaderContact>,
-    pub(crate) keep_alives: Arc<KeepAlives>,
-    pub(crate) clock: Arc<ClusterClock>,
-    pub(crate) barrier: Arc<Barrier>,
-    pub(crate) read_authority: ReadAuthority,
-    pub(crate) read_signals: ReadSignals,
-    pub(crate) space: Arc<DiskSpace>,
-    pub(crate) alarms: Arc<Alarms>,
-    /// Cancelled when this member is about to stop.
-    pub(crate) leaving: CancellationToken,
-    pub(crate) elections: Arc<Elections<RaftCore>>,
-    pub(crate) trial: CommitTrial,
-}
+use crate::write::space::SpaceLevel;
 
 /// Answers for one member. Before [`PeerService::run_as`], it only answers Hello.
 pub(crate) struct PeerService {
@@ -75,7 +38,7 @@ pub(crate) struct PeerService {
     speakers: Arc<Speakers>,
     /// The log as this start found it.
     found: LogReport,
-    running: OnceLock<Answering>,
+    running: OnceLock<Arc<Node>>,
     refusals: RateLimit,
 }
 
@@ -97,7 +60,7 @@ impl PeerService {
     }
 
     /// Starts to answer all requests. Only the first call has an effect.
-    pub(crate) fn run_as(&self, running: Answering) {
+    pub(crate) fn run_as(&self, running: Arc<Node>) {
         let state = running.state.clone();
         self.speakers.ask_registry(move |id| {
             state.read(|db| db.member(id).map_or(0, |row| row.incarnation))
@@ -132,7 +95,7 @@ impl PeerService {
         let formed = self.running.get().and_then(|running| {
             let members: Vec<_> = running.view.nodes().into_iter().collect();
             (!members.is_empty()).then_some(FormedCluster {
-                cluster: running.cluster,
+                cluster: running.own.cluster,
                 members,
                 // A leader that has lost its quorum cannot admit the caller.
                 leader: running
@@ -157,17 +120,17 @@ impl PeerService {
         let voters = voters.filter_map(|id| Some((id, nodes.get(&id)?.address.clone())));
         LogReport {
             term: running.view.term(),
-            last: running.log.last(),
+            last: running.log_store.last(),
             voters: voters.collect(),
         }
     }
 
-    fn running(&self) -> Reply<&Answering> {
-        self.running.get().ok_or(Declined::Loading)
+    fn running(&self) -> Reply<&Node> {
+        self.running.get().map(Arc::as_ref).ok_or(Declined::Loading)
     }
 
     /// Logs a message that no correct member sends, and refuses it.
-    fn refuse(&self, running: &Answering, from: MemberId, implausible: Implausible) -> Declined {
+    fn refuse(&self, running: &Node, from: MemberId, implausible: Implausible) -> Declined {
         let reason = implausible.to_string();
         if self.refusals.allows(&from.to_string(), Instant::now()) {
             let peer = running.name(from);
@@ -214,10 +177,10 @@ impl PeerService {
                 Response::EarlyVote(self.vote(running, request).await?)
             }
             Request::TryCommits(TryCommits { duration }) => {
-                Response::TryCommits(running.trial.run(duration).await)
+                Response::TryCommits(running.trial().run(duration).await)
             }
             Request::TrialEntry(_) => {
-                running.trial.acknowledge().await;
+                running.trial().acknowledge().await;
                 Response::TrialEntry(())
             }
             Request::ReadIndex(ReadIndex { leader }) => {
@@ -227,7 +190,7 @@ impl PeerService {
                 Response::Following(running.read_authority.follows(following.leader))
             }
             Request::KeepAlive(_) => Response::KeepAlive(running.leader_status()?),
-            Request::Disk(_) | Request::LeaderLeaves(_) if running.leaving.is_cancelled() => {
+            Request::Disk(_) | Request::LeaderLeaves(_) if running.peers.leaving.is_cancelled() => {
                 // Another member must take over.
                 return Err(Declined::Refused("it is stopping".into()));
             }
@@ -283,7 +246,7 @@ impl PeerService {
     /// Votes for a candidate, unless this member must not.
     async fn vote(
         &self,
-        running: &Answering,
+        running: &Node,
         request: VoteRequest<MemberId>,
     ) -> Reply<VoteResponse<MemberId>> {
         let reason = if !self.me.may_elect(request.last_log_id) {
@@ -298,7 +261,7 @@ impl PeerService {
 
     async fn answer_append(
         &self,
-        running: &Answering,
+        running: &Node,
         from: MemberId,
         mut request: AppendEntriesRequest<TypeConfig>,
     ) -> Reply<Response> {
@@ -319,7 +282,8 @@ impl PeerService {
         // A leader has everything on disk that it announces as committed.
         let committed = request.leader_commit.map_or(0, |last| last.index + 1);
         self.note_promise(from, &request.vote, committed);
-        let answer = running.appending.append(request).await?;
+        let durable = running.log_store.durable_index();
+        let answer = append(&running.raft, &durable, &running.leader_contact, request).await?;
         match full {
             Some(full) if !matches!(answer, AppendEntriesResponse::HigherVote(_)) => Err(full),
             _ => Ok(Response::Append(Ok(answer))),
@@ -332,7 +296,7 @@ impl PeerService {
         let unknown = || Declined::Refused(format!("member {id} is not a member here"));
         let node = running.view.node(id).ok_or_else(unknown)?;
         let place = Place {
-            cluster: running.cluster,
+            cluster: running.own.cluster,
             id,
         };
         let moved = self.speakers.check_moved(place, &node, &promote.address);
@@ -411,7 +375,7 @@ impl Service for PeerService {
     }
 }
 
-impl Answering {
+impl Node {
     /// Declines a request that would need disk space if there is none.
     fn check_space(&self) -> Reply<()> {
         match self.space.level() {
@@ -461,7 +425,7 @@ impl Answering {
 
     fn check_entries(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<(), Implausible> {
         check_entries(request, self.state.applied_log_id(), |index| {
-            self.log.log_id_at(index)
+            self.log_store.log_id_at(index)
         })
     }
 
@@ -519,36 +483,29 @@ impl Answering {
     }
 }
 
-/// The log of a follower, as its leader uses it.
-pub(crate) struct Appending {
-    pub(crate) raft: Raft,
-    pub(crate) durable: DurableIndex,
-    pub(crate) leader_contact: Arc<LeaderContact>,
-}
-
-impl Appending {
-    /// Appends these entries. [`Declined::Refused`] if they could not be appended, or not be made
-    /// durable.
-    pub(crate) async fn append(
-        &self,
-        request: AppendEntriesRequest<TypeConfig>,
-    ) -> Reply<AppendEntriesResponse<MemberId>> {
-        let last = request.entries.last().map(|entry| entry.log_id);
-        let last = last.or(request.prev_log_id);
-        let answer = self.raft.append_entries(request).await?;
-        if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
-            self.leader_contact.record_contact();
-        }
-        if let AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_) = answer {
-            // The leader counts every acknowledged entry towards the quorum.
-            if let Some(last) = last
-                && let Err(error) = self.durable.reaches(last.index).await
-            {
-                return Err(Declined::Refused(error.to_string()));
-            }
-        }
-        Ok(answer)
+/// Appends these entries. [`Declined::Refused`] if they could not be appended, or not be made
+/// durable.
+async fn append(
+    raft: &Raft,
+    durable: &DurableIndex,
+    leader_contact: &LeaderContact,
+    request: AppendEntriesRequest<TypeConfig>,
+) -> Reply<AppendEntriesResponse<MemberId>> {
+    let last = request.entries.last().map(|entry| entry.log_id);
+    let last = last.or(request.prev_log_id);
+    let answer = raft.append_entries(request).await?;
+    if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
+        leader_contact.record_contact();
     }
+    if let AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_) = answer {
+        // The leader counts every acknowledged entry towards the quorum.
+        if let Some(last) = last
+            && let Err(error) = durable.reaches(last.index).await
+        {
+            return Err(Declined::Refused(error.to_string()));
+        }
+    }
+    Ok(answer)
 }
 
 #[cfg(test)]

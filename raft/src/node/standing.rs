@@ -22,7 +22,7 @@ use crate::cluster::view::View;
 use crate::config::{Forming, MemberConfig};
 use crate::error::{Ending, Error, Failure, Result};
 use crate::log::log_store::log_report;
-use crate::node::opening::{Base, Opened};
+use crate::node::opening::Opened;
 use crate::node::runtime::blocking;
 use crate::peer::client::{FIRST_ANSWER, PeerClient};
 use crate::peer::handshake::{Me, SAYS_CANDIDATE, SpeakerBan};
@@ -51,9 +51,12 @@ const STORE: Duration = Duration::from_secs(2);
 
 /// Opens the data path, and finds this member's place. If the data path is older than what the
 /// others remember of it, the member learns that from them, or it sets the data path aside and starts over.
-pub(crate) async fn join(config: MemberConfig) -> Result<(Opened, OwnMembership)> {
+pub(super) async fn join(mut config: MemberConfig) -> Result<(Opened, OwnMembership)> {
+    // Taken out, so that the port is closed with the server.
+    let listener = config.peer_listener.take();
+    let config = Arc::new(config);
     loop {
-        let mut opened = Opened::open(config.again()?).await?;
+        let mut opened = Opened::open(config.clone(), listener.as_ref()).await?;
         match opened.verdict().await {
             None => {
                 let own = opened.join().await?;
@@ -72,16 +75,15 @@ impl Opened {
     /// for it. Slow answers are not waited for: every later connection begins with the same check.
     async fn verdict(&self) -> Option<SpeakerBan> {
         self.identity.membership.as_ref()?;
-        let base = &self.base;
-        let mut addresses = vec![base.settings.address.clone()];
-        addresses.extend(base.speakers.addresses());
-        let listed = base.hello.initial.iter();
+        let mut addresses = vec![self.config.peer_broadcast_address.clone()];
+        addresses.extend(self.speakers.addresses());
+        let listed = self.hello.initial.iter();
         addresses.extend(listed.map(|(_, address)| address.clone()));
         addresses.sort();
         addresses.dedup();
         let mut greetings = tokio::task::JoinSet::new();
         for address in addresses {
-            let speakers = base.speakers.clone();
+            let speakers = self.speakers.clone();
             greetings.spawn(async move {
                 // The client records the answer's meaning for this process while reading it.
                 if let Err(error) = speakers.greet(&address, None).await {
@@ -90,18 +92,17 @@ impl Opened {
             });
         }
         greetings.join_all().await;
-        base.me.verdict().borrow().clone()
+        self.me.verdict().borrow().clone()
     }
 }
 
 /// Waits until there is a leader that can readmit this member, and sets the data path aside. Or until all
 /// others are there but have no leader, as when all data paths were restored, and learns from them what this
 /// one lacks.
-async fn catch_up(opened: Opened, by: &str) -> Result<()> {
-    let Opened { mut base, .. } = opened;
-    let data_path = base.settings.data_path.clone();
+async fn catch_up(mut opened: Opened, by: &str) -> Result<()> {
+    let data_path = opened.config.data_path.clone();
     let shown = data_path.display().to_string();
-    if base.settings.forming == Forming::Alone {
+    if opened.config.forming == Forming::Alone {
         return Err(Error::Membership(format!(
             "{shown} was restored from an older copy: member {by} remembers votes or log entries of this \
              member that it does not have. Start this member with an empty --data-path and the \
@@ -111,11 +112,11 @@ async fn catch_up(opened: Opened, by: &str) -> Result<()> {
     let begun = Instant::now();
     let mut reminded: Option<Instant> = None;
     let found = loop {
-        if has_leader(&base.hello, &base.peers).await {
+        if has_leader(&opened.hello, &opened.peers).await {
             break None;
         }
         if begun.elapsed() > PATIENCE
-            && let Some(found) = ask_all_voters(&base).await
+            && let Some(found) = ask_all_voters(&opened).await
         {
             break Some(found);
         }
@@ -127,18 +128,18 @@ async fn catch_up(opened: Opened, by: &str) -> Result<()> {
                 "the data path was restored from an older copy: waiting for a leader, to rejoin as a new \
                  member, or for all other members. If they are lost: raftlookupd recover --data-path {shown}"
             );
-            base.settings.startup.waits(&format!(
+            opened.config.startup.waits(&format!(
                 "the data path was restored from an older copy, so this member has to rejoin as a new one, but \
                  there is no leader. If the others are lost: raftlookupd recover --data-path {shown}"
             ));
         }
         tokio::time::sleep(RETRY).await;
     };
-    let own = base.me.place().map_or(0, |place| place.id);
-    base.stop.cancel();
-    base.tasks.shutdown().await;
-    drop(base.server);
-    let store = base.store;
+    let own = opened.me.place().map_or(0, |place| place.id);
+    opened.stop.cancel();
+    opened.tasks.shutdown().await;
+    drop(opened.server);
+    let store = opened.store;
     let Some(found) = found else {
         let kept = blocking(move || {
             store.close()?;
@@ -255,11 +256,11 @@ pub(crate) struct Testimony {
 
 /// Asks the members at all known addresses. Returns what the other voters know, by id; `None` if one of them
 /// is missing, or none has loaded.
-async fn ask_all_voters(base: &Base) -> Option<BTreeMap<MemberId, Testimony>> {
-    let listed = base.hello.initial.iter();
+async fn ask_all_voters(opened: &Opened) -> Option<BTreeMap<MemberId, Testimony>> {
+    let listed = opened.hello.initial.iter();
     let mut addresses: BTreeSet<String> = listed.map(|(_, address)| address.clone()).collect();
-    addresses.extend(base.speakers.addresses());
-    let mut found = ask_at(base, &addresses).await;
+    addresses.extend(opened.speakers.addresses());
+    let mut found = ask_at(opened, &addresses).await;
     let voters = |found: &BTreeMap<MemberId, Testimony>| {
         let loaded = found.values().filter(|one| !one.log.voters.is_empty());
         let newest = loaded.max_by_key(|one| one.log.last);
@@ -268,8 +269,8 @@ async fn ask_all_voters(base: &Base) -> Option<BTreeMap<MemberId, Testimony>> {
     // Some may be known to the others only.
     let more = voters(&found)?.into_iter().map(|(_, address)| address);
     let more: BTreeSet<String> = more.filter(|it| !addresses.contains(it)).collect();
-    found.extend(ask_at(base, &more).await);
-    let own = base.me.place()?.id;
+    found.extend(ask_at(opened, &more).await);
+    let own = opened.me.place()?.id;
     let mut voters: BTreeSet<MemberId> = voters(&found)?.into_iter().map(|(id, _)| id).collect();
     // A member that was removed must not come back.
     let belongs = voters.remove(&own);
@@ -277,11 +278,11 @@ async fn ask_all_voters(base: &Base) -> Option<BTreeMap<MemberId, Testimony>> {
     (belongs && found.len() == voters.len()).then_some(found)
 }
 
-async fn ask_at(base: &Base, addresses: &BTreeSet<String>) -> BTreeMap<MemberId, Testimony> {
+async fn ask_at(opened: &Opened, addresses: &BTreeSet<String>) -> BTreeMap<MemberId, Testimony> {
     let mut asked = JoinSet::new();
     for address in addresses.clone() {
-        let (peers, speakers) = (base.peers.clone(), base.speakers.clone());
-        let own = base.me.place();
+        let (peers, speakers) = (opened.peers.clone(), opened.speakers.clone());
+        let own = opened.me.place();
         asked.spawn(async move {
             let greeted = speakers.greet(&address, None).await.ok()?;
             let place = greeted.party.place?;

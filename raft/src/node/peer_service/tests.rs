@@ -23,7 +23,9 @@ const MOMENT: Duration = Duration::from_millis(100);
 
 /// Member 1 of three, which follows member 2 and has entry 1.
 struct Scene {
-    appending: Appending,
+    raft: Raft,
+    durable: DurableIndex,
+    leader_contact: LeaderContact,
     store: Store,
     _folder: TempDir,
 }
@@ -48,17 +50,21 @@ impl Scene {
         };
         let durable = log.durable_index();
         let raft = Raft::new(1, Arc::new(config), network, log, state_machine).await;
-        let appending = Appending {
+        let scene = Scene {
             raft: raft.unwrap(),
             durable,
-            leader_contact: Arc::default(),
-        };
-        let scene = Scene {
-            appending,
+            leader_contact: LeaderContact::default(),
             store,
             _folder: folder,
         };
         (scene, release)
+    }
+
+    async fn append(
+        &self,
+        request: AppendEntriesRequest<TypeConfig>,
+    ) -> Reply<AppendEntriesResponse<MemberId>> {
+        super::append(&self.raft, &self.durable, &self.leader_contact, request).await
     }
 }
 
@@ -117,12 +123,12 @@ fn entries(previous: u64, last: u64) -> AppendEntriesRequest<TypeConfig> {
 fn entries_are_acknowledged_when_they_are_durable() {
     run_in_real_time(async {
         let (scene, disk) = Scene::new().await;
-        let mut answer = pin!(scene.appending.append(entries(1, 3)));
+        let mut answer = pin!(scene.append(entries(1, 3)));
         let early = tokio::time::timeout(MOMENT, answer.as_mut()).await;
         assert!(early.is_err(), "answered before the sync: {early:?}");
         assert_eq!(scene.store.log().last_index(), Some(3), "they can be read");
         // A repeated request is not answered earlier either.
-        let repeated = scene.appending.append(entries(1, 2));
+        let repeated = scene.append(entries(1, 2));
         tokio::time::timeout(MOMENT, repeated).await.unwrap_err();
         drop(disk);
         assert_eq!(answer.await, Ok(AppendEntriesResponse::Success));
@@ -133,7 +139,7 @@ fn entries_are_acknowledged_when_they_are_durable() {
 fn a_conflict_is_answered_without_the_disk() {
     run_in_real_time(async {
         let (scene, _disk) = Scene::new().await;
-        let conflict = scene.appending.append(entries(7, 8)).await;
+        let conflict = scene.append(entries(7, 8)).await;
         assert_eq!(conflict, Ok(AppendEntriesResponse::Conflict));
     });
 }
@@ -143,8 +149,8 @@ fn entries_that_cannot_be_made_durable_are_refused() {
     run_in_real_time(async {
         let (scene, _disk) = Scene::new().await;
         let failed = std::io::Error::other("broken");
-        scene.appending.durable.written(2)(Err(failed));
-        let refused = scene.appending.append(entries(1, 2)).await;
+        scene.durable.written(2)(Err(failed));
+        let refused = scene.append(entries(1, 2)).await;
         assert_eq!(refused, Err(Declined::Refused("broken".into())));
     });
 }
@@ -157,7 +163,7 @@ fn a_vote_is_answered_when_it_is_durable() {
         let (release, released) = mpsc::channel::<()>();
         let blocked = tokio::task::spawn_blocking(move || released.recv().unwrap_err());
         let request = VoteRequest::new(Vote::new(5, 3), Some(id(1)));
-        let mut answer = pin!(scene.appending.raft.vote(request));
+        let mut answer = pin!(scene.raft.vote(request));
         let early = tokio::time::timeout(MOMENT, answer.as_mut()).await;
         assert!(early.is_err(), "answered before the sync: {early:?}");
         assert_eq!(scene.store.log().vote().unwrap(), None);
