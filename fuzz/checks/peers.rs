@@ -9,10 +9,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, join, sink};
 
-use crate::log::plausibility::{check_entries, check_snapshot, check_vote};
-use crate::log::tables::AppliedMark;
+use crate::consensus::plausibility::{check_entries, check_snapshot, check_vote};
+use crate::consensus::tables::AppliedMark;
 use crate::peer::frames::Frames;
-use crate::peer::handshake::{Greeting, Introduction, Welcome, receive, send};
+use crate::peer::identity::handshake::{Greeting, Introduction, Welcome, receive, send};
 use crate::peer::message::{Class, Request, Response};
 use crate::types::{Entry, LeaderId, LogId};
 
@@ -103,8 +103,8 @@ mod tests {
 
     use super::*;
     use crate::peer::frames::to_frame;
-    use crate::peer::handshake::{FORMAT, OLDEST_FORMAT, Recipient};
-    use crate::peer::lineage::{Known, Promises};
+    use crate::peer::identity::handshake::{FORMAT, OLDEST_FORMAT, Recipient};
+    use crate::peer::identity::lineage::{Known, Promises};
     use crate::peer::message::{
         Declined, Hello, HelloAnswer, Join, LeaderStatus, ReadIndex, ReadPoint, SubmitBatch,
     };

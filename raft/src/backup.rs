@@ -15,8 +15,8 @@ use raftlookupd_storage::disk::fs::NewFile;
 use raftlookupd_storage::registry::values::UnixMillis;
 use raftlookupd_storage::snapshots::SnapshotFiles;
 
+use crate::consensus::tables::AppliedMark;
 use crate::error::{Error, Result};
-use crate::log::tables::AppliedMark;
 use crate::node::runtime::blocking;
 use crate::types::{LogId, Raft};
 

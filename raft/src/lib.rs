@@ -10,8 +10,8 @@
 //! 4. `write`: the path of an event from a member to the leader and into the log: `batcher` (one
 //!    ordered batch per member in flight), `leader_link` (reaches the leader, local or remote),
 //!    `proposer` (merges the members' batches into one log entry).
-//! 5. [`log`]: openraft's log and state machine over `storage`. Steps that depend on the disk wait
-//!    for `durable_index`.
+//! 5. `consensus`: all that openraft calls: log store, state machine, network. Steps that depend on
+//!    the disk wait for `durable_index`.
 //! 6. `read`: the barrier that makes a local read linearizable.
 //! 7. `peer`: the protocol between members. Nothing else crosses machines.
 //! 8. `cluster` (identity, forming, leader) and `members` (admission, promotion, removal, transfer
@@ -23,7 +23,7 @@
 //! 12. `node`: connects all of it, on threads of its own.
 //!
 //! Imports between the folders run one way: `node` and `recovery` use all of them; then `watch` and
-//! `members`, `write`, `read`, `log`, `cluster`, `peer`.
+//! `members`, `write`, `read`, `consensus`, `cluster`, `peer`.
 //!
 //! # Invariants
 //! - A batch is retried until its outcome is known. It is applied once, and in order per member.
@@ -34,6 +34,7 @@ pub mod backup;
 mod change;
 mod cluster;
 mod config;
+mod consensus;
 pub mod error;
 #[cfg(any(test, fuzzing))]
 #[path = "../../fuzz/checks/peers.rs"]
@@ -42,7 +43,6 @@ pub mod fuzzing;
 #[rustfmt::skip] // one line for each value
 mod golden_bytes;
 pub mod health;
-pub mod log;
 mod members;
 mod networks;
 mod node;
@@ -63,9 +63,9 @@ mod write;
 pub use change::{Changed, MembershipChange, Progress};
 pub use cluster::identity::is_alone;
 pub use config::{Forming, MemberConfig, UnusableFiles};
+pub use consensus::registry_state::Watch;
+pub use consensus::scrub::ScrubCounts;
 pub use error::{Error, Result};
-pub use log::registry_state::Watch;
-pub use log::scrub::ScrubCounts;
 pub use networks::Networks;
 pub use peer::connection::{Connecting, Security, Stream, Transport};
 pub use peer::rate_limit::RateLimit;
@@ -78,3 +78,8 @@ pub use watch::state_check::StateComparisons;
 pub use write::outcomes::ProposalCounts;
 pub use write::pace::registration_patience;
 pub use write::requests::Pending;
+
+/// The log store and the state machine, for openraft's test suite.
+pub mod log {
+    pub use crate::consensus::{log_store, state_machine};
+}

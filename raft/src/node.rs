@@ -7,14 +7,10 @@
 //! - `standing`: whether this process may speak for its member, and how one that was restored from an older copy
 //!   may again.
 //! - `departures`: ends of nsqds that could not be recorded before a restart.
-//! - `network`: openraft's connection to the peers.
-//! - `append_calls`: AppendEntries calls that outlive openraft's deadline, and heartbeats that delay nothing.
 //! - `peer_service`: answers peers.
 
-pub(crate) mod append_calls;
 pub(crate) mod context;
 pub(crate) mod departures;
-pub(crate) mod network;
 mod opening;
 mod peer_service;
 mod running;

@@ -1,9 +1,7 @@
 //! Carries requests and responses between members. Nothing else crosses machines.
 //!
 //! - `message`: the requests and responses.
-//! - `handshake`: identifies both ends of a connection before anything else is read.
-//! - `lineage`: detects a data path that has lost promises it once made; `acquaintances`: records
-//!   which process speaks for each of the other members.
+//! - `identity`: what a process claims to be, and what its peers remember of it.
 //! - `speakers`: determines which process speaks for a member, by dialling back.
 //! - `frames`: numbered requests and responses on a connection.
 //! - `names`: resolves addresses, with one query per name at a time.
@@ -20,12 +18,10 @@
 //!   separate connections, so a vote or a read never waits behind a snapshot.
 //! - A call ends at its deadline, and every request may be repeated safely.
 
-pub(crate) mod acquaintances;
 pub(crate) mod client;
 pub(crate) mod connection;
 pub(crate) mod frames;
-pub(crate) mod handshake;
-pub(crate) mod lineage;
+pub(crate) mod identity;
 pub(crate) mod message;
 mod names;
 pub(crate) mod pool;

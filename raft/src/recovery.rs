@@ -22,10 +22,10 @@ use raftlookupd_storage::store::{FORMAT_FILE, Store};
 use tokio::sync::oneshot;
 
 use crate::cluster::identity::{self, Identity, IdentityFile};
+use crate::consensus::log_store::LogStore;
+use crate::consensus::state_machine::StateMachine;
+use crate::consensus::tables;
 use crate::error::{Error, Result};
-use crate::log::log_store::LogStore;
-use crate::log::state_machine::StateMachine;
-use crate::log::tables;
 use crate::peer::speakers;
 use crate::types::{Entry, LeaderId, LogId, PeerNode, StoredMembership};
 use format_3::Member3;

@@ -29,8 +29,8 @@ use raftlookupd_storage::rows::row_hash;
 use raftlookupd_storage::store::{Store, own_files};
 
 use crate::cluster::identity::{Identity, IdentityFile, OwnMembership};
+use crate::consensus::tables::AppliedMark;
 use crate::error::{Error, Result};
-use crate::log::tables::AppliedMark;
 use crate::types::{LogId, PeerNode, StoredMembership};
 
 /// The data path to be created.

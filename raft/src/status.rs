@@ -9,8 +9,8 @@ use raftlookupd_storage::registry::values::MemberId;
 use raftlookupd_storage::snapshots::SnapshotCounts;
 use raftlookupd_storage::store::DiskBytes;
 
+use crate::consensus::scrub::ScrubCounts;
 use crate::health::SILENT;
-use crate::log::scrub::ScrubCounts;
 use crate::node::context::Node;
 use crate::watch::state_check::StateComparisons;
 use crate::write::outcomes::ProposalCounts;

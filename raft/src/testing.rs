@@ -18,11 +18,11 @@ use tokio::sync::watch;
 
 use crate::cluster::levels::Levels;
 use crate::cluster::view::View;
-use crate::log::registry_state::{AppliedPoint, RegistryState};
+use crate::consensus::registry_state::{AppliedPoint, RegistryState};
 use crate::peer::client::PeerClient;
 use crate::peer::connection::{Connecting, Segments, Stream};
-use crate::peer::handshake::{ConnectionRefusal, Introduction, Me, Party, Place, Sender};
-use crate::peer::lineage::Known;
+use crate::peer::identity::handshake::{ConnectionRefusal, Introduction, Me, Party, Place, Sender};
+use crate::peer::identity::lineage::Known;
 use crate::peer::message::{Request, Response};
 use crate::peer::seats::Seats;
 use crate::peer::server::{Server, Service};

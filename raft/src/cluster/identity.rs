@@ -14,8 +14,8 @@ use tokio::sync::watch;
 
 use crate::config::Forming;
 use crate::error::{Error, Result};
-use crate::peer::handshake::{Me, Place};
-use crate::peer::lineage::{Known, Lineage, Promises};
+use crate::peer::identity::handshake::{Me, Place};
+use crate::peer::identity::lineage::{Known, Lineage, Promises};
 use crate::peer::message::LogReport;
 use crate::types::{LeaderId, PeerNode};
 

@@ -16,7 +16,7 @@ use raftlookupd_storage::registry::values::MemberId;
 
 use crate::cluster::view::View;
 use crate::error::{Error, Result};
-use crate::peer::handshake::Place;
+use crate::peer::identity::handshake::Place;
 use crate::peer::speakers::{Software, Speakers};
 
 /// Interval between greetings.

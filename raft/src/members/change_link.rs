@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 use crate::members::membership::Membership;
 use crate::members::verbs::find;
 use crate::peer::client::{ANSWER, CallError, PeerClient};
-use crate::peer::handshake::TAKES_TIMED_CHANGES;
+use crate::peer::identity::handshake::TAKES_TIMED_CHANGES;
 use crate::peer::message::{AskProgress, Declined, Reply, TimedChange};
 use crate::read::clock::ClusterClock;
 use crate::types::PeerNode;

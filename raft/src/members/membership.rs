@@ -13,7 +13,7 @@ use tokio::sync::Mutex;
 use tokio::time::error::Elapsed;
 
 use crate::cluster::view::View;
-use crate::log::registry_state::RegistryState;
+use crate::consensus::registry_state::RegistryState;
 use crate::members::handover::Handover;
 use crate::members::steps::{self, MembershipStep};
 use crate::peer::client::{FIRST_ANSWER, PeerClient};

@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use crate::cluster::view::View;
 use crate::members::membership::Membership;
 use crate::peer::client::{CallError, FIRST_ANSWER, PeerClient};
-use crate::peer::handshake::ConnectionRefusal;
+use crate::peer::identity::handshake::ConnectionRefusal;
 use crate::peer::message::{Declined, Hello, Promote, Reply};
 use crate::types::PeerNode;
 

@@ -14,11 +14,11 @@ use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::MemberId;
 
 use crate::cluster::leader_contact::{Goodbye, LeaderContact};
-use crate::log::durable_index::DurableIndex;
-use crate::log::plausibility::{Implausible, check_entries, check_snapshot, check_vote};
+use crate::consensus::durable_index::DurableIndex;
+use crate::consensus::plausibility::{Implausible, check_entries, check_snapshot, check_vote};
 use crate::node::context::Node;
-use crate::peer::handshake::{ConnectionRefusal, Introduction, Me, Party, Place, Sender};
-use crate::peer::lineage::{Known, Promises};
+use crate::peer::identity::handshake::{ConnectionRefusal, Introduction, Me, Party, Place, Sender};
+use crate::peer::identity::lineage::{Known, Promises};
 use crate::peer::message::{
     Declined, EarlyVote, FormedCluster, Hello, HelloAnswer, LeaderLeaves, LeaderStatus, LogReport,
     MemberReport, Promote, ReadIndex, ReadPoint, Reply, Request, Response, StatePoint, SubmitAged,

@@ -9,9 +9,9 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{LONGEST_LOG, MemberConfig};
+use crate::consensus::compaction::{Compaction, watch_store};
+use crate::consensus::scrub::Scrub;
 use crate::error::{Ending, Error, Failure, Result};
-use crate::log::compaction::{Compaction, watch_store};
-use crate::log::scrub::Scrub;
 use crate::members::handover::leave;
 use crate::members::low_disk::LowDisk;
 use crate::members::placement::{Placement, report_difference};

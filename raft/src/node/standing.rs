@@ -20,13 +20,13 @@ use tokio::task::JoinSet;
 use crate::cluster::identity::{OwnMembership, relearn};
 use crate::cluster::view::View;
 use crate::config::{Forming, MemberConfig};
+use crate::consensus::log_store::log_report;
 use crate::error::{Ending, Error, Failure, Result};
-use crate::log::log_store::log_report;
 use crate::node::opening::Opened;
 use crate::node::runtime::blocking;
 use crate::peer::client::{FIRST_ANSWER, PeerClient};
-use crate::peer::handshake::{Me, SAYS_CANDIDATE, SpeakerBan};
-use crate::peer::lineage::Known;
+use crate::peer::identity::handshake::{Me, SAYS_CANDIDATE, SpeakerBan};
+use crate::peer::identity::lineage::Known;
 use crate::peer::message::{AskLog, Hello, LogReport, Promote};
 use crate::peer::speakers::Speakers;
 

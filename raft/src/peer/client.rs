@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::peer::connection::{Connector, DialError, Segments, dial};
 use crate::peer::frames::to_frame;
-use crate::peer::handshake::{ConnectionRefusal, Me};
+use crate::peer::identity::handshake::{ConnectionRefusal, Me};
 use crate::peer::message::{Call, Class, Declined, Response};
 use crate::peer::pool::Pool;
 use crate::peer::rate_limit::RateLimit;

@@ -21,11 +21,11 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::peer::frames::{Frames, set_number};
-use crate::peer::handshake::{
+use crate::peer::identity::handshake::{
     self, ConnectionRefusal, FORMAT, HandshakeError, Introduction, Me, Party, Recipient,
     SpeakerBan, Welcome,
 };
-use crate::peer::lineage::Known;
+use crate::peer::identity::lineage::Known;
 use crate::peer::message::{Class, Response};
 use crate::peer::names::Names;
 use crate::peer::secret;

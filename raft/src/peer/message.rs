@@ -1,7 +1,7 @@
 //! Defines the requests and responses between members, as one type each.
 //!
 //! Variants are only appended, and every change to a type in here raises
-//! [`FORMAT`](crate::peer::handshake::FORMAT).
+//! [`FORMAT`](crate::peer::identity::handshake::FORMAT).
 
 use openraft::error::{Infallible, RaftError};
 use openraft::raft::{
@@ -356,7 +356,7 @@ pub(crate) struct AskState;
 pub(crate) struct AskAlarms;
 
 /// An operator's change, with the cluster's time when it was sent. Sent only to members that speak at
-/// least version [`TAKES_TIMED_CHANGES`](crate::peer::handshake::TAKES_TIMED_CHANGES).
+/// least version [`TAKES_TIMED_CHANGES`](crate::peer::identity::handshake::TAKES_TIMED_CHANGES).
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct TimedChange {
     pub(crate) change: MembershipChange,
@@ -381,7 +381,7 @@ pub(crate) struct MemberReport {
 }
 
 /// Asks for the end of the receiver's log. Sent only to members that speak at least version
-/// [`SAYS_CANDIDATE`](crate::peer::handshake::SAYS_CANDIDATE).
+/// [`SAYS_CANDIDATE`](crate::peer::identity::handshake::SAYS_CANDIDATE).
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct AskLog;
 

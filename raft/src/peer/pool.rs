@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::peer::connection::{Connection, Connector, DialError, Greeted, Segments, dial};
-use crate::peer::handshake::{Me, Recipient};
+use crate::peer::identity::handshake::{Me, Recipient};
 use crate::peer::message::{Class, Response};
 use crate::peer::speakers::Speakers;
 use crate::types::PeerNode;

@@ -28,7 +28,7 @@ use ring::hmac::{HMAC_SHA256, Key};
 use ring::{digest, hmac};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
-use crate::peer::handshake::{
+use crate::peer::identity::handshake::{
     ConnectionRefusal, HandshakeError, OLDEST_FORMAT, PROOF, Party, Welcome, receive_prelude, send,
     send_bytes, skip,
 };

@@ -17,10 +17,10 @@ use tokio_util::sync::CancellationToken;
 use crate::networks::Networks;
 use crate::peer::connection::Security;
 use crate::peer::frames::{Frames, set_number, to_frame};
-use crate::peer::handshake::{
+use crate::peer::identity::handshake::{
     self, ConnectionRefusal, DEADLINE, FORMAT, HandshakeError, Introduction, Party, Sender, Welcome,
 };
-use crate::peer::lineage::Known;
+use crate::peer::identity::lineage::Known;
 use crate::peer::message::{Class, Request, Response};
 use crate::peer::rate_limit::RateLimit;
 use crate::peer::seats::{Seat, SeatGroup, Seats};

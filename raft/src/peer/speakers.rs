@@ -16,10 +16,10 @@ use raftlookupd_storage::record_file::RecordFile;
 use raftlookupd_storage::registry::values::MemberId;
 use raftlookupd_storage::store::own_files;
 
-use crate::peer::acquaintances::{Acquaintances, Stored};
 use crate::peer::connection::{Connector, DialError, Greeted, greet};
-use crate::peer::handshake::{ConnectionRefusal, FORMAT, Me, Party, Place};
-use crate::peer::lineage::{Known, Promises};
+use crate::peer::identity::acquaintances::{Acquaintances, Stored};
+use crate::peer::identity::handshake::{ConnectionRefusal, FORMAT, Me, Party, Place};
+use crate::peer::identity::lineage::{Known, Promises};
 use crate::peer::message::Class;
 use crate::types::PeerNode;
 

@@ -12,8 +12,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::cluster::view::View;
+use crate::consensus::registry_state::RegistryState;
 use crate::error::{Error, Result};
-use crate::log::registry_state::RegistryState;
 
 /// Pause after a failed round.
 const RETRY: Duration = Duration::from_millis(20);
@@ -158,7 +158,7 @@ mod tests {
     use tokio::task::JoinHandle;
 
     use super::*;
-    use crate::log::registry_state::AppliedPoint;
+    use crate::consensus::registry_state::AppliedPoint;
     use crate::testing::{FakeMetrics, applied, registry, run, settle};
 
     /// Ends a round, with this read index or without one.

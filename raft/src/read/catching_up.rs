@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use crate::cluster::leader_contact::LeaderContact;
 use crate::cluster::view::View;
-use crate::log::registry_state::RegistryState;
+use crate::consensus::registry_state::RegistryState;
 use crate::read::barrier::Rounds;
 
 /// Pause before a leader is asked again, unless another one becomes known.
@@ -107,7 +107,7 @@ mod tests {
     use tokio::task::JoinHandle;
 
     use super::*;
-    use crate::log::registry_state::AppliedPoint;
+    use crate::consensus::registry_state::AppliedPoint;
     use crate::testing::{FakeMetrics, applied, registry, run};
 
     const PATIENCE: Duration = Duration::from_secs(1);

@@ -21,8 +21,8 @@ use std::time::{Duration, Instant};
 use raftlookupd_storage::registry::values::MemberId;
 
 use crate::cluster::view::View;
-use crate::log::durable_index::LogFacts;
-use crate::log::registry_state::RegistryState;
+use crate::consensus::durable_index::LogFacts;
+use crate::consensus::registry_state::RegistryState;
 use crate::peer::client::PeerClient;
 use crate::peer::message::{Following, ReadIndex, ReadPoint};
 use crate::read::barrier::Rounds;

@@ -17,8 +17,8 @@ use serde::Deserialize;
 
 use super::Found;
 use crate::cluster::identity::IdentityFile;
+use crate::consensus::tables::AppliedMark;
 use crate::error::{Error, Result};
-use crate::log::tables::AppliedMark;
 use crate::restore::write_new;
 use crate::types::{LogId, PeerNode};
 

@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::cluster::view::View;
-use crate::log::durable_index::DurableIndex;
+use crate::consensus::durable_index::DurableIndex;
 use crate::members::handover::Handover;
 use crate::peer::client::PeerClient;
 use crate::peer::message::{TrialEntry, TryCommits};

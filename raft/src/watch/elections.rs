@@ -12,9 +12,9 @@ use tokio::time::Instant;
 
 use crate::cluster::leader_contact::{Goodbye, LeaderContact, Resignation};
 use crate::cluster::view::View;
-use crate::log::durable_index::DurableIndex;
+use crate::consensus::durable_index::DurableIndex;
 use crate::peer::client::{CallError, PeerClient};
-use crate::peer::lineage::Promises;
+use crate::peer::identity::lineage::Promises;
 use crate::peer::message::{EarlyVote, Hello, PreVote, PreVoteAnswer};
 use crate::peer::speakers::Speakers;
 use crate::types::{LeaderId, LogId, PeerNode, Raft, Vote};

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::cluster::leader_contact::LeaderContact;
 use crate::cluster::view::View;
-use crate::log::registry_state::RegistryState;
+use crate::consensus::registry_state::RegistryState;
 use crate::peer::client::{ANSWER, PeerClient};
 use crate::peer::message::KeepAlive;
 use crate::read::clock::{ClusterClock, millis};
@@ -290,7 +290,7 @@ mod tests {
     use tokio::task::JoinSet;
 
     use super::*;
-    use crate::log::registry_state::AppliedPoint;
+    use crate::consensus::registry_state::AppliedPoint;
     use crate::peer::message::{LeaderStatus, Request, Response};
     use crate::testing::{FakeMetrics, applied, levels, peers, registry, run, settle};
     use crate::write::proposer::EntryWriter;

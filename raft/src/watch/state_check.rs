@@ -11,8 +11,8 @@ use std::time::Duration;
 use raftlookupd_storage::registry::values::MemberId;
 
 use crate::cluster::levels::Levels;
+use crate::consensus::registry_state::RegistryState;
 use crate::health::{CommonSetting, OtherSetting};
-use crate::log::registry_state::RegistryState;
 use crate::peer::client::{ANSWER, PeerClient};
 use crate::peer::message::{AskState, StatePoint};
 use crate::peer::speakers::Software;
@@ -206,7 +206,7 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
-    use crate::log::registry_state::AppliedPoint;
+    use crate::consensus::registry_state::AppliedPoint;
     use crate::types::{LeaderId, LogId};
 
     #[test]

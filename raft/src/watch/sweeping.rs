@@ -10,7 +10,7 @@ use raftlookupd_storage::registry::values::UnixMillis;
 
 use crate::cluster::leader_contact::LeaderContact;
 use crate::cluster::view::View;
-use crate::log::registry_state::RegistryState;
+use crate::consensus::registry_state::RegistryState;
 use crate::owner::GracePeriod;
 use crate::read::clock::{ClusterClock, millis};
 use crate::watch::alarms::Alarms;

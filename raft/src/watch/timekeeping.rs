@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::cluster::levels::Levels;
 use crate::cluster::view::View;
-use crate::log::registry_state::RegistryState;
+use crate::consensus::registry_state::RegistryState;
 use crate::read::clock::{ClusterClock, millis};
 use crate::write::proposer::Proposer;
 

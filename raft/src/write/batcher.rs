@@ -16,8 +16,8 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
 use crate::cluster::view::View;
+use crate::consensus::registry_state::RegistryState;
 use crate::error::{Ending, Failure, Result};
-use crate::log::registry_state::RegistryState;
 use crate::owner::{Room, SharedOwner};
 use crate::read::barrier::Barrier;
 use crate::read::clock::ClusterClock;

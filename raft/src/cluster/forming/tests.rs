@@ -8,8 +8,8 @@ use tokio::io::duplex;
 
 use super::*;
 use crate::peer::connection::{Connecting, Stream};
-use crate::peer::handshake::{ConnectionRefusal, Introduction, Me, Party, Sender};
-use crate::peer::lineage::Known;
+use crate::peer::identity::handshake::{ConnectionRefusal, Introduction, Me, Party, Sender};
+use crate::peer::identity::lineage::Known;
 use crate::peer::message::{Reply, Request, Response};
 use crate::peer::seats::Seats;
 use crate::peer::server::{Server, Service};

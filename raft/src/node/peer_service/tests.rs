@@ -11,10 +11,10 @@ use raftlookupd_storage::store::Store;
 use tempfile::TempDir;
 
 use super::*;
-use crate::log::log_store::LogStore;
-use crate::log::state_machine::StateMachine;
-use crate::node::append_calls::ReadSignals;
-use crate::node::network::Network;
+use crate::consensus::append_calls::ReadSignals;
+use crate::consensus::log_store::LogStore;
+use crate::consensus::network::Network;
+use crate::consensus::state_machine::StateMachine;
 use crate::testing::{node, peers, run_in_real_time, speakers};
 use crate::types::{Entry, LeaderId, LogId, Vote};
 

@@ -3,7 +3,7 @@
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 
 use super::*;
-use crate::peer::handshake::{FORMAT, Introduction, Me};
+use crate::peer::identity::handshake::{FORMAT, Introduction, Me};
 use crate::peer::message::Class;
 
 fn secret(letter: &str) -> ClusterSecret {
@@ -54,7 +54,7 @@ async fn members_with_different_secrets_are_told_at_both_ends() {
 async fn a_member_with_a_secret_does_not_talk_to_one_without() {
     let (client, mut server) = duplex(1000);
     let without = async {
-        let error = crate::peer::handshake::receive::<Introduction>(&mut server).await;
+        let error = crate::peer::identity::handshake::receive::<Introduction>(&mut server).await;
         let welcome = Welcome {
             from: introduction().from,
             refused: None,
@@ -76,8 +76,9 @@ async fn a_client_without_a_secret_learns_only_that_it_needs_one() {
     let secret = secret("a");
     let asking = async {
         send(&mut client, FORMAT, &introduction()).await.unwrap();
-        let (_, welcome): (u8, Welcome) =
-            crate::peer::handshake::receive(&mut client).await.unwrap();
+        let (_, welcome): (u8, Welcome) = crate::peer::identity::handshake::receive(&mut client)
+            .await
+            .unwrap();
         welcome
     };
     let (welcome, refused) = tokio::join!(asking, accepted(server, &secret));

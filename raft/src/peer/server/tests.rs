@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 use super::*;
 use crate::peer::client::{CallError, PeerClient};
 use crate::peer::connection::{Segments, Stream};
-use crate::peer::handshake::{FORMAT, LONGEST, Me, Place};
+use crate::peer::identity::handshake::{FORMAT, LONGEST, Me, Place};
 use crate::peer::message::{
     Call, Class, Declined, Following, Hello, HelloAnswer, KeepAlive, LeaderLeaves, Promote,
     ReadIndex, SubmitBatch,

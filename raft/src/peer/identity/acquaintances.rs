@@ -10,7 +10,7 @@ use raftlookupd_storage::encoding::decode;
 use raftlookupd_storage::registry::values::MemberId;
 use serde::{Deserialize, Serialize};
 
-use crate::peer::lineage::{Known, Promises};
+use crate::peer::identity::lineage::{Known, Promises};
 
 /// Another member, as known to this one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,8 +9,8 @@ use std::time::Duration;
 use raftlookupd_storage::log::RaftLog;
 use raftlookupd_storage::snapshots::SnapshotFiles;
 
+use crate::consensus::scrub::ScrubReport;
 use crate::error::{Ending, Failure};
-use crate::log::scrub::ScrubReport;
 use crate::types::{LogId, Raft, RaftMetrics};
 
 /// Interval between checks of the store.

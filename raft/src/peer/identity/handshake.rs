@@ -23,7 +23,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
 
 use crate::error::{Error, Result};
-use crate::peer::lineage::{Known, Lineage, Promises};
+use crate::peer::identity::lineage::{Known, Lineage, Promises};
 use crate::peer::message::Class;
 use crate::types::LogId;
 

@@ -1,4 +1,4 @@
-//! Stores the Raft log, and applies it to the registry.
+//! Implements all that openraft calls: stores the Raft log, sends it to peers, and applies it to the registry.
 //!
 //! - `log_store`: openraft's log trait over storage's log, whose end it also keeps in memory
 //!   (`recent_entries`). Steps that need durable entries wait for `durable_index`, which also has the facts that reads
@@ -6,13 +6,17 @@
 //! - `state_machine`: applies committed entries to `registry_state`, the registry that queries
 //!   read.
 //! - `tables`: opens the data path, writes the registry to disk, and rewrites damaged tables.
+//! - `network`: openraft's connection to the peers.
+//! - `append_calls`: AppendEntries calls that outlive openraft's deadline, and heartbeats that delay nothing.
 //! - `plausibility`: refuses messages that contradict the log.
 //! - `compaction`: takes snapshots and purges the log.
 //! - `scrub`: checks the data on disk for damage.
 
+pub(crate) mod append_calls;
 pub(crate) mod compaction;
 pub(crate) mod durable_index;
 pub mod log_store;
+pub(crate) mod network;
 pub(crate) mod plausibility;
 mod recent_entries;
 pub(crate) mod registry_state;

@@ -16,10 +16,10 @@ use raftlookupd_storage::log::{RaftLog, StoredVote};
 use raftlookupd_storage::registry::values::MemberId;
 use raftlookupd_storage::snapshots::SnapshotFiles;
 
+use crate::consensus::durable_index::{DurableIndex, LogFacts};
+use crate::consensus::recent_entries::RecentEntries;
+use crate::consensus::registry_state::RegistryState;
 use crate::error::Error;
-use crate::log::durable_index::{DurableIndex, LogFacts};
-use crate::log::recent_entries::RecentEntries;
-use crate::log::registry_state::RegistryState;
 use crate::peer::message::LogReport;
 use crate::types::{Entry, LogId, PeerNode, StorageError, TypeConfig, Vote};
 
@@ -404,7 +404,7 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    use crate::log::registry_state::AppliedPoint;
+    use crate::consensus::registry_state::AppliedPoint;
     use raftlookupd_storage::registry::db::RegistrationDb;
     use raftlookupd_storage::store::Store;
     use tokio::sync::watch;

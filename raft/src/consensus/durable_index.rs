@@ -13,7 +13,7 @@
 //! durable (Ongaro's thesis, 10.2.1, does the same). One consequence: a leader that crashed may
 //! have lost entries that its followers have. It must never continue in the same term, where it
 //! would write different entries at those indexes. See
-//! [`LogStore`](crate::log::log_store::LogStore)'s `read_vote`.
+//! [`LogStore`](crate::consensus::log_store::LogStore)'s `read_vote`.
 //!
 //! Beside it are the facts about this member's log that reads need without delay ([`LogFacts`]). openraft's
 //! metrics show them slightly later, and in that gap a deposed leader could answer a read.

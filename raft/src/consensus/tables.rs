@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::JoinHandle;
 
-use crate::log::registry_state::RegistryState;
-use crate::log::scrub::{ScrubReport, is_damage};
+use crate::consensus::registry_state::RegistryState;
+use crate::consensus::scrub::{ScrubReport, is_damage};
 use crate::types::{Entry, LogId, StoredMembership};
 
 /// Interval between checks whether a snapshot still holds the tables frozen.

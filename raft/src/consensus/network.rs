@@ -16,10 +16,10 @@ use openraft::raft::{
 use raftlookupd_storage::registry::values::MemberId;
 
 use crate::cluster::leader_contact::{QuorumContact, Resignation};
-use crate::log::durable_index::{DurableIndex, LogFacts};
-use crate::node::append_calls::{Append, AppendCalls, Caller, ReadSignals};
+use crate::consensus::append_calls::{Append, AppendCalls, Caller, ReadSignals};
+use crate::consensus::durable_index::{DurableIndex, LogFacts};
 use crate::peer::client::{ANSWER, CallError, PeerClient};
-use crate::peer::lineage::Promises;
+use crate::peer::identity::lineage::Promises;
 use crate::peer::message::{AskState, Call, RaftAnswer};
 use crate::peer::speakers::Speakers;
 use crate::types::{LogId, PeerNode, Snapshot, TypeConfig, Vote};

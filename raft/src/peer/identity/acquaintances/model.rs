@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Acquaintances, Stored};
-use crate::peer::lineage::{Lineage, Promises};
+use crate::peer::identity::lineage::{Lineage, Promises};
 use crate::types::{LeaderId, LogId};
 
 const SEEDS: u64 = 3_000;

@@ -23,11 +23,11 @@ use tokio::fs::File;
 use tokio::sync::watch;
 
 use crate::cluster::identity::Incarnation;
-use crate::log::durable_index::{DurableIndex, LogFacts};
-use crate::log::log_store::LogStore;
-use crate::log::registry_state::{AppliedPoint, RegistryState};
-use crate::log::scrub::ScrubReport;
-use crate::log::tables::{AppliedMark, FREEZE_INTERVAL, Tables, aside, note_damage};
+use crate::consensus::durable_index::{DurableIndex, LogFacts};
+use crate::consensus::log_store::LogStore;
+use crate::consensus::registry_state::{AppliedPoint, RegistryState};
+use crate::consensus::scrub::ScrubReport;
+use crate::consensus::tables::{AppliedMark, FREEZE_INTERVAL, Tables, aside, note_damage};
 use crate::owner::SharedOwner;
 use crate::types::{
     Entry, LogId, ProposalResult, Snapshot, SnapshotMeta, StorageError, StoredMembership,
@@ -499,7 +499,7 @@ mod tests {
     use crate::cluster::identity::IdentityFile;
     use crate::config::Forming;
     use crate::owner::{Room, SessionOwner};
-    use crate::peer::handshake::Me;
+    use crate::peer::identity::handshake::Me;
     use crate::testing::{create, run};
     use crate::types::LeaderId;
 
