@@ -1,10 +1,10 @@
-//! Defines the configuration of a member's Raft node.
+//! Defines the configuration of a member's Raft node, and the state that it shares with its caller.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use raftlookupd_storage::registry::values::UnixMillis;
 
@@ -12,7 +12,6 @@ use crate::error::{Error, Result};
 use crate::health::{Alarm, CommonSetting};
 use crate::networks::Networks;
 use crate::peer::connection::Security;
-use crate::startup::Startup;
 
 /// A snapshot is taken when the log has grown by this many bytes, even if they are few entries.
 pub(crate) const LONGEST_LOG: u64 = 32 * 1024 * 1024;
@@ -137,7 +136,7 @@ impl MemberConfig {
             election_timeout_max: lease,
             install_snapshot_timeout: millis(SNAPSHOT_TIMEOUT),
             max_payload_entries: APPEND_ENTRIES,
-            // `compaction` takes snapshots and purges the log.
+            // `consensus::upkeep` takes snapshots and purges the log.
             snapshot_policy: openraft::SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
             snapshot_max_chunk_size: SNAPSHOT_CHUNK,
@@ -148,5 +147,37 @@ impl MemberConfig {
         Ok(Arc::new(
             config.map_err(|error| Error::Fatal(error.to_string()))?,
         ))
+    }
+}
+
+/// What a starting member waits for. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub struct Startup(Arc<Mutex<Option<Wait>>>);
+
+#[derive(Debug)]
+struct Wait {
+    reason: String,
+    since: Instant,
+}
+
+impl Startup {
+    /// Records the current reason, in one sentence with the next step.
+    pub(crate) fn waits(&self, reason: &str) {
+        let mut wait = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let since = wait.as_ref().map_or_else(Instant::now, |wait| wait.since);
+        let reason = reason.into();
+        *wait = Some(Wait { reason, since });
+    }
+
+    /// The reason, and for how long the member has been waiting; `None` if nothing holds it up.
+    pub fn reason(&self) -> Option<(String, Duration)> {
+        let wait = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let wait = wait.as_ref()?;
+        Some((wait.reason.clone(), wait.since.elapsed()))
+    }
+
+    /// Records that the member has found its place.
+    pub(crate) fn proceeds(&self) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 }

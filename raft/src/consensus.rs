@@ -9,17 +9,15 @@
 //! - `network`: openraft's connection to the peers.
 //! - `append_calls`: AppendEntries calls that outlive openraft's deadline, and heartbeats that delay nothing.
 //! - `plausibility`: refuses messages that contradict the log.
-//! - `compaction`: takes snapshots and purges the log.
-//! - `scrub`: checks the data on disk for damage.
+//! - `upkeep`: takes snapshots, purges the log, and checks the data on disk for damage.
 
 pub(crate) mod append_calls;
-pub(crate) mod compaction;
 pub(crate) mod durable_index;
 pub mod log_store;
 pub(crate) mod network;
 pub(crate) mod plausibility;
 mod recent_entries;
 pub(crate) mod registry_state;
-pub(crate) mod scrub;
 pub mod state_machine;
 pub(crate) mod tables;
+pub(crate) mod upkeep;

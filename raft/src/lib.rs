@@ -2,13 +2,13 @@
 //!
 //! A tour, in reading order:
 //!
-//! 1. [`types`], [`error`](Error), [`config`](MemberConfig), [`startup`](Startup), [`status`](Status),
+//! 1. [`types`], [`error`](Error), [`config`](MemberConfig), [`status`](Status),
 //!    [`health`], `change`, `networks`: the vocabulary.
 //! 2. [`registry`](Registry): the interface for the rest of the program.
 //! 3. [`owner`]: the interface to this member's sessions, which propose events and learn what was
 //!    applied. The crate `raftlookupd` implements it.
 //! 4. `write`: the path of an event from a member to the leader and into the log: `batcher` (one
-//!    ordered batch per member in flight), `leader_link` (reaches the leader, local or remote),
+//!    ordered batch per member in flight, to the leader, local or remote),
 //!    `proposer` (merges the members' batches into one log entry).
 //! 5. `consensus`: all that openraft calls: log store, state machine, network. Steps that depend on
 //!    the disk wait for `durable_index`.
@@ -52,7 +52,6 @@ mod read;
 pub mod recovery;
 mod registry;
 pub mod restore;
-mod startup;
 mod status;
 #[cfg(test)]
 mod testing;
@@ -64,7 +63,6 @@ pub use change::{Changed, MembershipChange, Progress};
 pub use cluster::identity::is_alone;
 pub use config::{Forming, MemberConfig, UnusableFiles};
 pub use consensus::registry_state::Watch;
-pub use consensus::scrub::ScrubCounts;
 pub use error::{Error, Result};
 pub use networks::Networks;
 pub use peer::connection::{Connecting, Security, Stream, Transport};
@@ -72,12 +70,14 @@ pub use peer::rate_limit::RateLimit;
 pub use peer::secret::ClusterSecret;
 pub use raftlookupd_storage as storage;
 pub use registry::Registry;
-pub use startup::Startup;
 pub use status::{Measures, MemberStatus, PeerMeasures, Status};
-pub use watch::state_check::StateComparisons;
-pub use write::outcomes::ProposalCounts;
 pub use write::pace::registration_patience;
 pub use write::requests::Pending;
+
+pub use crate::config::Startup;
+pub use crate::consensus::upkeep::ScrubCounts;
+pub use crate::watch::reports::StateComparisons;
+pub use crate::write::proposer::ProposalCounts;
 
 /// The log store and the state machine, for openraft's test suite.
 pub mod log {

@@ -3,13 +3,11 @@
 //! - `change_link`: forwards an operator's change to the leader.
 //! - `handover`: transfers leadership to a follower, also when the leader stops.
 //! - `low_disk`: transfers leadership while the leader's disk is almost full.
-//! - `membership`: the leader's decisions: admit, promote, record an address.
-//! - `placement`: the member's side of them: it asks to be admitted and reports its address. It also completes, at the
-//!   leader, what was interrupted, and reports a list that differs from the recorded members.
-//! - `removal`: detects that this member was removed.
+//! - `membership`: the leader's decisions: admit, promote, record an address, carry out operators' changes.
+//! - `placement`: the member's side of them: it asks to be admitted, reports its address, and detects its removal. It
+//!   also completes, at the leader, what was interrupted, and reports a list that differs from the recorded members.
 //! - `steps`: determines which changes would cost the cluster its quorum or its failure tolerance;
 //!   pure.
-//! - `verbs`: carries out operators' changes at the leader.
 //!
 //! # Rules
 //! - An operator announces a new name. The announcement is a learner without an instance, so it is replicated, listed,
@@ -27,6 +25,4 @@ pub(crate) mod handover;
 pub(crate) mod low_disk;
 pub(crate) mod membership;
 pub(crate) mod placement;
-pub(crate) mod removal;
 pub(crate) mod steps;
-mod verbs;

@@ -4,12 +4,10 @@
 //! - `identity`: what a process claims to be, and what its peers remember of it.
 //! - `speakers`: determines which process speaks for a member, by dialling back.
 //! - `frames`: numbered requests and responses on a connection.
-//! - `names`: resolves addresses, with one query per name at a time.
 //! - `connection`: one outgoing connection. Before the handshake, both ends prove the cluster's `secret`, which then
 //!   authenticates all bytes, and TLS encrypts them.
-//! - `pool`: connections to peers, separate for long and short messages.
-//! - `client`: calls a peer, with a deadline.
-//! - `server`: answers peers; `seats` limits the number of connections.
+//! - `client`: calls a peer, with a deadline, over a pool of connections.
+//! - `server`: answers peers, and limits the number of connections.
 //!
 //! # Rules
 //! - Anybody may ask who is there; all other requests are reserved for members. A process whose data path belongs to a
@@ -23,10 +21,7 @@ pub(crate) mod connection;
 pub(crate) mod frames;
 pub(crate) mod identity;
 pub(crate) mod message;
-mod names;
-pub(crate) mod pool;
 pub(crate) mod rate_limit;
-pub(crate) mod seats;
 pub(crate) mod secret;
 pub(crate) mod server;
 pub(crate) mod speakers;

@@ -9,11 +9,11 @@ use raftlookupd_storage::registry::values::MemberId;
 use raftlookupd_storage::snapshots::SnapshotCounts;
 use raftlookupd_storage::store::DiskBytes;
 
-use crate::consensus::scrub::ScrubCounts;
+use crate::consensus::upkeep::ScrubCounts;
 use crate::health::SILENT;
 use crate::node::context::Node;
-use crate::watch::state_check::StateComparisons;
-use crate::write::outcomes::ProposalCounts;
+use crate::watch::reports::StateComparisons;
+use crate::write::proposer::ProposalCounts;
 
 /// A member's view of the cluster and of itself.
 #[derive(Debug, Clone)]

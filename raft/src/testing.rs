@@ -24,8 +24,7 @@ use crate::peer::connection::{Connecting, Segments, Stream};
 use crate::peer::identity::handshake::{ConnectionRefusal, Introduction, Me, Party, Place, Sender};
 use crate::peer::identity::lineage::Known;
 use crate::peer::message::{Request, Response};
-use crate::peer::seats::Seats;
-use crate::peer::server::{Server, Service};
+use crate::peer::server::{Seats, Server, Service};
 use crate::peer::speakers::Speakers;
 use crate::types::{LeaderId, LogId, PeerNode, ServerMetrics, StoredMembership};
 

@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use crate::cluster::identity::OwnMembership;
+use crate::config::Startup;
 use crate::error::{Error, Result};
 use crate::peer::client::{CallError, FIRST_ANSWER, PeerClient};
 use crate::peer::message::{Declined, FormedCluster, Hello, HelloAnswer, Join, JoinAnswer};
-use crate::startup::Startup;
 use crate::types::PeerNode;
 
 /// Interval between attempts to reach the others.

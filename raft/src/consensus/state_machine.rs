@@ -26,8 +26,8 @@ use crate::cluster::identity::Incarnation;
 use crate::consensus::durable_index::{DurableIndex, LogFacts};
 use crate::consensus::log_store::LogStore;
 use crate::consensus::registry_state::{AppliedPoint, RegistryState};
-use crate::consensus::scrub::ScrubReport;
 use crate::consensus::tables::{AppliedMark, FREEZE_INTERVAL, Tables, aside, note_damage};
+use crate::consensus::upkeep::ScrubReport;
 use crate::owner::SharedOwner;
 use crate::types::{
     Entry, LogId, ProposalResult, Snapshot, SnapshotMeta, StorageError, StoredMembership,

@@ -19,7 +19,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::JoinHandle;
 
 use crate::consensus::registry_state::RegistryState;
-use crate::consensus::scrub::{ScrubReport, is_damage};
+use crate::consensus::upkeep::{ScrubReport, is_damage};
 use crate::types::{Entry, LogId, StoredMembership};
 
 /// Interval between checks whether a snapshot still holds the tables frozen.

@@ -6,17 +6,23 @@
 //! of the new voters; the second leaves only the new ones. openraft writes the second for as long as the
 //! requester waits. If the leader dies or loses its quorum in between, the cluster keeps both sets:
 //! three voters, of which it may not survive the loss of one. A removal takes two more entries.
+//!
+//! The leader notifies a removed member once. If the member misses that, it receives no messages, so it polls the
+//! others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use openraft::ChangeMembers;
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
-use crate::cluster::view::View;
+use crate::cluster::leader_contact::LeaderContact;
+use crate::cluster::view::{View, is_majority};
+use crate::error::{Ending, Failure};
 use crate::members::membership::Membership;
 use crate::peer::client::{CallError, FIRST_ANSWER, PeerClient};
 use crate::peer::identity::handshake::ConnectionRefusal;
@@ -38,6 +44,24 @@ const REPORT: Duration = Duration::from_secs(4);
 
 /// Deadline for a membership change.
 const CHANGE: Duration = Duration::from_secs(15);
+
+/// Interval between checks for interrupted changes.
+const INTERVAL: Duration = Duration::from_millis(500);
+
+/// A leader without a quorum for this long cannot complete anything.
+const QUORUM: Duration = Duration::from_secs(1);
+
+/// The new address of a member that has moved is recorded within this time.
+const SETTLED: Duration = Duration::from_secs(10);
+
+/// After this long without a leader, this member may have been removed.
+const SUSPICIOUS: Duration = Duration::from_secs(5);
+
+/// Pause before a notified member checks whether it was removed.
+const NOTIFIED: Duration = Duration::from_millis(100);
+
+/// Interval between checks for a removal.
+const REMOVAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Requests this member's place among the voters.
 pub(crate) struct Placement {
@@ -62,12 +86,12 @@ impl Placement {
 
     /// Asks the leader to record this member's address and to promote it, until both are done.
     async fn take(&self) {
-        let mut reminded = Instant::now();
+        let mut reminded = std::time::Instant::now();
         while !self.is_settled() {
             if let Err(error) = self.ask().await
                 && reminded.elapsed() > REMIND
             {
-                reminded = Instant::now();
+                reminded = std::time::Instant::now();
                 tracing::info!(error, "waiting to be admitted as a voter");
             }
             tokio::time::sleep(RETRY).await;
@@ -154,12 +178,6 @@ impl Placement {
     }
 }
 
-/// Interval between checks.
-const INTERVAL: Duration = Duration::from_millis(500);
-
-/// A leader without a quorum for this long cannot complete anything.
-const QUORUM: Duration = Duration::from_secs(1);
-
 impl Membership {
     /// Runs for as long as the member does.
     pub(crate) async fn complete_interrupted_changes(self: Arc<Self>) {
@@ -221,16 +239,13 @@ impl Membership {
     }
 }
 
-/// The new address of a member that has moved is recorded within this time.
-const SETTLED: Duration = Duration::from_secs(10);
-
 /// Compares until both agree, and reports a difference that will not go away by itself.
 pub(crate) async fn report_difference(me: Hello, cluster: u128, view: View, peers: PeerClient) {
     if me.initial.is_empty() {
         return;
     }
     let listed: BTreeMap<String, String> = me.initial.iter().cloned().collect();
-    let begun = Instant::now();
+    let begun = std::time::Instant::now();
     let recorded = loop {
         let nodes = view.nodes().into_values();
         let recorded: BTreeMap<_, _> = nodes.map(|node| (node.name, node.address)).collect();
@@ -279,9 +294,68 @@ fn shown(members: &BTreeMap<String, String>) -> String {
     members.collect::<Vec<_>>().join(",")
 }
 
+/// Stops the member when a majority of the voters it knows have a leader and do not list it as a
+/// member. One of them may lag behind; a majority cannot, since it agreed to every change.
+pub(crate) async fn watch_removal(
+    me: Hello,
+    cluster: u128,
+    view: View,
+    contact: Arc<LeaderContact>,
+    peers: PeerClient,
+    failure: Failure,
+) {
+    let mut led = Instant::now();
+    let mut notified = None::<Instant>;
+    loop {
+        tokio::select! {
+            () = contact.removal() => notified = Some(Instant::now()),
+            () = tokio::time::sleep(REMOVAL_INTERVAL) => {}
+        }
+        let was_notified = notified.is_some_and(|notified| notified.elapsed() < SUSPICIOUS);
+        if was_notified {
+            // This member may still have to answer the operator's request, and the others to learn
+            // of the change.
+            tokio::time::sleep(NOTIFIED).await;
+        }
+        // A learner keeps its last leader indefinitely, even if that no longer sends heartbeats.
+        if view.leads() {
+            led = Instant::now();
+        }
+        led = led.max(contact.heard().map_or(led, Instant::from_std));
+        let suspicious = was_notified || led.elapsed() > SUSPICIOUS;
+        if suspicious && is_removed(&me, cluster, &view, &peers).await {
+            failure.send_replace(Some(Ending::removed(&me.name)));
+            return;
+        }
+    }
+}
+
+async fn is_removed(me: &Hello, cluster: u128, view: &View, peers: &PeerClient) -> bool {
+    let mut strangers = 0;
+    for (id, node) in view.other_voters() {
+        let answer = peers.ask_at((id, &node), me.clone(), FIRST_ANSWER).await;
+        let formed = answer.ok().and_then(|answer| answer.formed);
+        let unknown = formed.is_some_and(|formed| {
+            formed.cluster == cluster
+                && formed.leader.is_some()
+                && formed.members.iter().all(|(id, _)| *id != view.me())
+        });
+        strangers += usize::from(unknown);
+    }
+    is_majority(strangers, view.voters().len())
+}
+
 #[cfg(test)]
 mod tests {
+    use std::sync::Mutex;
+
+    use raftlookupd_storage::registry::values::MemberId;
+    use tokio::sync::watch;
+    use tokio::task::JoinSet;
+
     use super::*;
+    use crate::peer::message::{FormedCluster, HelloAnswer, Request, Response};
+    use crate::testing::{FakeMetrics, node, peers, run};
 
     #[test]
     fn only_addresses_may_settle() {
@@ -296,5 +370,150 @@ mod tests {
         assert!(may_have_moved(&listed, &moved));
         assert!(!may_have_moved(&listed, &alone));
         assert!(!may_have_moved(&listed, &other));
+    }
+
+    const CLUSTER: u128 = 7;
+
+    /// A member's answer: its cluster, its leader and its members. `None` if it hangs.
+    type Answer = Option<(u128, Option<MemberId>, Vec<MemberId>)>;
+
+    /// The answers of members that list this one, and of members that do not.
+    fn lists_us() -> Answer {
+        Some((CLUSTER, Some(2), vec![1, 2, 3]))
+    }
+
+    fn misses_us() -> Answer {
+        Some((CLUSTER, Some(2), vec![2, 3]))
+    }
+
+    fn hello(id: MemberId) -> Hello {
+        Hello {
+            name: node(id).name,
+            instance: node(id).instance,
+            initial: Vec::new(),
+        }
+    }
+
+    /// Member 1, which checks.
+    struct Scene {
+        metrics: FakeMetrics,
+        contact: Arc<LeaderContact>,
+        failure: Failure,
+        asked: Arc<Mutex<usize>>,
+        _tasks: JoinSet<()>,
+    }
+
+    impl Scene {
+        /// Creates a cluster in which members 2 and 3 also vote, and give these answers.
+        fn new(answers: [Answer; 2]) -> Scene {
+            let asked = Arc::<Mutex<usize>>::default();
+            let count = asked.clone();
+            let peers = peers(move |id, request| {
+                assert!(matches!(request, Request::Hello(_)));
+                *count.lock().unwrap() += 1;
+                let answer = answers[if id == 2 { 0 } else { 1 }].clone();
+                async move {
+                    let Some((cluster, leader, members)) = answer else {
+                        return std::future::pending().await;
+                    };
+                    let members = members.into_iter().map(|id| (id, node(id))).collect();
+                    Response::Hello(HelloAnswer {
+                        me: hello(id),
+                        belongs_to: Some(cluster),
+                        votes: true,
+                        formed: Some(FormedCluster {
+                            cluster,
+                            members,
+                            leader,
+                        }),
+                    })
+                }
+            });
+            let metrics = FakeMetrics::new(&[&[1, 2, 3]], Some(2));
+            let contact = Arc::<LeaderContact>::default();
+            let failure = watch::Sender::new(None);
+            let mut tasks = JoinSet::new();
+            tasks.spawn(watch_removal(
+                hello(1),
+                CLUSTER,
+                metrics.view(),
+                contact.clone(),
+                peers,
+                failure.clone(),
+            ));
+            Scene {
+                metrics,
+                contact,
+                failure,
+                asked,
+                _tasks: tasks,
+            }
+        }
+
+        /// Whether the member finds within this time that it was removed.
+        async fn ends_within(&self, seconds: u64) -> bool {
+            tokio::time::sleep(Duration::from_secs(seconds)).await;
+            matches!(*self.failure.borrow(), Some(Ending::Removed(_)))
+        }
+    }
+
+    #[test]
+    fn a_notified_member_checks_at_once() {
+        run(async {
+            let scene = Scene::new([misses_us(), misses_us()]);
+            scene.contact.record_removal();
+            assert!(scene.ends_within(1).await);
+        });
+    }
+
+    #[test]
+    fn a_notification_alone_is_not_enough() {
+        run(async {
+            let scene = Scene::new([lists_us(), lists_us()]);
+            scene.contact.record_removal();
+            assert!(!scene.ends_within(60).await);
+        });
+    }
+
+    #[test]
+    fn a_member_without_a_leader_asks_the_others() {
+        run(async {
+            let scene = Scene::new([misses_us(), misses_us()]);
+            assert!(!scene.ends_within(4).await);
+            assert_eq!(*scene.asked.lock().unwrap(), 0, "too early");
+            assert!(scene.ends_within(4).await);
+        });
+    }
+
+    #[test]
+    fn a_leader_does_not_ask() {
+        run(async {
+            let scene = Scene::new([misses_us(), misses_us()]);
+            scene.metrics.lead(Some(1));
+            assert!(!scene.ends_within(60).await);
+            assert_eq!(*scene.asked.lock().unwrap(), 0);
+        });
+    }
+
+    #[test]
+    fn only_a_majority_with_a_leader_can_confirm_a_removal() {
+        run(async {
+            for (what, answers) in [
+                ("one of them lags behind", [misses_us(), lists_us()]),
+                ("one of them hangs", [misses_us(), None]),
+                (
+                    "one of them has no leader",
+                    [misses_us(), Some((CLUSTER, None, vec![2, 3]))],
+                ),
+                (
+                    "one of them belongs to another cluster",
+                    [misses_us(), Some((8, Some(2), vec![2, 3]))],
+                ),
+            ] {
+                let scene = Scene::new(answers);
+                assert!(!scene.ends_within(60).await, "{what}");
+                assert!(*scene.asked.lock().unwrap() > 10, "{what}");
+            }
+        });
     }
 }

@@ -9,27 +9,23 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{LONGEST_LOG, MemberConfig};
-use crate::consensus::compaction::{Compaction, watch_store};
-use crate::consensus::scrub::Scrub;
+use crate::consensus::upkeep::{Compaction, Scrub, watch_store};
 use crate::error::{Ending, Error, Failure, Result};
 use crate::members::handover::leave;
 use crate::members::low_disk::LowDisk;
-use crate::members::placement::{Placement, report_difference};
-use crate::members::removal::watch_removal;
+use crate::members::placement::{Placement, report_difference, watch_removal};
 use crate::node::context::Node;
 use crate::node::runtime::blocking;
 use crate::node::standing;
 use crate::node::standing::{keep_speakers, report_moves, watch_standing};
 use crate::owner::SharedOwner;
 use crate::peer::message::Promote;
+use crate::read::barrier::ReadRound;
 use crate::read::catching_up::CatchingUp;
-use crate::read::round::ReadRound;
-use crate::watch::alarms::AlarmCollection;
-use crate::watch::commit_trial::WriteWatch;
+use crate::watch::cleanup::{Expiry, Timekeeping, approach_wall_clock, sweep};
+use crate::watch::elections::WriteWatch;
 use crate::watch::liveness::Liveness;
-use crate::watch::state_check::StateCheck;
-use crate::watch::sweeping::{Expiry, sweep};
-use crate::watch::timekeeping::{Timekeeping, approach_wall_clock};
+use crate::watch::reports::{AlarmCollection, StateCheck};
 use crate::watch::transitions::log_transitions;
 
 /// Deadline for a new Raft to publish the membership that it has loaded.

@@ -1,19 +1,39 @@
 //! Guarantees that the next local read is at least as new as the request.
 //!
-//! Requests share rounds: one that arrives during a round joins the next one. A round (`round`)
+//! Requests share rounds: one that arrives during a round joins the next one. A round
 //! obtains the read index and waits until this member has applied it.
+//!
+//! A leader may provide it if a majority of the voters has not voted for a newer one since the read began:
+//! the next leader needs the vote of one of them, and commits nothing before. The entries that the
+//! leader then knows to be committed include every acknowledged write: those of earlier leaders,
+//! because they precede its own first entry, which it has applied; its own, because an entry is
+//! recorded as committed before any session or follower learns of it. The applied index would not
+//! be enough: sessions are answered while their entry is being applied.
+//!
+//! The follower that asks is usually a voter as well. Its request confirms that it follows this
+//! leader, and two of three members are a majority, so one request is enough.
 
+use std::collections::BTreeSet;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Poll;
 use std::time::Duration;
 
+use raftlookupd_storage::registry::values::MemberId;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::cluster::view::View;
+use crate::consensus::durable_index::LogFacts;
 use crate::consensus::registry_state::RegistryState;
 use crate::error::{Error, Result};
+use crate::peer::client::PeerClient;
+use crate::peer::message::{Following, ReadIndex, ReadPoint};
+use crate::read::clock::ClusterClock;
+use crate::types::{LeaderId, PeerNode};
 
 /// Pause after a failed round.
 const RETRY: Duration = Duration::from_millis(20);
@@ -27,6 +47,10 @@ const HOPELESS: Duration = Duration::from_secs(3);
 
 /// Pause between rounds without callers, which continue until one succeeds again.
 const PROBE: Duration = Duration::from_millis(100);
+
+/// How long the members that answered last time are asked alone. Every request costs two processes
+/// a context switch, and one answer of two is enough. Several times the duration of a round.
+const ALONE: Duration = Duration::from_millis(5);
 
 /// Obtains read indexes from the cluster.
 pub(crate) trait Rounds: Send + Sync + 'static {
@@ -150,8 +174,211 @@ impl Barrier {
     }
 }
 
+type Asked<'a> = Pin<Box<dyn Future<Output = Option<MemberId>> + Send + 'a>>;
+
+/// Makes the rounds of one member.
+pub(crate) struct ReadRound {
+    authority: ReadAuthority,
+    clock: Arc<ClusterClock>,
+    peers: PeerClient,
+    /// The members that answered in the last round that this member led.
+    prompt: Mutex<BTreeSet<MemberId>>,
+}
+
+impl Rounds for ReadRound {
+    /// Also updates the cluster's clock.
+    async fn index(&self) -> Option<u64> {
+        let leader = self.authority.voted_for()?;
+        match leader.node_id == self.authority.view.me() {
+            true => self.lead(leader).await,
+            false if self.authority.leader().is_some() => self.follow(leader).await,
+            // It may have been replaced while this member was away.
+            false => tokio::select! {
+                index = self.follow(leader) => index,
+                () = self.authority.view.another_leader(Some(leader.node_id)) => None,
+            },
+        }
+    }
+}
+
+impl ReadRound {
+    pub(crate) fn new(
+        authority: ReadAuthority,
+        clock: Arc<ClusterClock>,
+        peers: PeerClient,
+    ) -> Self {
+        ReadRound {
+            authority,
+            clock,
+            peers,
+            prompt: Mutex::default(),
+        }
+    }
+
+    /// Whether this member leads, and a quorum followed it after this call. openraft can tell as well, but
+    /// gives the others only one heartbeat interval to answer, which may be shorter than a round trip.
+    pub(crate) async fn leads(&self) -> bool {
+        match self.authority.leader() {
+            Some(leader) if leader.node_id == self.authority.view.me() => {
+                self.lead(leader).await.is_some()
+            }
+            _ => false,
+        }
+    }
+
+    async fn follow(&self, leader: LeaderId) -> Option<u64> {
+        let node = self.authority.view.node(leader.node_id)?;
+        let (asked, deadline) = (std::time::Instant::now(), self.authority.view.round());
+        let question = ReadIndex { leader };
+        let answer = self
+            .peers
+            .call(leader.node_id, &node, question, deadline)
+            .await;
+        match answer {
+            Ok(Some(ReadPoint { index, time })) => {
+                // The response may have sat in the socket buffer while this process was suspended.
+                if asked.elapsed() < deadline {
+                    self.clock.adopt(time);
+                }
+                Some(index)
+            }
+            Ok(None) => None,
+            Err(error) => {
+                tracing::debug!(leader = node.name, %error, "no read index");
+                None
+            }
+        }
+    }
+
+    async fn lead(&self, leader: LeaderId) -> Option<u64> {
+        let index = self.authority.index(leader)?;
+        let mut following = BTreeSet::from([self.authority.view.me()]);
+        if self.authority.is_quorum(&following) {
+            return Some(index);
+        }
+        let mut others = self.authority.view.other_voters();
+        let prompt = self.prompt().clone();
+        let is_quorum = |members: &BTreeSet<MemberId>| self.authority.is_quorum(members);
+        let first = ask_first(&mut others, &prompt, &following, is_quorum);
+        let mut asked = self.ask(&others[..first], leader);
+        let mut rest = Some(&others[first..]);
+        let mut alone = pin!(tokio::time::sleep(ALONE));
+        // Stops at a quorum. Later responses are skipped when they arrive.
+        let enough = poll_fn(|context| {
+            loop {
+                let mut refused = false;
+                asked.retain_mut(|answer| match answer.as_mut().poll(context) {
+                    Poll::Pending => true,
+                    Poll::Ready(answer) => {
+                        refused |= answer.is_none();
+                        following.extend(answer);
+                        false
+                    }
+                });
+                if self.authority.is_quorum(&following) {
+                    return Poll::Ready(true);
+                }
+                let late = refused || asked.is_empty() || alone.as_mut().poll(context).is_ready();
+                match rest.take_if(|_| late) {
+                    Some(rest) => asked.extend(self.ask(rest, leader)),
+                    None if asked.is_empty() => return Poll::Ready(false),
+                    None => return Poll::Pending,
+                }
+            }
+        });
+        let enough = enough.await;
+        *self.prompt() = following;
+        enough.then_some(index)
+    }
+
+    fn ask<'a>(&'a self, others: &'a [(MemberId, PeerNode)], leader: LeaderId) -> Vec<Asked<'a>> {
+        let ask = |(id, node): &'a (MemberId, PeerNode)| -> Asked<'a> {
+            Box::pin(self.is_following(*id, node, leader))
+        };
+        others.iter().map(ask).collect()
+    }
+
+    fn prompt(&self) -> MutexGuard<'_, BTreeSet<MemberId>> {
+        self.prompt.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn is_following(
+        &self,
+        id: MemberId,
+        node: &PeerNode,
+        leader: LeaderId,
+    ) -> Option<MemberId> {
+        let deadline = self.authority.view.round();
+        let answer = self.peers.call(id, node, Following { leader }, deadline);
+        matches!(answer.await, Ok(true)).then_some(id)
+    }
+}
+
+/// Moves the members that answered last time to the front. Returns how many of them make a quorum,
+/// together with the members that are already known to follow.
+fn ask_first<T>(
+    others: &mut [(MemberId, T)],
+    prompt: &BTreeSet<MemberId>,
+    follow: &BTreeSet<MemberId>,
+    is_quorum: impl Fn(&BTreeSet<MemberId>) -> bool,
+) -> usize {
+    others.sort_by_key(|(id, _)| !prompt.contains(id));
+    let mut members = follow.clone();
+    let enough = others.iter().position(|(id, _)| {
+        members.insert(*id);
+        is_quorum(&members)
+    });
+    enough.map_or(others.len(), |last| last + 1)
+}
+
+/// The authority of one member.
+#[derive(Clone)]
+pub(crate) struct ReadAuthority {
+    pub(crate) view: View,
+    pub(crate) facts: Arc<LogFacts>,
+    pub(crate) state: Arc<RegistryState>,
+}
+
+impl ReadAuthority {
+    /// The established leader that this member follows. It may be this member.
+    pub(crate) fn leader(&self) -> Option<LeaderId> {
+        let vote = self.facts.vote()?;
+        vote.committed.then_some(vote.leader_id)
+    }
+
+    /// The leader or candidate that this member last voted for. After a restart, only that one can tell
+    /// whether it leads.
+    pub(crate) fn voted_for(&self) -> Option<LeaderId> {
+        self.facts.vote().map(|vote| vote.leader_id)
+    }
+
+    /// Whether this member has not voted for a newer leader.
+    pub(crate) fn follows(&self, leader: LeaderId) -> bool {
+        let vote = self.facts.vote();
+        vote.is_some_and(|vote| vote.leader_id == leader)
+    }
+
+    /// The index that a read starting now must see applied, provided that a majority still follows
+    /// this leader. `None` if this member is not that leader, or does not know yet what earlier
+    /// leaders have committed.
+    pub(crate) fn index(&self, leader: LeaderId) -> Option<u64> {
+        let applied = self.state.applied_log_id()?;
+        let leads = leader.node_id == self.view.me() && self.leader() == Some(leader);
+        let index = applied.index.max(self.facts.committed_index());
+        (leads && applied.leader_id == leader).then_some(index)
+    }
+
+    /// Whether these members are a quorum in the leader's newest membership.
+    pub(crate) fn is_quorum(&self, following: &BTreeSet<MemberId>) -> bool {
+        // No set of members is a quorum while the view does not show the newest membership.
+        let is_newest = self.view.membership_index() >= self.facts.membership_index();
+        is_newest && self.view.is_quorum(following)
+    }
+}
+
 #[cfg(test)]
 mod tests {
+
     //! Tests the barrier with rounds that the test ends.
 
     use tokio::sync::{mpsc, watch};
@@ -380,5 +607,361 @@ mod tests {
             caller.await.unwrap().unwrap();
             assert_eq!(scene.barrier.confirmed(), Some(started.into_std()));
         });
+    }
+}
+
+#[cfg(test)]
+mod round_tests {
+    //! Tests the rounds of a leader, with scripted answers from its followers.
+
+    use std::collections::BTreeMap;
+
+    use super::*;
+    use crate::peer::message::{Request, Response};
+    use crate::testing::{FakeMetrics, applied, peers, registry, run};
+    use crate::types::Vote;
+
+    const LEADER: LeaderId = LeaderId {
+        term: 1,
+        node_id: 1,
+    };
+
+    /// A follower's answer, and the delay before it. `None` if it hangs.
+    type Script = BTreeMap<MemberId, Option<(Duration, bool)>>;
+
+    /// The rounds of member 1, which leads these voters.
+    struct Scene {
+        round: ReadRound,
+        script: Arc<Mutex<Script>>,
+        asked: Arc<Mutex<Vec<MemberId>>>,
+    }
+
+    impl Scene {
+        fn new(voters: &[MemberId]) -> Scene {
+            let (script, asked) = (
+                Arc::<Mutex<Script>>::default(),
+                Arc::<Mutex<Vec<_>>>::default(),
+            );
+            let (answers, notes) = (script.clone(), asked.clone());
+            let peers = peers(move |id, request| {
+                assert!(matches!(
+                    request,
+                    Request::Following(Following { leader: LEADER })
+                ));
+                notes.lock().unwrap().push(id);
+                let answer = answers.lock().unwrap().get(&id).copied().flatten();
+                async move {
+                    let Some((after, follows)) = answer else {
+                        return std::future::pending().await;
+                    };
+                    tokio::time::sleep(after).await;
+                    Response::Following(follows)
+                }
+            });
+            let (state, progress) = registry();
+            progress.send_replace(applied(5));
+            let facts = LogFacts::default();
+            facts.set_vote(Some(Vote::new_committed(1, 1)));
+            let authority = ReadAuthority {
+                view: FakeMetrics::new(&[voters], Some(1)).view(),
+                facts: Arc::new(facts),
+                state,
+            };
+            let clock = Arc::new(ClusterClock::starting_at(0));
+            Scene {
+                round: ReadRound::new(authority, clock, peers),
+                script,
+                asked,
+            }
+        }
+
+        fn answers(&self, id: MemberId, after_ms: u64, follows: bool) {
+            let answer = Some((Duration::from_millis(after_ms), follows));
+            self.script.lock().unwrap().insert(id, answer);
+        }
+
+        /// The index of one round, the members asked, in order, and the duration in milliseconds.
+        async fn make(&self) -> (Option<u64>, Vec<MemberId>, u128) {
+            let begun = Instant::now();
+            let index = self.round.index().await;
+            let took = begun.elapsed().as_millis();
+            (index, std::mem::take(&mut self.asked.lock().unwrap()), took)
+        }
+    }
+
+    #[test]
+    fn one_follower_of_two_is_enough() {
+        run(async {
+            let scene = Scene::new(&[1, 2, 3]);
+            scene.answers(2, 1, true);
+            let (index, asked, _) = scene.make().await;
+            assert_eq!((index, asked), (Some(5), vec![2]));
+        });
+    }
+
+    #[test]
+    fn the_rest_are_asked_when_the_first_takes_long() {
+        run(async {
+            let scene = Scene::new(&[1, 2, 3]);
+            scene.answers(3, 1, true);
+            let (index, asked, took) = scene.make().await;
+            assert_eq!((index, asked), (Some(5), vec![2, 3]));
+            let alone = ALONE.as_millis();
+            assert!((alone..alone + 5).contains(&took), "{took} ms");
+            // The next round begins with the member that answered.
+            let (index, asked, took) = scene.make().await;
+            assert_eq!((index, asked), (Some(5), vec![3]));
+            assert!(took < alone, "{took} ms");
+        });
+    }
+
+    #[test]
+    fn the_rest_are_asked_after_a_refusal() {
+        run(async {
+            let scene = Scene::new(&[1, 2, 3]);
+            scene.answers(2, 0, false);
+            scene.answers(3, 0, true);
+            let (index, asked, took) = scene.make().await;
+            assert_eq!((index, asked), (Some(5), vec![2, 3]));
+            assert!(took < ALONE.as_millis(), "{took} ms");
+        });
+    }
+
+    #[test]
+    fn a_late_answer_of_the_first_counts_as_well() {
+        run(async {
+            let scene = Scene::new(&[1, 2, 3]);
+            scene.answers(2, 50, true);
+            let (index, asked, took) = scene.make().await;
+            assert_eq!((index, asked), (Some(5), vec![2, 3]));
+            assert!((50..60).contains(&took), "{took} ms");
+        });
+    }
+
+    #[test]
+    fn without_a_majority_there_is_no_index() {
+        run(async {
+            let scene = Scene::new(&[1, 2, 3, 4, 5]);
+            scene.answers(2, 0, true);
+            scene.answers(3, 0, false);
+            scene.answers(4, 0, false);
+            let (index, asked, took) = scene.make().await;
+            assert_eq!((index, asked), (None, vec![2, 3, 4, 5]));
+            let deadline = scene.round.authority.view.round().as_millis();
+            assert!((deadline..deadline + 5).contains(&took), "{took} ms");
+            scene.answers(5, 0, false);
+            let (index, _, took) = scene.make().await;
+            assert_eq!(index, None);
+            assert!(took < ALONE.as_millis(), "all have answered: {took} ms");
+        });
+    }
+
+    #[test]
+    fn the_only_voter_asks_no_one() {
+        run(async {
+            let scene = Scene::new(&[1]);
+            assert_eq!(scene.make().await, (Some(5), vec![], 0));
+        });
+    }
+
+    #[test]
+    fn as_few_as_possible_are_asked_first_and_prompt_ones_before_others() {
+        for (voters, prompt, expected) in [
+            (2, vec![], vec![2]),
+            (3, vec![], vec![2]),
+            (3, vec![3], vec![3]),
+            (5, vec![], vec![2, 3]),
+            (5, vec![4, 5], vec![4, 5]),
+            (5, vec![5], vec![5, 2]),
+            // A member that is gone by now.
+            (3, vec![9], vec![2]),
+        ] {
+            let mut others: Vec<(MemberId, ())> = (2..=voters).map(|id| (id, ())).collect();
+            let (me, prompt) = (BTreeSet::from([1]), BTreeSet::from_iter(prompt));
+            let is_majority = |members: &BTreeSet<MemberId>| members.len() as u64 > voters / 2;
+            let first = ask_first(&mut others, &prompt, &me, is_majority);
+            let asked: Vec<MemberId> = others[..first].iter().map(|(id, ())| *id).collect();
+            assert_eq!(asked, expected, "of {voters} voters, after {prompt:?}");
+        }
+    }
+
+    #[test]
+    fn all_are_asked_if_they_are_no_quorum() {
+        let mut others = [(2, ()), (3, ())];
+        let nobody = BTreeSet::new();
+        assert_eq!(ask_first(&mut others, &nobody, &nobody, |_| false), 2);
+    }
+
+    /// A member that has just started does not know whether its leader still leads, but that one does.
+    #[test]
+    fn a_member_that_has_started_asks_the_leader_it_voted_for() {
+        run(async {
+            let candidate = LeaderId {
+                term: 1,
+                node_id: 2,
+            };
+            let peers = peers(move |id, request| {
+                let asked = matches!(request, Request::ReadIndex(ReadIndex { leader }) if leader == candidate);
+                assert!(asked && id == 2, "{id} was asked {request:?}");
+                std::future::ready(Response::ReadIndex(Some(ReadPoint { index: 7, time: 1 })))
+            });
+            let round = |vote| {
+                let (state, _) = registry();
+                let facts = LogFacts::default();
+                facts.set_vote(vote);
+                let authority = ReadAuthority {
+                    view: FakeMetrics::new(&[&[1, 2, 3]], None).view(),
+                    facts: Arc::new(facts),
+                    state,
+                };
+                let clock = Arc::new(ClusterClock::starting_at(0));
+                ReadRound::new(authority, clock, peers.clone())
+            };
+            assert_eq!(round(Some(Vote::new(1, 2))).index().await, Some(7));
+            // Nobody confirms its own leadership, which has ended with its last process.
+            assert_eq!(round(Some(Vote::new(1, 1))).index().await, None);
+            assert_eq!(round(None).index().await, None);
+        });
+    }
+}
+
+#[cfg(test)]
+mod authority_tests {
+    //! Tests the authority of member 1, given its vote, log and view.
+
+    use super::*;
+    use crate::testing::{FakeMetrics, applied, registry};
+    use crate::types::Vote;
+
+    const FIRST: LeaderId = LeaderId {
+        term: 1,
+        node_id: 1,
+    };
+
+    /// The facts that member 1 bases a read index on.
+    struct Facts {
+        vote: Option<Vote>,
+        /// The last applied entry, which belongs to the first leader.
+        applied: u64,
+        committed: u64,
+    }
+
+    impl Facts {
+        fn authority(&self) -> ReadAuthority {
+            let (state, progress) = registry();
+            if self.applied > 0 {
+                progress.send_replace(applied(self.applied));
+            }
+            let facts = LogFacts::default();
+            facts.set_vote(self.vote);
+            facts.committed(self.committed);
+            ReadAuthority {
+                view: FakeMetrics::new(&[&[1, 2, 3]], Some(1)).view(),
+                facts: Arc::new(facts),
+                state,
+            }
+        }
+    }
+
+    fn leading() -> Facts {
+        Facts {
+            vote: Some(Vote::new_committed(1, 1)),
+            applied: 5,
+            committed: 5,
+        }
+    }
+
+    #[test]
+    fn a_leader_provides_its_committed_index() {
+        assert_eq!(leading().authority().index(FIRST), Some(5));
+        let ahead = Facts {
+            committed: 9,
+            ..leading()
+        };
+        // A session may already have been answered because of an entry that is still being applied.
+        assert_eq!(ahead.authority().index(FIRST), Some(9));
+        let unknown = Facts {
+            committed: 0,
+            ..leading()
+        };
+        assert_eq!(unknown.authority().index(FIRST), Some(5));
+    }
+
+    #[test]
+    fn no_other_member_provides_an_index() {
+        let second = LeaderId {
+            term: 2,
+            node_id: 1,
+        };
+        for (what, facts, leader) in [
+            (
+                "a vote that is being replaced",
+                Facts {
+                    vote: None,
+                    ..leading()
+                },
+                FIRST,
+            ),
+            (
+                "a candidate",
+                Facts {
+                    vote: Some(Vote::new(1, 1)),
+                    ..leading()
+                },
+                FIRST,
+            ),
+            (
+                "a vote for another member",
+                Facts {
+                    vote: Some(Vote::new(2, 3)),
+                    ..leading()
+                },
+                FIRST,
+            ),
+            (
+                "a leader that has applied no entry of its own",
+                Facts {
+                    vote: Some(Vote::new_committed(2, 1)),
+                    ..leading()
+                },
+                second,
+            ),
+            (
+                "nothing is applied",
+                Facts {
+                    applied: 0,
+                    ..leading()
+                },
+                FIRST,
+            ),
+            ("it led in an earlier term", leading(), second),
+        ] {
+            assert_eq!(facts.authority().index(leader), None, "{what}");
+        }
+    }
+
+    #[test]
+    fn a_member_follows_the_leader_it_last_voted_for() {
+        let follows = |vote| {
+            let authority = Facts { vote, ..leading() }.authority();
+            let voted_for = authority.voted_for().map(|leader| leader.node_id);
+            (authority.follows(FIRST), voted_for, authority.leader())
+        };
+        let established = Some(Vote::new_committed(1, 1));
+        assert_eq!(follows(established), (true, Some(1), Some(FIRST)));
+        assert_eq!(follows(Some(Vote::new(1, 1))), (true, Some(1), None));
+        assert_eq!(follows(Some(Vote::new(2, 3))), (false, Some(3), None));
+        assert_eq!(follows(None), (false, None, None));
+    }
+
+    #[test]
+    fn no_set_of_members_is_a_quorum_while_a_newer_membership_is_unknown() {
+        let authority = leading().authority();
+        let both = BTreeSet::from([1, 2]);
+        assert!(authority.is_quorum(&both) && !authority.is_quorum(&BTreeSet::from([2])));
+        authority.facts.appended_membership(7);
+        assert!(!authority.is_quorum(&both));
+        authority.facts.truncated(7);
+        assert!(authority.is_quorum(&both));
     }
 }

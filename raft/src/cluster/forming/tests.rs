@@ -11,8 +11,7 @@ use crate::peer::connection::{Connecting, Stream};
 use crate::peer::identity::handshake::{ConnectionRefusal, Introduction, Me, Party, Sender};
 use crate::peer::identity::lineage::Known;
 use crate::peer::message::{Reply, Request, Response};
-use crate::peer::seats::Seats;
-use crate::peer::server::{Server, Service};
+use crate::peer::server::{Seats, Server, Service};
 
 const CLUSTER: u128 = 7;
 const REMOTE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);

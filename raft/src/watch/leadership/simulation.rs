@@ -23,7 +23,7 @@ use super::{
     Attempt, COMPARES_AGAIN, ElectionStep, Rules, STANDS_LAST, Situation, Slowness, Turn, resigns,
 };
 use crate::types::{LeaderId, LogId, Vote};
-use crate::write::outcomes::SlowestWrite;
+use crate::write::proposer::SlowestWrite;
 
 /// Microseconds since the start of a run.
 type Time = u64;

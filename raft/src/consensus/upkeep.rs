@@ -1,4 +1,8 @@
-//! Checks the data on disk for damage, about once a day, and repairs what it finds.
+//! Maintains the data on disk: takes snapshots, purges the log up to them, monitors the store, and checks it for damage
+//! about once a day.
+//!
+//! The log is purged only up to the second newest snapshot: a member that was away briefly then
+//! needs no snapshot, and the registry survives damage of the newest file.
 //!
 //! A member rarely reads what it has written, so damage would surface when it is too late: at the
 //! next start, or when a peer needs the entries. Until then nothing is lost, since the registry is
@@ -16,8 +20,153 @@ use raftlookupd_storage::snapshots::SnapshotFiles;
 use raftlookupd_storage::{Error, Result};
 use tokio_util::sync::CancellationToken;
 
+use crate::error::{Ending, Failure};
+use crate::types::{LogId, Raft, RaftMetrics};
+
+/// Interval between checks of the store.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A disk sync that takes longer than this counts as hanging.
+const HANGS_AFTER: Duration = Duration::from_secs(3);
+
+/// Interval between checks of the log's length.
+const INTERVAL: Duration = Duration::from_millis(100);
+
+/// Deadline for a snapshot before it is requested again, and the pause after a failed one.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Up to this size, a snapshot is taken as soon as there are enough new entries.
+const SMALL_SNAPSHOT: u64 = 1024 * 1024;
+
+/// A larger snapshot is taken only after the log has grown by at least 1/4 of its size, so that
+/// snapshot I/O stays proportional to log I/O.
+const GROWTH: u64 = 4;
+
 /// Rate limit for reading: a small part of a disk's throughput.
 const BYTES_PER_SECOND: u64 = 16 << 20;
+
+/// Stops the member as soon as the store refuses writes, even if there is nothing to write. Reports
+/// a hanging sync after one, two, four seconds and so on, and tells `hangs` whether one hangs.
+pub(crate) async fn watch_store(log: RaftLog, failure: Failure, hangs: impl Fn(bool)) {
+    let mut reported = WATCH_INTERVAL;
+    loop {
+        tokio::time::sleep(WATCH_INTERVAL).await;
+        let running = log.sync_running_for();
+        hangs(running.is_some_and(|running| running >= HANGS_AFTER));
+        match running {
+            Some(running) if running >= reported => {
+                let seconds = running.as_secs();
+                tracing::warn!(
+                    seconds,
+                    "disk sync has not finished: nothing is acknowledged"
+                );
+                reported = 2 * running;
+            }
+            Some(_) => {}
+            None => reported = WATCH_INTERVAL,
+        }
+        if let Some(reason) = log.failure() {
+            failure.send_replace(Some(Ending::Storage(reason)));
+            return;
+        }
+    }
+}
+
+/// Everything needed to compact the log.
+pub(crate) struct Compaction {
+    pub(crate) raft: Raft,
+    pub(crate) log: RaftLog,
+    pub(crate) snapshots: SnapshotFiles,
+    /// The number of entries between two snapshots.
+    pub(crate) entries: u64,
+    /// The number of log bytes between two snapshots.
+    pub(crate) bytes: u64,
+    /// Damage that calls for a snapshot.
+    pub(crate) scrubbed: Arc<ScrubReport>,
+}
+
+/// The number of entries applied since the last snapshot.
+fn applied_since_snapshot(metrics: &RaftMetrics) -> u64 {
+    let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
+    index(metrics.last_applied).saturating_sub(index(metrics.snapshot))
+}
+
+impl Compaction {
+    /// Takes snapshots until the member stops.
+    pub(crate) async fn run(self) {
+        // Size of the log that is kept after the newest snapshot.
+        let mut kept = 0;
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            if self.purge_damaged().await.is_none() {
+                return;
+            }
+            let bytes = self.log.live_bytes();
+            kept = bytes.min(kept);
+            let metrics = self.raft.metrics().borrow().clone();
+            if !self.replaces_damaged(&metrics) && !self.is_due(&metrics, bytes - kept) {
+                continue;
+            }
+            if self.compact(&metrics).await.is_none() {
+                return;
+            }
+            kept = self.log.live_bytes();
+        }
+    }
+
+    fn is_due(&self, metrics: &RaftMetrics, grown: u64) -> bool {
+        let entries = applied_since_snapshot(metrics);
+        if entries == 0 {
+            return false;
+        }
+        let newest = self.snapshots.newest();
+        let size = newest.and_then(|newest| self.snapshots.bytes(newest).ok());
+        let size = size.unwrap_or(0);
+        let worthwhile = size <= SMALL_SNAPSHOT || grown >= size / GROWTH;
+        grown > self.bytes || (entries >= self.entries && worthwhile)
+    }
+
+    /// Whether a snapshot is needed to replace something damaged. openraft takes none if nothing
+    /// was applied since the last one.
+    fn replaces_damaged(&self, metrics: &RaftMetrics) -> bool {
+        let applied = metrics.last_applied.map(|id| id.index);
+        let frees_log = |upto| applied >= Some(upto) && !self.snapshots.contain(upto);
+        applied_since_snapshot(metrics) > 0
+            && (self.scrubbed.wants_snapshot()
+                || self.scrubbed.wants_purge().is_some_and(frees_log))
+    }
+
+    /// Purges a damaged part of the log as soon as a snapshot includes it. `None` if Raft has
+    /// stopped.
+    async fn purge_damaged(&self) -> Option<()> {
+        if let Some(upto) = self.scrubbed.wants_purge()
+            && self.snapshots.contain(upto)
+        {
+            self.raft.trigger().purge_log(upto).await.ok()?;
+            self.scrubbed.purged();
+        }
+        Some(())
+    }
+
+    /// Takes a snapshot, and purges the log up to the previous one. `None` if Raft has stopped.
+    async fn compact(&self, metrics: &RaftMetrics) -> Option<()> {
+        self.raft.trigger().snapshot().await.ok()?;
+        let waiting = self.raft.wait(Some(PATIENCE));
+        let applied = metrics.last_applied;
+        let taken = waiting.metrics(
+            |metrics| metrics.snapshot >= applied,
+            "the snapshot that shortens the log",
+        );
+        if taken.await.is_err() {
+            return Some(());
+        }
+        self.scrubbed.snapshot_taken();
+        if let Some(upto) = self.snapshots.second_newest() {
+            self.raft.trigger().purge_log(upto).await.ok()?;
+        }
+        Some(())
+    }
+}
 
 /// Damage found, and progress made, since the start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

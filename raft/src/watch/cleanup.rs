@@ -1,0 +1,279 @@
+//! Removes obsolete data, at the leader and step by step: claims of ended attachments, and attachments held only by
+//! absent members of producers whose sessions elsewhere have ended.
+//!
+//! The leader also records its time in the registry, and marks topics and channels without producers, which the registry
+//! removes when enough time has passed. The first record starts the history, as soon as all members can read it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlookupd_storage::event::Event;
+use raftlookupd_storage::registry::db::{RegistrationDb, ReleasedCursor};
+use raftlookupd_storage::registry::values::{Listed, UnixMillis};
+use tokio::time::Instant;
+
+use crate::cluster::leader_contact::LeaderContact;
+use crate::cluster::levels::Levels;
+use crate::cluster::view::View;
+use crate::consensus::registry_state::RegistryState;
+use crate::owner::GracePeriod;
+use crate::read::clock::{ClusterClock, millis};
+use crate::watch::reports::Alarms;
+use crate::write::proposer::Proposer;
+
+/// Interval between checks for something to sweep. The remains are invisible in the meantime.
+const SWEEP: Duration = Duration::from_millis(100);
+
+/// The number of sweeps in one log entry.
+const SWEEPS: usize = 8;
+
+/// Interval between checks for expired producers and names.
+const EXPIRE: Duration = Duration::from_secs(1);
+
+/// There is no quorum if the leader, or its followers, were not heard for this long: three missed
+/// keep-alives.
+const HEARD: Duration = Duration::from_secs(3);
+
+/// The number of rows examined in one read of the registry.
+const PAGE: usize = 1000;
+
+/// The most events in one log entry.
+const AT_ONCE: usize = 256;
+
+/// The longest interval between two records, and between two searches for names without producers.
+const INTERVAL: Duration = Duration::from_secs(60);
+
+/// The shortest, for short retentions and while many names expire.
+const SHORTEST: Duration = Duration::from_millis(100);
+
+/// Interval between attempts to start the history: a script that starts a member and creates topics wants to find
+/// them there.
+const START: Duration = Duration::from_millis(5);
+
+/// Interval between comparisons of the leader's time with its wall clock.
+const COMPARE: Duration = Duration::from_secs(1);
+
+/// The most names that one event marks. Applying it looks for each in all claims of its topic.
+const MOST_MARKED: usize = 64;
+
+/// Sweeps until the member stops.
+pub(crate) async fn sweep(view: View, state: Arc<RegistryState>, proposer: Arc<Proposer>) {
+    loop {
+        tokio::time::sleep(SWEEP).await;
+        while view.leads() && state.read(RegistrationDb::needs_sweep) {
+            let sweeps = vec![Event::Sweep; SWEEPS];
+            if let Err(error) = proposer.submit_own(sweeps).await {
+                tracing::debug!(%error, "sweep not committed; retrying");
+                break;
+            }
+        }
+    }
+}
+
+/// Expires producers and names while this member leads.
+pub(crate) struct Expiry {
+    pub(crate) view: View,
+    pub(crate) state: Arc<RegistryState>,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) contact: Arc<LeaderContact>,
+    /// Also has what the other members say about nsqds' time to return.
+    pub(crate) alarms: Arc<Alarms>,
+    pub(crate) proposer: Arc<Proposer>,
+}
+
+impl Expiry {
+    /// Runs until the member stops.
+    pub(crate) async fn run(self) {
+        let began = std::time::Instant::now();
+        let mut grace = GracePeriod::default();
+        loop {
+            tokio::time::sleep(EXPIRE).await;
+            let length = grace.check(began.elapsed(), self.has_quorum());
+            let own = length.map(|length| self.clock.now().saturating_sub(millis(length)));
+            self.alarms.note_returned(self.view.me(), own);
+            if self.view.leads() && self.state.read(RegistrationDb::has_absent_attachments) {
+                self.expire_names().await;
+                if let Some(returned_by) = self.alarms.returned_by() {
+                    self.expire_producers(returned_by).await;
+                }
+            }
+        }
+    }
+
+    fn has_quorum(&self) -> bool {
+        if self.view.leads() {
+            return self.view.leads_with_quorum(HEARD);
+        }
+        let current = self.contact.current();
+        current.is_some_and(|at| at.elapsed() < HEARD)
+    }
+
+    /// Expires producers whose last session ended up to this time.
+    async fn expire_producers(&self, until: UnixMillis) {
+        let mut behind = None;
+        loop {
+            let (found, next) = self.state.read(|db| db.expirable(until, behind, PAGE));
+            let events = found.into_iter();
+            let events = events.map(|(producer, ended)| Event::Expire { producer, ended });
+            let Some(producers) = self.propose(events.collect()).await else {
+                return;
+            };
+            if producers > 0 {
+                tracing::info!(
+                    producers,
+                    "unlisted nsqds that stopped while a member that listed them was away"
+                );
+            }
+            behind = next;
+            if behind.is_none() {
+                return;
+            }
+            // Other tasks must not wait for all pages.
+            tokio::task::yield_now().await;
+        }
+    }
+
+    async fn expire_names(&self) {
+        let mut behind: Option<ReleasedCursor> = None;
+        loop {
+            let (found, next) = self
+                .state
+                .read(|db| db.expirable_names(behind.as_ref(), PAGE));
+            let events = found.into_iter().map(|found| Event::ExpireName {
+                producer: found.producer,
+                topic: found.name.0.to_string(),
+                channel: found.name.1.as_deref().map(String::from),
+                released: found.released,
+            });
+            if self.propose(events.collect()).await.is_none() || next.is_none() {
+                return;
+            }
+            behind = next;
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Returns the number of events, or `None` if one was not committed. The next check finds it again.
+    async fn propose(&self, events: Vec<Event>) -> Option<usize> {
+        for some in events.chunks(AT_ONCE) {
+            if let Err(error) = self.proposer.submit_own(some.to_vec()).await {
+                tracing::debug!(%error, "expiry not committed; retrying");
+                return None;
+            }
+        }
+        Some(events.len())
+    }
+}
+
+/// Lets the cluster's time approach this member's wall clock while it leads.
+pub(crate) async fn approach_wall_clock(
+    view: View,
+    clock: Arc<ClusterClock>,
+    wall_clock: fn() -> UnixMillis,
+) {
+    loop {
+        if view.leads() {
+            clock.approach(wall_clock());
+        }
+        tokio::time::sleep(COMPARE).await;
+    }
+}
+
+/// Records the time while this member leads.
+pub(crate) struct Timekeeping {
+    pub(crate) view: View,
+    pub(crate) levels: Levels,
+    pub(crate) state: Arc<RegistryState>,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) proposer: Arc<Proposer>,
+    /// How long names without producers are kept; zero is indefinitely.
+    pub(crate) retention: Duration,
+}
+
+impl Timekeeping {
+    /// Runs until the member stops.
+    pub(crate) async fn run(self) {
+        let interval = interval(self.retention);
+        let mut marked: Option<Instant> = None;
+        loop {
+            if self.view.leads() {
+                self.record(interval).await;
+                if marked.is_none_or(|marked| marked.elapsed() >= interval) {
+                    self.mark_idle().await;
+                    marked = Some(Instant::now());
+                }
+            }
+            tokio::time::sleep(self.pause(interval)).await;
+        }
+    }
+
+    /// Until the next record: names are removed on time.
+    fn pause(&self, interval: Duration) -> Duration {
+        let next = |db: &RegistrationDb| (db.keeps_history(), db.next_removal());
+        match self.state.read(next) {
+            (false, _) => START,
+            (true, None) => interval,
+            (true, Some(left)) => Duration::from_millis(left).clamp(SHORTEST, interval),
+        }
+    }
+
+    async fn record(&self, interval: Duration) {
+        let time = Event::Time {
+            at: self.clock.now(),
+            longest: millis(interval * 2),
+            retention: millis(self.retention),
+        };
+        // Not worth a warning: during a rolling upgrade, this is the normal state.
+        if self.levels.check(&time).is_ok() {
+            self.propose(time).await;
+        }
+    }
+
+    /// Marks names without producers, and removes the marks of names that are pinned or deleted.
+    async fn mark_idle(&self) {
+        if self.state.read(RegistrationDb::keeps_history)
+            && self.search(RegistrationDb::idle_after).await
+        {
+            self.search(RegistrationDb::outdated_after).await;
+        }
+    }
+
+    /// Proposes to examine all names that a search finds. Returns `false` if it was interrupted.
+    async fn search<C>(
+        &self,
+        find: impl Fn(&RegistrationDb, Option<&C>, usize) -> (Vec<Listed>, Option<C>),
+    ) -> bool {
+        let mut behind = None;
+        loop {
+            let (found, next) = self.state.read(|db| find(db, behind.as_ref(), PAGE));
+            for names in found.chunks(MOST_MARKED) {
+                let names = names.to_vec();
+                if !self.propose(Event::Idle { names }).await {
+                    return false;
+                }
+            }
+            if next.is_none() {
+                return true;
+            }
+            behind = next;
+            // Most pages propose nothing; other tasks must not wait for all of them.
+            tokio::task::yield_now().await;
+        }
+    }
+
+    async fn propose(&self, event: Event) -> bool {
+        let outcome = self.proposer.submit_own(vec![event]).await;
+        if let Err(error) = &outcome {
+            tracing::debug!(%error, "not recorded; the next interval repeats it");
+        }
+        outcome.is_ok()
+    }
+}
+
+/// The interval for a retention: short enough to be precise to a tenth.
+fn interval(retention: Duration) -> Duration {
+    match retention {
+        Duration::ZERO => INTERVAL,
+        retention => (retention / 10).clamp(SHORTEST, INTERVAL),
+    }
+}
