@@ -2,7 +2,23 @@
 //!
 //! A client claims to be a certain member; only the member's address can confirm that. So it is
 //! dialled back, once for each start of a process: the process that answers there with the same
-//! start id is the member. See [`Acquaintances`] for the rules.
+//! start id is the member. The first row that applies decides:
+//!
+//! | the client | result | decided by |
+//! |---|---|---|
+//! | is another process of this very member | refused: `Copy` | [`Me::is_twin`] |
+//! | remembers promises that this member has lost | refused: `ReceiverForgot` | [`Me::admit`] |
+//! | names no recipient | a guest | |
+//! | is not of this cluster, or expects another member or data path here | refused | |
+//! | has another data path than its member | refused: `UnknownInstance` | |
+//! | is the process that was last reached for its member | speaks | [`Speakers::check`] |
+//! | has no known address: it has just joined | accepted until the membership lists it | |
+//! | names a member that answers at none of its addresses | refused: `NotAtItsAddress` | `dial_back` |
+//! | is not the process that answers there for the member | refused: `Copy` | |
+//! | answers there, but has lost promises that it made | refused: `SenderForgot` | |
+//! | answers there | speaks, in place of its predecessor | |
+//!
+//! A member that has moved reports its new address as a guest: see [`Speakers::check_moved`].
 
 use std::collections::BTreeMap;
 use std::io;
