@@ -1,4 +1,4 @@
-//! Carries out what [`leadership`](crate::watch::leadership) decides: elections, and the trials by which a leader with
+//! Carries out what [`leadership`] decides: elections, and the trials by which a leader with
 //! slow writes finds out whether another member could do better, and resigns.
 
 use std::collections::BTreeSet;

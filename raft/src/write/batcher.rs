@@ -2,7 +2,7 @@
 //! outcome is known.
 //!
 //! A batch is made when the outcome of the previous one is known, from the events that the
-//! sessions' [`SessionOwner`] finds missing in the registry at that moment, and from the waiting requests.
+//! sessions' owner finds missing in the registry at that moment, and from the waiting requests.
 //! So an event that is no longer wanted is never proposed. A retry leaves out the requests whose
 //! clients have stopped waiting (`requests`).
 
