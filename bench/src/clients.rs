@@ -1,7 +1,6 @@
 //! Implements minimal clients, because they share the machine with the measured programs.
 
 pub(crate) mod etcd;
-pub(crate) mod events;
 pub(crate) mod http;
 pub(crate) mod response;
 pub(crate) mod v1;

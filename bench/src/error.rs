@@ -3,10 +3,8 @@
 use std::io;
 use std::time::Duration;
 
-use crate::targets::Kind;
-
 /// The result of fallible calls.
-pub(crate) type Result<T> = std::result::Result<T, Error>;
+pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// The reason why a measurement failed.
 #[derive(Debug, thiserror::Error)]
@@ -33,9 +31,6 @@ pub(crate) enum Error {
         /// The time waited.
         waited: Duration,
     },
-    /// The workload kills processes, and these were not started by the benchmark.
-    #[error("this {0} was not started by the benchmark, so it is not killed")]
-    NotOurs(Kind),
     /// Some scenarios failed; each has printed its error.
     #[error("{0} scenarios failed; their results are missing")]
     Incomplete(usize),

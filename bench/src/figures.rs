@@ -5,8 +5,8 @@ use std::fmt;
 use serde::{Serialize, Serializer};
 
 use crate::latency::{Latencies, Percentiles};
-use crate::size::Size;
 use crate::targets::Kind;
+use crate::workloads::Size;
 
 /// The unit of a figure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -19,12 +19,6 @@ pub(crate) enum Unit {
     Seconds,
     #[serde(rename = "MB")]
     Megabytes,
-    #[serde(rename = "bytes")]
-    Bytes,
-    #[serde(rename = "entries")]
-    Entries,
-    #[serde(rename = "%")]
-    Percent,
 }
 
 impl fmt::Display for Unit {
@@ -34,9 +28,6 @@ impl fmt::Display for Unit {
             Unit::Millis => "ms",
             Unit::Seconds => "s",
             Unit::Megabytes => "MB",
-            Unit::Bytes => "bytes",
-            Unit::Entries => "entries",
-            Unit::Percent => "%",
         })
     }
 }

@@ -1,10 +1,8 @@
 //! Runs many workers for some time, and measures their operations.
 //!
-//! - *Closed loop*: each worker starts its next operation when the last one has ended. This
-//!   measures throughput and service times. It hides queueing: if a target stalls for a second,
-//!   each worker sees one slow operation, where independent clients would have seen thousands.
-//! - *Open loop*: operations are due at a fixed rate, whether or not the target keeps up, and are
-//!   measured from their due time, so queueing counts (no coordinated omission).
+//! The loop is closed: each worker starts its next operation when the last one has ended. This
+//! measures throughput and service times. It hides queueing: if a target stalls for a second, each
+//! worker sees one slow operation, where independent clients would have seen thousands.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -13,7 +11,6 @@ use tokio::task::JoinSet;
 
 use crate::error::{Error, Result};
 use crate::latency::Latencies;
-use crate::metronome::Metronome;
 
 /// How much longer than planned a run may take.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -31,15 +28,6 @@ pub(crate) enum Done {
     Ok,
     /// The target refused it for the moment.
     Refused,
-}
-
-/// The duration and rate of a run.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct Load {
-    /// The measured time. A closed loop adds a tenth of it as warm-up.
-    pub(crate) duration: Duration,
-    /// Operations per second of all workers together; `None` for a closed loop.
-    pub(crate) rate: Option<f64>,
 }
 
 /// The result of a run.
@@ -62,57 +50,22 @@ struct Tally {
 /// State shared by the workers. They run on one thread, so the lock is never contended.
 #[derive(Debug)]
 struct Run {
-    schedule: Schedule,
+    from: Instant,
+    until: Instant,
     tally: Mutex<Tally>,
 }
 
-#[derive(Debug)]
-enum Schedule {
-    Closed { from: Instant, until: Instant },
-    Open(Metronome),
-}
-
 impl Run {
-    fn new(load: Load) -> Result<Run> {
-        let schedule = match load.rate {
-            Some(rate) => Schedule::Open(Metronome::start(load.duration, rate)?),
-            None => {
-                let from = Instant::now() + load.duration / 10;
-                let until = from + load.duration;
-                Schedule::Closed { from, until }
-            }
-        };
-        let tally = Tally {
-            latencies: Latencies::new(),
-            ok: 0,
-            refused: 0,
-        };
-        Ok(Run {
-            schedule,
-            tally: Mutex::new(tally),
-        })
-    }
-
     async fn work<W: Worker>(self: Arc<Self>, mut worker: W) -> Result<W> {
-        match &self.schedule {
-            Schedule::Closed { from, until } => {
-                let mut now = Instant::now();
-                while now < *until {
-                    let began = now;
-                    let done = worker.operate().await?;
-                    now = Instant::now();
-                    // Count operations that end within the measured time, whenever they began.
-                    // Otherwise slow operations would be underrepresented.
-                    if now >= *from && now < *until {
-                        self.note(done, now - began);
-                    }
-                }
-            }
-            Schedule::Open(metronome) => {
-                while let Some(due) = metronome.beat().await {
-                    let done = worker.operate().await?;
-                    self.note(done, due.elapsed());
-                }
+        let mut now = Instant::now();
+        while now < self.until {
+            let began = now;
+            let done = worker.operate().await?;
+            now = Instant::now();
+            // Count operations that end within the measured time, whenever they began.
+            // Otherwise slow operations would be underrepresented.
+            if now >= self.from && now < self.until {
+                self.note(done, now - began);
             }
         }
         Ok(worker)
@@ -128,23 +81,30 @@ impl Run {
     }
 }
 
-/// Runs the workers, and returns them with the result.
-pub(crate) async fn run<W: Worker>(workers: Vec<W>, load: Load) -> Result<(Vec<W>, Measured)> {
-    let run = Arc::new(Run::new(load)?);
-    let began = Instant::now();
+/// Runs the workers for `duration`, after a tenth of it as warm-up. Returns them with the result.
+pub(crate) async fn run<W: Worker>(
+    workers: Vec<W>,
+    duration: Duration,
+) -> Result<(Vec<W>, Measured)> {
+    let from = Instant::now() + duration / 10;
+    let run = Arc::new(Run {
+        from,
+        until: from + duration,
+        tally: Mutex::new(Tally {
+            latencies: Latencies::new(),
+            ok: 0,
+            refused: 0,
+        }),
+    });
     let work = workers.into_iter().map(|worker| run.clone().work(worker));
-    let waited = load.duration + PATIENCE;
+    let waited = duration + PATIENCE;
     let finished = tokio::time::timeout(waited, together(work)).await;
     let what = "the workers to end".to_string();
     let workers = finished.map_err(|_| Error::Waited { what, waited })??;
-    let time = match run.schedule {
-        Schedule::Closed { .. } => load.duration,
-        Schedule::Open(_) => began.elapsed(),
-    };
     let tally = lock(&run.tally);
     let measured = Measured {
         latencies: tally.latencies.clone(),
-        rate: tally.ok as f64 / time.as_secs_f64(),
+        rate: tally.ok as f64 / duration.as_secs_f64(),
         refused: tally.refused,
     };
     Ok((workers, measured))
@@ -167,26 +127,6 @@ where
     }
     ended.sort_by_key(|(position, _)| *position);
     Ok(ended.into_iter().map(|(_, result)| result).collect())
-}
-
-/// The most futures that [`in_groups`] runs at the same time.
-const GROUP: usize = 100;
-
-/// As [`together`], but in groups of 100, so that thousands of clients do not connect at once.
-pub(crate) async fn in_groups<T, F>(futures: impl IntoIterator<Item = F>) -> Result<Vec<T>>
-where
-    T: Send + 'static,
-    F: Future<Output = Result<T>> + Send + 'static,
-{
-    let mut futures = futures.into_iter();
-    let mut results = Vec::new();
-    loop {
-        let group = together(futures.by_ref().take(GROUP)).await?;
-        if group.is_empty() {
-            return Ok(results);
-        }
-        results.extend(group);
-    }
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
@@ -212,26 +152,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_open_loop_includes_queueing() {
-        let load = Load {
-            duration: Duration::from_millis(100),
-            rate: Some(1000.0),
-        };
-        let (workers, measured) = run(vec![Hesitant(true)], load).await.unwrap();
-        assert_eq!(workers.len(), 1);
-        let latencies = measured.latencies.percentiles();
-        assert_eq!((latencies.count, measured.refused), (100, 1));
-        // All others were due during the first one.
-        assert!(latencies.p50 > 100.0, "{latencies:?}");
-    }
-
-    #[tokio::test]
-    async fn a_closed_loop_does_not() {
-        let load = Load {
-            duration: Duration::from_millis(400),
-            rate: None,
-        };
-        let (_, measured) = run(vec![Hesitant(true)], load).await.unwrap();
+    async fn a_stall_is_one_slow_operation() {
+        let duration = Duration::from_millis(400);
+        let (_, measured) = run(vec![Hesitant(true)], duration).await.unwrap();
         let latencies = measured.latencies.percentiles();
         assert_eq!(measured.refused, 1);
         assert!(latencies.p50 < 100.0, "{latencies:?}");

@@ -1,38 +1,34 @@
 //! Benchmarks raftlookupd, nsqlookupd and etcd with the same workloads.
 //!
-//! - `cli` declares the command line. `targets` are the measured programs, and `clients` talk to
-//!   them.
-//! - `load` (closed and open loops), `metronome` and `latency` measure.
+//! - `targets` are the measured programs, and `clients` talk to them.
 //! - `floor` is a server that does the least possible work, for comparison.
-//! - `workloads` run on registries of a given `size`, registered by `nsqds`. A `stage` collects
-//!   their `figures`.
+//! - `workloads` define what is measured, and `load` runs their operations in a closed loop.
 //! - `report` prints the results, and compares them with the project's `report::goals`.
 //!
 //! The benchmark runs on one thread, which leaves the other cores to the targets.
 
-mod cli;
 mod clients;
 mod error;
 mod figures;
 mod floor;
 mod latency;
 mod load;
-mod metronome;
-mod nsqds;
 mod report;
-mod size;
 mod stage;
 mod targets;
 mod workloads;
 
+use std::collections::HashSet;
 use std::future::pending;
+use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::Parser;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 
-use cli::Args;
 use error::{Error, Result};
 use figures::{Measurand, summarize};
 use report::goals::judge;
@@ -40,9 +36,77 @@ use report::json::Report;
 use report::machine::Machine;
 use report::text;
 use stage::Stage;
-use targets::Target;
-use targets::spec::Spec;
-use workloads::Scenario;
+use targets::{Kind, Program, Target};
+use workloads::{Scenario, Size};
+
+/// Benchmarks raftlookupd, and compares it with nsqlookupd and etcd.
+///
+/// Runs the same workloads against each target in turn, and compares the results.
+#[derive(Debug, Parser)]
+#[command(name = "raftlookupd-bench")]
+struct Args {
+    /// A target to start: raftlookupd=PATH, nsqlookupd=PATH or etcd=PATH, optionally followed by
+    /// ",members=N" (default 3; nsqlookupd has 1) and ",name=NAME" (default: the kind); or "floor",
+    /// a server that does the least possible work
+    #[arg(long, value_name = "KIND=PATH", required_unless_present_any = ["list", "serve_floor"])]
+    start: Vec<Program>,
+    /// Size of the registry
+    #[arg(
+        long,
+        value_name = "SIZE",
+        value_delimiter = ',',
+        default_value = "small"
+    )]
+    size: Vec<Size>,
+    /// Only workloads whose names contain one of these words
+    #[arg(long, value_name = "WORD", value_delimiter = ',')]
+    only: Vec<String>,
+    /// List all workloads and exit
+    #[arg(long)]
+    list: bool,
+    /// Number of repetitions; the report shows the medians
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    repeat: u32,
+    /// Duration of each measurement in seconds
+    #[arg(long, value_name = "S", default_value_t = 5.0, value_parser = positive)]
+    seconds: f64,
+    /// Also write the results to this file as JSON
+    #[arg(long, value_name = "FILE")]
+    json: Option<PathBuf>,
+    /// Data folder of the started members, on the disk to be measured
+    #[arg(long, value_name = "FOLDER", default_value_os_t = std::env::temp_dir())]
+    folder: PathBuf,
+
+    /// Be the target "floor" at this TCP and this HTTP address, until killed
+    #[arg(
+        long,
+        value_name = "IP:PORT,IP:PORT",
+        hide = true,
+        value_delimiter = ','
+    )]
+    serve_floor: Vec<SocketAddr>,
+}
+
+impl Args {
+    /// Whether `--only` selects the workload.
+    fn wants(&self, workload: &str) -> bool {
+        self.only.is_empty() || self.only.iter().any(|word| workload.contains(word))
+    }
+
+    /// Returns a name that several targets share.
+    fn ambiguous_name(&self) -> Option<&str> {
+        let mut seen = HashSet::new();
+        let mut names = self.start.iter().map(|program| program.name.as_str());
+        names.find(|name| !seen.insert(*name))
+    }
+}
+
+fn positive(text: &str) -> Result<f64, String> {
+    match text.parse() {
+        Ok(number) if number > 0.0 && number < 1e9 => Ok(number),
+        _ => Err("must be a number above 0".into()),
+    }
+}
 
 fn main() -> ExitCode {
     let args = Args::parse();
@@ -57,23 +121,23 @@ fn main() -> ExitCode {
 }
 
 async fn run(args: Args) -> ExitCode {
-    let specs = match args.targets() {
-        Ok(specs) => specs,
-        Err(reason) => {
-            eprintln!("{reason}");
-            return ExitCode::from(2);
-        }
-    };
+    if let Some(name) = args.ambiguous_name() {
+        eprintln!("several targets are named {name}; add \",name=NAME\" to tell them apart");
+        return ExitCode::from(2);
+    }
     let scenarios = Scenario::all(&args.size);
     if args.list {
         for scenario in scenarios {
-            println!("{scenario}: {}", scenario.workloads().join(", "));
+            println!(
+                "{scenario}: {}",
+                scenario.workloads(Kind::Raftlookupd).join(", ")
+            );
         }
         return ExitCode::SUCCESS;
     }
     // Dropping the future kills all started processes.
     let outcome = tokio::select! {
-        outcome = measure(&args, &specs, &scenarios) => outcome,
+        outcome = measure(&args, &scenarios) => outcome,
         code = stopped() => return ExitCode::from(code),
     };
     exit_code(outcome)
@@ -101,27 +165,29 @@ async fn stopped() -> u8 {
 }
 
 /// Runs all scenarios on all targets, for each repetition, and reports the results.
-async fn measure(args: &Args, specs: &[Spec], scenarios: &[Scenario]) -> Result<()> {
-    let options = args.options();
+async fn measure(args: &Args, scenarios: &[Scenario]) -> Result<()> {
     let mut figures = Vec::new();
     let mut failures = 0;
     for repetition in 1..=args.repeat {
         for scenario in scenarios {
-            for (position, spec) in specs.iter().enumerate() {
-                let kind = Target::kind_of(spec).await?;
-                if !scenario.applies(kind, spec.is_ours(), &options) {
+            for (position, program) in args.start.iter().enumerate() {
+                let kind = program.kind;
+                let mut workloads = scenario.workloads(kind);
+                workloads.retain(|workload| args.wants(workload));
+                if workloads.is_empty() {
                     continue;
                 }
-                let heading = format!("{repetition}/{}: {scenario}, {}", args.repeat, spec.name());
+                let heading = format!("{repetition}/{}: {scenario}, {}", args.repeat, program.name);
                 println!("{heading}");
                 let mut stage = Stage {
-                    target: Target::start(spec, kind, &args.folder).await?,
+                    target: Target::start(program, &args.folder).await?,
                     size: scenario.size(),
                     of: Measurand {
                         kind,
                         target: position,
                     },
-                    options: &options,
+                    workloads,
+                    duration: Duration::from_secs_f64(args.seconds),
                     figures: &mut figures,
                 };
                 if let Err(error) = scenario.run(&mut stage).await {
@@ -132,21 +198,20 @@ async fn measure(args: &Args, specs: &[Spec], scenarios: &[Scenario]) -> Result<
             }
         }
     }
-    let targets: Vec<String> = specs.iter().map(Spec::name).collect();
+    let targets: Vec<String> = args
+        .start
+        .iter()
+        .map(|program| program.name.clone())
+        .collect();
     let summaries = summarize(&figures);
     let promises = judge(&summaries);
-    let closed_loop = options.rate.is_none();
-    print!(
-        "{}",
-        text::tables(&targets, &summaries, &promises, closed_loop)
-    );
+    print!("{}", text::tables(&targets, &summaries, &promises));
     if let Some(path) = &args.json {
         let report = Report {
             machine: Machine::look(),
             arguments: std::env::args().skip(1).collect(),
             targets: &targets,
             repetitions: args.repeat as usize,
-            kind_of_loop: if closed_loop { "closed" } else { "open" },
             figures: &summaries,
             promises: &promises,
         };
@@ -155,5 +220,33 @@ async fn measure(args: &Args, specs: &[Spec], scenarios: &[Scenario]) -> Result<
     match failures {
         0 => Ok(()),
         failures => Err(Error::Incomplete(failures)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+
+    #[test]
+    fn the_command_line_is_valid() {
+        Args::command().debug_assert();
+    }
+
+    #[test]
+    fn invalid_flags_are_refused() {
+        let parse = |line: &str| Args::try_parse_from(line.split(' '));
+        for line in [
+            "bench",
+            "bench --start etcd",
+            "bench --start etcd=x --seconds 0",
+            "bench --start etcd=x --repeat 0",
+        ] {
+            assert!(parse(line).is_err(), "{line}");
+        }
+        assert!(parse("bench --list").is_ok());
+        let args = parse("bench --start etcd=x --start etcd=y,members=1").unwrap();
+        assert_eq!(args.ambiguous_name(), Some("etcd"));
     }
 }

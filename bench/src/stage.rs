@@ -2,64 +2,44 @@
 
 use std::time::Duration;
 
+use crate::error::Result;
 use crate::figures::{Figure, Measurand, Name, Unit};
 use crate::latency::Latencies;
-use crate::load::{Load, Measured};
+use crate::load::{self, Worker};
 use crate::report::text;
-use crate::size::Size;
 use crate::targets::Target;
-
-/// The options of all workloads.
-#[derive(Debug, Clone)]
-pub(crate) struct Options {
-    /// Duration of each measurement.
-    pub(crate) duration: Duration,
-    /// Operations per second; `None` for a closed loop.
-    pub(crate) rate: Option<f64>,
-    /// Run only workloads whose names contain one of these words; empty for all.
-    pub(crate) only: Vec<String>,
-}
-
-impl Options {
-    /// Whether to run the workload.
-    pub(crate) fn wants(&self, workload: &str) -> bool {
-        self.only.is_empty()
-            || self
-                .only
-                .iter()
-                .any(|word| workload.contains(word.as_str()))
-    }
-}
+use crate::workloads::Size;
 
 /// One target with one size of registry, during one repetition.
 pub(crate) struct Stage<'a> {
     pub(crate) target: Target,
     pub(crate) size: Option<Size>,
     pub(crate) of: Measurand,
-    pub(crate) options: &'a Options,
+    /// The workloads that are selected, and possible with this target.
+    pub(crate) workloads: Vec<&'static str>,
+    /// Duration of each measurement.
+    pub(crate) duration: Duration,
     pub(crate) figures: &'a mut Vec<Figure>,
 }
 
 impl Stage<'_> {
     /// Whether to run the workload.
     pub(crate) fn wants(&self, workload: &str) -> bool {
-        self.options.wants(workload)
+        self.workloads.contains(&workload)
     }
 
-    /// The load for workloads that use one.
-    pub(crate) fn load(&self) -> Load {
-        Load {
-            duration: self.options.duration,
-            rate: self.options.rate,
-        }
-    }
-
-    /// Records a rate with its latencies.
-    pub(crate) fn note_load(&mut self, workload: &'static str, measured: Measured) {
+    /// Runs the workers, records their rate and latencies, and returns them.
+    pub(crate) async fn measure<W: Worker>(
+        &mut self,
+        workload: &'static str,
+        workers: Vec<W>,
+    ) -> Result<Vec<W>> {
+        let (workers, measured) = load::run(workers, self.duration).await?;
         let mut figure = self.figure(workload, Unit::PerSecond, measured.rate);
         figure.latencies = Some(measured.latencies);
         figure.refused = measured.refused;
         self.add(figure);
+        Ok(workers)
     }
 
     /// Records the median of several latencies.

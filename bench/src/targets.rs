@@ -1,28 +1,22 @@
-//! Manages the measured programs: a running cluster, or one that the benchmark starts.
+//! Describes the measured programs, starts them as clusters, and finds their leaders.
 
-mod etcd;
-mod floor;
-mod nsqlookupd;
 mod process;
-mod raftlookupd;
-pub(crate) mod spec;
 
 use std::fmt;
-use std::io::ErrorKind;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::ops::Range;
-use std::path::Path;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
 use std::time::{Duration, Instant};
 
-use rustix::process::Signal;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
-use crate::clients::http;
+use crate::clients::{etcd, http};
 use crate::error::{Error, Result};
-pub(crate) use process::{Memory, Process};
-use spec::{Program, Spec};
+use process::Process;
+
+/// Limit of started members, because all share one machine.
+const MOST_MEMBERS: usize = 7;
 
 /// Deadline for starting a target, and for other conditions. A million registrations take time, and
 /// the machine may be busy.
@@ -72,6 +66,59 @@ impl fmt::Display for Kind {
     }
 }
 
+/// A target as given on the command line.
+#[derive(Debug, Serialize, Clone)]
+pub(crate) struct Program {
+    /// Its name in the report.
+    pub(crate) name: String,
+    pub(crate) kind: Kind,
+    pub(crate) path: PathBuf,
+    pub(crate) members: usize,
+}
+
+impl FromStr for Program {
+    type Err = String;
+
+    /// Parses `KIND=PATH[,members=N][,name=NAME]`, or `floor`, which is this program.
+    fn from_str(text: &str) -> Result<Program, String> {
+        let mut parts = text
+            .split(',')
+            .map(|part| part.split_once('=').unwrap_or((part, "")));
+        let (kind, path) = match parts.next().unwrap_or_default() {
+            ("floor", "") => (
+                Kind::Floor,
+                std::env::current_exe().map_err(|error| error.to_string())?,
+            ),
+            (_, "") => return Err("must be KIND=PATH or floor".into()),
+            ("raftlookupd", path) => (Kind::Raftlookupd, path.into()),
+            ("nsqlookupd", path) => (Kind::Nsqlookupd, path.into()),
+            ("etcd", path) => (Kind::Etcd, path.into()),
+            _ => return Err("KIND must be raftlookupd, nsqlookupd or etcd".into()),
+        };
+        let mut name = kind.to_string();
+        let mut members = if kind.is_replicated() { 3 } else { 1 };
+        for part in parts {
+            match part {
+                ("name", value) if !value.is_empty() => name = value.into(),
+                ("members", value) => members = value.parse().unwrap_or(0),
+                _ => return Err("only members=N and name=NAME may follow the path".into()),
+            }
+        }
+        if !(1..=MOST_MEMBERS).contains(&members) {
+            return Err(format!("members must be 1 to {MOST_MEMBERS}"));
+        }
+        if members > 1 && !kind.is_replicated() {
+            return Err(format!("{kind} is not replicated; omit members"));
+        }
+        Ok(Program {
+            name,
+            kind,
+            path,
+            members,
+        })
+    }
+}
+
 /// One member of a target.
 #[derive(Debug)]
 pub(crate) struct Member {
@@ -79,7 +126,42 @@ pub(crate) struct Member {
     pub(crate) tcp: SocketAddr,
     /// The HTTP address, or etcd's client address.
     pub(crate) http: SocketAddr,
-    process: Option<Process>,
+    pub(crate) process: Process,
+}
+
+/// The used fields of /cluster/status.
+#[derive(Debug, Deserialize)]
+struct Status {
+    id: u64,
+    leader: Option<u64>,
+}
+
+impl Member {
+    /// Whether it responds, and has a quorum if it needs one.
+    async fn is_ready(&self, kind: Kind) -> Result<bool> {
+        let path = match kind {
+            Kind::Raftlookupd => "/topics?consistency=linearizable",
+            Kind::Nsqlookupd | Kind::Floor => "/ping",
+            Kind::Etcd => {
+                let mut client = etcd::Client::open(self.http).await?;
+                return Ok(client.has("ready".into()).await.is_ok());
+            }
+        };
+        let (status, _) = http::fetch_once(self.http, path).await?;
+        Ok(status == 200)
+    }
+
+    async fn leads(&self, kind: Kind) -> Result<bool> {
+        match kind {
+            Kind::Raftlookupd => {
+                let (_, body) = http::fetch_once(self.http, "/cluster/status").await?;
+                let status = serde_json::from_slice::<Status>(&body);
+                Ok(status.is_ok_and(|status| status.leader == Some(status.id)))
+            }
+            Kind::Etcd => etcd::Client::open(self.http).await?.leads().await,
+            Kind::Nsqlookupd | Kind::Floor => Ok(true),
+        }
+    }
 }
 
 /// A running cluster, or a single member.
@@ -88,179 +170,67 @@ pub(crate) struct Target {
     pub(crate) kind: Kind,
     pub(crate) members: Vec<Member>,
     /// Data of the started members; dropped after their processes.
-    _folder: Option<TempDir>,
+    _folder: TempDir,
 }
 
 impl Target {
-    /// Determines the kind of a target. A running one is queried.
-    pub(crate) async fn kind_of(spec: &Spec) -> Result<Kind> {
-        match spec {
-            Spec::Start(program) => Ok(program.kind),
-            Spec::Running { http, .. } => {
-                // Only raftlookupd has this path.
-                let (status, _) = http::fetch_once(http[0], "/cluster/status").await?;
-                Ok(match status {
-                    404 => Kind::Nsqlookupd,
-                    _ => Kind::Raftlookupd,
-                })
-            }
-        }
-    }
-
-    /// Starts an empty cluster, or connects to the running one.
-    pub(crate) async fn start(spec: &Spec, kind: Kind, folder: &Path) -> Result<Target> {
-        match spec {
-            Spec::Running { tcp, http } => Ok(Target::running(kind, tcp, http)),
-            Spec::Start(program) => Target::started(program, folder).await,
-        }
-    }
-
-    async fn started(program: &Program, folder: &Path) -> Result<Target> {
+    /// Starts an empty cluster, and waits until it is ready.
+    pub(crate) async fn start(program: &Program, folder: &Path) -> Result<Target> {
         let folder = tempfile::Builder::new()
             .prefix("raftlookupd-bench-")
             .tempdir_in(folder)
             .map_err(Error::io(format!("make a folder in {}", folder.display())))?;
-        let members = match program.kind {
-            Kind::Raftlookupd => raftlookupd::members(program, folder.path()),
-            Kind::Nsqlookupd => nsqlookupd::members(program, folder.path()),
-            Kind::Etcd => etcd::members(program, folder.path()),
-            Kind::Floor => floor::members(program, folder.path()),
-        }?;
-        let mut target = Target {
-            kind: program.kind,
-            members,
-            _folder: Some(folder),
-        };
-        for member in &mut target.members {
-            if let Some(process) = &mut member.process {
-                process.start()?;
-            }
+        let kind = program.kind;
+        let members = process::start_members(program, folder.path())?;
+        let what = format!("a member of {} to answer", program.name);
+        for member in &members {
+            wait_until(&what, || async {
+                member.is_ready(kind).await.unwrap_or(false)
+            })
+            .await?;
         }
-        for member in &target.members {
-            target.wait_ready(member).await?;
-        }
-        Ok(target)
-    }
-
-    fn running(kind: Kind, tcp: &[SocketAddr], http: &[SocketAddr]) -> Target {
-        let member = |(tcp, http): (&SocketAddr, &SocketAddr)| Member {
-            tcp: *tcp,
-            http: *http,
-            process: None,
-        };
-        Target {
+        Ok(Target {
             kind,
-            members: tcp.iter().zip(http).map(member).collect(),
-            _folder: None,
-        }
-    }
-
-    async fn wait_ready(&self, member: &Member) -> Result<()> {
-        let what = format!("a member of {} to answer", self.kind);
-        wait_until(&what, || async {
-            match self.kind {
-                Kind::Raftlookupd => raftlookupd::is_ready(member).await,
-                Kind::Nsqlookupd | Kind::Floor => nsqlookupd::is_ready(member).await,
-                Kind::Etcd => etcd::is_ready(member).await,
-            }
+            members,
+            _folder: folder,
         })
-        .await
-    }
-
-    /// Returns the members over which clients are spread. Each nsqlookupd knows only its own nsqds,
-    /// so a single one does all the work.
-    pub(crate) fn spread(&self) -> &[Member] {
-        match self.kind {
-            Kind::Nsqlookupd => &self.members[..1],
-            Kind::Raftlookupd | Kind::Etcd | Kind::Floor => &self.members,
-        }
     }
 
     /// Returns the member for a client number.
     pub(crate) fn member_for(&self, client: usize) -> &Member {
-        let members = self.spread();
-        &members[client % members.len()]
+        &self.members[client % self.members.len()]
     }
 
-    /// Returns the index of the leader; 0 for programs without one.
+    /// Waits for a leader, and returns its index; 0 for programs without one.
     pub(crate) async fn leader(&self) -> Result<usize> {
-        match self.kind {
-            Kind::Raftlookupd => raftlookupd::leader(&self.members).await,
-            Kind::Nsqlookupd | Kind::Floor => Ok(0),
-            Kind::Etcd => etcd::leader(&self.members).await,
-        }
+        wait_for("a leader", || async {
+            for (position, member) in self.members.iter().enumerate() {
+                if member.leads(self.kind).await.unwrap_or(false) {
+                    return Some(position);
+                }
+            }
+            None
+        })
+        .await
     }
 
     /// Returns the index of a follower, or of the only member.
     pub(crate) async fn follower(&self) -> Result<usize> {
-        Ok((self.leader().await? + 1) % self.spread().len())
+        Ok((self.leader().await? + 1) % self.members.len())
     }
 
-    /// Returns the last log index; `None` for programs without a log.
-    pub(crate) async fn log_index(&self) -> Result<Option<u64>> {
-        match self.kind {
-            Kind::Raftlookupd => {
-                let leader = raftlookupd::leader(&self.members).await?;
-                raftlookupd::log_index(&self.members[leader])
-                    .await
-                    .map(Some)
-            }
-            Kind::Nsqlookupd | Kind::Etcd | Kind::Floor => Ok(None),
-        }
-    }
-
-    /// Whether the benchmark started the members, and may kill them.
-    pub(crate) fn is_ours(&self) -> bool {
-        self.members.iter().all(|member| member.process.is_some())
-    }
-
-    /// kill -9.
-    pub(crate) fn kill(&mut self, member: usize) -> Result<()> {
-        self.process(member)?.kill()
-    }
-
-    pub(crate) fn signal(&mut self, member: usize, signal: Signal) -> Result<()> {
-        self.process(member)?.signal(signal)
-    }
-
-    /// Restarts a killed member, without waiting for it.
-    pub(crate) fn restart(&mut self, member: usize) -> Result<()> {
-        self.process(member)?.start()
-    }
-
-    /// Returns the highest current and peak memory of a member; `None` unless the benchmark started
-    /// all of them.
-    pub(crate) fn memory(&self) -> Result<Option<Memory>> {
-        let mut most = Memory::default();
-        for member in self.spread() {
-            let Some(process) = &member.process else {
-                return Ok(None);
-            };
-            most = most.most(process.memory()?);
-        }
-        Ok(Some(most))
-    }
-
-    /// Returns the highest disk usage of a member in bytes; `None` if there is no data on disk, or
-    /// unless the benchmark started all of them.
-    pub(crate) fn disk(&self) -> Result<Option<u64>> {
-        let mut most = None;
+    /// Returns the resident memory of the largest member.
+    pub(crate) fn megabytes(&self) -> Result<f64> {
+        let mut most = 0;
         for member in &self.members {
-            let used = member.process.as_ref().map(Process::disk);
-            most = most.max(used.transpose()?.flatten());
+            most = most.max(member.process.memory()?);
         }
-        Ok(most)
-    }
-
-    fn process(&mut self, member: usize) -> Result<&mut Process> {
-        let process = self.members.get_mut(member);
-        let process = process.and_then(|member| member.process.as_mut());
-        process.ok_or(Error::NotOurs(self.kind))
+        Ok(most as f64 / 1e6)
     }
 }
 
 /// Polls until there is a value.
-pub(crate) async fn wait_for<T, F>(what: &str, mut look: impl FnMut() -> F) -> Result<T>
+async fn wait_for<T, F>(what: &str, mut look: impl FnMut() -> F) -> Result<T>
 where
     F: Future<Output = Option<T>>,
 {
@@ -291,24 +261,34 @@ where
     .await
 }
 
-/// Below the ephemeral ports, because one of the many clients could otherwise take the port of a
-/// member that is being restarted.
-const PORTS: Range<u16> = 15_000..32_000;
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-/// Returns a free loopback address.
-fn free_address() -> Result<SocketAddr> {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    // Concurrent benchmarks start at different ports.
-    let begin = std::process::id() as u16;
-    let mut refused = None;
-    for _ in PORTS {
-        let number = begin.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed));
-        let port = PORTS.start + number % (PORTS.end - PORTS.start);
-        match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
-            Ok(_) => return Ok((Ipv4Addr::LOCALHOST, port).into()),
-            Err(error) => refused = Some(error),
+    #[test]
+    fn programs_have_a_name_a_path_and_members() {
+        for (text, name, path, members) in [
+            ("etcd=/bin/etcd", "etcd", "/bin/etcd", 3),
+            ("nsqlookupd=x", "nsqlookupd", "x", 1),
+            ("raftlookupd=a=b,members=5,name=five", "five", "a=b", 5),
+        ] {
+            let program: Program = text.parse().unwrap();
+            assert_eq!((program.name.as_str(), program.members), (name, members));
+            assert_eq!(program.path, Path::new(path));
         }
     }
-    let error = refused.unwrap_or_else(|| ErrorKind::AddrInUse.into());
-    Err(Error::io("find a free port")(error))
+
+    #[test]
+    fn invalid_programs_are_refused() {
+        for text in [
+            "etcd",
+            "consul=x",
+            "etcd=x,members=0",
+            "etcd=x,members=many",
+            "etcd=x,size=1",
+            "nsqlookupd=x,members=3",
+        ] {
+            assert!(text.parse::<Program>().is_err(), "{text}");
+        }
+    }
 }

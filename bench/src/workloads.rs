@@ -1,45 +1,26 @@
-//! Defines the workloads, one per file, and groups them into scenarios.
+//! Groups the workloads into scenarios, and runs them on a target.
 
-mod all_gone;
-mod cold_start;
 mod failover;
-mod footprint;
-mod keys;
-mod many_channels;
-mod queries;
-mod reconnect;
-mod registrations;
-mod sessions;
-mod storm;
-mod usage;
-mod visibility;
-mod watch;
-mod watchers;
+mod registry;
+mod workers;
 
 use std::fmt;
 
+use crate::clients::v1::Session;
 use crate::error::Result;
-use crate::nsqds::Nsqds;
-use crate::size::Size;
-use crate::stage::{Options, Stage};
+use crate::stage::Stage;
 use crate::targets::Kind;
-use crate::workloads::failover::Departure;
+use failover::Departure;
+pub(crate) use registry::Size;
+use workers::{Putter, Registering, etcd_clients};
 
 /// A group of workloads that share one start of a target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scenario {
     /// Sessions that register names one by one in an empty registry.
     Registrations,
-    /// A registry of some size: filled, queried, and abandoned.
+    /// A registry of some size: filled, then queried.
     Registry(Size),
-    /// One nsqd with 10,000 channels at three members.
-    ManyChannels,
-    /// A member restarts, and its nsqds reconnect at the same time.
-    Storm,
-    /// 10,000 nsqds at one member.
-    Sessions,
-    /// 10,000 clients of one member wait for changes.
-    Watchers,
     /// The leader fails or leaves.
     Failover(Departure),
 }
@@ -49,10 +30,6 @@ impl fmt::Display for Scenario {
         match self {
             Scenario::Registrations => formatter.write_str("registrations"),
             Scenario::Registry(size) => write!(formatter, "a {size} registry"),
-            Scenario::ManyChannels => formatter.write_str("an nsqd of many channels"),
-            Scenario::Storm => formatter.write_str("a reconnect storm"),
-            Scenario::Sessions => formatter.write_str("10,000 nsqds"),
-            Scenario::Watchers => formatter.write_str("10,000 watchers"),
             Scenario::Failover(departure) => write!(formatter, "a failover, {departure}"),
         }
     }
@@ -63,12 +40,6 @@ impl Scenario {
     pub(crate) fn all(sizes: &[Size]) -> Vec<Scenario> {
         let mut all = vec![Scenario::Registrations];
         all.extend(sizes.iter().copied().map(Scenario::Registry));
-        all.extend([
-            Scenario::ManyChannels,
-            Scenario::Storm,
-            Scenario::Sessions,
-            Scenario::Watchers,
-        ]);
         all.extend(Departure::ALL.map(Scenario::Failover));
         all
     }
@@ -81,86 +52,73 @@ impl Scenario {
         }
     }
 
-    /// The names of its workloads.
-    pub(crate) fn workloads(self) -> Vec<&'static str> {
-        match self {
-            Scenario::Registrations => registrations::workloads(),
-            Scenario::Registry(_) => [
-                &queries::workloads()[..],
-                footprint::WORKLOADS,
-                &[
-                    PIPELINED,
-                    reconnect::REPEAT,
-                    reconnect::REPEAT_ENTRIES,
-                    reconnect::RECONNECT,
-                    reconnect::RECONNECT_ENTRIES,
-                    visibility::VISIBILITY,
-                    watch::WATCH,
-                    cold_start::COLD_START,
-                    all_gone::ALL_GONE,
-                ],
-            ]
-            .concat(),
-            Scenario::ManyChannels => many_channels::WORKLOADS.to_vec(),
-            Scenario::Storm => storm::WORKLOADS.to_vec(),
-            Scenario::Sessions => sessions::WORKLOADS.to_vec(),
-            Scenario::Watchers => watchers::WORKLOADS.to_vec(),
-            Scenario::Failover(departure) => departure.workloads().to_vec(),
+    /// Returns the workloads that are possible with a program.
+    pub(crate) fn workloads(self, kind: Kind) -> Vec<&'static str> {
+        match (self, kind) {
+            // The floor's writes share no sync, so it is a lower bound only for one session.
+            (Scenario::Registrations, Kind::Floor) => vec![REGISTRATIONS[0].0],
+            (Scenario::Registrations, _) => REGISTRATIONS.map(|(workload, ..)| workload).to_vec(),
+            (Scenario::Registry(size), _) => registry::workloads(kind, size),
+            (Scenario::Failover(_), Kind::Nsqlookupd | Kind::Floor)
+            | (Scenario::Failover(Departure::Transferred), Kind::Etcd) => Vec::new(),
+            (Scenario::Failover(departure), _) => departure.workloads().to_vec(),
         }
-    }
-
-    /// Whether any of its workloads is selected and possible with such a target. `killable`: the
-    /// benchmark started the members.
-    pub(crate) fn applies(self, kind: Kind, killable: bool, options: &Options) -> bool {
-        let wanted = self.workloads().into_iter().any(|name| options.wants(name));
-        wanted
-            && match self {
-                Scenario::Registrations => true,
-                Scenario::Registry(size) => kind.is_lookupd() || size == Size::Small,
-                Scenario::ManyChannels => kind.is_lookupd(),
-                Scenario::Storm => kind.is_lookupd() && killable,
-                Scenario::Sessions | Scenario::Watchers => kind == Kind::Raftlookupd,
-                Scenario::Failover(Departure::Transferred) => kind == Kind::Raftlookupd,
-                Scenario::Failover(_) => kind.is_replicated() && killable,
-            }
     }
 
     /// Runs its workloads on a fresh target.
     pub(crate) async fn run(self, stage: &mut Stage<'_>) -> Result<()> {
         match self {
-            Scenario::Registrations => registrations::run(stage).await,
-            Scenario::Registry(size) if stage.target.kind.is_lookupd() => {
-                registry(stage, size).await
-            }
-            Scenario::Registry(_) if stage.target.kind == Kind::Floor => {
-                queries::run_floor(stage).await
-            }
-            Scenario::Registry(_) => queries::run_etcd(stage).await,
-            Scenario::ManyChannels => many_channels::run(stage).await,
-            Scenario::Storm => storm::run(stage).await,
-            Scenario::Sessions => sessions::run(stage).await,
-            Scenario::Watchers => watchers::run(stage).await,
+            Scenario::Registrations => register_new_names(stage).await,
+            Scenario::Registry(size) => registry::run(stage, size).await,
             Scenario::Failover(departure) => failover::run(stage, departure).await,
         }
     }
 }
 
-/// New registrations of 10 nsqds, pipelined.
-const PIPELINED: &str = "register-pipelined";
+/// The members that the sessions connect to.
+#[derive(Debug, Clone, Copy)]
+enum At {
+    Leader,
+    Follower,
+    All,
+}
 
-async fn registry(stage: &mut Stage<'_>, size: Size) -> Result<()> {
-    footprint::empty(stage)?;
-    let before = footprint::Disk::before(stage)?;
-    let (mut nsqds, registered) = Nsqds::register(&stage.target, size).await?;
-    let (done, took) = (registered.registrations, registered.took);
-    stage.note_rate(PIPELINED, done, took, registered.unavailable);
-    before.after(stage, done)?;
-    footprint::registered(stage)?;
-    reconnect::repeat(stage, &mut nsqds, size).await?;
-    visibility::run(stage).await?;
-    watch::run(stage).await?;
-    queries::run(stage, size, &mut nsqds).await?;
-    footprint::peak(stage)?;
-    cold_start::run(stage, size, &mut nsqds).await?;
-    all_gone::run(stage, size, nsqds).await
+/// Workload, number of sessions, and their members.
+const REGISTRATIONS: [(&str, usize, At); 4] = [
+    ("register-1-leader", 1, At::Leader),
+    ("register-1-follower", 1, At::Follower),
+    ("register-64", 64, At::All),
+    ("register-512", 512, At::All),
+];
+
+/// Measures sessions that register new names, one command at a time like nsqd. etcd puts keys.
+async fn register_new_names(stage: &mut Stage<'_>) -> Result<()> {
+    for (workload, sessions, at) in REGISTRATIONS {
+        // A single member has no follower.
+        let lone = stage.target.members.len() == 1;
+        if !stage.wants(workload) || (lone && matches!(at, At::Follower)) {
+            continue;
+        }
+        let first = match at {
+            At::Leader => stage.target.leader().await?,
+            At::Follower => stage.target.follower().await?,
+            At::All => 0,
+        };
+        let name = |number| format!("{workload}-{number}");
+        if stage.target.kind == Kind::Etcd {
+            let clients = etcd_clients(&stage.target, sessions, first).await?;
+            let clients = clients.into_iter().enumerate();
+            let workers = clients.map(|(number, client)| Putter::new(client, name(number)));
+            stage.measure(workload, workers.collect()).await?;
+        } else {
+            let mut workers = Vec::new();
+            for number in 0..sessions {
+                let address = stage.target.member_for(first + number).tcp;
+                let session = Session::open(address, &name(number)).await?;
+                workers.push(Registering::new(session, name(number)));
+            }
+            stage.measure(workload, workers).await?;
+        }
+    }
+    Ok(())
 }

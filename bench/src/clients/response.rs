@@ -72,11 +72,6 @@ impl Response {
         self.body_length
     }
 
-    /// Removes the part of the body that was received so far, for responses that never end.
-    pub(crate) fn take_body(&mut self) -> Vec<u8> {
-        self.body.as_mut().map(std::mem::take).unwrap_or_default()
-    }
-
     /// The body, if it was kept.
     pub(crate) fn body(&self) -> &[u8] {
         self.body.as_deref().unwrap_or_default()

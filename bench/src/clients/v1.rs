@@ -7,21 +7,13 @@ use tokio::net::TcpStream;
 
 use crate::clients::connect;
 use crate::error::{Error, Result};
+use crate::load::Done;
 
 /// Size limit of a response, in bytes.
 const LONGEST_ANSWER: usize = 1 << 20;
 
 /// Number of commands in flight when pipelining.
 const WINDOW: usize = 256;
-
-/// The response to a command.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Said {
-    /// `OK`.
-    Ok,
-    /// `E_UNAVAILABLE`: raftlookupd has not committed the change yet, and retries.
-    Unavailable,
-}
 
 /// A session with one member.
 #[derive(Debug)]
@@ -64,13 +56,13 @@ impl Session {
     }
 
     /// Sends one command and waits for the response, like nsqd.
-    pub(crate) async fn command(&mut self, line: &str) -> Result<Said> {
+    pub(crate) async fn command(&mut self, line: &str) -> Result<Done> {
         self.write_line(line);
         self.flush().await?;
-        self.said().await
+        self.outcome().await
     }
 
-    /// Sends the commands pipelined. Returns how many were answered [`Said::Unavailable`].
+    /// Sends the commands pipelined. Returns how many were answered `E_UNAVAILABLE`.
     pub(crate) async fn pipeline(&mut self, lines: impl Iterator<Item = String>) -> Result<usize> {
         let mut lines = lines.peekable();
         let (mut waiting, mut unavailable) = (0, 0);
@@ -86,16 +78,11 @@ impl Session {
                 0
             };
             while waiting > rest {
-                unavailable += usize::from(self.said().await? == Said::Unavailable);
+                unavailable += usize::from(self.outcome().await? == Done::Refused);
                 waiting -= 1;
             }
         }
         Ok(unavailable)
-    }
-
-    /// Sends a PING.
-    pub(crate) async fn ping(&mut self) -> Result<Said> {
-        self.command("PING").await
     }
 
     fn write_line(&mut self, line: &str) {
@@ -109,9 +96,9 @@ impl Session {
         wrote.map_err(Error::io("send a command"))
     }
 
-    async fn said(&mut self) -> Result<Said> {
+    async fn outcome(&mut self) -> Result<Done> {
         let (from, to) = self.answer().await?;
-        said(&self.input[from..to])
+        outcome(&self.input[from..to])
     }
 
     /// Reads the next response, and returns its position in `input`.
@@ -144,10 +131,10 @@ fn frame_length(bytes: &[u8]) -> Result<Option<usize>> {
     Ok((rest.len() >= length).then_some(length))
 }
 
-fn said(answer: &[u8]) -> Result<Said> {
+fn outcome(answer: &[u8]) -> Result<Done> {
     match answer {
-        b"OK" => Ok(Said::Ok),
-        _ if answer.starts_with(b"E_UNAVAILABLE") => Ok(Said::Unavailable),
+        b"OK" => Ok(Done::Ok),
+        _ if answer.starts_with(b"E_UNAVAILABLE") => Ok(Done::Refused),
         _ => Err(unexpected(answer)),
     }
 }
@@ -177,9 +164,9 @@ mod tests {
 
     #[test]
     fn responses_are_distinguished() {
-        assert_eq!(said(b"OK").unwrap(), Said::Ok);
-        assert_eq!(said(b"E_UNAVAILABLE no quorum").unwrap(), Said::Unavailable);
-        let error = said(b"E_INVALID client must IDENTIFY").unwrap_err();
+        assert_eq!(outcome(b"OK").unwrap(), Done::Ok);
+        assert_eq!(outcome(b"E_UNAVAILABLE no quorum").unwrap(), Done::Refused);
+        let error = outcome(b"E_INVALID client must IDENTIFY").unwrap_err();
         assert!(error.to_string().contains("must IDENTIFY"), "{error}");
     }
 }

@@ -6,8 +6,8 @@ use std::fmt;
 use serde::{Serialize, Serializer};
 
 use crate::figures::{Name, Summary};
-use crate::size::Size::{self, Large, Medium, Small};
 use crate::targets::Kind::{self, Etcd, Floor, Nsqlookupd, Raftlookupd};
+use crate::workloads::Size::{self, Large, Small};
 
 /// The compared number of a summary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,8 +16,6 @@ enum Stat {
     Value,
     /// The median latency, in milliseconds.
     P50,
-    /// The latency that one in a hundred exceeds, in milliseconds.
-    P99,
 }
 
 /// The condition for raftlookupd's number.
@@ -29,8 +27,6 @@ enum Rule {
     AtMost(f64, Kind, Name),
     /// At most this, in its unit.
     Below(f64),
-    /// At least this, in its unit.
-    Above(f64),
 }
 
 /// One goal.
@@ -75,8 +71,6 @@ pub(crate) enum Bound {
     AtMost(f64),
     /// For the number itself.
     Below(f64),
-    /// For the number itself.
-    Above(f64),
 }
 
 impl fmt::Display for Bound {
@@ -85,7 +79,6 @@ impl fmt::Display for Bound {
             Bound::AtLeast(ratio) => format!(">= {ratio:.2}x"),
             Bound::AtMost(ratio) => format!("<= {ratio:.2}x"),
             Bound::Below(value) => format!("<= {value}"),
-            Bound::Above(value) => format!(">= {value}"),
         })
     }
 }
@@ -124,14 +117,6 @@ const fn below(ours: Name, value: f64) -> Goal {
     }
 }
 
-const fn above(ours: Name, value: f64) -> Goal {
-    Goal {
-        ours,
-        stat: Stat::Value,
-        rule: Rule::Above(value),
-    }
-}
-
 /// Returns all goals.
 fn goals() -> Vec<Goal> {
     let same = |workload, size, factor, kind| {
@@ -146,12 +131,7 @@ fn goals() -> Vec<Goal> {
         rate(one_topic, 0.6, Floor, one_topic),
         rate(stale, 2.4, nsqlookupd, one_topic),
         rate(stale, 0.85, Floor, one_topic),
-        same("lookup-every-8", Some(Medium), 3.0, nsqlookupd),
         same("lookup-every-8", Some(Large), 150.0, nsqlookupd),
-        same("nodes-8", Some(Medium), 10.0, nsqlookupd),
-        above(sized("nodes-8", Large), 150.0),
-        same("topics-8", Some(Large), 60.0, nsqlookupd),
-        same("channels-8", Some(Large), 60.0, nsqlookupd),
         // The cost must not depend on the size of the registry.
         rate(sized("lookup-8", Large), 1.0 / 1.3, Raftlookupd, one_topic),
         cost(name("register-1-leader", None), Stat::P50, 0.5, etcd),
@@ -161,30 +141,17 @@ fn goals() -> Vec<Goal> {
         same("register-512", None, third, nsqlookupd),
         same("register-pipelined", Some(Large), third, nsqlookupd),
         same("register-present", Some(Large), 1.0, nsqlookupd),
-        below(sized("register-present-log-entries", Large), 0.0),
-        below(name("channels-10000-fresh", None), 10.0),
-        below(name("channels-10000-reconnecting", None), 6.0),
-        cost(name("storm", None), Stat::Value, 1.0, nsqlookupd),
         cost(sized("visibility", Small), Stat::Value, 2.0, nsqlookupd),
-        cost(sized("all-gone", Large), Stat::Value, 1.0, nsqlookupd),
         cost(
             sized("memory-registered", Large),
             Stat::Value,
             1.0,
             nsqlookupd,
         ),
-        cost(sized("memory-peak", Large), Stat::Value, 1.0, nsqlookupd),
         below(sized("memory-empty", Small), 12.0),
         below(sized("memory-registered", Small), 15.0),
         below(sized("memory-registered", Large), 100.0),
-        below(sized("memory-peak", Large), 640.0),
         below(sized("cold-start", Large), 3.0),
-        Goal {
-            stat: Stat::P99,
-            ..below(sized("watch", Small), 20.0)
-        },
-        below(name("watchers-10000-memory", None), 32_000.0),
-        below(name("watchers-10000-cpu", None), 3.0),
         below(name("failover-write-gap", None), 450.0),
         below(name("failover-stale-lookup-gap", None), 50.0),
         below(name("stop-write-gap", None), 50.0),
@@ -208,7 +175,6 @@ fn judge_one(goal: &Goal, summaries: &[Summary]) -> Option<Verdict> {
         match goal.stat {
             Stat::Value => Some(summary.median),
             Stat::P50 => summary.latency_ms.map(|latency| latency.p50),
-            Stat::P99 => summary.latency_ms.map(|latency| latency.p99),
         }
     };
     let ours = number(Raftlookupd, goal.ours)?;
@@ -234,14 +200,12 @@ fn judge_one(goal: &Goal, summaries: &[Summary]) -> Option<Verdict> {
             (Some(against), Bound::AtMost(factor), met)
         }
         Rule::Below(value) => (None, Bound::Below(value), ours <= value),
-        Rule::Above(value) => (None, Bound::Above(value), ours >= value),
     };
     Some(Verdict {
         what: goal.ours,
         statistic: match goal.stat {
             Stat::Value => None,
             Stat::P50 => Some("p50"),
-            Stat::P99 => Some("p99"),
         },
         ours,
         against,
@@ -321,13 +285,16 @@ mod tests {
 
     #[test]
     fn every_goal_has_a_workload() {
-        let all = Scenario::all(&[Small, Medium, Large]);
-        let known: Vec<&str> = all.into_iter().flat_map(Scenario::workloads).collect();
+        let all = Scenario::all(&[Small, Large]);
+        let known: Vec<&str> = all
+            .into_iter()
+            .flat_map(|scenario| scenario.workloads(Raftlookupd))
+            .collect();
         for goal in goals() {
             let mut names = vec![goal.ours];
             match goal.rule {
                 Rule::AtLeast(_, _, theirs) | Rule::AtMost(_, _, theirs) => names.push(theirs),
-                Rule::Below(_) | Rule::Above(_) => {}
+                Rule::Below(_) => {}
             }
             for name in names {
                 assert!(known.contains(&name.workload), "{name}");

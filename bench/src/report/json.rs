@@ -18,9 +18,6 @@ pub(crate) struct Report<'a> {
     /// The targets; `target` in the figures is the index.
     pub(crate) targets: &'a [String],
     pub(crate) repetitions: usize,
-    /// `closed`: latencies are service times. `open`: latencies count from the due time.
-    #[serde(rename = "loop")]
-    pub(crate) kind_of_loop: &'static str,
     pub(crate) figures: &'a [Summary],
     pub(crate) promises: &'a [Verdict],
 }

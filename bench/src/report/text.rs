@@ -19,15 +19,9 @@ pub(crate) fn progress(figure: &Figure) -> String {
 }
 
 /// Formats all figures, and the results of the goals.
-pub(crate) fn tables(
-    targets: &[String],
-    summaries: &[Summary],
-    verdicts: &[Verdict],
-    closed_loop: bool,
-) -> String {
+pub(crate) fn tables(targets: &[String], summaries: &[Summary], verdicts: &[Verdict]) -> String {
     let mut text = String::new();
     // Writing to a `String` cannot fail.
-    let _ = writeln!(text, "\n{}", measures(closed_loop));
     let _ = writeln!(
         text,
         "\nworkload and size                       target              median"
@@ -66,14 +60,6 @@ pub(crate) fn tables(
         );
     }
     text
-}
-
-fn measures(closed_loop: bool) -> &'static str {
-    if closed_loop {
-        "Closed loop: rates are throughput, latencies are service times (milliseconds)."
-    } else {
-        "Open loop: latencies count from the time an operation was due (milliseconds)."
-    }
 }
 
 fn latencies(latency: Option<Percentiles>) -> String {
@@ -120,8 +106,8 @@ mod tests {
     use super::*;
     use crate::figures::{Measurand, Name, Unit};
     use crate::report::goals::judge;
-    use crate::size::Size;
     use crate::targets::Kind;
+    use crate::workloads::Size;
 
     #[test]
     fn numbers_have_significant_digits() {
@@ -155,8 +141,7 @@ mod tests {
             summary(Kind::Nsqlookupd, 1, 48_000.0),
         ];
         let targets = ["raftlookupd".to_string(), "nsqlookupd".to_string()];
-        let text = tables(&targets, &summaries, &judge(&summaries), true);
-        assert!(text.contains("Closed loop"), "{text}");
+        let text = tables(&targets, &summaries, &judge(&summaries));
         assert!(text.contains("(24000 to 48000)"), "{text}");
         let missed = text.lines().find(|line| line.contains("MISSED")).unwrap();
         assert!(missed.contains("0.50x"), "{missed}");

@@ -1,61 +1,121 @@
-//! Runs a process, and kills it when dropped.
+//! Builds the command lines of members, and runs their processes.
 
 use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU16, Ordering};
 
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 
+use super::{Kind, Member, Program};
 use crate::error::{Error, Result};
 
-/// The command for a member, and its process.
+/// Starts the members of a new cluster, without waiting for them.
+pub(super) fn start_members(program: &Program, folder: &Path) -> Result<Vec<Member>> {
+    let peers = (1..=program.members).map(|number| Ok((format!("n{number}"), free_address()?)));
+    let peers = peers.collect::<Result<Vec<_>>>()?;
+    let scheme = match program.kind {
+        Kind::Etcd => "http://",
+        _ => "",
+    };
+    let list = peers
+        .iter()
+        .map(|(name, peer)| format!("{name}={scheme}{peer}"));
+    let list = list.collect::<Vec<_>>().join(",");
+    let mut members = Vec::new();
+    for (name, peer) in &peers {
+        let (tcp, http) = (free_address()?, free_address()?);
+        let data = folder.join(name);
+        let args = match program.kind {
+            Kind::Raftlookupd => vec![
+                format!("--name={name}"),
+                format!("--data-path={}", data.display()),
+                format!("--tcp-address={tcp}"),
+                format!("--http-address={http}"),
+                format!("--peer-address={peer}"),
+                format!("--initial-cluster={list}"),
+                "--broadcast-address=127.0.0.1".into(),
+                "--inactive-producer-timeout=1h".into(),
+                "--log-level=warn".into(),
+            ],
+            Kind::Nsqlookupd => vec![
+                format!("--tcp-address={tcp}"),
+                format!("--http-address={http}"),
+                "--broadcast-address=127.0.0.1".into(),
+                "--inactive-producer-timeout=1h".into(),
+                "--log-level=warn".into(),
+            ],
+            Kind::Etcd => vec![
+                format!("--name={name}"),
+                format!("--data-dir={}", data.display()),
+                format!("--listen-client-urls=http://{http}"),
+                format!("--advertise-client-urls=http://{http}"),
+                format!("--listen-peer-urls=http://{peer}"),
+                format!("--initial-advertise-peer-urls=http://{peer}"),
+                format!("--initial-cluster={list}"),
+                "--log-level=error".into(),
+            ],
+            Kind::Floor => vec![
+                format!("--serve-floor={tcp},{http}"),
+                format!("--folder={}", folder.display()),
+            ],
+        };
+        let process = Process::new(&program.path, args, folder.join(format!("{name}.log")));
+        members.push(Member { tcp, http, process });
+    }
+    for member in &mut members {
+        member.process.start()?;
+    }
+    Ok(members)
+}
+
+/// Below the ephemeral ports, because one of the many clients could otherwise take the port of a
+/// member that is being restarted.
+const PORTS: Range<u16> = 15_000..32_000;
+
+/// Returns a free loopback address.
+fn free_address() -> Result<SocketAddr> {
+    static NEXT: AtomicU16 = AtomicU16::new(0);
+    // Concurrent benchmarks start at different ports.
+    let begin = std::process::id() as u16;
+    let mut refused = None;
+    for _ in PORTS {
+        let number = begin.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed));
+        let port = PORTS.start + number % (PORTS.end - PORTS.start);
+        match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
+            Ok(_) => return Ok((Ipv4Addr::LOCALHOST, port).into()),
+            Err(error) => refused = Some(error),
+        }
+    }
+    let error = refused.unwrap_or_else(|| ErrorKind::AddrInUse.into());
+    Err(Error::io("find a free port")(error))
+}
+
+/// The command for a member, and its process, which is killed when dropped.
 #[derive(Debug)]
 pub(crate) struct Process {
     program: PathBuf,
     args: Vec<String>,
     log: PathBuf,
-    data: Option<PathBuf>,
     child: Option<Child>,
 }
 
-/// Resident memory of a process, in bytes.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Memory {
-    /// Current.
-    pub(crate) resident: u64,
-    /// Highest since its start.
-    pub(crate) peak: u64,
-}
-
-impl Memory {
-    /// Returns the maximum of each.
-    pub(super) fn most(self, other: Memory) -> Memory {
-        Memory {
-            resident: self.resident.max(other.resident),
-            peak: self.peak.max(other.peak),
-        }
-    }
-}
-
 impl Process {
-    /// Prepares a process whose state is in `data`.
-    pub(super) fn new(
-        program: &Path,
-        args: Vec<String>,
-        log: PathBuf,
-        data: Option<PathBuf>,
-    ) -> Process {
+    /// Prepares a process whose standard error goes to `log`.
+    fn new(program: &Path, args: Vec<String>, log: PathBuf) -> Process {
         Process {
             program: program.into(),
             args,
             log,
-            data,
             child: None,
         }
     }
 
-    pub(super) fn start(&mut self) -> Result<()> {
+    pub(crate) fn start(&mut self) -> Result<()> {
         let log = File::options().create(true).append(true).open(&self.log);
         let log = log.map_err(Error::io(format!("open {}", self.log.display())))?;
         let child = Command::new(&self.program)
@@ -69,7 +129,7 @@ impl Process {
         Ok(())
     }
 
-    pub(super) fn kill(&mut self) -> Result<()> {
+    pub(crate) fn kill(&mut self) -> Result<()> {
         let Some(mut child) = self.child.take() else {
             return Ok(());
         };
@@ -77,7 +137,7 @@ impl Process {
         killed.map(drop).map_err(Error::io("kill a process"))
     }
 
-    pub(super) fn signal(&self, signal: Signal) -> Result<()> {
+    pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
         let id = self.child.as_ref().map(Child::id);
         let id = id.and_then(|id| Pid::from_raw(id.try_into().ok()?));
         let sent = id
@@ -86,20 +146,12 @@ impl Process {
         sent.map_err(|error| Error::io("signal a process")(error.into()))
     }
 
-    pub(super) fn memory(&self) -> Result<Memory> {
+    /// Returns its resident memory in bytes.
+    pub(crate) fn memory(&self) -> Result<u64> {
         let id = self.child.as_ref().map_or(0, Child::id);
         let path = format!("/proc/{id}/status");
         let status = fs::read_to_string(&path).map_err(Error::io(format!("read {path}")))?;
         parse_memory(&status).ok_or_else(|| Error::Answer(format!("{path} without memory")))
-    }
-
-    /// Returns its disk usage in bytes; `None` if it has no data.
-    pub(super) fn disk(&self) -> Result<Option<u64>> {
-        let used = |path: &PathBuf| {
-            let what = format!("look through {}", path.display());
-            disk_usage(path).map_err(Error::io(what))
-        };
-        self.data.as_ref().map(used).transpose()
     }
 }
 
@@ -111,34 +163,12 @@ impl Drop for Process {
 }
 
 /// Parses the kernel's `status` of a process.
-fn parse_memory(status: &str) -> Option<Memory> {
-    let bytes = |name: &str| {
-        let line = status.lines().find_map(|line| line.strip_prefix(name))?;
-        let kilobytes = line.trim().strip_suffix(" kB")?;
-        Some(kilobytes.parse::<u64>().ok()? * 1024)
-    };
-    let resident = bytes("VmRSS:")?;
-    Some(Memory {
-        resident,
-        // The kernel updates the peak with a delay.
-        peak: bytes("VmHWM:")?.max(resident),
-    })
-}
-
-/// Returns the disk usage of the files, without holes.
-fn disk_usage(path: &Path) -> std::io::Result<u64> {
-    use std::os::unix::fs::MetadataExt;
-
-    let mut bytes = 0;
-    for entry in fs::read_dir(path)? {
-        let entry = entry?;
-        let metadata = entry.metadata()?;
-        bytes += match metadata.is_dir() {
-            true => disk_usage(&entry.path())?,
-            false => metadata.blocks() * 512,
-        };
-    }
-    Ok(bytes)
+fn parse_memory(status: &str) -> Option<u64> {
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let kilobytes = line.trim().strip_suffix(" kB")?;
+    Some(kilobytes.parse::<u64>().ok()? * 1024)
 }
 
 #[cfg(test)]
@@ -148,11 +178,7 @@ mod tests {
     #[test]
     fn memory_is_parsed_from_the_kernels_status() {
         let status = "Name:\tx\nVmPeak:\t   99 kB\nVmHWM:\t   12 kB\nVmRSS:\t   10 kB\n";
-        let memory = Memory {
-            resident: 10 * 1024,
-            peak: 12 * 1024,
-        };
-        assert_eq!(parse_memory(status), Some(memory));
+        assert_eq!(parse_memory(status), Some(10 * 1024));
         assert_eq!(parse_memory("Name:\tx\n"), None);
     }
 
@@ -161,11 +187,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let log = folder.path().join("log");
         let args = vec!["60".into()];
-        let mut process = Process::new(Path::new("sleep"), args, log, Some(folder.path().into()));
+        let mut process = Process::new(Path::new("sleep"), args, log);
         process.start().unwrap();
-        assert!(process.memory().unwrap().peak > 0);
-        fs::write(folder.path().join("data"), [1; 5000]).unwrap();
-        assert!(process.disk().unwrap().unwrap() >= 5000);
+        assert!(process.memory().unwrap() > 0);
         let id = process.child.as_ref().unwrap().id();
         drop(process);
         assert!(!Path::new(&format!("/proc/{id}")).exists());

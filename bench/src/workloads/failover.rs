@@ -5,17 +5,15 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
+use super::workers::{Asking, Getter, Putter, Registering, topic};
+use crate::clients::etcd::Client;
 use crate::clients::http::{post, send_once};
 use crate::clients::v1::Session;
 use crate::error::{Error, Result};
 use crate::figures::Unit;
 use crate::load::{self, Done, Worker};
-use crate::nsqds::topic;
 use crate::stage::Stage;
 use crate::targets::Kind;
-use crate::workloads::keys::{Getter, Putter, clients};
-use crate::workloads::queries::Asking;
-use crate::workloads::registrations::Registering;
 
 /// What happens to the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,14 +59,13 @@ impl Departure {
     }
 
     async fn happen(self, stage: &mut Stage<'_>, leader: usize) -> Result<()> {
-        let target = &mut stage.target;
+        let leader = &mut stage.target.members[leader];
         match self {
-            Departure::Killed => target.kill(leader),
-            Departure::Stopped => target.signal(leader, Signal::TERM),
-            Departure::Paused => target.signal(leader, Signal::STOP),
+            Departure::Killed => leader.process.kill(),
+            Departure::Stopped => leader.process.signal(Signal::TERM),
+            Departure::Paused => leader.process.signal(Signal::STOP),
             Departure::Transferred => {
-                let address = target.members[leader].http;
-                match send_once(address, &post("/cluster/transfer-leader")).await? {
+                match send_once(leader.http, &post("/cluster/transfer-leader")).await? {
                     (200, _) => Ok(()),
                     (_, body) => Err(Error::Answer(String::from_utf8_lossy(&body).into())),
                 }
@@ -140,12 +137,8 @@ async fn watch(stage: &Stage<'_>, member: usize) -> Result<Vec<Watching>> {
     let (tcp, http) = (target.members[member].tcp, target.members[member].http);
     let name = format!("failover-{member}");
     if target.kind == Kind::Etcd {
-        let client = clients(target, 1, member).await?.remove(0).impatient();
-        let mut putter = Putter {
-            client: client.clone(),
-            name,
-            next: 0,
-        };
+        let client = Client::open(http).await?.impatient();
+        let mut putter = Putter::new(client.clone(), name);
         putter.operate().await?;
         let key = putter.key(0);
         let getter = Getter { client, key };
