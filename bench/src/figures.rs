@@ -1,202 +1,114 @@
-//! Holds the results of all targets and repetitions. PURE.
+//! Collects the values of all repetitions, and formats them as a table. PURE.
 
-use std::fmt;
+use serde::Serialize;
 
-use serde::{Serialize, Serializer};
-
-use crate::latency::{Latencies, Percentiles};
-use crate::targets::Kind;
-use crate::workloads::Size;
-
-/// The unit of a figure.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub(crate) enum Unit {
-    #[serde(rename = "1/s")]
-    PerSecond,
-    #[serde(rename = "ms")]
-    Millis,
-    #[serde(rename = "s")]
-    Seconds,
-    #[serde(rename = "MB")]
-    Megabytes,
-}
-
-impl fmt::Display for Unit {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.pad(match self {
-            Unit::PerSecond => "/s",
-            Unit::Millis => "ms",
-            Unit::Seconds => "s",
-            Unit::Megabytes => "MB",
-        })
-    }
-}
-
-/// The name of a figure: the workload, and the size where that matters.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Name {
-    pub(crate) workload: &'static str,
-    pub(crate) size: Option<Size>,
-}
-
-impl fmt::Display for Name {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.size {
-            Some(size) => formatter.pad(&format!("{} {size}", self.workload)),
-            None => formatter.pad(self.workload),
-        }
-    }
-}
-
-impl Serialize for Name {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
-    }
-}
-
-/// The target that a figure belongs to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub(crate) struct Measurand {
-    /// The program.
-    pub(crate) kind: Kind,
-    /// Its position on the command line, because there may be several of one kind.
-    pub(crate) target: usize,
-}
-
-/// A figure of one repetition.
-#[derive(Debug, Clone)]
+/// One quantity of one target, over all repetitions.
+#[derive(Debug, Default, Serialize)]
 pub(crate) struct Figure {
-    pub(crate) name: Name,
-    pub(crate) of: Measurand,
-    pub(crate) unit: Unit,
-    pub(crate) value: f64,
-    /// Latencies of single operations.
-    pub(crate) latencies: Option<Latencies>,
-    /// Number of operations that the target refused for the moment.
-    pub(crate) refused: u64,
-}
-
-/// A figure over all repetitions.
-#[derive(Debug, Clone, Serialize)]
-pub(crate) struct Summary {
-    pub(crate) name: Name,
-    #[serde(flatten)]
-    pub(crate) of: Measurand,
-    pub(crate) unit: Unit,
+    /// The workload, the size where it matters, and the unit: `lookup-8 small /s`.
+    name: String,
+    target: String,
     pub(crate) median: f64,
-    /// One value per repetition.
-    pub(crate) values: Vec<f64>,
-    /// Latencies over all repetitions, in milliseconds.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) latency_ms: Option<Percentiles>,
-    pub(crate) refused: u64,
+    min: f64,
+    pub(crate) max: f64,
+    /// One value per repetition, in order.
+    values: Vec<f64>,
 }
 
-/// Combines the repetitions, in the order in which the figures first appeared.
-pub(crate) fn summarize(figures: &[Figure]) -> Vec<Summary> {
-    let mut groups: Vec<Vec<&Figure>> = Vec::new();
-    for figure in figures {
-        let same =
-            |group: &&mut Vec<&Figure>| group[0].name == figure.name && group[0].of == figure.of;
-        match groups.iter_mut().find(same) {
-            Some(group) => group.push(figure),
-            None => groups.push(vec![figure]),
+impl Figure {
+    fn add(&mut self, value: f64) {
+        self.values.push(value);
+        let mut sorted = self.values.clone();
+        sorted.sort_by(f64::total_cmp);
+        let last = sorted.len() - 1;
+        self.median = f64::midpoint(sorted[last / 2], sorted[last.div_ceil(2)]);
+        self.min = sorted[0];
+        self.max = sorted[last];
+    }
+}
+
+/// All figures of a run. Those with the same name are adjacent.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Figures(Vec<Figure>);
+
+impl Figures {
+    /// Adds the value of one repetition.
+    pub(crate) fn add(&mut self, name: &str, target: &str, value: f64) {
+        let position = self.position(name, target).unwrap_or_else(|| {
+            let last = self.0.iter().rposition(|figure| figure.name == name);
+            let position = last.map_or(self.0.len(), |last| last + 1);
+            let figure = Figure {
+                name: name.into(),
+                target: target.into(),
+                ..Figure::default()
+            };
+            self.0.insert(position, figure);
+            position
+        });
+        self.0[position].add(value);
+    }
+
+    pub(crate) fn get(&self, name: &str, target: &str) -> Option<&Figure> {
+        self.0.get(self.position(name, target)?)
+    }
+
+    fn position(&self, name: &str, target: &str) -> Option<usize> {
+        let matches = |figure: &Figure| figure.name == name && figure.target == target;
+        self.0.iter().position(matches)
+    }
+
+    /// Formats the figures, each with the ratio of its median to that of the first target.
+    pub(crate) fn table(&self) -> String {
+        let mut text = row("figure", "target", ["median", "min", "max", "to first"]);
+        for group in self.0.chunk_by(|a, b| a.name == b.name) {
+            for figure in group {
+                if figure.name.ends_with("refused") && figure.max == 0.0 {
+                    continue;
+                }
+                let ratio = figure.median / group[0].median;
+                let cells = [figure.median, figure.min, figure.max, ratio].map(number);
+                text += &row(&figure.name, &figure.target, cells);
+            }
         }
-    }
-    groups.iter().map(|group| summary(group)).collect()
-}
-
-fn summary(group: &[&Figure]) -> Summary {
-    let values: Vec<f64> = group.iter().map(|figure| figure.value).collect();
-    let mut latencies: Option<Latencies> = None;
-    for more in group.iter().filter_map(|figure| figure.latencies.as_ref()) {
-        match &mut latencies {
-            Some(sum) => sum.merge(more),
-            None => latencies = Some(more.clone()),
-        }
-    }
-    Summary {
-        name: group[0].name,
-        of: group[0].of,
-        unit: group[0].unit,
-        median: median(&values),
-        values,
-        latency_ms: latencies.map(|latencies| latencies.percentiles()),
-        refused: group.iter().map(|figure| figure.refused).sum(),
+        text
     }
 }
 
-/// Returns the median; 0 for an empty list.
-pub(crate) fn median(values: &[f64]) -> f64 {
-    let mut sorted = values.to_vec();
-    sorted.sort_by(f64::total_cmp);
-    match sorted.len() {
-        0 => 0.0,
-        count if count % 2 == 1 => sorted[count / 2],
-        count => f64::midpoint(sorted[count / 2 - 1], sorted[count / 2]),
+/// Formats one line of a table.
+pub(crate) fn row(name: &str, target: &str, cells: [impl std::fmt::Display; 4]) -> String {
+    let cells = cells.map(|cell| format!("{cell:>12}")).concat();
+    format!("{name:<36}{target:<12}{cells}\n")
+}
+
+/// Formats a number with its significant digits.
+pub(crate) fn number(value: f64) -> String {
+    match value {
+        _ if !value.is_finite() => "-".into(),
+        100.0.. => format!("{value:.0}"),
+        1.0.. => format!("{value:.2}"),
+        _ => format!("{value:.3}"),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]
-    fn the_median_is_in_the_middle() {
-        for (values, expected) in [
-            (&[][..], 0.0_f64),
-            (&[3.0], 3.0),
-            (&[9.0, 1.0], 5.0),
-            (&[9.0, 1.0, 2.0], 2.0),
-        ] {
-            assert_eq!(median(values).to_bits(), expected.to_bits(), "{values:?}");
+    fn repetitions_are_combined_and_targets_are_adjacent() {
+        let mut figures = Figures::default();
+        for value in [900.0, 100.0, 200.0] {
+            figures.add("b", "old", value);
         }
-    }
-
-    #[test]
-    fn repetitions_of_a_target_are_combined() {
-        let figure = |workload, target, value: f64| {
-            let mut latencies = Latencies::new();
-            latencies.record(Duration::from_millis(value as u64));
-            Figure {
-                name: Name {
-                    workload,
-                    size: Some(Size::Small),
-                },
-                of: Measurand {
-                    kind: Kind::Nsqlookupd,
-                    target,
-                },
-                unit: Unit::PerSecond,
-                value,
-                latencies: Some(latencies),
-                refused: 1,
-            }
-        };
-        let figures = [
-            figure("b", 0, 10.0),
-            figure("b", 1, 20.0),
-            figure("a", 0, 30.0),
-            figure("b", 0, 50.0),
+        figures.add("a", "old", 100.0);
+        figures.add("b", "new", 900.0);
+        figures.add("b", "new", 100.0);
+        let rows = [
+            row("b", "old", ["200", "100", "900", "1.00"]),
+            row("b", "new", ["500", "100", "900", "2.50"]),
+            row("a", "old", ["100", "100", "100", "1.00"]),
         ];
-        let summaries = summarize(&figures);
-        let told: Vec<(String, usize, f64, u64)> = summaries
-            .iter()
-            .map(|summary| {
-                let Summary { name, of, .. } = summary;
-                (name.to_string(), of.target, summary.median, summary.refused)
-            })
-            .collect();
-        let expected = [
-            ("b small".into(), 0, 30.0, 2),
-            ("b small".into(), 1, 20.0, 1),
-            ("a small".into(), 0, 30.0, 1),
-        ];
-        assert_eq!(told, expected);
-        let latency = summaries[0].latency_ms.unwrap();
-        assert_eq!(latency.count, 2);
-        assert!(latency.max >= 50.0, "{latency:?}");
+        let table = figures.table();
+        assert!(table.ends_with(&rows.concat()), "{table}");
     }
 }

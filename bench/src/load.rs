@@ -7,13 +7,11 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use hdrhistogram::Histogram;
 use tokio::task::JoinSet;
 
 use crate::error::{Error, Result};
-use crate::latency::Latencies;
-
-/// How much longer than planned a run may take.
-const PATIENCE: Duration = Duration::from_secs(120);
+use crate::targets::PATIENCE;
 
 /// Performs operations one after the other, on its own connection.
 pub(crate) trait Worker: Send + 'static {
@@ -30,21 +28,40 @@ pub(crate) enum Done {
     Refused,
 }
 
-/// The result of a run.
+/// The shortest distinguishable latency, in nanoseconds.
+const SHORTEST: u64 = 1_000;
+
+/// One minute, in nanoseconds. Longer latencies saturate.
+const LONGEST: u64 = 60_000_000_000;
+
+/// A histogram of latencies with three significant digits.
 #[derive(Debug, Clone)]
-pub(crate) struct Measured {
-    /// Latencies of completed operations, including refused ones.
-    pub(crate) latencies: Latencies,
-    /// Successful operations per second.
-    pub(crate) rate: f64,
-    pub(crate) refused: u64,
+pub(crate) struct Latencies(Histogram<u64>);
+
+impl Latencies {
+    #[expect(clippy::expect_used, reason = "the bounds are constant")]
+    pub(crate) fn new() -> Self {
+        Latencies(Histogram::new_with_bounds(SHORTEST, LONGEST, 3).expect("sound bounds"))
+    }
+
+    pub(crate) fn record(&mut self, duration: Duration) {
+        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(LONGEST);
+        self.0.saturating_record(nanos.min(LONGEST));
+    }
+
+    /// Returns a quantile in milliseconds.
+    pub(crate) fn millis_at(&self, quantile: f64) -> f64 {
+        self.0.value_at_quantile(quantile) as f64 / 1e6
+    }
 }
 
-#[derive(Debug)]
-struct Tally {
-    latencies: Latencies,
-    ok: u64,
-    refused: u64,
+/// The operations that ended within the measured time.
+#[derive(Debug, Clone)]
+pub(crate) struct Tally {
+    /// Includes refused operations.
+    pub(crate) latencies: Latencies,
+    pub(crate) ok: usize,
+    pub(crate) refused: usize,
 }
 
 /// State shared by the workers. They run on one thread, so the lock is never contended.
@@ -82,10 +99,7 @@ impl Run {
 }
 
 /// Runs the workers for `duration`, after a tenth of it as warm-up. Returns them with the result.
-pub(crate) async fn run<W: Worker>(
-    workers: Vec<W>,
-    duration: Duration,
-) -> Result<(Vec<W>, Measured)> {
+pub(crate) async fn run<W: Worker>(workers: Vec<W>, duration: Duration) -> Result<(Vec<W>, Tally)> {
     let from = Instant::now() + duration / 10;
     let run = Arc::new(Run {
         from,
@@ -101,13 +115,7 @@ pub(crate) async fn run<W: Worker>(
     let finished = tokio::time::timeout(waited, together(work)).await;
     let what = "the workers to end".to_string();
     let workers = finished.map_err(|_| Error::Waited { what, waited })??;
-    let tally = lock(&run.tally);
-    let measured = Measured {
-        latencies: tally.latencies.clone(),
-        rate: tally.ok as f64 / duration.as_secs_f64(),
-        refused: tally.refused,
-    };
-    Ok((workers, measured))
+    Ok((workers, lock(&run.tally).clone()))
 }
 
 /// Runs futures concurrently, and returns their results in order.
@@ -155,9 +163,8 @@ mod tests {
     async fn a_stall_is_one_slow_operation() {
         let duration = Duration::from_millis(400);
         let (_, measured) = run(vec![Hesitant(true)], duration).await.unwrap();
-        let latencies = measured.latencies.percentiles();
         assert_eq!(measured.refused, 1);
-        assert!(latencies.p50 < 100.0, "{latencies:?}");
-        assert!(latencies.max > 190.0, "{latencies:?}");
+        assert!(measured.latencies.millis_at(0.5) < 100.0);
+        assert!(measured.latencies.millis_at(1.0) > 190.0);
     }
 }

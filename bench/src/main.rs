@@ -3,7 +3,7 @@
 //! - `targets` are the measured programs, and `clients` talk to them.
 //! - `floor` is a server that does the least possible work, for comparison.
 //! - `workloads` define what is measured, and `load` runs their operations in a closed loop.
-//! - `report` prints the results, and compares them with the project's `report::goals`.
+//! - `figures` collects the results, and `goals` checks them.
 //!
 //! The benchmark runs on one thread, which leaves the other cores to the targets.
 
@@ -11,10 +11,8 @@ mod clients;
 mod error;
 mod figures;
 mod floor;
-mod latency;
+mod goals;
 mod load;
-mod report;
-mod stage;
 mod targets;
 mod workloads;
 
@@ -30,14 +28,9 @@ use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 
 use error::{Error, Result};
-use figures::{Measurand, summarize};
-use report::goals::judge;
-use report::json::Report;
-use report::machine::Machine;
-use report::text;
-use stage::Stage;
+use figures::Figures;
 use targets::{Kind, Program, Target};
-use workloads::{Scenario, Size};
+use workloads::{Scenario, Size, Stage};
 
 /// Benchmarks raftlookupd, and compares it with nsqlookupd and etcd.
 ///
@@ -64,7 +57,7 @@ struct Args {
     /// List all workloads and exit
     #[arg(long)]
     list: bool,
-    /// Number of repetitions; the report shows the medians
+    /// Number of repetitions; the report shows median, minimum and maximum
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     repeat: u32,
     /// Duration of each measurement in seconds
@@ -166,13 +159,12 @@ async fn stopped() -> u8 {
 
 /// Runs all scenarios on all targets, for each repetition, and reports the results.
 async fn measure(args: &Args, scenarios: &[Scenario]) -> Result<()> {
-    let mut figures = Vec::new();
+    let mut figures = Figures::default();
     let mut failures = 0;
     for repetition in 1..=args.repeat {
         for scenario in scenarios {
-            for (position, program) in args.start.iter().enumerate() {
-                let kind = program.kind;
-                let mut workloads = scenario.workloads(kind);
+            for program in &args.start {
+                let mut workloads = scenario.workloads(program.kind);
                 workloads.retain(|workload| args.wants(workload));
                 if workloads.is_empty() {
                     continue;
@@ -181,11 +173,7 @@ async fn measure(args: &Args, scenarios: &[Scenario]) -> Result<()> {
                 println!("{heading}");
                 let mut stage = Stage {
                     target: Target::start(program, &args.folder).await?,
-                    size: scenario.size(),
-                    of: Measurand {
-                        kind,
-                        target: position,
-                    },
+                    scenario: *scenario,
                     workloads,
                     duration: Duration::from_secs_f64(args.seconds),
                     figures: &mut figures,
@@ -198,24 +186,17 @@ async fn measure(args: &Args, scenarios: &[Scenario]) -> Result<()> {
             }
         }
     }
-    let targets: Vec<String> = args
-        .start
-        .iter()
-        .map(|program| program.name.clone())
-        .collect();
-    let summaries = summarize(&figures);
-    let promises = judge(&summaries);
-    print!("{}", text::tables(&targets, &summaries, &promises));
+    let verdicts = goals::judge(&args.start, &figures);
+    print!("\n{}\n{}", figures.table(), goals::table(&verdicts));
     if let Some(path) = &args.json {
-        let report = Report {
-            machine: Machine::look(),
-            arguments: std::env::args().skip(1).collect(),
-            targets: &targets,
-            repetitions: args.repeat as usize,
-            figures: &summaries,
-            promises: &promises,
-        };
-        report.write(path)?;
+        let report = serde_json::json!({
+            "arguments": std::env::args().skip(1).collect::<Vec<_>>(),
+            "targets": args.start,
+            "figures": figures,
+            "goals": verdicts,
+        });
+        let written = std::fs::write(path, format!("{report:#}\n"));
+        written.map_err(Error::io(format!("write {}", path.display())))?;
     }
     match failures {
         0 => Ok(()),

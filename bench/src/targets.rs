@@ -2,7 +2,6 @@
 
 mod process;
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -26,7 +25,7 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(2);
 
 /// The kind of program.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Kind {
     /// This project.
@@ -40,15 +39,6 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    fn name(self) -> &'static str {
-        match self {
-            Kind::Raftlookupd => "raftlookupd",
-            Kind::Nsqlookupd => "nsqlookupd",
-            Kind::Etcd => "etcd",
-            Kind::Floor => "floor",
-        }
-    }
-
     /// Whether its members replicate their state.
     pub(crate) fn is_replicated(self) -> bool {
         matches!(self, Kind::Raftlookupd | Kind::Etcd)
@@ -57,12 +47,6 @@ impl Kind {
     /// Whether it supports NSQ's protocols.
     pub(crate) fn is_lookupd(self) -> bool {
         matches!(self, Kind::Raftlookupd | Kind::Nsqlookupd)
-    }
-}
-
-impl fmt::Display for Kind {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.pad(self.name())
     }
 }
 
@@ -84,7 +68,8 @@ impl FromStr for Program {
         let mut parts = text
             .split(',')
             .map(|part| part.split_once('=').unwrap_or((part, "")));
-        let (kind, path) = match parts.next().unwrap_or_default() {
+        let (mut name, path) = parts.next().unwrap_or_default();
+        let (kind, path) = match (name, path) {
             ("floor", "") => (
                 Kind::Floor,
                 std::env::current_exe().map_err(|error| error.to_string())?,
@@ -95,11 +80,10 @@ impl FromStr for Program {
             ("etcd", path) => (Kind::Etcd, path.into()),
             _ => return Err("KIND must be raftlookupd, nsqlookupd or etcd".into()),
         };
-        let mut name = kind.to_string();
         let mut members = if kind.is_replicated() { 3 } else { 1 };
         for part in parts {
             match part {
-                ("name", value) if !value.is_empty() => name = value.into(),
+                ("name", value) if !value.is_empty() => name = value,
                 ("members", value) => members = value.parse().unwrap_or(0),
                 _ => return Err("only members=N and name=NAME may follow the path".into()),
             }
@@ -108,10 +92,10 @@ impl FromStr for Program {
             return Err(format!("members must be 1 to {MOST_MEMBERS}"));
         }
         if members > 1 && !kind.is_replicated() {
-            return Err(format!("{kind} is not replicated; omit members"));
+            return Err(format!("{name} is not replicated; omit members"));
         }
         Ok(Program {
-            name,
+            name: name.into(),
             kind,
             path,
             members,
@@ -167,6 +151,7 @@ impl Member {
 /// A running cluster, or a single member.
 #[derive(Debug)]
 pub(crate) struct Target {
+    pub(crate) name: String,
     pub(crate) kind: Kind,
     pub(crate) members: Vec<Member>,
     /// Data of the started members; dropped after their processes.
@@ -190,6 +175,7 @@ impl Target {
             .await?;
         }
         Ok(Target {
+            name: program.name.clone(),
             kind,
             members,
             _folder: folder,

@@ -5,11 +5,13 @@ mod registry;
 mod workers;
 
 use std::fmt;
+use std::time::Duration;
 
 use crate::clients::v1::Session;
 use crate::error::Result;
-use crate::stage::Stage;
-use crate::targets::Kind;
+use crate::figures::Figures;
+use crate::load::{self, Worker};
+use crate::targets::{Kind, Target};
 use failover::Departure;
 pub(crate) use registry::Size;
 use workers::{Putter, Registering, etcd_clients};
@@ -30,7 +32,7 @@ impl fmt::Display for Scenario {
         match self {
             Scenario::Registrations => formatter.write_str("registrations"),
             Scenario::Registry(size) => write!(formatter, "a {size} registry"),
-            Scenario::Failover(departure) => write!(formatter, "a failover, {departure}"),
+            Scenario::Failover(departure) => write!(formatter, "a failover ({departure:?})"),
         }
     }
 }
@@ -42,14 +44,6 @@ impl Scenario {
         all.extend(sizes.iter().copied().map(Scenario::Registry));
         all.extend(Departure::ALL.map(Scenario::Failover));
         all
-    }
-
-    /// The size of its registry, if the figures depend on it.
-    pub(crate) fn size(self) -> Option<Size> {
-        match self {
-            Scenario::Registry(size) => Some(size),
-            _ => None,
-        }
     }
 
     /// Returns the workloads that are possible with a program.
@@ -71,6 +65,46 @@ impl Scenario {
             Scenario::Registrations => register_new_names(stage).await,
             Scenario::Registry(size) => registry::run(stage, size).await,
             Scenario::Failover(departure) => failover::run(stage, departure).await,
+        }
+    }
+}
+
+/// One scenario on one target, during one repetition.
+pub(crate) struct Stage<'a> {
+    pub(crate) scenario: Scenario,
+    pub(crate) target: Target,
+    /// The workloads that are selected, and possible with this target.
+    pub(crate) workloads: Vec<&'static str>,
+    /// Duration of each measurement.
+    pub(crate) duration: Duration,
+    pub(crate) figures: &'a mut Figures,
+}
+
+impl Stage<'_> {
+    fn wants(&self, workload: &str) -> bool {
+        self.workloads.contains(&workload)
+    }
+
+    /// Runs the workers, records their rate and latencies, and returns them.
+    async fn measure<W: Worker>(&mut self, workload: &str, workers: Vec<W>) -> Result<Vec<W>> {
+        let (workers, tally) = load::run(workers, self.duration).await?;
+        let rate = tally.ok as f64 / self.duration.as_secs_f64();
+        self.note(workload, "/s", rate);
+        self.note(workload, "p50 ms", tally.latencies.millis_at(0.5));
+        self.note(workload, "p99 ms", tally.latencies.millis_at(0.99));
+        self.note(workload, "refused", tally.refused as f64);
+        Ok(workers)
+    }
+
+    /// Records a value, if its workload is selected.
+    fn note(&mut self, workload: &str, unit: &str, value: f64) {
+        let name = match self.scenario {
+            Scenario::Registry(size) => format!("{workload} {size} {unit}"),
+            _ => format!("{workload} {unit}"),
+        };
+        if self.wants(workload) {
+            println!("  {name:<36}{value:>12.3}");
+            self.figures.add(&name, &self.target.name, value);
         }
     }
 }

@@ -1,18 +1,16 @@
 //! Measures the longest time without a success while the leader fails or leaves.
 
-use std::fmt;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
+use super::Stage;
 use super::workers::{Asking, Getter, Putter, Registering, topic};
 use crate::clients::etcd::Client;
 use crate::clients::http::{post, send_once};
 use crate::clients::v1::Session;
 use crate::error::{Error, Result};
-use crate::figures::Unit;
 use crate::load::{self, Done, Worker};
-use crate::stage::Stage;
 use crate::targets::Kind;
 
 /// What happens to the leader.
@@ -74,17 +72,6 @@ impl Departure {
     }
 }
 
-impl fmt::Display for Departure {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(match self {
-            Departure::Killed => "killed",
-            Departure::Stopped => "stopped",
-            Departure::Paused => "paused",
-            Departure::Transferred => "by transfer",
-        })
-    }
-}
-
 /// What a client does, as an index of the workloads' names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Clients {
@@ -122,7 +109,7 @@ pub(super) async fn run(stage: &mut Stage<'_>, departure: Departure) -> Result<(
     for (name, clients) in departure.workloads().into_iter().zip(of) {
         let longest = gaps.iter().filter(|(of, _)| *of == clients);
         if let Some(longest) = longest.map(|(_, gap)| *gap).max() {
-            stage.note(name, Unit::Millis, longest.as_secs_f64() * 1e3);
+            stage.note(name, "ms", longest.as_secs_f64() * 1e3);
         }
     }
     Ok(())

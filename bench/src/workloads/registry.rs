@@ -6,15 +6,13 @@ use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
 
+use super::Stage;
 use super::workers::{Asking, Getter, Putter, STALE, lookup_path, topic};
 use crate::clients::etcd::Client;
 use crate::clients::http::{Connection, fetch_once, get};
 use crate::clients::v1::Session;
 use crate::error::{Error, Result};
-use crate::figures::Unit;
-use crate::latency::Latencies;
-use crate::load::{self, Done, Worker};
-use crate::stage::Stage;
+use crate::load::{self, Done, Latencies, Worker};
 use crate::targets::{Kind, PATIENCE, wait_until};
 
 const MEMORY_EMPTY: &str = "memory-empty";
@@ -103,15 +101,11 @@ pub(super) async fn run(stage: &mut Stage<'_>, size: Size) -> Result<()> {
         Kind::Floor => return look_up(stage, LOOKUP, 1, STALE).await,
         Kind::Raftlookupd | Kind::Nsqlookupd => {}
     }
-    stage.note(MEMORY_EMPTY, Unit::Megabytes, stage.target.megabytes()?);
+    stage.note(MEMORY_EMPTY, "MB", stage.target.megabytes()?);
     // The sessions stay open until the end, or their registrations would be removed.
     let mut nsqds = fill(stage, size).await?;
     ping(&mut nsqds).await?;
-    stage.note(
-        MEMORY_REGISTERED,
-        Unit::Megabytes,
-        stage.target.megabytes()?,
-    );
+    stage.note(MEMORY_REGISTERED, "MB", stage.target.megabytes()?);
     if stage.wants(PRESENT) {
         nsqds = stage.measure(PRESENT, nsqds).await?;
     }
@@ -185,7 +179,8 @@ async fn fill(stage: &mut Stage<'_>, size: Size) -> Result<Vec<Nsqd>> {
         wait_until_complete(member.http, size).await?;
     }
     let done = NSQDS * size.registrations_of_an_nsqd();
-    stage.note_rate(PIPELINED, done, began.elapsed(), refused.iter().sum());
+    stage.note(PIPELINED, "/s", done as f64 / began.elapsed().as_secs_f64());
+    stage.note(PIPELINED, "refused", refused.iter().sum::<usize>() as f64);
     Ok(nsqds)
 }
 
@@ -249,14 +244,15 @@ async fn visibility(stage: &mut Stage<'_>) -> Result<()> {
         latencies.record(seen);
         tokio::time::sleep(PAUSE).await;
     }
-    stage.note_latencies(VISIBILITY, latencies);
+    stage.note(VISIBILITY, "p50 ms", latencies.millis_at(0.5));
+    stage.note(VISIBILITY, "p99 ms", latencies.millis_at(0.99));
     Ok(())
 }
 
 /// Measures lookups of the first `topics` topics at a follower, since most members are followers.
 async fn look_up(
     stage: &mut Stage<'_>,
-    workload: &'static str,
+    workload: &str,
     topics: usize,
     consistency: &str,
 ) -> Result<()> {
@@ -289,7 +285,7 @@ async fn cold_start(stage: &mut Stage<'_>, size: Size) -> Result<()> {
     let began = Instant::now();
     member.process.start()?;
     wait_until_complete(member.http, size).await?;
-    stage.note(COLD_START, Unit::Seconds, began.elapsed().as_secs_f64());
+    stage.note(COLD_START, "s", began.elapsed().as_secs_f64());
     Ok(())
 }
 
