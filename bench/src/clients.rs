@@ -2,7 +2,6 @@
 
 pub(crate) mod etcd;
 pub(crate) mod http;
-pub(crate) mod response;
 pub(crate) mod v1;
 
 use std::net::SocketAddr;
