@@ -166,6 +166,7 @@ async fn longest_gap(clients: Clients, mut worker: impl Worker) -> Result<Gap> {
     // A client that never succeeds again has no gap to report, so return its error.
     match failed {
         Some(error) if last.elapsed() > AFTER / 2 => Err(error),
-        _ => Ok((clients, longest)),
+        // Includes a gap that is still open because the target keeps refusing.
+        _ => Ok((clients, longest.max(last.elapsed()))),
     }
 }
