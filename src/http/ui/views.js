@@ -278,13 +278,14 @@ export function idle({ idle: names }) {
   }
   const named = ({ topic, channel }) => [topicLink(topic), channel ? `channel ${channel}` : "topic"];
   const row = (one) => [...named(one), duration(one.idle_ms), one.left_ms === null ? "never" : `in ${duration(one.left_ms)}`];
-  const kept = names.retention_ms === null ? "They are kept indefinitely." : `They are removed after ${duration(names.retention_ms)}, unless they are pinned.`;
+  const keptRow = (one) => [...named(one), one.set ? `declared by ${one.set}` : "pinned"];
+  const kept = names.retention_ms === null ? "They are kept indefinitely." : `They are removed after ${duration(names.retention_ms)}, unless they are pinned or declared.`;
   return [
     heading,
     h("p", { class: "quiet" }, `These have no nsqd. ${kept}`),
-    table("Idle topics and channels", ["Topic", "What", "Without nsqds for", "Removed"], names.idle.toSorted((a, b) => b.idle_ms - a.idle_ms), row, "None."),
-    h("h2", {}, "Pinned"),
-    table("Pinned topics and channels", ["Topic", "What"], names.pinned, named, "None."),
+    table("Idle topics and channels", ["Topic", "What", "Idle for", "Removed"], names.idle.toSorted((a, b) => b.idle_ms - a.idle_ms), row, "None."),
+    h("h2", {}, "Pinned and declared"),
+    table("Pinned and declared topics and channels", ["Topic", "What", "Why"], names.pinned, keptRow, "None."),
     names.more && h("p", { class: "quiet" }, "There are more than the member returns at once."),
   ];
 }
