@@ -75,7 +75,7 @@ function report() {
   if (failure) {
     state.className = "badge bad";
     state.textContent = "disconnected";
-    show(notice, failure instanceof Refused ? `This member cannot answer yet: ${failure.message}.`
+    show(notice, failure instanceof Refused ? `This member cannot answer yet: ${failure.reason ?? failure.message}.`
       : "This member does not answer. What you see is old. The same page is at every other member.");
     return;
   }
