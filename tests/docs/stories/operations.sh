@@ -16,11 +16,11 @@ removed() { # HOST
 }
 
 cluster
-run 'E=--endpoints'
-shows 'raftlookupd cluster $E members' 'healthy'
+run 'export RAFTLOOKUPD_ENDPOINTS'
+shows 'raftlookupd cluster members' 'healthy'
 
 # Add a member
-background 'cluster $E add d'
+background 'cluster add d'
 on host4 background '--name=d'
 prints 'd (id 4) is a voter'
 
@@ -28,7 +28,7 @@ prints 'd (id 4) is a voter'
 on host5 background '--peer-address=0.0.0.0:4162'
 
 # Remove a member
-run 'cluster $E remove d'
+run 'cluster remove d'
 removed host4
 
 # Empty a data path
@@ -37,13 +37,13 @@ on host4 shows '--set-aside' "moved the member's data to"
 # Replace a dead machine, under the same name
 cluster
 lose host2
-background 'cluster $E replace b b'
+background 'cluster replace b b'
 on host5 background '--name=b'
 prints 'b (id 4) is a voter and replaces b (id 2)'
 
 # Replace a machine, under another name
 cluster
-background 'cluster $E replace b d'
+background 'cluster replace b d'
 on host4 background '--name=d'
 removed host2
 
@@ -53,12 +53,12 @@ stop host2
 mv "$world/host2" "$world/host5"
 on host5 background '--name=b'
 ready host5
-run 'cluster $E move b'
+run 'cluster move b'
 
 # Restart all members
 cluster
 each run 'systemctl restart raftlookupd'
-run 'cluster $E transfer-leader'
+run 'cluster transfer-leader'
 
 # The quorum is lost
 lose host2 host3
@@ -70,7 +70,7 @@ ready host1
 
 # Back up
 cluster
-run 'raftlookupd backup $E'
+run 'raftlookupd backup raftlookupd.backup'
 run 'raftlookupd backup inspect'
 cluster '--backup-folder'
 
