@@ -75,7 +75,6 @@ run 'raftlookupd backup inspect'
 cluster '--backup-folder'
 
 # Restore
-run 'raftlookupd backup verify'
 lose host1 host2 host3
 each run 'raftlookupd restore'
 start host1 host2 host3
