@@ -13,7 +13,7 @@ post '4161/topic/create?topic=archive'
 
 background 'raftlookupd dev --base-port=5160'
 prints 'ready: '
-run '/cluster/status'
+run 'raftlookupd status'
 run '"[$OLD_TCP,$NEW_TCP]"'
 shows 'raftlookupd import --from $OLD' '+ topic archive'
 shows 'raftlookupd diff --from $OLD --to $NEW; echo' -x 0
