@@ -123,6 +123,9 @@ pub struct RegisteredNsqd<S: Default = String> {
     pub producer: Producer<S>,
     /// The names of the members that it is connected to. None if only members that are away know it.
     pub members: Vec<S>,
+    /// Address and port of each of its connections to the member that answers. If there are several, two nsqds may
+    /// announce the same address.
+    pub connections: Vec<String>,
 }
 
 /// The answer to `/prometheus/targets`: the nsqds, as `http_sd_configs` expects them.
@@ -535,6 +538,9 @@ pub struct ClusterStatus {
     pub id: u64,
     /// Its name.
     pub name: String,
+    /// The entries of its `--initial-cluster`, as `name=host:port`.
+    #[serde(default)]
+    pub initial_cluster: Vec<String>,
     /// The leader's id. `null` if none with a quorum is known.
     pub leader: Option<u64>,
     /// The current Raft term.

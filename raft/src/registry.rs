@@ -254,6 +254,7 @@ impl Registry {
             cluster_id: format!("{:032x}", self.node.own.cluster),
             id: self.node.own.id,
             name: self.node.hello.name.clone(),
+            initial: self.node.hello.initial.clone(),
             leader: leader.filter(|leader| contact.isolated() != Some(*leader)),
             term: metrics.current_term,
             last_log_index: metrics.last_log_index.unwrap_or(0),

@@ -24,6 +24,8 @@ pub struct Status {
     pub id: MemberId,
     /// This member's name.
     pub name: String,
+    /// The initial members that it was started with, each with its peer address.
+    pub initial: Vec<(String, String)>,
     /// The leader, if one is known and has a quorum.
     pub leader: Option<MemberId>,
     /// The current Raft term.

@@ -4,7 +4,7 @@
 
 mod findings;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,11 +19,11 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::api::{ClusterHealth, ClusterStatus, Explained, ListedNsqd, Nodes, Producer, Topics};
+use crate::api::{ClusterHealth, ClusterStatus, ListedNsqd, Nodes, Nsqds, Producer, Topics};
 use crate::commands::address::Address;
 use crate::commands::clap_text::name;
 use crate::commands::credentials::authorization;
-use crate::commands::endpoints::Target;
+use crate::commands::endpoints::{Target, refusal};
 use crate::commands::http_client::HttpClient;
 use crate::commands::nsqd_client::{STEP, info, is_unusable, resolve};
 use crate::commands::output::{note, print};
@@ -105,19 +105,16 @@ const ANSWER: Duration = Duration::from_secs(5);
 /// Size limit of an answer, in bytes: the names of very many topics.
 const LONGEST: usize = 64 * 1024 * 1024;
 
-/// The most topics that are explained, to learn where nsqds are connected.
-const EXPLAINED: usize = 100;
-
 /// Asks all endpoints.
 async fn survey(target: &Target, topic: Option<&str>) -> Result<Seen, Failed> {
     let operator = client(target, authorization(target.token_file.as_deref())?)?;
     let nsqd = client(target, None)?;
     let mut members = Vec::new();
-    let mut answering = None;
+    let mut answering = Vec::new();
     for endpoint in &target.endpoints {
         let said = ask_member(&operator, &nsqd, endpoint, topic).await;
         if said.is_ok() {
-            answering = answering.or(Some(endpoint));
+            answering.push(endpoint);
         }
         members.push(Member {
             endpoint: endpoint.to_string(),
@@ -129,14 +126,17 @@ async fn survey(target: &Target, topic: Option<&str>) -> Result<Seen, Failed> {
         Some(format!("{}: {reason}", member.endpoint))
     });
     let silent: Vec<String> = silent.collect();
-    let Some(endpoint) = answering else {
+    let Some(endpoint) = answering.first() else {
         return Err(Failed::new(FailureKind::Unreachable, silent.join("; ")));
     };
     let registry = ask_registry(&operator, endpoint, topic).await;
-    let (topics, nsqds) = registry.map_err(|reason| {
+    let (topics, mut nsqds) = registry.map_err(|reason| {
         let reason = format!("{endpoint}: {reason}");
         Failed::new(FailureKind::Unreachable, reason)
     })?;
+    for endpoint in answering {
+        ask_connections(&operator, endpoint, &mut nsqds).await;
+    }
     Ok(Seen {
         members,
         topic: topic.map(String::from),
@@ -158,14 +158,13 @@ async fn ask<T: DeserializeOwned>(
     http: &HttpClient,
     endpoint: &Address,
     path: &str,
-    arguments: &[(&str, &str)],
 ) -> Result<T, String> {
-    let url = endpoint.url(path, arguments);
+    let url = endpoint.url(path, &[]);
     let answer = http.ask(&Method::GET, &url, |_| LONGEST, ANSWER).await?;
     let status = answer.status.as_u16();
     serde_json::from_slice(&answer.body).map_err(|_| match status {
         200 => format!("{path} is not that of a raftlookupd"),
-        _ => format!("{path} was answered {status}"),
+        _ => refusal(status, &answer.body).map_or_else(|reason| reason, |failed| failed.reason),
     })
 }
 
@@ -175,8 +174,8 @@ async fn ask_member(
     endpoint: &Address,
     topic: Option<&str>,
 ) -> Result<Said, String> {
-    let status: ClusterStatus = ask(operator, endpoint, "/cluster/status", &[]).await?;
-    let health: ClusterHealth = ask(operator, endpoint, "/cluster/health", &[]).await?;
+    let status: ClusterStatus = ask(operator, endpoint, "/cluster/status").await?;
+    let health: ClusterHealth = ask(operator, endpoint, "/cluster/health").await?;
     let url = endpoint.url("/channels", &[("topic", topic.unwrap_or("doctor"))]);
     let channels = nsqd.ask(&Method::GET, &url, |_| LONGEST, ANSWER).await;
     let refused = match channels {
@@ -187,6 +186,7 @@ async fn ask_member(
     Ok(Said {
         name: status.name,
         cluster_id: status.cluster_id,
+        initial_cluster: status.initial_cluster,
         members: status.members.len(),
         applied_index: status.applied_index,
         state_hash: status.state_hash,
@@ -201,24 +201,22 @@ async fn ask_registry(
     endpoint: &Address,
     topic: Option<&str>,
 ) -> Result<(Vec<String>, Vec<Nsqd>), String> {
-    let topics: Topics = ask(http, endpoint, "/topics", &[]).await?;
-    let nodes: Nodes = ask(http, endpoint, "/nodes", &[]).await?;
+    let topics: Topics = ask(http, endpoint, "/topics").await?;
+    let nodes: Nodes = ask(http, endpoint, "/nodes").await?;
     let of_topic =
         |node: &ListedNsqd| topic.is_none_or(|topic| node.topics.iter().any(|name| name == topic));
-    let nodes: Vec<ListedNsqd> = nodes.producers.into_iter().filter(of_topic).collect();
-    let mut connections = ask_connections(http, endpoint, topic, &nodes).await?;
-    let nsqds = nodes.into_iter().map(|ListedNsqd { producer, .. }| Nsqd {
-        connected: connections.remove(&key(&producer)).unwrap_or_default(),
+    let nodes = nodes.producers.into_iter().filter(of_topic);
+    let nsqds = nodes.map(|ListedNsqd { producer, .. }| Nsqd {
         tcp_port: port(producer.tcp_port),
         http_port: port(producer.http_port),
         host: producer.broadcast_address,
-        visit: None,
+        ..Nsqd::default()
     });
     Ok((topics.topics, nsqds.collect()))
 }
 
-fn key(producer: &Producer) -> (String, i64) {
-    (producer.broadcast_address.clone(), producer.tcp_port)
+fn key(producer: &Producer) -> (String, u16) {
+    (producer.broadcast_address.clone(), port(producer.tcp_port))
 }
 
 /// An nsqd can announce any number. Nothing listens on port 0.
@@ -226,38 +224,26 @@ fn port(announced: i64) -> u16 {
     announced.try_into().unwrap_or_default()
 }
 
-/// For each nsqd, the members that have a connection from it, and from where. Nothing for those whose topics
-/// are not among the explained ones.
-async fn ask_connections(
-    http: &HttpClient,
-    endpoint: &Address,
-    topic: Option<&str>,
-    nodes: &[ListedNsqd],
-) -> Result<BTreeMap<(String, i64), BTreeMap<String, String>>, String> {
-    let mut known = BTreeMap::new();
-    let mut explained = BTreeSet::new();
-    for node in nodes {
-        let Some(of) = topic.or(node.topics.first().map(String::as_str)) else {
+/// Adds where the nsqds are connected. Each member knows only its own connections, and those of 0.1.0 do not list them.
+async fn ask_connections(http: &HttpClient, endpoint: &Address, nsqds: &mut [Nsqd]) {
+    let Ok(listed) = ask::<Nsqds>(http, endpoint, "/nsqds").await else {
+        return;
+    };
+    let listed = listed.nsqds.into_iter();
+    let mut listed: BTreeMap<_, _> = listed.map(|one| (key(&one.producer), one)).collect();
+    for nsqd in nsqds {
+        let Some(listed) = listed.remove(&(nsqd.host.clone(), nsqd.tcp_port)) else {
             continue;
         };
-        let is_done = known.contains_key(&key(&node.producer)) || explained.contains(of);
-        if is_done || explained.len() == EXPLAINED {
-            continue;
-        }
-        explained.insert(of.to_string());
-        let answer: Explained = ask(http, endpoint, "/explain", &[("topic", of)]).await?;
-        for producer in answer.producers {
-            let members = producer.members.into_iter();
-            let members = members.filter(|one| one.hidden.as_deref() != Some("member_removed"));
-            let connected = members.filter_map(|member| {
-                let (host, _) = member.remote_address.rsplit_once(':')?;
-                Some((member.name, host.to_string()))
-            });
-            let key = (producer.broadcast_address, producer.tcp_port);
-            known.insert(key, connected.collect());
+        nsqd.members.extend(listed.members);
+        match &listed.connections[..] {
+            [one] => nsqd
+                .origins
+                .extend(one.rsplit_once(':').map(|(host, _)| host.into())),
+            // With their ports: nsqds behind one NAT come from the same host.
+            _ => nsqd.origins.extend(listed.connections),
         }
     }
-    Ok(known)
 }
 
 /// The most nsqds that are dialled at the same time.

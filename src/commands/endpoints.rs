@@ -368,7 +368,7 @@ pub(in crate::commands) fn parse<T: DeserializeOwned>(answer: &Value) -> Result<
 }
 
 /// Interprets an error response.
-fn refusal(status: u16, body: &[u8]) -> Result<Failed, String> {
+pub(in crate::commands) fn refusal(status: u16, body: &[u8]) -> Result<Failed, String> {
     let Ok(ErrorMessage { message, reason }) = serde_json::from_slice(body) else {
         return Err(format!("answered {status}"));
     };

@@ -262,6 +262,7 @@ pub(super) fn nsqds<'a>(
     sizes: Sizes,
     lifetimes: Lifetimes,
     name: impl Fn(MemberId) -> Option<&'a str>,
+    connections: impl Fn(&ProducerId) -> Vec<String>,
     page: &mut impl Page,
 ) -> Result<(), NotBuilt> {
     page.raw(b"{\"nsqds\":[");
@@ -280,6 +281,7 @@ pub(super) fn nsqds<'a>(
             page.json(&RegisteredNsqd {
                 producer: Producer::from(nsqd.view()),
                 members: members.iter().filter_map(|id| name(*id)).collect(),
+                connections: connections(&nsqd.id),
             });
         }
         page.done()?;

@@ -173,6 +173,11 @@ impl Keeper {
         Some(shared.now().moment.saturating_sub(heard))
     }
 
+    /// Where a producer's connections to this member come from.
+    pub(crate) fn remote_addresses(&self, producer: &ProducerId) -> Vec<String> {
+        self.lock().owner.remote_addresses(producer)
+    }
+
     /// Counts sessions, for metrics.
     pub(crate) fn counts(&self) -> SessionCounts {
         let registry = self.registry();

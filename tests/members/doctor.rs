@@ -5,10 +5,10 @@ use std::net::{Shutdown, TcpListener};
 use std::thread;
 
 use crate::support::cluster::Cluster;
-use crate::support::free_port;
 use crate::support::member::Member;
 use crate::support::nsqd::Nsqd;
 use crate::support::operator::{Done, raftlookupd};
+use crate::support::{free_port, wait_until};
 
 /// Announces an nsqd at 127.0.0.1 to these members.
 fn announce(members: &[Member], tcp_port: u16, http_port: u16) -> Vec<Nsqd> {
@@ -70,6 +70,14 @@ fn the_doctor_dials_what_nsqds_announce() {
     let right = announce(&cluster.members, tcp_port, http_port);
     let done = raftlookupd(&ports, &["doctor", "orders"]).expect(0);
     assert_eq!(done.out, "nothing is wrong: 3 members and 1 nsqd\n");
+
+    let twin = announce(&cluster.members, tcp_port, http_port);
+    let done = raftlookupd(&ports, &["doctor", "--output=json"]).expect(1);
+    assert_eq!(kinds(&done), ["one-address"], "{done:?}");
+    drop(twin);
+    wait_until("the twin is gone", || {
+        kinds(&raftlookupd(&ports, &["doctor", "--output=json"])).is_empty()
+    });
 
     // Another nsqd has got its HTTP port, and nobody listens on its TCP port.
     let other = announce(&cluster.members[..1], free_port(), http_port);

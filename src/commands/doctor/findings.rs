@@ -5,6 +5,7 @@
 //! | `member-silent` | an endpoint does not answer |
 //! | `members-unasked` | the cluster has more members than endpoints were given |
 //! | `members-differ` | endpoints belong to different clusters, or hold different data |
+//! | `lists-differ` | members were started with different `--initial-cluster` |
 //! | `cluster` | a member complains about the cluster |
 //! | `channels-refused` | a new nsqd would not get the channels of its topics there |
 //! | `no-such-topic` | the topic is unknown, or lists no nsqd |
@@ -14,7 +15,7 @@
 //! | `unreachable` | the address does not accept connections from here |
 //! | `another-nsqd` | another program, or another nsqd, answers there |
 //! | `http-unreachable` | it cannot be told which nsqd it is, since its HTTP port does not answer |
-//! | `one-address` | one address is announced from several machines |
+//! | `one-address` | one address is announced from several machines, or over several connections to a member |
 //! | `one-member` | an nsqd is registered at a single member |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,6 +54,7 @@ pub(super) struct Member {
 pub(super) struct Said {
     pub(super) name: String,
     pub(super) cluster_id: String,
+    pub(super) initial_cluster: Vec<String>,
     pub(super) members: usize,
     pub(super) applied_index: u64,
     pub(super) state_hash: String,
@@ -67,8 +69,10 @@ pub(super) struct Nsqd {
     pub(super) host: String,
     pub(super) tcp_port: u16,
     pub(super) http_port: u16,
-    /// The members that have a connection from it, each with the address that it came from.
-    pub(super) connected: BTreeMap<String, String>,
+    /// The members that have a connection from it.
+    pub(super) members: BTreeSet<String>,
+    /// Where these connections come from.
+    pub(super) origins: BTreeSet<String>,
     /// `None` if it was not tried.
     pub(super) visit: Option<Visit>,
 }
@@ -170,13 +174,21 @@ fn judge_member(member: &Member, found: &mut Vec<Finding>) {
 
 fn judge_cluster(seen: &Seen, found: &mut Vec<Finding>) {
     let said = || seen.members.iter().flat_map(|member| &member.said);
-    let clusters: BTreeSet<&str> = said().map(|said| &*said.cluster_id).collect();
+    let clusters = grouped(said(), |said| said.cluster_id.clone());
+    let listing = said().filter(|said| !said.initial_cluster.is_empty());
+    let lists = grouped(listing, |said| said.initial_cluster.join(","));
     if clusters.len() > 1 {
-        let names: Vec<&str> = said().map(|said| &*said.name).collect();
-        let problem = format!("{} belong to {} clusters", some(&names), clusters.len());
-        let advice = "Compare --initial-cluster of all members; see \"A member of another cluster\" in the \
-                      runbooks.";
+        let problem = format!(
+            "the endpoints belong to different clusters: {}",
+            clusters.join("; ")
+        );
+        let advice = "Correct --endpoints, or compare --initial-cluster of all members. A member joins another \
+                      cluster only with an empty data path.";
         found.push(Finding::new("members-differ", "cluster", problem, advice));
+    } else if lists.len() > 1 {
+        let problem = format!("--initial-cluster differs: {}", lists.join("; "));
+        let advice = "List the current members in the configuration of each. It takes effect at their next start.";
+        found.push(Finding::new("lists-differ", "cluster", problem, advice));
     }
     let mut hashes = BTreeMap::new();
     for said in said() {
@@ -208,6 +220,18 @@ fn judge_cluster(seen: &Seen, found: &mut Vec<Finding>) {
         let advice = "Name the HTTP addresses of all members with --endpoints.";
         found.push(Finding::new("members-unasked", "cluster", problem, advice));
     }
+}
+
+/// Each value that members have, with their names.
+fn grouped<'a>(members: impl Iterator<Item = &'a Said>, value: fn(&Said) -> String) -> Vec<String> {
+    let mut groups: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for said in members {
+        groups.entry(value(said)).or_default().push(&said.name);
+    }
+    let groups = groups.iter();
+    groups
+        .map(|(value, names)| format!("{value} at {}", some(names)))
+        .collect()
 }
 
 fn judge_names(seen: &Seen, found: &mut Vec<Finding>) {
@@ -280,7 +304,7 @@ fn judge_nsqd(nsqd: &Nsqd, members: usize, is_trial: bool, found: &mut Vec<Findi
         }
         Some(Visit::Unreachable(reason)) => {
             let problem = format!("cannot be reached from here: {reason}");
-            let advice = "Check the firewall, and whether --broadcast-address of that nsqd is right for \
+            let advice = "Check that the nsqd runs, the firewall, and whether its --broadcast-address is right for \
                           clients here.";
             add("unreachable", problem, advice);
         }
@@ -300,14 +324,13 @@ fn judge_nsqd(nsqd: &Nsqd, members: usize, is_trial: bool, found: &mut Vec<Findi
         }
         Some(Visit::Met) | None => {}
     }
-    let hosts: BTreeSet<&str> = nsqd.connected.values().map(String::as_str).collect();
-    if hosts.len() > 1 {
-        let hosts: Vec<&str> = hosts.into_iter().collect();
-        let problem = format!("is announced from {}", some(&hosts));
-        let advice = "If these are different machines, give each nsqd its own --broadcast-address.";
+    if nsqd.origins.len() > 1 {
+        let origins: Vec<&str> = nsqd.origins.iter().map(String::as_str).collect();
+        let problem = format!("is announced from {}", some(&origins));
+        let advice = "If these are different nsqds, give each its own --broadcast-address.";
         add("one-address", problem, advice);
     }
-    if let [member] = nsqd.connected.keys().collect::<Vec<_>>()[..]
+    if let [member] = nsqd.members.iter().collect::<Vec<_>>()[..]
         && members > 1
     {
         let problem = format!("is registered only at {member}");
@@ -344,6 +367,7 @@ mod tests {
         Said {
             name: name.into(),
             cluster_id: "1f".into(),
+            initial_cluster: vec!["a=h1:1".into(), "b=h2:1".into()],
             members: 2,
             applied_index: 7,
             state_hash: "aa".into(),
@@ -356,7 +380,6 @@ mod tests {
             endpoint: format!("http://{name}:4161"),
             said: Ok(said(name)),
         };
-        let connected = [("a", "10.0.0.7"), ("b", "10.0.0.7")];
         Seen {
             members: vec![member("a"), member("b")],
             topic: None,
@@ -365,7 +388,8 @@ mod tests {
                 host: "nsqd1".into(),
                 tcp_port: 4150,
                 http_port: 4151,
-                connected: connected.map(|(a, b)| (a.into(), b.into())).into(),
+                members: ["a".into(), "b".into()].into(),
+                origins: ["10.0.0.7".into()].into(),
                 visit: Some(Visit::Met),
             }],
         }
@@ -407,6 +431,11 @@ mod tests {
             change(|said| said.state_hash = "bb".into()),
             ["members-differ"]
         );
+        assert_eq!(
+            change(|said| said.initial_cluster.truncate(1)),
+            ["lists-differ"]
+        );
+        assert!(change(|said| said.initial_cluster.clear()).is_empty());
         let late = change(|said| {
             said.applied_index = 6;
             said.state_hash = "bb".into();
@@ -451,12 +480,11 @@ mod tests {
     #[test]
     fn registrations_of_nsqds() {
         let one = found(|seen| {
-            seen.nsqds[0].connected.remove("b");
+            seen.nsqds[0].members.remove("b");
         });
         assert_eq!(one, ["one-member"]);
         let shared = found(|seen| {
-            let connected = &mut seen.nsqds[0].connected;
-            connected.insert("b".into(), "10.0.0.8".into());
+            seen.nsqds[0].origins.insert("10.0.0.8".into());
         });
         assert_eq!(shared, ["one-address"]);
     }

@@ -79,13 +79,22 @@ pub(in crate::http) async fn nsqds(
     let read = begin_read(&context, consistency, BARRIER).await?;
     let members = context.registry().await?.status().members.into_iter();
     let names: BTreeMap<u64, String> = members.map(|member| (member.id, member.name)).collect();
+    let keeper = context.keeper.clone();
     let long = read.long(
         (&context, &client),
         AnswerPool::Registry,
         move |registry, page, lifetimes| {
             let name = |id| names.get(&id).map(String::as_str);
+            let connections = |nsqd: &_| keeper.remote_addresses(nsqd);
             let sizes = Sizes::default();
-            Ok(pages::nsqds(registry, sizes, lifetimes, name, page)?)
+            Ok(pages::nsqds(
+                registry,
+                sizes,
+                lifetimes,
+                name,
+                connections,
+                page,
+            )?)
         },
     );
     Ok(long.await)

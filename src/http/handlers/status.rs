@@ -45,12 +45,15 @@ pub(in crate::http) async fn cluster_status(
     let registry = context.registry().await?;
     let status: Status = registry.status();
     let totals = registry.read(|db| db.totals());
+    let initial = status.initial.iter();
+    let initial = initial.map(|(name, address)| format!("{name}={address}"));
     Answer::json(&ClusterStatus {
         version: version::RAFTLOOKUPD.into(),
         commit: version::COMMIT.into(),
         cluster_id: status.cluster_id,
         id: status.id,
         name: status.name,
+        initial_cluster: initial.collect(),
         leader: status.leader,
         term: status.term,
         last_log_index: status.last_log_index,

@@ -51,9 +51,23 @@ impl Owner {
 
     /// When any session of a producer last sent a PING, or else its IDENTIFY.
     pub fn last_heard(&self, producer: &ProducerId) -> Option<Moment> {
-        let sessions = self.producers.get(producer)?.sessions.iter();
-        let sessions = sessions.filter_map(|session| self.sessions.get(session));
-        sessions.map(|session| session.heard).max()
+        self.sessions_of(producer)
+            .map(|session| session.heard)
+            .max()
+    }
+
+    /// Where the sessions of a producer come from.
+    pub fn remote_addresses(&self, producer: &ProducerId) -> Vec<String> {
+        let sessions = self.sessions_of(producer);
+        sessions
+            .map(|session| session.remote_address.clone())
+            .collect()
+    }
+
+    fn sessions_of(&self, producer: &ProducerId) -> impl Iterator<Item = &Session> {
+        let known = self.producers.get(producer).into_iter();
+        let sessions = known.flat_map(|known| &known.sessions);
+        sessions.filter_map(|session| self.sessions.get(session))
     }
 
     fn look_at(&mut self, id: &Arc<ProducerId>) {
@@ -227,11 +241,7 @@ impl Owner {
     }
 
     fn is_heard(&self, id: &Arc<ProducerId>) -> bool {
-        self.producers.get(id).is_some_and(|producer| {
-            let sessions = producer.sessions.iter();
-            let mut sessions = sessions.filter_map(|session| self.sessions.get(session));
-            sessions.any(|session| !self.is_silent(session))
-        })
+        self.sessions_of(id).any(|session| !self.is_silent(session))
     }
 }
 
