@@ -99,7 +99,7 @@ impl Ending {
     /// The ending of a removed member, with instructions.
     pub(crate) fn removed(name: &str) -> Ending {
         Ending::Removed(format!(
-            "this member was removed from the cluster, or replaced by another of the same name; to readmit it \
+            "this member was removed from the cluster, or replaced by another of the same name; to admit it \
              again, give it an empty data path and run `raftlookupd cluster add {name} ADDRESS`"
         ))
     }

@@ -21,7 +21,7 @@ use crate::commands::address::Address;
 use crate::commands::clap_text::{Request, parse};
 use crate::commands::credentials::Https;
 use crate::commands::endpoints::{AnswerStream, ClusterClient, OWN_ENDPOINTS};
-use crate::commands::output::Output;
+use crate::commands::output::{Output, registry_size};
 use crate::commands::recover::give_to_owner;
 use crate::config::{InitialCluster, parse_initial_cluster, parse_name};
 use crate::error::{Error, Failed, FailureKind, Result};
@@ -99,13 +99,11 @@ fn described(plan: &Plan, restored: &Restored) -> String {
         }
     };
     format!(
-        "{}: member {} (id {id}) of the new cluster {cluster}, with {} topics, {} channels, {} producers \
+        "{}: member {} (id {id}) of the new cluster {cluster}, with {} \
          at entry {index}. {next}\n",
         plan.data_path.display(),
         plan.name,
-        totals.topics,
-        totals.channels,
-        totals.producers,
+        registry_size(totals.topics, totals.channels, totals.producers),
     )
 }
 

@@ -271,7 +271,7 @@ async fn replace(
         old.id
     );
     print(output, &done, &text);
-    if old.name == name {
+    if old.name == name && old.peer_address == address {
         note(&format!(
             "nsqds reconnect to {name} within half a minute: wait for them before you replace another member"
         ));

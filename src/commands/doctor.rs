@@ -26,7 +26,7 @@ use crate::commands::credentials::authorization;
 use crate::commands::endpoints::{Target, refusal};
 use crate::commands::http_client::HttpClient;
 use crate::commands::nsqd_client::{STEP, info, is_unusable, resolve};
-use crate::commands::output::{note, print};
+use crate::commands::output::{counted, note, print};
 use crate::error::{Failed, FailureKind};
 use findings::{Finding, Member, Nsqd, Said, Seen, Visit, judge};
 
@@ -82,15 +82,11 @@ pub async fn run(doctor: Doctor) -> std::result::Result<(), Failed> {
 
 fn checked(seen: &Seen) -> String {
     let answered = seen.members.iter().filter(|member| member.said.is_ok());
-    let count = |count: usize, what: &str| match count {
-        1 => format!("1 {what}"),
-        count => format!("{count} {what}s"),
-    };
-    let members = count(answered.count(), "member");
+    let members = counted(answered.count(), "member");
     let visited = seen.nsqds.iter().filter(|nsqd| nsqd.visit.is_some());
     let visited = visited.count();
     let nsqds = match seen.nsqds.len() {
-        all if all == visited => count(all, "nsqd"),
+        all if all == visited => counted(all, "nsqd"),
         all => format!("{visited} of {all} nsqds"),
     };
     format!("{members} and {nsqds}")

@@ -19,7 +19,7 @@ use crate::api::{ClusterHealth, ClusterStatus, ErrorMessage};
 use crate::commands::address::Address;
 use crate::commands::credentials::{ADVICE, Https, authorization};
 use crate::commands::http_client::{Arriving, HttpClient, NoAnswer};
-use crate::commands::output::{Output, note};
+use crate::commands::output::{Output, note, printable};
 use crate::config::ENDPOINTS;
 use crate::error::{Failed, FailureKind};
 
@@ -169,14 +169,12 @@ impl ClusterClient {
             best.ok_or_else(|| Failed::new(FailureKind::Unreachable, silent.join("; ")))?;
         if let Freshness::Stale(time) = best.freshness {
             let (time, health) = (for_people(time), self.health(endpoint).await);
-            let why = match health.quorum {
-                true => "",
-                false => "there is no quorum, and ",
-            };
-            let reason = reason(&health);
-            note(&format!(
-                "stale: {why}changes of the last {time} may be missing{reason}"
-            ));
+            let (missing, reason) = ("may be missing", reason(&health));
+            // The complaint about a lost quorum says how stale the member is.
+            note(&match reason.contains(missing) {
+                true => format!("stale{reason}"),
+                false => format!("stale: changes of the last {time} {missing}{reason}"),
+            });
         }
         self.explained(endpoint, best.content).await
     }
@@ -378,13 +376,13 @@ pub(in crate::commands) fn refusal(status: u16, body: &[u8]) -> Result<Failed, S
         "NOT_FOUND" => Err("not a raftlookupd".into()),
         "UNAUTHORIZED" => {
             let reason = reason.unwrap_or_default();
-            let text = format!("{}; {ADVICE}", reason.replace(char::is_control, " "));
+            let text = format!("{}; {ADVICE}", printable(&reason));
             Ok(Failed::new(FailureKind::Denied, text))
         }
         _ => {
             let kind = FailureKind::of(status, &message);
             let text = reason.unwrap_or_else(|| explained(&message).into());
-            Ok(Failed::new(kind, text.replace(char::is_control, " ")))
+            Ok(Failed::new(kind, printable(&text)))
         }
     }
 }

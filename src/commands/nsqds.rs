@@ -22,7 +22,7 @@ use crate::api::{self, RegisteredNsqd};
 use crate::commands::endpoints::{ClusterClient, Target, parse};
 use crate::commands::http_client::each;
 use crate::commands::nsqd_client::{STEP, info, is_unusable, lookupds, resolve, set_lookupds};
-use crate::commands::output::{Output, align, note, print};
+use crate::commands::output::{Output, align, note, print, printable};
 use crate::config::{join_host_port, split_host_port};
 use crate::error::{Failed, FailureKind};
 use plan::{Change, Entry, Members, Nsqd, Wish, plan};
@@ -230,7 +230,7 @@ fn line(nsqd: &str, change: &Change, members: &Members) -> String {
     });
     let dropped = change.dropped.iter().map(|address| format!(" - {address}"));
     let parts: String = added.chain(dropped).collect();
-    format!("{nsqd}:{parts}\n").replace(|c: char| c.is_control() && c != '\n', " ")
+    printable(&format!("{nsqd}:{parts}")) + "\n"
 }
 
 /// The members that nsqds can connect to. Before addresses are dropped, all must be known.

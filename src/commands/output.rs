@@ -33,6 +33,39 @@ pub(in crate::commands) fn note(line: &str) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
+/// Makes text that clients have chosen safe for one line of a terminal.
+pub(in crate::commands) fn printable(text: &str) -> String {
+    let mut line = String::new();
+    for c in text.chars() {
+        match c {
+            _ if c.is_control() => line.push(' '),
+            // These would reverse the rest of the line.
+            '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => line.extend(c.escape_unicode()),
+            _ => line.push(c),
+        }
+    }
+    line
+}
+
+/// A number of things: `1 topic`, `2 topics`.
+pub(in crate::commands) fn counted(count: usize, what: &str) -> String {
+    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
+}
+
+/// The size of a registry.
+pub(in crate::commands) fn registry_size(
+    topics: usize,
+    channels: usize,
+    producers: usize,
+) -> String {
+    let counts = [
+        (topics, "topic"),
+        (channels, "channel"),
+        (producers, "producer"),
+    ];
+    counts.map(|(count, what)| counted(count, what)).join(", ")
+}
+
 /// Formats rows as a table with aligned columns.
 pub(in crate::commands) fn align<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> String {
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
@@ -41,8 +74,7 @@ pub(in crate::commands) fn align<const COLUMNS: usize>(rows: &[[String; COLUMNS]
     for row in rows {
         let mut line = String::new();
         for (cell, width) in row.iter().zip(widths) {
-            // What nsqds say about themselves may contain anything.
-            let cell = cell.replace(char::is_control, " ");
+            let cell = printable(cell);
             // Writing to a string does not fail.
             let _ = write!(line, "{cell:width$}");
         }
@@ -83,6 +115,11 @@ pub(in crate::commands) fn utc(millis: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn text_of_clients_does_not_control_the_terminal() {
+        assert_eq!(printable("é\x1b[2J\n\u{202e}b"), "é [2J \\u{202e}b");
+    }
 
     #[test]
     fn words_are_quoted_for_a_shell() {

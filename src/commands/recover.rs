@@ -15,7 +15,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::commands::clap_text::{Request, parse};
-use crate::commands::output::{Output, named_values, print, utc};
+use crate::commands::output::{Output, named_values, print, registry_size, utc};
 use crate::durations::format_duration;
 use crate::error::{Error, Result};
 
@@ -264,10 +264,7 @@ impl DataPath {
             let RecordedMember { name, id, role, .. } = member;
             format!("{name}={} (id {id}, {role})", member.peer_address)
         });
-        let registry = format!(
-            "{} topics, {} channels, {} producers",
-            self.topics, self.channels, self.producers
-        );
+        let registry = registry_size(self.topics, self.channels, self.producers);
         let rows = [
             ("data path", self.data_path.clone()),
             ("name", self.name.clone()),

@@ -171,5 +171,5 @@ fn a_data_path_is_emptied_without_the_files_of_others() {
     // Nothing was lost.
     let (code, printed) = recover(&[&kept], &[]);
     assert_eq!(code, Some(0), "{printed}");
-    assert!(printed.contains("1 topics"), "{printed}");
+    assert!(printed.contains("1 topic,"), "{printed}");
 }

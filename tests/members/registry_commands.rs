@@ -53,7 +53,7 @@ fn show_and_change_the_registry() {
 
     wait_until("healthy", || run("status").code == Some(0));
     let status = prints("status");
-    let counts = "\nregistry: 1 topics, 1 channels, 1 producers\nfailure tolerance: 1\n";
+    let counts = "\nregistry: 1 topic, 1 channel, 1 producer\nfailure tolerance: 1\n";
     assert!(status.contains(counts), "{status}");
 }
 
@@ -68,7 +68,9 @@ fn without_a_quorum_answers_are_stale_and_nothing_is_changed() {
     wait_until("the answer is stale", || {
         let topics = raftlookupd(&port, &["topics"]).expect(0);
         assert_eq!(topics.out, "orders\n");
-        topics.err.starts_with("stale: there is no quorum")
+        topics
+            .err
+            .starts_with("stale: there is no leader with a quorum")
     });
     raftlookupd(&port, &["topic", "create", "mails"]).expect(4);
     wait_until("status says so", || {
@@ -98,5 +100,5 @@ fn members_with_a_quorum_are_preferred() {
     raftlookupd(&only, &["lookup", "orders"]).expect(5);
     // One member is missing, but there is a quorum.
     let status = raftlookupd(&both, &["status"]).expect(1);
-    assert!(status.out.contains("registry: 1 topics"), "{status:?}");
+    assert!(status.out.contains("registry: 1 topic,"), "{status:?}");
 }

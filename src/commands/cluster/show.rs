@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::api::{ClusterHealth, ClusterStatus, Member, Members};
 use crate::commands::endpoints::{ClusterClient, parse};
-use crate::commands::output::{Output, align, print, quote};
+use crate::commands::output::{Output, align, print, quote, registry_size};
 use crate::config::split_host_port;
 use crate::error::{Failed, FailureKind};
 
@@ -169,12 +169,10 @@ pub(in crate::commands) async fn status(
     }
     let tolerance = health.failure_tolerance;
     let text = format!(
-        "{}\nregistry: {} topics, {} channels, {} producers\nfailure tolerance: {}\n\
+        "{}\nregistry: {}\nfailure tolerance: {}\n\
          feature level: {}\n{}\n",
         members.table(),
-        registry.topics,
-        registry.channels,
-        registry.producers,
+        registry_size(registry.topics, registry.channels, registry.producers),
         tolerance.map_or_else(|| "-".into(), |members| members.to_string()),
         level(members.feature_level),
         match healthy {

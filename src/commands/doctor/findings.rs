@@ -22,6 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
+use crate::commands::output::printable;
 use crate::suggestion::closest;
 
 /// A container's id, which Docker makes its host name.
@@ -120,7 +121,7 @@ impl Finding {
             format!("{}: {}", self.about, self.problem),
             format!("  {} ({})", self.advice, self.kind),
         ];
-        let lines = lines.map(|line| line.replace(char::is_control, " ") + "\n");
+        let lines = lines.map(|line| printable(&line) + "\n");
         lines.concat()
     }
 }

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::api::Lookup;
 use crate::commands::endpoints::{AnswerStream, ClusterClient};
-use crate::commands::output::{Output, note, utc};
+use crate::commands::output::{Output, note, printable, utc};
 use crate::durations::unix_millis;
 use crate::error::{Failed, FailureKind};
 use crate::json;
@@ -166,7 +166,7 @@ impl Shown {
         let channels = found.channels.iter().map(|name| format!("channel {name}"));
         let names: BTreeSet<String> = producers
             .chain(channels)
-            .map(|name| name.replace(char::is_control, " "))
+            .map(|name| printable(&name))
             .collect();
         let gone = self.0.difference(&names).map(|name| format!("- {name}"));
         let new = names.difference(&self.0).map(|name| format!("+ {name}"));

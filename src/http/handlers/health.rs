@@ -90,17 +90,26 @@ fn sync_checks(registry: Option<&Registry>) -> [Check; 2] {
     let slow = slow.map(|writes| writes.slowest);
     let in_sync = staleness.is_some_and(|staleness| staleness <= IN_SYNC);
     [
-        Check::new("sync", in_sync, || match staleness {
-            Some(staleness) => format!(
-                "changes of the last {} ms may be missing",
-                staleness.as_millis()
-            ),
-            None => "the member has not loaded".into(),
+        Check::new("sync", in_sync, || {
+            registry.map_or("the member has not loaded".into(), out_of_sync)
         }),
         Check::new("writes", slow.is_none(), || {
             format!("they take {}", for_people(slow.unwrap_or_default()))
         }),
     ]
+}
+
+/// How stale the member is, and its alarms: one of them may be the reason, such as a full disk.
+fn out_of_sync(registry: &Registry) -> String {
+    let (time, name) = (for_people(registry.staleness()), registry.status().name);
+    let mut parts = vec![format!("changes of the last {time} may be missing")];
+    parts.extend(
+        registry
+            .alarms()
+            .iter()
+            .map(|alarm| alarm.raised_by(&name).summary),
+    );
+    parts.join("; ")
 }
 
 /// Whether an argument is present, and not `false` or `0`.
