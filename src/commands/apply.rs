@@ -19,7 +19,7 @@ use crate::api::{PinnedName, PinnedNames};
 use crate::commands::endpoints::{ClusterClient, Target, parse};
 use crate::commands::http_client::each;
 use crate::commands::output::{note, print};
-use crate::durations::parse_duration;
+use crate::durations::parse_long_duration;
 use crate::error::{Failed, FailureKind};
 use file::Declaration;
 pub(super) use file::write;
@@ -68,7 +68,7 @@ pub struct Apply {
     prune: bool,
     /// Retry until there is a quorum, for up to 10 minutes or this time
     #[arg(long, value_name = "DURATION", num_args = 0..=1, require_equals = true,
-        default_missing_value = "10m", value_parser = parse_duration)]
+        default_missing_value = "10m", value_parser = parse_long_duration)]
     wait: Option<Duration>,
     #[command(flatten)]
     target: Target,

@@ -16,7 +16,7 @@ use crate::api::{Member, Members, Nsqds};
 use crate::commands::endpoints::{ClusterClient, Target, parse};
 use crate::commands::output::{Output, note, print};
 use crate::config::{check_host_port, parse_name};
-use crate::durations::parse_duration;
+use crate::durations::parse_long_duration;
 use crate::error::{Failed, FailureKind};
 pub(in crate::commands) use show::status;
 
@@ -81,7 +81,7 @@ pub(super) enum Verb {
         #[arg(value_parser = host_port)]
         address: String,
         /// Stop waiting after this time, without removing the old member
-        #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
+        #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_long_duration)]
         timeout: Duration,
     },
     /// Records a member's new address, if it cannot report the address itself
@@ -110,7 +110,7 @@ pub(super) struct Wait {
     #[arg(long)]
     pub(super) wait: bool,
     /// Stop waiting after this time
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_long_duration)]
     pub(super) timeout: Duration,
 }
 

@@ -23,7 +23,7 @@ use crate::commands::clap_text::{self, Request, name};
 use crate::commands::endpoints::{ClusterClient, Target, parse};
 use crate::commands::output::{Output, print};
 use crate::commands::{apply, cluster, migrate};
-use crate::durations::{format_duration, parse_duration};
+use crate::durations::{format_duration, parse_long_duration};
 use crate::error::{self, Failed, FailureKind};
 use show::names;
 use watch::watch;
@@ -138,7 +138,7 @@ Examples:
   raftlookupd idle --dry-run=168h   what a --registration-retention of a week would remove")]
     Idle {
         /// Only those that would be removed if this were --registration-retention
-        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+        #[arg(long, value_name = "DURATION", value_parser = parse_long_duration)]
         dry_run: Option<Duration>,
     },
     /// Creates, deletes or pins a topic

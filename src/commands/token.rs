@@ -7,7 +7,7 @@ use clap::Parser;
 
 use super::output::{note, utc};
 use crate::access::{Scope, check_name, hash};
-use crate::durations::{millis, parse_duration, unix_millis};
+use crate::durations::{millis, parse_long_duration, unix_millis};
 use crate::error::{Failed, FailureKind};
 
 /// Makes tokens recognizable, for people and for tools that search for leaked secrets.
@@ -40,7 +40,7 @@ pub struct Token {
     )]
     scope: Vec<Scope>,
     /// Time after which it is no longer valid [default: never]
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_long_duration)]
     expires: Option<Duration>,
 }
 

@@ -13,7 +13,7 @@ use crate::api::{
     Explained, ExplainedProducer, ExplainedTopic, History, HistoryEvent, IdleName, IdleNames,
     PinnedName,
 };
-use crate::durations::{format_duration, millis, parse_duration};
+use crate::durations::{format_duration, millis, parse_long_duration};
 use crate::http::answer::Answer;
 use crate::http::arguments::Arguments;
 use crate::http::connection::client::ClientSocket;
@@ -177,7 +177,7 @@ fn parse_since(text: &str) -> Result<Since, HttpError> {
     if let Ok(id) = text.parse() {
         return Ok(Since::Entry(id));
     }
-    let ago = parse_duration(text).map_err(|_| HttpError::InvalidArg("SINCE"))?;
+    let ago = parse_long_duration(text).map_err(|_| HttpError::InvalidArg("SINCE"))?;
     Ok(Since::Ago(millis(ago)))
 }
 
@@ -196,7 +196,9 @@ pub(in crate::http) async fn idle(
     State(context): State<Shared>,
     arguments: Arguments,
 ) -> Result<Answer, HttpError> {
-    let dry_run = arguments.get("dry_run").map(|text| parse_duration(&text));
+    let dry_run = arguments
+        .get("dry_run")
+        .map(|text| parse_long_duration(&text));
     let dry_run = dry_run.transpose();
     let dry_run = dry_run.map_err(|_| HttpError::InvalidArg("DRY_RUN"))?;
     let read = begin_read(&context, Consistency::of(&arguments)?, BARRIER).await?;
