@@ -203,25 +203,29 @@ impl ClusterClient {
         })
     }
 
-    /// The endpoints whose members belong to another cluster than this one. Those that do not answer soon are left
-    /// out.
-    pub(in crate::commands) async fn outside(&self, cluster_id: &str) -> Vec<String> {
+    /// The answer of each endpoint, if there are several. Those that do not answer soon are left out.
+    pub(in crate::commands) async fn read_each<T: DeserializeOwned + Send + 'static>(
+        &self,
+        path: &str,
+        arguments: &[(&str, &str)],
+    ) -> BTreeMap<String, T> {
         let mut asked = JoinSet::new();
-        let endpoints = self.endpoints.iter().filter(|_| self.endpoints.len() > 1);
-        for endpoint in endpoints {
-            let (http, endpoint) = (self.http.clone(), endpoint.clone());
+        for endpoint in self.endpoints.iter().filter(|_| self.endpoints.len() > 1) {
+            let (name, url) = (endpoint.to_string(), endpoint.url(path, arguments));
+            let http = self.http.clone();
             asked.spawn(async move {
-                let url = endpoint.url("/cluster/status", &[]);
                 let answer = http.ask(&Method::GET, &url, |_| LONGEST, SOON).await.ok()?;
-                let status: ClusterStatus = serde_json::from_slice(&answer.body).ok()?;
-                Some((endpoint.to_string(), status.cluster_id))
+                Some((name, serde_json::from_slice(&answer.body).ok()?))
             });
         }
-        let answers = asked.join_all().await.into_iter().flatten();
-        let others = answers.filter(|(_, found)| found != cluster_id);
-        let mut others: Vec<String> = others.map(|(endpoint, _)| endpoint).collect();
-        others.sort();
-        others
+        asked.join_all().await.into_iter().flatten().collect()
+    }
+
+    /// The endpoints whose members belong to another cluster than this one.
+    pub(in crate::commands) async fn outside(&self, cluster_id: &str) -> Vec<String> {
+        let mut all = self.read_each("/cluster/status", &[]).await;
+        all.retain(|_, status: &mut ClusterStatus| status.cluster_id != cluster_id);
+        all.into_keys().collect()
     }
 
     /// What a member knows about the cluster; nothing if it does not say.

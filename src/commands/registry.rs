@@ -310,7 +310,10 @@ pub async fn run(registry: RegistryCommand) -> Result<(), Failed> {
             producer: Some(producer),
         } => {
             let answer = explain(&client, &topic, &producer).await?;
-            show(output, &answer, |found: Explained| found.of_producer())
+            let arguments = [("topic", &*topic), ("producer", &producer)];
+            let all = client.read_each("/explain", &arguments).await;
+            let all: Vec<Explained> = all.into_values().collect();
+            show(output, &answer, |found: Explained| found.of_producer(&all))
         }
         Verb::Events(which) => show::follow(&client, output, &which).await,
         Verb::Idle { dry_run } => {

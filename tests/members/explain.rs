@@ -4,7 +4,8 @@ use serde_json::Value;
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::wait_for;
+use crate::support::operator::raftlookupd;
+use crate::support::{wait_for, wait_until};
 
 fn explain(member: &Member, target: &str) -> Value {
     let answer = wait_for("an explanation", || member.get(target));
@@ -28,6 +29,11 @@ fn a_producer_whose_member_is_gone() {
         let heard = &producer["members"][0]["heard_ms"];
         assert_eq!(heard.is_u64(), at == 0, "{explained}");
     }
+    let ports = [cluster.members[1].http, cluster.members[0].http];
+    wait_until("the command asks that member, too", || {
+        let shown = raftlookupd(&ports, &["explain", "orders", "h1:4150"]).expect(0);
+        shown.out.contains("LAST PING") && !shown.out.contains('?')
+    });
     cluster.members[0].kill();
     let still = "h1:4150 is listed for orders: it was connected to a, which has been away for ";
     for member in &cluster.members[1..] {

@@ -134,8 +134,16 @@ impl Explained {
         former.collect()
     }
 
-    /// For one producer: the members that it is connected to.
-    pub(super) fn of_producer(&self) -> String {
+    /// For one producer: the members that it is connected to. Each knows only the PINGs that it receives, so these
+    /// come from the answers of `all` endpoints.
+    pub(super) fn of_producer(&self, all: &[Explained]) -> String {
+        let heard_ms = |member: &ExplainedConnection| {
+            let known = all.iter().flat_map(|answer| &answer.producers);
+            let known = known.flat_map(|one| &one.members).chain([member]);
+            known
+                .filter(|one| one.id == member.id)
+                .find_map(|one| one.heard_ms)
+        };
         let members: Vec<&ExplainedConnection> =
             self.producers.iter().flat_map(|one| &one.members).collect();
         if members.is_empty() {
@@ -148,7 +156,7 @@ impl Explained {
                 true => ("before its restart".into(), "-".into()),
                 false => (
                     ago(member.connected_ms),
-                    member.heard_ms.map_or_else(|| "?".into(), ago),
+                    heard_ms(member).map_or_else(|| "?".into(), ago),
                 ),
             };
             [
@@ -159,9 +167,9 @@ impl Explained {
                 member.hidden.clone().unwrap_or_else(|| "-".into()),
             ]
         }));
-        let asks = |member: &&ExplainedConnection| member.heard_ms.is_none() && !member.inherited;
+        let asks = |member: &&ExplainedConnection| heard_ms(member).is_none() && !member.inherited;
         let unknown = match members.iter().any(asks) {
-            true => "?: only that member knows; ask it with --endpoints\n",
+            true => "?: only that member knows; it does not answer, or is not in --endpoints\n",
             false => "",
         };
         let (summary, deleted) = (&self.summary, self.deleted());
