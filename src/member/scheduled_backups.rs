@@ -47,16 +47,20 @@ impl ScheduledBackups {
         let prefix = prefix(&self.registry.status().cluster_id);
         let pause = RETRY.min(self.schedule.interval);
         let recent = |at: Option<Instant>| at.is_some_and(|at| at.elapsed() < pause);
-        let (mut failed, mut checked) = (None, None);
+        let (mut failed, mut checked, mut is_unreadable) = (None, None, false);
         loop {
             tokio::time::sleep(LOOK).await;
             let leads = self.registry.leads_with_quorum(QUORUM);
-            if recent(failed) || !leads && recent(checked) {
+            // An operator who has created the folder should not wait for the pause to end.
+            let is_mended = is_unreadable && self.newest(&prefix).await.is_ok();
+            if !is_mended && (recent(failed) || !leads && recent(checked)) {
                 continue;
             }
-            let done = match leads {
-                true => self.take_if_due(&prefix).await,
-                false => self.newest(&prefix).await.map(drop),
+            let newest = self.newest(&prefix).await;
+            is_unreadable = newest.is_err();
+            let done = match newest {
+                Ok(newest) if leads => self.take_if_due(&prefix, newest).await,
+                other => other.map(drop),
             };
             checked = Some(Instant::now());
             failed = done.is_err().then(Instant::now);
@@ -99,8 +103,8 @@ impl ScheduledBackups {
         Ok(newest)
     }
 
-    async fn take_if_due(&self, prefix: &str) -> Result<(), String> {
-        let (newest, now) = (self.newest(prefix).await?, self.registry.now());
+    async fn take_if_due(&self, prefix: &str, newest: Option<u64>) -> Result<(), String> {
+        let now = self.registry.now();
         let interval = self.schedule.interval.as_millis();
         if newest.is_some_and(|newest| u128::from(now.abs_diff(newest)) < interval) {
             return Ok(());

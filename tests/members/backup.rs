@@ -427,3 +427,20 @@ fn a_scheduled_backup_that_fails_is_counted_and_logged() {
     std::fs::create_dir(&missing).unwrap();
     wait_until("one is taken", || backups(&missing).len() == 1);
 }
+
+#[test]
+fn a_missing_folder_is_reported_until_it_is_created() {
+    let parent = tempfile::tempdir().unwrap();
+    let folder = parent.path().join("backups");
+    let cluster = Cluster::start(3, &[&format!("--backup-folder={}", folder.display())]);
+    let complaints = || {
+        let health = cluster.members[0].get("/cluster/health").unwrap();
+        health.json()["complaints"].to_string()
+    };
+    wait_until("all complain", || {
+        complaints().matches("does not exist").count() == 3
+    });
+    std::fs::create_dir(&folder).unwrap();
+    wait_until("none does", || complaints() == "[]");
+    assert_eq!(backups(&folder).len(), 1);
+}
