@@ -35,7 +35,7 @@ use crate::service_manager::ServiceManager;
 use crate::signals::stopped;
 use crate::system_limits::raise_limit;
 use crate::{http, listen, version};
-use data_path::{DataPath, explain, is_taken};
+use data_path::{DataPath, InService, explain, is_taken};
 use scheduled_backups::ScheduledBackups;
 
 /// Deadline for closing the registry. All acknowledged data is on disk already.
@@ -100,10 +100,11 @@ pub async fn run(config: Config, log: Log, stop: watch::Receiver<bool>) -> Resul
         tasks.spawn(watching);
     }
     let manager = report(&mut tasks, keeper.clone(), loaded.subscribe());
-    let mut started = None;
+    let (mut started, mut in_service) = (None, None);
     let start = async {
         let config = |data_path| registry_config(&config, &peers, peer_port, data_path);
-        let registry = open(data_path, config, &keeper).await?;
+        let (registry, mark) = open(data_path, config, &keeper).await?;
+        in_service = mark;
         started = Some(registry.clone());
         tokio::select! {
             () = registry.caught_up() => {}
@@ -121,6 +122,7 @@ pub async fn run(config: Config, log: Log, stop: watch::Receiver<bool>) -> Resul
         Ok(registry)
     };
     let ended = live(start, &mut serving, stop).await;
+    drop(in_service);
     if let Some(registry) = &started {
         registry.announce_shutdown();
     }
@@ -281,7 +283,7 @@ async fn open(
     data_path: DataPath,
     config: impl Fn(PathBuf) -> Result<MemberConfig>,
     keeper: &Keeper,
-) -> Result<Registry> {
+) -> Result<(Registry, Option<InService>)> {
     let start = async |folder: &Path| {
         let started = Registry::start(config(folder.into())?, keeper.for_registry());
         started.await.map_err(Error::Start)
@@ -299,6 +301,8 @@ async fn open(
             tokio::time::sleep(LOOK).await;
             if !is_in_use(folder) {
                 started = start(folder).await;
+            } else if data_path.otherwise.is_some() && InService::is_marked(folder) {
+                break;
             }
         }
     }
@@ -310,7 +314,12 @@ async fn open(
     }
     let registry = started.map_err(|error| explain(error, folder))?;
     tracing::info!("DATA: stored in {}", folder.display());
-    Ok(registry)
+    // Never a folder that the operator has chosen: an nsqd may share it, and takes the same kind of lock.
+    let mark = data_path
+        .otherwise
+        .as_ref()
+        .and_then(|_| InService::mark(folder));
+    Ok((registry, mark))
 }
 
 /// Settings that would make the answer to a lookup depend on the member, or the removal of names on the

@@ -8,6 +8,7 @@
 //! |---|---|---|
 //! | exists | | `raftlookupd-data-PORT` |
 //! | | free | `raftlookupd-data` |
+//! | | used by a member that still [serves](InService) | a new `raftlookupd-data-PORT` |
 //! | | used by another process, for longer than a stop takes | a new `raftlookupd-data-PORT` |
 //!
 //! The port is that of the V1 interface. A member of a larger cluster always uses `raftlookupd-data`.
@@ -15,6 +16,7 @@
 //! A member that stops closes its ports before it releases its data path. So one that is started again at
 //! once finds it in use, and must not begin with an empty one.
 
+use std::fs::{File, TryLockError};
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -59,6 +61,26 @@ impl DataPath {
             first: shared,
             otherwise: Some(own),
         }
+    }
+}
+
+/// A lock on the default folder, which its member releases before it closes its ports. So a process that has bound its
+/// own ports, and finds this lock, is not that member's successor, and need not wait for the folder.
+pub(super) struct InService {
+    _lock: File,
+}
+
+impl InService {
+    /// `None` if the folder cannot be locked. Others then wait as long as a stop takes.
+    pub(super) fn mark(folder: &Path) -> Option<InService> {
+        let lock = File::open(folder).ok()?;
+        lock.try_lock().ok()?;
+        Some(InService { _lock: lock })
+    }
+
+    pub(super) fn is_marked(folder: &Path) -> bool {
+        let tried = File::open(folder).map(|folder| folder.try_lock_shared());
+        matches!(tried, Ok(Err(TryLockError::WouldBlock)))
     }
 }
 
@@ -122,6 +144,16 @@ fn closest(path: &Path) -> Option<(&Path, u32)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_folder_is_marked_while_its_member_serves() {
+        let folder = tempfile::tempdir().unwrap();
+        assert!(!InService::is_marked(folder.path()));
+        let mark = InService::mark(folder.path());
+        assert!(InService::is_marked(folder.path()));
+        drop(mark);
+        assert!(!InService::is_marked(folder.path()));
+    }
 
     #[test]
     fn missing_rights_are_explained() {
