@@ -14,7 +14,7 @@ use crate::stories::play;
 use crate::{page, pages, read, root};
 
 /// Flags of other programs, and of the benchmark.
-const FOREIGN: [&str; 12] = [
+const FOREIGN: [&str; 11] = [
     "--admin-user",
     "--consumer-opt",
     "--folder",
@@ -24,7 +24,6 @@ const FOREIGN: [&str; 12] = [
     "--no-default-features",
     "--only",
     "--profile",
-    "--rate",
     "--set",
     "--tcp",
 ];

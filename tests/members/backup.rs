@@ -441,6 +441,11 @@ fn a_missing_folder_is_reported_until_it_is_created() {
         complaints().matches("does not exist").count() == 3
     });
     std::fs::create_dir(&folder).unwrap();
+    let created = std::time::Instant::now();
     wait_until("none does", || complaints() == "[]");
+    assert!(
+        created.elapsed().as_secs() < 40,
+        "not only with the next retry, after a minute"
+    );
     assert_eq!(backups(&folder).len(), 1);
 }
