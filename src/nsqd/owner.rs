@@ -86,6 +86,7 @@ pub use calls::{
 };
 use producer::{Fact, Producer, Want};
 use raftlookupd_raft::owner::{Departed, GracePeriod};
+use raftlookupd_raft::storage::hashed_map::HashedMap;
 use raftlookupd_raft::storage::registry::db::{Inherited, Name};
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 use session::{Channels, Session};
@@ -101,7 +102,7 @@ pub struct Owner {
     me: Option<Me>,
     now: Now,
     sessions: BTreeMap<SessionId, Session>,
-    producers: BTreeMap<Arc<ProducerId>, Producer>,
+    producers: HashedMap<Arc<ProducerId>, Producer>,
     /// Nsqds that ended in an earlier incarnation, which could not record it. Otherwise, they would have time to
     /// return.
     departed: Departed,
@@ -176,7 +177,7 @@ impl Owner {
                 clock: 0,
             },
             sessions: BTreeMap::new(),
-            producers: BTreeMap::new(),
+            producers: HashedMap::default(),
             departed: Departed::new(),
             ready: VecDeque::new(),
             flights: VecDeque::new(),
@@ -252,7 +253,7 @@ impl Owner {
             let closed = sessions.keys();
             let closed = closed.map(|session| Effect::Close(*session, CloseReason::Replaced));
             self.effects.extend(closed);
-            self.producers.clear();
+            self.producers = HashedMap::default();
             self.ready.clear();
             self.tickets.clear();
             self.undecided_bytes = 0;

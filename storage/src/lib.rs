@@ -29,7 +29,8 @@
 //!    data path to writes after the first failure.
 //!
 //! [`encoding`] puts a version in front of every stored or sent value. [`error`] defines and
-//! counts the errors. [`compact_map`] is a map that is compact while it is small. [`histogram`] counts durations
+//! counts the errors. [`compact_map`] is a map that is compact while it is small, [`hashed_map`] one that is fast
+//! when it is large. [`histogram`] counts durations
 //! and sizes for metrics; [`memory`] measures the process.
 //!
 //! Imports point one way: `store` uses all others but `backup`; `backup` uses `snapshots`;
@@ -70,6 +71,7 @@ pub mod fuzzing;
 #[cfg(test)]
 #[rustfmt::skip] // one line for each value
 mod golden_bytes;
+pub mod hashed_map;
 pub mod histogram;
 pub mod log;
 pub mod memory;

@@ -47,14 +47,11 @@ impl Owner {
         self.departed.remove(&id);
         let begun = self.me.map_or(now.moment, |me| me.since.max(now.moment));
         let inherits_until = begun + self.settings.inactive_producer_timeout;
-        let known = self
-            .producers
-            .entry(id.clone())
-            .or_insert_with(|| Producer {
-                inherits_until: Some(inherits_until),
-                is_active: true,
-                ..Producer::default()
-            });
+        let known = self.producers.get_or_insert_with(id.clone(), || Producer {
+            inherits_until: Some(inherits_until),
+            is_active: true,
+            ..Producer::default()
+        });
         if known.sessions.is_empty() && known.inherits_until.is_none() {
             // Its recorded claims were about to be released.
             known.inherits_until = Some(now.moment + RECONNECTS);

@@ -172,8 +172,7 @@ impl Owner {
 
     /// Releases what is recorded for an nsqd without a session. Returns whether that is new.
     fn give_up(&mut self, id: &Arc<ProducerId>, ended: UnixMillis) -> bool {
-        let producer = self.producers.entry(id.clone());
-        let producer = producer.or_insert_with(|| Producer {
+        let producer = self.producers.get_or_insert_with(id.clone(), || Producer {
             is_active: true,
             ..Producer::default()
         });
@@ -217,12 +216,13 @@ impl Owner {
             return self.wake(&id);
         }
         let from = self.audited.clone().map_or(Unbounded, Excluded);
-        let mut behind = self
+        let next = self
             .producers
-            .range_mut::<Arc<ProducerId>, _>((from, Unbounded));
-        let next = behind.next();
-        self.audited = next.as_ref().map(|(id, _)| (*id).clone());
-        if let Some((id, producer)) = next
+            .range::<Arc<ProducerId>, _>((from, Unbounded))
+            .next();
+        self.audited = next.map(|(id, _)| id.clone());
+        if let Some(id) = self.audited.clone()
+            && let Some(producer) = self.producers.get_mut(&id)
             && producer.review.is_none()
             && !producer.sessions.is_empty()
         {
@@ -230,7 +230,6 @@ impl Owner {
                 is_audit: true,
                 ..Review::default()
             });
-            let id = id.clone();
             self.wake(&id);
         }
     }

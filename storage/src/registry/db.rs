@@ -68,6 +68,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
+use crate::hashed_map::HashedMap;
 use crate::registry::event::{Event, Refusal};
 use crate::registry::rows::{
     AttachmentNumber, AttachmentRow, ClockRow, Pin, ProducerNumber, ProducerRow,
@@ -96,7 +97,7 @@ use topics::{DeletedChannels, find_or_create};
 pub struct RegistrationDb {
     members: BTreeMap<MemberId, Member>,
     producers: BTreeMap<ProducerNumber, Producer>,
-    numbers: BTreeMap<ProducerId, ProducerNumber>,
+    numbers: HashedMap<ProducerId, ProducerNumber>,
     producer_numbers: NumberPool,
     attachments: BTreeMap<AttachmentNumber, Attachment>,
     attachment_numbers: NumberPool,
@@ -106,7 +107,7 @@ pub struct RegistrationDb {
     vacant: BTreeMap<AttachmentNumber, UnixMillis>,
     /// Claims of topics that are being removed step by step, while their attachments are live.
     releasing: BTreeSet<(Arc<str>, AttachmentNumber)>,
-    topics: BTreeMap<Arc<str>, Topic>,
+    topics: HashedMap<Arc<str>, Topic>,
     /// Topics with remembered releases.
     given_up: BTreeSet<Arc<str>>,
     deleted: DeletedChannels,

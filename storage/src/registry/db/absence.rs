@@ -16,7 +16,8 @@ use std::sync::Arc;
 use crate::error::Result;
 use crate::registry::db::row_log::RowLog;
 use crate::registry::db::topic::{Released, Topic};
-use crate::registry::db::{Name, Note, RegistrationDb, Source, present, present_mut};
+use crate::registry::db::topics::topic_mut;
+use crate::registry::db::{Name, Note, RegistrationDb, Source, found, present};
 use crate::registry::rows::{AttachmentNumber, Away, ProducerNumber, Row};
 use crate::registry::values::{MemberId, ProducerId, UnixMillis};
 
@@ -375,7 +376,7 @@ impl RegistrationDb {
             },
         };
         if self.is_name_claimed(&name, number, channel) {
-            let topic = present_mut(&mut self.topics, &name, "topic")?;
+            let topic = topic_mut(&mut self.topics, &name)?;
             topic.set_released(&name, &(number, shared), Some(at), log);
             self.given_up.insert(name);
         }
@@ -408,7 +409,7 @@ impl RegistrationDb {
         number: ProducerNumber,
         log: &mut RowLog,
     ) -> Result<()> {
-        let mut gone = present(&self.topics, name, "topic")?.released_by(number);
+        let mut gone = found(self.topics.get(name), name, "topic")?.released_by(number);
         gone.retain(|(_, channel)| !self.is_name_claimed(name, number, channel.as_deref()));
         self.forget(name, &gone, log)
     }
@@ -420,14 +421,14 @@ impl RegistrationDb {
         channel: &str,
         log: &mut RowLog,
     ) -> Result<()> {
-        let topic = present(&self.topics, name, "topic")?;
+        let topic = found(self.topics.get(name), name, "topic")?;
         let of_channel = |released: &&Released| released.1.as_deref() == Some(channel);
         let gone: Vec<Released> = topic.released.keys().filter(of_channel).cloned().collect();
         self.forget(name, &gone, log)
     }
 
     fn forget(&mut self, name: &Arc<str>, gone: &[Released], log: &mut RowLog) -> Result<()> {
-        let topic = present_mut(&mut self.topics, name, "topic")?;
+        let topic = topic_mut(&mut self.topics, name)?;
         for released in gone {
             topic.set_released(name, released, None, log);
         }

@@ -51,11 +51,11 @@ impl RegistrationDb {
     /// Checks the index of producers by address, and each producer's attachments.
     fn check_producers(&self) -> Result<()> {
         let numbers = self.producers.iter();
-        let numbers = numbers.map(|(number, producer)| (producer.row.id.clone(), *number));
+        let numbers = numbers.map(|(number, producer)| (&producer.row.id, number));
         let numbers: BTreeMap<_, _> = numbers.collect();
         agree(
             "the index of producers and producers",
-            &self.numbers,
+            &self.numbers.iter().collect(),
             &numbers,
         )?;
         for (number, producer) in &self.producers {
@@ -131,7 +131,7 @@ impl RegistrationDb {
     /// Checks each topic, and the indexes of topics.
     fn check_topics(&self) -> Result<()> {
         let (mut releasing, mut given_up) = (BTreeSet::new(), BTreeSet::new());
-        for (name, topic) in &self.topics {
+        for (name, topic) in self.topics.iter() {
             topic.check(name)?;
             for (number, claim) in &topic.claims {
                 let attachment = present(&self.attachments, number, "attachment")?;
@@ -272,7 +272,7 @@ mod tests {
     #[test]
     fn every_broken_index_is_detected() {
         let breaks: [fn(&mut RegistrationDb); 12] = [
-            |db| db.numbers.clear(),
+            |db| db.numbers = Default::default(),
             |db| db.members.values_mut().for_each(|m| m.attachments.clear()),
             |db| db.members.clear(),
             |db| db.producers.get_mut(&0).unwrap().leaving = 1,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::error::{Error, Result};
 use crate::registry::db::row_log::RowLog;
 use crate::registry::db::topic::{Released, Topic, TopicClaim};
-use crate::registry::db::topics::find_or_create;
+use crate::registry::db::topics::{find_or_create, topic_mut};
 use crate::registry::db::{
     Note, Origin, Outcome, RegistrationDb, Source, found, present, present_mut,
 };
@@ -81,7 +81,7 @@ impl RegistrationDb {
                 self.remove_topic(&name, log)?;
             }
             Some(channel) if is_ephemeral(channel) && found.channels.claims(channel) == Some(0) => {
-                let topic = present_mut(&mut self.topics, &name, "topic")?;
+                let topic = topic_mut(&mut self.topics, &name)?;
                 topic.delete_channel(&name, channel, log);
             }
             _ => {}
@@ -131,7 +131,7 @@ impl RegistrationDb {
             return self.release_topic(number, &name, log);
         };
         if found.is_claimed_by(number, Some(channel)) {
-            let topic = present_mut(&mut self.topics, &name, "topic")?;
+            let topic = topic_mut(&mut self.topics, &name)?;
             topic.release_channel(&name, number, channel, log)?;
             self.forget_release(&name, number, channel, log)?;
         }
@@ -145,7 +145,7 @@ impl RegistrationDb {
         name: &Arc<str>,
         log: &mut RowLog,
     ) -> Result<()> {
-        let topic = present_mut(&mut self.topics, name, "topic")?;
+        let topic = topic_mut(&mut self.topics, name)?;
         let done = topic.release(name, number, log)?;
         let empty = topic.claims.is_empty();
         let attachment = present_mut(&mut self.attachments, &number, "attachment")?;
@@ -157,7 +157,7 @@ impl RegistrationDb {
             self.releasing.insert((name.clone(), number));
         }
         if !self.is_name_claimed(name, producer, None) {
-            let topic = present_mut(&mut self.topics, name, "topic")?;
+            let topic = topic_mut(&mut self.topics, name)?;
             topic.set_tombstone(name, producer, None, log);
         }
         self.forget_releases(name, producer, log)?;

@@ -31,7 +31,7 @@ impl RegistrationDb {
         for row in self.rows() {
             loader.row(&row.key(), &row.value()?)?;
         }
-        for (name, topic) in &self.topics {
+        for (name, topic) in self.topics.iter() {
             loader.topic(name.clone(), &encode("a topic", &topic.packed())?)?;
         }
         loader.finish()
@@ -42,7 +42,6 @@ impl RegistrationDb {
 #[derive(Default)]
 pub(crate) struct Loader {
     db: RegistrationDb,
-    topics: Vec<(Arc<str>, Topic)>,
     scratch: Vec<u8>,
     starts: Vec<(MemberId, u64, Start)>,
 }
@@ -95,7 +94,10 @@ impl Loader {
             hash,
         };
         self.db.state_hash = self.db.state_hash.wrapping_add(topic.hash);
-        self.topics.push((name, topic));
+        if self.db.topics.contains_key(&name) {
+            return Err(refuse("a topic is there twice".into()));
+        }
+        self.db.topics.insert(name, topic);
         Ok(())
     }
 
@@ -107,11 +109,6 @@ impl Loader {
             member.starts.insert(incarnation, start);
         }
         db.index_attachments()?;
-        let topics = self.topics.len();
-        db.topics = self.topics.into_iter().collect();
-        if db.topics.len() < topics {
-            return Err(refuse("a topic is there twice".into()));
-        }
         db.index_claims()?;
         Ok(db)
     }
@@ -203,7 +200,7 @@ impl RegistrationDb {
     /// Counts claims and channels, and indexes topics by attachment.
     fn index_claims(&mut self) -> Result<()> {
         let mut claimed: BTreeMap<AttachmentNumber, Vec<Arc<str>>> = BTreeMap::new();
-        for (name, topic) in &self.topics {
+        for (name, topic) in self.topics.iter() {
             self.channel_count += topic.channels.len();
             if !topic.released.is_empty() {
                 self.given_up.insert(name.clone());

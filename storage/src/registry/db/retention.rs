@@ -14,8 +14,8 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use super::RegistrationDb;
 use crate::error::Result;
-use crate::registry::db::present_mut;
 use crate::registry::db::row_log::RowLog;
+use crate::registry::db::topics::topic_mut;
 use crate::registry::history::{Action, Cause, HistoryEntry};
 use crate::registry::rows::{ClockRow, IdleRow, Pin, Row};
 use crate::registry::values::{Listed, UnixMillis};
@@ -271,7 +271,7 @@ impl RegistrationDb {
         match channel {
             None => self.remove_topic(&shared, log)?,
             Some(channel) => {
-                let topic = present_mut(&mut self.topics, &shared, "topic")?;
+                let topic = topic_mut(&mut self.topics, &shared)?;
                 topic.delete_channel(&shared, channel, log);
                 self.forget_channel(&shared, channel, log)?;
             }

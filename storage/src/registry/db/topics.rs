@@ -5,33 +5,38 @@
 //! already deletes the channel at all members, so the requests to the other members must succeed as
 //! well, even though a second request to the same nsqlookupd fails.
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
+use crate::hashed_map::HashedMap;
 use crate::registry::db::row_log::RowLog;
 use crate::registry::db::topic::Topic;
-use crate::registry::db::{Note, Origin, Outcome, RegistrationDb, Source, present, present_mut};
+use crate::registry::db::{
+    Note, Origin, Outcome, RegistrationDb, Source, found, present, present_mut,
+};
 use crate::registry::event::Refusal;
 use crate::registry::rows::{DeletedRow, ProducerNumber, Row};
 use crate::registry::values::{ProducerId, UnixMillis};
 
-/// The topic with this name and its shared name. Creates it if it is not listed. Searches once: with many
-/// topics, searching is most of the work of a REGISTER.
+/// The topic with this name and its shared name. Creates it if it is not listed.
 pub(super) fn find_or_create<'a>(
-    topics: &'a mut BTreeMap<Arc<str>, Topic>,
+    topics: &'a mut HashedMap<Arc<str>, Topic>,
     name: &str,
     log: &mut RowLog,
 ) -> (Arc<str>, &'a mut Topic) {
-    match topics.entry(name.into()) {
-        Entry::Occupied(known) => (known.key().clone(), known.into_mut()),
-        Entry::Vacant(unknown) => {
-            let name = unknown.key().clone();
-            let topic = Topic::create(&name, log);
-            (name, unknown.insert(topic))
-        }
-    }
+    let known = topics.get_key_value(name);
+    let name = known.map_or_else(|| name.into(), |(shared, _)| shared.clone());
+    let topic = topics.get_or_insert_with(name.clone(), || Topic::create(&name, log));
+    (name, topic)
+}
+
+/// A topic that is known to be listed.
+pub(super) fn topic_mut<'a>(
+    topics: &'a mut HashedMap<Arc<str>, Topic>,
+    name: &str,
+) -> Result<&'a mut Topic> {
+    found(topics.get_mut(name), name, "topic")
 }
 
 impl RegistrationDb {
@@ -107,7 +112,7 @@ impl RegistrationDb {
             });
         };
         let name = name.clone();
-        let topic = present_mut(&mut self.topics, &name, "topic")?;
+        let topic = topic_mut(&mut self.topics, &name)?;
         topic.delete_channel(&name, channel, log);
         self.forget_channel(&name, channel, log)?;
         source.note_own(log, || Note::Deleted {
@@ -160,7 +165,7 @@ impl RegistrationDb {
                 producers.insert(row.producer);
             }
         }
-        let topic = present_mut(&mut self.topics, &name, "topic")?;
+        let topic = topic_mut(&mut self.topics, &name)?;
         for number in producers {
             topic.set_tombstone(&name, number, Some(at), log);
         }

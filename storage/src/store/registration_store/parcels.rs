@@ -10,9 +10,11 @@
 //! removed, and what is current in it is written again. It is always the oldest one, so the removal of a topic can be
 //! forgotten together with its parcel: no earlier parcel names the topic.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{HashSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
+
+use foldhash::HashMap;
 
 use crate::error::{Error, Result};
 use crate::store::registration_store::sled_engine::{LARGEST_SMALL_VALUE, PairChange};
@@ -285,11 +287,7 @@ impl StoredTopics {
 
     /// Records that a parcel has the current value of a topic, which takes this many bytes there.
     fn put(&mut self, topic: &Arc<str>, parcel: u64, length: usize) {
-        let place = Place { parcel, length };
-        let replaced = match self.places.get_mut(&**topic) {
-            Some(known) => Some(std::mem::replace(known, place)),
-            None => self.places.insert(topic.clone(), place),
-        };
+        let replaced = self.places.insert(topic.clone(), Place { parcel, length });
         self.current += length;
         self.current -= replaced.map_or(0, |replaced| replaced.length);
     }

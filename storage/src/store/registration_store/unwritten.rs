@@ -1,7 +1,9 @@
 //! Collects the changes to the registry since it was last written. PURE.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
+
+use foldhash::HashSet;
 
 use crate::registry::db::{Change, RegistrationDb};
 use crate::registry::rows::RowChange;
