@@ -46,7 +46,7 @@ func follow(member, topic, last string) (string, error) {
 	if stream.StatusCode != http.StatusOK {
 		return last, fmt.Errorf("%s", stream.Status) // 503: this member has no quorum.
 	}
-	lines := bufio.NewReader(stream.Body)
+	lines, id := bufio.NewReader(stream.Body), last
 	for {
 		line, err := lines.ReadString('\n')
 		if err != nil {
@@ -56,7 +56,7 @@ func follow(member, topic, last string) (string, error) {
 		field, value, _ := strings.Cut(strings.TrimSuffix(line, "\n"), ": ")
 		switch field {
 		case "id":
-			last = value
+			id = value
 		case "data":
 			var found answer
 			if err := json.Unmarshal([]byte(value), &found); err != nil {
@@ -68,6 +68,7 @@ func follow(member, topic, last string) (string, error) {
 			}
 			sort.Strings(nsqds)
 			fmt.Println(strings.Join(nsqds, " "))
+			last = id // Only now: the stream can break within an event.
 		}
 	}
 }

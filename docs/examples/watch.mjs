@@ -4,14 +4,16 @@
 
 const [topic, ...members] = process.argv.slice(2);
 let last = ""; // The index of the answer that is known. It is the same at every member.
+let id = "";
 
 function received(line) {
   const [field, value] = [line.slice(0, line.indexOf(": ")), line.slice(line.indexOf(": ") + 2)];
-  if (field === "id") last = value;
+  if (field === "id") id = value;
   if (field !== "data") return;
   const { producers = [] } = JSON.parse(value);
   const nsqds = producers.map((one) => `${one.broadcast_address}:${one.tcp_port}`);
   console.log(nsqds.sort().join(" "));
+  last = id; // Only now: the stream can break within an event.
 }
 
 async function follow(member) {

@@ -2,6 +2,7 @@
 
 python3 watch.py TOPIC MEMBER:HTTP_PORT..."""
 
+import http.client
 import itertools
 import json
 import sys
@@ -21,11 +22,12 @@ for member in itertools.cycle(members):
             for line in stream:
                 field, _, value = line.decode().rstrip("\n").partition(": ")
                 if field == "id":
-                    last = value
+                    index = value
                 elif field == "data":
                     producers = json.loads(value).get("producers", [])
                     nsqds = sorted(f"{one['broadcast_address']}:{one['tcp_port']}" for one in producers)
                     print(*nsqds, flush=True)
-    except OSError as error:  # Also an answer like 503: this member has no quorum.
+                    last = index  # Only now: the stream can break within an event.
+    except (OSError, ValueError, http.client.HTTPException) as error:  # Also 503: this member has no quorum.
         print(f"{member}: {error}", file=sys.stderr)
     time.sleep(1)
