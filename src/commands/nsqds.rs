@@ -14,6 +14,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use clap::{Parser, Subcommand};
+use serde::Serialize;
 use serde_json::json;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -22,7 +23,7 @@ use crate::api::{self, RegisteredNsqd};
 use crate::commands::endpoints::{ClusterClient, Target, parse};
 use crate::commands::http_client::each;
 use crate::commands::nsqd_client::{STEP, info, is_unusable, lookupds, resolve, set_lookupds};
-use crate::commands::output::{Output, align, note, print, printable};
+use crate::commands::output::{Output, align, counted, note, print, printable};
 use crate::config::{join_host_port, split_host_port};
 use crate::error::{Failed, FailureKind};
 use plan::{Change, Entry, Members, Nsqd, Wish, plan};
@@ -125,101 +126,114 @@ struct Met {
     known: Nsqd,
 }
 
+/// An nsqd that cannot be changed.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Serialize)]
+struct Skipped {
+    nsqd: String,
+    reason: String,
+}
+
 async fn run_update(client: &ClusterClient, output: Output, update: Update) -> Result<(), Failed> {
     let members = members(client, update.replace || update.members.is_some()).await?;
-    let registered: api::Nsqds = parse(&client.get("/nsqds").await?)?;
-    let is_wanted =
-        |nsqd: &RegisteredNsqd| update.nsqds.is_empty() || update.nsqds.contains(&name(nsqd));
-    let wanted: Vec<RegisteredNsqd> = registered.nsqds.into_iter().filter(is_wanted).collect();
-    if let Some(unknown) = update
-        .nsqds
-        .iter()
-        .find(|given| !wanted.iter().any(|nsqd| name(nsqd) == **given))
-    {
-        let reason = format!("no nsqd {unknown} is registered; see raftlookupd nsqds");
-        return Err(Failed::new(FailureKind::NotFound, reason));
-    }
-    let (mut met, mut skipped) = (Vec::new(), Vec::new());
-    let places = places(&members).await;
-    let meeting = |nsqd: RegisteredNsqd| {
-        let places = places.clone();
-        async move { Ok::<_, Failed>((name(&nsqd), meet(nsqd, &places).await)) }
-    };
-    each(wanted, meeting, |(name, outcome)| {
-        match outcome {
-            Ok(one) => met.push(one),
-            Err(reason) => skipped.push((name, reason)),
-        }
-        Ok(())
-    })
-    .await?;
-    met.sort_by(|one, other| one.name.cmp(&other.name));
-    skipped.sort();
+    let (wanted, others) = select(parse(&client.get("/nsqds").await?)?, &update.nsqds)?;
+    let (met, skipped) = meet_all(wanted, &members).await?;
     let wish = Wish {
         each: update.members.map(usize::from),
         replace: update.replace,
     };
     let known: Vec<Nsqd> = met.iter().map(|one| one.known.clone()).collect();
-    let changes = plan(&members, &known, wish);
-    let changes: Vec<(&Met, Change)> = met.iter().zip(changes).collect();
-    let changes: Vec<(&Met, Change)> = changes
-        .into_iter()
-        .filter(|(_, change)| !change.is_empty())
+    let busy: Vec<String> = others.into_iter().flat_map(|nsqd| nsqd.members).collect();
+    let mut changes: Vec<_> = met
+        .iter()
+        .zip(plan(&members, &known, &busy, wish))
         .collect();
+    changes.retain(|(_, change)| !change.is_empty());
+
     let shown = changes.iter().map(|(nsqd, change)| {
         json!({ "nsqd": nsqd.name, "added": change.added, "dropped": change.dropped })
     });
-    let unreachable = skipped
-        .iter()
-        .map(|(name, reason)| json!({ "nsqd": name, "reason": reason }));
-    let answer = json!({
-        "changes": shown.collect::<Vec<_>>(),
-        "skipped": unreachable.collect::<Vec<_>>(),
-    });
+    let answer = json!({ "changes": shown.collect::<Vec<_>>(), "skipped": skipped });
     let lines = changes
         .iter()
         .map(|(nsqd, change)| line(&nsqd.name, change, &members));
     print(output, &answer, &lines.collect::<String>());
-    for (name, reason) in &skipped {
-        note(&format!("{name} is left out: {reason}"));
-    }
-    let mut all_connected = true;
-    for nsqd in &met {
-        let listed = nsqd
-            .known
-            .list
-            .iter()
-            .filter_map(|entry| entry.member.as_ref());
-        for member in listed.filter(|name| !nsqd.known.connected.contains(*name)) {
-            all_connected = false;
-            note(&format!(
-                "{} has {member} in its list, but is not connected to it",
-                nsqd.name
-            ));
-        }
-    }
-    if update.yes {
-        for (nsqd, change) in &changes {
-            apply(client, nsqd, change, &members).await?;
-            note(&format!("{} is changed", nsqd.name));
-        }
+    let problems = problems(&met, &skipped);
+    problems
+        .iter()
+        .for_each(|problem| note(&printable(problem)));
+
+    for (nsqd, change) in changes.iter().filter(|_| update.yes) {
+        apply(client, nsqd, change, &members).await?;
+        note(&format!("{} is changed", printable(&nsqd.name)));
     }
     match (changes.is_empty(), update.yes) {
-        (true, _) if skipped.is_empty() && all_connected => note("every nsqd has its members"),
+        (true, _) if problems.is_empty() => note("every listed nsqd has its members"),
         (true, _) => {}
         (false, true) => note(
             "a restart of nsqd forgets this: change --lookupd-tcp-address in its configuration as well",
         ),
         (false, false) => note("nothing was changed: --yes does it"),
     }
-    match skipped.len() {
-        0 => Ok(()),
-        _ if !update.yes => Ok(()),
-        count => {
-            let reason = format!("{count} nsqds were left out");
-            Err(Failed::new(FailureKind::Failed, reason))
+    if update.yes && !skipped.is_empty() {
+        let reason = format!("{} left out", counted(skipped.len(), "nsqd"));
+        return Err(Failed::new(FailureKind::Failed, reason));
+    }
+    Ok(())
+}
+
+/// The nsqds with these names, or all if there are no names; and the others.
+fn select(
+    all: api::Nsqds,
+    names: &[String],
+) -> Result<(Vec<RegisteredNsqd>, Vec<RegisteredNsqd>), Failed> {
+    let is_known = |given: &String| all.nsqds.iter().any(|nsqd| name(nsqd) == *given);
+    if let Some(unknown) = names.iter().find(|given| !is_known(given)) {
+        let reason = format!("no nsqd {unknown} is registered; see raftlookupd nsqds");
+        return Err(Failed::new(FailureKind::NotFound, reason));
+    }
+    let is_wanted = |nsqd: &RegisteredNsqd| names.is_empty() || names.contains(&name(nsqd));
+    Ok(all.nsqds.into_iter().partition(is_wanted))
+}
+
+/// Meets the nsqds, several at a time. Both lists are in order of their names.
+async fn meet_all(
+    nsqds: Vec<RegisteredNsqd>,
+    members: &Members,
+) -> Result<(Vec<Met>, Vec<Skipped>), Failed> {
+    let (mut met, mut skipped) = (Vec::new(), Vec::new());
+    let places = places(members).await;
+    let meeting = |nsqd: RegisteredNsqd| {
+        let places = places.clone();
+        async move { Ok::<_, Failed>((name(&nsqd), meet(nsqd, &places).await)) }
+    };
+    each(nsqds, meeting, |(nsqd, outcome)| {
+        match outcome {
+            Ok(one) => met.push(one),
+            Err(reason) => skipped.push(Skipped { nsqd, reason }),
+        }
+        Ok(())
+    })
+    .await?;
+    met.sort_by(|one, other| one.name.cmp(&other.name));
+    skipped.sort();
+    Ok((met, skipped))
+}
+
+/// What another list cannot mend.
+fn problems(met: &[Met], skipped: &[Skipped]) -> Vec<String> {
+    let mut problems = Vec::new();
+    for Skipped { nsqd, reason } in skipped {
+        problems.push(format!("{nsqd} is left out: {reason}"));
+    }
+    for Met { name, known, .. } in met {
+        let listed = known.list.iter().filter_map(|entry| entry.member.as_ref());
+        for member in listed.filter(|member| !known.connected.contains(*member)) {
+            problems.push(format!(
+                "{name} has {member} in its list, but is not connected to it"
+            ));
         }
     }
+    problems
 }
 
 /// `nsqd1:4150: + d (host4:4160) - host1:4160`.

@@ -50,28 +50,44 @@ impl Change {
     }
 }
 
-/// Plans the change of each nsqd, in the same order.
-pub(super) fn plan(members: &Members, nsqds: &[Nsqd], wish: Wish) -> Vec<Change> {
-    let each = wish
-        .each
-        .map_or(members.len(), |each| each.min(members.len()));
-    // The most nsqds that a member should have.
-    let share = (nsqds.len() * each).div_ceil(members.len().max(1));
-    let mut taken: BTreeMap<&str, usize> = BTreeMap::new();
-    let mut changes = Vec::new();
+/// Plans the change of each nsqd, in the same order. `busy` names a member for each connection of other nsqds.
+pub(super) fn plan(members: &Members, nsqds: &[Nsqd], busy: &[String], wish: Wish) -> Vec<Change> {
+    let count = |name| busy.iter().filter(|other| *other == name).count();
+    let mut load: Load<'_> = members.keys().map(|name| (&**name, count(name))).collect();
+    let mut chosen = Vec::new();
     for nsqd in nsqds {
-        let mut candidates: Vec<&str> = members.keys().map(String::as_str).collect();
-        candidates.sort_by_key(|name| {
-            let taken = taken.get(name).copied().unwrap_or_default();
-            (taken >= share, !nsqd.connected.contains(*name), taken)
-        });
-        let chosen: BTreeSet<&str> = candidates.into_iter().take(each).collect();
-        for name in &chosen {
-            *taken.entry(name).or_default() += 1;
+        let mut candidates: Vec<&str> = load.keys().copied().collect();
+        candidates.sort_by_key(|name| (!nsqd.connected.contains(*name), load.get(name)));
+        candidates.truncate(wish.each.unwrap_or(members.len()));
+        for name in &candidates {
+            *load.entry(name).or_default() += 1;
         }
-        changes.push(change(&chosen, nsqd, wish));
+        chosen.push(BTreeSet::from_iter(candidates));
     }
+    // Each move brings two members closer, so this ends.
+    while chosen
+        .iter_mut()
+        .any(|chosen| relieve(chosen, &mut load).is_some())
+    {}
+    let changes = chosen.iter().zip(nsqds);
     changes
+        .map(|(chosen, nsqd)| change(chosen, nsqd, wish))
+        .collect()
+}
+
+/// The number of nsqds of each member.
+type Load<'a> = BTreeMap<&'a str, usize>;
+
+/// Replaces the busiest member of an nsqd with the least busy other one; `None` if that would be no more even.
+fn relieve<'a>(chosen: &mut BTreeSet<&'a str>, load: &mut Load<'a>) -> Option<()> {
+    let members = || load.iter().map(|(name, nsqds)| (*nsqds, *name));
+    let (most, from) = members().filter(|(_, name)| chosen.contains(name)).max()?;
+    let (least, to) = members().filter(|(_, name)| !chosen.contains(name)).min()?;
+    (most > least + 1).then(|| {
+        chosen.remove(from);
+        chosen.insert(to);
+        load.extend([(from, most - 1), (to, least + 1)]);
+    })
 }
 
 fn change(chosen: &BTreeSet<&str>, nsqd: &Nsqd, wish: Wish) -> Change {
@@ -149,11 +165,11 @@ mod tests {
             replace,
         };
         assert_eq!(
-            shown(&plan(&all, &nsqds, replace(false))),
+            shown(&plan(&all, &nsqds, &[], replace(false))),
             ["+b +c", "", ""]
         );
         assert_eq!(
-            shown(&plan(&all, &nsqds, replace(true))),
+            shown(&plan(&all, &nsqds, &[], replace(true))),
             ["+b +c -X:4160", "", ""]
         );
     }
@@ -168,7 +184,10 @@ mod tests {
             each: None,
             replace: true,
         };
-        assert_eq!(shown(&plan(&members(&["a", "b"]), &[foreign], wish)), [""]);
+        assert_eq!(
+            shown(&plan(&members(&["a", "b"]), &[foreign], &[], wish)),
+            [""]
+        );
     }
 
     #[test]
@@ -176,7 +195,7 @@ mod tests {
         let mut cut = nsqd(&["a", "b"]);
         cut.connected.remove("b");
         assert_eq!(
-            shown(&plan(&members(&["a", "b"]), &[cut], Wish::default())),
+            shown(&plan(&members(&["a", "b"]), &[cut], &[], Wish::default())),
             [""]
         );
     }
@@ -189,7 +208,7 @@ mod tests {
             each: Some(2),
             replace: false,
         };
-        let changes = plan(&all, &nsqds, wish);
+        let changes = plan(&all, &nsqds, &[], wish);
         let mut has: BTreeMap<String, usize> = BTreeMap::new();
         for (change, nsqd) in changes.iter().zip(&nsqds) {
             let kept = nsqd.connected.iter();
@@ -201,14 +220,35 @@ mod tests {
             }
         }
         assert_eq!(has.values().copied().collect::<Vec<_>>(), [4; 5]);
-        let settled = plan(&members(&["a", "b", "c"]), &[nsqd(&["b", "c"])], wish);
+        let settled = plan(&members(&["a", "b", "c"]), &[nsqd(&["b", "c"])], &[], wish);
         assert_eq!(shown(&settled), [""]);
+    }
+
+    #[test]
+    fn a_new_member_gets_its_share_also_of_nsqds_that_are_named_one_by_one() {
+        let (all, old) = (members(&["a", "b", "c"]), nsqd(&["a", "b"]));
+        let wish = Wish {
+            each: Some(2),
+            replace: false,
+        };
+        let changes = plan(&all, &vec![old.clone(); 9], &[], wish);
+        for name in all.keys() {
+            let nsqds = changes.iter().filter(|change| change.kept.contains(name));
+            assert_eq!(nsqds.count(), 6, "{name}");
+        }
+        let busy = ["a".into(), "b".into()];
+        assert_eq!(shown(&plan(&all, &[old], &busy, wish)), ["+c -b:4160"]);
     }
 
     #[test]
     fn without_members_nothing_changes() {
         assert_eq!(
-            shown(&plan(&Members::new(), &[nsqd(&["a"])], Wish::default())),
+            shown(&plan(
+                &Members::new(),
+                &[nsqd(&["a"])],
+                &[],
+                Wish::default()
+            )),
             [""]
         );
     }
