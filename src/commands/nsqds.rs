@@ -31,6 +31,9 @@ use plan::{Change, Entry, Members, Nsqd, Wish, plan};
 /// How long an nsqd may take to register at a new member. It connects at once, but asks its other lookupds first.
 const REGISTRATION: Duration = Duration::from_secs(30);
 
+/// How long the members may take to learn the address of one that has just joined.
+const INTRODUCTION: Duration = Duration::from_secs(10);
+
 /// Interval between two looks at its registrations.
 const LOOK: Duration = Duration::from_millis(250);
 
@@ -249,19 +252,25 @@ fn line(nsqd: &str, change: &Change, members: &Members) -> String {
 
 /// The members that nsqds can connect to. Before addresses are dropped, all must be known.
 async fn members(client: &ClusterClient, all: bool) -> Result<Members, Failed> {
-    let answer: api::Members = parse(&client.get("/cluster/members").await?)?;
+    let begun = Instant::now();
+    let answer = loop {
+        let mut answer: api::Members = parse(&client.get("/cluster/members").await?)?;
+        answer.members.retain(|member| member.role != "announced");
+        let is_known = |member: &api::Member| member.is_heard() && member.tcp_address.is_some();
+        if answer.members.iter().all(is_known) || begun.elapsed() > INTRODUCTION {
+            break answer;
+        }
+        tokio::time::sleep(LOOK).await;
+    };
     let mut known = Members::new();
     for member in answer.members {
-        if member.role == "announced" {
-            continue;
-        }
         let reason = match (member.is_heard(), member.tcp_address) {
             (true, Some(address)) => {
                 known.insert(member.name, address);
                 continue;
             }
             (false, _) => "does not answer",
-            (true, None) => "has not told yet where nsqds reach it",
+            (true, None) => "has not reported where nsqds reach it",
         };
         let name = member.name;
         if all {
@@ -304,7 +313,9 @@ async fn meet(nsqd: RegisteredNsqd, places: &BTreeMap<SocketAddr, String>) -> Re
         && i64::from(found.tcp_port) == producer.tcp_port
         && found.version == producer.version;
     if !is_same {
-        return Err("another nsqd answers there".into());
+        return Err(
+            "another nsqd answers there, or it announces a TCP port that is not its own".into(),
+        );
     }
     let mut list = Vec::new();
     for address in lookupds(http).await? {

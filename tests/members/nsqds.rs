@@ -29,10 +29,6 @@ fn running_nsqds_get_the_members_that_they_lack() {
         let listed = shown(&[]);
         listed.contains(&name) && listed.trim_end().ends_with("  a")
     });
-    wait_until("the members know where nsqds reach each other", || {
-        let members = raftlookupd(&ports, &["cluster", "members", "--output=json"]);
-        !members.expect(0).out.contains("\"tcp_address\": null")
-    });
     let before = lookupds(&nsqd);
     let planned = shown(&["update", "--replace"]);
     assert!(
