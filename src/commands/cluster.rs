@@ -12,9 +12,9 @@ use clap::{Parser, Subcommand};
 use raftlookupd_raft::health::SILENT;
 use serde_json::{Value, json};
 
-use crate::api::{Member, Members, Nsqds};
+use crate::api::{Member, Members, Nsqds, RegisteredNsqd};
 use crate::commands::endpoints::{ClusterClient, Target, parse};
-use crate::commands::output::{Output, note, print};
+use crate::commands::output::{Output, note, print, printable};
 use crate::config::{check_host_port, parse_name};
 use crate::durations::parse_long_duration;
 use crate::error::{Failed, FailureKind};
@@ -411,11 +411,30 @@ async fn remove(
 
 /// Says how nsqds learn of a change, if there are any. Each has its own list of members.
 async fn point_to_nsqds(client: &ClusterClient, command: &str) {
-    let answer = client.get("/nsqds").await;
-    let known = answer.and_then(|answer| parse::<Nsqds>(&answer));
-    if known.is_ok_and(|known| !known.nsqds.is_empty()) {
+    if !nsqds(client).await.is_empty() {
         note(&format!(
             "nsqds learn the new addresses from raftlookupd nsqds {command}"
+        ));
+    }
+}
+
+/// The listed nsqds, for advice; none if the cluster does not say.
+async fn nsqds(client: &ClusterClient) -> Vec<RegisteredNsqd> {
+    let answer = client.get("/nsqds").await;
+    let known = answer.and_then(|answer| parse::<Nsqds>(&answer));
+    known.map_or(Vec::new(), |known| known.nsqds)
+}
+
+/// Names the nsqds that had only this member. The cluster no longer knows them, so nothing else can.
+fn report_stranded(before: &[RegisteredNsqd], member: &str) {
+    for nsqd in before.iter().filter(|nsqd| nsqd.members == [member]) {
+        let (host, port) = (
+            printable(&nsqd.producer.broadcast_address),
+            nsqd.producer.tcp_port,
+        );
+        note(&format!(
+            "the nsqd {host}:{port} was connected only to {member}, and is no longer listed: give it another \
+             --lookupd-tcp-address"
         ));
     }
 }
@@ -425,14 +444,17 @@ async fn take_out(client: &ClusterClient, member: &str, force: bool) -> Result<V
     let there = Members::parse(&before)?.find(member).cloned();
     let force = if force { "true" } else { "false" };
     let arguments = [("name", member), ("force", force)];
-    match (client.post("/cluster/remove", &arguments).await, there) {
+    let connected = nsqds(client).await;
+    let done = match (client.post("/cluster/remove", &arguments).await, there) {
         // The endpoint itself was removed, and exited before it responded; another endpoint
         // confirms the removal.
         (Err(failed), Some(there)) if failed.kind == FailureKind::NotFound => {
             Ok(json!({ "id": there.id, "name": there.name }))
         }
         (done, _) => done,
-    }
+    }?;
+    report_stranded(&connected, done["name"].as_str().unwrap_or_default());
+    Ok(done)
 }
 
 /// Returns the node id in the response to a change.

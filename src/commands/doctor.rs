@@ -69,6 +69,12 @@ pub async fn run(doctor: Doctor) -> std::result::Result<(), Failed> {
         false => found.iter().map(Finding::lines).collect(),
     };
     print(doctor.target.output, &answer, &text);
+    let unused = seen.unused_members().join(", ");
+    if !unused.is_empty() {
+        note(&format!(
+            "none of these nsqds is connected to {unused}: see raftlookupd nsqds update"
+        ));
+    }
     if found.is_empty() {
         return Ok(());
     }

@@ -14,8 +14,9 @@ use crate::stories::play;
 use crate::{page, pages, read, root};
 
 /// Flags of other programs, and of the benchmark.
-const FOREIGN: [&str; 11] = [
+const FOREIGN: [&str; 12] = [
     "--admin-user",
+    "--broadcast-tcp-port",
     "--consumer-opt",
     "--folder",
     "--list",

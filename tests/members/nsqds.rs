@@ -55,3 +55,19 @@ fn running_nsqds_get_the_members_that_they_lack() {
     assert_eq!(lookupds(&nsqd).len(), 2);
     raftlookupd(&ports, &["nsqds", "update", "nsqd9:4150"]).expect(5);
 }
+
+#[test]
+fn a_removal_names_the_nsqds_that_lose_their_only_member() {
+    let cluster = Cluster::start(3, &[]);
+    let mut sessions =
+        [(2, "h1"), (2, "h2"), (0, "h2")].map(|(at, host)| cluster.members[at].nsqd(host));
+    sessions
+        .iter_mut()
+        .for_each(|nsqd| nsqd.registered("orders", "billing"));
+    let port = [cluster.members[0].http];
+    let said = raftlookupd(&port, &["cluster", "remove", "c", "--force"])
+        .expect(0)
+        .err;
+    assert!(said.contains("h1:4150 was connected only to c"), "{said}");
+    assert!(!said.contains("h2:4150"), "{said}");
+}

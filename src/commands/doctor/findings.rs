@@ -42,6 +42,16 @@ pub(super) struct Seen {
     pub(super) nsqds: Vec<Nsqd>,
 }
 
+impl Seen {
+    /// The members without nsqds, if others have some. This is not a finding: two members are enough for an nsqd.
+    pub(super) fn unused_members(&self) -> Vec<&str> {
+        let used: BTreeSet<&String> = self.nsqds.iter().flat_map(|nsqd| &nsqd.members).collect();
+        let members = self.members.iter().flat_map(|member| &member.said);
+        let unused = members.filter(|said| !used.is_empty() && !used.contains(&said.name));
+        unused.map(|said| &*said.name).collect()
+    }
+}
+
 /// An endpoint.
 #[derive(Debug)]
 pub(super) struct Member {
@@ -481,7 +491,9 @@ mod tests {
     #[test]
     fn registrations_of_nsqds() {
         let one = found(|seen| {
+            assert!(seen.unused_members().is_empty());
             seen.nsqds[0].members.remove("b");
+            assert_eq!(seen.unused_members(), ["b"]);
         });
         assert_eq!(one, ["one-member"]);
         let shared = found(|seen| {
