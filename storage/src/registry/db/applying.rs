@@ -324,13 +324,10 @@ impl RegistrationDb {
             Event::SetActive { active: true, .. } => Action::Active,
             Event::SetActive { active: false, .. } => Action::Inactive,
             Event::Tombstone { .. } => Action::Tombstoned,
-            Event::Pin { pinned: true, .. } | Event::Declare { declared: true, .. } => {
-                Action::Pinned
-            }
-            Event::Pin { pinned: false, .. }
-            | Event::Declare {
-                declared: false, ..
-            } => Action::Unpinned,
+            Event::Pin { pinned: true, .. } => Action::Pinned,
+            Event::Pin { pinned: false, .. } => Action::Unpinned,
+            // One file can have thousands of names, which would displace all deletions.
+            Event::Declare { .. } => return None,
             Event::Away { .. } => Action::Away,
             Event::RemoveMember { .. } => Action::Removed,
             Event::Administered { .. } => Action::Administered,

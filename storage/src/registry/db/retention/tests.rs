@@ -195,6 +195,19 @@ fn a_name_is_removed_when_it_was_idle_for_long_enough() {
 }
 
 #[test]
+fn declarations_do_not_displace_deletions_from_the_history() {
+    let mut story = Story::new();
+    story.event(create(listed("mails", None)));
+    story.event(Event::DeleteTopic {
+        topic: "mails".into(),
+    });
+    for number in 0..3_100 {
+        story.event(declare("shop", listed("orders", None), number % 2 == 0));
+    }
+    assert!(story.db.deletion("mails").is_some());
+}
+
+#[test]
 fn time_without_a_leader_does_not_count() {
     let mut story = Story::new();
     story.event(create(listed("orders", None)));
