@@ -117,7 +117,14 @@ pub async fn run(apply: Apply) -> Result<(), Failed> {
     let patience = apply.wait.unwrap_or_default();
     // A stale answer could claim that nothing is left to do.
     let arguments = [("set", &*set), ("consistency", "linearizable")];
-    let pinned = persist(patience, || client.read("/pinned", &arguments)).await?;
+    let read = || client.read("/pinned", &arguments);
+    let pinned = match read().await {
+        Err(failed) if failed.kind.may_pass() && !patience.is_zero() => {
+            note(&format!("waiting for the cluster: {}", failed.reason));
+            persist(patience, read).await?
+        }
+        pinned => pinned?,
+    };
     let pinned: PinnedNames = parse(&pinned)?;
     let mut difference = compare(&names, pinned.pinned);
     let kept = match apply.prune {
