@@ -200,7 +200,7 @@ fn responses() {
     let progress = Progress { id: 2, lag: Some(3), heard: Some(Duration::from_millis(5)) };
     let alarm = RaisedAlarm { member: "a".into(), kind: "no_space".into(), summary: "s".into() };
     let setting = CommonSetting { flag: "--f".into(), value: "v".into() };
-    let report = MemberReport { alarms: vec![], settings: vec![setting], returned_by: None, tcp_address: "h:1".into() };
+    let report = MemberReport { alarms: vec![], settings: vec![setting], returned_by: None, tcp_address: "h:1".into(), state: Some(StatePoint { index: 9, state_hash: 6 }), progress: None };
     let log = LogReport { term: 2, last: Some(log_id()), voters: vec![(1, "h1:4162".into())] };
     check_all::<Response>(&[
         line(Response::Declined(Declined::Loading), b"\x02\x00\x00"),
@@ -221,7 +221,7 @@ fn responses() {
         line(Response::Disk(DiskState { has_space: true, hangs: false }), b"\x02\x0f\x01\x00"),
         line(Response::State(StatePoint { index: 9, state_hash: 6 }), b"\x02\x10\t\x06"),
         line(Response::Alarms(vec![alarm]), b"\x02\x11\x01\x01a\x08no_space\x01s"),
-        line(Response::Report(report), b"\x02\x12\x00\x01\x03--f\x01v\x00\x03h:1"),
+        line(Response::Report(report), b"\x02\x12\x00\x01\x03--f\x01v\x00\x03h:1\x01\t\x06\x00"),
         line(Response::TimedChange(Changed { id: 2, name: "b".into() }), b"\x02\x13\x02\x01b"),
         line(Response::Log(log), b"\x02\x14\x02\x01\x02\x01\t\x01\x01\x07h1:4162"),
         line(Response::PreVote(PreVoteAnswer { agrees: true, vote }), b"\x02\x15\x01\x02\x01\x00"),

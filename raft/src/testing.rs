@@ -215,7 +215,6 @@ pub(crate) fn speakers() -> Arc<Speakers> {
 /// A cluster in which all members run this version.
 pub(crate) fn levels() -> Levels {
     Levels {
-        cluster: 7,
         view: FakeMetrics::new(&[&[1]], Some(1)).view(),
         speakers: speakers(),
         used: Arc::new(|| FIRST),

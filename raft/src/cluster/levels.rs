@@ -1,14 +1,12 @@
 //! Tracks the software versions of the members, and checks whether all of them can read an event.
 //!
-//! Members exchange versions in the handshake. Two followers may otherwise never talk to each
-//! other, so each member regularly sends a greeting to all others.
+//! Members exchange versions in the handshake. Two followers make one, too, since they ask each other for reports.
 //!
 //! A level that the registry uses stays: members below it could not read the registry. So a member that is down, and was
 //! not met since the leader started, does not take it back.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::feature_level::{self, LEVEL, Level, UNKNOWN};
@@ -16,19 +14,11 @@ use raftlookupd_storage::registry::values::MemberId;
 
 use crate::cluster::view::View;
 use crate::error::{Error, Result};
-use crate::peer::identity::handshake::Place;
 use crate::peer::speakers::{Software, Speakers};
-
-/// Interval between greetings.
-const INTERVAL: Duration = Duration::from_secs(10);
-
-/// The same while the version of a member is unknown, as after a start.
-const SOON: Duration = Duration::from_millis(500);
 
 /// The software versions of the cluster, as far as this member knows them.
 #[derive(Clone)]
 pub(crate) struct Levels {
-    pub(crate) cluster: u128,
     pub(crate) view: View,
     pub(crate) speakers: Arc<Speakers>,
     /// The level that the registry already uses.
@@ -70,40 +60,10 @@ impl Levels {
         nodes.map(|(id, node)| (node.name, level(id))).collect()
     }
 
-    /// Greets the other members regularly, for as long as this member runs.
-    pub(crate) async fn greet_members(self) {
-        loop {
-            for (id, node) in self.view.nodes() {
-                if id == self.view.me() || node.is_announced() {
-                    continue;
-                }
-                let place = Place {
-                    cluster: self.cluster,
-                    id,
-                };
-                let addresses = self
-                    .speakers
-                    .addresses_of(id, &node.name, Some(&node.address));
-                for address in addresses {
-                    let known = self.speakers.known(id);
-                    let greeted = self.speakers.greet(&address, known).await;
-                    let Ok(party) = greeted.map(|greeted| greeted.party) else {
-                        continue;
-                    };
-                    if party.place == Some(place) && party.instance == node.instance {
-                        self.speakers.note_software(id, &party);
-                        break;
-                    }
-                }
-            }
-            let software = self.software();
-            let joined = self
-                .view
-                .nodes()
-                .into_iter()
-                .filter(|(_, node)| !node.is_announced());
-            let all_known = joined.into_iter().all(|(id, _)| software.contains_key(&id));
-            tokio::time::sleep(if all_known { INTERVAL } else { SOON }).await;
-        }
+    /// Whether the version of every member that has joined is known.
+    pub(crate) fn are_known(&self) -> bool {
+        let software = self.software();
+        let mut nodes = self.view.nodes().into_iter();
+        nodes.all(|(id, node)| node.is_announced() || software.contains_key(&id))
     }
 }

@@ -253,7 +253,6 @@ impl Opened {
         // Writes.
         let its_state = state.clone();
         let levels = Levels {
-            cluster: own.cluster,
             view: view.clone(),
             speakers: self.speakers.clone(),
             used: Arc::new(move || its_state.read(RegistrationDb::used_level)),

@@ -213,23 +213,9 @@ impl PeerService {
             }
             Request::Progress(_) => Response::Progress(running.membership.progress()?),
             Request::Disk(_) => Response::Disk(running.space.state()),
-            Request::State(_) => {
-                let applied = running.state.point();
-                Response::State(StatePoint {
-                    index: applied.log_id.map_or(0, |id| id.index),
-                    state_hash: applied.state_hash,
-                })
-            }
+            Request::State(_) => Response::State(running.state_point()),
             Request::Alarms(_) => Response::Alarms(running.alarms.for_peers()),
-            Request::Report(_) => Response::Report(MemberReport {
-                alarms: running.alarms.for_peers(),
-                settings: running.alarms.settings.own.clone(),
-                returned_by: running.alarms.own_returned_by(running.view.me()),
-                tcp_address: running
-                    .alarms
-                    .tcp_address(running.view.me())
-                    .unwrap_or_default(),
-            }),
+            Request::Report(_) => Response::Report(running.report()),
             Request::Removed(_) => {
                 running.leader_contact.record_removal();
                 Response::Removed(())
@@ -376,6 +362,25 @@ impl Service for PeerService {
 }
 
 impl Node {
+    fn report(&self) -> MemberReport {
+        MemberReport {
+            alarms: self.alarms.for_peers(),
+            settings: self.alarms.settings.own.clone(),
+            returned_by: self.alarms.own_returned_by(self.view.me()),
+            tcp_address: self.config.tcp_address.clone(),
+            state: Some(self.state_point()),
+            progress: self.membership.progress().ok(),
+        }
+    }
+
+    fn state_point(&self) -> StatePoint {
+        let applied = self.state.point();
+        StatePoint {
+            index: applied.log_id.map_or(0, |id| id.index),
+            state_hash: applied.state_hash,
+        }
+    }
+
     /// Declines a request that would need disk space if there is none.
     fn check_space(&self) -> Reply<()> {
         match self.space.level() {

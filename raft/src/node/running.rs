@@ -25,7 +25,7 @@ use crate::read::catching_up::CatchingUp;
 use crate::watch::cleanup::{Expiry, Timekeeping, approach_wall_clock, sweep};
 use crate::watch::elections::WriteWatch;
 use crate::watch::liveness::Liveness;
-use crate::watch::reports::{AlarmCollection, StateCheck};
+use crate::watch::reports::ReportCollection;
 use crate::watch::transitions::log_transitions;
 
 /// Deadline for a new Raft to publish the membership that it has loaded.
@@ -166,15 +166,8 @@ impl Node {
         tasks.spawn(watch_standing(me, failure.clone()));
         tasks.spawn(keep_speakers(speakers));
         tasks.spawn(self.departures.clone().keep());
-        tasks.spawn(self.levels.clone().greet_members());
-        let check = StateCheck {
-            levels: self.levels.clone(),
-            peers: self.peers.clone(),
+        let collection = ReportCollection {
             state: self.state.clone(),
-            report: self.alarms.compared.clone(),
-        };
-        tasks.spawn(check.run());
-        let collection = AlarmCollection {
             levels: self.levels.clone(),
             peers: self.peers.clone(),
             alarms: self.alarms.clone(),

@@ -378,6 +378,10 @@ pub(crate) struct MemberReport {
     pub(crate) returned_by: Option<UnixMillis>,
     /// `host:port` at which nsqds reach the member.
     pub(crate) tcp_address: String,
+    /// Its registry, for comparison.
+    pub(crate) state: Option<StatePoint>,
+    /// The progress of all members, if it leads.
+    pub(crate) progress: Option<Vec<Progress>>,
 }
 
 /// Asks for the end of the receiver's log. Sent only to members that speak at least version

@@ -21,7 +21,7 @@ use crate::config::UnusableFiles;
 use crate::consensus::registry_state::RegistryState;
 use crate::health::{Alarm, CommonSetting, OtherSetting, RaisedAlarm, SILENT};
 use crate::peer::client::{ANSWER, CallError, PeerClient};
-use crate::peer::message::{AskAlarms, AskProgress, AskReport, AskState, MemberReport, StatePoint};
+use crate::peer::message::{AskAlarms, AskProgress, AskReport, MemberReport, StatePoint};
 use crate::peer::speakers::Software;
 use crate::types::PeerNode;
 use crate::write::space::DiskSpace;
@@ -29,11 +29,11 @@ use crate::write::space::DiskSpace;
 /// Interval between requests to each member.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// Interval between comparisons.
-const COMPARISON_INTERVAL: Duration = Duration::from_secs(60);
+/// The same while the version of a member is unknown, as after a start.
+const SOON: Duration = Duration::from_millis(500);
 
-/// The same after a start, and while a comparison is missing.
-const COMPARISON_RETRY: Duration = Duration::from_secs(5);
+/// How long a comparison waits for entries that the peer has applied. It delays the next reports.
+const CATCH_UP: Duration = Duration::from_millis(250);
 
 /// Reports whether this member's writes are slow.
 pub(crate) type OwnWrites = Box<dyn Fn() -> Option<Alarm> + Send + Sync>;
@@ -47,7 +47,7 @@ pub(crate) struct Alarms {
     /// Why scheduled backups fail.
     backups: Mutex<Option<String>>,
     files: UnusableFiles,
-    pub(crate) compared: Arc<StateReport>,
+    pub(crate) compared: StateReport,
     pub(crate) settings: SettingsReport,
     /// Those of members that do not answer are missing.
     others: Mutex<BTreeMap<MemberId, Vec<RaisedAlarm>>>,
@@ -73,7 +73,7 @@ impl Alarms {
             writes,
             backups: Mutex::default(),
             files,
-            compared: Arc::default(),
+            compared: StateReport::default(),
             settings,
             others: Mutex::default(),
             returned_by: Mutex::default(),
@@ -193,6 +193,18 @@ impl Alarms {
         self.tcp_addresses().get(&member).cloned()
     }
 
+    /// Forgets what former members have reported.
+    fn retain(&self, is_member: impl Fn(MemberId) -> bool) {
+        self.others().retain(|id, _| is_member(*id));
+        self.returned().retain(|id, _| is_member(*id));
+        self.tcp_addresses().retain(|id, _| is_member(*id));
+        self.compared
+            .lock()
+            .differing
+            .retain(|id, _| is_member(*id));
+        self.settings.retain(is_member);
+    }
+
     fn tcp_addresses(&self) -> MutexGuard<'_, BTreeMap<MemberId, String>> {
         self.tcp_addresses
             .lock()
@@ -212,65 +224,70 @@ impl Alarms {
 
 /// Asks the other members.
 #[derive(Clone)]
-pub(crate) struct AlarmCollection {
+pub(crate) struct ReportCollection {
     pub(crate) levels: Levels,
     pub(crate) peers: PeerClient,
+    pub(crate) state: Arc<RegistryState>,
     pub(crate) alarms: Arc<Alarms>,
 }
 
-impl AlarmCollection {
+impl ReportCollection {
     /// Runs for as long as the member does.
     pub(crate) async fn run(self) {
         let mut slow = false;
         loop {
             slow = self.alarms.log_writes(slow);
             self.collect().await;
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(if self.levels.are_known() {
+                INTERVAL
+            } else {
+                SOON
+            })
+            .await;
         }
     }
 
     async fn collect(&self) {
         let mut members = self.levels.view.nodes();
-        members.remove(&self.levels.view.me());
-        self.alarms
-            .others()
-            .retain(|id, _| members.contains_key(id));
-        self.alarms.settings.retain(|id| members.contains_key(&id));
         let me = self.levels.view.me();
+        members.remove(&me);
         self.alarms
-            .returned()
-            .retain(|id, _| *id == me || members.contains_key(id));
-        self.alarms
-            .tcp_addresses()
-            .retain(|id, _| *id == me || members.contains_key(id));
+            .retain(|id| id == me || members.contains_key(&id));
         // All at once, since some may not answer.
         let mut asked = JoinSet::new();
         for (id, node) in members {
             let collection = self.clone();
             asked.spawn(async move { collection.note(id, &node).await });
         }
-        tokio::join!(asked.join_all(), self.note_progress());
-    }
-
-    async fn note_progress(&self) {
-        let Some((leader, node)) = self.levels.view.other_leader() else {
-            return;
-        };
-        if let Ok(progress) = self.peers.call(leader, &node, AskProgress, ANSWER).await {
-            *self.alarms.last_progress() = Some((Instant::now(), progress));
-        }
+        asked.join_all().await;
     }
 
     async fn note(&self, id: MemberId, node: &PeerNode) {
-        let report = self.ask(id, node).await;
-        if let Some(report) = &report {
-            let settings = &self.alarms.settings;
-            settings.compare(id, &node.name, &report.settings);
-            self.alarms.note_returned(id, report.returned_by);
-        }
-        let report = report.unwrap_or_default();
+        let Some(report) = self.ask(id, node).await else {
+            self.alarms.others().remove(&id);
+            return;
+        };
+        self.alarms
+            .settings
+            .compare(id, &node.name, &report.settings);
+        self.alarms.note_returned(id, report.returned_by);
         self.alarms.note_tcp_address(id, report.tcp_address);
         self.alarms.others().insert(id, report.alarms);
+        // A former leader may not know yet that it is one.
+        let leader = self.levels.view.other_leader();
+        if let Some(progress) = report.progress
+            && leader.is_some_and(|(leader, _)| leader == id)
+        {
+            *self.alarms.last_progress() = Some((Instant::now(), progress));
+        }
+        // Another version may encode rows differently, and so have another hash.
+        if let Some(theirs) = report.state
+            && self.levels.software().get(&id) == Some(&Software::own())
+        {
+            // The peer may be ahead. If it stays so, there is nothing to compare.
+            let _ = tokio::time::timeout(CATCH_UP, self.state.wait_applied(theirs.index)).await;
+            judge(&self.state, &self.alarms.compared, (id, &node.name), theirs);
+        }
     }
 
     /// Returns `None` if the member does not answer, or does not know the request. Asks members that this one has
@@ -281,6 +298,7 @@ impl AlarmCollection {
                 let asked = self.peers.call(id, node, AskAlarms, ANSWER);
                 Some(MemberReport {
                     alarms: asked.await.ok()?,
+                    progress: self.peers.call(id, node, AskProgress, ANSWER).await.ok(),
                     ..MemberReport::default()
                 })
             }
@@ -330,62 +348,16 @@ impl StateReport {
     }
 }
 
-/// The check of one member.
-pub(crate) struct StateCheck {
-    pub(crate) levels: Levels,
-    pub(crate) peers: PeerClient,
-    pub(crate) state: Arc<RegistryState>,
-    pub(crate) report: Arc<StateReport>,
-}
-
-impl StateCheck {
-    /// Runs for as long as the member does.
-    pub(crate) async fn run(self) {
-        let mut pause = COMPARISON_RETRY;
-        loop {
-            tokio::time::sleep(pause).await;
-            pause = COMPARISON_INTERVAL;
-            let mut members = self.levels.view.nodes();
-            members.remove(&self.levels.view.me());
-            for (id, node) in &members {
-                if !self.compare(*id, node).await {
-                    pause = COMPARISON_RETRY;
-                }
-            }
-            let mut comparisons = self.report.lock();
-            comparisons
-                .differing
-                .retain(|id, _| members.contains_key(id));
-        }
-    }
-
-    /// Compares with one member. Returns `false` if that was not possible.
-    async fn compare(&self, id: MemberId, node: &PeerNode) -> bool {
-        // Another version may encode rows differently, and so have another hash, or not know this
-        // request.
-        if self.levels.software().get(&id) != Some(&Software::own()) {
-            return false;
-        }
-        let Ok(theirs) = self.peers.call(id, node, AskState, ANSWER).await else {
-            return false;
-        };
-        // The peer may be ahead.
-        let reached = self.state.wait_applied(theirs.index);
-        tokio::time::timeout(ANSWER, reached).await == Ok(true)
-            && judge(&self.state, &self.report, (id, &node.name), theirs)
-    }
-}
-
-/// Records whether a peer has the same registry. Returns `false` if the peer is too far behind to tell.
+/// Records whether a peer has the same registry, unless the two are too far apart to tell.
 fn judge(
     state: &RegistryState,
     report: &StateReport,
     (id, peer): (MemberId, &str),
     theirs: StatePoint,
-) -> bool {
+) {
     let StatePoint { index, state_hash } = theirs;
     let Some(agrees) = state.agrees(index, state_hash) else {
-        return false;
+        return;
     };
     let changed = report.lock().note(id, peer, agrees);
     match agrees {
@@ -398,7 +370,6 @@ fn judge(
         true if changed => tracing::info!(peer, index, "a peer has the same registry again"),
         _ => {}
     }
-    true
 }
 
 /// The settings of this member, and where others have other values.
@@ -474,8 +445,8 @@ mod tests {
 
     use super::*;
     use crate::consensus::registry_state::AppliedPoint;
-    use crate::peer::message::{Declined, Request, Response};
-    use crate::testing::{FakeMetrics, levels, peers, run};
+    use crate::peer::message::{Declined, Response};
+    use crate::testing::{FakeMetrics, levels, peers, registry, run};
     use crate::types::{LeaderId, LogId};
 
     const PROGRESS: [Progress; 1] = [Progress {
@@ -514,19 +485,19 @@ mod tests {
         run(async {
             let answers = Arc::new(AtomicU8::new(0));
             let answer = answers.clone();
-            let peers = peers(move |id, request| {
+            let peers = peers(move |id, _| {
                 let report = |alarms| {
                     Response::Report(MemberReport {
                         alarms,
+                        progress: Some(if id == 2 { PROGRESS.into() } else { Vec::new() }),
                         ..MemberReport::default()
                     })
                 };
                 let answer = answer.load(Ordering::Relaxed);
-                std::future::ready(match (answer, request) {
-                    (0 | 1, Request::Progress(_)) => Response::Progress(PROGRESS.into()),
+                std::future::ready(match answer {
                     // It has not met this member yet.
-                    (0, _) if id == 3 => report(vec![Alarm::NoMemory.raised_by("m3")]),
-                    (0 | 1, _) => report(Vec::new()),
+                    0 if id == 3 => report(vec![Alarm::NoMemory.raised_by("m3")]),
+                    0 | 1 => report(Vec::new()),
                     _ => Response::Declined(Declined::Loading),
                 })
             });
@@ -546,9 +517,10 @@ mod tests {
                 files,
             );
             let alarms = Arc::new(alarms);
-            let collection = AlarmCollection {
+            let collection = ReportCollection {
                 levels,
                 peers,
+                state: registry().0,
                 alarms: alarms.clone(),
             };
             assert_eq!(alarms.progress(), None);
