@@ -54,7 +54,7 @@ use crate::upstream_log;
 use answer::Waited;
 use connection::client::ClientSocket;
 use context::Context;
-use limits::BodyLimit;
+use limits::with_body_read;
 
 /// Probes, scrapers and `raftlookupd events --follow` request these every few seconds, so their log lines are at debug.
 const POLLED: [&str; 6] = [
@@ -122,17 +122,14 @@ async fn serve_on(
 #[derive(Debug, Clone)]
 struct HttpInterface {
     context: Arc<Context>,
-    service: BodyLimit<Router>,
+    router: Router,
 }
 
 impl HttpInterface {
     fn new(context: Arc<Context>) -> HttpInterface {
         let (router, paths) = router::router(context.clone());
         context.metrics.serve(paths.names());
-        HttpInterface {
-            context,
-            service: BodyLimit::new(router),
-        }
+        HttpInterface { context, router }
     }
 
     /// Answers a request, counts it, and logs it as nsqlookupd does.
@@ -150,9 +147,14 @@ impl HttpInterface {
         let limit = limit.filter(|_| !PROBES.contains(&uri.path()));
         let refused = limit.and_then(|limit| limit.check(remote.ip()).err());
         let is_refused = refused.is_some();
-        let Ok(response) = match refused {
-            Some(error) => Ok(error.into_response()),
-            None => self.service.call(request).await,
+        let request = match refused {
+            Some(error) => Err(error),
+            None => with_body_read(request).await,
+        };
+        let Ok(response) = match request {
+            // A router is always ready.
+            Ok(request) => self.router.call(request).await,
+            Err(error) => Ok(error.into_response()),
         };
         let (path, status) = (uri.path(), response.status().as_u16());
         let elapsed = started.elapsed();

@@ -11,18 +11,15 @@
 use std::collections::HashMap;
 use std::error::Error;
 use std::net::IpAddr;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::{Mutex, PoisonError};
-use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
 use axum::http;
-use axum::response::{IntoResponse, Response};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use raftlookupd_raft::RateLimit;
-use tower::Service;
 
 use crate::accept::client_of;
 use crate::http::error::HttpError;
@@ -39,44 +36,8 @@ pub(super) const KEPT: usize = 64;
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
-/// Passes on requests whose bodies have arrived. The inner service must always be ready, like
-/// axum's `Router`.
-#[derive(Debug, Clone)]
-pub(super) struct BodyLimit<S>(S);
-
-impl<S> BodyLimit<S> {
-    pub(super) fn new(inner: S) -> Self {
-        BodyLimit(inner)
-    }
-}
-
-impl<S, B> Service<http::Request<B>> for BodyLimit<S>
-where
-    S: Service<Request, Response = Response> + Clone + Send + 'static,
-    S::Future: Send,
-    B: HttpBody<Data = Bytes> + Send + 'static,
-    B::Error: Into<BoxError>,
-{
-    type Response = Response;
-    type Error = S::Error;
-    type Future = Pin<Box<dyn Future<Output = Result<Response, S::Error>> + Send>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.0.poll_ready(context)
-    }
-
-    fn call(&mut self, request: http::Request<B>) -> Self::Future {
-        let mut inner = self.0.clone();
-        Box::pin(async move {
-            match with_body_read(request).await {
-                Ok(request) => inner.call(request).await,
-                Err(error) => Ok(error.into_response()),
-            }
-        })
-    }
-}
-
-async fn with_body_read<B>(request: http::Request<B>) -> Result<Request, HttpError>
+/// Returns the request once its body has arrived.
+pub(super) async fn with_body_read<B>(request: http::Request<B>) -> Result<Request, HttpError>
 where
     B: HttpBody<Data = Bytes>,
     B::Error: Into<BoxError>,
