@@ -12,8 +12,8 @@ use crate::registry::rows::RowChange;
 /// since the log replays them, and a topic that changes often is written only once.
 const ENOUGH: usize = 4 * 1024;
 
-/// A topic is written as a whole. Writing is postponed until at most this many rows are written per
-/// change.
+/// A topic is written as a whole. Writing is postponed until at most this many rows are written again
+/// per change.
 const ROWS_PER_CHANGE: usize = 8;
 
 /// The most changes that are collected, however large the topics are.
@@ -26,6 +26,8 @@ pub(super) struct Unwritten {
     mark: Option<Vec<u8>>,
     topics: HashSet<Arc<str>>,
     rows: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    /// Those of the topics that are not new.
+    rewritten: Vec<Arc<str>>,
     changes: usize,
     /// The number of changes at which a write is due, as last computed.
     due: Option<usize>,
@@ -45,7 +47,11 @@ impl Unwritten {
         self.changes += changes.len();
         for change in changes {
             match change {
-                Change::Topic { name, .. } => drop(self.topics.insert(name)),
+                Change::Topic { name, created } => {
+                    if self.topics.insert(name.clone()) && !created {
+                        self.rewritten.push(name);
+                    }
+                }
                 Change::Row(RowChange { key, value }) => drop(self.rows.insert(key, value)),
             }
         }
@@ -56,7 +62,7 @@ impl Unwritten {
         if self.changes < self.due.unwrap_or(ENOUGH) {
             return false;
         }
-        let rows: usize = self.topics.iter().map(|topic| db.rows_of(topic)).sum();
+        let rows: usize = self.rewritten.iter().map(|topic| db.rows_of(topic)).sum();
         let due = (rows / ROWS_PER_CHANGE).clamp(ENOUGH, MOST);
         self.due = Some(due);
         self.changes >= due
