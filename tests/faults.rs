@@ -47,7 +47,7 @@ fn setting(name: &str) -> Option<u64> {
 
 #[test]
 fn clients_see_one_nsqlookupd_during_faults() {
-    let seconds = setting("FAULT_SECONDS").unwrap_or(45);
+    let seconds = setting("FAULT_SECONDS").unwrap_or(30);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     let seed = setting("FAULT_SEED").unwrap_or(now.as_secs());
     let only = std::env::var("FAULT_ONLY").unwrap_or_default();

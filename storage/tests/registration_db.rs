@@ -853,11 +853,12 @@ fn deleted_channels_are_forgotten() {
     );
     story.sequences.insert(1, (1, 5_000));
     story.now += 60_000;
-    for number in 0..300 {
+    let events = (0..300).flat_map(|number| {
         let (topic, channel) = ("orders".to_string(), format!("d{number}"));
-        story.event(1, Event::CreateChannel { topic, channel });
-        story.event(1, delete_channel("orders", &format!("d{number}")));
-    }
+        let delete = delete_channel(&topic, &channel);
+        [Event::CreateChannel { topic, channel }, delete]
+    });
+    story.apply(1, events.collect());
     assert_eq!(remembered(&story), 300);
 }
 

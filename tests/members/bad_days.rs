@@ -354,12 +354,12 @@ fn a_full_disk_ends_the_member_with_one_plain_line() {
     member.start();
     member.wait_ready();
     let mut nsqd = member.nsqd("h1");
-    let mut number = 0;
-    while nsqd
-        .register(&format!("t{number}-{:050}", number), "")
-        .is_ok()
-    {
-        number += 1;
+    for round in 0..5_000 {
+        let line = |number| format!("REGISTER t{round}-{number:050}\n");
+        let lines: String = (0..200).map(line).collect();
+        if nsqd.send(lines.as_bytes()).is_err() || (0..200).any(|_| nsqd.answer().is_err()) {
+            break;
+        }
     }
     assert_eq!(member.wait_for_exit(), Some(74), "{}", member.log());
     let log = member.log();

@@ -127,10 +127,10 @@ fn slow_readers_do_not_delay_others() {
     let mut nsqd = register_topics(member);
     let term = member.status().unwrap()["term"].clone();
     let path = |number: usize| ["/debug", "/nodes"][number % 2];
-    let mut readers: Vec<TcpStream> = (0..READERS)
-        .map(|number| ask(member, path(number)))
-        .collect();
-    wait_until("long answers wait to be read", || bytes_held(member) > 0);
+    // On a busy machine, only the first one has its turn in time.
+    let mut readers = vec![ask(member, path(0))];
+    wait_until("a long answer is being built", || bytes_held(member) > 0);
+    readers.extend((1..READERS).map(|number| ask(member, path(number))));
     for round in 0..50 {
         let get = |target: &str| in_time(target, || member.get(target).unwrap());
         assert_eq!(get("/ping").body, "OK");

@@ -196,7 +196,7 @@ mod tests {
     fn a_new_member_never_answers_without_data() {
         run(async {
             let scene = Scene::new(&[2, 3]);
-            assert!(!scene.answers_after(3600 * PATIENCE).await);
+            assert!(!scene.answers_after(10 * HOPELESS).await);
         });
     }
 

@@ -158,7 +158,7 @@ impl World {
         let peers = self.client(&me);
         let address = address(name);
         let formed = with_others(&me, &address, &peers, startup);
-        tokio::time::timeout(Duration::from_secs(60), formed)
+        tokio::time::timeout(Duration::from_secs(15), formed)
             .await
             .ok()
     }

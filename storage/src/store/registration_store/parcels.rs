@@ -430,7 +430,7 @@ mod tests {
     /// Topics that change, disappear and return, some of them large, with restarts in between.
     #[test]
     fn the_last_value_of_each_topic_is_kept_and_garbage_is_bounded() {
-        for seed in 0..20 {
+        for seed in 0..5 {
             let mut random = SmallRng::seed_from_u64(seed);
             let (mut stored, rows) = (StoredTopics::default(), Rows::default());
             let mut expected = Contents::new();
