@@ -137,7 +137,11 @@ async fn survey(target: &Target, topic: Option<&str>) -> Result<Seen, Failed> {
         Failed::new(FailureKind::Unreachable, reason)
     })?;
     for endpoint in answering {
-        ask_connections(&operator, endpoint, &mut nsqds).await;
+        if let Err(reason) = ask_connections(&operator, endpoint, &mut nsqds).await {
+            note(&format!(
+                "{endpoint}: the connections of nsqds were not checked, which needs 0.2.0: {reason}"
+            ));
+        }
     }
     Ok(Seen {
         members,
@@ -227,10 +231,12 @@ fn port(announced: i64) -> u16 {
 }
 
 /// Adds where the nsqds are connected. Each member knows only its own connections, and those of 0.1.0 do not list them.
-async fn ask_connections(http: &HttpClient, endpoint: &Address, nsqds: &mut [Nsqd]) {
-    let Ok(listed) = ask::<Nsqds>(http, endpoint, "/nsqds").await else {
-        return;
-    };
+async fn ask_connections(
+    http: &HttpClient,
+    endpoint: &Address,
+    nsqds: &mut [Nsqd],
+) -> Result<(), String> {
+    let listed: Nsqds = ask(http, endpoint, "/nsqds").await?;
     let listed = listed.nsqds.into_iter();
     let mut listed: BTreeMap<_, _> = listed.map(|one| (key(&one.producer), one)).collect();
     for nsqd in nsqds {
@@ -246,6 +252,7 @@ async fn ask_connections(http: &HttpClient, endpoint: &Address, nsqds: &mut [Nsq
             _ => nsqd.origins.extend(listed.connections),
         }
     }
+    Ok(())
 }
 
 /// The most nsqds that are dialled at the same time.
