@@ -23,6 +23,18 @@ pub(super) struct Nsqd {
     pub(super) list: Vec<Entry>,
 }
 
+impl Nsqd {
+    fn lists(&self, member: &str) -> bool {
+        let mut list = self.list.iter();
+        list.any(|entry| entry.member.as_deref() == Some(member))
+    }
+
+    /// Whether it has a member in its list, but does not reach it.
+    fn misses(&self, member: &str) -> bool {
+        self.lists(member) && !self.connected.contains(member)
+    }
+}
+
 /// A lookupd in the list of an nsqd.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Entry {
@@ -57,7 +69,13 @@ pub(super) fn plan(members: &Members, nsqds: &[Nsqd], busy: &[String], wish: Wis
     let mut chosen = Vec::new();
     for nsqd in nsqds {
         let mut candidates: Vec<&str> = load.keys().copied().collect();
-        candidates.sort_by_key(|name| (!nsqd.connected.contains(*name), load.get(name)));
+        candidates.sort_by_key(|name| {
+            (
+                !nsqd.connected.contains(*name),
+                nsqd.misses(name),
+                load.get(name),
+            )
+        });
         candidates.truncate(wish.each.unwrap_or(members.len()));
         for name in &candidates {
             *load.entry(name).or_default() += 1;
@@ -67,7 +85,8 @@ pub(super) fn plan(members: &Members, nsqds: &[Nsqd], busy: &[String], wish: Wis
     // Each move brings two members closer, so this ends.
     while chosen
         .iter_mut()
-        .any(|chosen| relieve(chosen, &mut load).is_some())
+        .zip(nsqds)
+        .any(|(chosen, nsqd)| relieve(nsqd, chosen, &mut load).is_some())
     {}
     let changes = chosen.iter().zip(nsqds);
     changes
@@ -79,10 +98,14 @@ pub(super) fn plan(members: &Members, nsqds: &[Nsqd], busy: &[String], wish: Wis
 type Load<'a> = BTreeMap<&'a str, usize>;
 
 /// Replaces the busiest member of an nsqd with the least busy other one; `None` if that would be no more even.
-fn relieve<'a>(chosen: &mut BTreeSet<&'a str>, load: &mut Load<'a>) -> Option<()> {
+fn relieve<'a>(nsqd: &Nsqd, chosen: &mut BTreeSet<&'a str>, load: &mut Load<'a>) -> Option<()> {
     let members = || load.iter().map(|(name, nsqds)| (*nsqds, *name));
-    let (most, from) = members().filter(|(_, name)| chosen.contains(name)).max()?;
-    let (least, to) = members().filter(|(_, name)| !chosen.contains(name)).min()?;
+    // Only a member that is recognized in the list can be dropped from it.
+    let can_go =
+        |name: &str| chosen.contains(name) && (nsqd.lists(name) || !nsqd.connected.contains(name));
+    let can_come = |name: &str| !chosen.contains(name) && !nsqd.misses(name);
+    let (most, from) = members().filter(|(_, name)| can_go(name)).max()?;
+    let (least, to) = members().filter(|(_, name)| can_come(name)).min()?;
     (most > least + 1).then(|| {
         chosen.remove(from);
         chosen.insert(to);
@@ -91,15 +114,11 @@ fn relieve<'a>(chosen: &mut BTreeSet<&'a str>, load: &mut Load<'a>) -> Option<()
 }
 
 fn change(chosen: &BTreeSet<&str>, nsqd: &Nsqd, wish: Wish) -> Change {
-    let is_listed = |name: &str| {
-        let mut members = nsqd.list.iter().filter_map(|entry| entry.member.as_deref());
-        members.any(|member| member == name)
-    };
     let missing = chosen
         .iter()
-        .filter(|name| !nsqd.connected.contains(**name) && !is_listed(name));
+        .filter(|name| !nsqd.connected.contains(**name) && !nsqd.lists(name));
     // Otherwise, an address that has no meaning here may be one that works for the nsqd.
-    let is_understood = nsqd.connected.iter().all(|name| is_listed(name));
+    let is_understood = nsqd.connected.iter().all(|name| nsqd.lists(name));
     let is_surplus = |entry: &&Entry| match &entry.member {
         Some(member) => wish.each.is_some() && !chosen.contains(member.as_str()),
         None => wish.replace && entry.is_gone && is_understood,
@@ -238,6 +257,22 @@ mod tests {
         }
         let busy = ["a".into(), "b".into()];
         assert_eq!(shown(&plan(&all, &[old], &busy, wish)), ["+c -b:4160"]);
+    }
+
+    #[test]
+    fn no_move_is_planned_that_cannot_be_made() {
+        let (all, busy) = (members(&["a", "b"]), ["a".into()]);
+        let wish = Wish {
+            each: Some(1),
+            replace: false,
+        };
+        let (mut cut, mut unnamed) = (nsqd(&["a", "b"]), nsqd(&["a"]));
+        cut.connected.remove("b");
+        unnamed.list[0].member = None;
+        assert_eq!(
+            shown(&plan(&all, &[cut, unnamed], &busy, wish)),
+            ["-b:4160", ""]
+        );
     }
 
     #[test]
