@@ -47,17 +47,17 @@ impl ScheduledBackups {
         let prefix = prefix(&self.registry.status().cluster_id);
         let pause = RETRY.min(self.schedule.interval);
         let recent = |at: Option<Instant>| at.is_some_and(|at| at.elapsed() < pause);
-        let (mut failed, mut checked, mut is_unreadable) = (None, None, false);
+        let (mut failed, mut checked, mut is_unusable) = (None, None, false);
         loop {
             tokio::time::sleep(LOOK).await;
             let leads = self.registry.leads_with_quorum(QUORUM);
             // An operator who has created the folder should not wait for the pause to end.
-            let is_mended = is_unreadable && self.newest(&prefix).await.is_ok();
+            let is_mended = is_unusable && self.newest(&prefix).await.is_ok();
             if !is_mended && (recent(failed) || !leads && recent(checked)) {
                 continue;
             }
             let newest = self.newest(&prefix).await;
-            is_unreadable = newest.is_err();
+            is_unusable = newest.is_err();
             let done = match newest {
                 Ok(newest) if leads => self.take_if_due(&prefix, newest).await,
                 other => other.map(drop),
@@ -92,7 +92,11 @@ impl ScheduledBackups {
     async fn newest(&self, prefix: &str) -> Result<Option<u64>, String> {
         let latest = self.latest();
         let names = look(&self.schedule.folder, prefix, move |folder, prefix| {
-            list(folder, prefix, latest)
+            let names = list(folder, prefix, latest)?;
+            // A follower would otherwise find out only when it leads.
+            let writable = rustix::fs::access(folder, rustix::fs::Access::WRITE_OK);
+            writable.map_err(|error| format!("cannot write to {}: {error}", folder.display()))?;
+            Ok(names)
         });
         let names = names.await?;
         let newest = names.last().and_then(|name| taken_at(name, prefix));
