@@ -237,7 +237,7 @@ impl Registry {
             joined: !node.is_announced(),
             name: node.name,
             peer_address: node.address,
-            tcp_address: self.node.alarms.tcp_address(id),
+            tcp_address: self.node.reports.tcp_address(id),
             voter: voters.contains(&id),
             version: software.get(&id).map(|its| its.version.clone()),
             feature_level: software.get(&id).map_or(UNKNOWN, |its| its.level),
@@ -290,7 +290,7 @@ impl Registry {
         };
         let progress = tokio::time::timeout(deadline, asked).await.ok().flatten();
         // The leader may be further away than that.
-        let progress = progress.or_else(|| self.node.alarms.progress());
+        let progress = progress.or_else(|| self.node.reports.progress());
         let status = self.status();
         let progress = progress.filter(|_| status.leader.is_some());
         let surveyed = progress.is_some();
@@ -334,7 +334,7 @@ impl Registry {
             },
             voter_change: self.voter_change(),
             members,
-            alarms: self.node.alarms.of_all(),
+            alarms: self.node.reports.all_alarms(),
             writes: self.write_times(),
             stale: self.staleness(),
         }
@@ -360,12 +360,12 @@ impl Registry {
 
     /// The problems of this member.
     pub fn alarms(&self) -> Vec<Alarm> {
-        self.node.alarms.own()
+        self.node.reports.own_alarms()
     }
 
     /// Shows why scheduled backups fail; `None` if they do not.
     pub fn report_backups(&self, problem: Option<String>) {
-        *self.node.alarms.backups() = problem;
+        *self.node.reports.backups() = problem;
     }
 
     /// Waits until the member cannot continue: [`Error::StorageFailed`], [`Error::Membership`] or

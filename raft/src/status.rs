@@ -152,7 +152,7 @@ impl Measures {
             snapshots: node.snapshots.counts(),
             disk: node.space.used(),
             failure_tolerance,
-            comparisons: node.alarms.compared.comparisons(),
+            comparisons: node.reports.compared.comparisons(),
             denied_peers: node.denied_peers.counts(),
             peers: peers.collect(),
         }

@@ -1,4 +1,4 @@
-//! An ordered map that finds its entries by their hashes. PURE.
+//! Keeps entries in order, and finds them by their hashes. PURE.
 //!
 //! A REGISTER looks up its topic and its producer about thirty times, at all members together. In a tree, each search
 //! compares dozens of names, which are scattered in memory. Here only adding and removing an entry does.

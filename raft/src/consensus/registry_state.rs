@@ -1,5 +1,5 @@
 //! Holds the registry in memory, with the state hashes after the latest entries, by which members are compared. The
-//! state machine changes it; everything else reads it, or waits for a topic to change. Without such tasks, that costs
+//! state machine changes it; everything else reads it, or waits for a topic to change. Without watchers, that costs
 //! one atomic load for each applied step.
 
 use std::collections::{HashMap, VecDeque};
@@ -124,7 +124,7 @@ impl RegistryState {
 }
 
 /// One entry is in flight at a time, so members that keep up are only a few entries apart.
-const LENGTH: usize = 256;
+const TRAIL_LENGTH: usize = 256;
 
 /// Pairs of log index and state hash, oldest first.
 #[derive(Debug, Default)]
@@ -133,7 +133,7 @@ pub(crate) struct Trail(VecDeque<(u64, u128)>);
 impl Trail {
     /// Records the state hash after the entry at `index`.
     pub(crate) fn note(&mut self, index: u64, state_hash: u128) {
-        if self.0.len() == LENGTH {
+        if self.0.len() == TRAIL_LENGTH {
             self.0.pop_front();
         }
         self.0.push_back((index, state_hash));

@@ -31,7 +31,7 @@ use crate::read::clock::ClusterClock;
 use crate::types::Raft;
 use crate::watch::elections::{CommitTrial, Elections, RaftCore};
 use crate::watch::liveness::KeepAlives;
-use crate::watch::reports::Alarms;
+use crate::watch::reports::Reports;
 use crate::write::batcher::{Batcher, LeaderLink};
 use crate::write::proposer::Proposer;
 use crate::write::space::DiskSpace;
@@ -78,7 +78,7 @@ pub(crate) struct Node {
     pub(crate) elections: Arc<Elections<RaftCore>>,
     pub(crate) leader_contact: Arc<LeaderContact>,
     pub(crate) keep_alives: Arc<KeepAlives>,
-    pub(crate) alarms: Arc<Alarms>,
+    pub(crate) reports: Arc<Reports>,
 
     // Its start and its end.
     /// Becomes true when this member has the data of its cluster.

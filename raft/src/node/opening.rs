@@ -46,7 +46,7 @@ use crate::recovery::format_3::convert_if_alone;
 use crate::types::{PeerNode, Raft};
 use crate::watch::elections::{Collecting, Elections, RaftCore};
 use crate::watch::leadership::Rules;
-use crate::watch::reports::{Alarms, OwnWrites, SettingsReport};
+use crate::watch::reports::{OwnWrites, Reports, SettingsReport};
 use crate::write::batcher;
 use crate::write::batcher::{Batcher, LeaderLink};
 use crate::write::proposer::{Proposer, SharedLog};
@@ -318,14 +318,14 @@ impl Opened {
             rounds,
             self.reachable,
         );
-        let alarms = Alarms::new(
+        let reports = Reports::new(
             self.hello.name.clone(),
             self.space.clone(),
             SettingsReport::new(config.common.clone()),
             slow_writes(link.clone(), view.clone(), leader_contact.clone()),
             config.files.clone(),
         );
-        alarms.note_tcp_address(own.id, config.tcp_address.clone());
+        reports.note_tcp_address(own.id, config.tcp_address.clone());
 
         let node = Arc::new(Node {
             config,
@@ -358,7 +358,7 @@ impl Opened {
             elections: Arc::new(elections),
             leader_contact,
             keep_alives: Arc::default(),
-            alarms: Arc::new(alarms),
+            reports: Arc::new(reports),
             has_data: watch::Sender::new(false),
             failure,
             stop: self.stop,

@@ -214,7 +214,7 @@ impl PeerService {
             Request::Progress(_) => Response::Progress(running.membership.progress()?),
             Request::Disk(_) => Response::Disk(running.space.state()),
             Request::State(_) => Response::State(running.state_point()),
-            Request::Alarms(_) => Response::Alarms(running.alarms.for_peers()),
+            Request::Alarms(_) => Response::Alarms(running.reports.alarms_for_peers()),
             Request::Report(_) => Response::Report(running.report()),
             Request::Removed(_) => {
                 running.leader_contact.record_removal();
@@ -364,9 +364,9 @@ impl Service for PeerService {
 impl Node {
     fn report(&self) -> MemberReport {
         MemberReport {
-            alarms: self.alarms.for_peers(),
-            settings: self.alarms.settings.own.clone(),
-            returned_by: self.alarms.own_returned_by(self.view.me()),
+            alarms: self.reports.alarms_for_peers(),
+            settings: self.reports.settings.own.clone(),
+            returned_by: self.reports.own_returned_by(self.view.me()),
             tcp_address: self.config.tcp_address.clone(),
             state: Some(self.state_point()),
             progress: self.membership.progress().ok(),

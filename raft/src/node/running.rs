@@ -143,7 +143,7 @@ impl Node {
             state: state.clone(),
             clock,
             contact: self.leader_contact.clone(),
-            alarms: self.alarms.clone(),
+            reports: self.reports.clone(),
             proposer: proposer.clone(),
         };
         tasks.spawn(expiry.run());
@@ -170,7 +170,7 @@ impl Node {
             state: self.state.clone(),
             levels: self.levels.clone(),
             peers: self.peers.clone(),
-            alarms: self.alarms.clone(),
+            reports: self.reports.clone(),
         };
         tasks.spawn(collection.run());
     }

@@ -7,7 +7,7 @@
 //!
 //! What was written before the member with the newest copy returned may be lost. If the same member had led in
 //! the same term before, its entries cannot even be told from the earlier ones, and registries may differ
-//! afterwards. The [state check](crate::watch::reports) reports that.
+//! afterwards. The [comparison of registries](crate::watch::reports) reports that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -170,7 +170,7 @@ impl Speakers {
     }
 
     /// Records the software of the process that speaks for a member.
-    pub(crate) fn note_software(&self, id: MemberId, party: &Party) {
+    fn note_software(&self, id: MemberId, party: &Party) {
         let software = Software {
             version: party.software.clone(),
             level: party.level,

@@ -18,7 +18,7 @@ use crate::cluster::view::View;
 use crate::consensus::registry_state::RegistryState;
 use crate::owner::GracePeriod;
 use crate::read::clock::{ClusterClock, millis};
-use crate::watch::reports::Alarms;
+use crate::watch::reports::Reports;
 use crate::write::proposer::Proposer;
 
 /// Interval between checks for something to sweep. The remains are invisible in the meantime.
@@ -77,7 +77,7 @@ pub(crate) struct Expiry {
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) contact: Arc<LeaderContact>,
     /// Also has what the other members say about nsqds' time to return.
-    pub(crate) alarms: Arc<Alarms>,
+    pub(crate) reports: Arc<Reports>,
     pub(crate) proposer: Arc<Proposer>,
 }
 
@@ -90,10 +90,10 @@ impl Expiry {
             tokio::time::sleep(EXPIRE).await;
             let length = grace.check(began.elapsed(), self.has_quorum());
             let own = length.map(|length| self.clock.now().saturating_sub(millis(length)));
-            self.alarms.note_returned(self.view.me(), own);
+            self.reports.note_returned(self.view.me(), own);
             if self.view.leads() && self.state.read(RegistrationDb::has_absent_attachments) {
                 self.expire_names().await;
-                if let Some(returned_by) = self.alarms.returned_by() {
+                if let Some(returned_by) = self.reports.returned_by() {
                     self.expire_producers(returned_by).await;
                 }
             }

@@ -1,7 +1,8 @@
 //! Collects what the members report: their problems, so that every member can show all of them, their settings, where
 //! nsqds reach them, and until when nsqds have had their time to return; from the leader also the progress of all.
 //!
-//! That happens in advance: a health probe has no time to wait for distant members.
+//! That happens in advance: a health probe has no time to wait for distant members. The handshakes of these requests
+//! also show each member the versions of all others.
 //!
 //! It also compares what must be the same everywhere: the state hash at the same log index, and some settings.
 //! Members that have applied the same entries must have the same registry. Otherwise lookups depend on the member
@@ -38,8 +39,8 @@ const CATCH_UP: Duration = Duration::from_millis(250);
 /// Reports whether this member's writes are slow.
 pub(crate) type OwnWrites = Box<dyn Fn() -> Option<Alarm> + Send + Sync>;
 
-/// The alarms of all members, as far as this one knows them.
-pub(crate) struct Alarms {
+/// What this member reports, and what the others have last reported.
+pub(crate) struct Reports {
     /// This member's name.
     name: String,
     space: Arc<DiskSpace>,
@@ -59,15 +60,15 @@ pub(crate) struct Alarms {
     progress: Mutex<Option<(Instant, Vec<Progress>)>>,
 }
 
-impl Alarms {
+impl Reports {
     pub(crate) fn new(
         name: String,
         space: Arc<DiskSpace>,
         settings: SettingsReport,
         writes: OwnWrites,
         files: UnusableFiles,
-    ) -> Alarms {
-        Alarms {
+    ) -> Reports {
+        Reports {
             name,
             space,
             writes,
@@ -94,7 +95,7 @@ impl Alarms {
     }
 
     /// The problems of this member.
-    pub(crate) fn own(&self) -> Vec<Alarm> {
+    pub(crate) fn own_alarms(&self) -> Vec<Alarm> {
         let raised = [
             (self.space.is_memory_full(), Alarm::NoMemory),
             (self.space.is_leader_low(), Alarm::LeaderNoSpace),
@@ -123,16 +124,16 @@ impl Alarms {
     }
 
     /// The problems of this member, for the others. The leader reports its own disk itself.
-    pub(crate) fn for_peers(&self) -> Vec<RaisedAlarm> {
-        let own = self.own().into_iter();
+    pub(crate) fn alarms_for_peers(&self) -> Vec<RaisedAlarm> {
+        let own = self.own_alarms().into_iter();
         let own = own.filter(|alarm| *alarm != Alarm::LeaderNoSpace);
         own.map(|alarm| alarm.raised_by(&self.name)).collect()
     }
 
     /// The problems of all members; this one's first. Both sides report settings that differ: one report is
     /// enough, since it names all members with other values.
-    pub(crate) fn of_all(&self) -> Vec<RaisedAlarm> {
-        let own = self.own().into_iter();
+    pub(crate) fn all_alarms(&self) -> Vec<RaisedAlarm> {
+        let own = self.own_alarms().into_iter();
         let own = own.map(|alarm| alarm.raised_by(&self.name));
         let others = self.others();
         let mut all: Vec<_> = own.chain(others.values().flatten().cloned()).collect();
@@ -228,7 +229,7 @@ pub(crate) struct ReportCollection {
     pub(crate) levels: Levels,
     pub(crate) peers: PeerClient,
     pub(crate) state: Arc<RegistryState>,
-    pub(crate) alarms: Arc<Alarms>,
+    pub(crate) reports: Arc<Reports>,
 }
 
 impl ReportCollection {
@@ -236,7 +237,7 @@ impl ReportCollection {
     pub(crate) async fn run(self) {
         let mut slow = false;
         loop {
-            slow = self.alarms.log_writes(slow);
+            slow = self.reports.log_writes(slow);
             self.collect().await;
             tokio::time::sleep(if self.levels.are_known() {
                 INTERVAL
@@ -251,7 +252,7 @@ impl ReportCollection {
         let mut members = self.levels.view.nodes();
         let me = self.levels.view.me();
         members.remove(&me);
-        self.alarms
+        self.reports
             .retain(|id| id == me || members.contains_key(&id));
         // All at once, since some may not answer.
         let mut asked = JoinSet::new();
@@ -264,21 +265,21 @@ impl ReportCollection {
 
     async fn note(&self, id: MemberId, node: &PeerNode) {
         let Some(report) = self.ask(id, node).await else {
-            self.alarms.others().remove(&id);
+            self.reports.others().remove(&id);
             return;
         };
-        self.alarms
+        self.reports
             .settings
             .compare(id, &node.name, &report.settings);
-        self.alarms.note_returned(id, report.returned_by);
-        self.alarms.note_tcp_address(id, report.tcp_address);
-        self.alarms.others().insert(id, report.alarms);
+        self.reports.note_returned(id, report.returned_by);
+        self.reports.note_tcp_address(id, report.tcp_address);
+        self.reports.others().insert(id, report.alarms);
         // A former leader may not know yet that it is one.
         let leader = self.levels.view.other_leader();
         if let Some(progress) = report.progress
             && leader.is_some_and(|(leader, _)| leader == id)
         {
-            *self.alarms.last_progress() = Some((Instant::now(), progress));
+            *self.reports.last_progress() = Some((Instant::now(), progress));
         }
         // Another version may encode rows differently, and so have another hash.
         if let Some(theirs) = report.state
@@ -286,7 +287,12 @@ impl ReportCollection {
         {
             // The peer may be ahead. If it stays so, there is nothing to compare.
             let _ = tokio::time::timeout(CATCH_UP, self.state.wait_applied(theirs.index)).await;
-            judge(&self.state, &self.alarms.compared, (id, &node.name), theirs);
+            judge(
+                &self.state,
+                &self.reports.compared,
+                (id, &node.name),
+                theirs,
+            );
         }
     }
 
@@ -461,13 +467,13 @@ mod tests {
         let space = Arc::new(DiskSpace::new(folder.path().into(), Some(0), Some(0)));
         let settings = SettingsReport::new(Vec::new());
         let files = UnusableFiles::default();
-        let alarms = Alarms::new("m1".into(), space, settings, Box::new(|| None), files);
+        let reports = Reports::new("m1".into(), space, settings, Box::new(|| None), files);
         let differ = Alarm::SettingsDiffer(Vec::new());
         for (id, name) in [(2, "m2"), (3, "m3")] {
             let raised = [&differ, &Alarm::NoMemory].map(|alarm| alarm.raised_by(name));
-            alarms.others().insert(id, raised.into());
+            reports.others().insert(id, raised.into());
         }
-        let shown = alarms.of_all().into_iter();
+        let shown = reports.all_alarms().into_iter();
         let shown: Vec<_> = shown.map(|alarm| (alarm.member, alarm.kind)).collect();
         let expected = [
             ("m2", "settings_differ"),
@@ -509,34 +515,40 @@ mod tests {
             let space = Arc::new(DiskSpace::new(folder.path().into(), Some(0), Some(0)));
             let settings = SettingsReport::new(Vec::new());
             let files = UnusableFiles::default();
-            let alarms = Alarms::new(
+            let reports = Reports::new(
                 "m1".into(),
                 space.clone(),
                 settings,
                 Box::new(|| None),
                 files,
             );
-            let alarms = Arc::new(alarms);
+            let reports = Arc::new(reports);
             let collection = ReportCollection {
                 levels,
                 peers,
                 state: registry().0,
-                alarms: alarms.clone(),
+                reports: reports.clone(),
             };
-            assert_eq!(alarms.progress(), None);
+            assert_eq!(reports.progress(), None);
             for (answer, expected) in [(0, 1), (1, 0), (0, 1), (2, 0)] {
                 answers.store(answer, Ordering::Relaxed);
                 collection.collect().await;
-                assert_eq!(alarms.of_all().len(), expected, "answer {answer}");
+                assert_eq!(reports.all_alarms().len(), expected, "answer {answer}");
             }
-            assert_eq!(alarms.progress(), Some(PROGRESS.into()));
+            assert_eq!(reports.progress(), Some(PROGRESS.into()));
             tokio::time::sleep(SILENT).await;
-            assert_eq!(alarms.progress(), None, "the leader no longer reports it");
+            assert_eq!(reports.progress(), None, "the leader no longer reports it");
             space.note_leader(true);
-            assert_eq!(alarms.of_all().len(), 1);
-            assert!(alarms.for_peers().is_empty(), "the leader reports it");
+            assert_eq!(reports.all_alarms().len(), 1);
+            assert!(
+                reports.alarms_for_peers().is_empty(),
+                "the leader reports it"
+            );
             space.note_stuck(true);
-            let summaries = alarms.for_peers().into_iter().map(|alarm| alarm.summary);
+            let summaries = reports
+                .alarms_for_peers()
+                .into_iter()
+                .map(|alarm| alarm.summary);
             let hangs = "a disk sync of m1 does not finish";
             assert_eq!(summaries.collect::<Vec<_>>(), [hangs]);
         });
