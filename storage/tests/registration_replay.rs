@@ -24,7 +24,7 @@ use raftlookupd_storage::rows::Row;
 /// A name, and what makes the proposals.
 type Subject = (&'static str, fn(&mut Recording));
 
-const SUBJECTS: [Subject; 7] = [
+const SUBJECTS: [Subject; 8] = [
     ("steps", record_steps),
     ("restarts", record_restarts),
     ("deletions", record_deletions),
@@ -32,6 +32,7 @@ const SUBJECTS: [Subject; 7] = [
     ("history", record_history),
     ("seconds", record_seconds),
     ("mixture", record_mixture),
+    ("declarations", record_declarations),
 ];
 
 /// The proposals, and the combined state hashes after them.
@@ -439,4 +440,30 @@ fn record_mixture(recording: &mut Recording) {
     }
     recording.own(Event::RemoveMember { member: 3 });
     recording.sweep();
+}
+
+/// Two sets declare names and withdraw them, while the retention removes what neither keeps.
+fn record_declarations(recording: &mut Recording) {
+    for (set, channel, declared) in [
+        ("shop", Some("billing"), true),
+        ("mail", Some("billing"), true),
+        ("shop", None, true),
+        ("shop", Some("billing"), false),
+        ("mail", Some("unknown"), false),
+        ("mail", Some("billing"), false),
+        ("shop", None, false),
+    ] {
+        let event = Event::Declare {
+            set: set.into(),
+            topic: "orders".into(),
+            channel: channel.map(Into::into),
+            declared,
+        };
+        recording.batch(1, vec![event]);
+        let (names, _) = recording.db.idle_after(None, 100);
+        recording.own(Event::Idle { names });
+        recording.now += 2_000;
+        recording.pass_time(1_000);
+    }
+    assert_eq!(recording.db.topics().len(), 0);
 }
