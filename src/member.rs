@@ -22,7 +22,7 @@ use crate::durations::{format_duration, unix_millis};
 use crate::error::{Error, Result};
 use crate::http::Listening;
 use crate::http::cache::AnswerCache;
-use crate::http::context::{BACKUPS, Context, watch_slots};
+use crate::http::context::{BACKUPS, Context, change_deadline, watch_slots};
 use crate::http::limits::RequestLimit;
 use crate::http::long_answers::LongAnswers;
 use crate::logging::Log;
@@ -156,9 +156,11 @@ impl Common {
         security: &InterfaceSecurity,
         registry: watch::Receiver<Option<Registry>>,
     ) -> Context {
+        let (_, election_timeout) = config.timing();
         Context {
             inactive_producer_timeout: config.inactive_producer_timeout,
             tombstone_lifetime: config.tombstone_lifetime,
+            change_deadline: change_deadline(election_timeout.start),
             request_limit: config
                 .max_request_rate_per_client
                 .map(|most| RequestLimit::new(most.try_into().unwrap_or(u32::MAX))),

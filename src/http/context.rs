@@ -34,6 +34,14 @@ pub(crate) fn watch_slots(connections: usize) -> Slots {
     Slots::new("watchers", (connections * WATCHERS / 100).max(1))
 }
 
+/// The time after which the outcome of a change is reported as unknown, given how long a round trip between members may
+/// take. A change at a follower takes up to eight if it has to dial. nsqadmin waits 5 seconds.
+pub(crate) fn change_deadline(round_trip: Duration) -> Duration {
+    round_trip
+        .saturating_mul(8)
+        .clamp(Duration::from_secs(2), Duration::from_secs(4))
+}
+
 /// The state of all handlers.
 pub(crate) type Shared = Arc<Context>;
 
@@ -44,6 +52,8 @@ pub(crate) struct Context {
     pub(crate) inactive_producer_timeout: Duration,
     /// How long a tombstone hides a producer.
     pub(crate) tombstone_lifetime: Duration,
+    /// See [`change_deadline`].
+    pub(crate) change_deadline: Duration,
     /// Connections of the V1 interface, for metrics.
     pub(crate) tcp_slots: Slots,
     /// Limits HTTP connections.

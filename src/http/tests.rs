@@ -57,6 +57,7 @@ impl TestMember {
             log,
             metrics: metrics.clone(),
             long_answers: LongAnswers::default(),
+            change_deadline: Duration::from_secs(2),
             cache: AnswerCache::default(),
             backups: Arc::new(Semaphore::new(1)),
             keeper: Keeper::new(Settings::with_timeout(timeout), registry.clone(), metrics),

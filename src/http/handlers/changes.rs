@@ -15,9 +15,6 @@ use crate::http::error::HttpError;
 use crate::nsqd::protocol::command::is_valid_name;
 use crate::nsqd::protocol::identify::LONGEST_TEXTS;
 
-/// Time after which the outcome of a change is reported as unknown. nsqadmin waits 5 seconds.
-const CHANGE: Duration = Duration::from_secs(2);
-
 /// A broadcast address, a colon, and an HTTP port of up to 20 characters.
 const LONGEST_NODE: usize = LONGEST_TEXTS + 21;
 
@@ -106,8 +103,8 @@ pub(in crate::http) async fn change(
     let change = command(&event);
     let changed = async {
         let registry = context.registry().await?;
-        prepare(&registry, &mut event).await?;
-        let written = registry.write(event, Some(requester.recorded()), CHANGE);
+        prepare(&registry, &mut event, context.change_deadline).await?;
+        let written = registry.write(event, Some(requester.recorded()), context.change_deadline);
         Ok(written.await?)
     };
     let changed: Result<(), HttpError> = changed.await;
@@ -116,11 +113,15 @@ pub(in crate::http) async fn change(
 }
 
 /// Completes and checks a change that depends on the registry.
-async fn prepare(registry: &Registry, event: &mut Event) -> Result<(), HttpError> {
+async fn prepare(
+    registry: &Registry,
+    event: &mut Event,
+    deadline: Duration,
+) -> Result<(), HttpError> {
     match event {
         Event::Tombstone { at, .. } => {
             // The barrier also updates the cluster's clock.
-            registry.barrier(CHANGE).await?;
+            registry.barrier(deadline).await?;
             *at = registry.now();
         }
         // Only listed names can be pinned, so that a misspelt one is an error. Pins outlive their names.
@@ -129,7 +130,7 @@ async fn prepare(registry: &Registry, event: &mut Event) -> Result<(), HttpError
             channel,
             pinned: true,
         } => {
-            registry.barrier(CHANGE).await?;
+            registry.barrier(deadline).await?;
             let is_listed = registry.read(|db| {
                 let mut channels = db.channels(topic)?;
                 let channel = channel.as_ref();
