@@ -31,7 +31,7 @@ use plan::{Change, Entry, Members, Nsqd, Wish, plan};
 /// How long an nsqd may take to register at a new member. It connects at once, but asks its other lookupds first.
 const REGISTRATION: Duration = Duration::from_secs(30);
 
-/// How long the members may take to learn the address of one that has just joined.
+/// How long the members may take to learn the address of one that has just joined or moved.
 const INTRODUCTION: Duration = Duration::from_secs(10);
 
 /// Interval between two looks at its registrations.
@@ -256,8 +256,7 @@ async fn members(client: &ClusterClient, all: bool) -> Result<Members, Failed> {
     let answer = loop {
         let mut answer: api::Members = parse(&client.get("/cluster/members").await?)?;
         answer.members.retain(|member| member.role != "announced");
-        let is_known = |member: &api::Member| member.is_heard() && member.tcp_address.is_some();
-        if answer.members.iter().all(is_known) || begun.elapsed() > INTRODUCTION {
+        if are_settled(&answer.members).await || begun.elapsed() > INTRODUCTION {
             break answer;
         }
         tokio::time::sleep(LOOK).await;
@@ -280,6 +279,18 @@ async fn members(client: &ClusterClient, all: bool) -> Result<Members, Failed> {
         note(&format!("{name} is left out: it {reason}"));
     }
     Ok(known)
+}
+
+/// Whether all members answer at the addresses that are known of them.
+async fn are_settled(members: &[api::Member]) -> bool {
+    for member in members {
+        let address = member.tcp_address.as_deref().unwrap_or_default();
+        match place(address).await {
+            Ok(place) if member.is_heard() && answers(place).await => {}
+            _ => return false,
+        }
+    }
+    true
 }
 
 /// The members by what their addresses resolve to here, since nsqds can have other names for them.
