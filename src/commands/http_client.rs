@@ -14,6 +14,7 @@ use hyper_rustls::{HttpsConnectorBuilder, MaybeHttpsStream};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use rustls::AlertDescription;
 use rustls::ClientConfig;
 use tokio::net::TcpStream;
 use tokio::task::{JoinSet, LocalSet};
@@ -247,6 +248,14 @@ fn advice(error: &rustls::Error) -> Option<&'static str> {
         }
         rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer) => Some(
             "its certificate is from an unknown CA (UnknownIssuer): name the CA with --ca-file",
+        ),
+        rustls::Error::AlertReceived(AlertDescription::CertificateRequired) => Some(
+            "it requires a certificate (CertificateRequired): give one with --cert-file and --key-file",
+        ),
+        rustls::Error::AlertReceived(
+            AlertDescription::UnknownCA | AlertDescription::DecryptError,
+        ) => Some(
+            "it does not accept --cert-file, which must be from the CA in its --tls-root-ca-file",
         ),
         _ => None,
     }
