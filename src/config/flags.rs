@@ -33,6 +33,7 @@ pub(super) const OWN: &str = "raftlookupd";
     disable_help_flag = true,
     disable_version_flag = true
 )]
+#[allow(rustdoc::invalid_html_tags)] // nsqlookupd's help has `<addr>:<port>`
 pub struct Config {
     /// address of this lookupd node, (default to the OS hostname)
     #[arg(long, value_name = "string", help_heading = UPSTREAM)]

@@ -342,9 +342,9 @@ impl Writing {
     /// Writes the changes, which takes milliseconds. Not synced.
     ///
     /// # Errors
-    /// [`Error::Corrupt`](crate::error::Error::Corrupt) if the tables are damaged: the caller must
+    /// [`Error::Corrupt`] if the tables are damaged: the caller must
     /// [replace](RegistrationStore::replace_damaged) them.
-    /// [`Error::Io`](crate::error::Error::Io) if the changes cannot be written. Later writes are refused,
+    /// [`Error::Io`] if the changes cannot be written. Later writes are refused,
     /// and the member must stop.
     pub fn finish(mut self) -> Result<()> {
         self.write()
