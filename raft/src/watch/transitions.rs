@@ -33,10 +33,19 @@ pub(crate) async fn log_transitions(
         voters: BTreeSet::new(),
     };
     let mut led_since = Instant::now();
+    let mut warn_at = None;
     loop {
         watched.mark_unchanged();
         if view.leader() != seen.leader {
             led_since = Instant::now();
+            // A planned handover has no leader either, for milliseconds.
+            warn_at = view
+                .leader()
+                .is_none()
+                .then(|| led_since + election_timeout);
+        }
+        if warn_at.take_if(|at| *at <= Instant::now()).is_some() && view.leader().is_none() {
+            tracing::warn!(term = view.term(), "no leader is known");
         }
         let nodes = view.nodes();
         let now = observe(&view, nodes.keys(), led_since);
@@ -100,7 +109,7 @@ fn log_changes(
                     node.map_or_else(|| format!("member {leader}"), |node| node.name.clone());
                 tracing::info!(leader = name, term, "following a new leader");
             }
-            None => tracing::warn!(term, "no leader is known"),
+            None => tracing::info!(term, "waiting for an election"),
         }
     }
     match (before.quorum, now.quorum) {
