@@ -1,182 +1,114 @@
-//! Selects a command by the first word of the command line. The default is to run a member.
+//! Declares all commands as one tree, and selects one by the first word of the command line. The default is to run a
+//! member, whose flags follow Go's rules instead of clap's.
 //!
 //! nsqlookupd ignores words that are not flags, and starts. Here an unknown first word is refused:
 //! a user who types `raftlookupd stats` does not want a new server that listens on every
 //! interface. Called by nsqlookupd's name, as from its service file, the program also ignores them.
-//!
-//! - [`apply`] declares the topics and channels of a file.
-//! - [`backup`]: `backup` saves a registry, and `restore` creates a new cluster from it.
-//! - [`cluster`] shows and changes the members of a cluster.
-//! - [`doctor`] finds out why consumers do not reach nsqds.
-//! - [`dev`] runs a test cluster on one machine, with one process per member.
-//! - [`generate`]: `completion` and `man` generate shell completions and man pages.
-//! - [`health`] checks whether one member is ready.
-//! - [`migrate`]: `import` and `diff` help to migrate from nsqlookupd.
-//! - [`nsqds`] shows which members each nsqd is connected to, and tells nsqds about new ones.
-//! - [`recover`] inspects data paths, and creates a new cluster after a lost quorum.
-//! - [`token`] makes a token for HTTP clients.
-//! - [`registry`] has the commands that show and change what a cluster holds: `status`, `lookup`,
-//!   `explain` and others.
 
 mod address;
-pub mod apply;
-pub mod backup;
-mod clap_text;
-pub mod cluster;
+mod apply;
+mod backup;
+mod cluster;
 mod credentials;
-pub mod dev;
-pub mod doctor;
+mod dev;
+mod doctor;
 mod endpoints;
-pub mod generate;
-pub mod health;
+mod generate;
+mod health;
 mod http_client;
-pub mod migrate;
+mod migrate;
 mod nsqd_client;
-pub mod nsqds;
+mod nsqds;
 mod output;
-pub mod recover;
-pub mod registry;
-pub mod token;
+mod recover;
+mod registry;
+mod token;
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
-use std::pin::Pin;
 
-use clap::CommandFactory;
+use clap::error::ErrorKind;
+use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::config;
 use crate::error::{Error, Result};
+use crate::nsqd::protocol::command::is_valid_name;
 use crate::suggestion::closest;
-pub use clap_text::Request;
-use clap_text::parse;
-pub use migrate::Ended;
 
-/// A command at work.
-pub type Work = Pin<Box<dyn Future<Output = Result<Ended>>>>;
-
-/// Commands that are read and run by the same code.
-struct Group {
-    names: &'static [&'static str],
-    /// Declares the arguments, those of each command if there are several.
-    declare: fn() -> clap::Command,
-    /// Reads the words after the name, or from the name on if there are several.
-    read: fn(Vec<OsString>) -> Result<Request<Work>>,
+/// All commands, apart from `help` and `version`. Each is described where its flags are declared.
+#[derive(Debug, Parser)]
+#[command(
+    name = "raftlookupd",
+    bin_name = "raftlookupd",
+    no_binary_name = true,
+    disable_help_subcommand = true
+)]
+enum Tree {
+    #[command(flatten)]
+    Registry(registry::RegistryCommand),
+    Apply(apply::Apply),
+    Nsqds(nsqds::NsqdsCommand),
+    Cluster(cluster::Cluster),
+    Health(health::HealthCheck),
+    Doctor(doctor::Doctor),
+    Dev(dev::Dev),
+    #[command(flatten)]
+    Migrate(migrate::Migrate),
+    Backup(backup::BackupCommand),
+    Restore(backup::Restore),
+    Recover(recover::Recover),
+    Token(token::Token),
+    #[command(flatten)]
+    Generate(generate::Generate),
 }
 
-/// All commands, apart from `help` and `version`.
-static GROUPS: [Group; 13] = [
-    Group {
-        names: &[
-            "status",
-            "lookup",
-            "watch",
-            "topics",
-            "channels",
-            "nodes",
-            "explain",
-            "events",
-            "idle",
-            "tombstone",
-            "topic",
-            "channel",
-        ],
-        declare: registry::RegistryCommand::command,
-        read: |words| Ok(registry::read(words)?.map(|registry| work(registry::run(registry)))),
-    },
-    Group {
-        names: &["apply"],
-        declare: apply::Apply::command,
-        read: |words| Ok(parse(words)?.map(|apply| work(apply::run(apply)))),
-    },
-    Group {
-        names: &["nsqds"],
-        declare: nsqds::NsqdsCommand::command,
-        read: |words| Ok(parse(words)?.map(|nsqds| work(nsqds::run(nsqds)))),
-    },
-    Group {
-        names: &["cluster"],
-        declare: cluster::Cluster::command,
-        read: |words| Ok(parse(words)?.map(|cluster| work(cluster::run(cluster)))),
-    },
-    Group {
-        names: &["health"],
-        declare: health::HealthCheck::command,
-        read: |words| Ok(parse(words)?.map(|health| work(health::run(health)))),
-    },
-    Group {
-        names: &["doctor"],
-        declare: doctor::Doctor::command,
-        read: |words| Ok(parse(words)?.map(|doctor| work(doctor::run(doctor)))),
-    },
-    Group {
-        names: &["dev"],
-        declare: dev::Args::command,
-        read: |words| Ok(dev::read(words)?.map(|plan| work(dev::run(plan)))),
-    },
-    Group {
-        names: &["import", "diff"],
-        declare: migrate::Migrate::command,
-        read: |words| {
-            Ok(migrate::read(words)?.map(|command| Box::pin(migrate::run(command)) as Work))
-        },
-    },
-    Group {
-        names: &["backup"],
-        declare: backup::BackupCommand::command,
-        read: |words| Ok(parse(words)?.map(|backup| work(backup::run(backup)))),
-    },
-    Group {
-        names: &["restore"],
-        declare: backup::Restore::command,
-        read: |words| {
-            Ok(backup::read_restore(words)?.map(|restore| work(backup::run_restore(restore))))
-        },
-    },
-    Group {
-        names: &["recover"],
-        declare: recover::Recover::command,
-        read: |words| Ok(recover::read(words)?.map(|recover| work(recover::run(recover)))),
-    },
-    Group {
-        names: &["token"],
-        declare: token::Token::command,
-        read: |words| Ok(parse(words)?.map(|token| work(async move { token::run(&token) }))),
-    },
-    Group {
-        names: &["completion", "man"],
-        declare: generate::Generate::command,
-        read: |words| Ok(parse(words)?.map(|what| work(async move { generate::run(&what) }))),
-    },
-];
+/// A command with its flags.
+#[derive(Debug)]
+pub struct ParsedCommand(Box<Tree>);
 
-fn work<E: Into<Error>>(run: impl Future<Output = std::result::Result<(), E>> + 'static) -> Work {
-    Box::pin(async { run.await.map(|()| Ended::Well).map_err(Into::into) })
+/// The outcome of a command that did not fail.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ended {
+    /// It has done what was asked for.
+    Well,
+    /// The compared registries differ.
+    Different,
 }
 
-/// The selected command, with the words that it reads itself.
-#[derive(Debug, PartialEq, Eq)]
+impl ParsedCommand {
+    /// Runs the command.
+    ///
+    /// # Errors
+    /// Whatever stopped it; [`Error::exit_code`] is the program's exit status.
+    pub async fn run(self) -> Result<Ended> {
+        match *self.0 {
+            Tree::Registry(command) => registry::run(command).await?,
+            Tree::Apply(command) => apply::run(command).await?,
+            Tree::Nsqds(command) => nsqds::run(command).await?,
+            Tree::Cluster(command) => cluster::run(command).await?,
+            Tree::Health(command) => health::run(command).await?,
+            Tree::Doctor(command) => doctor::run(command).await?,
+            Tree::Dev(command) => dev::run(command).await?,
+            Tree::Migrate(command) => return migrate::run(command).await,
+            Tree::Backup(command) => backup::run(command).await?,
+            Tree::Restore(command) => backup::run_restore(command).await?,
+            Tree::Recover(command) => recover::run(command).await?,
+            Tree::Token(command) => token::run(&command)?,
+            Tree::Generate(command) => generate::run(&command)?,
+        }
+        Ok(Ended::Well)
+    }
+}
+
+/// What a command line asks for.
+#[derive(Debug)]
 pub enum Chosen {
     /// Run a member; these are its flags.
     Member(Vec<OsString>),
-    /// A command, and the words after its name.
-    Command(&'static str, Vec<OsString>),
-    /// Print the usage text.
-    Help,
-    /// Print the version.
-    Version,
-}
-
-/// Reads the words after the name of a command.
-///
-/// # Errors
-/// [`Error::Usage`], one line that names the flag, its value, and the expected form.
-pub fn read(name: &str, mut words: Vec<OsString>) -> Result<Request<Work>> {
-    let group = GROUPS.iter().find(|group| group.names.contains(&name));
-    let group = group.ok_or_else(|| unknown(name))?;
-    if group.names.len() > 1 {
-        words.insert(0, name.into());
-    }
-    (group.read)(words)
+    /// Run this command.
+    Command(ParsedCommand),
+    /// Print this text: help, or the version.
+    Print(String),
 }
 
 /// Selects the command for a program that was called by this name.
@@ -195,24 +127,86 @@ pub fn choose_as(program: &OsStr, words: impl IntoIterator<Item = OsString>) -> 
 /// Selects the command by the first word after the program's name.
 ///
 /// # Errors
-/// [`Error::UnknownCommand`] if it is neither a command nor a flag.
+/// [`Error::UnknownCommand`] if it is neither a command nor a flag. [`Error::Usage`] if the flags of a command are
+/// invalid: one line that names the flag, its value, and the expected form.
 pub fn choose(words: impl IntoIterator<Item = OsString>) -> Result<Chosen> {
-    let mut words = command_first(words.into_iter().collect())?;
-    let Some(first) = words
-        .first()
-        .map(|word| word.to_string_lossy().into_owned())
-    else {
+    let words = command_first(words.into_iter().collect())?;
+    let Some(first) = words.first().map(|word| word.to_string_lossy()) else {
         return Ok(Chosen::Member(words));
     };
-    match (&*first, named(&first)) {
-        (_, Some(name)) => Ok(Chosen::Command(name, words.split_off(1))),
-        ("help", _) => help(words.get(1)),
-        ("version", _) => Ok(Chosen::Version),
-        (flag, _) if flag.starts_with('-') => {
+    match &*first {
+        "help" => help(words.get(1)),
+        "version" => Ok(Chosen::Print(crate::version::lines())),
+        "topics" => parse(registry::declared_as_flag(words)),
+        "import" | "diff" => parse(words.into_iter().map(migrate::two_dashes).collect()),
+        name if Tree::has_subcommand(name) => parse(words),
+        flag if flag.starts_with('-') => {
             refuse_late_command(&words)?;
             Ok(Chosen::Member(words))
         }
-        (word, _) => Err(unknown(word)),
+        word => Err(unknown(word)),
+    }
+}
+
+/// Parses the words from the name of a command on.
+fn parse(words: Vec<OsString>) -> Result<Chosen> {
+    let error = match Tree::try_parse_from(&words) {
+        Ok(command) => {
+            check(&command)?;
+            return Ok(Chosen::Command(ParsedCommand(Box::new(command))));
+        }
+        Err(error) => error,
+    };
+    match error.kind() {
+        ErrorKind::DisplayHelp => Ok(Chosen::Print(error.to_string())),
+        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
+            let mut command = &Tree::command();
+            for word in &words {
+                command = command.find_subcommand(word).unwrap_or(command);
+            }
+            let verbs = names(command).collect::<Vec<_>>().join(", ");
+            Err(Error::Usage(format!("a word is missing, one of {verbs}")))
+        }
+        _ => Err(Error::Usage(one_line(&error))),
+    }
+}
+
+/// Checks the flags that depend on each other's values.
+fn check(command: &Tree) -> Result<()> {
+    match command {
+        Tree::Migrate(command) => command.check(),
+        Tree::Restore(command) => command.check(),
+        Tree::Recover(command) => command.check(),
+        _ => Ok(()),
+    }
+}
+
+/// clap's first line describes the error; the rest is advice and usage. Missing flags and valid values are listed
+/// on the lines after it.
+fn one_line(error: &clap::Error) -> String {
+    let text = error.to_string();
+    let mut lines = text.lines().map(str::trim);
+    let line = lines.next().unwrap_or_default();
+    let line = line.strip_prefix("error: ").unwrap_or(line);
+    let listed = match error.kind() {
+        ErrorKind::MissingRequiredArgument | ErrorKind::InvalidValue => {
+            lines.take_while(|line| !line.is_empty())
+        }
+        _ => return line.to_string(),
+    };
+    let listed = listed.collect::<Vec<_>>().join(", ");
+    format!("{line} {listed}").trim_end().to_string()
+}
+
+/// Checks the name of a topic or channel.
+fn name(text: &str) -> std::result::Result<String, String> {
+    match is_valid_name(text.as_bytes()) {
+        true => Ok(text.into()),
+        false => Err(
+            "a name has 1 to 64 letters, digits, '.', '_' or '-', and may end in \
+                      #ephemeral"
+                .into(),
+        ),
     }
 }
 
@@ -220,37 +214,26 @@ pub fn choose(words: impl IntoIterator<Item = OsString>) -> Result<Chosen> {
 /// meant.
 fn refuse_late_command(words: &[OsString]) -> Result<()> {
     match config::first_ignored(words) {
-        Some(word) if named(&word).is_some() => Err(Error::UnknownCommand(format!(
+        Some(word) if Tree::has_subcommand(&word) => Err(Error::UnknownCommand(format!(
             "{word:?} after the flags of a member: a command comes first, as in raftlookupd {word} --help"
         ))),
         _ => Ok(()),
     }
 }
 
-fn names() -> impl Iterator<Item = &'static str> {
-    GROUPS.iter().flat_map(|group| group.names).copied()
+fn names(command: &clap::Command) -> impl Iterator<Item = &str> {
+    command.get_subcommands().map(clap::Command::get_name)
 }
 
-/// The whole command line in one declaration, for completions and man pages.
+/// The flags of a member and all commands in one declaration, for completions and man pages.
 fn program() -> clap::Command {
-    let commands = GROUPS.iter().flat_map(|group| {
-        let mut declared = (group.declare)();
-        if let [name] = group.names {
-            return vec![declared.name(*name)];
-        }
-        // Hands the flags that all commands of the group share to each of them.
-        declared.build();
-        declared.get_subcommands().cloned().collect()
-    });
+    let mut tree = Tree::command();
+    // Gives each command its --help, which the member's declaration would switch off.
+    tree.build();
     config::declaration()
         .about("A replicated, persistent drop-in for nsqlookupd")
         .version(crate::version::RAFTLOOKUPD)
-        .subcommands(commands)
-}
-
-/// The command of this name.
-fn named(word: &str) -> Option<&'static str> {
-    names().find(|name| *name == word)
+        .subcommands(tree.get_subcommands().cloned())
 }
 
 /// Flags of commands that members do not have. etcdctl's users write them before the command.
@@ -289,26 +272,34 @@ fn command_first(mut words: Vec<OsString>) -> Result<Vec<OsString>> {
 
 /// `help`, or `help COMMAND`.
 fn help(command: Option<&OsString>) -> Result<Chosen> {
-    let Some(command) = command else {
-        return Ok(Chosen::Help);
-    };
-    let word = command.to_string_lossy();
-    match (&*word, named(&word)) {
-        (_, Some(name)) => Ok(Chosen::Command(name, vec!["--help".into()])),
-        ("help" | "version", _) => Ok(Chosen::Help),
-        (flag, _) if flag.starts_with('-') => Ok(Chosen::Help),
-        (other, _) => Err(unknown(other)),
+    let word = command.map_or("help".into(), |word| word.to_string_lossy());
+    match &*word {
+        name if Tree::has_subcommand(name) => parse(vec![name.into(), "--help".into()]),
+        word if ["help", "version"].contains(&word) || word.starts_with('-') => {
+            Ok(Chosen::Print(config::usage()))
+        }
+        other => Err(unknown(other)),
     }
 }
 
 fn unknown(word: &str) -> Error {
-    let commands: Vec<&str> = names().chain(["help", "version"]).collect();
+    let tree = Tree::command();
+    let commands: Vec<&str> = names(&tree).chain(["help", "version"]).collect();
     let hint = match closest(word, commands.iter().copied()) {
         Some(command) => format!("did you mean {command:?}?"),
         None => format!("the commands are {}", commands.join(", ")),
     };
     // Quoted, because the word may contain anything and the message must stay on one line.
     Error::UnknownCommand(format!("unknown command {word:?}: {hint}"))
+}
+
+/// Parses a command line that must not ask for help.
+#[cfg(test)]
+fn parsed(line: &str) -> Result<Tree> {
+    match choose(line.split_whitespace().map(OsString::from))? {
+        Chosen::Command(command) => Ok(*command.0),
+        other => panic!("{other:?}"),
+    }
 }
 
 #[cfg(test)]
@@ -319,42 +310,84 @@ mod tests {
         choose(line.split(' ').map(OsString::from))
     }
 
+    fn is_member(chosen: Result<Chosen>, line: &str) -> bool {
+        let flags: Vec<&str> = line.split_whitespace().collect();
+        matches!(chosen, Ok(Chosen::Member(words)) if words == flags)
+    }
+
     #[test]
-    fn commands() {
-        let words = |line: &str| line.split_whitespace().map(OsString::from).collect();
-        let command = |name, line| Chosen::Command(name, words(line));
-        for (line, chosen) in [
-            ("dev", command("dev", "")),
-            ("cluster members", command("cluster", "members")),
-            ("help cluster", command("cluster", "--help")),
-            ("backup a.backup", command("backup", "a.backup")),
-            ("import --from=a:1", command("import", "--from=a:1")),
-            ("help diff", command("diff", "--help")),
-            ("topic create a", command("topic", "create a")),
-            ("help", Chosen::Help),
-            ("help version", Chosen::Help),
-            ("help --name=a", Chosen::Help),
-            ("version", Chosen::Version),
-            (
-                "--endpoints=a:1 --output json cluster members",
-                command("cluster", "members --endpoints=a:1 --output json"),
-            ),
-            ("--name=a stray", Chosen::Member(words("--name=a stray"))),
-            ("- stray", Chosen::Member(words("- stray"))),
+    fn the_tree_is_consistent() {
+        program().debug_assert();
+    }
+
+    #[test]
+    fn help_and_version() {
+        for (line, text) in [
+            ("help", "Usage of raftlookupd:"),
+            ("help version", "Usage of raftlookupd:"),
+            ("help --name=a", "Usage of raftlookupd:"),
+            ("help cluster", "Usage: raftlookupd cluster"),
+            ("recover --help", "Usage: raftlookupd recover"),
+            ("topic create -h", "--endpoints"),
+            ("help diff", "Exit status:"),
+            ("import -help", "--from <URL,...>"),
+            ("version", crate::version::RAFTLOOKUPD),
         ] {
-            assert_eq!(try_choose(line).unwrap(), chosen, "{line}");
+            let chosen = try_choose(line).unwrap();
+            let is_printed = matches!(&chosen, Chosen::Print(printed) if printed.contains(text));
+            assert!(is_printed, "{line}: {chosen:?}");
         }
-        assert_eq!(choose([]).unwrap(), Chosen::Member(Vec::new()));
+    }
+
+    #[test]
+    fn flags_without_a_command_are_a_members() {
+        for line in ["--name=a stray", "- stray"] {
+            assert!(is_member(try_choose(line), line), "{line}");
+        }
+        assert!(is_member(choose([]), ""));
+    }
+
+    #[test]
+    fn the_flags_of_a_command_may_come_first_or_last() {
+        for line in [
+            "--endpoints=a:1 --output json topic create a",
+            "topic --endpoints=a:1 create --output=json a",
+            "topic create a --endpoints a:1 --output json",
+        ] {
+            let Ok(Tree::Registry(command)) = parsed(line) else {
+                panic!("{line}");
+            };
+            assert_eq!(command.target.endpoints[0].to_string(), "http://a:1");
+            assert_eq!(command.target.output, output::Output::Json, "{line}");
+        }
+    }
+
+    #[test]
+    fn mistakes_take_one_line() {
+        for (line, expected) in [
+            ("lookup", "required arguments were not provided: <TOPIC>"),
+            (
+                "topic",
+                "a word is missing, one of create, delete, pin, unpin",
+            ),
+            (
+                "nodes --output=xml",
+                "invalid value 'xml' for '--output <OUTPUT>' [possible values: table, json]",
+            ),
+        ] {
+            let said = parsed(line).unwrap_err().to_string();
+            assert!(said.ends_with(expected), "{said}");
+        }
     }
 
     #[test]
     fn nsqlookupd_ignores_other_words() {
-        let words = |line: &str| line.split(' ').map(OsString::from).collect::<Vec<_>>();
-        let chosen = |program: &str, line| choose_as(program.as_ref(), words(line));
+        let chosen = |program: &str, line: &str| {
+            choose_as(program.as_ref(), line.split(' ').map(OsString::from))
+        };
         for program in ["nsqlookupd", "/usr/bin/nsqlookupd"] {
-            let run = chosen(program, "run --bogus").unwrap();
-            assert_eq!(run, Chosen::Member(words("run --bogus")));
-            assert_eq!(chosen(program, "version").unwrap(), Chosen::Version);
+            assert!(is_member(chosen(program, "run --bogus"), "run --bogus"));
+            assert!(matches!(chosen(program, "version"), Ok(Chosen::Print(_))));
         }
         assert!(chosen("nsqlookupd/raftlookupd", "run").is_err());
     }
@@ -394,7 +427,7 @@ mod tests {
     #[test]
     fn other_words_are_refused() {
         let all = "the commands are status, lookup, watch, topics, channels, nodes, explain, events, \
-                   idle, tombstone, topic, channel, apply, nsqds, cluster, health, doctor, dev, import, diff, backup, restore, \
+                   tombstone, idle, topic, channel, apply, nsqds, cluster, health, doctor, dev, import, diff, backup, restore, \
                    recover, token, completion, man, help, version";
         for (line, word, hint) in [
             ("stats", "stats", "did you mean \"status\"?"),

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 
-use raftlookupd::commands::{self, Chosen, Ended, Request, Work, choose_as};
+use raftlookupd::commands::{Chosen, Ended, choose_as};
 use raftlookupd::config::{self, Config, Invocation};
 use raftlookupd::error::{Error, Result};
 use raftlookupd::logging::{Log, LogSettings};
@@ -21,13 +21,9 @@ fn main() -> ExitCode {
     let program = words.next().unwrap_or_default();
     let ended = match choose_as(&program, words) {
         Ok(Chosen::Member(words)) => return member(words),
-        Ok(Chosen::Command(name, words)) => commands::read(name, words).and_then(run),
-        Ok(Chosen::Help) => {
-            print(&mut std::io::stdout(), &config::usage());
-            Ok(Ended::Well)
-        }
-        Ok(Chosen::Version) => {
-            print(&mut std::io::stdout(), &version::lines());
+        Ok(Chosen::Command(command)) => in_runtime(command.run()),
+        Ok(Chosen::Print(text)) => {
+            print(&mut std::io::stdout(), &text);
             Ok(Ended::Well)
         }
         Err(error) => Err(error),
@@ -88,17 +84,6 @@ async fn run_member(config: Config, log: Log) -> Result<()> {
     let stop = signals::stop_when_told(config.stop_on_stdin_eof)?;
     signals::ignore_hangup()?;
     raftlookupd::run(config, log, stop).await
-}
-
-/// Prints help, or runs a command.
-fn run(request: Request<Work>) -> Result<Ended> {
-    match request {
-        Request::Help(text) => {
-            print(&mut std::io::stdout(), &text);
-            Ok(Ended::Well)
-        }
-        Request::Run(work) => in_runtime(work),
-    }
 }
 
 fn in_runtime<T>(work: impl Future<Output = Result<T>>) -> Result<T> {

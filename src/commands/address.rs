@@ -9,14 +9,14 @@ use crate::config::check_host_port;
 
 /// `http://host:port` or `https://host:port`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::commands) struct Address {
+pub(super) struct Address {
     is_https: bool,
     authority: Authority,
 }
 
 impl Address {
     /// Parses `http://host:port`, `https://host:port`, or `host:port` as in nsqadmin.
-    pub(in crate::commands) fn parse(text: &str) -> Result<Address, String> {
+    pub(super) fn parse(text: &str) -> Result<Address, String> {
         // As in "host1:4161, host2:4161".
         let text = text.trim();
         let right = || "must be http://host:port".to_string();
@@ -38,7 +38,7 @@ impl Address {
     }
 
     /// Returns the URL of a request, with escaped arguments.
-    pub(in crate::commands) fn url(&self, path: &str, arguments: &[(&str, &str)]) -> String {
+    pub(super) fn url(&self, path: &str, arguments: &[(&str, &str)]) -> String {
         let url = format!("{self}{path}");
         if arguments.is_empty() {
             return url;
@@ -49,7 +49,7 @@ impl Address {
     }
 
     /// Whether it is reached by HTTPS.
-    pub(in crate::commands) fn is_https(&self) -> bool {
+    pub(super) fn is_https(&self) -> bool {
         self.is_https
     }
 }

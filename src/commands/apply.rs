@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use clap::Parser;
+use clap::Args;
 use raftlookupd_raft::storage::registry::values::Listed;
 use serde_json::{Value, json};
 
@@ -38,10 +38,8 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// An nsqd asks for the channels of a topic when it gets the first message of it. What is declared here
 /// gets that message, even if no consumer has connected yet. The names are also kept while no nsqd has
 /// them, for as long as the file declares them.
-#[derive(Debug, Parser)]
+#[derive(Debug, Args)]
 #[command(
-    name = "raftlookupd apply",
-    no_binary_name = true,
     verbatim_doc_comment,
     after_help = "\
 The file, in TOML or JSON, has the name of the set, and the channels of each topic:
@@ -56,7 +54,7 @@ Examples:
 Exit status: 0 everything is declared, 2 the file or a flag is wrong, 3 no endpoint answers, 4 there is
 no quorum, 1 another failure. It can be repeated at any time."
 )]
-pub struct Apply {
+pub(super) struct Apply {
     /// The file; - for the standard input
     file: PathBuf,
     /// Print what would change, and change nothing
@@ -108,10 +106,8 @@ fn compare(declared: &BTreeSet<Listed>, pinned: Vec<PinnedName>) -> Difference {
 }
 
 /// Reads the file, and declares what is missing.
-///
-/// # Errors
-/// [`Failed`]. What was declared until then stays.
-pub async fn run(apply: Apply) -> Result<(), Failed> {
+/// On failure, what was declared until then stays.
+pub(super) async fn run(apply: Apply) -> Result<(), Failed> {
     let Declaration { set, names } = read(&apply.file)?;
     let client = Rc::new(apply.target.client()?);
     let patience = apply.wait.unwrap_or_default();

@@ -5,20 +5,18 @@
 
 mod describe;
 
-use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use clap::{Parser, Subcommand};
+use clap::{Args, Subcommand};
 use raftlookupd_raft::restore::{Plan, Restored, restore};
 use raftlookupd_raft::storage::Error as StorageError;
 use raftlookupd_raft::storage::backup::Backup;
 use raftlookupd_raft::storage::disk::fs::NewFile;
 
 use crate::commands::address::Address;
-use crate::commands::clap_text::{Request, parse};
 use crate::commands::credentials::Https;
 use crate::commands::endpoints::{AnswerStream, ClusterClient, OWN_ENDPOINTS};
 use crate::commands::output::{Output, registry_size};
@@ -30,10 +28,7 @@ use crate::error::{Error, Failed, FailureKind, Result};
 const STANDARD: &str = "-";
 
 /// Runs `raftlookupd backup`.
-///
-/// # Errors
-/// [`Error::Cluster`] if no backup could be taken, [`Error::Backup`] if a file cannot be used.
-pub async fn run(command: BackupCommand) -> Result<()> {
+pub(super) async fn run(command: BackupCommand) -> Result<()> {
     match command.verb {
         Some(Verb::Inspect { file, output }) => describe::inspect(&file, output),
         Some(Verb::Verify { file }) => describe::verify(&file),
@@ -59,10 +54,7 @@ fn unusable(error: StorageError) -> Error {
 }
 
 /// Creates the data path, and prints what to do next.
-///
-/// # Errors
-/// [`Error::Backup`] if the backup cannot be used, or the data path cannot be written.
-pub async fn run_restore(command: Restore) -> Result<()> {
+pub(super) async fn run_restore(command: Restore) -> Result<()> {
     let name = command.name.clone().unwrap_or_else(|| {
         let hostname = gethostname::gethostname();
         hostname.to_string_lossy().into_owned()
@@ -111,19 +103,15 @@ fn described(plan: &Plan, restored: &Restored) -> String {
 ///
 /// The backup contains everything that was acknowledged before it started. FILE appears only when
 /// it is complete and checked. Use raftlookupd restore to restore it.
-#[derive(Debug, Parser)]
+#[derive(Debug, Args)]
 #[command(
-    name = "raftlookupd",
-    bin_name = "raftlookupd backup",
-    no_binary_name = true,
-    disable_help_subcommand = true,
     args_conflicts_with_subcommands = true,
     subcommand_negates_reqs = true,
     after_help = "\
 Exit status: 0 success, 1 failure (no file is left behind), 2 invalid flags, 3 no endpoint responds,
 4 no quorum, 74 a file cannot be read, written or used."
 )]
-pub struct BackupCommand {
+pub(super) struct BackupCommand {
     #[command(subcommand)]
     pub(super) verb: Option<Verb>,
     #[command(flatten)]
@@ -131,7 +119,7 @@ pub struct BackupCommand {
 }
 
 /// The flags of a backup.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Args)]
 pub(super) struct Take {
     /// The file to write; - is standard output
     #[arg(required = true)]
@@ -181,16 +169,14 @@ pub(super) enum Verb {
 /// with a new cluster id, so members of the old cluster cannot take part. Members that keep their
 /// name keep their nsqds listed, as after a restart; all other nsqds are listed again when they
 /// connect.
-#[derive(Debug, Parser)]
+#[derive(Debug, Args)]
 #[command(
-    name = "raftlookupd restore",
-    no_binary_name = true,
     verbatim_doc_comment,
     after_help = "\
 Exit status: 0 success, 1 failure, 2 invalid flags, 74 the backup cannot be used, or the data path cannot
 be written."
 )]
-pub struct Restore {
+pub(super) struct Restore {
     /// The backup; - is standard input
     pub(super) file: PathBuf,
     /// The member's data path; must be empty or missing
@@ -209,24 +195,20 @@ pub struct Restore {
     pub(super) token: String,
 }
 
-/// Reads the words after `restore`.
-///
-/// # Errors
-/// [`Error::Usage`], one line that names the flag, its value, and the expected form.
-pub fn read_restore(words: impl IntoIterator<Item = OsString>) -> Result<Request<Restore>> {
-    let request: Request<Restore> = parse(words)?;
-    if let Request::Run(restore) = &request
-        && let (Some(name), Some(members)) = (&restore.name, &restore.initial_cluster)
-        && !members.contains_key(name)
-    {
-        let names: Vec<&str> = members.keys().map(String::as_str).collect();
-        let text = format!(
-            "invalid value {name:?} for '--name': must be a name that --initial-cluster lists: {}",
-            names.join(", ")
-        );
-        return Err(Error::Usage(text));
+impl Restore {
+    /// Checks that the member is one of the new cluster.
+    pub(super) fn check(&self) -> Result<()> {
+        match (&self.name, &self.initial_cluster) {
+            (Some(name), Some(members)) if !members.contains_key(name) => {
+                let names: Vec<&str> = members.keys().map(String::as_str).collect();
+                Err(Error::Usage(format!(
+                    "invalid value {name:?} for '--name': must be a name that --initial-cluster lists: {}",
+                    names.join(", ")
+                )))
+            }
+            _ => Ok(()),
+        }
     }
-    Ok(request)
 }
 
 /// Interval between progress lines, or between updates on a terminal.
@@ -419,15 +401,12 @@ fn text(done: u64, total: Option<u64>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn words(line: &str) -> impl Iterator<Item = OsString> {
-        line.split_whitespace().map(OsString::from)
-    }
+    use crate::commands::{Tree, parsed};
 
     fn backup(line: &str) -> Result<BackupCommand> {
-        match parse(words(line))? {
-            Request::Run(command) => Ok(command),
-            Request::Help(text) => panic!("{text}"),
+        match parsed(&format!("backup {line}"))? {
+            Tree::Backup(command) => Ok(command),
+            other => panic!("{other:?}"),
         }
     }
 
@@ -448,7 +427,7 @@ mod tests {
 
     #[test]
     fn the_name_must_be_listed() {
-        let read = |line: &str| read_restore(words(line));
+        let read = |line: &str| parsed(&format!("restore {line}"));
         let line = "a.backup --data-path=/d --initial-cluster=a=h1:1,b=h2:2";
         assert!(read(&format!("{line} --name b")).is_ok());
         let error = read(&format!("{line} --name c")).unwrap_err();

@@ -8,7 +8,7 @@ mod show;
 
 use std::time::{Duration, Instant};
 
-use clap::{Parser, Subcommand};
+use clap::{Args, Subcommand};
 use raftlookupd_raft::health::SILENT;
 use serde_json::{Value, json};
 
@@ -18,20 +18,14 @@ use crate::commands::output::{Output, note, print, printable};
 use crate::config::{check_host_port, parse_name};
 use crate::durations::parse_long_duration;
 use crate::error::{Failed, FailureKind};
-pub(in crate::commands) use show::status;
+pub(super) use show::status;
 
 /// Shows and changes the members of a cluster
-#[derive(Debug, Parser)]
-#[command(
-    name = "raftlookupd",
-    bin_name = "raftlookupd cluster",
-    no_binary_name = true,
-    disable_help_subcommand = true,
-    after_help = "\
+#[derive(Debug, Args)]
+#[command(after_help = "\
 Exit status: 0 success, 1 failure (status: not healthy), 2 invalid flags, 3 no endpoint responds,
-4 no quorum, 5 no such member, 6 refused because it is unsafe."
-)]
-pub struct Cluster {
+4 no quorum, 5 no such member, 6 refused because it is unsafe.")]
+pub(super) struct Cluster {
     #[command(flatten)]
     pub(super) target: Target,
     #[command(subcommand)]
@@ -104,7 +98,7 @@ pub(super) enum Verb {
 }
 
 /// Whether and how long a command waits for a new member.
-#[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(super) struct Wait {
     /// Wait until the member is a voter, and show its progress
     #[arg(long)]
@@ -129,10 +123,7 @@ const ELECTION: Duration = Duration::from_secs(5);
 const GONE: Duration = Duration::from_secs(10);
 
 /// Runs a verb. Results go to standard output, progress to standard error.
-///
-/// # Errors
-/// [`Failed`].
-pub async fn run(cluster: Cluster) -> Result<(), Failed> {
+pub(super) async fn run(cluster: Cluster) -> Result<(), Failed> {
     let client = cluster.target.client()?;
     let output = cluster.target.output;
     match cluster.verb {
@@ -470,17 +461,15 @@ fn named(done: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::ffi::OsString;
-
     use super::*;
-    use crate::commands::clap_text::{Request, parse};
     use crate::commands::output::Output;
+    use crate::commands::{Tree, parsed};
     use crate::error::Result;
 
     fn read(line: &str) -> Result<Cluster> {
-        match parse(line.split(' ').map(OsString::from))? {
-            Request::Run(cluster) => Ok(cluster),
-            Request::Help(text) => panic!("{text}"),
+        match parsed(&format!("cluster {line}"))? {
+            Tree::Cluster(cluster) => Ok(cluster),
+            other => panic!("{other:?}"),
         }
     }
 

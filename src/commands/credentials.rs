@@ -12,12 +12,10 @@ use crate::error::{Failed, FailureKind};
 use crate::security::tls;
 
 /// How to give a token, for the errors of commands.
-pub(in crate::commands) const ADVICE: &str = "give one with --token-file or RAFTLOOKUPD_TOKEN";
+pub(super) const ADVICE: &str = "give one with --token-file or RAFTLOOKUPD_TOKEN";
 
 /// The value of `Authorization`; `None` without a token.
-pub(in crate::commands) fn authorization(
-    file: Option<&Path>,
-) -> Result<Option<HeaderValue>, Failed> {
+pub(super) fn authorization(file: Option<&Path>) -> Result<Option<HeaderValue>, Failed> {
     let (token, source) = match file {
         Some(file) => {
             let token = std::fs::read_to_string(file).map_err(|error| {
@@ -56,7 +54,7 @@ const SYSTEM: [&str; 2] = [
 
 /// How to verify members that serve HTTPS, and what to show them.
 #[derive(Debug, Clone, Default, clap::Args)]
-pub(in crate::commands) struct Https {
+pub(super) struct Https {
     /// CA of the members' certificates, for https:// addresses [default: the system's]
     #[arg(long, global = true, value_name = "FILE")]
     ca_file: Option<PathBuf>,
@@ -70,7 +68,7 @@ pub(in crate::commands) struct Https {
 
 impl Https {
     /// Returns the TLS settings for requests to these addresses.
-    pub(in crate::commands) fn tls(&self, addresses: &[Address]) -> Result<ClientConfig, String> {
+    pub(super) fn tls(&self, addresses: &[Address]) -> Result<ClientConfig, String> {
         if !addresses.iter().any(Address::is_https) {
             return tls::for_commands(None, None);
         }

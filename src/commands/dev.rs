@@ -12,43 +12,27 @@ mod plan;
 mod secured;
 mod story;
 
-use std::ffi::OsString;
 use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::Parser;
+use clap::Args;
 use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-use crate::commands::clap_text::{Request, parse};
 use crate::error::{Error, Result};
 use crate::signals::{stop_when_told, stopped};
-use plan::Place;
-pub use plan::TrialCluster;
+use plan::{Place, TrialCluster};
 use secured::Secured;
 use story::{STATUS_TARGET, Story};
 
-/// Reads the words after `dev`.
-///
-/// # Errors
-/// [`Error::Usage`] if the flags are invalid, [`Error::Dev`] if the plan is not possible.
-pub fn read(words: impl IntoIterator<Item = OsString>) -> Result<Request<TrialCluster>> {
-    Ok(match parse(words)? {
-        Request::Help(text) => Request::Help(text),
-        Request::Run(args) => Request::Run(TrialCluster::new(args)?),
-    })
-}
-
 /// Starts the cluster and reports events, until a signal stops everything.
-///
-/// # Errors
-/// [`Error::Dev`] if a port is taken or no member could be started.
-pub async fn run(plan: TrialCluster) -> Result<()> {
+pub(super) async fn run(dev: Dev) -> Result<()> {
+    let plan = TrialCluster::new(dev)?;
     plan.check_ports()?;
     plan.remember()?;
     if let Some(secured) = &plan.secured {
@@ -110,9 +94,8 @@ pub(super) const HOST: &str = "127.0.0.1";
 ///
 /// Starts members n1, n2, n3, ... as separate processes on 127.0.0.1, shows their logs and state,
 /// and stops all of them on Ctrl-C. The next start continues with their data.
-#[derive(Debug, Parser)]
-#[command(name = "raftlookupd dev", no_binary_name = true)]
-pub(in crate::commands) struct Args {
+#[derive(Debug, Args)]
+pub(super) struct Dev {
     /// Number of members [default: as in the data path, or 3]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=9))]
     pub(super) nodes: Option<u16>,
@@ -290,10 +273,14 @@ impl Screen {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::{Tree, parsed};
 
     #[test]
     fn flags() {
-        let read = |words: &[&str]| Args::try_parse_from(words);
+        let read = |words: &[&str]| match parsed(&format!("dev {}", words.join(" ")))? {
+            Tree::Dev(dev) => Ok::<_, Error>(dev),
+            other => panic!("{other:?}"),
+        };
         let args = read(&[]).unwrap();
         assert_eq!((args.nodes, args.base_port), (None, None));
         let args = read(&[

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::Parser;
+use clap::Args;
 use hyper::Method;
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use serde::de::DeserializeOwned;
@@ -21,10 +21,10 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::api::{ClusterHealth, ClusterStatus, ListedNsqd, Nodes, Nsqds, Producer, Topics};
 use crate::commands::address::Address;
-use crate::commands::clap_text::name;
 use crate::commands::credentials::authorization;
 use crate::commands::endpoints::{Target, refusal};
 use crate::commands::http_client::HttpClient;
+use crate::commands::name;
 use crate::commands::nsqd_client::{STEP, info, is_unusable, resolve};
 use crate::commands::output::{counted, note, print};
 use crate::error::{Failed, FailureKind};
@@ -36,17 +36,13 @@ use findings::{Finding, Member, Nsqd, Said, Seen, Visit, judge};
 /// there, as consumers would. Anybody who reaches a member's TCP port can register any address. So it
 /// only connects to it and requests /info, without a token, follows no redirect, reads at most 64 KiB,
 /// and leaves out link-local addresses and those where clouds serve credentials.
-#[derive(Debug, Parser)]
-#[command(
-    name = "raftlookupd doctor",
-    no_binary_name = true,
-    after_help = "\
+#[derive(Debug, Args)]
+#[command(after_help = "\
 Examples:
   raftlookupd doctor --endpoints=host1:4161,host2:4161,host3:4161
   raftlookupd doctor orders           only the nsqds of this topic
-Exit status: 0 nothing is wrong, 1 something is, 3 no endpoint answers."
-)]
-pub struct Doctor {
+Exit status: 0 nothing is wrong, 1 something is, 3 no endpoint answers.")]
+pub(super) struct Doctor {
     /// Only check the nsqds of this topic
     #[arg(value_parser = name)]
     topic: Option<String>,
@@ -55,10 +51,7 @@ pub struct Doctor {
 }
 
 /// Checks everything, and prints what was found.
-///
-/// # Errors
-/// [`Failed`] if no member answers, or if anything is wrong.
-pub async fn run(doctor: Doctor) -> std::result::Result<(), Failed> {
+pub(super) async fn run(doctor: Doctor) -> std::result::Result<(), Failed> {
     let mut seen = survey(&doctor.target, doctor.topic.as_deref()).await?;
     visit_all(&mut seen.nsqds).await;
     let found = judge(&seen);

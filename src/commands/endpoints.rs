@@ -48,7 +48,7 @@ const PIECE: Duration = Duration::from_secs(60);
 const LONGEST: usize = 64 * 1024 * 1024;
 
 /// A client of one cluster.
-pub(in crate::commands) struct ClusterClient {
+pub(super) struct ClusterClient {
     http: HttpClient,
     endpoints: Vec<Address>,
     /// Those that did not answer. They are asked last.
@@ -75,7 +75,7 @@ enum Freshness {
 }
 
 impl ClusterClient {
-    pub(in crate::commands) fn new(
+    pub(super) fn new(
         endpoints: Vec<Address>,
         https: &Https,
         token_file: Option<&Path>,
@@ -95,12 +95,12 @@ impl ClusterClient {
 
     /// Sends a GET request to the first endpoint that responds and has a quorum. If none has one, returns
     /// the least stale answer, and says so.
-    pub(in crate::commands) async fn get(&self, path: &str) -> Result<Value, Failed> {
+    pub(super) async fn get(&self, path: &str) -> Result<Value, Failed> {
         self.read(path, &[]).await
     }
 
     /// The same with arguments.
-    pub(in crate::commands) async fn read(
+    pub(super) async fn read(
         &self,
         path: &str,
         arguments: &[(&str, &str)],
@@ -109,7 +109,7 @@ impl ClusterClient {
     }
 
     /// Sends a change to the first endpoint that responds and has a quorum. All changes are idempotent.
-    pub(in crate::commands) async fn post(
+    pub(super) async fn post(
         &self,
         path: &str,
         arguments: &[(&str, &str)],
@@ -204,7 +204,7 @@ impl ClusterClient {
     }
 
     /// The answer of each endpoint, if there are several. Those that do not answer soon are left out.
-    pub(in crate::commands) async fn read_each<T: DeserializeOwned + Send + 'static>(
+    pub(super) async fn read_each<T: DeserializeOwned + Send + 'static>(
         &self,
         path: &str,
         arguments: &[(&str, &str)],
@@ -222,7 +222,7 @@ impl ClusterClient {
     }
 
     /// The endpoints whose members belong to another cluster than this one.
-    pub(in crate::commands) async fn outside(&self, cluster_id: &str) -> Vec<String> {
+    pub(super) async fn outside(&self, cluster_id: &str) -> Vec<String> {
         let mut all = self.read_each("/cluster/status", &[]).await;
         all.retain(|_, status: &mut ClusterStatus| status.cluster_id != cluster_id);
         all.into_keys().collect()
@@ -290,7 +290,7 @@ impl ClusterClient {
     }
 
     /// Starts streaming a long response from the first endpoint that responds and has a quorum.
-    pub(in crate::commands) async fn stream(
+    pub(super) async fn stream(
         &self,
         path: &str,
         arguments: &[(&str, &str)],
@@ -314,16 +314,16 @@ impl ClusterClient {
 }
 
 /// A long response that is being read.
-pub(in crate::commands) struct AnswerStream(Arriving);
+pub(super) struct AnswerStream(Arriving);
 
 impl AnswerStream {
     /// The length of the response, if known.
-    pub(in crate::commands) fn length(&self) -> Option<u64> {
+    pub(super) fn length(&self) -> Option<u64> {
         self.0.length()
     }
 
     /// Returns the next chunk; `None` at the end.
-    pub(in crate::commands) async fn next(&mut self) -> Result<Option<Bytes>, NoAnswer> {
+    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, NoAnswer> {
         self.0.next(PIECE).await
     }
 }
@@ -362,7 +362,7 @@ fn report(status: u16, body: &[u8]) -> Option<Value> {
 }
 
 /// Reads an answer.
-pub(in crate::commands) fn parse<T: DeserializeOwned>(answer: &Value) -> Result<T, Failed> {
+pub(super) fn parse<T: DeserializeOwned>(answer: &Value) -> Result<T, Failed> {
     T::deserialize(answer).map_err(|error| {
         let what = format!("the answer is not understood: {error}");
         Failed::new(FailureKind::Failed, what)
@@ -370,7 +370,7 @@ pub(in crate::commands) fn parse<T: DeserializeOwned>(answer: &Value) -> Result<
 }
 
 /// Interprets an error response.
-pub(in crate::commands) fn refusal(status: u16, body: &[u8]) -> Result<Failed, String> {
+pub(super) fn refusal(status: u16, body: &[u8]) -> Result<Failed, String> {
     let Ok(ErrorMessage { message, reason }) = serde_json::from_slice(body) else {
         return Err(format!("answered {status}"));
     };
@@ -415,7 +415,7 @@ fn explained(message: &str) -> &str {
 }
 
 /// The endpoints of a command without `--endpoints`: those in the environment, or this machine's member.
-pub(in crate::commands) static OWN_ENDPOINTS: LazyLock<String> = LazyLock::new(|| {
+pub(super) static OWN_ENDPOINTS: LazyLock<String> = LazyLock::new(|| {
     let given = std::env::var(ENDPOINTS).ok();
     let given = given.filter(|given| !given.trim().is_empty());
     given.unwrap_or_else(|| "127.0.0.1:4161".into())
@@ -423,25 +423,25 @@ pub(in crate::commands) static OWN_ENDPOINTS: LazyLock<String> = LazyLock::new(|
 
 /// Whom to ask, and how to print the answer.
 #[derive(Debug, clap::Args)]
-pub(in crate::commands) struct Target {
+pub(super) struct Target {
     /// HTTP addresses of members; the first one that responds and has a quorum is used. The variable
     /// RAFTLOOKUPD_ENDPOINTS changes the default
     #[arg(long, global = true, value_name = "ADDRESS,...", value_delimiter = ',',
         value_parser = Address::parse, default_value = OWN_ENDPOINTS.as_str())]
-    pub(in crate::commands) endpoints: Vec<Address>,
+    pub(super) endpoints: Vec<Address>,
     /// File with a token, if the members want one [default: the variable RAFTLOOKUPD_TOKEN]
     #[arg(long, global = true, value_name = "FILE")]
-    pub(in crate::commands) token_file: Option<PathBuf>,
+    pub(super) token_file: Option<PathBuf>,
     #[command(flatten)]
-    pub(in crate::commands) https: Https,
+    pub(super) https: Https,
     /// Output format
     #[arg(long, global = true, value_enum, default_value_t = Output::Table)]
-    pub(in crate::commands) output: Output,
+    pub(super) output: Output,
 }
 
 impl Target {
     /// A client of these endpoints.
-    pub(in crate::commands) fn client(&self) -> Result<ClusterClient, Failed> {
+    pub(super) fn client(&self) -> Result<ClusterClient, Failed> {
         ClusterClient::new(
             self.endpoints.clone(),
             &self.https,

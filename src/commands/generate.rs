@@ -4,21 +4,15 @@
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use clap::Parser;
+use clap::Subcommand;
 use clap_complete::Shell;
 
 use super::program;
 use crate::error::{Failed, FailureKind};
 
 /// What to generate.
-#[derive(Debug, Parser)]
-#[command(
-    name = "raftlookupd",
-    bin_name = "raftlookupd",
-    no_binary_name = true,
-    disable_help_subcommand = true
-)]
-pub enum Generate {
+#[derive(Debug, Subcommand)]
+pub(super) enum Generate {
     /// Prints completions for a shell
     #[command(after_help = "\
 Examples:
@@ -40,10 +34,7 @@ Example:
 }
 
 /// Prints completions, or writes man pages.
-///
-/// # Errors
-/// [`Failed`] if a man page cannot be written.
-pub fn run(generate: &Generate) -> std::result::Result<(), Failed> {
+pub(super) fn run(generate: &Generate) -> std::result::Result<(), Failed> {
     match generate {
         Generate::Completion { shell } => {
             let mut script = Vec::new();

@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Duration;
 
-use clap::{Parser, ValueEnum};
+use clap::{Args, ValueEnum};
 use hyper::Method;
 use hyper::header::HeaderMap;
 use rustls::ClientConfig;
@@ -32,17 +32,13 @@ const LONGEST: usize = 64 * 1024;
 ///
 /// In a container, it finds the member's address by the flags, the environment and the configuration
 /// file that the member was started with.
-#[derive(Debug, Parser)]
-#[command(
-    name = "raftlookupd health",
-    no_binary_name = true,
-    after_help = "\
+#[derive(Debug, Args)]
+#[command(after_help = "\
 Examples:
   raftlookupd health
   until raftlookupd health --probe=sync; do sleep 1; done   after a restart
-Exit status: 0 passed, 1 failed, 3 the member does not answer."
-)]
-pub struct HealthCheck {
+Exit status: 0 passed, 1 failed, 3 the member does not answer.")]
+pub(super) struct HealthCheck {
     /// HTTP address of the member [default: that of the member in this container, or
     /// 127.0.0.1:4161]
     #[arg(long, alias = "endpoints", value_name = "ADDRESS", value_parser = Address::parse)]
@@ -65,10 +61,7 @@ enum Probe {
 }
 
 /// Sends the probe, and prints a line.
-///
-/// # Errors
-/// [`Failed`] if the probe fails, with the failed checks.
-pub async fn run(health: HealthCheck) -> std::result::Result<(), Failed> {
+pub(super) async fn run(health: HealthCheck) -> std::result::Result<(), Failed> {
     let (endpoint, tls) = match health.endpoint {
         Some(endpoint) => {
             let tls = health.https.tls(std::slice::from_ref(&endpoint));

@@ -32,25 +32,25 @@ type Dialer = BoxCloneSyncService<Uri, MaybeHttpsStream<TokioIo<TcpStream>>, Box
 /// A client for `http://` and `https://`. Clones share its connections. It follows no redirects, and
 /// uses no proxies: those are for the Internet, not for members.
 #[derive(Debug, Clone)]
-pub(in crate::commands) struct HttpClient {
+pub(super) struct HttpClient {
     hyper: Client<Dialer, Full<Bytes>>,
     headers: HeaderMap,
     connect: Duration,
 }
 
 /// A response whose body is still arriving.
-pub(in crate::commands) struct Arriving(Response<Incoming>);
+pub(super) struct Arriving(Response<Incoming>);
 
 /// A whole response.
-pub(in crate::commands) struct Answer {
-    pub(in crate::commands) status: StatusCode,
-    pub(in crate::commands) headers: HeaderMap,
-    pub(in crate::commands) body: Vec<u8>,
+pub(super) struct Answer {
+    pub(super) status: StatusCode,
+    pub(super) headers: HeaderMap,
+    pub(super) body: Vec<u8>,
 }
 
 /// Why a response is missing or incomplete.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::commands) enum NoAnswer {
+pub(super) enum NoAnswer {
     /// It did not arrive, or not completely; with the reason.
     Lost(String),
     /// It has this status, and more bytes than this.
@@ -60,11 +60,7 @@ pub(in crate::commands) enum NoAnswer {
 impl HttpClient {
     /// Creates a client that sends these headers with each request. `connect` is the deadline for
     /// connecting, from resolving the name to the TLS handshake.
-    pub(in crate::commands) fn new(
-        tls: ClientConfig,
-        connect: Duration,
-        headers: HeaderMap,
-    ) -> Self {
+    pub(super) fn new(tls: ClientConfig, connect: Duration, headers: HeaderMap) -> Self {
         let mut http = HttpConnector::new();
         // Otherwise it refuses https.
         http.enforce_http(false);
@@ -84,7 +80,7 @@ impl HttpClient {
 
     /// Sends a request, and reads the response. `longest` returns its size limit in bytes, given its
     /// status. The deadline is for both together.
-    pub(in crate::commands) async fn ask(
+    pub(super) async fn ask(
         &self,
         method: &Method,
         url: &str,
@@ -96,7 +92,7 @@ impl HttpClient {
     }
 
     /// Sends a PUT request with a body, and reads the response, as [`ask`](Self::ask) does.
-    pub(in crate::commands) async fn put(
+    pub(super) async fn put(
         &self,
         url: &str,
         body: Vec<u8>,
@@ -125,11 +121,7 @@ impl HttpClient {
     }
 
     /// Sends a GET request, and returns the response as soon as it begins.
-    pub(in crate::commands) async fn begin(
-        &self,
-        url: &str,
-        deadline: Duration,
-    ) -> Result<Arriving, NoAnswer> {
+    pub(super) async fn begin(&self, url: &str, deadline: Duration) -> Result<Arriving, NoAnswer> {
         within(deadline, self.send(&Method::GET, url, Bytes::new())).await
     }
 
@@ -151,29 +143,22 @@ impl HttpClient {
 }
 
 impl Arriving {
-    pub(in crate::commands) fn status(&self) -> StatusCode {
+    pub(super) fn status(&self) -> StatusCode {
         self.0.status()
     }
 
     /// The length of the body, if known.
-    pub(in crate::commands) fn length(&self) -> Option<u64> {
+    pub(super) fn length(&self) -> Option<u64> {
         self.0.body().size_hint().exact()
     }
 
     /// Returns the next chunk; `None` at the end.
-    pub(in crate::commands) async fn next(
-        &mut self,
-        deadline: Duration,
-    ) -> Result<Option<Bytes>, NoAnswer> {
+    pub(super) async fn next(&mut self, deadline: Duration) -> Result<Option<Bytes>, NoAnswer> {
         within(deadline, self.piece()).await
     }
 
     /// Reads the rest, which may have up to `longest` bytes.
-    pub(in crate::commands) async fn rest(
-        self,
-        longest: usize,
-        deadline: Duration,
-    ) -> Result<Answer, NoAnswer> {
+    pub(super) async fn rest(self, longest: usize, deadline: Duration) -> Result<Answer, NoAnswer> {
         within(deadline, self.whole(longest)).await
     }
 

@@ -19,14 +19,14 @@ mod inventory;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::commands::Ended;
 use crate::commands::address::Address;
 use crate::commands::endpoints::Target;
 use crate::error::{Error, Failed, FailureKind, Result};
-pub use args::{Diff, Import, Migrate, read};
-pub use diff::Ended;
+pub(super) use args::{Migrate, two_dashes};
 
 /// The topics and channels that last longer than their nsqds, at these nsqlookupds or else in the cluster.
-pub(in crate::commands) async fn durable_names(
+pub(super) async fn durable_names(
     target: &Target,
     from: &[Address],
 ) -> std::result::Result<BTreeMap<String, BTreeSet<String>>, Failed> {
@@ -39,10 +39,7 @@ pub(in crate::commands) async fn durable_names(
 }
 
 /// Runs `import` or `diff`. Results go to standard output, everything else to standard error.
-///
-/// # Errors
-/// [`Error::Lookupd`], wrapped in [`Error::NotCompared`] for a `diff`.
-pub async fn run(command: Migrate) -> Result<Ended> {
+pub(super) async fn run(command: Migrate) -> Result<Ended> {
     match command {
         Migrate::Import(import) => import::run(import).await.map(|()| Ended::Well),
         Migrate::Diff(diff) => diff::run(diff)

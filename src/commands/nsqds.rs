@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use clap::{Parser, Subcommand};
+use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::json;
 use tokio::net::TcpStream;
@@ -41,17 +41,13 @@ const LOOK: Duration = Duration::from_millis(250);
 ///
 /// An nsqd has a list of lookupds, and registers with each. Two of them are enough: every member lists
 /// it. But an nsqd does not learn of members that were added to the cluster later.
-#[derive(Debug, Parser)]
-#[command(
-    name = "raftlookupd nsqds",
-    no_binary_name = true,
-    after_help = "\
+#[derive(Debug, Args)]
+#[command(after_help = "\
 Examples:
   raftlookupd nsqds
   raftlookupd nsqds update          what would change
-  raftlookupd nsqds update --yes    after a member was added"
-)]
-pub struct NsqdsCommand {
+  raftlookupd nsqds update --yes    after a member was added")]
+pub(super) struct NsqdsCommand {
     #[command(flatten)]
     target: Target,
     #[command(subcommand)]
@@ -71,7 +67,7 @@ nsqd; 6 a member does not answer, so nothing can be dropped.")]
     Update(Update),
 }
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Args)]
 struct Update {
     /// Only these nsqds, by broadcast address and TCP port
     #[arg(value_name = "ADDRESS:PORT")]
@@ -88,10 +84,7 @@ struct Update {
 }
 
 /// Runs the command.
-///
-/// # Errors
-/// [`Failed`].
-pub async fn run(nsqds: NsqdsCommand) -> Result<(), Failed> {
+pub(super) async fn run(nsqds: NsqdsCommand) -> Result<(), Failed> {
     let client = nsqds.target.client()?;
     let output = nsqds.target.output;
     match nsqds.verb {

@@ -11,7 +11,7 @@ use crate::json;
 
 /// A form of results.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(in crate::commands) enum Output {
+pub(super) enum Output {
     /// For people
     Table,
     /// For programs
@@ -19,7 +19,7 @@ pub(in crate::commands) enum Output {
 }
 
 /// Prints a result to standard output, in the form that was chosen.
-pub(in crate::commands) fn print(output: Output, answer: &Value, text: &str) {
+pub(super) fn print(output: Output, answer: &Value, text: &str) {
     let text = match output {
         Output::Table => text.to_string(),
         Output::Json => json::escaped(&format!("{answer:#}\n")),
@@ -29,12 +29,12 @@ pub(in crate::commands) fn print(output: Output, answer: &Value, text: &str) {
 }
 
 /// Prints a line to standard error: progress, and what to know about a result.
-pub(in crate::commands) fn note(line: &str) {
+pub(super) fn note(line: &str) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
 /// Makes text that clients have chosen safe for one line of a terminal.
-pub(in crate::commands) fn printable(text: &str) -> String {
+pub(super) fn printable(text: &str) -> String {
     let mut line = String::new();
     for c in text.chars() {
         match c {
@@ -48,16 +48,12 @@ pub(in crate::commands) fn printable(text: &str) -> String {
 }
 
 /// A number of things: `1 topic`, `2 topics`.
-pub(in crate::commands) fn counted(count: usize, what: &str) -> String {
+pub(super) fn counted(count: usize, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
 /// The size of a registry.
-pub(in crate::commands) fn registry_size(
-    topics: usize,
-    channels: usize,
-    producers: usize,
-) -> String {
+pub(super) fn registry_size(topics: usize, channels: usize, producers: usize) -> String {
     let counts = [
         (topics, "topic"),
         (channels, "channel"),
@@ -67,7 +63,7 @@ pub(in crate::commands) fn registry_size(
 }
 
 /// Formats rows as a table with aligned columns.
-pub(in crate::commands) fn align<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> String {
+pub(super) fn align<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> String {
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
     let widths: [usize; COLUMNS] = std::array::from_fn(|column| width(column).unwrap_or(0) + 2);
     let mut text = String::new();
@@ -85,7 +81,7 @@ pub(in crate::commands) fn align<const COLUMNS: usize>(rows: &[[String; COLUMNS]
 }
 
 /// Formats named values, one on each line.
-pub(in crate::commands) fn named_values(rows: &[(&str, String)]) -> String {
+pub(super) fn named_values(rows: &[(&str, String)]) -> String {
     rows.iter().fold(String::new(), |mut text, (name, value)| {
         // Writing to a string never fails.
         let _ = writeln!(text, "{name:<12} {value}");
@@ -94,7 +90,7 @@ pub(in crate::commands) fn named_values(rows: &[(&str, String)]) -> String {
 }
 
 /// Quotes a word of a command that is printed for a shell.
-pub(in crate::commands) fn quote(word: &str) -> String {
+pub(super) fn quote(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "_-./:=,@%+".contains(c);
     if !word.is_empty() && word.chars().all(plain) {
         return word.to_string();
@@ -103,7 +99,7 @@ pub(in crate::commands) fn quote(word: &str) -> String {
 }
 
 /// Formats milliseconds since 1970 as a time in UTC, to the second.
-pub(in crate::commands) fn utc(millis: u64) -> String {
+pub(super) fn utc(millis: u64) -> String {
     let time = i64::try_from(millis).ok();
     let time = time.and_then(DateTime::from_timestamp_millis);
     time.map_or_else(

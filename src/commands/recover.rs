@@ -2,19 +2,17 @@
 //! quorum is lost, and lets a member start over. Works on data paths that no process uses.
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use clap::Parser;
+use clap::Args;
 use raftlookupd_raft::recovery::{Contents, force_new_cluster, inspect};
 use raftlookupd_raft::storage::store::{own_files, set_aside};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::commands::clap_text::{Request, parse};
 use crate::commands::output::{Output, named_values, print, registry_size, utc};
 use crate::durations::format_duration;
 use crate::error::{Error, Result};
@@ -29,13 +27,9 @@ use crate::error::{Error, Result};
 ///
 /// --set-aside empties a data path for a member that has to start over. It moves the member's data into
 /// the folder set-aside-1, and leaves the files of other programs where they are.
-#[derive(Debug, Parser)]
-#[command(
-    name = "raftlookupd recover",
-    no_binary_name = true,
-    verbatim_doc_comment
-)]
-pub struct Recover {
+#[derive(Debug, Args)]
+#[command(verbatim_doc_comment)]
+pub(super) struct Recover {
     /// The data path of a stopped member; may be repeated
     #[arg(long, required = true, value_name = "DIR")]
     data_path: Vec<PathBuf>,
@@ -50,27 +44,19 @@ pub struct Recover {
     output: Output,
 }
 
-/// Reads the words after `recover`.
-///
-/// # Errors
-/// [`Error::Usage`] if the flags are wrong.
-pub fn read(words: impl IntoIterator<Item = OsString>) -> Result<Request<Recover>> {
-    let request: Request<Recover> = parse(words)?;
-    if let Request::Run(recover) = &request
-        && recover.force_new_cluster
-        && recover.data_path.len() > 1
-    {
-        let text = "--force-new-cluster takes one --data-path: the one with the newest log";
-        return Err(Error::Usage(text.into()));
+impl Recover {
+    /// Checks that a new cluster is made from one data path.
+    pub(super) fn check(&self) -> Result<()> {
+        if self.force_new_cluster && self.data_path.len() > 1 {
+            let text = "--force-new-cluster takes one --data-path: the one with the newest log";
+            return Err(Error::Usage(text.into()));
+        }
+        Ok(())
     }
-    Ok(request)
 }
 
 /// Shows what the data paths hold, makes a new cluster from the one that is given, or sets the data aside.
-///
-/// # Errors
-/// [`Error::Recover`] if a data path cannot be used.
-pub async fn run(recover: Recover) -> Result<()> {
+pub(super) async fn run(recover: Recover) -> Result<()> {
     if recover.set_aside {
         return set_all_aside(&recover);
     }
@@ -323,7 +309,7 @@ mod tests {
 
     #[test]
     fn flags() {
-        let read = |line: &str| read(line.split_whitespace().map(OsString::from));
+        let read = |line: &str| crate::commands::parsed(&format!("recover {line}"));
         assert!(read("").is_err());
         assert!(read("--data-path=a --data-path=b --output json").is_ok());
         assert!(read("--data-path=a --force-new-cluster").is_ok());
@@ -331,7 +317,6 @@ mod tests {
         assert_eq!(error.unwrap_err().exit_code(), 2);
         let error = read("--data-path=a --set-aside --force-new-cluster");
         assert_eq!(error.unwrap_err().exit_code(), 2);
-        assert!(matches!(read("--help"), Ok(Request::Help(_))));
     }
 
     fn contents(path: &str, cluster: &str, last: (u64, u64)) -> Contents {

@@ -13,34 +13,57 @@ mod watch;
 use std::ffi::OsString;
 use std::time::Duration;
 
-use clap::{Parser, Subcommand};
+use clap::{ArgMatches, Args, Command, FromArgMatches, Subcommand};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::api::{Channels, Explained, IdleNames, Lookup, Nodes, Topics};
 use crate::commands::address::Address;
-use crate::commands::clap_text::{self, Request, name};
 use crate::commands::endpoints::{ClusterClient, Target, parse};
 use crate::commands::output::{Output, print};
-use crate::commands::{apply, cluster, migrate};
+use crate::commands::{apply, cluster, migrate, name};
 use crate::durations::{format_duration, parse_long_duration};
-use crate::error::{self, Failed, FailureKind};
+use crate::error::{Failed, FailureKind};
 use show::names;
 use watch::watch;
 
 /// A command about the registry, with its flags.
-#[derive(Debug, Parser)]
-#[command(
-    name = "raftlookupd",
-    bin_name = "raftlookupd",
-    no_binary_name = true,
-    disable_help_subcommand = true
-)]
-pub struct RegistryCommand {
-    #[command(flatten)]
+#[derive(Debug)]
+pub(super) struct RegistryCommand {
     pub(super) target: Target,
-    #[command(subcommand)]
-    pub(super) verb: Verb,
+    verb: Verb,
+}
+
+/// Each [`Verb`] is a command of the program, with the flags of [`Target`]. clap's macros cannot say that once for all.
+impl Subcommand for RegistryCommand {
+    fn augment_subcommands(program: Command) -> Command {
+        let target = Target::augment_args(Command::new("target"));
+        let verbs = Verb::augment_subcommands(Command::new("verbs"));
+        let with_target = |verb: &Command| verb.clone().args(target.get_arguments());
+        program.subcommands(verbs.get_subcommands().map(with_target))
+    }
+
+    fn augment_subcommands_for_update(program: Command) -> Command {
+        Self::augment_subcommands(program)
+    }
+
+    fn has_subcommand(name: &str) -> bool {
+        Verb::has_subcommand(name)
+    }
+}
+
+impl FromArgMatches for RegistryCommand {
+    fn from_arg_matches(program: &ArgMatches) -> Result<Self, clap::Error> {
+        let flags = program.subcommand().map_or(program, |(_, flags)| flags);
+        Ok(RegistryCommand {
+            verb: Verb::from_arg_matches(program)?,
+            target: Target::from_arg_matches(flags)?,
+        })
+    }
+
+    fn update_from_arg_matches(&mut self, program: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(program).map(|command| *self = command)
+    }
 }
 
 /// What to do.
@@ -149,29 +172,21 @@ Examples:
     Channel(ChannelVerb),
 }
 
-/// Reads the words of a command. The output of `topics` has one form more than the others'.
-///
-/// # Errors
-/// [`Error::Usage`](crate::error::Error::Usage), on one line.
-pub fn read(words: Vec<OsString>) -> error::Result<Request<RegistryCommand>> {
+/// Rewrites `--output=declared` as `--declared`: the output of `topics` has one form more than the others'.
+pub(super) fn declared_as_flag(words: Vec<OsString>) -> Vec<OsString> {
     let mut known: Vec<OsString> = Vec::new();
-    let is_topics = words.iter().any(|word| word == "topics");
     for word in words {
-        let is_value = known.last().is_some_and(|last| last == "--output") && word == "declared";
-        match is_topics && (is_value || word == "--output=declared") {
-            true if is_value => known
-                .last_mut()
-                .into_iter()
-                .for_each(|last| *last = "--declared".into()),
+        let is_value = word == "declared" && known.pop_if(|last| last == "--output").is_some();
+        match is_value || word == "--output=declared" {
             true => known.push("--declared".into()),
             false => known.push(word),
         }
     }
-    clap_text::parse(known)
+    known
 }
 
 /// Which events to show.
-#[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(super) struct Events {
     /// Only events about this topic and its channels
     #[arg(long, value_parser = name)]
@@ -190,14 +205,14 @@ pub(super) struct Events {
     pub(super) follow: bool,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(super) struct TopicName {
     /// The topic
     #[arg(value_parser = name)]
     pub(super) topic: String,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(super) struct ChannelName {
     #[command(flatten)]
     pub(super) of: TopicName,
@@ -265,10 +280,7 @@ Example:
 }
 
 /// Runs a command. Results go to standard output; that they may be stale, to standard error.
-///
-/// # Errors
-/// [`Failed`].
-pub async fn run(registry: RegistryCommand) -> Result<(), Failed> {
+pub(super) async fn run(registry: RegistryCommand) -> Result<(), Failed> {
     let client = registry.target.client()?;
     let output = registry.target.output;
     match registry.verb {

@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::time::Duration;
 
-use clap::Parser;
+use clap::Args;
 
 use super::output::{note, utc};
 use crate::access::{Scope, check_name, hash};
@@ -17,16 +17,12 @@ const PREFIX: &str = "rlk_";
 ///
 /// Prints the token to standard error, and the lines for the members' --auth-file, which have only
 /// its hash, to standard output. The token is stored nowhere else.
-#[derive(Debug, Parser)]
-#[command(
-    name = "raftlookupd token",
-    no_binary_name = true,
-    after_help = "\
+#[derive(Debug, Args)]
+#[command(after_help = "\
 Examples:
   raftlookupd token prometheus --scope=read >> /etc/raftlookupd-auth.toml
-  raftlookupd token deploy --scope=read,write --expires=8760h"
-)]
-pub struct Token {
+  raftlookupd token deploy --scope=read,write --expires=8760h")]
+pub(super) struct Token {
     /// Name of the token, for the log and the history
     #[arg(value_parser = name)]
     name: String,
@@ -45,10 +41,7 @@ pub struct Token {
 }
 
 /// Makes a token, and prints it.
-///
-/// # Errors
-/// [`Failed`] if the lines for the file cannot be written.
-pub fn run(request: &Token) -> std::result::Result<(), Failed> {
+pub(super) fn run(request: &Token) -> std::result::Result<(), Failed> {
     let secret = new_secret();
     let lines = request.lines(&secret, unix_millis());
     let mut out = std::io::stdout();
@@ -62,7 +55,7 @@ pub fn run(request: &Token) -> std::result::Result<(), Failed> {
 }
 
 /// Makes a token that allows everything. Returns it, and the lines for the file.
-pub(in crate::commands) fn for_everything(name: &str) -> (String, String) {
+pub(super) fn for_everything(name: &str) -> (String, String) {
     let token = Token {
         name: name.into(),
         scope: vec![Scope::Read, Scope::Write, Scope::Cluster, Scope::Debug],
@@ -106,16 +99,14 @@ fn name(text: &str) -> std::result::Result<String, String> {
 
 #[cfg(test)]
 mod tests {
-    use std::ffi::OsString;
-
     use super::*;
-    use crate::commands::clap_text::{Request, parse};
+    use crate::commands::{Tree, parsed};
     use crate::error::Result;
 
     fn read(line: &str) -> Result<Token> {
-        match parse(line.split(' ').map(OsString::from))? {
-            Request::Run(token) => Ok(token),
-            Request::Help(text) => panic!("{text}"),
+        match parsed(&format!("token {line}"))? {
+            Tree::Token(token) => Ok(token),
+            other => panic!("{other:?}"),
         }
     }
 

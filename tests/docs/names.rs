@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::Command;
 
-use raftlookupd::commands::{self, Chosen, choose};
+use raftlookupd::commands::{Chosen, choose};
 use raftlookupd::config;
 use raftlookupd::error::Result;
 
@@ -139,15 +139,11 @@ fn without_placeholders<'a>(words: impl Iterator<Item = &'a str>) -> Vec<String>
 
 /// Reads a command line like the program does.
 fn parse(words: &[String]) -> Result<()> {
-    let words = words.iter().map(OsString::from);
-    match choose(words)? {
-        Chosen::Member(words) => config::read(words, [], "host1").map(drop),
-        Chosen::Command(name, mut words) => {
-            // Commands need not be complete: this ends the line before their arguments are counted.
-            words.push("--help".into());
-            commands::read(name, words).map(drop)
-        }
-        Chosen::Help | Chosen::Version => Ok(()),
+    let words = || words.iter().map(OsString::from);
+    // Commands need not be complete: this ends the line before their arguments are counted.
+    match choose(words().chain(["--help".into()]))? {
+        Chosen::Member(_) => config::read(words(), [], "host1").map(drop),
+        Chosen::Command(_) | Chosen::Print(_) => Ok(()),
     }
 }
 

@@ -8,7 +8,7 @@ use std::fmt;
 use raftlookupd_raft::storage::registry::values::{Listed, is_ephemeral};
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
-use crate::commands::clap_text::name;
+use crate::commands::name;
 use crate::suggestion::closest;
 use crate::toml_text;
 

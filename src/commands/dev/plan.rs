@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::secured::Secured;
-use crate::commands::dev::{Args, HOST};
+use crate::commands::dev::{Dev, HOST};
 use crate::commands::output::quote;
 use crate::config::{self, Invocation};
 use crate::error::{Error, Result};
@@ -24,7 +24,7 @@ const BASE_PORT_FILE: &str = "base-port";
 
 /// A cluster on this machine.
 #[derive(Debug)]
-pub struct TrialCluster {
+pub(in crate::commands) struct TrialCluster {
     pub(super) program: PathBuf,
     pub(super) data_path: PathBuf,
     pub(super) members: Vec<Place>,
@@ -55,7 +55,7 @@ pub(super) struct Place {
 
 impl TrialCluster {
     /// Creates a plan for this machine, and checks that it is possible.
-    pub(super) fn new(args: Args) -> Result<TrialCluster> {
+    pub(super) fn new(args: Dev) -> Result<TrialCluster> {
         let system = |action| move |source| Error::System { action, source };
         // Absolute, because users paste the commands into terminals with other working directories.
         let data_path =
@@ -68,7 +68,7 @@ impl TrialCluster {
     }
 
     fn lay_out(
-        args: Args,
+        args: Dev,
         program: PathBuf,
         data_path: PathBuf,
         known: Option<Known>,
@@ -303,7 +303,7 @@ mod tests {
         known: Option<(u16, u16)>,
         extra: &[&str],
     ) -> Result<TrialCluster> {
-        let args = Args {
+        let args = Dev {
             nodes,
             data_path: "data".into(),
             base_port,

@@ -3,22 +3,15 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use clap::Parser;
+use clap::Subcommand;
 
 use crate::commands::address::Address;
-use crate::commands::clap_text::{Request, parse};
 use crate::commands::credentials::Https;
 use crate::error::{Error, Result};
 
 /// A command of a migration, with its flags.
-#[derive(Debug, Parser)]
-#[command(
-    name = "raftlookupd",
-    bin_name = "raftlookupd",
-    no_binary_name = true,
-    disable_help_subcommand = true
-)]
-pub enum Migrate {
+#[derive(Debug, Subcommand)]
+pub(in crate::commands) enum Migrate {
     /// Copies topics, channels and tombstones from running nsqlookupds to a cluster
     ///
     /// Only what is missing is created and nothing is ever deleted, so it can be repeated at any
@@ -55,7 +48,7 @@ failed, or the flags are wrong."
 
 /// The flags of `raftlookupd import`.
 #[derive(Debug, clap::Args)]
-pub struct Import {
+pub(in crate::commands) struct Import {
     #[command(flatten)]
     pub(super) registries: Registries,
     /// Print what would be created, and change nothing
@@ -65,7 +58,7 @@ pub struct Import {
 
 /// The flags of `raftlookupd diff`.
 #[derive(Debug, clap::Args)]
-pub struct Diff {
+pub(in crate::commands) struct Diff {
     #[command(flatten)]
     pub(super) registries: Registries,
 }
@@ -93,34 +86,15 @@ pub(super) struct Registries {
     pub(super) https: Https,
 }
 
-/// Reads the command line from `import` or `diff` on.
-///
-/// # Errors
-/// [`Error::Usage`], one line that names the flag, its value, and the expected form.
-pub fn read(words: impl IntoIterator<Item = OsString>) -> Result<Request<Migrate>> {
-    let request = parse::<Migrate>(words.into_iter().map(two_dashes))?;
-    if let Request::Run(command) = &request {
-        command.registries().check()?;
-    }
-    Ok(request)
-}
-
 impl Migrate {
-    fn registries(&self) -> &Registries {
-        match self {
-            Migrate::Import(Import { registries, .. }) | Migrate::Diff(Diff { registries }) => {
-                registries
-            }
-        }
-    }
-}
-
-impl Registries {
-    fn check(&self) -> Result<()> {
-        let mut pairs = self
-            .from
+    /// Checks that no registry is on both sides.
+    pub(in crate::commands) fn check(&self) -> Result<()> {
+        let (Migrate::Import(Import { registries, .. }) | Migrate::Diff(Diff { registries })) =
+            self;
+        let (from, to) = (&registries.from, &registries.to);
+        let mut pairs = from
             .iter()
-            .flat_map(|from| self.to.iter().flatten().map(move |to| (from, to)));
+            .flat_map(|from| to.iter().flatten().map(move |to| (from, to)));
         match pairs.find(|(from, to)| from == to) {
             Some((from, _)) => Err(Error::Usage(format!("--from and --to both name {from}"))),
             None => Ok(()),
@@ -129,7 +103,7 @@ impl Registries {
 }
 
 /// nsqlookupd's users may write one dash; no value begins with one.
-fn two_dashes(word: OsString) -> OsString {
+pub(in crate::commands) fn two_dashes(word: OsString) -> OsString {
     match word.to_str() {
         Some(text) if text.len() > 2 && text.starts_with('-') && !text.starts_with("--") => {
             format!("-{text}").into()
@@ -141,9 +115,10 @@ fn two_dashes(word: OsString) -> OsString {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::{Tree, parsed};
 
-    fn read(words: &[&str]) -> Result<Request<Migrate>> {
-        super::read(words.iter().map(OsString::from))
+    fn read(words: &[&str]) -> Result<Tree> {
+        parsed(&words.join(" "))
     }
 
     fn import(words: &[&str]) -> (String, String, bool) {
@@ -152,7 +127,7 @@ mod tests {
             addresses.collect::<Vec<_>>().join(" ")
         };
         match read(words).unwrap() {
-            Request::Run(Migrate::Import(Import {
+            Tree::Migrate(Migrate::Import(Import {
                 registries: Registries { from, to, .. },
                 dry_run,
             })) => (shown(from), shown(to.unwrap_or_default()), dry_run),
@@ -188,27 +163,8 @@ mod tests {
         }
         assert!(matches!(
             read(&["diff", "-from=a:1"]).unwrap(),
-            Request::Run(Migrate::Diff(_))
+            Tree::Migrate(Migrate::Diff(_))
         ));
-    }
-
-    #[test]
-    fn help() {
-        for command in ["import", "diff"] {
-            for word in ["-h", "-help", "--help"] {
-                let Request::Help(text) = read(&[command, word]).unwrap() else {
-                    panic!("no help");
-                };
-                for part in [
-                    command,
-                    "--from <URL,...>",
-                    "--to <URL,...>",
-                    "Exit status:",
-                ] {
-                    assert!(text.contains(part), "{part:?} is not in {text}");
-                }
-            }
-        }
     }
 
     #[test]

@@ -6,20 +6,12 @@ use std::io::{BufWriter, Write};
 
 use raftlookupd_raft::storage::registry::values::is_ephemeral;
 
+use crate::commands::Ended;
 use crate::commands::migrate::args::Diff;
 use crate::commands::migrate::fetch::Sides;
 use crate::commands::migrate::inventory::{Inventory, Listing, NsqdAddress, TopicContents};
 use crate::commands::output::note;
 use crate::error::{Error, Result};
-
-/// The outcome of a command that did not fail.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ended {
-    /// Everything is imported, or nothing differs.
-    Well,
-    /// The registries differ.
-    Different,
-}
 
 /// Reads both sides and prints what differs.
 pub(super) async fn run(diff: Diff) -> Result<Ended> {
