@@ -368,6 +368,7 @@ fn registry_config(
         },
         heartbeat_interval,
         election_timeout,
+        read_lease: config.read_lease,
         member_timeout: config.inactive_producer_timeout,
         wall_clock: unix_millis,
         snapshot_count: config.snapshot_count,

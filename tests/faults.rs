@@ -3,7 +3,7 @@
 //! disks, and are removed, replaced, moved and copied.
 //!
 //! `FAULT_SECONDS` sets the duration, `FAULT_SEED` repeats a schedule of faults, and `FAULT_ONLY`
-//! selects the faults whose names contain it.
+//! selects the faults whose names contain it. With odd seeds, members use `--read-lease`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test says what it expects
 
 mod support;
@@ -62,7 +62,8 @@ fn clients_see_one_nsqlookupd_during_faults() {
     };
     faults.retain(|fault| fault.name().contains(&only) && fits(fault));
 
-    let mut faulty = Faulty::start(&["--snapshot-count=2000"]);
+    let leases = format!("--read-lease={}", seed % 2 == 1);
+    let mut faulty = Faulty::start(&["--snapshot-count=2000", &leases]);
     let ports = faulty.ports();
     let run = Run::new(3, NSQDS);
     let mut injected: BTreeMap<&str, usize> = BTreeMap::new();

@@ -74,6 +74,8 @@ pub struct MemberConfig {
     /// The upper bound is the leader's lease: after this time without a message from it, the others may
     /// elect another one. A leader without a quorum counts as lost after three times the lower bound.
     pub election_timeout: Range<Duration>,
+    /// Whether this member asks for read leases, and grants them.
+    pub read_lease: bool,
     /// How long a member may be away before its nsqds are hidden.
     pub member_timeout: Duration,
     /// The member's own wall clock. The cluster's time approaches the leader's.

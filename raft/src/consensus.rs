@@ -8,6 +8,7 @@
 //! - `tables`: opens the data path, writes the registry to disk, and rewrites damaged tables.
 //! - `network`: openraft's connection to the peers.
 //! - `append_calls`: AppendEntries calls that outlive openraft's deadline, and heartbeats that delay nothing.
+//! - `read_lease`: when reads need no round, and which votes and entries wait for them; pure.
 //! - `plausibility`: refuses messages that contradict the log.
 //! - `upkeep`: takes snapshots, purges the log, and checks the data on disk for damage.
 
@@ -16,6 +17,7 @@ pub(crate) mod durable_index;
 pub mod log_store;
 pub(crate) mod network;
 pub(crate) mod plausibility;
+mod read_lease;
 mod recent_entries;
 pub(crate) mod registry_state;
 pub mod state_machine;

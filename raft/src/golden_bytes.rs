@@ -25,7 +25,7 @@ use crate::node::departures;
 use crate::peer::identity::acquaintances::{Acquaintances, Stored};
 use crate::peer::identity::handshake::{ConnectionRefusal, Introduction, Party, Place, Recipient, Welcome, send};
 use crate::peer::identity::lineage::{Known, Lineage, Promises};
-use crate::peer::message::{AskAlarms, AskDisk, AskLog, AskProgress, AskReport, AskState, Class, Declined, DiskState, EarlyVote, Following, FormedCluster, Hello, HelloAnswer, Join, JoinAnswer, KeepAlive, LeaderLeaves, LeaderStatus, LogReport, MemberReport, PreVote, PreVoteAnswer, Promote, ReadIndex, ReadPoint, Removed, Request, Response, StatePoint, SubmitAged, SubmitBatch, TimedChange, TrialEntry, TryCommits};
+use crate::peer::message::{AskAlarms, AskDisk, AskLease, AskLog, AskPledge, AskProgress, AskReport, AskState, Class, Declined, DiskState, EarlyVote, Following, FormedCluster, Hello, HelloAnswer, Join, JoinAnswer, KeepAlive, LeaderLeaves, LeaderStatus, LeasePoint, LogReport, MemberReport, PreVote, PreVoteAnswer, Promote, ReadIndex, ReadPoint, Removed, Request, Response, StatePoint, SubmitAged, SubmitBatch, TimedChange, TrialEntry, TryCommits};
 use crate::types::{Entry, LeaderId, LogId, PeerNode, SnapshotMeta, StoredMembership, TypeConfig, Vote};
 use lines::{Line, check, check_all, line};
 
@@ -181,6 +181,8 @@ fn requests() {
         line(Request::TryCommits(TryCommits { duration: Duration::from_millis(5) }), b"\x02\x16\x00\xfc@KL\x00"),
         line(Request::TrialEntry(TrialEntry(vec![0; 2])), b"\x02\x17\x02\x00\x00"),
         line(Request::SubmitAged(SubmitAged { batch: batch(), waited: Duration::from_millis(5) }), b"\x02\x18\x01\x02\x03\xfb\xe8\x03\x01\x0e\x00\xfc@KL\x00"),
+        line(Request::Lease(AskLease { leader: log_id().leader_id }), b"\x02\x19\x02\x01"),
+        line(Request::Pledge(AskPledge { leader: log_id().leader_id }), b"\x02\x1a\x02\x01"),
     ]);
     check_all::<MembershipChange>(&[
         line(MembershipChange::Add { name: "b".into(), address: "h2:4162".into() }, b"\x02\x00\x01b\x07h2:4162"),
@@ -229,6 +231,8 @@ fn responses() {
         line(Response::TryCommits(7), b"\x02\x17\x07"),
         line(Response::TrialEntry(()), b"\x02\x18"),
         line(Response::SubmitAged(BatchResult::Superseded), b"\x02\x19\x01"),
+        line(Response::Lease(Some(LeasePoint { point: ReadPoint { index: 9, time: 7 }, is_leased: true })), b"\x02\x1a\x01\t\x07\x01"),
+        line(Response::Pledge(true), b"\x02\x1b\x01"),
     ]);
     check_all::<Declined>(&[
         line(Declined::Loading, b"\x02\x00"),

@@ -90,6 +90,8 @@ pub struct MemberStatus {
 pub struct Measures {
     /// How often this member saw a new leader.
     pub leader_changes: u64,
+    /// The number of reads that a lease spared a round.
+    pub leased_reads: u64,
     /// The outcomes of its proposals.
     pub proposals: ProposalCounts,
     /// Time to apply each entry, in microseconds.
@@ -147,6 +149,7 @@ impl Measures {
         });
         Measures {
             leader_changes: node.view.leader_changes(),
+            leased_reads: node.barrier.leased(),
             proposals: node.proposer.outcomes(),
             applied: node.state.applications().counts(),
             snapshots: node.snapshots.counts(),

@@ -130,6 +130,11 @@ pub struct Config {
     /// (default 250ms..400ms)
     #[arg(long, value_name = "range", help_heading = OWN, value_parser = parse_range)]
     pub(super) election_timeout: Option<Range<Duration>>,
+    /// let a confirmed read also prove those of the next 5ms, unless the registry changes. Set it on
+    /// every member, and only if their machines are never paused or migrated
+    #[arg(long, value_name = "bool", help_heading = OWN)]
+    #[arg(default_value = "false", action = ArgAction::Set)]
+    pub(crate) read_lease: bool,
     /// number of log entries between snapshots; older entries are purged
     #[arg(long, value_name = "int", help_heading = OWN, value_parser = parse_count)]
     #[arg(default_value = "10000")]

@@ -46,6 +46,11 @@ pub(super) fn show_raft(page: &mut Page, status: &Status, measures: &Measures) {
         "Number of leader changes seen by this member",
     )
     .value(measures.leader_changes);
+    page.counter(
+        "nsqlookup_raft_leased_reads_total",
+        "Reads that needed no round trip because of --read-lease",
+    )
+    .value(measures.leased_reads);
     page.histogram(
         "nsqlookup_raft_apply_duration_seconds",
         "Time to apply a committed log entry to the registry",

@@ -35,6 +35,7 @@ mod nsqds;
 mod partitions;
 #[cfg(feature = "profiles")]
 mod profiles;
+mod read_lease;
 mod real_consumers;
 mod real_nsqadmin;
 mod real_nsqd;

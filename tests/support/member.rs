@@ -209,6 +209,18 @@ impl Member {
         (answer.status == 200).then(|| answer.json())
     }
 
+    /// The value of a metric that is a whole number, by its name and labels.
+    pub fn metric(&self, name: &str) -> u64 {
+        let page = self.get("/metrics").unwrap().body;
+        let value = page
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        value
+            .unwrap_or_else(|| panic!("no {name}"))
+            .parse()
+            .unwrap()
+    }
+
     /// Waits until the member answers linearizable lookups.
     pub fn wait_ready(&self) {
         wait_until(&format!("{} answers", self.name), || {

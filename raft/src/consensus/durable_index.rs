@@ -24,10 +24,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::watch;
+use raftlookupd_storage::registry::values::MemberId;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::types::Vote;
+use crate::consensus::read_lease::ReadLeases;
+use crate::types::{LeaderId, Vote};
 
 /// Writes to the log have stopped, for this reason.
 #[derive(Debug, thiserror::Error)]
@@ -163,6 +165,9 @@ pub(crate) struct LogFacts {
     voted: Mutex<Option<Instant>>,
     membership: AtomicU64,
     committed: AtomicU64,
+    /// Locked after `vote`.
+    leases: Mutex<ReadLeases>,
+    lease_ended: Notify,
 }
 
 impl LogFacts {
@@ -208,6 +213,48 @@ impl LogFacts {
             .fetch_update(Ordering::AcqRel, Ordering::Acquire, |index| {
                 (index >= from).then_some(0)
             });
+    }
+
+    /// Pledges to keep the vote for this leader, if that is the vote.
+    pub(crate) fn pledge(&self, leader: LeaderId) -> bool {
+        // Stays locked, so that a change of the vote either comes first or sees the pledge.
+        let vote = self.lock();
+        let follows = vote.is_some_and(|vote| vote.leader_id == leader);
+        if follows {
+            self.leases().pledge(Instant::now().into_std());
+        }
+        follows
+    }
+
+    /// Withdraws the vote, and waits until it may be replaced.
+    pub(crate) async fn withdraw_vote(&self) {
+        self.set_vote(None);
+        let pledged = self.leases().vote_waits(Instant::now().into_std());
+        if let Some(until) = pledged {
+            tokio::time::sleep_until(until.into()).await;
+        }
+    }
+
+    /// Records that a follower has the entries before `next`.
+    pub(crate) fn acknowledged(&self, follower: MemberId, next: u64) {
+        if self.leases().acknowledged(follower, next) {
+            self.lease_ended.notify_waiters();
+        }
+    }
+
+    /// Waits until no member can miss this committed entry under a lease.
+    pub(crate) async fn leases_end_before(&self, index: u64) {
+        loop {
+            let ended = self.lease_ended.notified();
+            let Some(until) = self.leases().entry_waits(index, Instant::now().into_std()) else {
+                return;
+            };
+            let _ = tokio::time::timeout_at(until.into(), ended).await;
+        }
+    }
+
+    pub(crate) fn leases(&self) -> MutexGuard<'_, ReadLeases> {
+        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Vote>> {

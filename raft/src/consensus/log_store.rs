@@ -55,10 +55,16 @@ impl LogStore {
         let purged = table.purge_point()?.map(|(index, _)| index);
         // Opening the log has synced everything that can be read.
         let end = table.last_index().max(purged);
+        let facts = LogFacts::default();
+        facts.leases().appended(end.unwrap_or(0));
+        // An earlier process may have pledged.
+        facts
+            .leases()
+            .pledge(tokio::time::Instant::now().into_std());
         Ok(LogStore {
             table,
             recent: Arc::default(),
-            facts: Arc::default(),
+            facts: Arc::new(facts),
             durable: DurableIndex::new(end.map_or(0, |end| end.saturating_add(1))),
             behind: None,
         })
@@ -170,6 +176,7 @@ impl LogStore {
         };
         let purged = entries.len() - encoded.len();
         let lengths: Vec<usize> = encoded.iter().map(|(_, bytes)| bytes.len()).collect();
+        self.facts.leases().appended(*last);
         let durable = self.durable.written(*last);
         self.table.append(encoded, durable)?;
         let mut recent = self.recent();
@@ -268,7 +275,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             node_id: vote.leader_id.node_id,
             committed: vote.committed,
         };
-        self.facts.set_vote(None);
+        self.facts.withdraw_vote().await;
         let (table, begun) = (self.table.clone(), Instant::now());
         let saved = tokio::task::spawn_blocking(move || table.save_vote(stored)).await;
         self.durable.synced_after(begun.elapsed());
@@ -413,6 +420,27 @@ mod tests {
     async fn in_time(test: impl Future<Output = ()>) {
         let ended = tokio::time::timeout(std::time::Duration::from_secs(60), test);
         ended.await.expect("the test hangs");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_vote_is_replaced_only_after_its_pledge() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = Store::open(folder.path()).unwrap();
+        let mut log = LogStore::new(store.log()).unwrap();
+        let facts = log.facts();
+        let mut waits = async |vote| {
+            let begun = tokio::time::Instant::now();
+            log.save_vote(&vote).await.unwrap();
+            !begun.elapsed().is_zero()
+        };
+        assert!(
+            waits(Vote::new(1, 2)).await,
+            "the last process may have pledged"
+        );
+        assert!(!facts.pledge(LeaderId::new(1, 3)));
+        assert!(!waits(Vote::new(2, 2)).await);
+        assert!(facts.pledge(LeaderId::new(2, 2)));
+        assert!(waits(Vote::new(3, 3)).await);
     }
 
     #[tokio::test]

@@ -155,8 +155,8 @@ impl PeerConnection {
         call(&self.client, self.target, &self.node, request, deadline).await
     }
 
-    /// Announces only what this leader has on disk. Heartbeats wait for that, since openraft sends one to
-    /// announce a commit, but not for long: followers must hear a leader whose disk is slow.
+    /// Announces only what this leader has on disk, and no lease holds back. Heartbeats wait for that, since openraft
+    /// sends one to announce a commit, but not for long: followers must hear a leader whose disk is slow.
     async fn limit_announcement(&mut self, request: &mut Append) -> Result<(), AppendError> {
         let Some(committed) = request.leader_commit else {
             return Ok(());
@@ -165,8 +165,11 @@ impl PeerConnection {
             true => self.heartbeat_interval / 2,
             false => Duration::ZERO,
         };
-        let durable = self.durable.reaches(committed.index);
-        match tokio::time::timeout(patience, durable).await {
+        let ready = async {
+            self.facts.leases_end_before(committed.index).await;
+            self.durable.reaches(committed.index).await
+        };
+        match tokio::time::timeout(patience, ready).await {
             Ok(Ok(())) => self.announced = Some(committed),
             Ok(Err(error)) => return Err(RPCError::Unreachable(Unreachable::new(&error))),
             Err(_) => request.leader_commit = self.announced,
@@ -193,9 +196,11 @@ impl Network {
         let (client, contact) = (self.peers.clone(), self.contact.clone());
         let (speakers, resignation) = (self.speakers.clone(), self.resignation.clone());
         let (node, interval) = (node.clone(), self.heartbeat_interval);
+        let facts = self.facts.clone();
         Arc::new(move |request: AppendEntriesRequest<TypeConfig>| {
             let (client, node, contact) = (client.clone(), node.clone(), contact.clone());
             let (speakers, is_silent) = (speakers.clone(), resignation.is_silent());
+            let facts = facts.clone();
             let intervals = match request.entries.is_empty() {
                 true => HEARTBEAT_INTERVALS,
                 false => APPEND_INTERVALS,
@@ -220,6 +225,7 @@ impl Network {
                     contact.accepted(target, sent);
                     let next = acknowledged(&answer, last);
                     speakers.promised(target, Promises::to(leader, next));
+                    facts.acknowledged(target, next);
                 }
                 Ok(answer)
             })
@@ -426,6 +432,30 @@ mod tests {
 
     fn option() -> RPCOption {
         RPCOption::new(PATIENCE)
+    }
+
+    #[test]
+    fn a_commit_is_announced_when_the_leases_before_it_have_ended() {
+        run(async {
+            let (mut connection, _) = connection(&DurableIndex::new(9)).await;
+            let facts = connection.facts.clone();
+            let mut with_entry = committed(7);
+            with_entry.entries.push(Entry {
+                log_id: LogId::new(LeaderId::new(1, 1), 8),
+                payload: openraft::EntryPayload::Blank,
+            });
+            let begun = tokio::time::Instant::now();
+            // Member 2 ends its lease by acknowledging the entry; that of member 3 expires.
+            for (holder, waits) in [(2, false), (3, true)] {
+                assert!(facts.leases().grant(holder, 6, begun.into_std()));
+                for request in [with_entry.clone(), committed(7)] {
+                    assert_eq!(facts.committed_index() == 7, holder == 3);
+                    connection.append_entries(request, option()).await.unwrap();
+                }
+                assert_eq!(facts.committed_index(), 7);
+                assert_eq!(!begun.elapsed().is_zero(), waits, "member {holder}");
+            }
+        });
     }
 
     #[test]

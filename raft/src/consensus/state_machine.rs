@@ -345,6 +345,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if let Some(last) = entries.last() {
             let durable = self.durable.reaches(last.log_id.index).await;
             durable.map_err(|error| StorageIOError::write_logs(AnyError::error(&error)))?;
+            self.facts.leases_end_before(last.log_id.index).await;
             // Before any session is answered because of these entries.
             self.facts.committed(last.log_id.index);
         }
@@ -531,6 +532,25 @@ mod tests {
             false
         }
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_entry_is_applied_when_the_leases_before_it_have_ended() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = Store::open(folder.path()).unwrap();
+        let log = LogStore::new(store.log()).unwrap();
+        let mut state_machine = StateMachine::load(&store, &log).unwrap();
+        let begun = tokio::time::Instant::now();
+        assert!(log.facts().leases().grant(2, 6, begun.into_std()));
+        for (index, waits) in [(6, false), (7, true)] {
+            let entry = Entry {
+                log_id: LogId::new(LeaderId::new(1, 1), index),
+                payload: EntryPayload::Blank,
+            };
+            state_machine.apply([entry]).await.unwrap();
+            assert_eq!(!begun.elapsed().is_zero(), waits, "entry {index}");
+        }
+    }
+
     /// A session is answered while its entry is being applied. A read that begins then, at any
     /// member, must see the entry.
     #[tokio::test]

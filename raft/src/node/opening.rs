@@ -237,6 +237,12 @@ impl Opened {
         let raft = raft.map_err(|error| Error::Fatal(error.to_string()))?;
         let view = View::new(own.id, raft.server_metrics(), contact, election);
         let leader_contact = Arc::<LeaderContact>::default();
+        let its_state = state.clone();
+        let levels = Levels {
+            view: view.clone(),
+            speakers: self.speakers.clone(),
+            used: Arc::new(move || its_state.read(RegistrationDb::used_level)),
+        };
 
         // Reads.
         let clock = Arc::new(ClusterClock::starting_at((config.wall_clock)()));
@@ -248,15 +254,10 @@ impl Opened {
         let round = |peers| ReadRound::new(read_authority.clone(), clock.clone(), peers);
         let rounds = Arc::new(round(peers.clone()));
         let reads = round(peers.with_own_connections());
-        let barrier = Barrier::start(reads, view.clone(), state.clone(), &mut tasks, readers);
+        let reads = reads.with_leases(config.read_lease.then(|| levels.clone()));
+        let barrier = Barrier::start(reads, read_authority.clone(), &mut tasks, readers);
 
         // Writes.
-        let its_state = state.clone();
-        let levels = Levels {
-            view: view.clone(),
-            speakers: self.speakers.clone(),
-            used: Arc::new(move || its_state.read(RegistrationDb::used_level)),
-        };
         let writer = SharedLog {
             raft: raft.clone(),
             rounds: rounds.clone(),

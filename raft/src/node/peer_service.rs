@@ -20,9 +20,9 @@ use crate::node::context::Node;
 use crate::peer::identity::handshake::{ConnectionRefusal, Introduction, Me, Party, Place, Sender};
 use crate::peer::identity::lineage::{Known, Promises};
 use crate::peer::message::{
-    Declined, EarlyVote, FormedCluster, Hello, HelloAnswer, LeaderLeaves, LeaderStatus, LogReport,
-    MemberReport, Promote, ReadIndex, ReadPoint, Reply, Request, Response, StatePoint, SubmitAged,
-    SubmitBatch, TimedChange, TryCommits,
+    AskLease, AskPledge, Declined, EarlyVote, FormedCluster, Hello, HelloAnswer, LeaderLeaves,
+    LeaderStatus, LeasePoint, LogReport, MemberReport, Promote, ReadIndex, ReadPoint, Reply,
+    Request, Response, StatePoint, SubmitAged, SubmitBatch, TimedChange, TryCommits,
 };
 use crate::peer::rate_limit::RateLimit;
 use crate::peer::server::Service;
@@ -185,6 +185,12 @@ impl PeerService {
             }
             Request::ReadIndex(ReadIndex { leader }) => {
                 Response::ReadIndex(running.read_index(from, leader).await)
+            }
+            Request::Lease(AskLease { leader }) => {
+                Response::Lease(running.lease(from, leader).await)
+            }
+            Request::Pledge(AskPledge { leader }) => {
+                Response::Pledge(running.read_authority.facts.pledge(leader))
             }
             Request::Following(following) => {
                 Response::Following(running.read_authority.follows(following.leader))
@@ -466,12 +472,28 @@ impl Node {
             // It has probably restarted, and serves nsqds after the next heartbeat.
             let _ = self.raft.trigger().heartbeat().await;
         }
-        let enough = authority.is_quorum(&BTreeSet::from([self.view.me(), from]))
-            || self.barrier.wait(self.view.round()).await.is_ok();
+        let enough =
+            self.is_quorum_with(from) || self.barrier.next_round(self.view.round()).await.is_ok();
         enough.then(|| ReadPoint {
             index,
             time: self.clock.now(),
         })
+    }
+
+    /// Provides a read index, with a lease if a quorum has pledged since the follower asked.
+    async fn lease(&self, from: MemberId, leader: LeaderId) -> Option<LeasePoint> {
+        let (facts, arrived) = (&self.read_authority.facts, Instant::now());
+        let point = self.read_index(from, leader).await?;
+        let is_leased = self.config.read_lease
+            && facts.pledge(leader)
+            && (self.is_quorum_with(from) || facts.leases().is_pledged_since(arrived))
+            && facts.leases().grant(from, point.index, Instant::now());
+        Some(LeasePoint { point, is_leased })
+    }
+
+    fn is_quorum_with(&self, follower: MemberId) -> bool {
+        let both = BTreeSet::from([self.view.me(), follower]);
+        self.read_authority.is_quorum(&both)
     }
 
     /// This member's status as the leader.

@@ -141,6 +141,10 @@ calls! {
     TrialEntry(TrialEntry) -> (), Bulk since 9;
     /// A member's batch with its age, for the leader to propose.
     SubmitAged(SubmitAged) -> BatchResult, Bulk since 9;
+    /// A follower requests a read index with a lease.
+    Lease(AskLease) -> Option<LeasePoint>, Small since 9;
+    /// A leader checks whether it is still followed, for a lease.
+    Pledge(AskPledge) -> bool, Small since 9;
 }
 
 /// An answer of openraft, never an error. Its errors can be nested to any depth, so decoding one could
@@ -250,6 +254,28 @@ pub(crate) struct ReadPoint {
 /// Asks whether the receiver still follows the sender, and has not voted for a newer leader.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Following {
+    /// The vote by which the sender leads.
+    pub(crate) leader: LeaderId,
+}
+
+/// The same as [`ReadIndex`], from a sender that has pledged to keep its vote.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct AskLease {
+    /// The leader that the sender follows.
+    pub(crate) leader: LeaderId,
+}
+
+/// The answer to [`AskLease`].
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct LeasePoint {
+    pub(crate) point: ReadPoint,
+    /// Whether the lease is granted.
+    pub(crate) is_leased: bool,
+}
+
+/// The same as [`Following`]. A receiver that does also pledges to keep its vote.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct AskPledge {
     /// The vote by which the sender leads.
     pub(crate) leader: LeaderId,
 }

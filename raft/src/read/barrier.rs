@@ -12,26 +12,31 @@
 //!
 //! The follower that asks is usually a voter as well. Its request confirms that it follows this
 //! leader, and two of three members are a majority, so one request is enough.
+//!
+//! With `--read-lease`, a round also asks for a lease, under which the next reads need none: see `consensus::read_lease`.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
+use raftlookupd_storage::feature_level::Level;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use crate::cluster::levels::Levels;
 use crate::cluster::view::View;
 use crate::consensus::durable_index::LogFacts;
 use crate::consensus::registry_state::RegistryState;
 use crate::error::{Error, Result};
 use crate::peer::client::PeerClient;
-use crate::peer::message::{Following, ReadIndex, ReadPoint};
+use crate::peer::message::{AskLease, AskPledge, Following, LeasePoint, ReadIndex};
 use crate::read::clock::ClusterClock;
 use crate::types::{LeaderId, PeerNode};
 
@@ -52,6 +57,9 @@ const PROBE: Duration = Duration::from_millis(100);
 /// a context switch, and one answer of two is enough. Several times the duration of a round.
 const ALONE: Duration = Duration::from_millis(5);
 
+/// The feature level from which members know leases.
+const KNOWS_LEASES: Level = 3;
+
 /// Obtains read indexes from the cluster.
 pub(crate) trait Rounds: Send + Sync + 'static {
     /// The index that a read starting now must see applied; `None` if no leader confirmed one.
@@ -62,7 +70,9 @@ pub(crate) trait Rounds: Send + Sync + 'static {
 pub(crate) struct Barrier {
     /// When this member began to answer reads.
     started: Instant,
-    state: Arc<RegistryState>,
+    authority: ReadAuthority,
+    /// The number of reads under a lease.
+    leased: AtomicU64,
     waiting: Mutex<Vec<oneshot::Sender<()>>>,
     arrived: Notify,
     progress: Mutex<Progress>,
@@ -80,14 +90,14 @@ impl Barrier {
     /// thread of another runtime takes longer than asking the leader.
     pub(crate) fn start(
         rounds: impl Rounds,
-        view: View,
-        state: Arc<RegistryState>,
+        authority: ReadAuthority,
         tasks: &mut JoinSet<()>,
         readers: &Handle,
     ) -> Arc<Self> {
         let barrier = Arc::new(Barrier {
             started: Instant::now(),
-            state,
+            authority,
+            leased: AtomicU64::new(0),
             waiting: Mutex::default(),
             arrived: Notify::new(),
             progress: Mutex::new(Progress {
@@ -95,12 +105,21 @@ impl Barrier {
                 failing_since: None,
             }),
         });
-        tasks.spawn_on(barrier.clone().run(rounds, view), readers);
+        tasks.spawn_on(barrier.clone().run(rounds), readers);
         barrier
     }
 
     /// After `Ok`, a read includes everything acknowledged by any member before this call.
     pub(crate) async fn wait(&self, deadline: Duration) -> Result<()> {
+        if self.authority.has_lease() {
+            self.leased.fetch_add(1, Ordering::Relaxed);
+            return Ok(());
+        }
+        self.next_round(deadline).await
+    }
+
+    /// The same, by a round that begins after this call.
+    pub(crate) async fn next_round(&self, deadline: Duration) -> Result<()> {
         let failing_since = self.progress().failing_since;
         if failing_since.is_some_and(|since| since.elapsed() > HOPELESS) {
             return Err(Error::NoQuorum);
@@ -119,12 +138,17 @@ impl Barrier {
         self.progress().confirmed.map(Instant::into_std)
     }
 
+    /// The number of reads that needed no round.
+    pub(crate) fn leased(&self) -> u64 {
+        self.leased.load(Ordering::Relaxed)
+    }
+
     /// The time since this member began to answer reads.
     pub(crate) fn age(&self) -> Duration {
         self.started.elapsed()
     }
 
-    async fn run(self: Arc<Self>, rounds: impl Rounds, view: View) {
+    async fn run(self: Arc<Self>, rounds: impl Rounds) {
         let mut joined = Vec::new();
         loop {
             let hopeless = self.progress().failing_since.is_some();
@@ -152,7 +176,7 @@ impl Barrier {
                 let now = Instant::now();
                 self.progress().failing_since.get_or_insert(now);
                 let pause = if joined.is_empty() { PROBE } else { RETRY };
-                view.leader_changed(pause).await;
+                self.authority.view.leader_changed(pause).await;
             }
         }
     }
@@ -161,7 +185,7 @@ impl Barrier {
         let Some(index) = rounds.index().await else {
             return false;
         };
-        let applied = self.state.wait_applied(index);
+        let applied = self.authority.state.wait_applied(index);
         matches!(tokio::time::timeout(CATCH_UP, applied).await, Ok(true))
     }
 
@@ -183,21 +207,31 @@ pub(crate) struct ReadRound {
     peers: PeerClient,
     /// The members that answered in the last round that this member led.
     prompt: Mutex<BTreeSet<MemberId>>,
+    /// Tells whether all members know leases; `None` if this member asks for none.
+    leases: Option<Levels>,
 }
 
 impl Rounds for ReadRound {
     /// Also updates the cluster's clock.
     async fn index(&self) -> Option<u64> {
         let leader = self.authority.voted_for()?;
-        match leader.node_id == self.authority.view.me() {
-            true => self.lead(leader).await,
-            false if self.authority.leader().is_some() => self.follow(leader).await,
+        let asked = Instant::now().into_std();
+        let wants_lease = self.leases.as_ref();
+        let wants_lease = wants_lease.is_some_and(|levels| levels.of_cluster() >= KNOWS_LEASES)
+            && self.authority.facts.pledge(leader);
+        let (index, is_leased) = match leader.node_id == self.authority.view.me() {
+            true => (self.lead(leader, wants_lease).await?, wants_lease),
+            false if self.authority.leader().is_some() => self.follow(leader, wants_lease).await?,
             // It may have been replaced while this member was away.
             false => tokio::select! {
-                index = self.follow(leader) => index,
-                () = self.authority.view.another_leader(Some(leader.node_id)) => None,
+                answer = self.follow(leader, false) => answer?,
+                () = self.authority.view.another_leader(Some(leader.node_id)) => return None,
             },
+        };
+        if is_leased {
+            self.authority.facts.leases().hold(index, asked);
         }
+        Some(index)
     }
 }
 
@@ -212,7 +246,13 @@ impl ReadRound {
             clock,
             peers,
             prompt: Mutex::default(),
+            leases: None,
         }
+    }
+
+    /// The same, with leases if these levels are given and allow them.
+    pub(crate) fn with_leases(self, leases: Option<Levels>) -> Self {
+        ReadRound { leases, ..self }
     }
 
     /// Whether this member leads, and a quorum followed it after this call. openraft can tell as well, but
@@ -220,27 +260,36 @@ impl ReadRound {
     pub(crate) async fn leads(&self) -> bool {
         match self.authority.leader() {
             Some(leader) if leader.node_id == self.authority.view.me() => {
-                self.lead(leader).await.is_some()
+                self.lead(leader, false).await.is_some()
             }
             _ => false,
         }
     }
 
-    async fn follow(&self, leader: LeaderId) -> Option<u64> {
-        let node = self.authority.view.node(leader.node_id)?;
+    /// Returns the leader's read index, and whether it comes with a lease.
+    async fn follow(&self, leader: LeaderId, wants_lease: bool) -> Option<(u64, bool)> {
+        let (id, node) = (leader.node_id, self.authority.view.node(leader.node_id)?);
         let (asked, deadline) = (std::time::Instant::now(), self.authority.view.round());
-        let question = ReadIndex { leader };
-        let answer = self
-            .peers
-            .call(leader.node_id, &node, question, deadline)
-            .await;
+        let answer = match wants_lease {
+            true => {
+                self.peers
+                    .call(id, &node, AskLease { leader }, deadline)
+                    .await
+            }
+            false => {
+                let answer = self.peers.call(id, &node, ReadIndex { leader }, deadline);
+                let is_leased = false;
+                let unleased = |point| LeasePoint { point, is_leased };
+                answer.await.map(|point| point.map(unleased))
+            }
+        };
         match answer {
-            Ok(Some(ReadPoint { index, time })) => {
+            Ok(Some(LeasePoint { point, is_leased })) => {
                 // The response may have sat in the socket buffer while this process was suspended.
                 if asked.elapsed() < deadline {
-                    self.clock.adopt(time);
+                    self.clock.adopt(point.time);
                 }
-                Some(index)
+                Some((point.index, is_leased))
             }
             Ok(None) => None,
             Err(error) => {
@@ -250,7 +299,8 @@ impl ReadRound {
         }
     }
 
-    async fn lead(&self, leader: LeaderId) -> Option<u64> {
+    /// Returns the read index once a quorum follows, and has pledged to if `wants_lease`.
+    async fn lead(&self, leader: LeaderId, wants_lease: bool) -> Option<u64> {
         let index = self.authority.index(leader)?;
         let mut following = BTreeSet::from([self.authority.view.me()]);
         if self.authority.is_quorum(&following) {
@@ -260,7 +310,7 @@ impl ReadRound {
         let prompt = self.prompt().clone();
         let is_quorum = |members: &BTreeSet<MemberId>| self.authority.is_quorum(members);
         let first = ask_first(&mut others, &prompt, &following, is_quorum);
-        let mut asked = self.ask(&others[..first], leader);
+        let mut asked = self.ask(&others[..first], leader, wants_lease);
         let mut rest = Some(&others[first..]);
         let mut alone = pin!(tokio::time::sleep(ALONE));
         // Stops at a quorum. Later responses are skipped when they arrive.
@@ -280,7 +330,7 @@ impl ReadRound {
                 }
                 let late = refused || asked.is_empty() || alone.as_mut().poll(context).is_ready();
                 match rest.take_if(|_| late) {
-                    Some(rest) => asked.extend(self.ask(rest, leader)),
+                    Some(rest) => asked.extend(self.ask(rest, leader, wants_lease)),
                     None if asked.is_empty() => return Poll::Ready(false),
                     None => return Poll::Pending,
                 }
@@ -291,26 +341,27 @@ impl ReadRound {
         enough.then_some(index)
     }
 
-    fn ask<'a>(&'a self, others: &'a [(MemberId, PeerNode)], leader: LeaderId) -> Vec<Asked<'a>> {
+    fn ask<'a>(
+        &'a self,
+        others: &'a [(MemberId, PeerNode)],
+        leader: LeaderId,
+        wants_lease: bool,
+    ) -> Vec<Asked<'a>> {
+        let (peers, deadline) = (&self.peers, self.authority.view.round());
         let ask = |(id, node): &'a (MemberId, PeerNode)| -> Asked<'a> {
-            Box::pin(self.is_following(*id, node, leader))
+            Box::pin(async move {
+                let follows = match wants_lease {
+                    true => peers.call(*id, node, AskPledge { leader }, deadline).await,
+                    false => peers.call(*id, node, Following { leader }, deadline).await,
+                };
+                matches!(follows, Ok(true)).then_some(*id)
+            })
         };
         others.iter().map(ask).collect()
     }
 
     fn prompt(&self) -> MutexGuard<'_, BTreeSet<MemberId>> {
         self.prompt.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    async fn is_following(
-        &self,
-        id: MemberId,
-        node: &PeerNode,
-        leader: LeaderId,
-    ) -> Option<MemberId> {
-        let deadline = self.authority.view.round();
-        let answer = self.peers.call(id, node, Following { leader }, deadline);
-        matches!(answer.await, Ok(true)).then_some(id)
     }
 }
 
@@ -368,6 +419,12 @@ impl ReadAuthority {
         (leads && applied.leader_id == leader).then_some(index)
     }
 
+    /// Whether a lease proves a read that starts now.
+    fn has_lease(&self) -> bool {
+        let (applied, now) = (self.state.applied(), Instant::now().into_std());
+        self.facts.leases().covers_read(applied, now)
+    }
+
     /// Whether these members are a quorum in the leader's newest membership.
     pub(crate) fn is_quorum(&self, following: &BTreeSet<MemberId>) -> bool {
         // No set of members is a quorum while the view does not show the newest membership.
@@ -420,9 +477,18 @@ mod tests {
             let metrics = FakeMetrics::new(&[&[1, 2, 3]], Some(2));
             let (state, applied) = registry();
             let mut tasks = JoinSet::new();
-            let (fake, view) = (FakeRounds(sender), metrics.view());
+            let authority = ReadAuthority {
+                view: metrics.view(),
+                facts: Arc::default(),
+                state,
+            };
             Scene {
-                barrier: Barrier::start(fake, view, state, &mut tasks, &Handle::current()),
+                barrier: Barrier::start(
+                    FakeRounds(sender),
+                    authority,
+                    &mut tasks,
+                    &Handle::current(),
+                ),
                 rounds,
                 metrics,
                 applied,
@@ -486,6 +552,27 @@ mod tests {
                 scene.is_idle(),
                 "the two share a round, and no other follows"
             );
+        });
+    }
+
+    #[test]
+    fn a_lease_replaces_rounds_until_it_ends() {
+        run(async {
+            let mut scene = Scene::new();
+            let facts = scene.barrier.authority.facts.clone();
+            scene.applied.send_replace(applied(7));
+            for (last, after) in [(8, Duration::ZERO), (7, RETRY)] {
+                facts.leases().appended(7);
+                facts.leases().hold(7, Instant::now().into_std());
+                scene.barrier.wait(Duration::ZERO).await.unwrap();
+                assert!(scene.is_idle());
+                facts.leases().appended(last);
+                tokio::time::advance(after).await;
+                let caller = scene.call(DEADLINE).await;
+                scene.round().await.send(Some(7)).unwrap();
+                caller.await.unwrap().unwrap();
+            }
+            assert_eq!(scene.barrier.leased(), 2);
         });
     }
 
@@ -617,7 +704,7 @@ mod round_tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::peer::message::{Request, Response};
+    use crate::peer::message::{ReadPoint, Request, Response};
     use crate::testing::{FakeMetrics, applied, peers, registry, run};
     use crate::types::Vote;
 

@@ -196,6 +196,7 @@ impl Place {
             peer_allow: None,
             heartbeat_interval: Duration::from_millis(100),
             election_timeout: Duration::from_millis(250)..Duration::from_millis(400),
+            read_lease: false,
             member_timeout: MEMBER_TIMEOUT,
             wall_clock: self.wall_clock,
             snapshot_count: self.snapshot_count,

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::*;
 use crate::error::Error;
 use crate::owner::SessionOwner;
-use crate::read::barrier::Rounds;
+use crate::read::barrier::{ReadAuthority, Rounds};
 use crate::testing::{FakeMetrics, create, registry, run, settle};
 use crate::write::space::SpaceLevel;
 
@@ -95,7 +95,12 @@ impl Scene {
         let failure = watch::Sender::new(None);
         let mut tasks = JoinSet::new();
         let (view, runtime) = (metrics.view(), Handle::current());
-        let barrier = Barrier::start(Confirmed, view, state.clone(), &mut tasks, &runtime);
+        let authority = ReadAuthority {
+            view,
+            facts: Arc::default(),
+            state: state.clone(),
+        };
+        let barrier = Barrier::start(Confirmed, authority, &mut tasks, &runtime);
         let folder = tempfile::tempdir().unwrap();
         let parts = Parts {
             member: 1,
