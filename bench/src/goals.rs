@@ -71,7 +71,9 @@ pub(crate) fn judge<'a>(programs: &'a [Program], figures: &Figures) -> Vec<Verdi
             Max => ("max", figure.max),
             RatioTo(Etcd) => ratio_to(&|other| other.kind == Etcd && other.members == 3)?,
             RatioTo(kind) => ratio_to(&|other| other.kind == kind)?,
-            RatioToFive => ratio_to(&|other| other.path == ours.path && other.members == 5)?,
+            RatioToFive => ratio_to(&|other| {
+                (&other.path, &other.flags, other.members) == (&ours.path, &ours.flags, 5)
+            })?,
         };
         let (goal, met) = match bound {
             AtLeast(limit) => (format!(">= {limit}"), value >= limit),

@@ -39,8 +39,8 @@ use workloads::{Scenario, Size, Stage};
 #[command(name = "raftlookupd-bench")]
 struct Args {
     /// A target to start: raftlookupd=PATH, nsqlookupd=PATH or etcd=PATH, optionally followed by
-    /// ",members=N" (default 3; nsqlookupd has 1) and ",name=NAME" (default: the kind); or "floor",
-    /// a server that does the least possible work
+    /// ",members=N" (default 3; nsqlookupd has 1), ",name=NAME" (default: the kind) and ",--FLAG"
+    /// for its members; or "floor", a server that does the least possible work
     #[arg(long, value_name = "KIND=PATH", required_unless_present_any = ["list", "serve_floor"])]
     start: Vec<Program>,
     /// Size of the registry

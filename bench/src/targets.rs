@@ -58,12 +58,14 @@ pub(crate) struct Program {
     pub(crate) kind: Kind,
     pub(crate) path: PathBuf,
     pub(crate) members: usize,
+    /// Further flags for each member.
+    pub(crate) flags: Vec<String>,
 }
 
 impl FromStr for Program {
     type Err = String;
 
-    /// Parses `KIND=PATH[,members=N][,name=NAME]`, or `floor`, which is this program.
+    /// Parses `KIND=PATH[,members=N][,name=NAME][,--FLAG...]`, or `floor`, which is this program.
     fn from_str(text: &str) -> Result<Program, String> {
         let mut parts = text
             .split(',')
@@ -81,11 +83,14 @@ impl FromStr for Program {
             _ => return Err("KIND must be raftlookupd, nsqlookupd or etcd".into()),
         };
         let mut members = if kind.is_replicated() { 3 } else { 1 };
+        let mut flags = Vec::new();
         for part in parts {
             match part {
                 ("name", value) if !value.is_empty() => name = value,
                 ("members", value) => members = value.parse().unwrap_or(0),
-                _ => return Err("only members=N and name=NAME may follow the path".into()),
+                (flag, "") if flag.starts_with("--") => flags.push(flag.into()),
+                (flag, value) if flag.starts_with("--") => flags.push(format!("{flag}={value}")),
+                _ => return Err("only members=N, name=NAME and --FLAG may follow the path".into()),
             }
         }
         if !(1..=MOST_MEMBERS).contains(&members) {
@@ -99,6 +104,7 @@ impl FromStr for Program {
             kind,
             path,
             members,
+            flags,
         })
     }
 }
@@ -262,6 +268,12 @@ mod tests {
             assert_eq!((program.name.as_str(), program.members), (name, members));
             assert_eq!(program.path, Path::new(path));
         }
+    }
+
+    #[test]
+    fn flags_are_passed_on() {
+        let program: Program = "raftlookupd=a,--read-lease,--b=c".parse().unwrap();
+        assert_eq!(program.flags, ["--read-lease", "--b=c"]);
     }
 
     #[test]

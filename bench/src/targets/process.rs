@@ -30,7 +30,7 @@ pub(super) fn start_members(program: &Program, folder: &Path) -> Result<Vec<Memb
     for (name, peer) in &peers {
         let (tcp, http) = (free_address()?, free_address()?);
         let data = folder.join(name);
-        let args = match program.kind {
+        let mut args = match program.kind {
             Kind::Raftlookupd => vec![
                 format!("--name={name}"),
                 format!("--data-path={}", data.display()),
@@ -64,6 +64,7 @@ pub(super) fn start_members(program: &Program, folder: &Path) -> Result<Vec<Memb
                 format!("--folder={}", folder.display()),
             ],
         };
+        args.extend_from_slice(&program.flags);
         let process = Process::new(&program.path, args, folder.join(format!("{name}.log")));
         members.push(Member { tcp, http, process });
     }
