@@ -5,7 +5,7 @@
 use std::hint::black_box;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use raftlookupd::nsqd::protocol::session::Session;
+use raftlookupd::nsqd::protocol::Session;
 
 /// About one read of a connection.
 const LINES: usize = 256;

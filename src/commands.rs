@@ -32,7 +32,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::config;
 use crate::error::{Error, Result};
-use crate::nsqd::protocol::command::is_valid_name;
+use crate::nsqd::protocol::is_valid_name;
 use crate::suggestion::closest;
 
 /// All commands, apart from `help` and `version`. Each is described where its flags are declared.

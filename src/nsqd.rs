@@ -15,7 +15,7 @@ use crate::config::Announcements;
 use crate::metrics::{CommandKind, Metrics, SessionEvent};
 use crate::nsqd::keeper::Keeper;
 use crate::nsqd::owner::Verdict;
-use crate::nsqd::protocol::command::{OK, ProtocolError};
+use crate::nsqd::protocol::{OK, ProtocolError};
 use crate::security::socket::Clients;
 use crate::version;
 

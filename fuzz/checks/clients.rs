@@ -1,9 +1,9 @@
 //! Checks that any bytes from a client of the V1 port are answered as the protocol says.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a check says what it expects
 
-use crate::nsqd::protocol::command::is_valid_name;
 use crate::nsqd::protocol::identify::{self, LONGEST_TEXTS};
-use crate::nsqd::protocol::session::{Instruction, LONGEST_LINE, Session};
+use crate::nsqd::protocol::is_valid_name;
+use crate::nsqd::protocol::{Instruction, LONGEST_LINE, Session};
 
 /// The codes of all errors.
 const CODES: [&str; 5] = [

@@ -1,9 +1,8 @@
 //! Checks that a log file with any records, some of them damaged, is refused or understood.
 #![allow(clippy::unwrap_used, clippy::panic)] // a check says what it expects
 
-use super::mending::Mending;
 use super::record::{Position, Record};
-use super::replay::replay;
+use super::replay::{Mending, replay};
 use super::state::{Place, State};
 
 const SEGMENT: u64 = 1;

@@ -1,7 +1,7 @@
 //! Implements all that openraft calls: stores the Raft log, sends it to peers, and applies it to the registry.
 //!
-//! - `log_store`: openraft's log trait over storage's log, whose end it also keeps in memory
-//!   (`recent_entries`). Steps that need durable entries wait for `durable_index`, which also has the facts that reads
+//! - `log_store`: openraft's log trait over storage's log, whose end it also keeps in memory.
+//!   Steps that need durable entries wait for `durable_index`, which also has the facts that reads
 //!   need before openraft's metrics show them.
 //! - `state_machine`: applies committed entries to `registry_state`, the registry that queries
 //!   read.
@@ -18,7 +18,6 @@ pub mod log_store;
 pub(crate) mod network;
 pub(crate) mod plausibility;
 mod read_lease;
-mod recent_entries;
 pub(crate) mod registry_state;
 pub mod state_machine;
 pub(crate) mod tables;

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use openraft::{EntryPayload, Membership, StoredMembership as Stored};
-use raftlookupd_storage::disk::space::measure;
+use raftlookupd_storage::disk::fs::measure;
 use raftlookupd_storage::encoding::{decode, encode};
 use raftlookupd_storage::log::StoredVote;
 use raftlookupd_storage::registry::db::{RegistrationDb, Totals};

@@ -17,7 +17,7 @@ use crate::config::MemberConfig;
 use crate::consensus::registry_state::Watch;
 use crate::error::{self, Error, Result};
 use crate::health::{Alarm, Health, MemberHealth, Role, VoterChange, WriteTimes};
-use crate::node::context::Node;
+use crate::node::Node;
 use crate::node::runtime::RaftRuntime;
 use crate::owner::SharedOwner;
 use crate::status::{Measures, MemberStatus, Status};

@@ -11,7 +11,7 @@ use raftlookupd_storage::store::DiskBytes;
 
 use crate::consensus::upkeep::ScrubCounts;
 use crate::health::SILENT;
-use crate::node::context::Node;
+use crate::node::Node;
 use crate::watch::reports::StateComparisons;
 use crate::write::proposer::ProposalCounts;
 

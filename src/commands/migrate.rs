@@ -11,19 +11,125 @@
 //! - Everything is read before anything is written.
 //! - Names from the network are validated before they are used or printed.
 
-mod args;
 mod diff;
 mod fetch;
 mod import;
 mod inventory;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use clap::Subcommand;
 
 use crate::commands::Ended;
 use crate::commands::address::Address;
+use crate::commands::credentials::Https;
 use crate::commands::endpoints::Target;
 use crate::error::{Error, Failed, FailureKind, Result};
-pub(super) use args::{Migrate, two_dashes};
+
+/// A command of a migration, with its flags.
+#[derive(Debug, Subcommand)]
+pub(in crate::commands) enum Migrate {
+    /// Copies topics, channels and tombstones from running nsqlookupds to a cluster
+    ///
+    /// Only what is missing is created and nothing is ever deleted, so it can be repeated at any
+    /// time. Names that end in #ephemeral are skipped: they go with their last claim. A tombstone
+    /// is set only if its nsqd has registered the topic in the cluster; otherwise it would have no
+    /// effect.
+    #[command(
+        verbatim_doc_comment,
+        after_help = "\
+Standard output: a line for each item once it is created, such as
+  + topic orders
+  + channel orders/billing
+  + tombstone orders nsqd1:4150
+and a summary. Exit status: 0 everything is there, 1 the import failed (what was created stays; run
+it again), 2 the flags are wrong."
+    )]
+    Import(Import),
+    /// Compares running nsqlookupds, taken together, with a cluster
+    ///
+    /// Compares topics, channels, the producers of each topic, and tombstones. Of #ephemeral topics
+    /// only the producers are compared: nsqlookupd keeps such names after their last claim, a
+    /// cluster does not.
+    #[command(
+        verbatim_doc_comment,
+        after_help = "\
+Standard output: a line for each difference, sorted by topic, such as
+  only at http://old:4161: channel orders/billing
+  only here: producer orders nsqd1:4150
+where \"here\" is the cluster. Exit status: 0 nothing differs, 1 something differs, 2 the comparison
+failed, or the flags are wrong."
+    )]
+    Diff(Diff),
+}
+
+/// The flags of `raftlookupd import`.
+#[derive(Debug, clap::Args)]
+pub(in crate::commands) struct Import {
+    #[command(flatten)]
+    registries: Registries,
+    /// Print what would be created, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// The flags of `raftlookupd diff`.
+#[derive(Debug, clap::Args)]
+pub(in crate::commands) struct Diff {
+    #[command(flatten)]
+    registries: Registries,
+}
+
+/// The registries to read.
+#[derive(Debug, clap::Args)]
+struct Registries {
+    /// All running nsqlookupds: http://old1:4161,http://old2:4161
+    #[arg(long, value_name = "URL,...", required = true, value_delimiter = ',',
+        value_parser = Address::parse)]
+    from: Vec<Address>,
+    /// Members of the cluster, tried in order [default: http://127.0.0.1:4161, if it is a member]
+    #[arg(long, value_name = "URL,...", value_delimiter = ',', value_parser = Address::parse)]
+    to: Option<Vec<Address>>,
+    /// File with a token, if the cluster wants one [default: the variable RAFTLOOKUPD_TOKEN]
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    /// File with a token for raftlookupds in --from
+    #[arg(long, value_name = "FILE")]
+    from_token_file: Option<PathBuf>,
+    /// Read a raftlookupd in --from even if it has no quorum; its answers may be out of date
+    #[arg(long)]
+    stale: bool,
+    #[command(flatten)]
+    https: Https,
+}
+
+impl Migrate {
+    /// Checks that no registry is on both sides.
+    pub(in crate::commands) fn check(&self) -> Result<()> {
+        let (Migrate::Import(Import { registries, .. }) | Migrate::Diff(Diff { registries })) =
+            self;
+        let (from, to) = (&registries.from, &registries.to);
+        let mut pairs = from
+            .iter()
+            .flat_map(|from| to.iter().flatten().map(move |to| (from, to)));
+        match pairs.find(|(from, to)| from == to) {
+            Some((from, _)) => Err(Error::Usage(format!("--from and --to both name {from}"))),
+            None => Ok(()),
+        }
+    }
+}
+
+/// nsqlookupd's users may write one dash; no value begins with one.
+pub(in crate::commands) fn two_dashes(word: OsString) -> OsString {
+    match word.to_str() {
+        Some(text) if text.len() > 2 && text.starts_with('-') && !text.starts_with("--") => {
+            format!("-{text}").into()
+        }
+        _ => word,
+    }
+}
 
 /// The topics and channels that last longer than their nsqds, at these nsqlookupds or else in the cluster.
 pub(super) async fn durable_names(
@@ -45,5 +151,103 @@ pub(super) async fn run(command: Migrate) -> Result<Ended> {
         Migrate::Diff(diff) => diff::run(diff)
             .await
             .map_err(|error| Error::NotCompared(Box::new(error))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::{Tree, parsed};
+
+    fn read(words: &[&str]) -> Result<Tree> {
+        parsed(&words.join(" "))
+    }
+
+    fn import(words: &[&str]) -> (String, String, bool) {
+        let shown = |addresses: Vec<Address>| {
+            let addresses = addresses.iter().map(ToString::to_string);
+            addresses.collect::<Vec<_>>().join(" ")
+        };
+        match read(words).unwrap() {
+            Tree::Migrate(Migrate::Import(Import {
+                registries: Registries { from, to, .. },
+                dry_run,
+            })) => (shown(from), shown(to.unwrap_or_default()), dry_run),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn flags() {
+        let local = "";
+        for (words, from, to, dry_run) in [
+            (
+                &["import", "--from=http://a:1"][..],
+                "http://a:1",
+                local,
+                false,
+            ),
+            (
+                &["import", "-from", "a:1,http://b:2", "-dry-run"],
+                "http://a:1 http://b:2",
+                local,
+                true,
+            ),
+            (
+                &["import", "--from=a:1", "--from=b:2", "--to=c:3,d:4"],
+                "http://a:1 http://b:2",
+                "http://c:3 http://d:4",
+                false,
+            ),
+        ] {
+            let expected = (from.to_string(), to.to_string(), dry_run);
+            assert_eq!(import(words), expected, "{words:?}");
+        }
+        assert!(matches!(
+            read(&["diff", "-from=a:1"]).unwrap(),
+            Tree::Migrate(Migrate::Diff(_))
+        ));
+    }
+
+    #[test]
+    fn invalid_flags() {
+        for (words, text) in [
+            (
+                &["import"][..],
+                "the following required arguments were not provided: --from <URL,...>",
+            ),
+            (
+                &["import", "--from=ftp://a:1"],
+                "invalid value 'ftp://a:1' for '--from <URL,...>': must be http://host:port",
+            ),
+            (
+                &["diff", "--from=a:1,,b:2"],
+                "invalid value '' for '--from <URL,...>': must be http://host:port",
+            ),
+            (
+                &["diff", "--from=a:1", "--to=here"],
+                "invalid value 'here' for '--to <URL,...>': must be http://host:port",
+            ),
+            (
+                &["diff", "--from=a:1", "-dry-run"],
+                "unexpected argument '--dry-run' found",
+            ),
+            (
+                &["import", "--from=a:1", "b:1"],
+                "unexpected argument 'b:1' found",
+            ),
+            (
+                &["import", "--from"],
+                "a value is required for '--from <URL,...>' but none was supplied",
+            ),
+            (
+                &["import", "--from=a:1,b:1", "--to=c:1,http://B:1"],
+                "--from and --to both name http://b:1",
+            ),
+        ] {
+            let error = read(words).unwrap_err();
+            assert_eq!(error.to_string(), text, "{words:?}");
+            assert_eq!(error.exit_code(), 2);
+        }
     }
 }

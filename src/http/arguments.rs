@@ -6,7 +6,7 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 
 use crate::http::error::HttpError;
-use crate::nsqd::protocol::command::is_valid_name;
+use crate::nsqd::protocol::is_valid_name;
 
 /// The query of a request, with valid escapes. The first of repeated arguments counts.
 #[derive(Debug, PartialEq, Eq)]

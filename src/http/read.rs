@@ -7,10 +7,10 @@ use axum::http::request::Parts;
 use raftlookupd_raft::storage::registry::db::{Lifetimes, RegistrationDb};
 use raftlookupd_raft::{Registry, Watch};
 
+use crate::http::Context;
 use crate::http::answer::Answer;
 use crate::http::arguments::Arguments;
 use crate::http::connection::client::ClientSocket;
-use crate::http::context::Context;
 use crate::http::error::HttpError;
 use crate::http::long_answers::{AnswerPool, BuiltBody, PooledPage};
 use crate::http::pages::{Listing, Sizes};

@@ -17,11 +17,11 @@ use axum::routing::{self, MethodRouter};
 use tower::ServiceExt;
 
 use crate::access::{AuthFile, Denied, Grant, Invalid, Scope};
+use crate::http::Shared;
 use crate::http::answer::Answer;
 use crate::http::arguments::{Arguments, unescape_path};
 use crate::http::audit::Requester;
 use crate::http::connection::client::ClientSocket;
-use crate::http::context::Shared;
 use crate::http::error::HttpError;
 use crate::http::handlers::{backup, changes, cluster, explain, health, lists, pprof, status, ui};
 

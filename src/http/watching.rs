@@ -25,10 +25,10 @@ use crate::durations::parse_duration;
 use crate::http::answer::{Answer, Complete, Index};
 use crate::http::arguments::Arguments;
 use crate::http::connection::client::ClientSocket;
-use crate::http::context::{Context, Shared};
 use crate::http::error::HttpError;
 use crate::http::pages::Listing;
 use crate::http::read::{BARRIER, RegistryRead};
+use crate::http::{Context, Shared};
 
 /// The longest time that a long poll waits. Longer ones are shortened.
 const LONGEST_WAIT: Duration = Duration::from_secs(10 * 60);

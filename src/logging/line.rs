@@ -12,7 +12,7 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-use crate::logging::level::{LogFormat, LogSettings};
+use crate::logging::{LogFormat, LogSettings};
 use crate::{json, upstream_log};
 
 /// The longest message or field in a line, in bytes.

@@ -18,8 +18,8 @@ use crate::metrics::{CommandKind, SessionEvent};
 use crate::nsqd::TcpInterface;
 use crate::nsqd::keeper::OpenSession;
 use crate::nsqd::owner::{CloseReason, Verdict};
-use crate::nsqd::protocol::command::{OK, ProtocolError, Verb, frame};
-use crate::nsqd::protocol::session::{Instruction, Session};
+use crate::nsqd::protocol::{Instruction, Session};
+use crate::nsqd::protocol::{OK, ProtocolError, Verb, frame};
 use crate::security::socket::Socket;
 use crate::upstream_log;
 

@@ -3,13 +3,11 @@
 //! - [`record_file`]: one small value, replaced atomically.
 //! - `slot_file`: the same, with one sync per change.
 //! - `write_gate`: the exclusive right to write to a data path, revoked by the first failure.
-//! - [`space`]: the free space on the disk.
 //! - [`pace`]: rate-limited background reads.
-//! - [`fs`]: durable folders, and files that get their names only when they are complete.
+//! - [`fs`]: durable folders, free space, and files that get their names only when they are complete.
 
 pub mod fs;
 pub mod pace;
 pub mod record_file;
 pub(crate) mod slot_file;
-pub mod space;
 pub(crate) mod write_gate;

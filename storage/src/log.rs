@@ -11,8 +11,7 @@
 //! advances the durable mark.
 //!
 //! Opening the log replays all segments (`recovery`, `replay`), and continues after damage if nothing is
-//! lost with it (`mending`). Every sync is timed (`sync_times`), and all segments are read again now and
-//! then (`scrub`).
+//! lost with it. Every sync is timed, and all segments are read again now and then ([`RaftLog::scrub`]).
 //!
 //! # Invariants
 //! - Entries above the purge point are contiguous. On disk this holds at every instant: an
@@ -29,17 +28,14 @@ pub(crate) mod durable_mark;
 #[cfg(any(test, fuzzing))]
 #[path = "../../fuzz/checks/log_segment.rs"]
 pub(crate) mod fuzzing;
-mod mending;
 mod raft_log;
 mod record;
 mod recovery;
 mod replay;
-mod scrub;
 pub(crate) mod segments;
 mod shared;
 mod state;
 mod sync_thread;
-mod sync_times;
 
 pub use durable_mark::StoredVote;
 pub use raft_log::RaftLog;

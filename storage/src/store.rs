@@ -27,7 +27,7 @@ use std::sync::Mutex;
 use std::thread::JoinHandle;
 
 use crate::disk::fs::create_private_folder;
-use crate::disk::space::folder_bytes;
+use crate::disk::fs::folder_bytes;
 use crate::disk::write_gate::WriteGate;
 use crate::error::{Error, Result};
 use crate::log::{RaftLog, Value, segments};

@@ -28,7 +28,7 @@ use crate::error::{Error, Result};
 use crate::health::Alarm;
 use crate::members::handover::Handover;
 use crate::members::membership::Membership;
-use crate::node::context::Node;
+use crate::node::Node;
 use crate::node::departures::Departures;
 use crate::node::peer_service::PeerService;
 use crate::node::runtime::blocking;

@@ -16,7 +16,7 @@ use raftlookupd_storage::registry::values::MemberId;
 use crate::cluster::leader_contact::{Goodbye, LeaderContact};
 use crate::consensus::durable_index::DurableIndex;
 use crate::consensus::plausibility::{Implausible, check_entries, check_snapshot, check_vote};
-use crate::node::context::Node;
+use crate::node::Node;
 use crate::peer::identity::handshake::{ConnectionRefusal, Introduction, Me, Party, Place, Sender};
 use crate::peer::identity::lineage::{Known, Promises};
 use crate::peer::message::{

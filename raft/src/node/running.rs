@@ -14,7 +14,7 @@ use crate::error::{Ending, Error, Failure, Result};
 use crate::members::handover::leave;
 use crate::members::low_disk::LowDisk;
 use crate::members::placement::{Placement, report_difference, watch_removal};
-use crate::node::context::Node;
+use crate::node::Node;
 use crate::node::runtime::blocking;
 use crate::node::standing;
 use crate::node::standing::{keep_speakers, report_moves, watch_standing};

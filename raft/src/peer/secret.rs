@@ -574,6 +574,3 @@ mod record_tests {
 
 #[cfg(test)]
 mod tests;
-
-#[cfg(test)]
-mod proof_tests;

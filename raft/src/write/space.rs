@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
-use raftlookupd_storage::disk::space::{Space, measure};
+use raftlookupd_storage::disk::fs::{Space, measure};
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::memory;
 use raftlookupd_storage::store::DiskBytes;

@@ -7,7 +7,7 @@ use std::io::{BufWriter, Write};
 use raftlookupd_raft::storage::registry::values::is_ephemeral;
 
 use crate::commands::Ended;
-use crate::commands::migrate::args::Diff;
+use crate::commands::migrate::Diff;
 use crate::commands::migrate::fetch::Sides;
 use crate::commands::migrate::inventory::{Inventory, Listing, NsqdAddress, TopicContents};
 use crate::commands::output::note;

@@ -14,11 +14,11 @@ use crate::commands::address::Address;
 use crate::commands::credentials::{Https, authorization};
 use crate::commands::endpoints::Target;
 use crate::commands::http_client::{Answer, HttpClient, NoAnswer, each};
-use crate::commands::migrate::args::Registries;
+use crate::commands::migrate::Registries;
 use crate::commands::migrate::inventory::{Inventory, Listing, NsqdAddress, TopicContents};
 use crate::commands::output::note;
 use crate::error::{Error, Result};
-use crate::nsqd::protocol::command::is_valid_name;
+use crate::nsqd::protocol::is_valid_name;
 
 /// The contents of running nsqlookupds and of a cluster.
 pub(super) struct Sides {

@@ -4,7 +4,7 @@ use std::fmt;
 use std::io::Write;
 
 use crate::commands::http_client::each;
-use crate::commands::migrate::args::Import;
+use crate::commands::migrate::Import;
 use crate::commands::migrate::diff::{Difference, Item, Side, compare};
 use crate::commands::migrate::fetch::{Lookupd, Progress, Sides};
 use crate::commands::migrate::inventory::Inventory;

@@ -14,9 +14,9 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use crate::http::answer::Answer;
 use crate::http::audit::Requester;
-use crate::http::context::{Context, Shared};
 use crate::http::error::HttpError;
 use crate::http::read::{BARRIER, Consistency};
+use crate::http::{Context, Shared};
 use crate::metrics::Read;
 use crate::version;
 

@@ -7,13 +7,13 @@ use std::time::Duration;
 use raftlookupd_raft::Registry;
 use raftlookupd_raft::storage::event::Event;
 
+use crate::http::Context;
 use crate::http::answer::Answer;
 use crate::http::arguments::Arguments;
 use crate::http::audit::Requester;
-use crate::http::context::Context;
 use crate::http::error::HttpError;
-use crate::nsqd::protocol::command::is_valid_name;
 use crate::nsqd::protocol::identify::LONGEST_TEXTS;
+use crate::nsqd::protocol::is_valid_name;
 
 /// A broadcast address, a colon, and an HTTP port of up to 20 characters.
 const LONGEST_NODE: usize = LONGEST_TEXTS + 21;

@@ -12,8 +12,8 @@ use crate::config::{check_host_port, parse_name};
 use crate::http::answer::Answer;
 use crate::http::arguments::Arguments;
 use crate::http::audit::Requester;
-use crate::http::context::{Context, Shared};
 use crate::http::error::HttpError;
+use crate::http::{Context, Shared};
 
 /// Time after which the outcome of a change is reported as unknown, or as not started. Includes an
 /// election, and the last entries for a new leader.

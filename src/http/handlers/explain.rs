@@ -14,10 +14,10 @@ use crate::api::{
     PinnedName,
 };
 use crate::durations::{format_duration, millis, parse_long_duration};
+use crate::http::Shared;
 use crate::http::answer::Answer;
 use crate::http::arguments::Arguments;
 use crate::http::connection::client::ClientSocket;
-use crate::http::context::Shared;
 use crate::http::error::HttpError;
 use crate::http::explanation::{Around, sentence};
 use crate::http::long_answers::AnswerPool;

@@ -12,9 +12,9 @@ use raftlookupd_raft::Registry;
 use raftlookupd_raft::health::{Health, MemberHealth, for_people};
 
 use crate::api::{ChangingVoters, ClusterHealth, HealthMember, MemberAlarm};
+use crate::http::Shared;
 use crate::http::answer::Answer;
 use crate::http::arguments::Arguments;
-use crate::http::context::Shared;
 use crate::http::error::HttpError;
 
 /// Deadline for the leader to report the members' progress.

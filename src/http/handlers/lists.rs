@@ -8,10 +8,10 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::HeaderMap;
 
+use crate::http::Shared;
 use crate::http::answer::{Answer, Index};
 use crate::http::arguments::Arguments;
 use crate::http::connection::client::ClientSocket;
-use crate::http::context::Shared;
 use crate::http::error::HttpError;
 use crate::http::long_answers::AnswerPool;
 use crate::http::pages::{self, Listing, Sizes};

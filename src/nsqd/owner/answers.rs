@@ -7,8 +7,8 @@ use std::time::Duration;
 use raftlookupd_raft::storage::registry::db::{Name, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
-use super::calls::{CloseReason, CommandReply, Effect, Now, SessionId, Ticket, Verdict};
 use super::producer::{Fact, MOST_LISTED, Producer, Want, Withdrawn};
+use super::{CloseReason, CommandReply, Effect, Now, SessionId, Ticket, Verdict};
 use super::{Owner, Waiting};
 
 impl Owner {

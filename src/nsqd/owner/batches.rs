@@ -10,9 +10,9 @@ use raftlookupd_raft::storage::event::{Event, Refusal};
 use raftlookupd_raft::storage::registry::db::{Name, Note, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
-use super::calls::{Effect, Now, Ticket, Verdict};
 use super::producer::{Fact, Withdrawn};
 use super::reconcile::{Found, Reconciler};
+use super::{Effect, Now, Ticket, Verdict};
 use super::{Flight, MOST_FLIGHTS, Me, Owner};
 
 /// Limit of changes that one producer adds to a batch before the others have their turn.

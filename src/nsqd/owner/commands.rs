@@ -8,9 +8,9 @@ use raftlookupd_raft::storage::registry::db::{Name, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 
 use super::Owner;
-use super::calls::{CloseReason, CommandReply, Effect, Now, SessionId, Verdict};
 use super::producer::{Producer, Want, Withdrawn};
 use super::session::Session;
+use super::{CloseReason, CommandReply, Effect, Now, SessionId, Verdict};
 
 /// How long a closing session waits for the release of its claims before the connection is closed.
 const FAREWELL: Duration = Duration::from_secs(1);

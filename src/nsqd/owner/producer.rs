@@ -7,8 +7,8 @@ use std::sync::Arc;
 use raftlookupd_raft::storage::registry::db::Name;
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
-use super::calls::{Moment, SessionId, Ticket};
 use super::session::{Channels, Claims};
+use super::{Moment, SessionId, Ticket};
 
 /// Limit of names queued for comparison. Beyond it, all names are compared.
 pub(super) const MOST_LISTED: usize = 50_000;

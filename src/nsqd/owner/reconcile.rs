@@ -11,9 +11,9 @@ use raftlookupd_raft::storage::event::Event;
 use raftlookupd_raft::storage::registry::db::{Name, Recorded, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 
-use super::calls::{Moment, SessionId, Ticket};
 use super::producer::{Fact, Producer, Review, Want, Withdrawn};
 use super::session::Session;
+use super::{Moment, SessionId, Ticket};
 
 /// Number of names fetched at once.
 const PAGE: usize = 128;

@@ -8,7 +8,7 @@ use raftlookupd_raft::storage::compact_map::CompactMap;
 use raftlookupd_raft::storage::registry::db::Name;
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId, UnixMillis};
 
-use super::calls::Moment;
+use super::Moment;
 
 /// Memory used by an unconfirmed name in addition to its text: set entries and allocations.
 const NAME_BYTES: usize = 200;

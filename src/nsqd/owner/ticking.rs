@@ -9,9 +9,9 @@ use raftlookupd_raft::storage::registry::db::RegistrationDb;
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
 use crate::durations::millis;
-use crate::nsqd::owner::calls::{CloseReason, Effect, Moment, Now, SessionId};
 use crate::nsqd::owner::producer::{Producer, Review};
 use crate::nsqd::owner::session::Session;
+use crate::nsqd::owner::{CloseReason, Effect, Moment, Now, SessionId};
 use crate::nsqd::owner::{Me, Owner};
 
 /// Minimum number of producers checked per tick.

@@ -6,7 +6,7 @@ use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 use serde::Deserialize;
 use serde::de::{IgnoredAny, MapAccess};
 
-use crate::nsqd::protocol::command::ProtocolError;
+use crate::nsqd::protocol::ProtocolError;
 
 /// Limit of all strings together, in bytes, since they are replicated and stored with every
 /// attachment. Unknown fields do not count.

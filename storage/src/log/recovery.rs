@@ -5,7 +5,7 @@
 //! off, but only after everything else was found correct, unless a record after it says that it was durable,
 //! and if the caller can read all values: a log that this version cannot use stays as it is, for the
 //! version that wrote it. A log with other damage is refused, unless an intact snapshot has everything that
-//! may be missing: see `mending`.
+//! may be missing: see `replay`.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,8 +13,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::durable_mark::Mark;
-use super::mending::Mending;
 use super::record::Record;
+use super::replay::Mending;
 use super::replay::{Replayed, replay};
 use super::segments::Segments;
 use super::state::{Place, State, Stored};

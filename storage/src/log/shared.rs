@@ -9,17 +9,18 @@ use std::io::{Error as IoError, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use rustix::fs::{AtFlags, StatxFlags, statx};
 
 use crate::disk::write_gate::WriteGate;
 use crate::error::{Error, Result};
+use crate::histogram::{Counts, Histogram, LATENCY_MICROS};
 use crate::log::durable_mark::DurableMark;
 use crate::log::record::{Position, Record, SYNCED_LENGTH};
 use crate::log::segments;
 use crate::log::segments::{SEGMENT_BYTES, Segments};
 use crate::log::state::{Change, Place, State, Stored};
-use crate::log::sync_times::SyncTimes;
 
 /// Capacity that is kept for the next records.
 const LARGEST_BUFFER: usize = 64 << 10;
@@ -400,5 +401,125 @@ fn check_length(bytes: &[u8]) -> std::result::Result<(), IoError> {
             let reason = format!("an entry of {} bytes is too long", bytes.len());
             Err(IoError::new(ErrorKind::InvalidInput, reason))
         }
+    }
+}
+
+/// A sync that takes longer is logged.
+const SLOW: Duration = Duration::from_secs(1);
+
+/// Counts syncs, of which only one runs at a time.
+pub(super) struct SyncTimes {
+    base: Instant,
+    /// Microseconds from `base` to the start of the running sync, plus one; 0 if none is running.
+    running: AtomicU64,
+    durations: Histogram,
+}
+
+impl SyncTimes {
+    pub(super) fn new() -> SyncTimes {
+        SyncTimes {
+            base: Instant::now(),
+            running: AtomicU64::new(0),
+            durations: Histogram::new(LATENCY_MICROS),
+        }
+    }
+
+    /// Runs a sync and counts it.
+    pub(super) fn measure<T>(&self, sync: impl FnOnce() -> T) -> T {
+        let started = Instant::now();
+        let since = micros(started.duration_since(self.base)).saturating_add(1);
+        self.running.store(since, Ordering::Relaxed);
+        let outcome = sync();
+        self.running.store(0, Ordering::Relaxed);
+        self.count(started.elapsed());
+        outcome
+    }
+
+    /// For how long the running sync has been running.
+    pub(super) fn running_for(&self) -> Option<Duration> {
+        let since = self.running.load(Ordering::Relaxed).checked_sub(1)?;
+        let since = Duration::from_micros(since);
+        Some(self.base.elapsed().saturating_sub(since))
+    }
+
+    /// How many syncs took how long, in microseconds.
+    pub(super) fn counts(&self) -> Counts {
+        self.durations.counts()
+    }
+
+    fn count(&self, took: Duration) {
+        self.durations.observe_micros(took);
+        if took > SLOW {
+            tracing::warn!(took_ms = took.as_millis(), "disk sync was slow");
+        }
+    }
+}
+
+fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fmt::Debug;
+    use std::sync::{Arc, Mutex};
+    use tracing::field::{Field, Visit};
+    use tracing::span::{Attributes, Id, Record};
+    use tracing::{Event, Metadata, Subscriber};
+
+    /// Collects log lines.
+    #[derive(Clone, Default)]
+    struct Lines(Arc<Mutex<String>>);
+
+    impl Visit for Lines {
+        fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
+            *self.0.lock().unwrap() += &format!("{field}={value:?};");
+        }
+    }
+
+    impl Subscriber for Lines {
+        fn enabled(&self, _: &Metadata<'_>) -> bool {
+            true
+        }
+
+        fn new_span(&self, _: &Attributes<'_>) -> Id {
+            Id::from_u64(1)
+        }
+
+        fn record(&self, _: &Id, _: &Record<'_>) {}
+
+        fn record_follows_from(&self, _: &Id, _: &Id) {}
+
+        fn event(&self, event: &Event<'_>) {
+            event.record(&mut self.clone());
+        }
+
+        fn enter(&self, _: &Id) {}
+
+        fn exit(&self, _: &Id) {}
+    }
+
+    #[test]
+    fn a_slow_sync_is_logged_with_its_duration_and_counted() {
+        let (lines, times) = (Lines::default(), SyncTimes::new());
+        tracing::subscriber::with_default(lines.clone(), || {
+            times.count(SLOW);
+            assert_eq!(*lines.0.lock().unwrap(), "");
+            times.count(Duration::from_millis(1234));
+        });
+        let logged = lines.0.lock().unwrap().clone();
+        assert_eq!(logged, "message=disk sync was slow;took_ms=1234;");
+        let counts = times.counts();
+        assert_eq!((counts.total(), counts.sum), (2, 2_234_000));
+    }
+
+    #[test]
+    fn a_running_sync_is_seen() {
+        let times = SyncTimes::new();
+        assert_eq!(times.running_for(), None);
+        times.measure(|| assert!(times.running_for().is_some()));
+        assert_eq!(times.running_for(), None);
+        assert_eq!(times.counts().total(), 1);
     }
 }

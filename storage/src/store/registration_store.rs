@@ -1,7 +1,7 @@
 //! Stores the registry on disk, in one table that is written in the background.
 //!
 //! Topics, each with everything that belongs to it, are stored together in *parcels* (`parcels`); the other rows are
-//! values of their own. Changes are not written at once: they are collected (`unwritten`) and later written in one
+//! values of their own. Changes are not written at once: they are collected (`table`) and later written in one
 //! batch, together with the head row, which contains the log position and the resulting state hash.
 //!
 //! Writes are not synced unless a function says so, and sled's files are expendable: whatever a crash
@@ -14,7 +14,6 @@ pub(super) mod format_3;
 mod parcels;
 mod sled_engine;
 mod table;
-mod unwritten;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,8 +26,7 @@ use crate::registry::db::{Change as RegistryChange, Loader, RegistrationDb};
 use crate::snapshots::SnapshotFiles;
 use expendable::close_if_failed;
 use sled_engine::{Engine, PairChange, Table, guarded};
-use table::{Contents, Record, RegistryTable};
-use unwritten::Unwritten;
+use table::{Contents, Record, RegistryTable, Unwritten};
 
 /// The tables' folder in the data path.
 pub(crate) const FOLDER: &str = expendable::FOLDER;

@@ -5,7 +5,6 @@
 //! refused during the lease. [`scenarios`] has the faults and what they may cost. No run may lose a
 //! committed entry.
 
-mod clients;
 mod members;
 mod raft;
 mod scenarios;
