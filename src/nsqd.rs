@@ -1,21 +1,18 @@
 //! Serves nsqds: V1 over TCP, and what their sessions register.
 //!
 //! - `connection` accepts connections, and moves bytes between each socket and a protocol session. `TcpInterface` holds what
-//!   all connections share, and words their answers.
+//!   all connections share.
 //! - [`protocol`] is that session: bytes in, actions out. PURE.
 //! - `keeper` shares the owner between the connections and the registry, and waits for verdicts.
 //! - [`owner`] knows what all sessions of this member want registered, compares it with what the
 //!   registry records, and proposes the difference. PURE.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use crate::accept::Slots;
 use crate::config::Announcements;
-use crate::metrics::{CommandKind, Metrics, SessionEvent};
+use crate::metrics::Metrics;
 use crate::nsqd::keeper::Keeper;
-use crate::nsqd::owner::Verdict;
-use crate::nsqd::protocol::{OK, ProtocolError};
 use crate::security::socket::Clients;
 use crate::version;
 
@@ -65,20 +62,5 @@ impl IdentifyAnswer {
             "broadcast_address": self.broadcast_address,
         });
         identity.to_string().into_bytes()
-    }
-}
-
-impl TcpInterface {
-    /// Counts a command, and returns the response for its verdict.
-    pub(crate) fn answer(&self, command: CommandKind, verdict: Verdict, took: Duration) -> Vec<u8> {
-        self.metrics
-            .command(command, verdict == Verdict::Done, took);
-        match verdict {
-            Verdict::Done => OK.to_vec(),
-            Verdict::Unavailable | Verdict::Confirm => {
-                self.metrics.session(SessionEvent::Unavailable);
-                ProtocolError::Unavailable.text()
-            }
-        }
     }
 }

@@ -14,12 +14,11 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::coop::consume_budget;
 
 use crate::accept::{Admission, accept};
-use crate::metrics::{CommandKind, SessionEvent};
+use crate::metrics::{CommandKind, Metrics, SessionEvent};
 use crate::nsqd::TcpInterface;
 use crate::nsqd::keeper::OpenSession;
 use crate::nsqd::owner::{CloseReason, Verdict};
-use crate::nsqd::protocol::{Instruction, Session};
-use crate::nsqd::protocol::{OK, ProtocolError, Verb, frame};
+use crate::nsqd::protocol::{Instruction, OK, ProtocolError, Session, Verb, frame};
 use crate::security::socket::Socket;
 use crate::upstream_log;
 
@@ -378,14 +377,11 @@ fn ready_answers(
     while let Some(first) = waiting.front_mut() {
         match first {
             Waiting::Body(body) => frame(body, output),
-            Waiting::Verdict(Asked(command, begun), verdict) => {
+            Waiting::Verdict(asked, verdict) => {
                 let Poll::Ready(verdict) = verdict.as_mut().poll(context) else {
                     break;
                 };
-                frame(
-                    &interface.answer(*command, verdict, begun.elapsed()),
-                    output,
-                );
+                frame(&answer(&interface.metrics, *asked, verdict), output);
             }
         }
         waiting.pop_front();
@@ -393,6 +389,18 @@ fn ready_answers(
     match output.is_empty() {
         true => Poll::Pending,
         false => Poll::Ready(()),
+    }
+}
+
+/// Counts a command, and returns the response for its verdict.
+fn answer(metrics: &Metrics, Asked(command, begun): Asked, verdict: Verdict) -> Vec<u8> {
+    metrics.command(command, verdict == Verdict::Done, begun.elapsed());
+    match verdict {
+        Verdict::Done => OK.to_vec(),
+        Verdict::Unavailable | Verdict::Confirm => {
+            metrics.session(SessionEvent::Unavailable);
+            ProtocolError::Unavailable.text()
+        }
     }
 }
 

@@ -69,9 +69,9 @@ use std::sync::Arc;
 
 use crate::error::{Error, Result};
 use crate::hashed_map::HashedMap;
-use crate::registry::event::{Event, Refusal};
+use crate::registry::event::Refusal;
 use crate::registry::rows::{
-    AttachmentNumber, AttachmentRow, ClockRow, Pin, ProducerNumber, ProducerRow,
+    AttachmentNumber, AttachmentRow, ClockRow, ProducerNumber, ProducerRow,
 };
 use crate::registry::values::{MemberId, ProducerId, Requester, UnixMillis};
 pub use absence::{ExpirableName, ReleasedCursor};
@@ -90,7 +90,7 @@ pub use retention::{Idle, IdleMark, Keeping};
 use row_log::RowLog;
 pub use row_log::{Broad, Change, Discarded};
 use topic::Topic;
-use topics::{DeletedChannels, find_or_create};
+use topics::DeletedChannels;
 
 /// The topics, channels and claims of the whole cluster.
 #[derive(Debug, Default)]
@@ -191,177 +191,6 @@ impl RegistrationDb {
     /// The sum of all row hashes: equal at two members that applied the same events.
     pub fn state_hash(&self) -> u128 {
         self.state_hash
-    }
-
-    /// Applies one event. A refused event changes nothing.
-    fn apply_event(&mut self, source: Source, event: &Event, log: &mut RowLog) -> Result<Outcome> {
-        if source.origin.is_some() && event.is_leaders_own() {
-            return Ok(Err(Refusal::NotAttached));
-        }
-        match event {
-            Event::Attach { .. }
-            | Event::Claim { .. }
-            | Event::Release { .. }
-            | Event::Detach { .. }
-            | Event::Vacate { .. }
-            | Event::SetActive { .. } => {
-                return match source.origin {
-                    Some(origin) => self.apply_session_event(source, origin, event, log),
-                    None => Ok(Err(Refusal::NotAttached)),
-                };
-            }
-            Event::CreateTopic { topic } => self.create_topic(topic, log)?,
-            Event::DeleteTopic { topic } => self.delete_topic(source, topic, log)?,
-            Event::CreateChannel { topic, channel } => self.create_channel(topic, channel, log)?,
-            Event::DeleteChannel { topic, channel } => {
-                return self.delete_channel(source, topic, channel, log);
-            }
-            Event::Tombstone { topic, node, at } => self.tombstone(topic, node, *at, log)?,
-            Event::Away {
-                member,
-                last_heard,
-                at,
-            } => self.note_away(*member, *last_heard, *at, log)?,
-            Event::Expire { producer, ended } => self.expire(source, producer, *ended, log)?,
-            Event::ExpireName {
-                producer,
-                topic,
-                channel,
-                released,
-            } => {
-                let channel = channel.as_deref();
-                self.expire_name(source, producer, (topic, channel), *released, log)?;
-            }
-            Event::RemoveMember { member } => self.remove_member(*member, log)?,
-            Event::Sweep => self.sweep(log)?,
-            Event::Time {
-                at,
-                longest,
-                retention,
-            } => self.pass_time(*at, *longest, *retention, log)?,
-            Event::Idle { names } => self.mark_idle(names, log)?,
-            Event::Pin {
-                topic,
-                channel,
-                pinned,
-            } => {
-                let pin = Pin {
-                    topic: topic.clone(),
-                    channel: channel.clone(),
-                    set: None,
-                };
-                self.pin(pin, *pinned, log)?;
-            }
-            Event::Declare {
-                set,
-                topic,
-                channel,
-                declared,
-            } => {
-                match channel {
-                    _ if !declared => {}
-                    Some(channel) => self.create_channel(topic, channel, log)?,
-                    None => self.create_topic(topic, log)?,
-                }
-                let pin = Pin {
-                    topic: topic.clone(),
-                    channel: channel.clone(),
-                    set: Some(set.clone()),
-                };
-                self.pin(pin, *declared, log)?;
-            }
-            // Only recorded in the history; the first one with the event that follows.
-            Event::RequestedBy { .. } | Event::Administered { .. } => {}
-        }
-        Ok(Ok(()))
-    }
-
-    fn create_topic(&mut self, topic: &str, log: &mut RowLog) -> Result<()> {
-        self.note_use(topic, None, log)?;
-        find_or_create(&mut self.topics, topic, log);
-        Ok(())
-    }
-
-    fn create_channel(&mut self, topic: &str, channel: &str, log: &mut RowLog) -> Result<()> {
-        self.note_use(topic, Some(channel), log)?;
-        let (name, topic) = find_or_create(&mut self.topics, topic, log);
-        topic.create_channel(&name, channel, log);
-        Ok(())
-    }
-
-    /// Records whether a member receives PINGs from a producer.
-    fn set_active(
-        &mut self,
-        member: MemberId,
-        producer: &ProducerId,
-        active: bool,
-        log: &mut RowLog,
-    ) -> Result<Outcome> {
-        let Some(number) = self.attachment_of(member, producer) else {
-            return Ok(Err(Refusal::NotAttached));
-        };
-        self.change_attachment(number, log, |row| row.active = active)?;
-        Ok(Ok(()))
-    }
-
-    /// Applies an event about the sessions of the member that proposed it.
-    fn apply_session_event(
-        &mut self,
-        source: Source,
-        origin: Origin,
-        event: &Event,
-        log: &mut RowLog,
-    ) -> Result<Outcome> {
-        match event {
-            Event::Attach {
-                producer,
-                remote_address,
-                info,
-                at,
-            } => {
-                let row = |producer| AttachmentRow {
-                    producer,
-                    member: origin.member,
-                    incarnation: origin.incarnation,
-                    remote_address: remote_address.clone(),
-                    info: info.clone(),
-                    active: true,
-                    at: *at,
-                    leaving: false,
-                };
-                self.attach(producer, origin.member, row, log)?;
-            }
-            Event::Claim {
-                producer,
-                topic,
-                channel,
-            } => {
-                let Some(number) = self.attachment_of(origin.member, producer) else {
-                    return Ok(Err(Refusal::NotAttached));
-                };
-                let channel = channel.as_deref();
-                let outcome = self.claim(number, topic, channel, log)?;
-                if outcome.is_ok() {
-                    self.note_use(topic, channel, log)?;
-                }
-                return Ok(outcome);
-            }
-            Event::Release {
-                producer,
-                topic,
-                channel,
-            } => self.release(source, origin, producer, (topic, channel.as_deref()), log)?,
-            Event::Detach { producer, at } => self.detach(origin.member, producer, *at, log)?,
-            Event::Vacate { producer, at } => self.vacate(origin.member, producer, *at, log)?,
-            Event::SetActive { producer, active } => {
-                return self.set_active(origin.member, producer, *active, log);
-            }
-            other => {
-                let what = format!("{other:?} is not an event of a session");
-                return Err(Error::invariant(what));
-            }
-        }
-        Ok(Ok(()))
     }
 }
 

@@ -1,17 +1,15 @@
-//! Applies a proposal in steps of bounded work, so that readers never wait long for the registry, and decides what the
-//! history remembers of each event.
-//!
-//! `#ephemeral` names are remembered only if somebody deletes them: consumers create and remove them
-//! all the time.
+//! Applies a proposal in steps of bounded work, so that readers never wait long for the registry, and selects the rule for
+//! each event.
 
 use crate::error::{Error, Result};
 use crate::registry::db::row_log::RowLog;
+use crate::registry::db::topics::find_or_create;
 use crate::registry::db::{
     Broad, Change, Discarded, Note, Origin, Outcome, RegistrationDb, Source,
 };
 use crate::registry::event::{BatchResult, Event, MemberBatch, Proposal, Refusal};
-use crate::registry::history::{Action, Cause, HistoryEntry};
-use crate::registry::values::{MemberId, ProducerId, Requester, UnixMillis, is_ephemeral};
+use crate::registry::rows::{AttachmentRow, Pin};
+use crate::registry::values::{MemberId, ProducerId, Requester};
 
 /// A step ends after this many rows or events: a few hundred microseconds.
 const STEP_ROWS: usize = 512;
@@ -231,195 +229,190 @@ fn count(total: &mut usize, change: &mut isize, what: &str) -> Result<()> {
     Ok(())
 }
 
-/// What shows, after an event, what it has changed.
-struct Before {
-    state_hash: u128,
-    topics: usize,
-    channels: isize,
-    attachments: usize,
-    vacant: usize,
-    /// The address of an nsqd that may be gone after the event.
-    address: Option<String>,
-}
-
 impl RegistrationDb {
-    /// Applies one event, and records its effect in the history. A refused event changes nothing.
+    /// Applies one event, and records its effect in the history.
     fn apply_recorded(
         &mut self,
         source: Source,
         event: &Event,
         log: &mut RowLog,
     ) -> Result<Outcome> {
-        let before = Before {
-            state_hash: log.state_hash,
-            topics: self.topics.len(),
-            channels: log.channels,
-            attachments: self.attachments.len(),
-            vacant: self.vacant.len(),
-            address: match event {
-                Event::Detach { producer, .. } => self.address_of(source, producer),
-                _ => None,
-            },
-        };
+        let before = self.before(source, event, log);
         let outcome = self.apply_event(source, event, log)?;
-        let is_recorded = matches!(event, Event::Administered { .. });
-        let has_effect = is_recorded || log.state_hash != before.state_hash;
-        if outcome.is_err() || !self.keeps_history() || !has_effect {
-            return Ok(outcome);
-        }
-        if let Some(action) = self.action_of(event, &before, log)
-            && !self
-                .history
-                .omits(action.kind(), self.time_of(source, event))
-        {
-            let entry = self.entry_of(source, event, action, before.address);
-            self.history.record(entry, log)?;
+        if outcome.is_ok() {
+            self.record_event(source, event, before, log)?;
         }
         Ok(outcome)
     }
 
-    /// Records what the start of a batch says about its member.
-    pub(super) fn record_member(
+    /// Applies one event. A refused event changes nothing.
+    fn apply_event(&mut self, source: Source, event: &Event, log: &mut RowLog) -> Result<Outcome> {
+        if source.origin.is_some() && event.is_leaders_own() {
+            return Ok(Err(Refusal::NotAttached));
+        }
+        match event {
+            Event::Attach { .. }
+            | Event::Claim { .. }
+            | Event::Release { .. }
+            | Event::Detach { .. }
+            | Event::Vacate { .. }
+            | Event::SetActive { .. } => {
+                return match source.origin {
+                    Some(origin) => self.apply_session_event(source, origin, event, log),
+                    None => Ok(Err(Refusal::NotAttached)),
+                };
+            }
+            Event::CreateTopic { topic } => self.create_topic(topic, log)?,
+            Event::DeleteTopic { topic } => self.delete_topic(source, topic, log)?,
+            Event::CreateChannel { topic, channel } => self.create_channel(topic, channel, log)?,
+            Event::DeleteChannel { topic, channel } => {
+                return self.delete_channel(source, topic, channel, log);
+            }
+            Event::Tombstone { topic, node, at } => self.tombstone(topic, node, *at, log)?,
+            Event::Away {
+                member,
+                last_heard,
+                at,
+            } => self.note_away(*member, *last_heard, *at, log)?,
+            Event::Expire { producer, ended } => self.expire(source, producer, *ended, log)?,
+            Event::ExpireName {
+                producer,
+                topic,
+                channel,
+                released,
+            } => {
+                let channel = channel.as_deref();
+                self.expire_name(source, producer, (topic, channel), *released, log)?;
+            }
+            Event::RemoveMember { member } => self.remove_member(*member, log)?,
+            Event::Sweep => self.sweep(log)?,
+            Event::Time {
+                at,
+                longest,
+                retention,
+            } => self.pass_time(*at, *longest, *retention, log)?,
+            Event::Idle { names } => self.mark_idle(names, log)?,
+            Event::Pin {
+                topic,
+                channel,
+                pinned,
+            } => {
+                let pin = Pin {
+                    topic: topic.clone(),
+                    channel: channel.clone(),
+                    set: None,
+                };
+                self.pin(pin, *pinned, log)?;
+            }
+            Event::Declare {
+                set,
+                topic,
+                channel,
+                declared,
+            } => {
+                match channel {
+                    _ if !declared => {}
+                    Some(channel) => self.create_channel(topic, channel, log)?,
+                    None => self.create_topic(topic, log)?,
+                }
+                let pin = Pin {
+                    topic: topic.clone(),
+                    channel: channel.clone(),
+                    set: Some(set.clone()),
+                };
+                self.pin(pin, *declared, log)?;
+            }
+            // Only recorded in the history; the first one with the event that follows.
+            Event::RequestedBy { .. } | Event::Administered { .. } => {}
+        }
+        Ok(Ok(()))
+    }
+
+    fn create_topic(&mut self, topic: &str, log: &mut RowLog) -> Result<()> {
+        self.note_use(topic, None, log)?;
+        find_or_create(&mut self.topics, topic, log);
+        Ok(())
+    }
+
+    fn create_channel(&mut self, topic: &str, channel: &str, log: &mut RowLog) -> Result<()> {
+        self.note_use(topic, Some(channel), log)?;
+        let (name, topic) = find_or_create(&mut self.topics, topic, log);
+        topic.create_channel(&name, channel, log);
+        Ok(())
+    }
+
+    /// Records whether a member receives PINGs from a producer.
+    fn set_active(
         &mut self,
-        action: Action,
         member: MemberId,
-        at: UnixMillis,
+        producer: &ProducerId,
+        active: bool,
         log: &mut RowLog,
-    ) -> Result<()> {
-        if !self.keeps_history() {
-            return Ok(());
-        }
-        let mut entry = HistoryEntry::new(at, action, Cause::Member);
-        entry.member = Some(member);
-        self.history.record(entry, log)
+    ) -> Result<Outcome> {
+        let Some(number) = self.attachment_of(member, producer) else {
+            return Ok(Err(Refusal::NotAttached));
+        };
+        self.change_attachment(number, log, |row| row.active = active)?;
+        Ok(Ok(()))
     }
 
-    /// What an event that changed something has done; `None` if it is not worth an entry.
-    fn action_of(&self, event: &Event, before: &Before, log: &RowLog) -> Option<Action> {
-        let (topic, channel) = name_of(event);
-        let lasts = |name: Option<&str>| name.is_none_or(|name| !is_ephemeral(name));
-        let (topics, channels) = (self.topics.len(), log.channels);
-        let is_new = topics > before.topics || channels > before.channels && lasts(channel);
-        let is_gone = topics < before.topics || channels < before.channels;
-        let is_connected =
-            self.attachments.len() > before.attachments || self.vacant.len() < before.vacant;
-        Some(match event {
-            Event::CreateTopic { .. } | Event::CreateChannel { .. } | Event::Claim { .. } => {
-                (is_new && lasts(topic)).then_some(Action::Created)?
-            }
-            Event::Declare { declared: true, .. } if is_new && lasts(topic) => Action::Created,
-            // Not if another member has just deleted it.
-            Event::DeleteTopic { .. } | Event::DeleteChannel { .. } => {
-                is_gone.then_some(Action::Deleted)?
-            }
-            Event::Release { .. } => {
-                (lasts(topic) && lasts(channel)).then_some(Action::Unregistered)?
-            }
-            Event::Attach { .. } => is_connected.then_some(Action::Connected)?,
-            // The end of the session was recorded when it happened.
-            Event::Detach { .. } if self.vacant.len() < before.vacant => return None,
-            Event::Detach { .. } | Event::Vacate { .. } | Event::Expire { .. } => {
-                Action::Disconnected
-            }
-            Event::SetActive { active: true, .. } => Action::Active,
-            Event::SetActive { active: false, .. } => Action::Inactive,
-            Event::Tombstone { .. } => Action::Tombstoned,
-            Event::Pin { pinned: true, .. } => Action::Pinned,
-            Event::Pin { pinned: false, .. } => Action::Unpinned,
-            // One file can have thousands of names, which would displace all deletions.
-            Event::Declare { .. } => return None,
-            Event::Away { .. } => Action::Away,
-            Event::RemoveMember { .. } => Action::Removed,
-            Event::Administered { .. } => Action::Administered,
-            Event::ExpireName { .. }
-            | Event::Sweep
-            | Event::RequestedBy { .. }
-            | Event::Time { .. }
-            | Event::Idle { .. } => return None,
-        })
-    }
-
-    fn entry_of(
-        &self,
+    /// Applies an event about the sessions of the member that proposed it.
+    fn apply_session_event(
+        &mut self,
         source: Source,
+        origin: Origin,
         event: &Event,
-        action: Action,
-        address: Option<String>,
-    ) -> HistoryEntry {
-        let (topic, channel) = name_of(event);
-        let channel = channel.filter(|name| action != Action::Created || !is_ephemeral(name));
-        let producer = match event {
-            Event::Attach { producer, .. }
-            | Event::Claim { producer, .. }
-            | Event::Release { producer, .. }
-            | Event::Detach { producer, .. }
-            | Event::Vacate { producer, .. }
-            | Event::SetActive { producer, .. }
-            | Event::Expire { producer, .. } => Some(producer.clone()),
-            Event::Tombstone { node, .. } => self.named(node),
-            _ => None,
-        };
-        let cause = match (event, &producer, source.origin) {
-            (_, _, None) => Cause::Leader,
-            (Event::Tombstone { .. }, _, _) | (_, None, _) => Cause::Client(source.client.cloned()),
-            (_, Some(producer), _) => {
-                Cause::Nsqd(address.or_else(|| self.address_of(source, producer)))
+        log: &mut RowLog,
+    ) -> Result<Outcome> {
+        match event {
+            Event::Attach {
+                producer,
+                remote_address,
+                info,
+                at,
+            } => {
+                let row = |producer| AttachmentRow {
+                    producer,
+                    member: origin.member,
+                    incarnation: origin.incarnation,
+                    remote_address: remote_address.clone(),
+                    info: info.clone(),
+                    active: true,
+                    at: *at,
+                    leaving: false,
+                };
+                self.attach(producer, origin.member, row, log)?;
             }
-        };
-        let member = match event {
-            Event::Away { member, .. } | Event::RemoveMember { member } => Some(*member),
-            _ => source.origin.map(|origin| origin.member),
-        };
-        HistoryEntry {
-            topic: topic.map(Into::into),
-            channel: channel.map(Into::into),
-            producer,
-            member,
-            change: match event {
-                Event::Administered { change } => Some(change.clone()),
-                _ => None,
-            },
-            ..HistoryEntry::new(self.time_of(source, event), action, cause)
+            Event::Claim {
+                producer,
+                topic,
+                channel,
+            } => {
+                let Some(number) = self.attachment_of(origin.member, producer) else {
+                    return Ok(Err(Refusal::NotAttached));
+                };
+                let channel = channel.as_deref();
+                let outcome = self.claim(number, topic, channel, log)?;
+                if outcome.is_ok() {
+                    self.note_use(topic, channel, log)?;
+                }
+                return Ok(outcome);
+            }
+            Event::Release {
+                producer,
+                topic,
+                channel,
+            } => self.release(source, origin, producer, (topic, channel.as_deref()), log)?,
+            Event::Detach { producer, at } => self.detach(origin.member, producer, *at, log)?,
+            Event::Vacate { producer, at } => self.vacate(origin.member, producer, *at, log)?,
+            Event::SetActive { producer, active } => {
+                return self.set_active(origin.member, producer, *active, log);
+            }
+            other => {
+                let what = format!("{other:?} is not an event of a session");
+                return Err(Error::invariant(what));
+            }
         }
-    }
-
-    /// When an event happened: when its batch was made. For the leader's own events, the time that
-    /// it has recorded last.
-    fn time_of(&self, source: Source, event: &Event) -> UnixMillis {
-        match (event, source.origin) {
-            (Event::Away { at, .. }, _) => *at,
-            (_, Some(origin)) => origin.at,
-            (_, None) => self.clock.map_or(0, |clock| clock.at),
-        }
-    }
-
-    /// The producer's address on its connection to the member that proposed an event.
-    fn address_of(&self, source: Source, producer: &ProducerId) -> Option<String> {
-        let number = self.attachment_of(source.origin?.member, producer)?;
-        let attachment = self.attachments.get(&number)?;
-        Some(attachment.row.remote_address.clone())
-    }
-
-    /// The producer that a tombstone names by its HTTP port.
-    fn named(&self, node: &str) -> Option<ProducerId> {
-        let (address, port) = node.rsplit_once(':')?;
-        self.find_producer(address, port.parse().ok()?).cloned()
-    }
-}
-
-/// The topic and channel that an event is about.
-fn name_of(event: &Event) -> (Option<&str>, Option<&str>) {
-    match event {
-        Event::CreateTopic { topic }
-        | Event::DeleteTopic { topic }
-        | Event::Tombstone { topic, .. } => (Some(topic), None),
-        Event::CreateChannel { topic, channel } | Event::DeleteChannel { topic, channel } => {
-            (Some(topic), Some(channel))
-        }
-        Event::Claim { topic, channel, .. }
-        | Event::Release { topic, channel, .. }
-        | Event::Pin { topic, channel, .. }
-        | Event::Declare { topic, channel, .. } => (Some(topic), channel.as_deref()),
-        _ => (None, None),
+        Ok(Ok(()))
     }
 }
