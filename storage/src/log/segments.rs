@@ -143,6 +143,9 @@ pub(super) const SEGMENT_BYTES: u64 = 4 << 20;
 /// time.)
 const STEP_BYTES: u64 = 1 << 20;
 
+/// A step is written in pieces: the allocator would keep a buffer of its size for as long as the member is idle.
+static ZEROS: [u8; 16 << 10] = [0; _];
+
 /// The log's folder in this data path.
 pub(crate) fn folder_in(data_path: &Path) -> PathBuf {
     data_path.join(FOLDER)
@@ -206,7 +209,7 @@ pub(super) fn create(folder: &Path, number: u64, records: &[Record<'_>]) -> Resu
         .write(true)
         .open(&temporary)
         .map_err(Error::io("create", &temporary))?;
-    write_padded(&file, &mut beginning, 0, &mut 0)
+    write_padded(&file, &beginning, 0, &mut 0)
         .and_then(|()| file.sync_all())
         .map_err(Error::io("write", &temporary))?;
     std::fs::rename(&temporary, &path).map_err(Error::io("create", &path))?;
@@ -217,20 +220,21 @@ pub(super) fn create(folder: &Path, number: u64, records: &[Record<'_>]) -> Resu
 /// Writes at `offset`. If that extends the file, appends zeros.
 pub(super) fn write_padded(
     file: &File,
-    bytes: &mut Vec<u8>,
+    bytes: &[u8],
     offset: u64,
     length: &mut u64,
 ) -> IoResult<()> {
     debug_assert!(offset <= *length, "a write leaves a gap in the file");
+    file.write_all_at(bytes, offset)?;
     let end = offset + bytes.len() as u64;
     if end > *length {
         let padded = end.next_multiple_of(STEP_BYTES);
-        bytes.resize((padded - offset) as usize, 0);
-        file.write_all_at(bytes, offset)?;
+        for at in (end..padded).step_by(ZEROS.len()) {
+            file.write_all_at(&ZEROS[..ZEROS.len().min((padded - at) as usize)], at)?;
+        }
         *length = padded;
-        return Ok(());
     }
-    file.write_all_at(bytes, offset)
+    Ok(())
 }
 
 /// Removes the oldest segment, durably.
@@ -287,7 +291,7 @@ mod tests {
             (STEP_BYTES, 5, 2 * STEP_BYTES),
             (STEP_BYTES, 3 << 20, 4 * STEP_BYTES),
         ] {
-            write_padded(&file, &mut vec![1; bytes], offset, &mut length).unwrap();
+            write_padded(&file, &vec![1; bytes], offset, &mut length).unwrap();
             assert_eq!(
                 (length, file.metadata().unwrap().len()),
                 (expected, expected)

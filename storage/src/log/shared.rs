@@ -301,7 +301,7 @@ impl Writer {
         debug_assert!(offset <= tail.length, "the log ends beyond its file");
         // Up to one step of zeros may be appended.
         let written =
-            segments::write_padded(&tail.file, &mut unwritten.bytes, offset, &mut tail.length);
+            segments::write_padded(&tail.file, &unwritten.bytes, offset, &mut tail.length);
         let failed = |error| Error::io("write", &log.segments.path(tail.number))(error);
         log.gate.close_if_failed(written.map_err(failed))?;
         let mut state = log.state();
