@@ -36,19 +36,17 @@ pub(crate) async fn log_transitions(
     let mut warn_at = None;
     loop {
         watched.mark_unchanged();
-        if view.leader() != seen.leader {
+        let leader = view.leader();
+        if leader != seen.leader {
             led_since = Instant::now();
             // A planned handover has no leader either, for milliseconds.
-            warn_at = view
-                .leader()
-                .is_none()
-                .then(|| led_since + election_timeout);
+            warn_at = leader.is_none().then(|| led_since + election_timeout);
         }
-        if warn_at.take_if(|at| *at <= Instant::now()).is_some() && view.leader().is_none() {
+        if warn_at.take_if(|at| *at <= Instant::now()).is_some() {
             tracing::warn!(term = view.term(), "no leader is known");
         }
         let nodes = view.nodes();
-        let now = observe(&view, nodes.keys(), led_since);
+        let now = observe(&view, leader, nodes.keys(), led_since);
         log_changes(&view, &nodes, &seen, &now);
         seen = now;
         // The time since the last quorum grows without a change in the metrics.
@@ -74,13 +72,14 @@ fn reason(raft: &Raft) -> Ending {
 
 fn observe<'a>(
     view: &View,
+    leader: Option<MemberId>,
     members: impl Iterator<Item = &'a MemberId>,
     led_since: Instant,
 ) -> LoggedState {
     // A newly elected leader still has the time of its previous leadership.
     let age = view.quorum_age().map(|age| age.min(led_since.elapsed()));
     LoggedState {
-        leader: view.leader(),
+        leader,
         quorum: !view.leads() || age.is_none_or(|age| age < view.lost_after()),
         members: members.copied().collect(),
         voters: view.settled_voters(),
