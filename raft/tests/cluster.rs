@@ -1,18 +1,15 @@
 //! Tests three members: what one of them acknowledges, all of them show.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test says what it expects
-
-mod support;
 
 use std::io::Write;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use raftlookupd_raft::Error;
-use raftlookupd_raft::storage::event::{Event, Refusal};
-use support::{
+use crate::support::{
     DEADLINE, Held, NOON, Place, barrier, create, parted, run, settled, start_all, start_three,
     three_places, topics, wait_until, write,
 };
+use raftlookupd_raft::Error;
+use raftlookupd_raft::storage::event::{Event, Refusal};
 
 #[test]
 fn a_write_at_any_member_is_read_at_any_other() {

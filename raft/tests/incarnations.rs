@@ -1,17 +1,14 @@
 //! Tests members that are away, that restart, or whose registry is replaced by a snapshot.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test says what it expects
 
-mod support;
-
+use crate::support::{
+    MEMBER_TIMEOUT, NOON, barrier, create, parted, run, settled, start_all, start_three,
+    three_places, topics, wait_until, write,
+};
 use raftlookupd_raft::Registry;
 use raftlookupd_raft::storage::event::Event;
 use raftlookupd_raft::storage::registry::db::Lifetimes;
 use raftlookupd_raft::storage::registry::values::{MemberId, PeerInfo, ProducerId};
 use raftlookupd_raft::storage::rows::MemberRow;
-use support::{
-    MEMBER_TIMEOUT, NOON, barrier, create, parted, run, settled, start_all, start_three,
-    three_places, topics, wait_until, write,
-};
 
 fn nsqd() -> ProducerId {
     ProducerId {

@@ -1,15 +1,12 @@
 //! Tests the membership changes that operators request: add, remove, transfer leadership.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test says what it expects
-
-mod support;
 
 use std::time::Duration;
 
-use raftlookupd_raft::{Error, MembershipChange, Registry};
-use support::{
+use crate::support::{
     DEADLINE, barrier, change, create, newcomer, parted, run, settled, start_all, start_three,
     topics, wait_until, write,
 };
+use raftlookupd_raft::{Error, MembershipChange, Registry};
 
 fn add(name: &str, address: &str) -> MembershipChange {
     let (name, address) = (name.into(), address.into());

@@ -1,5 +1,4 @@
 //! Runs openraft's own suite for storage implementations on the real store.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test says what it expects
 
 use openraft::storage::RaftLogStorage;
 use openraft::testing::{StoreBuilder, Suite};

@@ -6,21 +6,18 @@
 //! are opened, and the log is replayed. Some copies have a damaged log: it is either refused, or
 //! nothing is missing.
 // Tests unwrap what they expect; clippy's exemption for tests does not cover helpers.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
-mod support;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use crate::support::{
+    Feed, Random, append, attach, claim, copy_alive, copy_folder, flush, load, open_mending,
+    release,
+};
 use raftlookupd_storage::Error;
 use raftlookupd_storage::encoding::{decode, encode};
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::store::Store;
-use support::{
-    Feed, Random, append, attach, claim, copy_alive, copy_folder, flush, load, open_mending,
-    release,
-};
 use tempfile::TempDir;
 
 const STEPS: u64 = 40;

@@ -4,16 +4,15 @@
 //! sled alone opens most damaged files without an error and with missing rows, and in the log,
 //! damage at the end looks like an interrupted write.
 // Tests unwrap what they expect; clippy's exemption for tests does not cover helpers.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
-mod support;
 
 use std::path::{Path, PathBuf};
 
+use crate::support::{
+    Feed, POINT, Random, append, attach, claim, copy_folder, entry, open_mending,
+};
 use raftlookupd_storage::Result;
 use raftlookupd_storage::log::StoredVote;
 use raftlookupd_storage::store::Store;
-use support::{Feed, POINT, Random, append, attach, claim, copy_folder, entry, open_mending};
 
 const LAST: u64 = 299;
 const PURGED: u64 = 199;

@@ -3,12 +3,9 @@
 //!
 //! Two well-known projects dropped sled over disk growth.
 // Tests unwrap what they expect; clippy's exemption for tests does not cover helpers.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-mod support;
-
+use crate::support::{Feed, append, attach, claim, entry, release};
 use raftlookupd_storage::store::{DiskBytes, Store};
-use support::{Feed, append, attach, claim, entry, release};
 
 /// The number of entries that stay in the log.
 const KEPT: u64 = 100;

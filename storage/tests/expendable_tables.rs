@@ -1,15 +1,12 @@
 //! Tests that damage to sled's files loses nothing: the tables are rebuilt from snapshot and log.
 // Tests unwrap what they expect; clippy's exemption for tests does not cover helpers.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
-mod support;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use crate::support::{Feed, append, attach, claim, copy_folder, entry, load};
 use raftlookupd_storage::record_file::RecordFile;
 use raftlookupd_storage::store::{FORMAT, OLDEST_FORMAT, Store};
-use support::{Feed, append, attach, claim, copy_folder, entry, load};
 use tempfile::TempDir;
 
 /// The number of batches applied to the registry, and of entries in the log.
@@ -44,7 +41,7 @@ impl Good {
             }
             if batch == SNAPSHOTS[0] {
                 let older = folder.path().join("older");
-                support::copy_alive(&path, &older);
+                crate::support::copy_alive(&path, &older);
             }
         }
         feed.write(&registrations);

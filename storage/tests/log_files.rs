@@ -1,17 +1,14 @@
 //! Tests the log's files: remains of crashes are accepted, damage is refused, segments are added
 //! and removed.
 // Tests unwrap what they expect; clippy's exemption for tests does not cover helpers.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
-mod support;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use crate::support::{Random, append, copy_alive, copy_folder, entry, flush};
 use raftlookupd_storage::Error;
 use raftlookupd_storage::log::RaftLog;
 use raftlookupd_storage::store::{DiskBytes, Store};
-use support::{Random, append, copy_alive, copy_folder, entry, flush};
 
 /// One more entry than this would make a segment longer than 4 MiB.
 const LARGE: usize = 1_000_000;

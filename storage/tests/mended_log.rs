@@ -1,15 +1,12 @@
 //! Tests that a damaged log is opened exactly if a whole snapshot has everything that may be missing.
 // Tests unwrap what they expect; clippy's exemption for tests does not cover helpers.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
-mod support;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use crate::support::{Feed, POINT, append, attach, claim, copy_folder, entry, load, open_mending};
 use raftlookupd_storage::log::StoredVote;
 use raftlookupd_storage::store::Store;
-use support::{Feed, POINT, append, attach, claim, copy_folder, entry, load, open_mending};
 
 /// Four of them are in each segment.
 const ENTRY_BYTES: usize = 1_000_000;

@@ -1,15 +1,12 @@
 //! Tests the log through its public interface, across restarts.
 // Tests unwrap what they expect; clippy's exemption for tests does not cover helpers.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
-mod support;
 
 use std::path::Path;
 use std::sync::mpsc;
 
+use crate::support::{append, entry};
 use raftlookupd_storage::log::{RaftLog, StoredVote};
 use raftlookupd_storage::store::Store;
-use support::{append, entry};
 
 fn open(path: &Path) -> (Store, RaftLog) {
     let store = Store::open(path).unwrap();

@@ -1,5 +1,4 @@
 //! Tests the registry's rules, each as a short story.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test says what it expects
 
 use std::collections::BTreeMap;
 

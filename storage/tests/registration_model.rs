@@ -1,14 +1,10 @@
 //! Compares the registry with a naive model under random events: it must list the same, equal the
 //! registry that a restart would load, and ignore repeated and late batches.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test says what it expects
-
-#[allow(unreachable_pub)] // the module is this test's own
-mod model;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use model::{CHANNELS, LIFETIMES, Model, Step, TOPICS, steps};
+use crate::model::{CHANNELS, LIFETIMES, Model, Step, TOPICS, steps};
 use proptest::prelude::*;
 use raftlookupd_storage::event::{Event, Proposal};
 use raftlookupd_storage::history::Action;
@@ -139,7 +135,7 @@ fn assert_explained(db: &RegistrationDb) {
             ids.collect()
         });
         for host in 0..3 {
-            let producer = model::producer(host);
+            let producer = crate::model::producer(host);
             let explained = db.explain(topic, &producer, lifetimes);
             let explained = explained.map(|explanation| explanation.listed);
             let expected = listed.as_ref().map(|listed| listed.contains(&producer));
@@ -159,7 +155,7 @@ fn assert_explained(db: &RegistrationDb) {
 /// Compares the recorded claims of each member, in pages of any size.
 fn assert_recorded(model: &Model, db: &RegistrationDb) {
     for (host, member) in model.attachments.keys() {
-        let producer = model::producer(*host);
+        let producer = crate::model::producer(*host);
         let expected = model.claims_of(*host, *member);
         for (topic, channel) in &expected {
             assert!(db.is_recorded(*member, &producer, topic, channel.as_deref()));
@@ -259,7 +255,7 @@ proptest! {
             if at % 4 == 0 {
                 // Some clocks are wrong.
                 let at = lifetimes.now + [0, 0, 60_000][host];
-                apply_watched(&mut db, &model::tombstone(topic, host, at), lifetimes);
+                apply_watched(&mut db, &crate::model::tombstone(topic, host, at), lifetimes);
             }
             for topic in TOPICS {
                 assert_expiry(&db, topic, lifetimes);
@@ -335,7 +331,7 @@ proptest! {
                 db.apply(&proposal).unwrap();
             }
             if at % 4 == 0 {
-                db.apply(&model::tombstone(topic, host, at * 1_000)).unwrap();
+                db.apply(&crate::model::tombstone(topic, host, at * 1_000)).unwrap();
             }
             assert_explained(&db);
         }

@@ -6,11 +6,10 @@
 //! event, and that its own file: add a subject, and record it with
 //!
 //! ```sh
-//! cargo test -p raftlookupd-storage --test registration_replay -- --ignored
+//! cargo test -p raftlookupd-storage --test all registration_replay -- --ignored
 //! ```
 //!
 //! Files that exist are never written again.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test says what it expects
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

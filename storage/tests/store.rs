@@ -1,17 +1,14 @@
 //! Tests opening a data path: what is refused, and with which message.
 // Tests unwrap what they expect; clippy's exemption for tests does not cover helpers.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
-mod support;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use crate::support::{Feed, append, attach, claim, copy_folder, entry, load};
 use raftlookupd_storage::Error;
 use raftlookupd_storage::log::{StoredVote, Value};
 use raftlookupd_storage::record_file::RecordFile;
 use raftlookupd_storage::store::{DiskBytes, FORMAT, OLDEST_FORMAT, Store};
-use support::{Feed, append, attach, claim, copy_folder, entry, load};
 
 /// A store with entries up to `last` and a vote for `term`.
 fn write(path: &Path, last: u64, term: u64) {
