@@ -1,6 +1,5 @@
 //! Tests single faults: hanging and isolated members, one-way, dead and slow links.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::support::faults::Faulty;
@@ -15,12 +14,6 @@ const NSQD_WAITS: Duration = Duration::from_millis(900);
 
 /// An election takes a second. Much longer to allow for a busy machine, but shorter than a hang.
 const FAILOVER: Duration = Duration::from_secs(15);
-
-/// Serializes the tests, because they measure times.
-fn alone() -> MutexGuard<'static, ()> {
-    static ALONE: Mutex<()> = Mutex::new(());
-    ALONE.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Starts three members, and returns the leader's index.
 fn start() -> (Faulty, usize) {
@@ -72,7 +65,6 @@ fn all_hold_the_same(faulty: &Faulty) {
 
 #[test]
 fn a_paused_leader_is_replaced_and_serves_no_wrong_reads_afterwards() {
-    let _alone = alone();
     for round in 0..3 {
         let (faulty, leader) = start();
         let members = &faulty.cluster.members;
@@ -131,7 +123,6 @@ fn delete_in_vain(faulty: &Faulty, lonely: usize, leader: usize, topic: &str) {
 
 #[test]
 fn a_delete_that_no_client_waits_for_is_not_repeated() {
-    let _alone = alone();
     let (faulty, leader) = start();
     let members = &faulty.cluster.members;
     let lonely = (leader + 1) % 3;
@@ -161,7 +152,6 @@ fn away(member: &Member, other: &Member) -> usize {
 fn a_resumed_member_does_not_report_others_as_away() {
     /// Longer than it takes to be recorded as away.
     const STOPPED: Duration = Duration::from_secs(5);
-    let _alone = alone();
     let (faulty, leader) = start();
     let members = &faulty.cluster.members;
     let [one, other] = [(leader + 1) % 3, (leader + 2) % 3];
@@ -201,7 +191,6 @@ fn a_resumed_member_does_not_report_others_as_away() {
 /// A member resends its batch to the new leader as soon as it knows it.
 #[test]
 fn batches_sent_to_a_hanging_leader_go_to_the_next_one() {
-    let _alone = alone();
     for round in 0..3 {
         let (faulty, leader) = start();
         let members = &faulty.cluster.members;
@@ -229,7 +218,6 @@ fn batches_sent_to_a_hanging_leader_go_to_the_next_one() {
 
 #[test]
 fn an_isolated_leader_reports_no_quorum_and_the_others_continue() {
-    let _alone = alone();
     let (faulty, leader) = start();
     let members = &faulty.cluster.members;
     let mut old = members[leader].nsqd("h1");
@@ -262,7 +250,6 @@ fn an_isolated_leader_reports_no_quorum_and_the_others_continue() {
 
 #[test]
 fn a_leader_that_cannot_dial_others_is_replaced() {
-    let _alone = alone();
     let (faulty, leader) = start();
     let members = &faulty.cluster.members;
     faulty.links.around(leader, Link::Pass, Link::Cut);
@@ -280,7 +267,6 @@ fn a_leader_that_cannot_dial_others_is_replaced() {
 
 #[test]
 fn a_leader_that_cannot_be_dialled_serves_no_wrong_reads() {
-    let _alone = alone();
     let (faulty, leader) = start();
     let members = &faulty.cluster.members;
     let follower = &members[(leader + 1) % 3];
@@ -305,7 +291,6 @@ fn a_leader_that_cannot_be_dialled_serves_no_wrong_reads() {
 
 #[test]
 fn dead_connections_are_dropped() {
-    let _alone = alone();
     let (faulty, leader) = start();
     let members = &faulty.cluster.members;
     let follower = (leader + 1) % 3;
@@ -333,7 +318,6 @@ fn dead_connections_are_dropped() {
 
 #[test]
 fn an_isolated_member_catches_up() {
-    let _alone = alone();
     let (faulty, leader) = start();
     let members = &faulty.cluster.members;
     let away = (leader + 1) % 3;
@@ -361,7 +345,6 @@ fn an_isolated_member_catches_up() {
 
 #[test]
 fn slow_links_only_add_latency() {
-    let _alone = alone();
     let (faulty, leader) = start();
     // The round trip is longer than a heartbeat interval, which is openraft's deadline for a
     // follower.
@@ -417,7 +400,6 @@ fn answers_in_time(member: &Member, established: &mut Nsqd, state: &str) {
 
 #[test]
 fn nsqd_is_answered_in_time_in_every_state() {
-    let _alone = alone();
     let (mut faulty, leader) = start();
     let follower = (leader + 1) % 3;
     let third = (leader + 2) % 3;
