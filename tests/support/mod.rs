@@ -51,7 +51,8 @@ pub fn wait_for<T>(what: &str, mut question: impl FnMut() -> Option<T>) -> T {
             return answer;
         }
         assert!(started.elapsed() < DEADLINE, "timed out waiting: {what}");
-        std::thread::sleep(Duration::from_millis(5));
+        // A wait of a minute would otherwise keep a processor from the other tests.
+        std::thread::sleep((started.elapsed() / 100).max(Duration::from_millis(5)));
     }
 }
 
