@@ -530,14 +530,14 @@ fn run(seed: u64, rules: Rules) -> usize {
 }
 
 /// The number of seeds that fail.
-fn wrong(rules: Rules) -> usize {
+fn wrong(rules: Rules, most: usize) -> usize {
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| {}));
     let failed = (1..=1000).filter(|seed| {
         let seed = *seed;
         std::panic::catch_unwind(move || run(seed, rules)).is_err()
     });
-    let failed = failed.count();
+    let failed = failed.take(most).count();
     std::panic::set_hook(hook);
     failed
 }
@@ -561,6 +561,6 @@ fn without_any_of_the_rules_writes_are_lost() {
         Rules::AnyCandidate,
         Rules::AnyTerm,
     ] {
-        assert!(wrong(rules) > 5);
+        assert_eq!(wrong(rules, 6), 6);
     }
 }
