@@ -31,6 +31,7 @@ use crate::disk::fs::folder_bytes;
 use crate::disk::write_gate::WriteGate;
 use crate::error::{Error, Result};
 use crate::log::{RaftLog, Value, segments};
+use crate::registry::feature_level::LEVEL;
 use crate::snapshots::{self, SnapshotFiles};
 pub use layout::{FORMAT_FILE, is_in_use, set_aside};
 pub use loading::LoadedRegistry;
@@ -39,6 +40,12 @@ use registration_store::expendable::{self, is_damage, set_aside as set_tables_as
 
 /// The format version of the data path that this code writes.
 pub const FORMAT: u32 = 9;
+
+// A version takes its own format as proof that it can read all events in the log.
+const _: () = assert!(
+    FORMAT == 9 && LEVEL == 3,
+    "a new feature level needs a new format"
+);
 
 /// The oldest format version that this code reads. Format 5 had the mark in a file that was replaced as a
 /// whole. Format 6 had no history. Up to format 7, every topic was a value of its own in the tables. Up to
@@ -121,9 +128,9 @@ impl Store {
         Store::open_checked(data_path, point_of, |_| Ok(()))
     }
 
-    /// As [`open_mending`](Self::open_mending), but first passes every value in the log to `check`. Until all
-    /// of them have passed, nothing is written: a data path that this version cannot use stays as it is, for
-    /// the version that wrote it.
+    /// As [`open_mending`](Self::open_mending), but first passes the values in the log to `check`: all of them if
+    /// the data path has an earlier format, else the newest. Until they have passed, nothing is written: a data path
+    /// that this version cannot use stays as it is, for the version that wrote it.
     ///
     /// # Errors
     /// As [`open_mending`](Self::open_mending), and those of `check`.
@@ -163,7 +170,8 @@ impl Store {
                 what: error.to_string(),
             })
         };
-        let log = RaftLog::read_all(data_path, found.mark, &covering, check)?;
+        let log = RaftLog::read_all(data_path, found.mark, &covering)?;
+        log.check(data_path, found.format == Some(FORMAT), check)?;
         loading::check_replaceable(data_path, &found, log.purged_index(), &snapshots)?;
         // From here on, existing files are changed.
         let mark = layout::open_mark(data_path)?;

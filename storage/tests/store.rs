@@ -161,6 +161,27 @@ fn a_path_that_is_refused_stays_as_it_is() {
 }
 
 #[test]
+fn the_whole_log_is_checked_only_before_its_format_is_raised() {
+    let folder = tempfile::tempdir().unwrap();
+    let store = Store::open(folder.path()).unwrap();
+    // Each fills most of a segment.
+    (0..3).for_each(|index| append(&store.log(), vec![entry(index, 3 << 20)]));
+    store.close().unwrap();
+    for (format, expected) in [(FORMAT, 1), (FORMAT - 1, 3)] {
+        let file = RecordFile::new(folder.path().join("format"));
+        file.save(&format.to_be_bytes()).unwrap();
+        let checked = std::cell::Cell::new(0);
+        let count = |value: Value<'_>| {
+            checked.update(|count| count + usize::from(matches!(value, Value::Entry(_))));
+            Ok(())
+        };
+        let store = Store::open_checked(folder.path(), |_| Ok(None), count).unwrap();
+        store.close().unwrap();
+        assert_eq!(checked.get(), expected, "format {format}");
+    }
+}
+
+#[test]
 fn a_path_without_a_usable_registry_stays_as_it_is() {
     let folder = tempfile::tempdir().unwrap();
     let store = Store::open(folder.path()).unwrap();

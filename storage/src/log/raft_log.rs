@@ -19,7 +19,7 @@ use crate::error::{Error, Result};
 use crate::histogram::Counts;
 use crate::log::durable_mark::{DurableMark, Mark, StoredVote};
 use crate::log::record::{Position, Record};
-use crate::log::recovery::{Covering, ReadLog, Recovered, Value};
+use crate::log::recovery::{Covering, ReadLog, Recovered};
 use crate::log::shared::Shared;
 use crate::log::state::{Change, Place};
 use crate::log::{recovery, sync_thread};
@@ -53,16 +53,13 @@ impl Hold {
 }
 
 impl RaftLog {
-    /// Reads the log, and passes every value in it to `check`. Changes nothing.
+    /// Reads the log. Changes nothing.
     pub(crate) fn read_all(
         data_path: &Path,
         mark: Mark,
         covering: Covering<'_>,
-        check: impl Fn(Value<'_>) -> Result<()>,
     ) -> Result<ReadLog> {
-        let log = recovery::read_all(data_path, mark, covering)?;
-        log.check(data_path, check)?;
-        Ok(log)
+        recovery::read_all(data_path, mark, covering)
     }
 
     /// Opens a log that was read. Damage that a snapshot covers is purged. Returns the log, and whether

@@ -3,7 +3,7 @@
 //! No segment may be missing, the entries must be contiguous, and they must reach the durable mark.
 //! Only the end of the last segment may be torn, by a crash in the middle of a write. It is cut
 //! off, but only after everything else was found correct, unless a record after it says that it was durable,
-//! and if the caller can read all values: a log that this version cannot use stays as it is, for the
+//! and if the caller can read its values: a log that this version cannot use stays as it is, for the
 //! version that wrote it. A log with other damage is refused, unless an intact snapshot has everything that
 //! may be missing: see `replay`.
 
@@ -88,10 +88,12 @@ impl ReadLog {
         self.state.purged_index()
     }
 
-    /// Passes every value that the log still has to `check`.
-    pub(super) fn check(
+    /// Passes the values that the log still has to `check`: with `is_own_format`, only the entries of the segment
+    /// that was written last. Decoding a long log would take a third of a restart.
+    pub(crate) fn check(
         &self,
         data_path: &Path,
+        is_own_format: bool,
         check: impl Fn(Value<'_>) -> Result<()>,
     ) -> Result<()> {
         if let Some((_, point)) = &self.state.purged {
@@ -102,11 +104,14 @@ impl ReadLog {
         }
         let folder = segments::folder_in(data_path);
         let mut segment = (0, Vec::new());
-        for (index, place) in &self.state.entries {
+        for (index, place) in self.state.entries.iter().rev() {
             let Place::Segment(Stored { position: at, .. }) = *place else {
                 continue;
             };
             if at.segment != segment.0 {
+                if is_own_format && !segment.1.is_empty() {
+                    break;
+                }
                 let path = segments::path(&folder, at.segment);
                 // The page cache has what the disk had a moment ago.
                 let stored = std::fs::read(&path).map_err(Error::io("read", &path))?;

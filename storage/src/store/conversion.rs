@@ -115,7 +115,7 @@ impl Conversion {
         }
         let gate = layout::lock(copy)?.gate()?;
         let mark = layout::open_mark(copy)?;
-        let log = RaftLog::read_all(copy, mark.get(), &|_| Ok(None), |_| Ok(()))?;
+        let log = RaftLog::read_all(copy, mark.get(), &|_| Ok(None))?;
         let (log, _) = RaftLog::open(&gate, mark, log)?;
         let entries = log.read(0, u64::MAX, usize::MAX)?.into_iter();
         let entries = entries.map(|(_, entry)| from_version_1("a log entry", entry));
