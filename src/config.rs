@@ -162,6 +162,25 @@ mod tests {
     }
 
     #[test]
+    fn every_source_can_switch_read_leases_on() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let named = format!("--config={}", file.path().display());
+        for (text, is_on) in [("true", true), ("'on'", true), ("false", false)] {
+            std::fs::write(&file, format!("read_lease = {text}")).unwrap();
+            assert_eq!(config(&[&named]).read_lease, is_on, "{text}");
+        }
+        let variables = [("RAFTLOOKUPD_READ_LEASE", "on")];
+        assert!(try_config(&[], &variables).unwrap().read_lease);
+        assert!(
+            !try_config(&["--read-lease", "off"], &variables)
+                .unwrap()
+                .read_lease
+        );
+        assert!(config(&["--read-lease=on"]).read_lease && !config(&[]).read_lease);
+        assert!(said(&["--read-lease=5ms"], &[]).ends_with("must be on or off"));
+    }
+
+    #[test]
     fn an_overridden_invalid_value_is_refused() {
         let variables = [("RAFTLOOKUPD_TOMBSTONE_LIFETIME", "soon")];
         let said = said(&["--tombstone-lifetime=1s"], &variables);

@@ -74,6 +74,7 @@ fn setting(name: &str, kind: &str, value: &Value) -> Result<String> {
         (_, Value::String(text)) => return Ok(text.clone()),
         ("duration", Value::Integer(millis)) => return Ok(format!("{millis}ms")),
         ("int", Value::Integer(number)) => return Ok(number.to_string()),
+        ("on|off", Value::Boolean(is_on)) => return Ok(is_on.to_string()),
         _ if name == "log-level" => return Ok(value.to_string()),
         _ if LISTS.contains(&name) => match joined(value) {
             Some(list) => return Ok(list),

@@ -132,8 +132,8 @@ pub struct Config {
     pub(super) election_timeout: Option<Range<Duration>>,
     /// let a confirmed read also prove those of the next 5ms, unless the registry changes. Set it on
     /// every member, and only if their machines are never paused or migrated
-    #[arg(long, value_name = "bool", help_heading = OWN)]
-    #[arg(default_value = "false", action = ArgAction::Set)]
+    #[arg(long, value_name = "on|off", help_heading = OWN, value_parser = parse_on_off)]
+    #[arg(default_value = "off", action = ArgAction::Set)]
     pub(crate) read_lease: bool,
     /// number of log entries between snapshots; older entries are purged
     #[arg(long, value_name = "int", help_heading = OWN, value_parser = parse_count)]
@@ -225,6 +225,15 @@ pub(super) fn declared() -> Vec<Arg> {
 pub(super) fn type_name(flag: &Arg) -> &str {
     let names = flag.get_value_names().unwrap_or_default();
     names.first().map_or("", |name| name.as_str())
+}
+
+fn parse_on_off(text: &str) -> std::result::Result<bool, &'static str> {
+    match text {
+        // YAML turns the first words into the second.
+        "on" | "true" => Ok(true),
+        "off" | "false" => Ok(false),
+        _ => Err("must be on or off"),
+    }
 }
 
 fn parse_host_port(text: &str) -> std::result::Result<String, String> {

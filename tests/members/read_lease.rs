@@ -23,7 +23,7 @@ fn read_under_a_lease(member: &Member) {
 #[test]
 fn leaders_and_followers_of_three_and_five_hold_leases() {
     for members in [3, 5] {
-        let cluster = Cluster::start(members, &["--read-lease"]);
+        let cluster = Cluster::start(members, &["--read-lease=on"]);
         cluster.members.iter().for_each(read_under_a_lease);
     }
 }
@@ -41,7 +41,7 @@ fn there_are_none_by_default() {
 /// The holder's questions are answered at once, but entries reach it long after they reach a majority.
 #[test]
 fn a_holder_that_is_behind_misses_no_acknowledged_registration() {
-    let faulty = Faulty::start(&["--read-lease"]);
+    let faulty = Faulty::start(&["--read-lease=on"]);
     let (members, leader) = (&faulty.cluster.members, faulty.cluster.leader());
     let holder = (leader + 1) % 3;
     read_under_a_lease(&members[holder]);
