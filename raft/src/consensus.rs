@@ -1,8 +1,8 @@
 //! Implements all that openraft calls: stores the Raft log, sends it to peers, and applies it to the registry.
 //!
 //! - `log_store`: openraft's log trait over storage's log, whose end it also keeps in memory.
-//!   Steps that need durable entries wait for `durable_index`, which also has the facts that reads
-//!   need before openraft's metrics show them.
+//!   Steps that need durable entries wait for `durable_index`.
+//! - `log_facts`: what reads need before openraft's metrics show them.
 //! - `state_machine`: applies committed entries to `registry_state`, the registry that queries
 //!   read.
 //! - `tables`: opens the data path, writes the registry to disk, and rewrites damaged tables.
@@ -14,6 +14,7 @@
 
 pub(crate) mod append_calls;
 pub(crate) mod durable_index;
+pub(crate) mod log_facts;
 pub mod log_store;
 pub(crate) mod network;
 pub(crate) mod plausibility;

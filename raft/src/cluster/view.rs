@@ -2,7 +2,7 @@
 //!
 //! Everything that depends on the leader or on a majority uses this view. It follows openraft's
 //! metrics, which are published slightly after the fact. What must be exact is in
-//! [`LogFacts`](crate::consensus::durable_index::LogFacts).
+//! [`LogFacts`](crate::consensus::log_facts::LogFacts).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -14,22 +14,14 @@
 //! have lost entries that its followers have. It must never continue in the same term, where it
 //! would write different entries at those indexes. See
 //! [`LogStore`](crate::consensus::log_store::LogStore)'s `read_vote`.
-//!
-//! Beside it are the facts about this member's log that reads need without delay ([`LogFacts`]). openraft's
-//! metrics show them slightly later, and in that gap a deposed leader could answer a read.
 
 use std::collections::BTreeMap;
 use std::io::Result as IoResult;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd_storage::registry::values::MemberId;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
-
-use crate::consensus::read_lease::ReadLeases;
-use crate::types::{LeaderId, Vote};
 
 /// Writes to the log have stopped, for this reason.
 #[derive(Debug, thiserror::Error)]
@@ -155,110 +147,6 @@ impl DurableIndex {
             end.written = end.written.max(next);
             end.durable = end.durable.max(next);
         });
-    }
-}
-
-/// Written by the log store and the network, read by the read authority.
-#[derive(Debug, Default)]
-pub(crate) struct LogFacts {
-    vote: Mutex<Option<Vote>>,
-    voted: Mutex<Option<Instant>>,
-    membership: AtomicU64,
-    committed: AtomicU64,
-    /// Locked after `vote`.
-    leases: Mutex<ReadLeases>,
-    lease_ended: Notify,
-}
-
-impl LogFacts {
-    /// The vote on disk; `None` while it is being replaced.
-    pub(crate) fn vote(&self) -> Option<Vote> {
-        *self.lock()
-    }
-
-    pub(crate) fn set_vote(&self, vote: Option<Vote>) {
-        *self.voted.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
-        *self.lock() = vote;
-    }
-
-    /// When the vote was last set.
-    pub(crate) fn voted(&self) -> Option<Instant> {
-        *self.voted.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// The index of the last membership entry appended since the start; 0 if there was none.
-    pub(crate) fn membership_index(&self) -> u64 {
-        self.membership.load(Ordering::Acquire)
-    }
-
-    pub(crate) fn appended_membership(&self, index: u64) {
-        self.membership.fetch_max(index, Ordering::Release);
-    }
-
-    /// The highest index known to be committed; 0 if none is. Raised before any peer or session is
-    /// notified, so it covers everything acknowledged.
-    pub(crate) fn committed_index(&self) -> u64 {
-        self.committed.load(Ordering::Acquire)
-    }
-
-    pub(crate) fn committed(&self, index: u64) {
-        self.committed.fetch_max(index, Ordering::Release);
-    }
-
-    /// Forgets a membership entry that a truncation at `from` removed. Only a follower truncates.
-    pub(crate) fn truncated(&self, from: u64) {
-        // Fails if there is nothing to forget.
-        let _ = self
-            .membership
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, |index| {
-                (index >= from).then_some(0)
-            });
-    }
-
-    /// Pledges to keep the vote for this leader, if that is the vote.
-    pub(crate) fn pledge(&self, leader: LeaderId) -> bool {
-        // Stays locked, so that a change of the vote either comes first or sees the pledge.
-        let vote = self.lock();
-        let follows = vote.is_some_and(|vote| vote.leader_id == leader);
-        if follows {
-            self.leases().pledge(Instant::now().into_std());
-        }
-        follows
-    }
-
-    /// Withdraws the vote, and waits until it may be replaced.
-    pub(crate) async fn withdraw_vote(&self) {
-        self.set_vote(None);
-        let pledged = self.leases().vote_waits(Instant::now().into_std());
-        if let Some(until) = pledged {
-            tokio::time::sleep_until(until.into()).await;
-        }
-    }
-
-    /// Records that a follower has the entries before `next`.
-    pub(crate) fn acknowledged(&self, follower: MemberId, next: u64) {
-        if self.leases().acknowledged(follower, next) {
-            self.lease_ended.notify_waiters();
-        }
-    }
-
-    /// Waits until no member can miss this committed entry under a lease.
-    pub(crate) async fn leases_end_before(&self, index: u64) {
-        loop {
-            let ended = self.lease_ended.notified();
-            let Some(until) = self.leases().entry_waits(index, Instant::now().into_std()) else {
-                return;
-            };
-            let _ = tokio::time::timeout_at(until.into(), ended).await;
-        }
-    }
-
-    pub(crate) fn leases(&self) -> MutexGuard<'_, ReadLeases> {
-        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Vote>> {
-        self.vote.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

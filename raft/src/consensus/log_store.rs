@@ -1,4 +1,4 @@
-//! Implements openraft's log trait over storage's [`RaftLog`].
+//! Implements openraft's log trait over storage's [`RaftLog`], whose end it also keeps in memory.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
@@ -16,7 +16,8 @@ use raftlookupd_storage::log::{RaftLog, StoredVote};
 use raftlookupd_storage::registry::values::MemberId;
 use raftlookupd_storage::snapshots::SnapshotFiles;
 
-use crate::consensus::durable_index::{DurableIndex, LogFacts};
+use crate::consensus::durable_index::DurableIndex;
+use crate::consensus::log_facts::LogFacts;
 use crate::consensus::registry_state::RegistryState;
 use crate::error::Error;
 use crate::peer::message::LogReport;

@@ -17,7 +17,8 @@ use raftlookupd_storage::registry::values::MemberId;
 
 use crate::cluster::leader_contact::{QuorumContact, Resignation};
 use crate::consensus::append_calls::{Append, AppendCalls, Caller, ReadSignals};
-use crate::consensus::durable_index::{DurableIndex, LogFacts};
+use crate::consensus::durable_index::DurableIndex;
+use crate::consensus::log_facts::LogFacts;
 use crate::peer::client::{ANSWER, CallError, PeerClient};
 use crate::peer::identity::lineage::Promises;
 use crate::peer::message::{AskState, Call, RaftAnswer};

@@ -23,7 +23,8 @@ use tokio::fs::File;
 use tokio::sync::watch;
 
 use crate::cluster::identity::Incarnation;
-use crate::consensus::durable_index::{DurableIndex, LogFacts};
+use crate::consensus::durable_index::DurableIndex;
+use crate::consensus::log_facts::LogFacts;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::registry_state::{AppliedPoint, RegistryState};
 use crate::consensus::tables::{AppliedMark, FREEZE_INTERVAL, Tables, aside, note_damage};

@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 
 use crate::cluster::leader_contact::Resignation;
 use crate::cluster::view::View;
-use crate::consensus::durable_index::LogFacts;
+use crate::consensus::log_facts::LogFacts;
 use crate::peer::client::{ANSWER, PeerClient};
 use crate::peer::message::{AskDisk, DiskState, LeaderLeaves};
 use crate::types::{Raft, RaftMetrics};

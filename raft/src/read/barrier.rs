@@ -32,7 +32,7 @@ use tokio::time::Instant;
 
 use crate::cluster::levels::Levels;
 use crate::cluster::view::View;
-use crate::consensus::durable_index::LogFacts;
+use crate::consensus::log_facts::LogFacts;
 use crate::consensus::registry_state::RegistryState;
 use crate::error::{Error, Result};
 use crate::peer::client::PeerClient;
