@@ -90,9 +90,12 @@ impl LogFacts {
         }
     }
 
-    /// Records that a follower has the entries before `next`.
-    pub(crate) fn acknowledged(&self, follower: MemberId, next: u64) {
-        if self.leases().acknowledged(follower, next) {
+    /// Records that a follower has this leader's entries before `next`. A late answer to an earlier leadership ends no
+    /// lease: those entries may have been replaced.
+    pub(crate) fn acknowledged(&self, leader: LeaderId, follower: MemberId, next: u64) {
+        let vote = self.lock();
+        let is_current = vote.is_some_and(|vote| vote.leader_id == leader);
+        if is_current && self.leases().acknowledged(follower, next) {
             self.lease_ended.notify_waiters();
         }
     }

@@ -226,7 +226,7 @@ impl Network {
                     contact.accepted(target, sent);
                     let next = acknowledged(&answer, last);
                     speakers.promised(target, Promises::to(leader, next));
-                    facts.acknowledged(target, next);
+                    facts.acknowledged(leader, target, next);
                 }
                 Ok(answer)
             })
@@ -438,23 +438,26 @@ mod tests {
     #[test]
     fn a_commit_is_announced_when_the_leases_before_it_have_ended() {
         run(async {
-            let (mut connection, _) = connection(&DurableIndex::new(9)).await;
-            let facts = connection.facts.clone();
+            let (mut network, announced) = network(&DurableIndex::new(9), Duration::ZERO);
+            let facts = network.facts.clone();
             let mut with_entry = committed(7);
             with_entry.entries.push(Entry {
                 log_id: LogId::new(LeaderId::new(1, 1), 8),
                 payload: openraft::EntryPayload::Blank,
             });
-            let begun = tokio::time::Instant::now();
-            // Member 2 ends its lease by acknowledging the entry; that of member 3 expires.
-            for (holder, waits) in [(2, false), (3, true)] {
+            // Member 2 ends its lease by acknowledging an entry of this term. The others expire.
+            for (holder, term, waits) in [(2, 1, false), (3, 1, true), (2, 2, true)] {
+                let begun = tokio::time::Instant::now();
+                facts.set_vote(Some(Vote::new_committed(term, 1)));
                 assert!(facts.leases().grant(holder, 6, begun.into_std()));
+                let mut connection = network.new_client(2, &node(2)).await;
                 for request in [with_entry.clone(), committed(7)] {
-                    assert_eq!(facts.committed_index() == 7, holder == 3);
                     connection.append_entries(request, option()).await.unwrap();
                 }
-                assert_eq!(facts.committed_index(), 7);
-                assert_eq!(!begun.elapsed().is_zero(), waits, "member {holder}");
+                assert_eq!(!begun.elapsed().is_zero(), waits, "{holder}, term {term}");
+                tokio::time::sleep(PATIENCE).await;
+                let announced = std::mem::take(&mut *announced.lock().unwrap());
+                assert_eq!(announced, [None, Some(7)]);
             }
         });
     }
