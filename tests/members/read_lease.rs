@@ -48,12 +48,15 @@ fn a_holder_that_is_behind_misses_no_acknowledged_registration() {
     let slow = Link::Slow(Duration::from_millis(15));
     faulty.links.around(holder, slow, Link::Pass);
     let (mut writer, mut reader) = (members[leader].nsqd("h1"), members[holder].nsqd("h2"));
-    for number in 0..60 {
+    let (before, mut number) = (members[holder].metric(LEASED), 0);
+    wait_until("enough writes have followed leased reads", || {
+        number += 1;
         let topic = format!("t{number}");
         (0..3).for_each(|_| reader.registered("orders", ""));
         writer.registered(&topic, "");
         let found = members[holder].get(&format!("/lookup?topic={topic}"));
         let found = found.unwrap();
         assert!(found.is_stale() || lists(&found, "h1"), "{topic}");
-    }
+        number >= 40 && members[holder].metric(LEASED) > before + 20
+    });
 }

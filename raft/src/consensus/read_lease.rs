@@ -6,13 +6,13 @@
 //! | member | rule |
 //! |---|---|
 //! | each of the quorum that confirms the round | *pledges* to keep its vote for [`RESPECTED`]. So does a process that starts: it may have pledged before |
-//! | the leader | *grants* a lease only if the read index is the end of its log. So no grant prolongs the wait of an entry |
+//! | the leader | *grants* a lease only if the read index is the end of its log: a later entry may be shown already. So no grant prolongs the wait of an entry, either |
 //! | the leader | neither applies a later entry nor announces its commit until the holder has acknowledged one, or [`RESPECTED`] has passed |
 //! | the holder, which may be the leader | reads without a round for [`LEASE`] from before it asked, while it has applied the read index and has no later entry |
 //!
 //! Each member measures durations on its own monotonic clock. The rates may differ by a fifth. A clock that stops, as in a
 //! paused virtual machine, makes the rest of a lease serve old answers: that is why leases are off by default. The model
-//! below shows this, and that each rule is needed.
+//! below shows this, and refutes shorter rules. It has no restarts, truncations, snapshots or changes of the members.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -22,8 +22,8 @@ use raftlookupd_storage::registry::values::MemberId;
 /// Many round trips in a data centre, and short enough for a write to wait for a holder that has died.
 const LEASE: Duration = Duration::from_millis(5);
 
-/// How long the other members respect a lease.
-const RESPECTED: Duration = Duration::from_millis(6);
+/// How long the other members respect a lease: longer, because their clocks may be faster.
+const RESPECTED: Duration = Duration::from_millis(7);
 
 /// The leases that one member holds, has granted, and has pledged to respect.
 #[derive(Debug, Default)]
@@ -128,6 +128,7 @@ mod tests {
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     enum Flaw {
         VotesAtOnce,
+        GrantsAtAnyTime,
         ShowsAtOnce,
         IgnoresNewEntries,
         CountsFromTheAnswer,
@@ -187,7 +188,7 @@ mod tests {
             let member = |_| Member {
                 leases: ReadLeases::default(),
                 now,
-                rate: random.random_range(0.91..1.09),
+                rate: random.random_range(0.85..1.15),
                 vote: (0, 0),
                 next_vote: None,
                 votes: BTreeSet::new(),
@@ -319,6 +320,9 @@ mod tests {
             let committed = member.applied;
             if let Some(round) = member.round.take_if(|round| round.pledged.len() > all / 2) {
                 let index = round.index;
+                if self.flaw == Some(Flaw::GrantsAtAnyTime) && round.holder.is_some() {
+                    member.leases.appended(index);
+                }
                 match round.holder {
                     None => member.leases.hold(index, round.begun),
                     Some((holder, asked)) if member.leases.grant(holder as u64, index, now) => {
@@ -326,6 +330,7 @@ mod tests {
                     }
                     Some(_) => {}
                 }
+                self.members[id].leases.appended(last);
             }
             if is_new || (committed == last && self.random.random_bool(0.05)) {
                 self.append(id, last + 1);
@@ -403,10 +408,11 @@ mod tests {
     }
 
     #[test]
-    fn each_rule_is_needed_and_so_are_running_clocks() {
+    fn shorter_rules_and_clocks_that_stop_make_reads_miss_entries() {
         use Flaw::*;
         for flaw in [
             VotesAtOnce,
+            GrantsAtAnyTime,
             ShowsAtOnce,
             IgnoresNewEntries,
             CountsFromTheAnswer,
