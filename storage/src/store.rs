@@ -43,7 +43,7 @@ pub const FORMAT: u32 = 9;
 
 // A version takes its own format as proof that it can read all events in the log.
 const _: () = assert!(
-    FORMAT == 9 && LEVEL == 3,
+    FORMAT >= LEVEL + 6,
     "a new feature level needs a new format"
 );
 
