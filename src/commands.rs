@@ -406,7 +406,7 @@ mod tests {
             let words = line.split(' ').map(OsString::from);
             assert!(choose_as("nsqlookupd".as_ref(), words).is_ok(), "{line}");
         }
-        for line in ["--name status", "--name=a start"] {
+        for line in ["--name status", "--name=a start", "--version status"] {
             assert!(try_choose(line).is_ok(), "{line}");
         }
     }

@@ -90,10 +90,13 @@ pub fn read(
     })
 }
 
-/// The first word after the flags of a member, which ignores it.
+/// The first word after the flags of a member, which ignores it; `None` if they only ask for help or the version.
 pub(crate) fn first_ignored(words: &[OsString]) -> Option<String> {
     match go_args::read(words.iter().cloned()) {
-        Ok(CommandLine::Member { ignored, .. }) => ignored,
+        Ok(CommandLine::Member { settings, ignored }) => {
+            let flags = Config::parse_canonical(&settings, Source::CommandLine);
+            ignored.filter(|_| !flags.is_ok_and(|flags| flags.version == Some(true)))
+        }
         Ok(CommandLine::Help) | Err(_) => None,
     }
 }
