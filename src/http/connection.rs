@@ -166,8 +166,8 @@ fn is_stalled(error: &hyper::Error) -> bool {
     source.is_some_and(|source: &std::io::Error| source.kind() == ErrorKind::TimedOut)
 }
 
-/// Size of one read. Few requests are longer.
-const READ: usize = 4 * 1024;
+/// Size of one read. Few requests are longer, and this many bytes are zeroed for each.
+const READ: usize = 1024;
 
 /// A client that reads nothing for this long is disconnected.
 const STALLED: Duration = Duration::from_secs(60);
