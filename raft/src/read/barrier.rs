@@ -40,7 +40,10 @@ use crate::peer::message::{AskLease, AskPledge, Following, LeasePoint, ReadIndex
 use crate::read::clock::ClusterClock;
 use crate::types::{LeaderId, PeerNode};
 
-/// Pause after a failed round.
+/// Pause after the first failed round. A handover takes a few milliseconds, so the pause grows with the time of failure.
+const FIRST_RETRY: Duration = Duration::from_millis(2);
+
+/// The longest pause after a failed round, while callers wait.
 const RETRY: Duration = Duration::from_millis(20);
 
 /// A member that has not applied the read index by then is too far behind to answer.
@@ -174,8 +177,11 @@ impl Barrier {
             } else {
                 // Not the round's start: this process may have been suspended since.
                 let now = Instant::now();
-                self.progress().failing_since.get_or_insert(now);
-                let pause = if joined.is_empty() { PROBE } else { RETRY };
+                let failing = now - *self.progress().failing_since.get_or_insert(now);
+                let pause = match joined.is_empty() {
+                    true => PROBE,
+                    false => failing.clamp(FIRST_RETRY, RETRY),
+                };
                 self.authority.view.leader_changed(pause).await;
             }
         }
@@ -613,6 +619,20 @@ mod tests {
             assert!(rounds > 10, "{rounds}");
             assert!(matches!(caller.await.unwrap(), Err(Error::NoQuorum)));
             assert_eq!(begun.elapsed(), DEADLINE);
+        });
+    }
+
+    /// A leader that was just elected gives no read index before it has applied an entry of its own.
+    #[test]
+    fn the_first_failed_round_is_repeated_soon() {
+        run(async {
+            let mut scene = Scene::new();
+            let caller = scene.call(DEADLINE).await;
+            scene.round().await.send(None).unwrap();
+            let failed = Instant::now();
+            scene.round().await.send(Some(0)).unwrap();
+            assert!(is_ok(&caller.await.unwrap()));
+            assert_eq!(failed.elapsed(), FIRST_RETRY);
         });
     }
 
