@@ -338,7 +338,10 @@ impl Batcher {
             if self.requests.is_closed() {
                 return None;
             }
-            parts.view.leader_changed(RETRY).await;
+            // The refusal may arrive together with the news of the next leader.
+            if parts.view.leader() == leader {
+                parts.view.leader_changed(RETRY).await;
+            }
         }
     }
 
