@@ -1,12 +1,8 @@
-//! Tests `--read-lease`: reads need fewer rounds, and miss nothing.
-
-use std::time::Duration;
+//! Tests that `--read-lease` spares rounds. What waits for a lease is tested in the crate `raft`, in virtual time:
+//! unoptimized members need longer than a lease for a write and a lookup.
 
 use crate::support::cluster::Cluster;
-use crate::support::faults::Faulty;
-use crate::support::load::lists;
 use crate::support::member::Member;
-use crate::support::proxy::Link;
 use crate::support::wait_until;
 
 const LEASED: &str = "nsqlookup_raft_leased_reads_total";
@@ -36,27 +32,4 @@ fn there_are_none_by_default() {
         (0..50).for_each(|_| nsqd.registered("orders", ""));
         assert_eq!(member.metric(LEASED), 0);
     }
-}
-
-/// The holder's questions are answered at once, but entries reach it long after they reach a majority.
-#[test]
-fn a_holder_that_is_behind_misses_no_acknowledged_registration() {
-    let faulty = Faulty::start(&["--read-lease=on"]);
-    let (members, leader) = (&faulty.cluster.members, faulty.cluster.leader());
-    let holder = (leader + 1) % 3;
-    read_under_a_lease(&members[holder]);
-    let slow = Link::Slow(Duration::from_millis(15));
-    faulty.links.around(holder, slow, Link::Pass);
-    let (mut writer, mut reader) = (members[leader].nsqd("h1"), members[holder].nsqd("h2"));
-    let (before, mut number) = (members[holder].metric(LEASED), 0);
-    wait_until("enough writes have followed leased reads", || {
-        number += 1;
-        let topic = format!("t{number}");
-        (0..3).for_each(|_| reader.registered("orders", ""));
-        writer.registered(&topic, "");
-        let found = members[holder].get(&format!("/lookup?topic={topic}"));
-        let found = found.unwrap();
-        assert!(found.is_stale() || lists(&found, "h1"), "{topic}");
-        number >= 40 && members[holder].metric(LEASED) > before + 20
-    });
 }
