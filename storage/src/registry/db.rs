@@ -43,6 +43,8 @@
 //! - The work of one step is bounded, whatever the event and however large the topic or session.
 //!   What is left over is ignored by queries and removed by [`Event::Sweep`]s.
 //! - [`RegistrationDb::state_hash`] is the sum of the hashes of all [rows](crate::registry::rows).
+//!
+//! [`Event::Sweep`]: crate::registry::event::Event::Sweep
 
 mod absence;
 mod applying;
