@@ -283,18 +283,18 @@ fn connections_above_the_limit_are_refused_to_the_client_with_the_most() {
     member.prelude = "ulimit -n 80".into();
     member.start();
     member.wait_ready();
-    let most = metric(&member, "nsqlookup_connections_limit{interface=\"tcp\"}");
+    let most = member.metric("nsqlookup_connections_limit{interface=\"tcp\"}");
     assert!((1..80).contains(&most), "{most}");
     let connect = || TcpStream::connect(("127.0.0.1", member.tcp)).unwrap();
     let crowd: Vec<TcpStream> = (0..100).map(|_| connect()).collect();
     wait_until("all connections are taken", || {
-        metric(&member, "nsqlookup_connections{interface=\"tcp\"}") == most
+        member.metric("nsqlookup_connections{interface=\"tcp\"}") == most
     });
     assert_eq!(member.get("/topics").unwrap().status, 200);
 
     drop(crowd);
     wait_until("the connections have ended", || {
-        metric(&member, "nsqlookup_connections{interface=\"tcp\"}") == 0
+        member.metric("nsqlookup_connections{interface=\"tcp\"}") == 0
     });
     let mut nsqd = member.nsqd("h1");
     nsqd.registered("orders", "");
@@ -304,13 +304,6 @@ fn connections_above_the_limit_are_refused_to_the_client_with_the_most() {
         .matches("WARNING: TCP: connection limit reached")
         .count();
     assert_eq!(said, 1, "{log}");
-}
-
-fn metric(member: &Member, name: &str) -> usize {
-    let text = member.get("/metrics").unwrap().body;
-    let line = text.lines().find_map(|line| line.strip_prefix(name));
-    let value = line.unwrap_or_else(|| panic!("no {name} in\n{text}"));
-    value.trim().parse().unwrap()
 }
 
 #[test]
@@ -341,7 +334,7 @@ fn an_unread_log_does_not_block_a_member() {
         member.get("/lookup?topic=unknown").unwrap();
     }
     member.nsqd("h1").registered("orders", "");
-    assert_eq!(metric(member, "nsqlookup_log_lines_lost_total"), 0);
+    assert_eq!(member.metric("nsqlookup_log_lines_lost_total"), 0);
     assert_eq!(member.terminate(), Some(0));
 }
 

@@ -28,12 +28,6 @@ fn all_list(cluster: &Cluster, topic: &str, expected: &Option<Vec<String>>) {
     }
 }
 
-fn metric(member: &Member, name: &str) -> u64 {
-    let text = member.get("/metrics").unwrap().body;
-    let value = text.lines().find_map(|line| line.strip_prefix(name));
-    value.map_or(0, |value| value.trim().parse().unwrap())
-}
-
 /// The nsqd has abandoned a connection and reconnected. Then the data of the first connection
 /// arrives.
 #[test]
@@ -131,7 +125,7 @@ fn two_nsqds_with_one_address_are_listed_with_the_topics_of_both() {
     let log = cluster.members[0].log();
     assert_eq!(log.matches(said).count(), 1, "{log}");
     assert_eq!(
-        metric(&cluster.members[0], "nsqlookup_nsqd_sessions_surplus"),
+        cluster.members[0].metric("nsqlookup_nsqd_sessions_surplus"),
         1
     );
     one.leave();
@@ -162,8 +156,8 @@ fn a_silent_connection_is_closed_if_another_one_is_active() {
     ];
     assert!(endings.contains(&ended.kind()), "{ended}");
     let counted = r#"nsqlookup_nsqd_session_events_total{event="presumed_dead"}"#;
-    assert_eq!(metric(member, counted), 1);
-    assert_eq!(metric(member, "nsqlookup_nsqd_sessions_surplus"), 0);
+    assert_eq!(member.metric(counted), 1);
+    assert_eq!(member.metric("nsqlookup_nsqd_sessions_surplus"), 0);
 }
 
 /// Returns a cluster of three without a quorum, and the running member.

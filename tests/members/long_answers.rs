@@ -81,14 +81,8 @@ fn read(mut stream: TcpStream) -> Answer {
     answer
 }
 
-fn metric(member: &Member, name: &str) -> u64 {
-    let text = member.get("/metrics").unwrap().body;
-    let line = text.lines().find_map(|line| line.strip_prefix(name));
-    line.unwrap().trim().parse().unwrap()
-}
-
 fn bytes_held(member: &Member) -> u64 {
-    metric(member, "nsqlookup_http_long_answer_bytes ")
+    member.metric("nsqlookup_http_long_answer_bytes")
 }
 
 fn in_time<T>(what: &str, work: impl FnOnce() -> T) -> T {
@@ -162,7 +156,7 @@ fn slow_readers_do_not_delay_others() {
     assert!(served > 0);
     wait_until("all memory but that of the last list is free", || {
         bytes_held(member) <= LAST_LIST
-            && metric(member, "nsqlookup_http_long_answers_building ") == 0
+            && member.metric("nsqlookup_http_long_answers_building") == 0
     });
     let topics = wait_for("all topics", || {
         http::request_patiently(member.http, "/topics").filter(|answer| answer.status == 200)

@@ -216,7 +216,7 @@ impl Member {
             .lines()
             .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         value
-            .unwrap_or_else(|| panic!("no {name}"))
+            .unwrap_or_else(|| panic!("no {name} in\n{page}"))
             .parse()
             .unwrap()
     }
