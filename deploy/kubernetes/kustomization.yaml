@@ -13,6 +13,6 @@ resources:
 #  - monitoring
 images:
   - name: raftlookupd
-    newTag: 0.2.0
+    newTag: 0.3.0
     # Where you have pushed the image:
     #newName: registry.example.com/raftlookupd

@@ -23,7 +23,7 @@ spec:
       containers:
         - name: apply
           # The image of the members.
-          image: raftlookupd:0.2.0
+          image: raftlookupd:0.3.0
           command: [raftlookupd, apply, /topics/topics.toml, --prune, --wait]
           env:
             - name: RAFTLOOKUPD_ENDPOINTS
