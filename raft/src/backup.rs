@@ -64,6 +64,12 @@ pub(crate) async fn take(
         match opened {
             Ok(Some(taken)) => return Ok(taken),
             Ok(None) => {}
+            Err(Error::Storage(error)) if error.is_shortage() => {
+                check_time(begun)?;
+                tracing::warn!(%error, "the snapshot for a backup cannot be opened; retrying");
+                tokio::time::sleep(AGAIN).await;
+                continue;
+            }
             // The file was removed meanwhile, or is damaged.
             Err(error) => tracing::warn!(%error, "the snapshot for a backup cannot be read"),
         }

@@ -1,14 +1,16 @@
-//! Defines this crate's error, and counts the I/O errors of this process for metrics. There is one member in a
-//! process.
+//! Defines this crate's error, decides what an error means for a member ([`ErrorClass`]), and counts the I/O errors
+//! of this process for metrics. There is one member in a process.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use rustix::io::Errno;
+
 /// The error of all fallible calls in this crate.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// An I/O error. The member must stop: memory and disk may differ from now on.
+    /// An I/O error. Its [class](Error::class) says whether the member can continue.
     #[error("cannot {action} {}: {source}", path.display())]
     Io {
         /// The attempted action, as a verb: `open`, `write`, `sync`.
@@ -142,6 +144,18 @@ pub enum Error {
     },
 }
 
+/// What an error means for a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ErrorClass {
+    /// Stored data is wrong or unreadable. The damage is counted, and the file is repaired or set aside.
+    Damage,
+    /// The process lacks file descriptors, memory or disk space. The files are intact, so none may be set aside;
+    /// snapshots, backups and checks are postponed.
+    Shortage,
+    /// Any other error, which neither a repair nor a later attempt is likely to resolve.
+    Fatal,
+}
+
 impl Error {
     /// Wraps an I/O error, for `map_err`, and counts it.
     pub fn io(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> Error {
@@ -156,17 +170,29 @@ impl Error {
         }
     }
 
-    /// Whether the disk is full, or the user's quota exhausted.
-    pub fn is_disk_full(&self) -> bool {
-        let full = [ErrorKind::StorageFull, ErrorKind::QuotaExceeded];
-        matches!(self, Error::Io { source, .. } if full.contains(&source.kind()))
+    /// Classifies the error.
+    ///
+    /// A failed write or sync of the log stops the member whatever its class, because memory and disk may differ
+    /// afterwards. The write gate enforces that by refusing all further writes.
+    pub fn class(&self) -> ErrorClass {
+        match self {
+            Error::Corrupt { .. } | Error::Encoding { .. } => ErrorClass::Damage,
+            Error::Io { source, .. } if is_shortage(source) => ErrorClass::Shortage,
+            Error::Io { action, source, .. } if is_read(action) && is_unreadable(source) => {
+                ErrorClass::Damage
+            }
+            _ => ErrorClass::Fatal,
+        }
     }
 
-    /// Whether the disk could not read the data (`EIO`). Failing disks report damage this way more often
-    /// than they return wrong data.
-    pub(crate) fn is_unreadable(&self) -> bool {
-        let unreadable = Some(rustix::io::Errno::IO.raw_os_error());
-        matches!(self, Error::Io { source, .. } if source.raw_os_error() == unreadable)
+    /// Whether the error is [damage](ErrorClass::Damage).
+    pub fn is_damage(&self) -> bool {
+        self.class() == ErrorClass::Damage
+    }
+
+    /// Whether the error is a [shortage](ErrorClass::Shortage).
+    pub fn is_shortage(&self) -> bool {
+        self.class() == ErrorClass::Shortage
     }
 
     /// An [`Error::Invariant`], for branches that only a bug can reach.
@@ -181,6 +207,40 @@ impl Error {
             what: what.into(),
         }
     }
+}
+
+/// Whether the [action](Error::Io) leaves files unchanged.
+fn is_read(action: &str) -> bool {
+    matches!(action, "open" | "read" | "measure")
+}
+
+fn is_shortage(error: &std::io::Error) -> bool {
+    use ErrorKind::{OutOfMemory, QuotaExceeded, StorageFull};
+    matches!(
+        Errno::from_io_error(error),
+        Some(Errno::MFILE | Errno::NFILE)
+    ) || matches!(error.kind(), OutOfMemory | QuotaExceeded | StorageFull)
+}
+
+/// Whether a read failed because of the file itself. Failing disks report `EIO` more often than they return wrong
+/// data, and file systems report a bad checksum of their own as `EBADMSG`. The other errors come from a file that is
+/// missing, truncated or of the wrong type, or that contains impossible offsets.
+fn is_unreadable(error: &std::io::Error) -> bool {
+    use ErrorKind::{
+        AlreadyExists, InvalidData, InvalidInput, IsADirectory, NotADirectory, NotFound,
+        UnexpectedEof,
+    };
+    matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::BADMSG))
+        || matches!(
+            error.kind(),
+            NotFound
+                | UnexpectedEof
+                | IsADirectory
+                | NotADirectory
+                | AlreadyExists
+                | InvalidData
+                | InvalidInput
+        )
 }
 
 /// The result of this crate's fallible calls.
@@ -215,8 +275,8 @@ impl IoErrors {
 /// Counts a failed [action](crate::Error::Io).
 pub(crate) fn count(action: &str) {
     let counter = match action {
-        "open" | "read" | "measure" => &READ,
         "sync" => &SYNC,
+        _ if is_read(action) => &READ,
         _ => &WRITE,
     };
     counter.fetch_add(1, Ordering::Relaxed);
@@ -244,5 +304,35 @@ mod tests {
         assert!(after.read > before.read, "{after:?}");
         assert!(after.write > before.write, "{after:?}");
         assert!(after.sync > before.sync, "{after:?}");
+    }
+
+    #[test]
+    fn io_errors_are_classified_by_action_and_number() {
+        use ErrorClass::{Damage, Fatal, Shortage};
+        for (errno, reading, writing) in [
+            (Errno::IO, Damage, Fatal),
+            (Errno::BADMSG, Damage, Fatal),
+            (Errno::NOENT, Damage, Fatal),
+            (Errno::MFILE, Shortage, Shortage),
+            (Errno::NFILE, Shortage, Shortage),
+            (Errno::NOMEM, Shortage, Shortage),
+            (Errno::NOSPC, Shortage, Shortage),
+            (Errno::DQUOT, Shortage, Shortage),
+            (Errno::ACCESS, Fatal, Fatal),
+            (Errno::ROFS, Fatal, Fatal),
+            (Errno::STALE, Fatal, Fatal),
+        ] {
+            let class = |action| Error::io(action, Path::new("file"))(errno.into()).class();
+            assert_eq!(
+                (class("open"), class("read")),
+                (reading, reading),
+                "{errno}"
+            );
+            assert_eq!(
+                (class("create"), class("sync")),
+                (writing, writing),
+                "{errno}"
+            );
+        }
     }
 }

@@ -81,6 +81,6 @@ pub mod store;
 
 // Short paths for what the other crates import.
 pub use disk::record_file;
-pub use error::{Error, Result};
+pub use error::{Error, ErrorClass, Result};
 pub use registry::{event, feature_level, history, rows};
 pub use store::registration_store;

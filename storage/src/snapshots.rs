@@ -237,11 +237,18 @@ impl SnapshotFiles {
     /// [`Error::Io`] if it cannot be written.
     pub fn adopt(&self, file: &mut File, index: u64) -> Result<()> {
         self.0.gate.check()?;
-        self.0.counters.installed.fetch_add(1, Ordering::Relaxed);
         let path = self.0.folder.join(RECEIVED);
         if is_file_at(file, &path) {
-            return self.name(&path, file, index);
+            self.name(&path, file, index)?;
+        } else {
+            self.adopt_copy(file, index)?;
         }
+        self.0.counters.installed.fetch_add(1, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Adopts a received file that has lost its name.
+    fn adopt_copy(&self, file: &mut File, index: u64) -> Result<()> {
         let path = self.0.folder.join(COPIED);
         let copy = File::create(&path).and_then(|mut copy| {
             file.rewind()?;
@@ -361,7 +368,7 @@ fn first_intact<T>(
     for index in indexes {
         match open(index) {
             Ok(opened) => return Ok(Some((index, opened))),
-            Err(error) if matches!(error, Error::Encoding { .. }) || error.is_unreadable() => {
+            Err(error) if error.is_damage() => {
                 tracing::warn!(index, %error, "a snapshot file is damaged");
             }
             Err(error) => return Err(error),

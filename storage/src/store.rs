@@ -36,7 +36,7 @@ use crate::snapshots::{self, SnapshotFiles};
 pub use layout::{FORMAT_FILE, is_in_use, set_aside};
 pub use loading::LoadedRegistry;
 use registration_store::RegistrationStore;
-use registration_store::expendable::{self, is_damage, set_aside as set_tables_aside};
+use registration_store::expendable::{self, set_aside as set_tables_aside};
 
 /// The format version of the data path that this code writes.
 pub const FORMAT: u32 = 9;
@@ -179,7 +179,7 @@ impl Store {
         let (log, log_mended) = RaftLog::open(&gate, mark, log)?;
         let mut tables_lost = found.tables_missing.then(|| loading::MISSING.into());
         let registrations = match RegistrationStore::open(&gate) {
-            Err(error) if is_damage(&error) => {
+            Err(error) if error.is_damage() => {
                 let reason = loading::reason_of(&error);
                 loading::check_rebuildable(data_path, &log, &snapshots, &reason)?;
                 loading::log_set_aside(set_tables_aside(data_path)?, &reason);

@@ -1,6 +1,8 @@
-//! Tests that a member replaces damaged snapshot files.
+//! Tests that a member replaces damaged snapshot files, and keeps those that it merely cannot open.
 
 use std::path::{Path, PathBuf};
+
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
 use crate::support::member::Member;
 use crate::support::wait_until;
@@ -61,4 +63,44 @@ fn a_damaged_newest_file_is_replaced() {
     assert_eq!(topics(&member), 80);
     assert_eq!(member.status().unwrap()["registry_rebuilt"], true);
     assert!(member.log().contains("rebuilt from snapshot and log"));
+}
+
+#[test]
+fn a_lack_of_file_descriptors_postpones_snapshots_and_checks() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut member = Member::new("a", folder.path());
+    member.args = vec!["--snapshot-count=5".into(), "--scrub-interval=50ms".into()];
+    member.start();
+    member.wait_ready();
+    // The connection is opened first, because the member cannot accept one later.
+    let mut nsqd = member.nsqd("h1");
+    let mut registered = 0;
+    let mut register_until = |what: &str, is_done: &dyn Fn() -> bool| {
+        wait_until(what, || {
+            registered += 1;
+            nsqd.command(&format!("REGISTER t{registered}")).unwrap();
+            is_done()
+        });
+    };
+    register_until("there is a snapshot", &|| {
+        !snapshots(&member.data_path).is_empty()
+    });
+
+    let pid = member.pid().and_then(|pid| Pid::from_raw(pid as i32));
+    let exhausted = Rlimit {
+        current: Some(3),
+        ..getrlimit(Resource::Nofile)
+    };
+    let usual = prlimit(pid, Resource::Nofile, exhausted).unwrap();
+    register_until("both have to wait", &|| {
+        let log = member.log();
+        let is_postponed =
+            log.contains("no snapshot taken") || log.contains("a snapshot has to wait");
+        is_postponed && log.contains("could not check the data on disk")
+    });
+    prlimit(pid, Resource::Nofile, usual).unwrap();
+
+    assert_eq!(member.get("/cluster/backup").unwrap().status, 200);
+    assert_eq!(member.status().unwrap()["damage_found"], 0);
+    assert!(!member.data_path.join("snapshots/damaged").exists());
 }

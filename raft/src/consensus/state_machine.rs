@@ -4,8 +4,9 @@
 //! A snapshot is a file, copied from the tables in the background. It allows the log up to it to be
 //! purged, and it is what peers are sent.
 
+use std::path::Path;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use openraft::storage::RaftStateMachine;
 use openraft::{
@@ -18,7 +19,7 @@ use raftlookupd_storage::registry::db::{Applying, Change, RegistrationDb, Step};
 use raftlookupd_storage::registry::values::MemberId;
 use raftlookupd_storage::snapshots::{Head, SnapshotFiles};
 use raftlookupd_storage::store::{LoadedRegistry, Store};
-use raftlookupd_storage::{Error, Result};
+use raftlookupd_storage::{Error, ErrorClass, Result};
 use tokio::fs::File;
 use tokio::sync::watch;
 
@@ -34,6 +35,9 @@ use crate::types::{
     Entry, LogId, ProposalResult, Snapshot, SnapshotMeta, StorageError, StoredMembership,
     TypeConfig,
 };
+
+/// Interval between attempts while file descriptors, memory or disk space are short.
+const SHORTAGE_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Applies committed entries to the registry, in memory and on disk.
 pub struct StateMachine {
@@ -222,8 +226,13 @@ impl StateMachine {
             });
         };
         // The file first: from then on, a start rebuilds the tables if they are older, or incomplete.
-        aside(|| self.snapshots.adopt(&mut file, last.index))?;
-        self.tables.install(&decoded.db, &decoded.mark).await?;
+        let mut shortage = Shortage::default();
+        while let Err(error) = aside(|| self.snapshots.adopt(&mut file, last.index)) {
+            shortage.wait(error).await?;
+        }
+        while let Err(error) = self.tables.install(&decoded.db, &decoded.mark).await {
+            shortage.wait(error).await?;
+        }
         aside(|| {
             self.mark = mark;
             let replaced = self.replace(decoded.db)?;
@@ -272,22 +281,24 @@ impl StateMachine {
     }
 
     /// The newest snapshot, after a check: a damaged one would stop the peer that installs it. A new one
-    /// is taken if the file turns out to be damaged, or if all files were: openraft stops the member if a
+    /// is taken if the file cannot be used, or if all files were damaged: openraft stops the member if a
     /// peer needs a snapshot and there is none.
     fn export(&self) -> Result<Option<Snapshot>> {
         let opened = match self.snapshots.newest() {
-            Some(newest) => self.snapshots.open_whole(newest).or_else(|error| {
-                tracing::warn!(index = newest, %error, "a snapshot file is damaged: taking a new one");
-                self.snapshots.set_aside(newest);
-                self.scrubbed.snapshot_damaged();
-                self.take_now()
-            }),
+            Some(newest) => match self.snapshots.open_whole(newest) {
+                Ok(opened) => Ok(opened),
+                Err(error) => {
+                    self.give_up_file(newest, error)?;
+                    self.take_now()
+                }
+            },
             None if self.snapshots.all_damaged() => self.take_now(),
             None => return Ok(None),
         };
         let (file, head) = match opened {
-            Err(error) if error.is_disk_full() => {
-                tracing::warn!(%error, "the disk is full: cannot replace a damaged snapshot file");
+            // A full disk may stay full, and a backup that waited here would keep deletions from being applied.
+            Err(error) if error.is_shortage() => {
+                tracing::warn!(%error, "cannot replace a damaged snapshot file now");
                 return Ok(None);
             }
             opened => opened?,
@@ -296,6 +307,22 @@ impl StateMachine {
             meta: snapshot_meta(&AppliedMark::decode(&head.mark)?),
             snapshot: Box::new(File::from_std(file)),
         }))
+    }
+
+    /// Handles a snapshot file that cannot be opened. Fails if a new file would not help.
+    fn give_up_file(&self, index: u64, error: Error) -> Result<()> {
+        match error.class() {
+            ErrorClass::Shortage => return Err(error),
+            ErrorClass::Damage => {
+                tracing::warn!(index, %error, "a snapshot file is damaged: taking a new one");
+                self.snapshots.set_aside(index);
+                self.scrubbed.snapshot_damaged();
+            }
+            ErrorClass::Fatal => {
+                tracing::warn!(index, %error, "a snapshot file cannot be used: taking a new one");
+            }
+        }
+        Ok(())
     }
 
     /// Takes a snapshot of everything applied, and opens it.
@@ -364,7 +391,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn begin_receiving_snapshot(&mut self) -> std::result::Result<Box<File>, StorageError> {
-        let created = self.snapshots.receive();
+        let created = Shortage::retry(|| self.snapshots.receive()).await;
         let file = created
             .map_err(|error| failed(ErrorSubject::Snapshot(None), ErrorVerb::Write, &error))?;
         Ok(Box::new(File::from_std(file)))
@@ -386,10 +413,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_current_snapshot(
         &mut self,
     ) -> std::result::Result<Option<Snapshot>, StorageError> {
-        let settled = self.tables.settle().await;
-        settled
-            .and_then(|()| aside(|| self.export()))
-            .map_err(|error| failed(ErrorSubject::Snapshot(None), ErrorVerb::Read, &error))
+        let failed = |error| failed(ErrorSubject::Snapshot(None), ErrorVerb::Read, &error);
+        self.tables.settle().await.map_err(failed)?;
+        let exported = Shortage::retry(|| aside(|| self.export())).await;
+        exported.map_err(failed)
     }
 }
 
@@ -404,7 +431,7 @@ pub struct SnapshotBuilder {
 
 impl SnapshotBuilder {
     /// Writes the file. Returns the position to report to openraft: that of the new snapshot, or
-    /// none if the disk is full or the tables are damaged. The log is then kept for longer.
+    /// none during a shortage or if the tables are damaged. The log is then kept for longer.
     fn write(
         frozen: Result<Option<Frozen>>,
         snapshots: &SnapshotFiles,
@@ -424,8 +451,8 @@ impl SnapshotBuilder {
                 );
                 Ok(meta)
             }
-            Err(error) if error.is_disk_full() => {
-                tracing::warn!(%error, "the disk is full: no snapshot taken; retrying");
+            Err(error) if error.is_shortage() => {
+                tracing::warn!(%error, "no snapshot taken; retrying");
                 Ok(SnapshotMeta::default())
             }
             Err(error) => {
@@ -450,14 +477,47 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let built = built.await.map_err(|error| {
             StorageIOError::new(subject.clone(), ErrorVerb::Write, AnyError::new(&error))
         })?;
-        let meta = built.map_err(|error| failed(subject, ErrorVerb::Write, &error))?;
-        let nothing = File::open("/dev/null").await;
-        let nothing =
-            nothing.map_err(|error| StorageIOError::read_snapshot(None, AnyError::new(&error)))?;
+        let failed = |error| failed(subject.clone(), ErrorVerb::Write, &error);
+        let meta = built.map_err(failed)?;
+        let null = Path::new("/dev/null");
+        let opened = Shortage::retry(|| std::fs::File::open(null).map_err(Error::io("open", null)));
+        let nothing = File::from_std(opened.await.map_err(failed)?);
         Ok(Snapshot {
             meta,
             snapshot: Box::new(nothing),
         })
+    }
+}
+
+/// Waits for the end of a [shortage](ErrorClass::Shortage). openraft stops the member at any error of the state
+/// machine, so a call that cannot report "later" has to wait.
+#[derive(Default)]
+struct Shortage {
+    is_logged: bool,
+}
+
+impl Shortage {
+    /// Repeats an attempt for as long as a shortage makes it fail.
+    async fn retry<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+        let mut shortage = Shortage::default();
+        loop {
+            match attempt() {
+                Ok(done) => return Ok(done),
+                Err(error) => shortage.wait(error).await?,
+            }
+        }
+    }
+
+    /// Pauses before the next attempt, or returns the error if it is not a shortage.
+    async fn wait(&mut self, error: Error) -> Result<()> {
+        if !error.is_shortage() {
+            return Err(error);
+        }
+        if !std::mem::replace(&mut self.is_logged, true) {
+            tracing::warn!(%error, "a snapshot has to wait; retrying");
+        }
+        tokio::time::sleep(SHORTAGE_RETRY_INTERVAL).await;
+        Ok(())
     }
 }
 
@@ -706,5 +766,21 @@ mod tests {
             assert!(failed.is_err());
             assert_eq!((topics(), facts.committed_index()), (1, 7));
         });
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_shortages_are_waited_for() {
+        use std::io::ErrorKind::{OutOfMemory, PermissionDenied, StorageFull};
+        for (errors, succeeds) in [
+            (vec![OutOfMemory, StorageFull], true),
+            (vec![OutOfMemory, PermissionDenied], false),
+        ] {
+            let mut errors = errors.into_iter();
+            let outcome = Shortage::retry(|| match errors.next() {
+                Some(kind) => Err(Error::io("open", Path::new("file"))(kind.into())),
+                None => Ok(()),
+            });
+            assert_eq!(outcome.await.is_ok(), succeeds);
+        }
     }
 }

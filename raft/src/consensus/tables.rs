@@ -19,7 +19,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::JoinHandle;
 
 use crate::consensus::registry_state::RegistryState;
-use crate::consensus::upkeep::{ScrubReport, is_damage};
+use crate::consensus::upkeep::ScrubReport;
 use crate::types::{Entry, LogId, StoredMembership};
 
 /// Interval between checks whether a snapshot still holds the tables frozen.
@@ -117,7 +117,7 @@ impl Tables {
 
 /// Schedules damaged tables to be rewritten before they are next used.
 pub(super) fn note_damage(report: &ScrubReport, error: Error) -> Result<()> {
-    if !is_damage(&error) {
+    if !error.is_damage() {
         return Err(error);
     }
     tracing::error!(

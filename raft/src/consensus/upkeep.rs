@@ -14,10 +14,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use raftlookupd_storage::Result;
 use raftlookupd_storage::disk::pace::Pace;
 use raftlookupd_storage::log::RaftLog;
 use raftlookupd_storage::snapshots::SnapshotFiles;
-use raftlookupd_storage::{Error, Result};
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{Ending, Failure};
@@ -44,6 +44,9 @@ const GROWTH: u64 = 4;
 
 /// Rate limit for reading: a small part of a disk's throughput.
 const BYTES_PER_SECOND: u64 = 16 << 20;
+
+/// Pause before a check is repeated that a shortage has interrupted.
+const SCRUB_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Stops the member as soon as the store refuses writes, even if there is nothing to write. Reports
 /// a hanging sync after one, two, four seconds and so on, and tells `hangs` whether one hangs.
@@ -258,11 +261,6 @@ impl ScrubReport {
     }
 }
 
-/// Whether an error means that stored data is damaged.
-pub(crate) fn is_damage(error: &Error) -> bool {
-    matches!(error, Error::Corrupt { .. } | Error::Encoding { .. })
-}
-
 /// Everything needed to check the data on disk.
 #[derive(Clone)]
 pub(crate) struct Scrub {
@@ -280,10 +278,14 @@ impl Scrub {
         while !self.interval.is_zero() {
             let scrub = self.clone();
             let read = tokio::task::spawn_blocking(move || scrub.read_all()).await;
+            let mut pause = self.interval;
             if let Ok(Err(error)) = read {
                 tracing::warn!(%error, "could not check the data on disk");
+                if error.is_shortage() {
+                    pause = pause.min(SCRUB_RETRY_INTERVAL);
+                }
             }
-            tokio::time::sleep(self.interval).await;
+            tokio::time::sleep(pause).await;
         }
     }
 
@@ -312,7 +314,7 @@ impl Scrub {
             if !self.snapshots.newest_first().contains(&index) {
                 continue;
             }
-            if !is_damage(&error) {
+            if !error.is_damage() {
                 return Err(error);
             }
             tracing::error!(

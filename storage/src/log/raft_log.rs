@@ -325,7 +325,10 @@ impl RaftLog {
                 break;
             }
             let path = self.shared.segments.path(number);
-            let stored = read(&file, end, pace).map_err(Error::io("read", &path))?;
+            let stored = match read(&file, end, pace).map_err(Error::io("read", &path)) {
+                Err(error) if error.is_damage() => return Ok(Some(error.to_string())),
+                stored => stored?,
+            };
             if let Some(damage) = damage_in(number, &stored, end.is_some()) {
                 return Ok(Some(format!("segment {number} of the log: {damage}")));
             }
@@ -455,6 +458,18 @@ mod scrub_tests {
             Some((99, b"point".to_vec()))
         );
         assert_eq!(store.log().read(0, 200, usize::MAX).unwrap().len(), 50);
+    }
+
+    #[test]
+    fn a_segment_that_cannot_be_read_is_damage() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = Store::open(folder.path()).unwrap();
+        append(&store, 0..3);
+        let path = folder.path().join("log").join(&segments(folder.path())[0]);
+        let file = File::options().write(true).open(path).unwrap();
+        file.set_len(100).unwrap();
+        let found = store.log().scrub(&mut Pace::new(u64::MAX, NO_STOP));
+        assert!(found.unwrap().unwrap().starts_with("cannot read "));
     }
 
     #[test]

@@ -233,7 +233,7 @@ fn mend(
 fn read(folder: &Path, number: u64) -> Result<Option<Vec<u8>>> {
     let path = segments::path(folder, number);
     match read_stored(&path).map_err(Error::io("read", &path)) {
-        Err(error) if error.is_unreadable() => Ok(None),
+        Err(error) if error.is_damage() => Ok(None),
         stored => stored.map(Some),
     }
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{MutexGuard, PoisonError};
 
 use super::registration_store::Loaded;
-use super::registration_store::expendable::{discard, is_damage, set_aside};
+use super::registration_store::expendable::{discard, set_aside};
 use super::{FORMAT, Store, layout};
 use crate::error::{Error, Result};
 use crate::log::RaftLog;
@@ -149,7 +149,7 @@ impl Store {
         index_of: &impl Fn(&[u8]) -> Result<Option<u64>>,
     ) -> Result<std::result::Result<(LoadedRegistry, u64), Damaged>> {
         let loaded = match self.registrations.load() {
-            Err(error) if is_damage(&error) => return Ok(Err(Damaged(reason_of(&error)))),
+            Err(error) if error.is_damage() => return Ok(Err(Damaged(reason_of(&error)))),
             loaded => loaded?,
         };
         let Some(Loaded { db, mark, bytes }) = loaded else {
@@ -201,7 +201,7 @@ impl Store {
                     found.registry.mark = Some(decoded.mark);
                     break;
                 }
-                Err(error) if is_damage(&error) => {
+                Err(error) if error.is_damage() => {
                     tracing::warn!(index, %error, "a snapshot file is damaged");
                     found.damaged.push(index);
                 }

@@ -35,40 +35,11 @@ pub(crate) fn discard(data_path: &Path) -> Result<()> {
     sync_folder(data_path)
 }
 
-/// Whether the files themselves are at fault, so that new ones would help. A full disk or missing
-/// permissions would affect new ones as well.
-pub(crate) fn is_damage(error: &Error) -> bool {
-    match error {
-        Error::Corrupt { .. } | Error::Encoding { .. } => true,
-        Error::Io { source, .. } => !is_of_surroundings(source),
-        _ => false,
-    }
-}
-
-fn is_of_surroundings(error: &std::io::Error) -> bool {
-    /// `ENFILE` and `EMFILE`: too many open files.
-    const TOO_MANY_FILES: [i32; 2] = [23, 24];
-    error
-        .raw_os_error()
-        .is_some_and(|number| TOO_MANY_FILES.contains(&number))
-        || matches!(
-            error.kind(),
-            ErrorKind::StorageFull
-                | ErrorKind::QuotaExceeded
-                | ErrorKind::FileTooLarge
-                | ErrorKind::PermissionDenied
-                | ErrorKind::ReadOnlyFilesystem
-                | ErrorKind::OutOfMemory
-                | ErrorKind::ResourceBusy
-                | ErrorKind::Interrupted
-        )
-}
-
 /// Returns the outcome of a write or sync of the tables. A failure closes the gate, unless the tables
 /// are damaged: then only they are lost, and the caller rewrites them.
 pub(super) fn close_if_failed<T>(gate: &WriteGate, outcome: Result<T>) -> Result<T> {
     match outcome {
-        Err(damage @ Error::Corrupt { .. }) => Err(damage),
+        Err(error) if error.is_damage() => Err(error),
         outcome => gate.close_if_failed(outcome),
     }
 }
@@ -107,21 +78,6 @@ fn is_whole(settings: &Path) -> Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_full_disk_is_no_damage() {
-        let error = |kind: ErrorKind| Error::io("open", Path::new("db"))(kind.into());
-        for kind in [ErrorKind::StorageFull, ErrorKind::PermissionDenied] {
-            assert!(!is_damage(&error(kind)), "{kind}");
-        }
-        for kind in [ErrorKind::UnexpectedEof, ErrorKind::Other] {
-            assert!(is_damage(&error(kind)), "{kind}");
-        }
-        let too_many_files = std::io::Error::from_raw_os_error(24);
-        assert!(!is_damage(&Error::io("open", Path::new("db"))(
-            too_many_files
-        )));
-    }
 
     #[test]
     fn only_the_last_folder_is_kept() {

@@ -59,7 +59,7 @@ fn an_unfinished_installation_is_damage() {
         store.0.current().table.rows.insert(&key, value).unwrap();
     }
     let error = store.load().unwrap_err();
-    assert!(expendable::is_damage(&error), "{error}");
+    assert!(error.is_damage(), "{error}");
 }
 
 /// Format 8 gave each new table a number.
@@ -232,7 +232,7 @@ fn damaged_tables_are_found_by_a_snapshot_and_written_anew() {
     let lost = parcels::keys(0).start;
     rows.batch([(lost, None)]).unwrap();
     let error = snapshot(2).unwrap_err();
-    assert!(expendable::is_damage(&error), "{error}");
+    assert!(error.is_damage(), "{error}");
     assert_eq!(files.newest(), Some(1));
 
     store.replace_damaged(&db, &mark).unwrap();
