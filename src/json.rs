@@ -1,13 +1,15 @@
 //! Writes JSON that can be shown on a terminal.
 //!
-//! nsqds choose their host names and versions. JSON allows DEL and U+0080 to U+009F in a string, but
-//! terminals obey some of them, so they are escaped. This does not change the value.
+//! JSON allows most characters that [need an escape](needs_escape) in a string, but terminals obey some of them. Escaping
+//! them does not change the value.
 
 use std::io::{self, Write};
 
 use serde::Serialize;
 use serde_json::Result;
 use serde_json::ser::{Formatter, Serializer};
+
+use crate::escape::needs_escape;
 
 /// Writes compact JSON.
 struct Compact;
@@ -34,7 +36,7 @@ pub(crate) fn to_writer<T: Serialize + ?Sized>(writer: impl Write, value: &T) ->
     value.serialize(&mut Serializer::with_formatter(writer, Compact))
 }
 
-/// Escapes the control characters in JSON that was written in another way.
+/// Escapes those characters in JSON that was written in another way.
 pub(crate) fn escaped(json: &str) -> String {
     let mut escaped = Vec::with_capacity(json.len());
     // Writing to a vector cannot fail.
@@ -48,12 +50,15 @@ fn write_escaped<W: ?Sized + Write>(writer: &mut W, json: &str) -> io::Result<()
         return writer.write_all(json.as_bytes());
     }
     let mut rest = json;
-    while let Some(at) = rest.find(|c| ('\u{7f}'..='\u{9f}').contains(&c)) {
+    // The serializer has escaped the characters below the space in strings, so those that remain are indentation.
+    while let Some(at) = rest.find(|c| c > ' ' && needs_escape(c)) {
         let (before, after) = rest.split_at(at);
         writer.write_all(before.as_bytes())?;
         let mut characters = after.chars();
-        if let Some(control) = characters.next() {
-            write!(writer, "\\u{:04x}", u32::from(control))?;
+        if let Some(c) = characters.next() {
+            for unit in c.encode_utf16(&mut [0; 2]) {
+                write!(writer, "\\u{unit:04x}")?;
+            }
         }
         rest = characters.as_str();
     }
@@ -66,9 +71,14 @@ mod tests {
 
     #[test]
     fn control_characters_are_escaped() {
-        let value = ["h\u{9b}2J\u{7f}\u{80}\u{9f}", "\u{e9}\u{a0}~\n", ""];
+        let value = [
+            "h\u{9b}2J\u{7f}\u{80}\u{9f}",
+            "\u{e9}\u{a0}~\n",
+            "\u{202e}\u{e0041}",
+        ];
         let compact = String::from_utf8(to_vec(&value).unwrap()).unwrap();
-        let expected = "[\"h\\u009b2J\\u007f\\u0080\\u009f\",\"\u{e9}\u{a0}~\\n\",\"\"]";
+        let expected =
+            "[\"h\\u009b2J\\u007f\\u0080\\u009f\",\"\u{e9}\u{a0}~\\n\",\"\\u202e\\udb40\\udc41\"]";
         assert_eq!(compact, expected);
         let pretty = escaped(&serde_json::to_string_pretty(&value).unwrap());
         for json in [compact, pretty] {

@@ -33,6 +33,7 @@ pub mod commands;
 pub mod config;
 mod durations;
 pub mod error;
+mod escape;
 #[cfg(any(test, fuzzing))]
 #[path = "../fuzz/checks/clients.rs"]
 pub mod fuzzing;

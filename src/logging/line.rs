@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
-use std::fmt::{Debug, Write};
+use std::fmt::Debug;
 
 use chrono::{Local, SecondsFormat, Utc};
 use serde_json::{Map, Value};
@@ -12,14 +12,12 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
+use crate::escape::{MAX_ESCAPE_LEN, escape, needs_escape};
 use crate::logging::{LogFormat, LogSettings};
 use crate::{json, upstream_log};
 
 /// The longest message or field in a line, in bytes.
 const LONGEST: usize = 2 * 1024;
-
-/// The length of an escaped control character, such as `\u{1b}`.
-const ESCAPE: usize = 6;
 
 /// Renders a line, without its LF.
 pub(super) fn render(
@@ -33,7 +31,7 @@ pub(super) fn render(
         LogFormat::Text => {
             let time = Local::now().format("%Y/%m/%d %H:%M:%S%.6f");
             let mut line = format!("{}{time} {level}: ", settings.prefix);
-            push_text(&mut line, &shown(message));
+            line.push_str(&escape(&shown(message)));
             for (name, value) in fields {
                 line.push_str(&format!(" {name}="));
                 let text = match value {
@@ -43,7 +41,7 @@ pub(super) fn render(
                     Value::String(text) => shown(text),
                     value => value.to_string().into(),
                 };
-                push_text(&mut line, &text);
+                line.push_str(&escape(&text));
             }
             line
         }
@@ -72,27 +70,18 @@ pub(super) fn render(
     }
 }
 
-/// Appends text with control characters escaped, so that clients cannot forge log lines or control
-/// a terminal.
-fn push_text(line: &mut String, text: &str) {
-    for c in text.chars() {
-        if c.is_control() {
-            // Writing to a String cannot fail.
-            let _ = write!(line, "{}", c.escape_default());
-        } else {
-            line.push(c);
-        }
-    }
-}
-
 /// Cuts what a client has made long. Requests of 32 KiB would fill the disk with log lines.
 fn shown(text: &str) -> Cow<'_, str> {
-    if text.len() <= LONGEST / ESCAPE {
+    if text.len() <= LONGEST / MAX_ESCAPE_LEN {
         return text.into();
     }
     let mut length = 0;
     let end = text.char_indices().find(|(_, c)| {
-        length += if c.is_control() { ESCAPE } else { c.len_utf8() };
+        length += if needs_escape(*c) {
+            MAX_ESCAPE_LEN
+        } else {
+            c.len_utf8()
+        };
         length > LONGEST
     });
     match end {
@@ -272,6 +261,16 @@ mod tests {
                 assert!(line.len() < 3 * LONGEST, "{}", line.len());
                 assert_eq!(line.matches("...").count(), 2, "{line}");
             }
+        }
+    }
+
+    #[test]
+    fn text_that_would_reverse_the_line_is_escaped() {
+        let text = "h\u{202e}1";
+        for format in [LogFormat::Text, LogFormat::Json] {
+            let line = rendered(format, text, &[("host", text.into())]);
+            assert!(line.is_ascii(), "{line}");
+            assert_eq!(line.matches("202e").count(), 2, "{line}");
         }
     }
 
