@@ -18,6 +18,7 @@
 //! - [`http`] serves everybody else, with the JSON of [`api`], which the commands read. `access` decides by tokens what
 //!   each client may do.
 //! - `security` loads certificates, the cluster's secret and tokens, and replaces them when their files change.
+//! - `user_file` reads the files that users write, and `escape` (PURE) makes other people's text safe to show.
 //! - `metrics` counts; [`upstream_log`] writes the same log lines as nsqlookupd.
 //! - [`error`] has the exit statuses.
 //!
@@ -51,6 +52,7 @@ mod suggestion;
 pub mod system_limits;
 mod toml_text;
 pub mod upstream_log;
+mod user_file;
 pub mod version;
 
 pub use member::run;

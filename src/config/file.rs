@@ -9,6 +9,7 @@ use crate::config::flags::{canonical, declared, key, type_name};
 use crate::error::{Error, Result};
 use crate::suggestion::closest;
 use crate::toml_text::{decode, explain};
+use crate::user_file;
 
 /// Flags whose value is a list separated by commas. In the file it can also be a list or, if its
 /// entries have the form `a=b`, a table.
@@ -36,7 +37,7 @@ pub(super) fn load(path: &Path) -> Result<File> {
         path: path.to_path_buf(),
         reason,
     };
-    let content = std::fs::read(path).map_err(|error| unusable(error.to_string()))?;
+    let content = user_file::read(path).map_err(|error| unusable(error.to_string()))?;
     let text = decode(&content).map_err(unusable)?;
     let table = text.parse::<Table>();
     read(&table.map_err(|error| unusable(explain(text, &error)))?)

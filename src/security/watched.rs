@@ -1,8 +1,6 @@
 //! Keeps a value that is read from files, and reads it again when they change.
 
-use std::fs::File;
-use std::io::{self, Read};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,12 +11,10 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
+use crate::user_file;
 
 /// Interval between checks. The files are short, and few.
 const INTERVAL: Duration = Duration::from_secs(1);
-
-/// Size limit of a file, in bytes.
-const LONGEST: u64 = 1024 * 1024;
 
 /// A file, and the flag that names it.
 pub(super) type Named = (&'static str, PathBuf);
@@ -192,21 +188,10 @@ pub(super) async fn watch(mut watched: Vec<Box<dyn Check>>) {
 
 fn read(files: &[Named]) -> std::result::Result<Vec<Vec<u8>>, (usize, String)> {
     let contents = files.iter().enumerate().map(|(at, (_, file))| {
-        let read = read_file(file);
+        let read = user_file::read(file);
         read.map_err(|error| (at, format!("cannot read {}: {error}", file.display())))
     });
     contents.collect()
-}
-
-fn read_file(file: &Path) -> io::Result<Vec<u8>> {
-    let mut content = Vec::new();
-    File::open(file)?
-        .take(LONGEST + 1)
-        .read_to_end(&mut content)?;
-    match content.len() as u64 > LONGEST {
-        true => Err(io::Error::other("it is longer than a megabyte")),
-        false => Ok(content),
-    }
 }
 
 /// Identifies the contents of files.
@@ -288,7 +273,7 @@ mod tests {
         assert!(load().contains("--tls-cert: cannot read "), "{}", load());
         std::fs::write(&file, "x").unwrap();
         assert!(load().ends_with("--tls-cert: no number"), "{}", load());
-        std::fs::write(&file, vec![b'1'; LONGEST as usize + 1]).unwrap();
-        assert!(load().ends_with("longer than a megabyte"), "{}", load());
+        std::fs::write(&file, vec![b'1'; 2 << 20]).unwrap();
+        assert!(load().ends_with("the limit of 1 MiB"), "{}", load());
     }
 }
