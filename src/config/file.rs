@@ -21,6 +21,10 @@ const LISTS: [&str; 5] = [
     "announce-allow",
 ];
 
+/// The smallest `registration_retention` without a unit, other than 0: a day. Whoever writes a smaller integer means
+/// days or seconds, and reading it as milliseconds would remove every idle name at the start.
+const MIN_RETENTION_MILLIS: i64 = 24 * 60 * 60 * 1000;
+
 /// The contents of a configuration file.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct File {
@@ -73,6 +77,9 @@ fn read(table: &Table) -> Result<File> {
 fn setting(name: &str, kind: &str, value: &Value) -> Result<String> {
     let right = match (kind, value) {
         (_, Value::String(text)) => return Ok(text.clone()),
+        (_, Value::Integer(1..MIN_RETENTION_MILLIS)) if name == "registration-retention" => {
+            "must have a unit, like \"30d\" or \"12h\": an integer would be milliseconds"
+        }
         ("duration", Value::Integer(millis)) => return Ok(format!("{millis}ms")),
         ("int", Value::Integer(number)) => return Ok(number.to_string()),
         ("on|off", Value::Boolean(is_on)) => return Ok(is_on.to_string()),
@@ -146,6 +153,18 @@ mod tests {
                 &["--tombstone-lifetime=3600000ms"],
             ),
             ("tombstone_lifetime = \"1h\"", &["--tombstone-lifetime=1h"]),
+            (
+                "registration_retention = 0",
+                &["--registration-retention=0ms"],
+            ),
+            (
+                "registration_retention = 86400000",
+                &["--registration-retention=86400000ms"],
+            ),
+            (
+                "registration_retention = '30ms'",
+                &["--registration-retention=30ms"],
+            ),
             ("snapshot_count = 5", &["--snapshot-count=5"]),
             ("log_level = 5", &["--log-level=5"]),
             ("data_path = '/data'", &["--data-path=/data"]),
@@ -248,6 +267,14 @@ mod tests {
             (
                 "tcp_address = 5",
                 "failed to coerce value for tcp_address (5) - must be a string",
+            ),
+            (
+                "registration_retention = 30",
+                "registration_retention (30) - must have a unit",
+            ),
+            (
+                "registration_retention = 2592000",
+                "(2592000) - must have a unit",
             ),
             ("snapshot_count = true", "(true) - must be an integer"),
             (
