@@ -1,6 +1,8 @@
 //! Decides who may use the HTTP interface for what, by the current tokens of `--auth-file`, which
-//! [`security`](crate::security) reads. `rules` (PURE) has them, and answers whether a request is allowed.
+//! [`security`](crate::security) reads. `file` (PURE) parses them, and `rules` (PURE) answers whether a request is
+//! allowed.
 
+mod file;
 mod rules;
 
 use std::fmt;

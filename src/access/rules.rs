@@ -1,21 +1,14 @@
-//! Parses the tokens of `--auth-file`, and decides whether a request is allowed. PURE.
+//! Holds the tokens of `--auth-file`, and decides whether a request is allowed. PURE.
 //!
 //! Only hashes of tokens are stored. Tokens are random and long, so a fast hash is enough, and a
 //! wrong token costs as little as a right one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::hint::black_box;
 use std::sync::Arc;
 
-use serde::Deserialize;
 use sha2::{Digest, Sha256};
-use toml::value::{Datetime, Offset};
-
-use crate::toml_text::explain;
-
-/// The most tokens in a file: each request is compared with all of them.
-const MOST_TOKENS: usize = 256;
 
 /// The longest name of a token. It is logged and replicated with each change.
 const LONGEST_NAME: usize = 64;
@@ -27,18 +20,7 @@ const LONGEST_TOKEN: usize = 512;
 const ALGORITHM: &str = "sha256:";
 
 /// What a request may do. Each endpoint needs one scope.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Deserialize,
-    serde::Serialize,
-    clap::ValueEnum,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Scope {
     /// Lookups, lists, metrics, history: everything that changes nothing
@@ -77,55 +59,20 @@ pub(crate) enum Invalid {
 /// The tokens, and what clients without one may do.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct AccessRules {
-    anonymous: BTreeSet<Scope>,
-    tokens: Vec<Token>,
+    pub(super) anonymous: BTreeSet<Scope>,
+    pub(super) tokens: Vec<Token>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Token {
-    name: Arc<str>,
-    hash: [u8; 32],
-    scopes: BTreeSet<Scope>,
+pub(super) struct Token {
+    pub(super) name: Arc<str>,
+    pub(super) hash: [u8; 32],
+    pub(super) scopes: BTreeSet<Scope>,
     /// Seconds since 1970.
-    expires: Option<i64>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct File {
-    anonymous: Option<BTreeSet<Scope>>,
-    #[serde(default)]
-    tokens: BTreeMap<String, Entry>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Entry {
-    hash: String,
-    scopes: BTreeSet<Scope>,
-    expires: Option<Datetime>,
+    pub(super) expires: Option<i64>,
 }
 
 impl AccessRules {
-    /// Parses the file.
-    pub(crate) fn parse(text: &str) -> Result<AccessRules, String> {
-        let file: File = toml::from_str(text).map_err(|error| explain(text, &error))?;
-        if file.anonymous.is_none() && file.tokens.is_empty() {
-            return Err("it has neither tokens nor anonymous, so nobody could do anything".into());
-        }
-        if file.tokens.len() > MOST_TOKENS {
-            return Err(format!("it has more than {MOST_TOKENS} tokens"));
-        }
-        let tokens = file.tokens.into_iter().map(|(name, entry)| {
-            let token = Token::new(&name, entry);
-            token.map_err(|reason| format!("token {name:?}: {reason}"))
-        });
-        Ok(AccessRules {
-            anonymous: file.anonymous.unwrap_or_default(),
-            tokens: tokens.collect::<Result<_, _>>()?,
-        })
-    }
-
     /// Whether clients without a token have this scope.
     pub(crate) fn anonymous_may(&self, scope: Scope) -> bool {
         includes(&self.anonymous, scope)
@@ -178,19 +125,6 @@ impl AccessRules {
     }
 }
 
-impl Token {
-    fn new(name: &str, entry: Entry) -> Result<Token, String> {
-        check_name(name)?;
-        let hash = parse_hash(&entry.hash);
-        Ok(Token {
-            name: name.into(),
-            hash: hash.ok_or("hash must be \"sha256:\" and 64 hexadecimal digits")?,
-            scopes: entry.scopes,
-            expires: entry.expires.map(seconds).transpose()?,
-        })
-    }
-}
-
 /// Checks the name of a token.
 pub(crate) fn check_name(name: &str) -> Result<(), String> {
     let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
@@ -213,7 +147,7 @@ pub(crate) fn hash(token: &str) -> String {
     format!("{ALGORITHM}{digits}")
 }
 
-fn parse_hash(text: &str) -> Option<[u8; 32]> {
+pub(super) fn parse_hash(text: &str) -> Option<[u8; 32]> {
     let digits = text.strip_prefix(ALGORITHM)?;
     if digits.len() != 64 || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
         return None;
@@ -223,25 +157,6 @@ fn parse_hash(text: &str) -> Option<[u8; 32]> {
         *byte = u8::from_str_radix(digits.get(2 * number..2 * number + 2)?, 16).ok()?;
     }
     Some(hash)
-}
-
-/// Seconds since 1970. A date without a time is its beginning in UTC.
-fn seconds(datetime: Datetime) -> Result<i64, String> {
-    let right = || "expires must be a date like 2027-12-31, or a time like 2027-12-31T18:00:00Z";
-    let date = datetime.date.ok_or_else(right)?;
-    let date =
-        chrono::NaiveDate::from_ymd_opt(date.year.into(), date.month.into(), date.day.into());
-    let (hour, minute, second) = match (datetime.time, datetime.offset) {
-        (None, _) => (0, 0, 0),
-        (Some(time), Some(_)) => (time.hour, time.minute, time.second.unwrap_or_default()),
-        (Some(_), None) => return Err(right().into()),
-    };
-    let offset = match datetime.offset {
-        Some(Offset::Custom { minutes }) => i64::from(minutes) * 60,
-        Some(Offset::Z) | None => 0,
-    };
-    let time = date.and_then(|date| date.and_hms_opt(hour.into(), minute.into(), second.into()));
-    Ok(time.ok_or_else(right)?.and_utc().timestamp() - offset)
 }
 
 fn includes(scopes: &BTreeSet<Scope>, scope: Scope) -> bool {
@@ -389,64 +304,6 @@ mod tests {
             let rules = AccessRules::parse(&file(anonymous, "[]", "")).unwrap();
             assert_eq!(rules.anonymous_may(Scope::Nsqd), channels, "{anonymous}");
             assert_eq!(rules.anonymous_may(Scope::Read), lookup, "{anonymous}");
-        }
-    }
-
-    #[test]
-    fn times() {
-        for (text, expected) in [
-            ("2027-01-15", Some(1_799_971_200)),
-            ("2027-01-15T08:00:00Z", Some(1_800_000_000)),
-            ("2027-01-15T09:30:00+01:30", Some(1_800_000_000)),
-            ("2027-01-15T08:00:00", None),
-            ("08:00:00", None),
-        ] {
-            let found = seconds(text.parse().unwrap()).ok();
-            assert_eq!(found, expected, "{text}");
-        }
-    }
-
-    #[test]
-    fn invalid_files() {
-        let hash = hash("a");
-        let entry = |lines: &str| format!("[tokens.ci]\n{lines}");
-        for (text, reason) in [
-            (String::new(), "neither tokens nor anonymous"),
-            (
-                "anonymous = [\"all\"]".into(),
-                "line 1, anonymous: unknown variant",
-            ),
-            (
-                "anonymous = []\nanon = []".into(),
-                "line 2, anon: unknown field",
-            ),
-            (entry("scopes = []"), "line 1: missing field `hash`"),
-            (
-                entry(&format!("hash = \"{hash}\"")),
-                "missing field `scopes`",
-            ),
-            (
-                entry("hash = \"secret\"\nscopes = []"),
-                "token \"ci\": hash must be \"sha256:\" and 64",
-            ),
-            (
-                entry(&format!(
-                    "hash = \"{hash}\"\nscopes = []\nexpires = 08:00:00"
-                )),
-                "token \"ci\": expires must be a date",
-            ),
-            (
-                format!("[tokens.\"a b\"]\nhash = \"{hash}\"\nscopes = []"),
-                "token \"a b\": a name has up to 64",
-            ),
-            (
-                format!("[tokens.anonymous]\nhash = \"{hash}\"\nscopes = []"),
-                "stands for clients without",
-            ),
-        ] {
-            let found = AccessRules::parse(&text).unwrap_err();
-            assert!(found.contains(reason), "{text}: {found}");
-            assert!(!found.contains('\n'), "{found}");
         }
     }
 

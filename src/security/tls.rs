@@ -388,7 +388,10 @@ pub(crate) fn chain(pem: &[u8]) -> Result<Chain, String> {
             Err("it has no certificate: it must be a PEM file with a CERTIFICATE block".into())
         }
         Ok(certificates) => Ok(certificates),
-        Err(error) => Err(format!("it is not a PEM file: {error}")),
+        // The library's errors may quote a line, and the private key may be in the same file.
+        Err(_) => Err(
+            "it is not a valid PEM file: check its line breaks, and its BEGIN and END lines".into(),
+        ),
     }
 }
 
