@@ -12,7 +12,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use crate::durations::unix_millis;
-pub(crate) use rules::{AccessRules, Denied, Invalid, Principal, Scope, check_name, hash};
+#[cfg(test)]
+pub(crate) use rules::Invalid;
+pub(crate) use rules::{AccessRules, Denied, Principal, Scope, check_name, hash};
 
 /// The longest interval between checks whether a token has expired: the clock may be changed.
 const INTERVAL: Duration = Duration::from_secs(60);

@@ -39,6 +39,9 @@ fn common(route: &str, scope: Option<&str>) -> Vec<HttpError> {
     if !PROBES.iter().any(|probe| route.ends_with(probe)) {
         errors.push(HttpError::TooManyRequests);
     }
+    if !route.starts_with("GET") {
+        errors.push(HttpError::CrossOrigin);
+    }
     if scope.is_some() {
         errors.push(Denied::Unauthorized(Scope::Read, Invalid::Missing).into());
         errors.push(Denied::Forbidden(Scope::Read, Principal::default()).into());
@@ -234,23 +237,19 @@ fn response(
 async fn routes() -> BTreeMap<String, Option<String>> {
     let member = guarded("").await;
     let mut routes = BTreeMap::new();
-    for path in member.paths() {
-        let options = member.request("OPTIONS", path, Body::empty()).await;
-        let methods = options.header("allow").split(", ");
-        for method in methods.filter(|method| *method != "OPTIONS") {
-            let refused = member.request(method, path, Body::empty()).await;
-            let challenge = refused.header("www-authenticate");
-            let scope = challenge
-                .split_once("scope=\"")
-                .and_then(|(_, rest)| rest.split('"').next());
-            // The files of the page have one description.
-            let path = if path.starts_with("/ui/") {
-                "/ui/{file}"
-            } else {
-                path
-            };
-            routes.insert(format!("{method} {path}"), scope.map(String::from));
-        }
+    for (method, path) in member.routes().await {
+        let refused = member.request(&method, path, Body::empty()).await;
+        let challenge = refused.header("www-authenticate");
+        let scope = challenge
+            .split_once("scope=\"")
+            .and_then(|(_, rest)| rest.split('"').next());
+        // The files of the page have one description.
+        let path = if path.starts_with("/ui/") {
+            "/ui/{file}"
+        } else {
+            path
+        };
+        routes.insert(format!("{method} {path}"), scope.map(String::from));
     }
     routes
 }

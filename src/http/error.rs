@@ -24,6 +24,8 @@ pub(crate) enum HttpError {
     ChannelNotFound,
     /// The request needs a valid token, or its token does not allow it.
     Denied(Denied),
+    /// A page of another origin has made a browser request a change.
+    CrossOrigin,
     /// No such path.
     NotFound,
     /// The path only allows these methods.
@@ -92,6 +94,11 @@ impl HttpError {
             | HttpError::ChangeRefused(reason) => Some(reason.into()),
             HttpError::Loading(reason) => reason.as_deref().map(Cow::from),
             HttpError::Denied(denied) => Some(denied.to_string().into()),
+            HttpError::CrossOrigin => Some(
+                "a web page of another origin must not change anything; a proxy in front of your own \
+                 page must pass the Host header on"
+                    .into(),
+            ),
             _ => None,
         }
     }
@@ -108,6 +115,7 @@ impl HttpError {
             HttpError::ChannelNotFound => (404, "CHANNEL_NOT_FOUND".into()),
             HttpError::Denied(Denied::Unauthorized(..)) => (401, "UNAUTHORIZED".into()),
             HttpError::Denied(Denied::Forbidden(..)) => (403, "FORBIDDEN".into()),
+            HttpError::CrossOrigin => (403, "CROSS_ORIGIN".into()),
             HttpError::NotFound => (404, "NOT_FOUND".into()),
             HttpError::UnknownMember(_) => (404, "MEMBER_NOT_FOUND".into()),
             HttpError::ChangeRefused(_) => (409, "CHANGE_REFUSED".into()),

@@ -1,6 +1,8 @@
 //! Maps paths and methods to handlers, with the scope that each needs, and answers all others as
 //! nsqlookupd does.
 
+mod cross_origin;
+
 use std::collections::BTreeMap;
 use std::future::ready;
 use std::sync::Arc;
@@ -8,7 +10,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::handler::Handler;
-use axum::http::header::{AUTHORIZATION, ORIGIN};
+use axum::http::header::AUTHORIZATION;
 use axum::http::uri::{PathAndQuery, Uri};
 use axum::http::{HeaderValue, Method};
 use axum::middleware::{self, Next};
@@ -16,7 +18,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{self, MethodRouter};
 use tower::ServiceExt;
 
-use crate::access::{AuthFile, Denied, Grant, Invalid, Scope};
+use crate::access::{AuthFile, Grant, Scope};
 use crate::http::Shared;
 use crate::http::answer::Answer;
 use crate::http::arguments::{Arguments, unescape_path};
@@ -179,6 +181,9 @@ impl Routes {
         scope: Option<Scope>,
         mut methods: MethodRouter<Shared>,
     ) -> Self {
+        if allow != GET {
+            methods = methods.layer(middleware::from_fn(cross_origin::refuse_changes));
+        }
         // Without tokens, requests take no detour.
         if let (Some(auth), Some(scope)) = (&self.auth, scope) {
             let needed = Needed(auth.clone(), scope);
@@ -206,9 +211,7 @@ async fn finish(request: Request, next: Next) -> Result<Response, HttpError> {
 #[derive(Clone)]
 struct Needed(Arc<AuthFile>, Scope);
 
-/// Passes a request on if its token allows it. Only the header counts, which pages of other sites
-/// cannot send. Forms of other sites do not even have the rights of clients without a token, because
-/// a browser may send them without its user's knowledge. Browsers mark them with `Origin`.
+/// Passes a request on if its token allows it.
 async fn authorize(
     State(Needed(auth, scope)): State<Needed>,
     mut request: Request,
@@ -222,10 +225,6 @@ async fn authorize(
         auth,
         scope,
     };
-    let is_form = request.method() != Method::GET && request.headers().contains_key(ORIGIN);
-    if is_form && principal.name().is_none() {
-        return Err(Denied::Unauthorized(scope, Invalid::Missing).into());
-    }
     let extensions = request.extensions_mut();
     extensions.insert(principal);
     if let Some(client) = extensions.get_mut::<ClientSocket>() {

@@ -74,10 +74,24 @@ impl TestMember {
     }
 
     /// The paths of its router.
-    pub(super) fn paths(&self) -> impl Iterator<Item = &'static str> + use<> {
+    fn paths(&self) -> Vec<&'static str> {
         let (_, paths) = router::router(self.interface.context.clone());
-        let names: Vec<_> = paths.names().collect();
-        names.into_iter()
+        paths.names().collect()
+    }
+
+    /// The method and path of each route, as the responses to OPTIONS list them.
+    pub(super) async fn routes(&self) -> Vec<(String, &'static str)> {
+        let mut routes = Vec::new();
+        for path in self.paths() {
+            let options = self.request("OPTIONS", path, Body::empty()).await;
+            let methods = options.header("allow").split(", ");
+            routes.extend(
+                methods
+                    .filter(|method| *method != "OPTIONS")
+                    .map(|method| (method.into(), path)),
+            );
+        }
+        routes
     }
 
     pub(super) async fn request(&self, method: &str, target: &str, body: Body) -> Reply {
@@ -110,49 +124,18 @@ impl Reply {
     }
 }
 
-/// The endpoints that read, and those that write.
-const READS: [&str; 21] = [
-    "/ui",
-    "/ping",
-    "/info",
-    "/lookup",
-    "/watch",
-    "/topics",
-    "/channels",
-    "/explain",
-    "/nodes",
-    "/debug",
-    "/debug/pprof",
-    "/debug/pprof/cmdline",
-    "/debug/pprof/profile",
-    "/debug/pprof/heap",
-    "/cluster/health",
-    "/cluster/status",
-    "/cluster/members",
-    "/livez",
-    "/metrics",
-    "/openapi.json",
-    "/readyz",
-];
-const WRITES: [&str; 9] = [
-    "/topic/create",
-    "/topic/delete",
-    "/topic/tombstone",
-    "/channel/create",
-    "/channel/delete",
-    "/cluster/add",
-    "/cluster/remove",
-    "/cluster/move",
-    "/cluster/transfer-leader",
-];
-
 #[tokio::test(start_paused = true)]
 async fn each_path_has_its_methods() {
     let member = TestMember::new().await;
-    let reads = READS.map(|path| (path, "GET, OPTIONS"));
-    let writes = WRITES.map(|path| (path, "OPTIONS, POST"));
-    let both = [("/config/log_level", "GET, OPTIONS, PUT")];
-    for (path, allow) in reads.into_iter().chain(writes).chain(both) {
+    let routes = member.routes().await;
+    for path in member.paths() {
+        let has = |method: &str| routes.contains(&(method.into(), path));
+        let allow = match (has("GET"), has("POST"), has("PUT")) {
+            (true, false, false) => "GET, OPTIONS",
+            (false, true, false) => "OPTIONS, POST",
+            (true, false, true) => "GET, OPTIONS, PUT",
+            methods => panic!("{path} has the methods {methods:?}"),
+        };
         for method in [
             "GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "TRACE", "OPTIONS", "CONNECT", "X",
         ] {
@@ -634,12 +617,31 @@ async fn anonymous_clients_may_do_what_the_file_says() {
                 assert_eq!(reply.status, status, "{anonymous} {target}");
             }
         }
-        let form = Request::builder()
-            .method("POST")
-            .uri("/topic/delete?topic=a");
-        let form = form
-            .header("origin", "http://elsewhere")
-            .body(Body::empty());
-        assert_eq!(member.send(form.unwrap()).await.status, 401, "{anonymous}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pages_of_other_origins_can_change_nothing() {
+    let open = TestMember::new().await;
+    let with_tokens = guarded(r#""read", "write", "cluster", "debug""#).await;
+    for member in [open, with_tokens] {
+        let mut routes = member.routes().await;
+        routes.push(("POST".into(), "/topic%2Fdelete"));
+        for (method, path) in routes {
+            if method == "GET" && path != "/config/log_level" {
+                continue;
+            }
+            for (origin, is_foreign) in [("http://b.example", true), ("http://a.example", false)] {
+                let request = Request::builder()
+                    .method(&*method)
+                    .uri(path)
+                    .header("host", "a.example")
+                    .header("origin", origin)
+                    .header("authorization", "Bearer write");
+                let reply = member.send(request.body(Body::empty()).unwrap()).await;
+                let case = format!("{method} {path} from {origin}: {}", reply.body);
+                assert_eq!(reply.status == 403, is_foreign && method != "GET", "{case}");
+            }
+        }
     }
 }

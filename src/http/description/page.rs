@@ -6,9 +6,10 @@ use std::fmt::Write;
 use serde_json::Value;
 
 /// Errors of nearly every route, which the sections leave out.
-const COMMON: [&str; 7] = [
+const COMMON: [&str; 8] = [
     "BODY_TOO_LARGE",
     "BODY_TOO_SLOW",
+    "CROSS_ORIGIN",
     "FORBIDDEN",
     "INTERNAL_ERROR",
     "INVALID_REQUEST",

@@ -323,6 +323,7 @@ pub(super) fn meaning(error: &HttpError) -> &'static str {
         HttpError::ChannelNotFound => "The topic has no such channel.",
         HttpError::Denied(Denied::Unauthorized(..)) => "The request needs a valid token.",
         HttpError::Denied(Denied::Forbidden(..)) => "The token does not have the scope.",
+        HttpError::CrossOrigin => "A web page of another origin has requested the change.",
         HttpError::NotFound => "There is no such path.",
         HttpError::MethodNotAllowed(_) => "The path has other methods; `Allow` lists them.",
         HttpError::InvalidValue => "The body is not a log level.",
