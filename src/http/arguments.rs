@@ -8,6 +8,19 @@ use axum::http::request::Parts;
 use crate::http::error::HttpError;
 use crate::nsqd::protocol::is_valid_name;
 
+/// nsqlookupd's paths with arguments. As there, a value that is not UTF-8 is a name that nothing has, and unknown
+/// arguments may have any value. All other paths refuse such a value.
+const NSQLOOKUPD_PATHS: [&str; 8] = [
+    "/lookup",
+    "/topics",
+    "/channels",
+    "/topic/create",
+    "/topic/delete",
+    "/topic/tombstone",
+    "/channel/create",
+    "/channel/delete",
+];
+
 /// The query of a request, with valid escapes. The first of repeated arguments counts.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Arguments(String);
@@ -20,17 +33,28 @@ impl Arguments {
         Ok(Arguments(query.into()))
     }
 
-    /// Returns the argument's value; `None` if it is absent or not UTF-8.
-    pub(super) fn get(&self, name: &str) -> Option<Cow<'_, str>> {
-        match self.find(name)? {
-            Cow::Borrowed(value) => std::str::from_utf8(value).ok().map(Cow::Borrowed),
-            Cow::Owned(value) => String::from_utf8(value).ok().map(Cow::Owned),
+    /// Parses the query of a request for this path.
+    fn for_path(path: &str, query: &str) -> Result<Arguments, HttpError> {
+        let arguments = Arguments::parse(query)?;
+        if !NSQLOOKUPD_PATHS.contains(&path) && str::from_utf8(&unescape(query, b' ')).is_err() {
+            return Err(HttpError::InvalidRequest);
         }
+        Ok(arguments)
+    }
+
+    /// Returns the argument's value, with U+FFFD for bytes that are not UTF-8; `None` if it is absent.
+    pub(super) fn get(&self, name: &str) -> Option<Cow<'_, str>> {
+        Some(match self.find(name)? {
+            Cow::Borrowed(value) => String::from_utf8_lossy(value),
+            Cow::Owned(value) => String::from_utf8_lossy(&value).into_owned().into(),
+        })
     }
 
     pub(super) fn require(&self, name: &str, upper: &'static str) -> Result<String, HttpError> {
-        let value = self.find(name).ok_or(HttpError::MissingArg(upper))?;
-        Ok(String::from_utf8_lossy(&value).into_owned())
+        Ok(self
+            .get(name)
+            .ok_or(HttpError::MissingArg(upper))?
+            .into_owned())
     }
 
     pub(super) fn require_name(
@@ -69,7 +93,7 @@ impl<S: Sync> FromRequestParts<S> for Arguments {
     type Rejection = HttpError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, HttpError> {
-        Arguments::parse(parts.uri.query().unwrap_or_default())
+        Arguments::for_path(parts.uri.path(), parts.uri.query().unwrap_or_default())
     }
 }
 
@@ -134,7 +158,7 @@ mod tests {
             ("bare", Some("")),
             ("a", Some("b=c")),
             ("y", Some("+é")),
-            ("bad", None),
+            ("bad", Some("\u{fffd}")),
             ("Topic", None),
         ] {
             assert_eq!(arguments.get(name).as_deref(), value, "{name}");
@@ -169,6 +193,20 @@ mod tests {
                 Err(HttpError::InvalidRequest),
                 "{query}"
             );
+        }
+    }
+
+    #[test]
+    fn only_the_paths_of_nsqlookupd_accept_other_encodings() {
+        for (path, query, is_accepted) in [
+            ("/events", "topic=b%c3%bccher", true),
+            ("/events", "topic=b%fccher", false),
+            ("/cluster/transfer-leader", "to=n%f6", false),
+            ("/cluster/add", "name=n%f6&address=h:1", false),
+            ("/lookup", "topic=b%fccher&other=%ff", true),
+        ] {
+            let parsed = Arguments::for_path(path, query);
+            assert_eq!(parsed.is_ok(), is_accepted, "{path}?{query}");
         }
     }
 

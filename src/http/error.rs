@@ -10,7 +10,7 @@ use crate::access::Denied;
 /// An error response: `{"message":"..."}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum HttpError {
-    /// A malformed request: a bad percent escape, a `;` in the query, or a truncated body.
+    /// A malformed request: a bad percent escape, a `;` or bytes that are not UTF-8 in the query, or a truncated body.
     InvalidRequest,
     /// A required argument is absent; its name in upper case.
     MissingArg(&'static str),

@@ -315,7 +315,7 @@ pub(super) fn operations() -> Vec<Operation> {
 pub(super) fn meaning(error: &HttpError) -> &'static str {
     match error {
         HttpError::InvalidRequest => {
-            "The request has a bad percent escape or a `;`, or is incomplete."
+            "The request has a bad percent escape, a `;` or an argument that is not UTF-8, or is incomplete."
         }
         HttpError::MissingArg(_) => "The argument is missing.",
         HttpError::InvalidArg(_) => "The value of the argument is not valid.",
