@@ -154,10 +154,19 @@ where
 
 /// Whether the head of a request takes more memory than an idle connection may keep.
 fn is_long<B>(request: &Request<B>) -> bool {
-    let target = request.uri().path_and_query();
-    let target = target.map_or(0, |target| target.as_str().len());
-    let fields = request.headers().values().map(HeaderValue::len);
-    target + fields.sum::<usize>() > LONGEST_KEPT_HEAD
+    let uri = request.uri();
+    let line = request.method().as_str().len()
+        + uri
+            .authority()
+            .map_or(0, |authority| authority.as_str().len())
+        + uri
+            .path_and_query()
+            .map_or(0, |target| target.as_str().len());
+    let fields = request
+        .headers()
+        .iter()
+        .map(|(name, value)| name.as_str().len() + value.len());
+    line + fields.sum::<usize>() > LONGEST_KEPT_HEAD
 }
 
 /// Whether the deadline for writing has ended the connection.
@@ -381,5 +390,21 @@ mod tests {
             () = sending => {}
         }
         assert!(begun.elapsed() >= LINGER && begun.elapsed() < 2 * LINGER);
+    }
+
+    #[test]
+    fn a_head_is_long_wherever_its_bytes_are() {
+        let long = "x".repeat(LONGEST_KEPT_HEAD);
+        let request = Request::builder;
+        for (head, expected) in [
+            (request().header("a", "b"), false),
+            (request().header("a", &long), true),
+            (request().header(&long, "b"), true),
+            (request().method(&*long), true),
+            (request().uri(format!("/?{long}")), true),
+            (request().uri(format!("http://{long}/")), true),
+        ] {
+            assert_eq!(is_long(&head.body(()).unwrap()), expected);
+        }
     }
 }
