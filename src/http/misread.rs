@@ -2,7 +2,7 @@
 //!
 //! | client | answer | what it would do | what it receives |
 //! |---|---|---|---|
-//! | `EventSource` in a browser | 429, 503 | give up until the page is loaded again | a stream that ends, so that it reconnects |
+//! | `EventSource` in a browser | 429, 503 of `/watch` | give up until the page is loaded again | a stream that ends, so that it reconnects |
 //! | nsqadmin and other programs of NSQ | 403 | repeat the request over HTTPS, and show that this failed | 401 with the same body, which they show |
 //! | a browser that opens `/` | 404 | show JSON | a redirect to the page for operators |
 //!
@@ -26,7 +26,7 @@ pub(super) fn adapted(
     };
     match answer.status() {
         StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
-            if accepts("text/event-stream") =>
+            if uri.path() == "/watch" && accepts("text/event-stream") =>
         {
             Answer::events(RECONNECT.into()).into_response()
         }
@@ -69,6 +69,13 @@ mod tests {
                 "*/*",
                 "/watch",
                 HttpError::Loading(None),
+                503,
+                "application/json",
+            ),
+            (
+                events,
+                "/readyz",
+                HttpError::NoQuorum,
                 503,
                 "application/json",
             ),
