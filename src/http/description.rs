@@ -21,8 +21,8 @@ use crate::http::PROBES;
 use crate::http::error::HttpError;
 use crate::http::tests::{TestMember, guarded};
 use table::{
-    ANSWER_INDEX, Content, GO_PPROF, GROUPS, HEADERS, NO_SNIFF, NSQ, Operation, STALE, meaning,
-    operations,
+    ANSWER_INDEX, Content, GO_PPROF, GROUPS, HEADERS, Kind, NO_SNIFF, NSQ, Operation, STALE,
+    meaning, operations,
 };
 
 /// Routes that answer the same with 503 if something is wrong.
@@ -110,7 +110,8 @@ impl Operation {
         let parameters = self.arguments.iter().map(|argument| {
             json!({
                 "name": argument.name, "in": "query", "required": argument.is_required,
-                "description": argument.summary, "example": argument.example, "schema": { "type": "string" },
+                "description": argument.summary, "example": argument.typed_example(),
+                "schema": argument.kind.schema(),
             })
         });
         let mut responses = json!({ "200": self.success(schemas) });
@@ -141,7 +142,8 @@ impl Operation {
         let mut operation = json!({
             "operationId": operation_id(self.route), "tags": [self.group], "summary": self.summary,
             "parameters": parameters.collect::<Vec<_>>(), "responses": responses,
-            "security": match scope { Some(scope) => json!([{ "token": [scope] }]), None => json!([]) },
+            // The empty requirement makes the token optional.
+            "security": scope.map_or(json!([]), |scope| json!([{ "token": [scope] }, {}])),
         });
         if self.route.starts_with("PUT") {
             let content =
@@ -414,6 +416,44 @@ async fn the_files_are_made_from_the_source() {
                 is_same,
                 "{file} is out of date: run RENEW=1 cargo test --workspace --lib description"
             );
+        }
+    }
+}
+
+/// The member has not loaded, so a valid value leads to a later error.
+#[tokio::test(start_paused = true)]
+async fn enums_and_ranges_are_those_that_the_member_accepts() {
+    let member = TestMember::new().await;
+    for operation in operations() {
+        let (method, path) = operation.route.split_once(' ').unwrap();
+        // Others accept any value, or take long with a valid one.
+        for argument in operation
+            .arguments
+            .iter()
+            .filter(|one| !one.invalid.is_empty())
+        {
+            let values: Vec<(String, bool)> = match argument.kind {
+                Kind::OneOf(values) => values
+                    .iter()
+                    .map(|value| (value.to_string(), true))
+                    .collect(),
+                Kind::Boolean => vec![("true".into(), true), ("false".into(), true)],
+                Kind::UpTo(maximum) => vec![
+                    (maximum.to_string(), true),
+                    ((maximum + 1).to_string(), false),
+                ],
+                Kind::Name => vec![("x".repeat(64), true), ("x".repeat(65), false)],
+                Kind::Text | Kind::Pattern(_) => continue,
+            };
+            for (value, is_valid) in values {
+                // The first of repeated arguments counts.
+                let mut target = format!("{path}?{}={value}", argument.name);
+                for other in &operation.arguments {
+                    target += &format!("&{}={}", other.name, other.example);
+                }
+                let reply = member.request(method, &target, Body::empty()).await;
+                assert_eq!(reply.status != 400, is_valid, "{target}: {}", reply.body);
+            }
         }
     }
 }

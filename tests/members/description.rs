@@ -151,7 +151,10 @@ impl Operation<'_> {
     fn target(&self, consistency: &str) -> String {
         let arguments = self.content["parameters"].as_array().into_iter().flatten();
         let arguments = arguments.filter_map(|argument| {
-            let (name, example) = (argument["name"].as_str()?, argument["example"].as_str()?);
+            let (name, example) = (argument["name"].as_str()?, &argument["example"]);
+            let example = example
+                .as_str()
+                .map_or_else(|| example.to_string(), String::from);
             match name {
                 "consistency" => (!consistency.is_empty()).then(|| format!("{name}={consistency}")),
                 name => Some(format!("{name}={example}")),

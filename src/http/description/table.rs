@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use schemars::generate::SchemaGenerator;
 use schemars::{JsonSchema, Schema};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::access::Denied;
 use crate::api::{
@@ -12,6 +12,7 @@ use crate::api::{
     Lookup, Members, Nodes, Nsqds, PinnedNames, Registrations, ScrapeTargets, Topics,
 };
 use crate::http::error::{HttpError, ProfileError};
+use Kind::{Boolean, Name, OneOf, Pattern, Text, UpTo};
 
 /// What a client can do, and what it gets.
 pub(super) struct Operation {
@@ -32,10 +33,56 @@ pub(super) struct Argument {
     pub(super) name: &'static str,
     pub(super) summary: &'static str,
     pub(super) is_required: bool,
+    pub(super) kind: Kind,
     pub(super) example: &'static str,
     /// A value that is refused, if any is.
     pub(super) invalid: &'static [&'static str],
 }
+
+/// The values that an argument accepts.
+#[derive(Clone, Copy)]
+pub(super) enum Kind {
+    Text,
+    /// A text that matches this regular expression.
+    Pattern(&'static str),
+    /// The name of a topic, channel or set.
+    Name,
+    OneOf(&'static [&'static str]),
+    Boolean,
+    /// An integer from 1 to this maximum.
+    UpTo(u32),
+}
+
+impl Kind {
+    pub(super) fn schema(self) -> Value {
+        match self {
+            Text => json!({ "type": "string" }),
+            Pattern(pattern) => json!({ "type": "string", "pattern": pattern }),
+            Name => {
+                json!({ "type": "string", "pattern": "^[.a-zA-Z0-9_-]+(#ephemeral)?$", "maxLength": 64 })
+            }
+            OneOf(values) => json!({ "type": "string", "enum": values }),
+            Boolean => json!({ "type": "boolean" }),
+            UpTo(maximum) => json!({ "type": "integer", "minimum": 1, "maximum": maximum }),
+        }
+    }
+}
+
+impl Argument {
+    /// The example, with the type of the schema.
+    pub(super) fn typed_example(&self) -> Value {
+        match self.kind {
+            Boolean | UpTo(_) => self.example.parse().unwrap(),
+            _ => self.example.into(),
+        }
+    }
+}
+
+const DURATION: Kind = Pattern(r"^(0|(([0-9]+\.?[0-9]*|\.[0-9]+)(ns|us|µs|ms|s|m|h))+)$");
+const LONG_DURATION: Kind = Pattern(r"^(0|(([0-9]+\.?[0-9]*|\.[0-9]+)(ns|us|µs|ms|s|m|h|d|w))+)$");
+const ID_OR_DURATION: Kind =
+    Pattern(r"^([0-9]+|(([0-9]+\.?[0-9]*|\.[0-9]+)(ns|us|µs|ms|s|m|h|d|w))+)$");
+const HOST_AND_PORT: Kind = Pattern("^.+:[0-9]{1,5}$");
 
 /// The body of an answer.
 pub(super) enum Content {
@@ -59,66 +106,67 @@ pub(super) const GROUPS: [(&str, &str); 5] = [
 ];
 
 macro_rules! arguments {
-    ($($id:ident $name:literal $is_required:literal $example:literal [$($invalid:literal)?] $summary:literal)*) => {
+    ($($id:ident $name:literal $is_required:literal ($kind:expr) $example:literal [$($invalid:literal)?] $summary:literal)*) => {
         $(const $id: Argument = Argument {
             name: $name,
             summary: $summary,
             is_required: $is_required,
+            kind: $kind,
             example: $example,
             invalid: &[$($invalid)?],
         };)*
     };
 }
 
-// Name, whether it is required, an example, a value that is refused, and the meaning.
+// Name, whether it is required, its values, an example, a value that is refused, and the meaning.
 arguments! {
-    TOPIC "topic" true "orders" []
+    TOPIC "topic" true (Text) "orders" []
     "A topic."
-    TOPIC_NAME "topic" true "orders" ["bad!"]
+    TOPIC_NAME "topic" true (Name) "orders" ["bad!"]
     "A topic."
-    ONE_TOPIC "topic" false "orders" []
+    ONE_TOPIC "topic" false (Text) "orders" []
     "A topic."
-    CHANNEL_NAME "channel" true "billing" ["bad!"]
+    CHANNEL_NAME "channel" true (Name) "billing" ["bad!"]
     "A channel."
-    SET "set" false "shop" ["bad!"]
+    SET "set" false (Name) "shop" ["bad!"]
     "A set of declared names."
-    SET_NAME "set" true "shop" ["bad!"]
+    SET_NAME "set" true (Name) "shop" ["bad!"]
     "A set of declared names."
-    ONE_CHANNEL "channel" false "billing" ["bad!"]
+    ONE_CHANNEL "channel" false (Name) "billing" ["bad!"]
     "A channel. Without it, the topic alone is meant."
-    CONSISTENCY "consistency" false "linearizable" ["soon"]
+    CONSISTENCY "consistency" false (OneOf(&["linearizable", "stale"])) "linearizable" ["soon"]
     "`linearizable` for an error instead of a stale answer, `stale` for the state of one member."
-    WAIT "wait" false "10ms" ["long"]
+    WAIT "wait" false (DURATION) "10ms" ["long"]
     "How long to wait for another answer than `index`, up to 10 minutes."
-    INDEX "index" false "398243393bc4ef61" []
+    INDEX "index" false (Text) "398243393bc4ef61" []
     "The index of the answer that the client has."
-    PRODUCER "producer" false "h1:4150" ["h1"]
+    PRODUCER "producer" false (HOST_AND_PORT) "h1:4150" ["h1"]
     "An nsqd, by its address and either port."
-    NODE "node" true "h1:4151" []
+    NODE "node" true (Text) "h1:4151" []
     "An nsqd, by its address and HTTP port."
-    SINCE "since" false "1h" ["noon"]
+    SINCE "since" false (ID_OR_DURATION) "1h" ["noon"]
     "How far to go back, or the id of the event before the first one."
-    LIMIT "limit" false "10" ["0"]
+    LIMIT "limit" false (UpTo(1000)) "10" ["0"]
     "The most events, from 1 to 1000. The default is 100."
-    DRY_RUN "dry_run" false "168h" ["soon"]
+    DRY_RUN "dry_run" false (LONG_DURATION) "168h" ["soon"]
     "Returns only what a retention of this length would remove."
-    VERBOSE "verbose" false "true" []
+    VERBOSE "verbose" false (Boolean) "true" []
     "Lists all checks."
-    SYNC "sync" false "true" []
+    SYNC "sync" false (Boolean) "true" []
     "Also checks that the member follows a leader, is up to date, and can write."
-    NEW_MEMBER "name" true "d" ["d,e"]
+    NEW_MEMBER "name" true (Pattern(r"^[^\s,=]+$")) "d" ["d,e"]
     "A member, by name. Those of the cluster also by id."
-    MEMBER "name" true "d" []
+    MEMBER "name" true (Text) "d" []
     "A member, by name. Those of the cluster also by id."
-    ADDRESS "address" true "d.example:4162" ["d.example"]
+    ADDRESS "address" true (HOST_AND_PORT) "d.example:4162" ["d.example"]
     "The member's address for the others."
-    FORCE "force" false "false" ["maybe"]
+    FORCE "force" false (Boolean) "false" ["maybe"]
     "`true` for a removal that can cost the quorum."
-    TO "to" false "a" []
+    TO "to" false (Text) "a" []
     "The next leader, by name or id. The default is the most up-to-date follower."
-    PORT "port" false "9117" ["0"]
+    PORT "port" false (UpTo(65535)) "9117" ["0"]
     "The port to scrape. The default is the HTTP port of each nsqd."
-    SECONDS "seconds" false "1" []
+    SECONDS "seconds" false (UpTo(300)) "1" []
     "How long to measure, from 1 to 300. The default is 30."
 }
 
@@ -196,7 +244,7 @@ macro_rules! operations {
 pub(super) fn operations() -> Vec<Operation> {
     use Content::Empty;
     use HttpError::{
-        AnswerTooLarge, Busy, ChannelNotFound, DiskFull, InvalidValue, TooManyWatchers,
+        AnswerTooLarge, Busy, ChannelNotFound, DiskFull, InvalidValue, NotFound, TooManyWatchers,
         TopicNotFound, ValueSize,
     };
     let unknown = &HttpError::UnknownMember(String::new());
@@ -293,7 +341,7 @@ pub(super) fn operations() -> Vec<Operation> {
             "Describes this interface for programs, in OpenAPI 3.1."
             "GET /ui" () PAGE => []
             "Returns the page for operators."
-            "GET /ui/{file}" () FILE => []
+            "GET /ui/{file}" () FILE => [NotFound]
             "Returns a file of that page."
             "GET /config/log_level" () json::<u8>() => []
             "Returns the log level, from 1 (debug) to 5 (fatal)."
