@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, join, sink};
 use crate::consensus::plausibility::{check_entries, check_snapshot, check_vote};
 use crate::consensus::tables::AppliedMark;
 use crate::peer::frames::Frames;
-use crate::peer::identity::handshake::{Greeting, Introduction, Welcome, receive, send};
+use crate::peer::identity::handshake::{Introduction, Welcome, receive, send};
 use crate::peer::message::{Class, Request, Response};
 use crate::types::{Entry, LeaderId, LogId};
 
@@ -41,14 +41,12 @@ pub fn log_entry(input: &[u8]) {
 
 async fn greeting<T>(stream: &mut (impl AsyncRead + Unpin)) -> Option<T>
 where
-    T: Greeting + PartialEq + std::fmt::Debug,
+    T: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug,
 {
-    let (format, mut found) = receive::<T>(stream).await.ok()?;
+    let (format, found) = receive::<T>(stream).await.ok()?;
     let mut sent = Vec::new();
     send(&mut sent, format, &found).await.unwrap();
-    let (_, mut again) = receive::<T>(&mut &sent[..]).await.unwrap();
-    // Everyone sends its own level.
-    again.parts().0.level = found.parts().0.level;
+    let (_, again) = receive::<T>(&mut &sent[..]).await.unwrap();
     assert_eq!(again, found);
     Some(found)
 }
@@ -106,7 +104,7 @@ mod tests {
     use crate::peer::identity::handshake::{FORMAT, OLDEST_FORMAT, Recipient};
     use crate::peer::identity::lineage::{Known, Promises};
     use crate::peer::message::{
-        Declined, Hello, HelloAnswer, Join, LeaderStatus, ReadIndex, ReadPoint, SubmitBatch,
+        Declined, Hello, HelloAnswer, Join, LeaderStatus, ReadIndex, ReadPoint, SubmitAged,
     };
     use crate::testing::{create, me, node};
     use crate::types::{SnapshotMeta, StoredMembership, Vote};
@@ -129,7 +127,7 @@ mod tests {
     }
 
     /// The bytes that one end of a connection sends.
-    fn connection<G: Greeting, T: Serialize>(format: u8, greeting: G, messages: &[T]) -> Vec<u8> {
+    fn connection<G: Serialize, T: Serialize>(format: u8, greeting: G, messages: &[T]) -> Vec<u8> {
         let mut sent = Vec::new();
         now(async { send(&mut sent, format, &greeting).await.unwrap() });
         for message in messages {
@@ -220,7 +218,10 @@ mod tests {
                 entries: entries().into(),
                 leader_commit: Some(id(7)),
             }),
-            Request::Submit(SubmitBatch(batch())),
+            Request::SubmitAged(SubmitAged {
+                batch: batch(),
+                waited: Duration::ZERO,
+            }),
             Request::Snapshot(InstallSnapshotRequest {
                 vote,
                 meta,
@@ -253,7 +254,7 @@ mod tests {
         let refused = vec![(0, Refusal::NotAttached)];
         [
             Response::Append(Ok(AppendEntriesResponse::PartialSuccess(Some(id(7))))),
-            Response::Submit(BatchResult::Applied { refused }),
+            Response::SubmitAged(BatchResult::Applied { refused }),
             Response::Vote(Ok(VoteResponse::new(Vote::new(4, 1), Some(id(7)), true))),
             Response::ReadIndex(Some(ReadPoint { index: 7, time: 1 })),
             Response::KeepAlive(LeaderStatus {

@@ -25,7 +25,7 @@ use crate::node::departures;
 use crate::peer::identity::acquaintances::{Acquaintances, Stored};
 use crate::peer::identity::handshake::{ConnectionRefusal, Introduction, Party, Place, Recipient, Welcome, send};
 use crate::peer::identity::lineage::{Known, Lineage, Promises};
-use crate::peer::message::{AskAlarms, AskDisk, AskLease, AskLog, AskPledge, AskProgress, AskReport, AskState, Class, Declined, DiskState, EarlyVote, Following, FormedCluster, Hello, HelloAnswer, Join, JoinAnswer, KeepAlive, LeaderLeaves, LeaderStatus, LeasePoint, LogReport, MemberReport, PreVote, PreVoteAnswer, Promote, ReadIndex, ReadPoint, Removed, Request, Response, StatePoint, SubmitAged, SubmitBatch, TimedChange, TrialEntry, TryCommits};
+use crate::peer::message::{AskDisk, AskLease, AskLog, AskPledge, AskProgress, AskReport, AskState, Class, Declined, DiskState, EarlyVote, Following, FormedCluster, Hello, HelloAnswer, Join, JoinAnswer, KeepAlive, LeaderLeaves, LeaderStatus, LeasePoint, LogReport, MemberReport, PreVote, PreVoteAnswer, Promote, ReadIndex, ReadPoint, Removed, Request, Response, RetiredAlarms, RetiredSubmit, StatePoint, SubmitAged, TimedChange, TrialEntry, TryCommits};
 use crate::types::{Entry, LeaderId, LogId, PeerNode, SnapshotMeta, StoredMembership, TypeConfig, Vote};
 use lines::{Line, check, check_all, line};
 
@@ -106,22 +106,17 @@ async fn handshakes() {
         instance: 7,
         start: 5,
         place: Some(Place { cluster: 8, id: 1 }),
-        software: "0.1.0".into(),
-        level: 0,
-        format: 0,
+        software: "0.2.0".into(),
+        level: 3,
     };
     let to = Some(Recipient { id: 2, instance: 6 });
     let introduction = Introduction { from: from(), to, class: Class::Bulk, known: Some(known()) };
     let welcome = Welcome { from: from(), refused: Some(ConnectionRefusal::NoCluster), known: Some(known()) };
-    // Since version 6, the feature level precedes them. Since version 9, the last part has the candidate.
-    let before_version_9 = Some([1_u64, 5, 2, 10, 3]);
     let mut framed = Vec::new();
-    send(&mut framed, 5, &introduction).await.unwrap();
+    send(&mut framed, 9, &introduction).await.unwrap();
     check(&[
-        Line("an introduction of version 5".into(), framed, b"RLKP\x05\x00\x18\x02\x01a\x07\x05\x01\x08\x01\x050.1.0\x01\x02\x06\x00\x01\x01\x05\x02\n\x03"),
-        line((2_u32, &introduction, before_version_9), b"\x02\x02\x01a\x07\x05\x01\x08\x01\x050.1.0\x01\x02\x06\x00\x01\x01\x05\x02\n\x03"),
-        line(Some(known()), b"\x02\x01\x01\x05\x02\x01\n\x03"),
-        line((2_u32, &welcome, before_version_9), b"\x02\x02\x01a\x07\x05\x01\x08\x01\x050.1.0\x01\x01\x01\x01\x05\x02\n\x03"),
+        Line("an introduction of version 9".into(), framed, b"RLKP\x09\x00\x1a\x02\x03\x01a\x07\x05\x01\x08\x01\x050.2.0\x01\x02\x06\x00\x01\x01\x05\x02\x01\n\x03"),
+        line(welcome, b"\x02\x03\x01a\x07\x05\x01\x08\x01\x050.2.0\x01\x01\x01\x01\x05\x02\x01\n\x03"),
     ]);
     check_all::<ConnectionRefusal>(&[
         line(ConnectionRefusal::OtherFormat { found: 9 }, b"\x02\x00\t"),
@@ -157,7 +152,7 @@ fn requests() {
     let timed = TimedChange { change: MembershipChange::TransferLeader { to: None }, sent: 1000 };
     check_all::<Request>(&[
         line(Request::Append(append), b"\x02\x00\x02\x01\x01\x01\x02\x01\t\x01\x02\x01\t\x00\x01\x02\x01\t"),
-        line(Request::Submit(SubmitBatch(batch())), b"\x02\x01\x01\x02\x03\xfb\xe8\x03\x01\x0e"),
+        line(Request::Submit(RetiredSubmit), b"\x02\x01"),
         line(Request::Snapshot(snapshot), b"\x02\x02\x02\x01\x01\x01\x02\x01\t\x01\x02\x01\t\x01\x01\x01\x02\x01\x01a\x07h1:4162\x07\x02\x01a\x07h1:4162\x07\x01s\x05\x04data\x01"),
         line(Request::Vote(VoteRequest { vote: Vote::new(2, 1), last_log_id: Some(log_id()) }), b"\x02\x03\x02\x01\x00\x01\x02\x01\t"),
         line(Request::ReadIndex(ReadIndex { leader }), b"\x02\x04\x02\x01"),
@@ -172,7 +167,7 @@ fn requests() {
         line(Request::Removed(Removed), b"\x02\r"),
         line(Request::Disk(AskDisk), b"\x02\x0e"),
         line(Request::State(AskState), b"\x02\x0f"),
-        line(Request::Alarms(AskAlarms), b"\x02\x10"),
+        line(Request::Alarms(RetiredAlarms), b"\x02\x10"),
         line(Request::Report(AskReport), b"\x02\x11"),
         line(Request::TimedChange(timed), b"\x02\x12\x02\x00\xfb\xe8\x03"),
         line(Request::Log(AskLog), b"\x02\x13"),
@@ -202,12 +197,12 @@ fn responses() {
     let progress = Progress { id: 2, lag: Some(3), heard: Some(Duration::from_millis(5)) };
     let alarm = RaisedAlarm { member: "a".into(), kind: "no_space".into(), summary: "s".into() };
     let setting = CommonSetting { flag: "--f".into(), value: "v".into() };
-    let report = MemberReport { alarms: vec![], settings: vec![setting], returned_by: None, tcp_address: "h:1".into(), state: Some(StatePoint { index: 9, state_hash: 6 }), progress: None };
+    let report = MemberReport { alarms: vec![alarm], settings: vec![setting], returned_by: None, tcp_address: "h:1".into(), state: Some(StatePoint { index: 9, state_hash: 6 }), progress: None };
     let log = LogReport { term: 2, last: Some(log_id()), voters: vec![(1, "h1:4162".into())] };
     check_all::<Response>(&[
         line(Response::Declined(Declined::Loading), b"\x02\x00\x00"),
         line(Response::Append(Ok(AppendEntriesResponse::Success)), b"\x02\x01\x00\x00"),
-        line(Response::Submit(BatchResult::Superseded), b"\x02\x02\x01"),
+        line(Response::Submit(()), b"\x02\x02"),
         line(Response::Snapshot(Ok(InstallSnapshotResponse { vote })), b"\x02\x03\x00\x02\x01\x00"),
         line(Response::Vote(Ok(voted)), b"\x02\x04\x00\x02\x01\x00\x01\x01\x02\x01\t"),
         line(Response::ReadIndex(Some(ReadPoint { index: 9, time: 1000 })), b"\x02\x05\x01\t\xfb\xe8\x03"),
@@ -222,8 +217,8 @@ fn responses() {
         line(Response::Removed(()), b"\x02\x0e"),
         line(Response::Disk(DiskState { has_space: true, hangs: false }), b"\x02\x0f\x01\x00"),
         line(Response::State(StatePoint { index: 9, state_hash: 6 }), b"\x02\x10\t\x06"),
-        line(Response::Alarms(vec![alarm]), b"\x02\x11\x01\x01a\x08no_space\x01s"),
-        line(Response::Report(report), b"\x02\x12\x00\x01\x03--f\x01v\x00\x03h:1\x01\t\x06\x00"),
+        line(Response::Alarms(()), b"\x02\x11"),
+        line(Response::Report(report), b"\x02\x12\x01\x01a\x08no_space\x01s\x01\x03--f\x01v\x00\x03h:1\x01\t\x06\x00"),
         line(Response::TimedChange(Changed { id: 2, name: "b".into() }), b"\x02\x13\x02\x01b"),
         line(Response::Log(log), b"\x02\x14\x02\x01\x02\x01\t\x01\x01\x07h1:4162"),
         line(Response::PreVote(PreVoteAnswer { agrees: true, vote }), b"\x02\x15\x01\x02\x01\x00"),

@@ -110,7 +110,6 @@ impl Node {
             view: self.view.clone(),
             membership: self.membership.clone(),
             peers: self.peers.clone(),
-            levels: self.levels.clone(),
             clock: self.clock.clone(),
         }
     }

@@ -4,12 +4,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::change::{Changed, MembershipChange, Progress};
-use crate::cluster::levels::Levels;
 use crate::cluster::view::View;
 use crate::error::{Error, Result};
 use crate::members::membership::{Membership, find};
 use crate::peer::client::{ANSWER, CallError, PeerClient};
-use crate::peer::identity::handshake::TAKES_TIMED_CHANGES;
 use crate::peer::message::{AskProgress, Declined, Reply, TimedChange};
 use crate::read::clock::ClusterClock;
 use crate::types::PeerNode;
@@ -25,7 +23,6 @@ pub(crate) struct ChangeLink {
     pub(crate) view: View,
     pub(crate) membership: Arc<Membership>,
     pub(crate) peers: PeerClient,
-    pub(crate) levels: Levels,
     pub(crate) clock: Arc<ClusterClock>,
 }
 
@@ -94,16 +91,9 @@ impl ChangeLink {
             return tokio::time::timeout(deadline, changed).await.ok();
         }
         let (id, leader) = self.view.other_leader()?;
-        let format = self.levels.software().get(&id).map(|its| its.format);
-        let answer = match format.is_some_and(|format| format >= TAKES_TIMED_CHANGES) {
-            true => {
-                let sent = self.clock.now();
-                let change = TimedChange { change, sent };
-                self.peers.call(id, &leader, change, deadline).await
-            }
-            false => self.peers.call(id, &leader, change, deadline).await,
-        };
-        match answer {
+        let sent = self.clock.now();
+        let change = TimedChange { change, sent };
+        match self.peers.call(id, &leader, change, deadline).await {
             Ok(changed) => Some(Ok(changed)),
             Err(CallError::Declined(declined)) => Some(Err(declined)),
             Err(error) => {

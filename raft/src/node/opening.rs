@@ -253,8 +253,7 @@ impl Opened {
         };
         let round = |peers| ReadRound::new(read_authority.clone(), clock.clone(), peers);
         let rounds = Arc::new(round(peers.clone()));
-        let reads = round(peers.with_own_connections());
-        let reads = reads.with_leases(config.read_lease.then(|| levels.clone()));
+        let reads = round(peers.with_own_connections()).with_leases(config.read_lease);
         let barrier = Barrier::start(reads, read_authority.clone(), &mut tasks, readers);
 
         // Writes.

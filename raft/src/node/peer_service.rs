@@ -22,7 +22,7 @@ use crate::peer::identity::lineage::{Known, Promises};
 use crate::peer::message::{
     AskLease, AskPledge, Declined, EarlyVote, FormedCluster, Hello, HelloAnswer, LeaderLeaves,
     LeaderStatus, LeasePoint, LogReport, MemberReport, Promote, ReadIndex, ReadPoint, Reply,
-    Request, Response, StatePoint, SubmitAged, SubmitBatch, TimedChange, TryCommits,
+    Request, Response, StatePoint, SubmitAged, TimedChange, TryCommits,
 };
 use crate::peer::rate_limit::RateLimit;
 use crate::peer::server::Service;
@@ -147,9 +147,6 @@ impl PeerService {
         let refuse = |implausible| self.refuse(running, from, implausible);
         Ok(match request {
             Request::Append(request) => self.answer_append(running, from, request).await?,
-            Request::Submit(SubmitBatch(batch)) => {
-                Response::Submit(running.submit(from, batch, Duration::ZERO).await?)
-            }
             Request::SubmitAged(SubmitAged { batch, waited }) => {
                 Response::SubmitAged(running.submit(from, batch, waited).await?)
             }
@@ -220,7 +217,6 @@ impl PeerService {
             Request::Progress(_) => Response::Progress(running.membership.progress()?),
             Request::Disk(_) => Response::Disk(running.space.state()),
             Request::State(_) => Response::State(running.state_point()),
-            Request::Alarms(_) => Response::Alarms(running.reports.alarms_for_peers()),
             Request::Report(_) => Response::Report(running.report()),
             Request::Removed(_) => {
                 running.leader_contact.record_removal();
@@ -228,6 +224,11 @@ impl PeerService {
             }
             Request::Promote(promote) => {
                 Response::Promote(running.membership.promote(promote).await?)
+            }
+            Request::Submit(_) | Request::Alarms(_) => {
+                return Err(Declined::Refused(
+                    "this request is no longer supported".into(),
+                ));
             }
             Request::Hello(_) | Request::Join(_) | Request::Log(_) => {
                 return self.answer_guest(request).await;

@@ -25,7 +25,7 @@ use crate::error::{Ending, Error, Failure, Result};
 use crate::node::opening::Opened;
 use crate::node::runtime::blocking;
 use crate::peer::client::{FIRST_ANSWER, PeerClient};
-use crate::peer::identity::handshake::{Me, SAYS_CANDIDATE, SpeakerBan};
+use crate::peer::identity::handshake::{Me, SpeakerBan};
 use crate::peer::identity::lineage::Known;
 use crate::peer::message::{AskLog, Hello, LogReport, Promote};
 use crate::peer::speakers::Speakers;
@@ -287,7 +287,7 @@ async fn ask_at(opened: &Opened, addresses: &BTreeSet<String>) -> BTreeMap<Membe
             let greeted = speakers.greet(&address, None).await.ok()?;
             let place = greeted.party.place?;
             let other = own.is_some_and(|own| own.cluster == place.cluster && own.id != place.id);
-            if !other || greeted.party.format < SAYS_CANDIDATE {
+            if !other {
                 return None;
             }
             let log = peers.ask(&address, AskLog, FIRST_ANSWER).await.ok()?;

@@ -301,7 +301,7 @@ pub(crate) async fn dial(
         class,
         address: address.to_string(),
         start: welcome.from.start,
-        format: welcome.from.format,
+        format,
         next_number: 0,
         unread: 0,
         unread_since: Instant::now(),

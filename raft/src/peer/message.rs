@@ -1,7 +1,8 @@
 //! Defines the requests and responses between members, as one type each.
 //!
 //! Variants are only appended, and every change to a type in here raises
-//! [`FORMAT`](crate::peer::identity::handshake::FORMAT).
+//! [`FORMAT`](crate::peer::identity::handshake::FORMAT). A request that the previous release does not know is marked
+//! with that version, as in `Name(Request) -> Response, Small since 10;`.
 
 use openraft::error::{Infallible, RaftError};
 use openraft::raft::{
@@ -93,8 +94,8 @@ macro_rules! calls {
 calls! {
     /// Raft's AppendEntries.
     Append(AppendEntriesRequest<TypeConfig>) -> RaftAnswer<AppendEntriesResponse<MemberId>>, Bulk;
-    /// A member's batch, for the leader to propose.
-    Submit(SubmitBatch) -> BatchResult, Bulk;
+    /// No supported version sends this.
+    Submit(RetiredSubmit) -> (), Bulk;
     /// A piece of a snapshot.
     Snapshot(InstallSnapshotRequest<TypeConfig>) -> RaftAnswer<InstallSnapshotResponse<MemberId>>, Bulk;
     /// Raft's RequestVote.
@@ -113,7 +114,8 @@ calls! {
     Join(Join) -> JoinAnswer, Small;
     /// A member asks to become a voter, and reports its address.
     Promote(Promote) -> (), Small;
-    /// An operator's change, for the leader to carry out.
+    /// An operator's change, for the leader to carry out. Only release 0.2.0 sends it, until it knows the leader's
+    /// version.
     Change(MembershipChange) -> Changed, Small;
     /// Asks for the progress of all members.
     Progress(AskProgress) -> Vec<Progress>, Small;
@@ -123,32 +125,32 @@ calls! {
     Disk(AskDisk) -> DiskState, Small;
     /// Asks for the state hash of the receiver's registry.
     State(AskState) -> StatePoint, Small;
-    /// Asks for the receiver's problems.
-    Alarms(AskAlarms) -> Vec<RaisedAlarm>, Small since 8;
+    /// No supported version sends this.
+    Alarms(RetiredAlarms) -> (), Small;
     /// Asks for the receiver's problems and settings.
-    Report(AskReport) -> MemberReport, Small since 9;
+    Report(AskReport) -> MemberReport, Small;
     /// An operator's change, for the leader to carry out unless it arrives too late.
     TimedChange(TimedChange) -> Changed, Small;
     /// Any process asks for the end of the receiver's log.
     Log(AskLog) -> LogReport, Small;
     /// A member that hears no leader asks a voter whether it may stand for election.
-    PreVote(PreVote) -> PreVoteAnswer, Small since 9;
+    PreVote(PreVote) -> PreVoteAnswer, Small;
     /// Raft's RequestVote, but the sender has not voted for itself yet.
-    EarlyVote(EarlyVote) -> VoteResponse<MemberId>, Small since 9;
+    EarlyVote(EarlyVote) -> VoteResponse<MemberId>, Small;
     /// A leader with slow writes asks how many entries the receiver could commit.
-    TryCommits(TryCommits) -> u32, Small since 9;
+    TryCommits(TryCommits) -> u32, Small;
     /// An entry of such a trial.
-    TrialEntry(TrialEntry) -> (), Bulk since 9;
+    TrialEntry(TrialEntry) -> (), Bulk;
     /// A member's batch with its age, for the leader to propose.
-    SubmitAged(SubmitAged) -> BatchResult, Bulk since 9;
+    SubmitAged(SubmitAged) -> BatchResult, Bulk;
     /// A follower requests a read index with a lease.
-    Lease(AskLease) -> Option<LeasePoint>, Small since 9;
+    Lease(AskLease) -> Option<LeasePoint>, Small;
     /// A leader checks whether it is still followed, for a lease.
-    Pledge(AskPledge) -> bool, Small since 9;
+    Pledge(AskPledge) -> bool, Small;
 }
 
 /// An answer of openraft, never an error. Its errors can be nested to any depth, so decoding one could
-/// exhaust the stack: they are sent as [`Declined`]. Errors that older members send in here are refused.
+/// exhaust the stack: they are sent as [`Declined`].
 pub(crate) type RaftAnswer<T> = Result<T, Infallible>;
 
 /// The reason why a member declines a request. The request had no effect.
@@ -190,9 +192,9 @@ impl<E: std::error::Error> From<RaftError<MemberId, E>> for Declined {
 /// An answer, or the reason why the request was declined.
 pub(crate) type Reply<T> = Result<T, Declined>;
 
-/// A member's batch, for the leader to propose.
+/// Keeps the position of a request that [`SubmitAged`] has replaced: variants are numbered by position.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct SubmitBatch(pub(crate) MemberBatch);
+pub(crate) struct RetiredSubmit;
 
 /// Asks a voter whether it would agree to another leader. Changes nothing there.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -225,7 +227,7 @@ pub(crate) struct TryCommits {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct TrialEntry(pub(crate) Vec<u8>);
 
-/// The same, with the time that its oldest write has waited.
+/// A member's batch for the leader to propose, with the time that its oldest write has waited.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SubmitAged {
     /// The batch.
@@ -372,17 +374,15 @@ pub(crate) struct AskProgress;
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct AskDisk;
 
-/// Asks for the state hash of the receiver's registry. Sent only to members with the same software, since
-/// format 6 does not have it.
+/// Asks for the state hash of the receiver's registry. It also serves as a ping.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct AskState;
 
-/// Asks for the receiver's problems.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct AskAlarms;
+/// Keeps the position of a request that [`AskReport`] has replaced.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct RetiredAlarms;
 
-/// An operator's change, with the cluster's time when it was sent. Sent only to members that speak at
-/// least version [`TAKES_TIMED_CHANGES`](crate::peer::identity::handshake::TAKES_TIMED_CHANGES).
+/// An operator's change, with the cluster's time when it was sent.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct TimedChange {
     pub(crate) change: MembershipChange,
@@ -410,8 +410,7 @@ pub(crate) struct MemberReport {
     pub(crate) progress: Option<Vec<Progress>>,
 }
 
-/// Asks for the end of the receiver's log. Sent only to members that speak at least version
-/// [`SAYS_CANDIDATE`](crate::peer::identity::handshake::SAYS_CANDIDATE).
+/// Asks for the end of the receiver's log.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct AskLog;
 

@@ -332,12 +332,11 @@ async fn refuse(
             place: None,
             software: String::new(),
             level: 0,
-            format: OLDEST_FORMAT,
         },
         refused: Some(ConnectionRefusal::OneSecret),
         known: None,
     };
-    // Every version reads the oldest format, and it has no feature level.
+    // Every supported version reads the oldest format.
     send(stream, OLDEST_FORMAT, &welcome).await
 }
 

@@ -34,7 +34,7 @@ use raftlookupd_storage::store::own_files;
 
 use crate::peer::connection::{Connector, DialError, Greeted, greet};
 use crate::peer::identity::acquaintances::{Acquaintances, Stored};
-use crate::peer::identity::handshake::{ConnectionRefusal, FORMAT, Me, Party, Place};
+use crate::peer::identity::handshake::{ConnectionRefusal, Me, Party, Place};
 use crate::peer::identity::lineage::{Known, Promises};
 use crate::peer::message::Class;
 use crate::types::PeerNode;
@@ -70,8 +70,6 @@ pub(crate) struct Software {
     pub(crate) version: String,
     /// Its feature level.
     pub(crate) level: Level,
-    /// The peer protocol version that it speaks with this member.
-    pub(crate) format: u8,
 }
 
 impl Software {
@@ -80,7 +78,6 @@ impl Software {
         Software {
             version: env!("CARGO_PKG_VERSION").into(),
             level: LEVEL,
-            format: FORMAT,
         }
     }
 }
@@ -174,7 +171,6 @@ impl Speakers {
         let software = Software {
             version: party.software.clone(),
             level: party.level,
-            format: party.format,
         };
         self.peers().software.insert(id, software);
     }

@@ -23,14 +23,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
-use raftlookupd_storage::feature_level::Level;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::cluster::levels::Levels;
 use crate::cluster::view::View;
 use crate::consensus::log_facts::LogFacts;
 use crate::consensus::registry_state::RegistryState;
@@ -59,9 +57,6 @@ const PROBE: Duration = Duration::from_millis(100);
 /// How long the members that answered last time are asked alone. Every request costs two processes
 /// a context switch, and one answer of two is enough. Several times the duration of a round.
 const ALONE: Duration = Duration::from_millis(5);
-
-/// The feature level from which members know leases.
-const KNOWS_LEASES: Level = 3;
 
 /// Obtains read indexes from the cluster.
 pub(crate) trait Rounds: Send + Sync + 'static {
@@ -213,8 +208,8 @@ pub(crate) struct ReadRound {
     peers: PeerClient,
     /// The members that answered in the last round that this member led.
     prompt: Mutex<BTreeSet<MemberId>>,
-    /// Tells whether all members know leases; `None` if this member asks for none.
-    leases: Option<Levels>,
+    /// Whether this member asks for leases.
+    leases: bool,
 }
 
 impl Rounds for ReadRound {
@@ -222,9 +217,7 @@ impl Rounds for ReadRound {
     async fn index(&self) -> Option<u64> {
         let leader = self.authority.voted_for()?;
         let asked = Instant::now().into_std();
-        let wants_lease = self.leases.as_ref();
-        let wants_lease = wants_lease.is_some_and(|levels| levels.of_cluster() >= KNOWS_LEASES)
-            && self.authority.facts.pledge(leader);
+        let wants_lease = self.leases && self.authority.facts.pledge(leader);
         let (index, is_leased) = match leader.node_id == self.authority.view.me() {
             true => (self.lead(leader, wants_lease).await?, wants_lease),
             false if self.authority.leader().is_some() => self.follow(leader, wants_lease).await?,
@@ -252,12 +245,12 @@ impl ReadRound {
             clock,
             peers,
             prompt: Mutex::default(),
-            leases: None,
+            leases: false,
         }
     }
 
-    /// The same, with leases if these levels are given and allow them.
-    pub(crate) fn with_leases(self, leases: Option<Levels>) -> Self {
+    /// The same, with or without leases.
+    pub(crate) fn with_leases(self, leases: bool) -> Self {
         ReadRound { leases, ..self }
     }
 

@@ -21,8 +21,8 @@ use crate::cluster::levels::Levels;
 use crate::config::UnusableFiles;
 use crate::consensus::registry_state::RegistryState;
 use crate::health::{Alarm, CommonSetting, OtherSetting, RaisedAlarm, SILENT};
-use crate::peer::client::{ANSWER, CallError, PeerClient};
-use crate::peer::message::{AskAlarms, AskProgress, AskReport, MemberReport, StatePoint};
+use crate::peer::client::{ANSWER, PeerClient};
+use crate::peer::message::{AskReport, StatePoint};
 use crate::peer::speakers::Software;
 use crate::types::PeerNode;
 use crate::write::space::DiskSpace;
@@ -264,7 +264,8 @@ impl ReportCollection {
     }
 
     async fn note(&self, id: MemberId, node: &PeerNode) {
-        let Some(report) = self.ask(id, node).await else {
+        // Members that this one has not met are asked as well: that shows their version, or why they refuse it.
+        let Ok(report) = self.peers.call(id, node, AskReport, ANSWER).await else {
             self.reports.others().remove(&id);
             return;
         };
@@ -293,22 +294,6 @@ impl ReportCollection {
                 (id, &node.name),
                 theirs,
             );
-        }
-    }
-
-    /// Returns `None` if the member does not answer, or does not know the request. Asks members that this one has
-    /// not met as well: that also shows their version, or why they refuse this one.
-    async fn ask(&self, id: MemberId, node: &PeerNode) -> Option<MemberReport> {
-        match self.peers.call(id, node, AskReport, ANSWER).await {
-            Err(CallError::Older) => {
-                let asked = self.peers.call(id, node, AskAlarms, ANSWER);
-                Some(MemberReport {
-                    alarms: asked.await.ok()?,
-                    progress: self.peers.call(id, node, AskProgress, ANSWER).await.ok(),
-                    ..MemberReport::default()
-                })
-            }
-            answer => answer.ok(),
         }
     }
 }
@@ -451,6 +436,7 @@ mod tests {
 
     use super::*;
     use crate::consensus::registry_state::AppliedPoint;
+    use crate::peer::message::MemberReport;
     use crate::peer::message::{Declined, Response};
     use crate::testing::{FakeMetrics, levels, peers, registry, run};
     use crate::types::{LeaderId, LogId};

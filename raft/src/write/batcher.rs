@@ -23,8 +23,8 @@ use crate::consensus::registry_state::RegistryState;
 use crate::error::{Ending, Failure, Result};
 use crate::health::WriteTimes;
 use crate::owner::{Room, SharedOwner};
-use crate::peer::client::{CallError, PeerClient};
-use crate::peer::message::{SubmitAged, SubmitBatch};
+use crate::peer::client::PeerClient;
+use crate::peer::message::SubmitAged;
 use crate::read::barrier::Barrier;
 use crate::read::clock::ClusterClock;
 use crate::write::pace::{WritePace, registration_patience};
@@ -416,12 +416,9 @@ impl LeaderLink {
             batch: batch.clone(),
             waited,
         };
-        let mut answer = self.peers.call(id, &leader, aged, deadline).await;
-        if let Err(CallError::Older) = answer {
-            let batch = SubmitBatch(batch.clone());
-            answer = self.peers.call(id, &leader, batch, deadline).await;
-        }
-        answer
+        self.peers
+            .call(id, &leader, aged, deadline)
+            .await
             .inspect_err(|error| {
                 tracing::debug!(leader = leader.name, %error, "the leader did not answer");
             })

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use raftlookupd_storage::encoding::{decode, encode};
-use raftlookupd_storage::feature_level::{LEVEL, Level, UNKNOWN};
+use raftlookupd_storage::feature_level::{LEVEL, Level};
 use raftlookupd_storage::registry::values::MemberId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -23,7 +23,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
 
 use crate::error::{Error, Result};
-use crate::peer::identity::lineage::{Known, Lineage, Promises};
+use crate::peer::identity::lineage::{Known, Lineage};
 use crate::peer::message::Class;
 use crate::types::LogId;
 
@@ -33,18 +33,16 @@ const MAGIC: [u8; 4] = *b"RLKP";
 /// Version of the handshake, the frames and the messages.
 pub(crate) const FORMAT: u8 = 9;
 
-/// The oldest version that is still supported. Members that support no common version are refused.
-pub(crate) const OLDEST_FORMAT: u8 = 5;
+/// The oldest version that is still supported: that of the previous release, 0.2.0. Members that support no common
+/// version are refused.
+pub(crate) const OLDEST_FORMAT: u8 = 9;
 
-/// The first version in which members report their feature level.
-const SAYS_LEVEL: u8 = 6;
+/// The version in which release 0.2.0 refuses a member that has no cluster secret. The refusal has no feature level.
+const SECRET_REFUSAL_FORMAT: u8 = 5;
 
-/// The first version in which operators' changes carry the time.
-pub(crate) const TAKES_TIMED_CHANGES: u8 = 9;
-
-/// The first version in which members say for which candidate a promise was. Also the first that
-/// [reports its log](crate::peer::message::AskLog).
-pub(crate) const SAYS_CANDIDATE: u8 = 9;
+/// What to do about members that support no common version.
+const UPGRADE_ADVICE: &str = "Upgrade a cluster one release at a time: all members must run 0.2.0 before one of them \
+    runs a later release";
 
 /// The longest introduction or welcome.
 pub(crate) const LONGEST: usize = 1024;
@@ -76,9 +74,11 @@ pub(crate) struct Place {
     pub(crate) id: MemberId,
 }
 
-/// One end of a connection. The name comes first, so that a packet capture shows the sender.
+/// One end of a connection. The name comes early, so that a packet capture shows the sender.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Party {
+    /// Its feature level.
+    pub(crate) level: Level,
     /// The member's name.
     pub(crate) name: String,
     /// Random; chosen once for each data path.
@@ -90,12 +90,6 @@ pub(crate) struct Party {
     pub(crate) place: Option<Place>,
     /// The version of its software.
     pub(crate) software: String,
-    /// Its feature level, which is sent before the other fields.
-    #[serde(skip)]
-    pub(crate) level: Level,
-    /// The protocol version of this introduction or welcome, which is sent in front of it.
-    #[serde(skip)]
-    pub(crate) format: u8,
 }
 
 /// The member that the client intends to reach.
@@ -116,8 +110,7 @@ pub(crate) struct Introduction {
     pub(crate) to: Option<Recipient>,
     /// The kind of messages that the connection is for.
     pub(crate) class: Class,
-    /// What the client remembers of the member that it expects. Sent after the other fields.
-    #[serde(skip)]
+    /// What the client remembers of the member that it expects.
     pub(crate) known: Option<Known>,
 }
 
@@ -128,88 +121,17 @@ pub(crate) struct Welcome {
     pub(crate) from: Party,
     /// The reason why the connection is refused; `None` if it is accepted.
     pub(crate) refused: Option<ConnectionRefusal>,
-    /// What the server remembers of the client. Sent after the other fields.
-    #[serde(skip)]
+    /// What the server remembers of the client.
     pub(crate) known: Option<Known>,
-}
-
-/// What a peer remembers of a member, as sent before [`SAYS_CANDIDATE`]. Without the candidate, indexes of
-/// one term cannot be compared.
-#[derive(Serialize, Deserialize)]
-struct EarlierKnown {
-    id: MemberId,
-    start: u64,
-    term: u64,
-    next: u64,
-    incarnation: u64,
-}
-
-impl From<Known> for EarlierKnown {
-    fn from(known: Known) -> Self {
-        EarlierKnown {
-            id: known.id,
-            start: known.start,
-            term: known.promised.term,
-            next: known.promised.next,
-            incarnation: known.incarnation,
-        }
-    }
-}
-
-impl From<EarlierKnown> for Known {
-    fn from(known: EarlierKnown) -> Self {
-        let promised = Promises {
-            term: known.term,
-            candidate: 0,
-            next: known.next,
-        };
-        Known {
-            id: known.id,
-            start: known.start,
-            promised,
-            incarnation: known.incarnation,
-        }
-    }
-}
-
-/// The first message in either direction.
-pub(crate) trait Greeting: Serialize + DeserializeOwned {
-    /// What its sender remembers of the receiver.
-    fn known(&self) -> Option<Known>;
-    /// Its sender, and what that remembers of the receiver.
-    fn parts(&mut self) -> (&mut Party, &mut Option<Known>);
-}
-
-impl Greeting for Introduction {
-    fn known(&self) -> Option<Known> {
-        self.known
-    }
-
-    fn parts(&mut self) -> (&mut Party, &mut Option<Known>) {
-        (&mut self.from, &mut self.known)
-    }
-}
-
-impl Greeting for Welcome {
-    fn known(&self) -> Option<Known> {
-        self.known
-    }
-
-    fn parts(&mut self) -> (&mut Party, &mut Option<Known>) {
-        (&mut self.from, &mut self.known)
-    }
 }
 
 /// The reason why a connection was refused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum ConnectionRefusal {
     /// The other side speaks another version of the protocol.
-    #[error(
-        "it speaks version {found} of the peer protocol, this member {OLDEST_FORMAT} to {FORMAT}: \
-         upgrade the older one"
-    )]
+    #[error("it does not speak version {found} of the peer protocol. {UPGRADE_ADVICE}")]
     OtherFormat {
-        /// Its version.
+        /// The version that was refused.
         found: u8,
     },
     /// The server belongs to no cluster yet.
@@ -365,7 +287,7 @@ impl Me {
     #[cfg(test)]
     pub(crate) fn new(name: &str, instance: u128) -> Result<Self> {
         let mut lineage = Lineage::default();
-        lineage.begin(rand::random(), Promises::default());
+        lineage.begin(rand::random(), Default::default());
         Me::remembering(name, instance, lineage)
     }
 
@@ -504,7 +426,6 @@ impl Me {
             place: self.place(),
             software: env!("CARGO_PKG_VERSION").to_string(),
             level: LEVEL,
-            format: FORMAT,
         }
     }
 }
@@ -526,8 +447,7 @@ pub(crate) enum HandshakeError {
     Secret,
     /// The other side speaks another version of the protocol.
     #[error(
-        "it speaks version {0} of the peer protocol, this member {OLDEST_FORMAT} to {FORMAT}: \
-         upgrade the older one"
+        "it speaks version {0} of the peer protocol, this member version {FORMAT}. {UPGRADE_ADVICE}"
     )]
     OtherFormat(u8),
     /// The message is too long, or cannot be decoded.
@@ -536,19 +456,12 @@ pub(crate) enum HandshakeError {
 }
 
 /// Sends an introduction or a welcome in this format.
-pub(crate) async fn send<T: Greeting>(
+pub(crate) async fn send(
     stream: &mut (impl AsyncWrite + Unpin),
     format: u8,
-    value: &T,
+    value: &impl Serialize,
 ) -> io::Result<()> {
-    let known = value.known();
-    let earlier = known.map(EarlierKnown::from);
-    let body = match format {
-        ..SAYS_LEVEL => encode("a handshake", &(value, earlier)),
-        SAYS_LEVEL..SAYS_CANDIDATE => encode("a handshake", &(LEVEL, value, earlier)),
-        SAYS_CANDIDATE.. => encode("a handshake", &(LEVEL, value, known)),
-    };
-    let body = body.map_err(io::Error::other)?;
+    let body = encode("a handshake", value).map_err(io::Error::other)?;
     send_bytes(stream, format, &body).await
 }
 
@@ -599,7 +512,7 @@ pub(crate) async fn skip(stream: &mut (impl AsyncRead + Unpin), length: usize) -
 }
 
 /// Receives an introduction or a welcome, and its format. Reads no byte beyond it.
-pub(crate) async fn receive<T: Greeting>(
+pub(crate) async fn receive<T: DeserializeOwned>(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> std::result::Result<(u8, T), HandshakeError> {
     let (format, length) = receive_prelude(stream).await?;
@@ -607,7 +520,7 @@ pub(crate) async fn receive<T: Greeting>(
         skip(stream, length).await?;
         return Err(HandshakeError::Secret);
     }
-    if !(OLDEST_FORMAT..=FORMAT).contains(&format) {
+    if format != SECRET_REFUSAL_FORMAT && !(OLDEST_FORMAT..=FORMAT).contains(&format) {
         return Err(HandshakeError::OtherFormat(format));
     }
     let mut bytes = [0; LONGEST - PRELUDE];
@@ -615,25 +528,30 @@ pub(crate) async fn receive<T: Greeting>(
         return Err(HandshakeError::Garbled(format!("it has {length} bytes")));
     };
     stream.read_exact(body).await?;
-    type Earlier = Option<EarlierKnown>;
-    let decoded = match format {
-        ..SAYS_LEVEL => decode::<(T, Earlier)>("a handshake", body)
-            .map(|(value, known)| (UNKNOWN, value, known.map(Known::from))),
-        SAYS_LEVEL..SAYS_CANDIDATE => decode::<(Level, T, Earlier)>("a handshake", body)
-            .map(|(level, value, known)| (level, value, known.map(Known::from))),
-        SAYS_CANDIDATE.. => decode::<(Level, T, Option<Known>)>("a handshake", body),
-    };
-    let garbled = |error: raftlookupd_storage::Error| HandshakeError::Garbled(error.to_string());
-    let (level, mut value, remembered) = decoded.map_err(garbled)?;
-    let (from, known) = value.parts();
-    (from.level, from.format) = (level, format);
-    *known = remembered;
+    if format == SECRET_REFUSAL_FORMAT {
+        // Builds from before the first release use this version for everything.
+        return Err(if is_secret_refusal(body) {
+            HandshakeError::Secret
+        } else {
+            HandshakeError::OtherFormat(format)
+        });
+    }
+    let value =
+        decode("a handshake", body).map_err(|error| HandshakeError::Garbled(error.to_string()))?;
     Ok((format, value))
+}
+
+/// Whether these bytes are a welcome in [`SECRET_REFUSAL_FORMAT`] that asks for a cluster secret.
+fn is_secret_refusal(body: &[u8]) -> bool {
+    type PartyWithoutLevel = (String, u128, u64, Option<Place>, String);
+    let welcome = decode::<(PartyWithoutLevel, _, Option<Known>)>("a handshake", body);
+    matches!(welcome, Ok((_, Some(ConnectionRefusal::OneSecret), _)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::peer::identity::lineage::Promises;
 
     fn introduction(from: &Me, to: Option<Recipient>) -> Introduction {
         Introduction {
@@ -782,7 +700,7 @@ mod tests {
             known: Some(known),
             ..introduction(&me, Some(to))
         };
-        let longest = encode("a handshake", &(Level::MAX, longest, Some(known))).unwrap();
+        let longest = encode("a handshake", &longest).unwrap();
         assert!(PRELUDE + longest.len() < LONGEST);
 
         let refused = ConnectionRefusal::NotAtItsAddress {
@@ -793,9 +711,9 @@ mod tests {
         let longest = Welcome {
             from: me.party(),
             refused: Some(refused.shortened()),
-            known: None,
+            known: Some(known),
         };
-        let longest = encode("a handshake", &(Level::MAX, longest, Some(known))).unwrap();
+        let longest = encode("a handshake", &longest).unwrap();
         assert!(PRELUDE + longest.len() < LONGEST);
     }
 
@@ -810,35 +728,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn later_formats_say_more() {
-        let promised = |candidate| Promises {
-            term: 3,
-            candidate,
-            next: 9,
-        };
-        let known = |candidate| Known {
-            id: 2,
-            start: 5,
-            promised: promised(candidate),
-            incarnation: 4,
-        };
-        let message = Introduction {
-            known: Some(known(1)),
-            ..introduction(&member("a", 10, 7, 1), None)
-        };
-        for (format, level, candidate) in [
-            (FORMAT, LEVEL, 1),
-            (SAYS_CANDIDATE - 1, LEVEL, 0),
-            (OLDEST_FORMAT, UNKNOWN, 0),
-        ] {
+    async fn a_peer_from_before_the_previous_release_is_told_how_to_upgrade() {
+        for format in 5..OLDEST_FORMAT {
             let mut sent = Vec::new();
+            let message = introduction(&member("a", 10, 7, 1), None);
             send(&mut sent, format, &message).await.unwrap();
-            let received = receive::<Introduction>(&mut sent.as_slice()).await;
-            let (received_in, received) = received.unwrap();
-            assert_eq!((received_in, received.from.level), (format, level));
-            assert_eq!(received.from.name, "a");
-            assert_eq!(received.known, Some(known(candidate)));
+            let error = receive_from(&sent).await.0.unwrap_err().to_string();
+            assert!(error.contains("one release at a time"), "{format}: {error}");
         }
+    }
+
+    #[tokio::test]
+    async fn the_previous_release_is_understood_when_it_asks_for_a_secret() {
+        let sent =
+            b"RLKP\x05\x00\x27\x02\x1ea member with a cluster secret\x00\x00\x00\x00\x01\n\x00";
+        let error = receive::<Welcome>(&mut &sent[..]).await.unwrap_err();
+        assert!(matches!(error, HandshakeError::Secret), "{error}");
     }
 
     #[tokio::test]
@@ -855,16 +760,16 @@ mod tests {
         let (received, read) = receive_from(&other).await;
         assert!(matches!(received, Err(HandshakeError::OtherFormat(255))));
         assert_eq!(read, PRELUDE);
-        let long = [b"RLKP\x05\xff\xff", &[0; 100_000][..]].concat();
+        let long = [b"RLKP\x09\xff\xff", &[0; 100_000][..]].concat();
         let (received, read) = receive_from(&long).await;
         assert!(matches!(received, Err(HandshakeError::Garbled(_))));
         assert_eq!(read, PRELUDE);
-        let garbage = [b"RLKP\x06\x00\x09", &[9; 9][..]].concat();
+        let garbage = [b"RLKP\x09\x00\x09", &[9; 9][..]].concat();
         let (received, _) = receive_from(&garbage).await;
         assert!(matches!(received, Err(HandshakeError::Garbled(_))));
         let (received, _) = receive_from(b"POST /raft/vote HTTP/1.1\r\n").await;
         assert!(matches!(received, Err(HandshakeError::Foreign)));
-        let (received, _) = receive_from(b"RLKP\x05\x00\x09 ").await;
+        let (received, _) = receive_from(b"RLKP\x09\x00\x09 ").await;
         assert!(matches!(received, Err(HandshakeError::Io(_))));
     }
 }

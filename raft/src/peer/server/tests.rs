@@ -14,7 +14,7 @@ use crate::peer::connection::{Segments, Stream};
 use crate::peer::identity::handshake::{FORMAT, LONGEST, Me, Place};
 use crate::peer::message::{
     Call, Class, Declined, Following, Hello, HelloAnswer, KeepAlive, LeaderLeaves, Promote,
-    ReadIndex, SubmitBatch,
+    ReadIndex, SubmitAged,
 };
 use crate::types::{LeaderId, PeerNode};
 
@@ -75,8 +75,8 @@ impl Service for Answers {
             (Sender::Member { .. }, Request::ReadIndex(_)) => Response::ReadIndex(None),
             (Sender::Member { .. }, Request::Following(_)) => Response::Following(true),
             (Sender::Member { .. }, Request::Promote(_)) => Response::Promote(()),
-            (Sender::Member { .. }, Request::Submit(_)) => {
-                Response::Submit(BatchResult::Superseded)
+            (Sender::Member { .. }, Request::SubmitAged(_)) => {
+                Response::SubmitAged(BatchResult::Superseded)
             }
             // A response to another request.
             (Sender::Member { .. }, Request::KeepAlive(_)) => Response::LeaderLeaves(()),
@@ -164,17 +164,21 @@ const LEADER: LeaderId = LeaderId {
 
 const FOLLOWING: Following = Following { leader: LEADER };
 
-fn batch(bytes: usize) -> SubmitBatch {
+fn batch(bytes: usize) -> SubmitAged {
     let event = raftlookupd_storage::event::Event::CreateTopic {
         topic: "t".repeat(bytes),
     };
-    SubmitBatch(MemberBatch {
+    let batch = MemberBatch {
         member: 1,
         incarnation: 1,
         sequence: 1,
         at: 1,
         events: vec![event],
-    })
+    };
+    SubmitAged {
+        batch,
+        waited: Duration::ZERO,
+    }
 }
 
 #[tokio::test(start_paused = true)]
