@@ -14,10 +14,9 @@ use hyper::Method;
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use crate::api::{ClusterHealth, ClusterStatus, ListedNsqd, Nodes, Nsqds, Producer, Topics};
 use crate::commands::address::Address;
@@ -25,8 +24,9 @@ use crate::commands::credentials::authorization;
 use crate::commands::endpoints::{Target, refusal};
 use crate::commands::http_client::HttpClient;
 use crate::commands::name;
-use crate::commands::nsqd_client::{STEP, info, is_unusable, resolve};
+use crate::commands::nsqd_client::{NsqdError, connect, info, is_unusable, resolve, try_each};
 use crate::commands::output::{counted, note, print};
+use crate::config::join_host_port;
 use crate::error::{Failed, FailureKind};
 use findings::{Finding, Member, Nsqd, Said, Seen, Visit, judge};
 
@@ -34,7 +34,7 @@ use findings::{Finding, Member, Nsqd, Said, Seen, Visit, judge};
 ///
 /// Run it where a consumer or an nsqd runs: it asks each endpoint, and then dials each listed nsqd
 /// there, as consumers would. Anybody who reaches a member's TCP port can register any address. So it
-/// only connects to it and requests /info, without a token, follows no redirect, reads at most 64 KiB,
+/// only connects to it and asks which nsqd it is, without a token, follows no redirect, reads at most 64 KiB,
 /// and leaves out link-local addresses and those where clouds serve credentials.
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -274,29 +274,35 @@ async fn visit_all(nsqds: &mut [Nsqd]) {
 }
 
 async fn visit(nsqd: &Nsqd) -> Visit {
-    let address = match resolve(&nsqd.host, nsqd.tcp_port).await {
-        Ok(address) => address,
-        Err(reason) => return Visit::Unknown(reason),
+    let addresses = match resolve(&nsqd.host, nsqd.tcp_port).await {
+        Ok(addresses) => addresses,
+        Err(error) => return Visit::Unknown(error.to_string()),
     };
-    if is_unusable(address.ip()) {
-        return Visit::Unusable(address.ip().to_string());
+    if let Some(first) = addresses.first()
+        && addresses.iter().all(|address| is_unusable(address.ip()))
+    {
+        return Visit::Unusable(first.ip().to_string());
     }
-    match timeout(STEP, TcpStream::connect(address)).await {
-        Ok(Ok(_)) => {}
-        Ok(Err(error)) => return Visit::Unreachable(error.to_string()),
-        Err(_) => return Visit::Unreachable("no connection within 2s".into()),
+    if let Err(reason) = try_each(&addresses, connect).await {
+        return Visit::Unreachable(reason);
     }
-    match info(SocketAddr::new(address.ip(), nsqd.http_port)).await {
-        Ok(info) if info.broadcast_address == nsqd.host && info.tcp_port == nsqd.tcp_port => {
-            Visit::Met
+    let identify = async |address: SocketAddr| {
+        match info(SocketAddr::new(address.ip(), nsqd.http_port)).await {
+            Ok(info) => Ok(Some(info)),
+            // Only an nsqd responds like this. Which one it is cannot be asked without its certificates.
+            Err(NsqdError::TlsRequired) => Ok(None),
+            Err(NsqdError::Other(reason)) => Err(reason),
         }
-        Ok(info) => {
-            let port = info.tcp_port;
-            let (version, host) = (info.version, info.broadcast_address);
+    };
+    match try_each(&addresses, identify).await {
+        Ok(Some(info)) if info.broadcast_address != nsqd.host || info.tcp_port != nsqd.tcp_port => {
+            let announced = join_host_port(&info.broadcast_address, info.tcp_port);
+            let version = info.version;
             Visit::Other(format!(
-                "another nsqd {version}, which announces {host}:{port}"
+                "another nsqd {version}, which announces {announced}"
             ))
         }
+        Ok(_) => Visit::Met,
         Err(reason) => Visit::Silent(reason),
     }
 }

@@ -10,9 +10,10 @@ use hyper::Method;
 use hyper::header::HeaderMap;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use tokio::net::lookup_host;
+use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
+use crate::api::ErrorMessage;
 use crate::commands::http_client::{Answer, HttpClient};
 use crate::security::tls;
 
@@ -21,6 +22,12 @@ pub(super) const STEP: Duration = Duration::from_secs(2);
 
 /// Size limit of what an nsqd says about itself, in bytes.
 const LONGEST_INFO: usize = 64 * 1024;
+
+/// The most addresses of one name that are tried. Each can take a [`STEP`].
+const MAX_ADDRESSES: usize = 8;
+
+/// An nsqd's setting that has the TCP port which it announces.
+const BROADCAST_TCP_PORT: &str = "/config/broadcast_tcp_port";
 
 /// An nsqd's setting that has its lookupds.
 const LOOKUPDS: &str = "/config/nsqlookupd_tcp_addresses";
@@ -37,17 +44,72 @@ const METADATA: [IpAddr; 3] = [
 pub(super) struct Info {
     pub(super) version: String,
     pub(super) broadcast_address: String,
+    /// The port that it announces.
     pub(super) tcp_port: u16,
 }
 
-/// Returns an address that may be dialled, if there is one.
-pub(super) async fn resolve(host: &str, port: u16) -> Result<SocketAddr, String> {
+/// Why a name has no addresses.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ResolveError {
+    #[error("the resolver did not respond within 2s")]
+    Timeout,
+    #[error(transparent)]
+    Failed(std::io::Error),
+}
+
+/// Why an nsqd did not serve a request.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum NsqdError {
+    #[error("it runs with --tls-required, and refuses plain HTTP")]
+    TlsRequired,
+    #[error("{0}")]
+    Other(String),
+}
+
+/// Returns the distinct addresses of a host, in the resolver's order.
+pub(super) async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, ResolveError> {
     let found = timeout(STEP, lookup_host((host, port))).await;
-    let found = found.map_err(|_| "no answer within 2s".to_string())?;
-    let found: Vec<SocketAddr> = found.map_err(|error| error.to_string())?.collect();
-    let usable = found.iter().find(|address| !is_unusable(address.ip()));
-    let address = usable.or(found.first());
-    address.copied().ok_or_else(|| "it has no address".into())
+    let found = found.map_err(|_| ResolveError::Timeout)?;
+    let mut addresses = Vec::new();
+    for address in found.map_err(ResolveError::Failed)?.take(MAX_ADDRESSES) {
+        if !addresses.contains(&address) {
+            addresses.push(address);
+        }
+    }
+    Ok(addresses)
+}
+
+/// Tries the usable addresses in order, as Go's clients do. Returns the first success, or else the first error.
+pub(super) async fn try_each<T, E: From<String>, F: Future<Output = Result<T, E>>>(
+    addresses: &[SocketAddr],
+    attempt: impl Fn(SocketAddr) -> F,
+) -> Result<T, E> {
+    let mut first_error = None;
+    for address in addresses {
+        if is_unusable(address.ip()) {
+            continue;
+        }
+        match attempt(*address).await {
+            Ok(value) => return Ok(value),
+            Err(error) => first_error = first_error.or(Some(error)),
+        }
+    }
+    Err(first_error
+        .unwrap_or_else(|| String::from("it has no address that other machines can use").into()))
+}
+
+/// Checks that an address accepts connections.
+pub(super) async fn connect(address: SocketAddr) -> Result<(), String> {
+    match timeout(STEP, TcpStream::connect(address)).await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(error)) => Err(error.to_string()),
+        Err(_) => Err("no connection within 2s".into()),
+    }
+}
+
+/// Whether an address means the machine that uses it.
+pub(super) fn is_loopback(ip: IpAddr) -> bool {
+    ip.to_canonical().is_loopback()
 }
 
 /// Whether an address has no meaning on other machines, or serves credentials.
@@ -61,31 +123,36 @@ pub(super) fn is_unusable(ip: IpAddr) -> bool {
 }
 
 /// Asks an nsqd who it is. The address is the one that was checked: its name might resolve differently now.
-pub(super) async fn info(address: SocketAddr) -> Result<Info, String> {
-    get(address, "/info").await
+pub(super) async fn info(address: SocketAddr) -> Result<Info, NsqdError> {
+    let mut info: Info = get(address, "/info").await?;
+    // /info has the port that nsqd listens on. Versions before 1.2.1 cannot announce another one.
+    if let Ok(announced @ 1..) = get(address, BROADCAST_TCP_PORT).await {
+        info.tcp_port = announced;
+    }
+    Ok(info)
 }
 
 /// The lookupds of an nsqd that has shown who it is, as `host:port`.
-pub(super) async fn lookupds(address: SocketAddr) -> Result<Vec<String>, String> {
+pub(super) async fn lookupds(address: SocketAddr) -> Result<Vec<String>, NsqdError> {
     let list: Option<Vec<String>> = get(address, LOOKUPDS).await?;
     Ok(list.unwrap_or_default())
 }
 
 /// Gives an nsqd other lookupds, until it restarts.
-pub(super) async fn set_lookupds(address: SocketAddr, list: &[String]) -> Result<(), String> {
+pub(super) async fn set_lookupds(address: SocketAddr, list: &[String]) -> Result<(), NsqdError> {
     let body = serde_json::to_vec(list).map_err(|error| error.to_string())?;
     let url = format!("http://{address}{LOOKUPDS}");
     let answer = http()?.put(&url, body, LONGEST_INFO, STEP).await;
     check(&answer.map_err(String::from)?)
 }
 
-async fn get<T: DeserializeOwned>(address: SocketAddr, path: &str) -> Result<T, String> {
+async fn get<T: DeserializeOwned>(address: SocketAddr, path: &str) -> Result<T, NsqdError> {
     let url = format!("http://{address}{path}");
     let http = http()?;
     let answer = http.ask(&Method::GET, &url, |_| LONGEST_INFO, STEP).await;
     let answer = answer.map_err(String::from)?;
     check(&answer)?;
-    serde_json::from_slice(&answer.body).map_err(|_| "it is no nsqd".into())
+    serde_json::from_slice(&answer.body).map_err(|_| NsqdError::Other("it is no nsqd".into()))
 }
 
 fn http() -> Result<HttpClient, String> {
@@ -93,10 +160,21 @@ fn http() -> Result<HttpClient, String> {
     Ok(HttpClient::new(tls, STEP, HeaderMap::new()))
 }
 
-fn check(answer: &Answer) -> Result<(), String> {
-    match answer.status.is_success() {
-        true => Ok(()),
-        false => Err(format!("it answers {}", answer.status.as_u16())),
+fn check(answer: &Answer) -> Result<(), NsqdError> {
+    if answer.status.is_success() {
+        return Ok(());
+    }
+    match serde_json::from_slice(&answer.body) {
+        Ok(ErrorMessage { message, .. }) if message == "TLS_REQUIRED" => {
+            Err(NsqdError::TlsRequired)
+        }
+        _ => Err(format!("it answers {}", answer.status.as_u16()).into()),
+    }
+}
+
+impl From<String> for NsqdError {
+    fn from(reason: String) -> Self {
+        NsqdError::Other(reason)
     }
 }
 

@@ -3,36 +3,43 @@
 //!
 //! nsqd takes a new list of lookupds while it runs, and connects at once. An nsqd is changed only if it is the one that
 //! is registered. One after the other gets the new members, in addition to its own, and must register there; otherwise
-//! it gets its old list back. It loses an address only while it is connected to all members that it keeps.
+//! it gets its old list back. It loses an address only while it is connected to all members that it keeps, and gets
+//! the address back if that was one of those connections after all.
 //!
+//! - `target` decides where the entries of an nsqd's list lead. PURE.
 //! - `plan` decides who gets what. PURE.
 
 mod plan;
+mod target;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::json;
-use tokio::net::TcpStream;
-use tokio::time::timeout;
 
 use crate::api::{self, RegisteredNsqd};
 use crate::commands::endpoints::{ClusterClient, Target, parse};
 use crate::commands::http_client::each;
-use crate::commands::nsqd_client::{STEP, info, is_unusable, lookupds, resolve, set_lookupds};
+use crate::commands::nsqd_client::{
+    NsqdError, ResolveError, connect, info, is_loopback, lookupds, resolve, set_lookupds, try_each,
+};
 use crate::commands::output::{Output, align, counted, note, print, printable};
 use crate::config::{join_host_port, split_host_port};
 use crate::error::{Failed, FailureKind};
 use plan::{Change, Entry, Members, Nsqd, Wish, plan};
+use target::{EntryTarget, MemberAddresses, entry_target};
 
 /// How long an nsqd may take to register at a new member. It connects at once, but asks its other lookupds first.
 const REGISTRATION: Duration = Duration::from_secs(30);
 
 /// How long the members may take to learn the address of one that has just joined or moved.
 const INTRODUCTION: Duration = Duration::from_secs(10);
+
+/// How long the members may take to notice that an nsqd has closed a connection.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Interval between two looks at its registrations.
 const LOOK: Duration = Duration::from_millis(250);
@@ -153,7 +160,7 @@ async fn run_update(client: &ClusterClient, output: Output, update: Update) -> R
         .iter()
         .map(|(nsqd, change)| line(&nsqd.name, change, &members));
     print(output, &answer, &lines.collect::<String>());
-    let problems = problems(&met, &skipped);
+    let problems = problems(&met, &skipped, wish);
     problems
         .iter()
         .for_each(|problem| note(&printable(problem)));
@@ -197,15 +204,18 @@ async fn meet_all(
     members: &Members,
 ) -> Result<(Vec<Met>, Vec<Skipped>), Failed> {
     let (mut met, mut skipped) = (Vec::new(), Vec::new());
-    let places = places(members).await;
+    let addresses = member_addresses(members).await;
     let meeting = |nsqd: RegisteredNsqd| {
-        let places = places.clone();
-        async move { Ok::<_, Failed>((name(&nsqd), meet(nsqd, &places).await)) }
+        let (members, addresses) = (members.clone(), addresses.clone());
+        async move { Ok::<_, Failed>((name(&nsqd), meet(nsqd, &members, &addresses).await)) }
     };
     each(nsqds, meeting, |(nsqd, outcome)| {
         match outcome {
             Ok(one) => met.push(one),
-            Err(reason) => skipped.push(Skipped { nsqd, reason }),
+            Err(error) => skipped.push(Skipped {
+                nsqd,
+                reason: error.to_string(),
+            }),
         }
         Ok(())
     })
@@ -216,7 +226,7 @@ async fn meet_all(
 }
 
 /// What another list cannot mend.
-fn problems(met: &[Met], skipped: &[Skipped]) -> Vec<String> {
+fn problems(met: &[Met], skipped: &[Skipped], wish: Wish) -> Vec<String> {
     let mut problems = Vec::new();
     for Skipped { nsqd, reason } in skipped {
         problems.push(format!("{nsqd} is left out: {reason}"));
@@ -227,6 +237,15 @@ fn problems(met: &[Met], skipped: &[Skipped]) -> Vec<String> {
             problems.push(format!(
                 "{name} has {member} in its list, but is not connected to it"
             ));
+        }
+        let has_too_many = wish.each.is_some_and(|each| known.list.len() > each);
+        for entry in known.list.iter().filter(|entry| entry.is_uncertain) {
+            if has_too_many || (wish.replace && entry.member.is_none()) {
+                problems.push(format!(
+                    "{name} keeps {}: this machine cannot tell where that address leads the nsqd",
+                    entry.address
+                ));
+            }
         }
     }
     problems
@@ -255,16 +274,22 @@ async fn members(client: &ClusterClient, all: bool) -> Result<Members, Failed> {
         tokio::time::sleep(LOOK).await;
     };
     let mut known = Members::new();
-    for member in answer.members {
-        let reason = match (member.is_heard(), member.tcp_address) {
+    for member in &answer.members {
+        let shares_address = |other: &api::Member| {
+            other.name != member.name && other.tcp_address == member.tcp_address
+        };
+        let reason = match (member.is_heard(), &member.tcp_address) {
+            (true, Some(_)) if answer.members.iter().any(shares_address) => {
+                "does not announce a --broadcast-address of its own"
+            }
             (true, Some(address)) => {
-                known.insert(member.name, address);
+                known.insert(member.name.clone(), address.clone());
                 continue;
             }
             (false, _) => "does not answer",
             (true, None) => "has not reported where nsqds reach it",
         };
-        let name = member.name;
+        let name = &member.name;
         if all {
             let reason = format!("{name} {reason}: nothing can be dropped until it does");
             return Err(Failed::new(FailureKind::Refused, reason));
@@ -278,71 +303,92 @@ async fn members(client: &ClusterClient, all: bool) -> Result<Members, Failed> {
 async fn are_settled(members: &[api::Member]) -> bool {
     for member in members {
         let address = member.tcp_address.as_deref().unwrap_or_default();
-        match place(address).await {
-            Ok(place) if member.is_heard() && answers(place).await => {}
-            _ => return false,
+        let addresses = resolve_lookupd(address).await.unwrap_or_default();
+        if !member.is_heard() || try_each(&addresses, connect).await.is_err() {
+            return false;
         }
     }
     true
 }
 
-/// The members by what their addresses resolve to here, since nsqds can have other names for them.
-async fn places(members: &Members) -> BTreeMap<SocketAddr, String> {
-    let mut places = BTreeMap::new();
+/// Resolves the addresses of the members, since nsqds can have other names for them.
+async fn member_addresses(members: &Members) -> MemberAddresses {
+    let mut addresses = MemberAddresses::new();
     for (name, address) in members {
-        if let Ok(place) = place(address).await {
-            places.insert(place, name.clone());
-        }
+        let resolved = resolve_lookupd(address).await.unwrap_or_default();
+        addresses.insert(name.clone(), resolved);
     }
-    places
+    addresses
 }
 
-async fn place(address: &str) -> Result<SocketAddr, String> {
-    let (host, port) = split_host_port(address)?;
-    let port = port.parse().map_err(|_| "it has no port")?;
-    resolve(host, port).await
+/// Resolves `host:port`. The list is empty if the name has no address. Returns `None` if the resolver does not respond,
+/// or for forms that only Go understands, such as `:4160`.
+async fn resolve_lookupd(address: &str) -> Option<Vec<SocketAddr>> {
+    let (host, port) = split_host_port(address).ok()?;
+    if host.is_empty() {
+        return None;
+    }
+    match resolve(host, port.parse().ok()?).await {
+        Ok(addresses) => Some(addresses),
+        Err(ResolveError::Failed(_)) => Some(Vec::new()),
+        Err(ResolveError::Timeout) => None,
+    }
 }
 
 /// Finds the nsqd at its announced address, and reads its list of lookupds.
-async fn meet(nsqd: RegisteredNsqd, places: &BTreeMap<SocketAddr, String>) -> Result<Met, String> {
-    let name = name(&nsqd);
-    let producer = nsqd.producer;
+async fn meet(
+    nsqd: RegisteredNsqd,
+    members: &Members,
+    addresses: &MemberAddresses,
+) -> Result<Met, NsqdError> {
+    let producer = &nsqd.producer;
     let port = u16::try_from(producer.http_port).unwrap_or_default();
-    let http = resolve(&producer.broadcast_address, port).await?;
-    if is_unusable(http.ip()) {
-        return Err(format!("{} cannot be used from here", http.ip()));
-    }
-    let found = info(http).await?;
-    let is_same = found.broadcast_address == producer.broadcast_address
-        && i64::from(found.tcp_port) == producer.tcp_port
-        && found.version == producer.version;
-    if !is_same {
-        return Err(
-            "another nsqd answers there, or it announces a TCP port that is not its own".into(),
-        );
-    }
+    let resolved = resolve(&producer.broadcast_address, port).await;
+    let verify = async |address| {
+        let found = info(address).await?;
+        let is_same = found.broadcast_address == producer.broadcast_address
+            && i64::from(found.tcp_port) == producer.tcp_port
+            && found.version == producer.version;
+        let other = || NsqdError::Other("another nsqd answers there".into());
+        is_same.then_some(address).ok_or_else(other)
+    };
+    let http = try_each(&resolved.map_err(|error| error.to_string())?, verify).await?;
+    // A container's port can be published on loopback, but its own connections then come from another address.
+    let origin = producer.remote_address.parse::<SocketAddr>();
+    let is_local = is_loopback(http.ip()) && origin.is_ok_and(|origin| is_loopback(origin.ip()));
     let mut list = Vec::new();
     for address in lookupds(http).await? {
-        let place = place(&address).await;
-        let member = place.as_ref().ok().and_then(|place| places.get(place));
-        let is_gone = match &place {
-            Ok(place) if member.is_none() => !answers(*place).await,
-            Ok(_) => false,
-            Err(_) => true,
+        let target = match resolve_lookupd(&address).await {
+            Some(resolved) => entry_target(&resolved, addresses, is_local),
+            None => EntryTarget::Uncertain,
         };
-        list.push(Entry {
-            member: member.cloned(),
-            address,
-            is_gone,
-        });
+        list.push(entry(address, target, members).await);
     }
+    let name = name(&nsqd);
     let connected: BTreeSet<String> = nsqd.members.into_iter().collect();
     let known = Nsqd { connected, list };
     Ok(Met { name, http, known })
 }
 
-async fn answers(place: SocketAddr) -> bool {
-    !is_unusable(place.ip()) && matches!(timeout(STEP, TcpStream::connect(place)).await, Ok(Ok(_)))
+async fn entry(address: String, target: EntryTarget, members: &Members) -> Entry {
+    let is_gone = match target {
+        EntryTarget::Foreign(foreign) => connect(foreign).await.is_err(),
+        EntryTarget::Unresolved => true,
+        EntryTarget::Member(_) | EntryTarget::Uncertain => false,
+    };
+    let announced_by = members.iter().find(|(_, own)| **own == address);
+    let (member, is_uncertain) = match (target, announced_by) {
+        (EntryTarget::Member(name), _) => (Some(name), false),
+        // The member must not be added a second time, however its address resolves here.
+        (_, Some((name, _))) => (Some(name.clone()), true),
+        (target, None) => (None, target == EntryTarget::Uncertain),
+    };
+    Entry {
+        address,
+        member,
+        is_gone,
+        is_uncertain,
+    }
 }
 
 /// Changes the list of one nsqd. It must register at all new members before it loses others.
@@ -363,15 +409,15 @@ async fn apply(
         .map(|entry| entry.address.clone())
         .collect();
     let added = change.added.iter().filter_map(|name| members.get(name));
-    let mut list: Vec<String> = old.iter().chain(added).cloned().collect();
+    let list: Vec<String> = old.iter().chain(added).cloned().collect();
+    let set = async |list: &[String]| {
+        let result = set_lookupds(nsqd.http, list).await;
+        result.map_err(|error| failed(error.to_string()))
+    };
     if !change.added.is_empty() {
-        set_lookupds(nsqd.http, &list).await.map_err(failed)?;
+        set(&list).await?;
         if let Some(missing) = registers(client, nsqd, &change.added).await {
-            let restored = set_lookupds(nsqd.http, &old).await;
-            let outcome = match restored {
-                Ok(()) => "has its old list again".into(),
-                Err(reason) => format!("could not get its old list back: {reason}"),
-            };
+            let outcome = restore(nsqd, &old).await;
             let address = members.get(&missing).map_or("", String::as_str);
             return Err(failed(format!(
                 "it does not register at {missing}, and {outcome}; does it reach {address}?"
@@ -384,25 +430,67 @@ async fn apply(
                 "it is not connected to {missing}, so nothing was dropped"
             )));
         }
-        list.retain(|address| !change.dropped.contains(address));
-        set_lookupds(nsqd.http, &list).await.map_err(failed)?;
+        let mut remaining = list.clone();
+        remaining.retain(|address| !change.dropped.contains(address));
+        set(&remaining).await?;
+        if let Some(lost) = lost_member(client, nsqd, change).await {
+            let outcome = restore(nsqd, &list).await;
+            return Err(failed(format!(
+                "it needs one of the dropped addresses to reach {lost}, and {outcome}"
+            )));
+        }
     }
     Ok(())
+}
+
+/// Gives an nsqd an earlier list. Returns the outcome, as the end of a sentence about the nsqd.
+async fn restore(nsqd: &Met, list: &[String]) -> String {
+    match set_lookupds(nsqd.http, list).await {
+        Ok(()) => "has its old list again".into(),
+        Err(error) => format!("could not get its old list back: {error}"),
+    }
 }
 
 /// Waits until an nsqd is connected to these members. Returns one that it does not reach.
 async fn registers(client: &ClusterClient, nsqd: &Met, members: &[String]) -> Option<String> {
     let begun = Instant::now();
     loop {
-        let answer = client.get("/nsqds").await;
-        let known = answer.and_then(|answer| parse::<api::Nsqds>(&answer));
-        let known = known.map_or(Vec::new(), |known| known.nsqds);
-        let of_it = known.into_iter().find(|one| name(one) == nsqd.name);
-        let connected = of_it.map_or(Vec::new(), |one| one.members);
+        let connected = connected_members(client, nsqd).await;
         let missing = members.iter().find(|member| !connected.contains(member))?;
         if begun.elapsed() > REGISTRATION {
             return Some(missing.clone());
         }
         tokio::time::sleep(LOOK).await;
     }
+}
+
+/// Waits until an nsqd has left the members that were dropped. Returns a member that it should have kept, but has
+/// lost: the nsqd's resolver may disagree with this machine's.
+async fn lost_member(client: &ClusterClient, nsqd: &Met, change: &Change) -> Option<String> {
+    let entries = nsqd.known.list.iter();
+    let dropped: Vec<&String> = entries
+        .filter(|entry| change.dropped.contains(&entry.address))
+        .filter_map(|entry| entry.member.as_ref())
+        .collect();
+    let begun = Instant::now();
+    loop {
+        tokio::time::sleep(LOOK).await;
+        let connected = connected_members(client, nsqd).await;
+        let lost = change.kept.iter().find(|kept| !connected.contains(kept));
+        let has_left = !dropped.iter().any(|member| connected.contains(member));
+        if lost.is_some() || has_left || begun.elapsed() > DISCONNECT_TIMEOUT {
+            return lost.cloned();
+        }
+    }
+}
+
+/// The members that an nsqd is connected to; none if no quorum confirms them.
+async fn connected_members(client: &ClusterClient, nsqd: &Met) -> Vec<String> {
+    let answer = client
+        .read("/nsqds", &[("consistency", "linearizable")])
+        .await;
+    let known = answer.and_then(|answer| parse::<api::Nsqds>(&answer));
+    let mut known = known.into_iter().flat_map(|known| known.nsqds);
+    let found = known.find(|one| name(one) == nsqd.name);
+    found.map_or(Vec::new(), |one| one.members)
 }

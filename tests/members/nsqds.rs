@@ -1,6 +1,7 @@
 //! `raftlookupd nsqds update` tells running nsqds about new members. Needs a real nsqd.
 
 use crate::support::cluster::Cluster;
+use crate::support::member::Member;
 use crate::support::operator::raftlookupd;
 use crate::support::real::{Real, find};
 use crate::support::{free_port, http, wait_until};
@@ -54,6 +55,37 @@ fn running_nsqds_get_the_members_that_they_lack() {
     shown(&["update", "--members=2", "--yes"]);
     assert_eq!(lookupds(&nsqd).len(), 2);
     raftlookupd(&ports, &["nsqds", "update", "nsqd9:4150"]).expect(5);
+}
+
+#[test]
+fn an_entry_with_an_uncertain_target_is_kept() {
+    let Some(program) = find("nsqd") else { return };
+    let (cluster, old) = (Cluster::start(1, &[]), Cluster::start(1, &[]));
+    let (member, old) = (&cluster.members[0], &old.members[0]);
+    let directory = tempfile::tempdir().unwrap();
+    let kept = [
+        format!("0.0.0.0:{}", old.tcp),
+        format!("127.0.0.1:{}", member.tcp),
+    ];
+    let gone = format!("127.0.0.1:{}", free_port());
+    let entries = kept.iter().chain([&gone]);
+    let flags = entries
+        .map(|entry| format!("--lookupd-tcp-address={entry}"))
+        .chain([
+            format!("--data-path={}", directory.path().display()),
+            // As behind a port mapping: /info has another port than IDENTIFY.
+            format!("--broadcast-tcp-port={}", free_port()),
+        ]);
+    let nsqd = Real::start(&program, flags);
+    nsqd.create_channel("orders", "billing");
+    let is_listed = |at: &Member| at.lookup("orders").is_some_and(|hosts| hosts.len() == 1);
+    wait_until("both list the nsqd", || is_listed(member) && is_listed(old));
+
+    let words = ["nsqds", "update", "--replace", "--yes"];
+    let done = raftlookupd(&[member.http], &words).expect(0);
+    assert!(done.err.contains(&format!("keeps {}", kept[0])), "{done:?}");
+    assert_eq!(lookupds(&nsqd), kept);
+    assert!(is_listed(old));
 }
 
 #[test]

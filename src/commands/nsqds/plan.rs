@@ -29,6 +29,12 @@ impl Nsqd {
         list.any(|entry| entry.member.as_deref() == Some(member))
     }
 
+    /// Whether the entries of this member are known well enough to be dropped.
+    fn can_drop(&self, member: &str) -> bool {
+        let mut list = self.list.iter();
+        list.any(|entry| entry.member.as_deref() == Some(member) && !entry.is_uncertain)
+    }
+
     /// Whether it has a member in its list, but does not reach it.
     fn misses(&self, member: &str) -> bool {
         self.lists(member) && !self.connected.contains(member)
@@ -43,6 +49,8 @@ pub(super) struct Entry {
     pub(super) member: Option<String>,
     /// Whether nothing answers there.
     pub(super) is_gone: bool,
+    /// Whether it may lead the nsqd somewhere else than it leads this command. It is then never dropped.
+    pub(super) is_uncertain: bool,
 }
 
 /// What changes in the list of an nsqd.
@@ -73,6 +81,8 @@ pub(super) fn plan(members: &Members, nsqds: &[Nsqd], busy: &[String], wish: Wis
             (
                 !nsqd.connected.contains(*name),
                 nsqd.misses(name),
+                // A member that cannot be dropped stays anyway, so it should count.
+                nsqd.can_drop(name),
                 load.get(name),
             )
         });
@@ -101,8 +111,9 @@ type Load<'a> = BTreeMap<&'a str, usize>;
 fn relieve<'a>(nsqd: &Nsqd, chosen: &mut BTreeSet<&'a str>, load: &mut Load<'a>) -> Option<()> {
     let members = || load.iter().map(|(name, nsqds)| (*nsqds, *name));
     // Only a member that is recognized in the list can be dropped from it.
-    let can_go =
-        |name: &str| chosen.contains(name) && (nsqd.lists(name) || !nsqd.connected.contains(name));
+    let can_go = |name: &str| {
+        chosen.contains(name) && (nsqd.can_drop(name) || !nsqd.connected.contains(name))
+    };
     let can_come = |name: &str| !chosen.contains(name) && !nsqd.misses(name);
     let (most, from) = members().filter(|(_, name)| can_go(name)).max()?;
     let (least, to) = members().filter(|(_, name)| can_come(name)).min()?;
@@ -120,6 +131,7 @@ fn change(chosen: &BTreeSet<&str>, nsqd: &Nsqd, wish: Wish) -> Change {
     // Otherwise, an address that has no meaning here may be one that works for the nsqd.
     let is_understood = nsqd.connected.iter().all(|name| nsqd.lists(name));
     let is_surplus = |entry: &&Entry| match &entry.member {
+        _ if entry.is_uncertain || chosen.is_empty() => false,
         Some(member) => wish.each.is_some() && !chosen.contains(member.as_str()),
         None => wish.replace && entry.is_gone && is_understood,
     };
@@ -155,6 +167,7 @@ mod tests {
             address: address(name),
             member: (!is_gone(name)).then(|| name.to_string()),
             is_gone: is_gone(name),
+            is_uncertain: false,
         };
         let connected = names.iter().filter(|name| !is_gone(name));
         Nsqd {
@@ -207,6 +220,27 @@ mod tests {
             shown(&plan(&members(&["a", "b"]), &[foreign], &[], wish)),
             [""]
         );
+    }
+
+    #[test]
+    fn uncertain_entries_are_kept_and_count_as_members() {
+        let all = members(&["a", "b", "c"]);
+        let wish = |each| Wish {
+            each: Some(each),
+            replace: true,
+        };
+        let mut shared_name = nsqd(&["b"]);
+        (shared_name.list[0].member, shared_name.list[0].is_uncertain) = (None, true);
+        let mut two_addresses = nsqd(&["a", "b"]);
+        two_addresses.list[1].is_uncertain = true;
+        for (nsqd, each, expected) in [
+            (&shared_name, 1, ""),
+            (&shared_name, 2, "+a"),
+            (&two_addresses, 1, "-a:4160"),
+        ] {
+            let changes = plan(&all, std::slice::from_ref(nsqd), &[], wish(each));
+            assert_eq!(shown(&changes), [expected]);
+        }
     }
 
     #[test]
