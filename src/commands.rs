@@ -31,9 +31,10 @@ use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::config;
-use crate::error::{Error, Result};
+use crate::error::{Error, Failed, Result};
 use crate::nsqd::protocol::is_valid_name;
 use crate::suggestion::closest;
+pub use output::print_text;
 
 /// All commands, apart from `help` and `version`. Each is described where its flags are declared.
 #[derive(Debug, Parser)]
@@ -79,8 +80,8 @@ impl ParsedCommand {
     /// Runs the command.
     ///
     /// # Errors
-    /// Whatever stopped it; [`Error::exit_code`] is the program's exit status.
-    pub async fn run(self) -> Result<Ended> {
+    /// Whatever stopped it; its kind determines the program's exit status.
+    pub async fn run(self) -> std::result::Result<Ended, Failed> {
         match *self.0 {
             Tree::Registry(command) => registry::run(command).await?,
             Tree::Apply(command) => apply::run(command).await?,

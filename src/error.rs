@@ -1,6 +1,7 @@
-//! Defines the errors that prevent the program from starting, or end it, and maps the failures of cluster commands to exit
-//! statuses.
+//! Defines the two ways in which the program fails, with their exit statuses: an [`Error`] prevents it from starting or
+//! ends a member, and every command that has started fails with [`Failed`].
 
+use std::fmt::Display;
 use std::path::PathBuf;
 
 use raftlookupd_raft as raft;
@@ -90,24 +91,6 @@ pub enum Error {
     /// A part of the program ended unexpectedly.
     #[error("cannot continue: {0} ended unexpectedly; restart the member")]
     Ended(&'static str),
-    /// The cluster of `raftlookupd dev` could not be started.
-    #[error("{0}")]
-    Dev(String),
-    /// An nsqlookupd or member failed to answer `raftlookupd import` or `diff`.
-    #[error("{0}")]
-    Lookupd(String),
-    /// A `raftlookupd cluster` command failed.
-    #[error(transparent)]
-    Cluster(#[from] Failed),
-    /// `raftlookupd diff` could not complete the comparison.
-    #[error(transparent)]
-    NotCompared(Box<Error>),
-    /// `raftlookupd backup` or `restore` cannot use a file or a data path.
-    #[error(transparent)]
-    Backup(raft::Error),
-    /// `raftlookupd recover` cannot use a data path.
-    #[error(transparent)]
-    Recover(raft::Error),
     /// The system grants too little for a start. The reason may have passed a moment later, so the member
     /// is worth a restart.
     #[error("cannot start: {0}")]
@@ -123,23 +106,17 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns the exit status of the process: 2 for an invalid command line or configuration, and
-    /// for a failed `diff`, whose 1 means that something differs; 74 (`EX_IOERR`) for disk errors
-    /// and unusable data; 77 (`EX_NOPERM`) for a removed member; otherwise 1. With 74 and 77, a
+    /// Returns the exit status of the process: 2 for an invalid command line or configuration; 74 (`EX_IOERR`) for
+    /// disk errors and unusable data; 77 (`EX_NOPERM`) for a removed member; otherwise 1. With 74 and 77, a
     /// supervisor can tell that a restart alone does not help.
     pub fn exit_code(&self) -> u8 {
         match self {
             Error::Usage(_)
             | Error::UnknownFlag(_)
             | Error::UnknownCommand(_)
-            | Error::Setting { .. }
-            | Error::NotCompared(_) => 2,
-            Error::Cluster(failed) => failed.kind.exit_code(),
+            | Error::Setting { .. } => 2,
             Error::DataPath { .. } => 74,
-            Error::Start(error)
-            | Error::Failed(error)
-            | Error::Recover(error)
-            | Error::Backup(error) => match error {
+            Error::Start(error) | Error::Failed(error) => match error {
                 raft::Error::Storage(_) | raft::Error::StorageFailed(_) => 74,
                 raft::Error::Removed(_) => 77,
                 _ => 1,
@@ -183,6 +160,8 @@ pub enum FailureKind {
     NoSpace,
     /// The change may have been made.
     Unknown,
+    /// A backup or a data path cannot be read, written or used.
+    Storage,
 }
 
 impl FailureKind {
@@ -198,6 +177,7 @@ impl FailureKind {
             FailureKind::NoQuorum => 4,
             FailureKind::NotFound => 5,
             FailureKind::Refused => 6,
+            FailureKind::Storage => 74,
         }
     }
 
@@ -234,5 +214,41 @@ impl Failed {
     pub(crate) fn new(kind: FailureKind, reason: impl Into<String>) -> Failed {
         let reason = reason.into();
         Failed { kind, reason }
+    }
+
+    /// A failure that scripts need not distinguish.
+    pub(crate) fn other(reason: impl Into<String>) -> Failed {
+        Failed::new(FailureKind::Failed, reason)
+    }
+
+    /// Puts what was attempted, or where, in front of the reason.
+    pub(crate) fn context(self, context: impl Display) -> Failed {
+        Failed::new(self.kind, format!("{context}: {}", self.reason))
+    }
+
+    /// Changes the exit status.
+    pub(crate) fn with_kind(self, kind: FailureKind) -> Failed {
+        Failed { kind, ..self }
+    }
+}
+
+impl From<raft::Error> for Failed {
+    fn from(error: raft::Error) -> Failed {
+        let kind = match error {
+            raft::Error::Storage(_) | raft::Error::StorageFailed(_) => FailureKind::Storage,
+            _ => FailureKind::Failed,
+        };
+        Failed::new(kind, error.to_string())
+    }
+}
+
+/// For commands that read the settings of a member, or share other code with it.
+impl From<Error> for Failed {
+    fn from(error: Error) -> Failed {
+        if error.exit_code() == FailureKind::Usage.exit_code() {
+            Failed::new(FailureKind::Usage, error.to_string())
+        } else {
+            Failed::other(error.to_string())
+        }
     }
 }

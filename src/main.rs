@@ -5,9 +5,9 @@ use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 
-use raftlookupd::commands::{Chosen, Ended, choose_as};
+use raftlookupd::commands::{Chosen, Ended, choose_as, print_text};
 use raftlookupd::config::{self, Config, Invocation};
-use raftlookupd::error::{Error, Result};
+use raftlookupd::error::{Error, Failed, Result};
 use raftlookupd::logging::{Log, LogSettings};
 use raftlookupd::{signals, system_limits, version};
 
@@ -19,20 +19,30 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 fn main() -> ExitCode {
     let mut words = std::env::args_os();
     let program = words.next().unwrap_or_default();
-    let ended = match choose_as(&program, words) {
-        Ok(Chosen::Member(words)) => return member(words),
-        Ok(Chosen::Command(command)) => in_runtime(command.run()),
-        Ok(Chosen::Print(text)) => {
-            print(&mut std::io::stdout(), &text);
-            Ok(Ended::Well)
-        }
-        Err(error) => Err(error),
-    };
+    match choose_as(&program, words) {
+        Ok(Chosen::Member(words)) => member(words),
+        Ok(Chosen::Command(command)) => command_exit_code(in_runtime(command.run())),
+        Ok(Chosen::Print(text)) => print_result(&text),
+        Err(error) => failed(fatal, &error),
+    }
+}
+
+/// Reports the failure of a command, and returns its exit status.
+fn command_exit_code(ended: std::result::Result<Ended, Failed>) -> ExitCode {
     match ended {
         Ok(Ended::Well) => ExitCode::SUCCESS,
         Ok(Ended::Different) => ExitCode::FAILURE,
-        Err(error) => failed(fatal, &error),
+        Err(failed) => {
+            print_error(&format!("raftlookupd: {failed}"));
+            ExitCode::from(failed.kind.exit_code())
+        }
     }
+}
+
+/// Prints help or the version to standard output.
+fn print_result(text: &str) -> ExitCode {
+    let printed = print_text(&format!("{}\n", text.trim_end()));
+    command_exit_code(printed.map(|()| Ended::Well))
 }
 
 /// Runs a member, unless the flags request help or the version.
@@ -40,13 +50,10 @@ fn member(words: Vec<OsString>) -> ExitCode {
     let hostname = gethostname::gethostname();
     match config::read(words, std::env::vars_os(), &hostname.to_string_lossy()) {
         Ok(Invocation::Help) => {
-            print(&mut std::io::stderr(), &config::usage());
+            print_error(&config::usage());
             ExitCode::SUCCESS
         }
-        Ok(Invocation::Version) => {
-            print(&mut std::io::stdout(), &version::lines());
-            ExitCode::SUCCESS
-        }
+        Ok(Invocation::Version) => print_result(&version::lines()),
         Ok(Invocation::Member { config, warnings }) => {
             let settings = config.log();
             if let Err(error) = system_limits::check() {
@@ -86,7 +93,9 @@ async fn run_member(config: Config, log: Log) -> Result<()> {
     raftlookupd::run(config, log, stop).await
 }
 
-fn in_runtime<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+fn in_runtime<T, E: From<Error>>(
+    work: impl Future<Output = std::result::Result<T, E>>,
+) -> std::result::Result<T, E> {
     let runtime = tokio::runtime::Runtime::new().map_err(|source| Error::System {
         action: "start the runtime",
         source,
@@ -110,33 +119,23 @@ fn fatal(reason: &str) {
 }
 
 fn failed(fatal: impl FnOnce(&str), error: &Error) -> ExitCode {
-    let mut stderr = std::io::stderr();
     match error {
         Error::UnknownFlag(_) => {
             // Begins like nsqlookupd's usage, whose length would push the error off the screen.
             let text = format!("{error}\nUsage of raftlookupd: see raftlookupd --help");
-            print(&mut stderr, &text);
+            print_error(&text);
         }
         Error::UnknownCommand(_) => {
             let text = format!("raftlookupd: {error}\n(see raftlookupd help)");
-            print(&mut stderr, &text);
+            print_error(&text);
         }
-        Error::Usage(_) | Error::Setting { .. } => {
-            print(&mut stderr, &format!("{error}\n(see --help)"))
-        }
-        Error::Lookupd(_)
-        | Error::NotCompared(_)
-        | Error::Cluster(_)
-        | Error::Recover(_)
-        | Error::Backup(_) => {
-            print(&mut stderr, &format!("raftlookupd: {error}"));
-        }
+        Error::Usage(_) | Error::Setting { .. } => print_error(&format!("{error}\n(see --help)")),
         error => fatal(&error.to_string()),
     }
     ExitCode::from(error.exit_code())
 }
 
-/// Prints a text. A closed pipe is not an error.
-fn print(to: &mut dyn Write, text: &str) {
-    let _ = writeln!(to, "{}", text.trim_end());
+/// Prints to standard error. If that fails, there is nowhere left to report it.
+fn print_error(text: &str) {
+    let _ = writeln!(std::io::stderr(), "{}", text.trim_end());
 }

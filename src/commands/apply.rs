@@ -144,7 +144,7 @@ pub(super) async fn run(apply: Apply) -> Result<(), Failed> {
         apply.target.output,
         &answer,
         &difference.text(apply.dry_run),
-    );
+    )?;
     if !kept.is_empty() {
         let (count, set) = (kept.len(), &set);
         note(&format!(

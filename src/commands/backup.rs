@@ -19,16 +19,16 @@ use raftlookupd_raft::storage::disk::fs::NewFile;
 use crate::commands::address::Address;
 use crate::commands::credentials::Https;
 use crate::commands::endpoints::{AnswerStream, ClusterClient, OWN_ENDPOINTS};
-use crate::commands::output::{Output, registry_size};
+use crate::commands::output::{Output, print_text, registry_size};
 use crate::commands::recover::give_to_owner;
 use crate::config::{InitialCluster, parse_initial_cluster, parse_name};
-use crate::error::{Error, Failed, FailureKind, Result};
+use crate::error::{Error, Failed, FailureKind};
 
 /// The file name that means standard input or output.
 const STANDARD: &str = "-";
 
 /// Runs `raftlookupd backup`.
-pub(super) async fn run(command: BackupCommand) -> Result<()> {
+pub(super) async fn run(command: BackupCommand) -> Result<(), Failed> {
     match command.verb {
         Some(Verb::Inspect { file, output }) => describe::inspect(&file, output),
         Some(Verb::Verify { file }) => describe::verify(&file),
@@ -38,7 +38,7 @@ pub(super) async fn run(command: BackupCommand) -> Result<()> {
 }
 
 /// Opens a file, or standard input, as a backup.
-fn open(file: &Path) -> Result<Backup<Box<dyn Read>>> {
+fn open(file: &Path) -> Result<Backup<Box<dyn Read>>, Failed> {
     let opened = || -> raftlookupd_raft::storage::Result<_> {
         let input: Box<dyn Read> = match file == Path::new(STANDARD) {
             true => Box::new(std::io::stdin().lock()),
@@ -49,12 +49,12 @@ fn open(file: &Path) -> Result<Backup<Box<dyn Read>>> {
     opened().map_err(unusable)
 }
 
-fn unusable(error: StorageError) -> Error {
-    Error::Backup(error.into())
+fn unusable(error: StorageError) -> Failed {
+    raftlookupd_raft::Error::from(error).into()
 }
 
 /// Creates the data path, and prints what to do next.
-pub(super) async fn run_restore(command: Restore) -> Result<()> {
+pub(super) async fn run_restore(command: Restore) -> Result<(), Failed> {
     let name = command.name.clone().unwrap_or_else(|| {
         let hostname = gethostname::gethostname();
         hostname.to_string_lossy().into_owned()
@@ -70,10 +70,7 @@ pub(super) async fn run_restore(command: Restore) -> Result<()> {
     let backup = open(&command.file)?;
     let restored = restore(backup, &plan);
     give_to_owner(&plan.data_path);
-    let restored = restored.map_err(Error::Backup)?;
-    // A closed pipe is not an error.
-    let _ = std::io::stdout().write_all(described(&plan, &restored).as_bytes());
-    Ok(())
+    print_text(&described(&plan, &restored?))
 }
 
 fn described(plan: &Plan, restored: &Restored) -> String {
@@ -197,7 +194,7 @@ pub(super) struct Restore {
 
 impl Restore {
     /// Checks that the member is one of the new cluster.
-    pub(super) fn check(&self) -> Result<()> {
+    pub(super) fn check(&self) -> Result<(), Error> {
         match (&self.name, &self.initial_cluster) {
             (Some(name), Some(members)) if !members.contains_key(name) => {
                 let names: Vec<&str> = members.keys().map(String::as_str).collect();
@@ -216,9 +213,12 @@ const INTERVAL: Duration = Duration::from_secs(5);
 const TERMINAL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Takes a backup.
-async fn take(take: Take) -> Result<()> {
+async fn take(take: Take) -> Result<(), Failed> {
     let Some(file) = take.file else {
-        return Err(Error::Usage("name a file for the backup".into()));
+        return Err(Failed::new(
+            FailureKind::Usage,
+            "name a file for the backup",
+        ));
     };
     // Fail before sending a request to the cluster.
     let destination = Destination::open(&file)?;
@@ -253,11 +253,11 @@ enum Destination {
 }
 
 impl Destination {
-    fn open(file: &Path) -> Result<Destination> {
+    fn open(file: &Path) -> Result<Destination, Failed> {
         let is_shown = |out: &dyn IsTerminal| match out.is_terminal() {
             true => {
                 let text = "standard output is a terminal: name a file, or redirect the output";
-                Err(Error::Usage(text.into()))
+                Err(Failed::new(FailureKind::Usage, text))
             }
             false => Ok(()),
         };
@@ -281,7 +281,7 @@ impl Destination {
     }
 }
 
-async fn to_file(stream: AnswerStream, mut new: NewFile, path: &Path) -> Result<()> {
+async fn to_file(stream: AnswerStream, mut new: NewFile, path: &Path) -> Result<(), Failed> {
     let shown = path.display().to_string();
     copy(stream, &mut new, &shown).await?;
     new.sync().map_err(unusable)?;
@@ -296,13 +296,11 @@ async fn to_file(stream: AnswerStream, mut new: NewFile, path: &Path) -> Result<
     };
     let line = checked().map_err(unusable)?;
     new.finish().map_err(unusable)?;
-    // A closed pipe is not an error.
-    let _ = writeln!(io::stdout(), "{shown}: {line}");
-    Ok(())
+    print_text(&format!("{shown}: {line}\n"))
 }
 
 /// Copies a stream, and returns its length.
-async fn copy(mut stream: AnswerStream, out: &mut impl Write, shown: &str) -> Result<u64> {
+async fn copy(mut stream: AnswerStream, out: &mut impl Write, shown: &str) -> Result<u64, Failed> {
     let total = stream.length();
     let mut progress = Progress::new(total);
     let mut done = 0;
@@ -403,7 +401,7 @@ mod tests {
     use super::*;
     use crate::commands::{Tree, parsed};
 
-    fn backup(line: &str) -> Result<BackupCommand> {
+    fn backup(line: &str) -> Result<BackupCommand, Error> {
         match parsed(&format!("backup {line}"))? {
             Tree::Backup(command) => Ok(command),
             other => panic!("{other:?}"),

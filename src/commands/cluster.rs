@@ -134,8 +134,7 @@ pub(super) async fn run(cluster: Cluster) -> Result<(), Failed> {
             if members.leader.is_none() {
                 note("there is no leader with a quorum: this is what one member knows");
             }
-            print(output, &answer, &members.table());
-            Ok(())
+            print(output, &answer, &members.table())
         }
         Verb::Add {
             name,
@@ -160,15 +159,14 @@ pub(super) async fn run(cluster: Cluster) -> Result<(), Failed> {
             let arguments = [("name", &*member), ("address", &*address)];
             let done = client.post("/cluster/move", &arguments).await?;
             let text = format!("{}: new address {address}\n", named(&done));
-            print(output, &done, &text);
+            print(output, &done, &text)?;
             point_to_nsqds(&client, "update --replace").await;
             Ok(())
         }
         Verb::TransferLeader { to } => {
             let arguments: Vec<_> = to.iter().map(|to| ("to", to.as_str())).collect();
             let done = client.post("/cluster/transfer-leader", &arguments).await?;
-            print(output, &done, &format!("{} is the leader\n", named(&done)));
-            Ok(())
+            print(output, &done, &format!("{} is the leader\n", named(&done)))
         }
     }
 }
@@ -187,9 +185,9 @@ async fn add(
     if wait.wait {
         note(text.trim_end());
         wait_for_voter(client, name, Since::Announced(id_in(&done)), wait.timeout).await?;
-        print(output, &done, &format!("{} is a voter\n", named(&done)));
+        print(output, &done, &format!("{} is a voter\n", named(&done)))?;
     } else {
-        print(output, &done, &text);
+        print(output, &done, &text)?;
     }
     point_to_nsqds(client, "update").await;
     Ok(())
@@ -261,7 +259,7 @@ async fn replace(
         old.name,
         old.id
     );
-    print(output, &done, &text);
+    print(output, &done, &text)?;
     if old.name == name && old.peer_address == address {
         note(&format!(
             "nsqds reconnect to {name} within half a minute: wait for them before you replace another member"
@@ -395,7 +393,7 @@ async fn remove(
     force: bool,
 ) -> Result<(), Failed> {
     let done = take_out(client, member, force).await?;
-    print(output, &done, &format!("{} was removed\n", named(&done)));
+    print(output, &done, &format!("{} was removed\n", named(&done)))?;
     point_to_nsqds(client, "update --replace").await;
     Ok(())
 }

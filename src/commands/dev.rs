@@ -24,14 +24,14 @@ use tokio::process::{Child, ChildStdin, Command};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-use crate::error::{Error, Result};
+use crate::error::Failed;
 use crate::signals::{stop_when_told, stopped};
 use plan::{Place, TrialCluster};
 use secured::Secured;
 use story::{STATUS_TARGET, Story};
 
 /// Starts the cluster and reports events, until a signal stops everything.
-pub(super) async fn run(dev: Dev) -> Result<()> {
+pub(super) async fn run(dev: Dev) -> Result<(), Failed> {
     let plan = TrialCluster::new(dev)?;
     plan.check_ports()?;
     plan.remember()?;
@@ -40,7 +40,7 @@ pub(super) async fn run(dev: Dev) -> Result<()> {
     }
     let mut stop = stop_when_told(false)?;
     let screen = Screen::new(&plan);
-    let started: Result<Vec<_>> = plan
+    let started: Result<Vec<_>, Failed> = plan
         .members
         .iter()
         .map(|place| start(&plan, place))
@@ -75,8 +75,8 @@ pub(super) async fn run(dev: Dev) -> Result<()> {
     };
     watching.abort();
     if all_ended {
-        return Err(Error::Dev(
-            "no member could start; see the messages above".into(),
+        return Err(Failed::other(
+            "no member could start; see the messages above",
         ));
     }
     screen.say("stopping all members");
@@ -127,7 +127,7 @@ struct Process {
 }
 
 /// Starts a member.
-fn start(plan: &TrialCluster, place: &Place) -> Result<Process> {
+fn start(plan: &TrialCluster, place: &Place) -> Result<Process, Failed> {
     let mut command = Command::new(&plan.program);
     for (name, _) in std::env::vars_os() {
         // These variables are meant for a single member.
@@ -145,10 +145,9 @@ fn start(plan: &TrialCluster, place: &Place) -> Result<Process> {
         // immediately.
         .process_group(0)
         .kill_on_drop(true);
-    let mut child = command.spawn().map_err(|source| Error::System {
-        action: "start a member process",
-        source,
-    })?;
+    let mut child = command
+        .spawn()
+        .map_err(|error| Failed::other(format!("cannot start a member process: {error}")))?;
     Ok(Process {
         pid: child.id().unwrap_or(0),
         stdin: child.stdin.take(),
@@ -272,13 +271,12 @@ impl Screen {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use crate::commands::{Tree, parsed};
 
     #[test]
     fn flags() {
         let read = |words: &[&str]| match parsed(&format!("dev {}", words.join(" ")))? {
-            Tree::Dev(dev) => Ok::<_, Error>(dev),
+            Tree::Dev(dev) => Ok::<_, crate::error::Error>(dev),
             other => panic!("{other:?}"),
         };
         let args = read(&[]).unwrap();

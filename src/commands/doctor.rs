@@ -61,7 +61,7 @@ pub(super) async fn run(doctor: Doctor) -> std::result::Result<(), Failed> {
         true => format!("nothing is wrong: {checked}\n"),
         false => found.iter().map(Finding::lines).collect(),
     };
-    print(doctor.target.output, &answer, &text);
+    print(doctor.target.output, &answer, &text)?;
     let unused = seen.unused_members().join(", ");
     if !unused.is_empty() {
         note(&format!(

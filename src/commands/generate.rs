@@ -1,12 +1,12 @@
 //! Runs `raftlookupd completion` and `man`: generates shell completions and man pages from the
 //! declared flags of all commands.
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use clap_complete::Shell;
 
+use super::output::write_stdout;
 use super::program;
 use crate::error::{Failed, FailureKind};
 
@@ -39,9 +39,7 @@ pub(super) fn run(generate: &Generate) -> std::result::Result<(), Failed> {
         Generate::Completion { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(*shell, &mut program(), "raftlookupd", &mut script);
-            // A reader that has left does not want it.
-            let _ = std::io::stdout().write_all(&script);
-            Ok(())
+            write_stdout(|out| out.write_all(&script)).map(drop)
         }
         Generate::Man { folder } => write_pages(folder).map_err(|error| {
             let reason = format!("cannot write man pages to {}: {error}", folder.display());

@@ -17,6 +17,7 @@ use rustls::ClientConfig;
 use crate::commands::address::Address;
 use crate::commands::credentials::Https;
 use crate::commands::http_client::HttpClient;
+use crate::commands::output::print_text;
 use crate::config;
 use crate::config::{Invocation, TlsFiles, split_host_port};
 use crate::error::{Failed, FailureKind};
@@ -84,9 +85,7 @@ pub(super) async fn run(health: HealthCheck) -> std::result::Result<(), Failed> 
     let answer = answer
         .map_err(|reason| Failed::new(FailureKind::Unreachable, format!("{endpoint}: {reason}")))?;
     if answer.status.is_success() {
-        // A reader that has left does not want it.
-        let _ = std::io::Write::write_all(&mut std::io::stdout(), b"ok\n");
-        return Ok(());
+        return print_text("ok\n");
     }
     let report = String::from_utf8_lossy(&answer.body);
     let reason = failed_checks(&report, answer.status.as_u16());

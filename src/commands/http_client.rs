@@ -24,7 +24,7 @@ use tower::timeout::error::Elapsed as NotConnected;
 use tower::util::BoxCloneSyncService;
 
 use crate::durations::format_duration;
-use crate::error::{Failed, FailureKind};
+use crate::error::Failed;
 
 /// Connects to the host of a URL.
 type Dialer = BoxCloneSyncService<Uri, MaybeHttpsStream<TokioIo<TcpStream>>, BoxError>;
@@ -277,15 +277,14 @@ const IN_FLIGHT: usize = 32;
 
 /// Works on every item, and passes each result on as it comes.
 /// After an error, nothing is started, but requests in flight are waited for.
-pub(super) async fn each<I, T, E, W>(
+pub(super) async fn each<I, T, W>(
     items: impl IntoIterator<Item = I>,
     work: impl Fn(I) -> W,
-    mut done: impl FnMut(T) -> Result<(), E>,
-) -> Result<(), E>
+    mut done: impl FnMut(T) -> Result<(), Failed>,
+) -> Result<(), Failed>
 where
-    W: Future<Output = Result<T, E>> + 'static,
+    W: Future<Output = Result<T, Failed>> + 'static,
     T: 'static,
-    E: From<Failed> + 'static,
 {
     let mut items = items.into_iter();
     let mut under_way = JoinSet::new();
@@ -301,10 +300,8 @@ where
             let Some(ended) = under_way.join_next().await else {
                 return outcome;
             };
-            let ended = ended.unwrap_or_else(|_| {
-                let reason = "a request ended unexpectedly";
-                Err(Failed::new(FailureKind::Failed, reason).into())
-            });
+            let ended =
+                ended.unwrap_or_else(|_| Err(Failed::other("a request ended unexpectedly")));
             outcome = outcome.and(ended.and_then(&mut done));
         }
     };
@@ -389,7 +386,7 @@ mod tests {
             begun.fetch_add(1, Ordering::SeqCst);
             async move {
                 match number {
-                    1 => Err(Failed::new(FailureKind::Failed, "first")),
+                    1 => Err(Failed::other("first")),
                     number => Ok(number),
                 }
             }

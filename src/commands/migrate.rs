@@ -26,7 +26,7 @@ use crate::commands::Ended;
 use crate::commands::address::Address;
 use crate::commands::credentials::Https;
 use crate::commands::endpoints::Target;
-use crate::error::{Error, Failed, FailureKind, Result};
+use crate::error::{Error, Failed, FailureKind};
 
 /// A command of a migration, with its flags.
 #[derive(Debug, Subcommand)]
@@ -107,7 +107,7 @@ struct Registries {
 
 impl Migrate {
     /// Checks that no registry is on both sides.
-    pub(in crate::commands) fn check(&self) -> Result<()> {
+    pub(in crate::commands) fn check(&self) -> Result<(), Error> {
         let (Migrate::Import(Import { registries, .. }) | Migrate::Diff(Diff { registries })) =
             self;
         let (from, to) = (&registries.from, &registries.to);
@@ -135,22 +135,23 @@ pub(in crate::commands) fn two_dashes(word: OsString) -> OsString {
 pub(super) async fn durable_names(
     target: &Target,
     from: &[Address],
-) -> std::result::Result<BTreeMap<String, BTreeSet<String>>, Failed> {
+) -> Result<BTreeMap<String, BTreeSet<String>>, Failed> {
     let read = fetch::all(target, from).await;
-    let inventory = read.map_err(|error| match error {
-        Error::Cluster(failed) => failed,
-        error => Failed::new(FailureKind::Failed, error.to_string()),
-    })?;
+    let inventory = read.map_err(|failed| failed.with_kind(FailureKind::Failed))?;
     Ok(inventory.durable_names())
 }
 
 /// Runs `import` or `diff`. Results go to standard output, everything else to standard error.
-pub(super) async fn run(command: Migrate) -> Result<Ended> {
+pub(super) async fn run(command: Migrate) -> Result<Ended, Failed> {
+    // Each has one exit status for all failures. For `diff` that is 2, since 1 means that something differs.
     match command {
-        Migrate::Import(import) => import::run(import).await.map(|()| Ended::Well),
+        Migrate::Import(import) => import::run(import)
+            .await
+            .map(|()| Ended::Well)
+            .map_err(|failed| failed.with_kind(FailureKind::Failed)),
         Migrate::Diff(diff) => diff::run(diff)
             .await
-            .map_err(|error| Error::NotCompared(Box::new(error))),
+            .map_err(|failed| failed.with_kind(FailureKind::Usage)),
     }
 }
 
@@ -159,7 +160,7 @@ mod tests {
     use super::*;
     use crate::commands::{Tree, parsed};
 
-    fn read(words: &[&str]) -> Result<Tree> {
+    fn read(words: &[&str]) -> Result<Tree, Error> {
         parsed(&words.join(" "))
     }
 

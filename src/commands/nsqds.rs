@@ -97,8 +97,7 @@ pub(super) async fn run(nsqds: NsqdsCommand) -> Result<(), Failed> {
     match nsqds.verb {
         None => {
             let answer = client.get("/nsqds").await?;
-            print(output, &answer, &table(&parse(&answer)?));
-            Ok(())
+            print(output, &answer, &table(&parse(&answer)?))
         }
         Some(Verb::Update(update)) => run_update(&client, output, update).await,
     }
@@ -159,7 +158,7 @@ async fn run_update(client: &ClusterClient, output: Output, update: Update) -> R
     let lines = changes
         .iter()
         .map(|(nsqd, change)| line(&nsqd.name, change, &members));
-    print(output, &answer, &lines.collect::<String>());
+    print(output, &answer, &lines.collect::<String>())?;
     let problems = problems(&met, &skipped, wish);
     problems
         .iter()

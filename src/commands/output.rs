@@ -1,12 +1,17 @@
 //! Formats and prints results for people and for programs.
+//!
+//! All results reach standard output through [`write_stdout`]. A result that cannot be written fails the command, since a
+//! script would otherwise continue with a truncated file. A closed pipe is no failure: the reader has seen enough, the
+//! command finishes its changes, and its exit status still tells what it found.
 
 use std::fmt::Write as _;
-use std::io::Write;
+use std::io::{self, BufWriter, ErrorKind, Write};
 
 use chrono::{DateTime, SecondsFormat};
 use clap::ValueEnum;
 use serde_json::Value;
 
+use crate::error::Failed;
 use crate::json;
 
 /// A form of results.
@@ -18,14 +23,46 @@ pub(super) enum Output {
     Json,
 }
 
+/// Whether standard output still has a reader. A command that would run forever ends without one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Pipe {
+    Open,
+    Closed,
+}
+
+/// Writes to standard output, and flushes it.
+pub(super) fn write_stdout(
+    write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> Result<Pipe, Failed> {
+    let mut out = BufWriter::new(io::stdout().lock());
+    match write(&mut out).and_then(|()| out.flush()) {
+        Ok(()) => Ok(Pipe::Open),
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(Pipe::Closed),
+        Err(error) => Err(Failed::other(format!(
+            "cannot write to standard output: {error}"
+        ))),
+    }
+}
+
+/// Prints text to standard output.
+///
+/// # Errors
+/// If the text cannot be written, unless the reader has closed the pipe.
+pub fn print_text(text: &str) -> Result<(), Failed> {
+    write_stdout(|out| out.write_all(text.as_bytes())).map(drop)
+}
+
 /// Prints a result to standard output, in the form that was chosen.
-pub(super) fn print(output: Output, answer: &Value, text: &str) {
-    let text = match output {
-        Output::Table => text.to_string(),
-        Output::Json => json::escaped(&format!("{answer:#}\n")),
-    };
-    // If nobody reads it, what was done is done all the same.
-    let _ = std::io::stdout().write_all(text.as_bytes());
+pub(super) fn print(output: Output, answer: &Value, text: &str) -> Result<(), Failed> {
+    match output {
+        Output::Table => print_text(text),
+        Output::Json => print_text(&pretty_json(answer)),
+    }
+}
+
+/// Formats a value for `--output=json`.
+pub(super) fn pretty_json(value: &Value) -> String {
+    json::escaped(&format!("{value:#}\n"))
 }
 
 /// Prints a line to standard error: progress, and what to know about a result.

@@ -2,7 +2,6 @@
 //! quorum is lost, and lets a member start over. Works on data paths that no process uses.
 
 use std::collections::BTreeSet;
-use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -13,9 +12,9 @@ use raftlookupd_raft::storage::store::{own_files, set_aside};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::commands::output::{Output, named_values, print, registry_size, utc};
+use crate::commands::output::{Output, named_values, print, print_text, registry_size, utc};
 use crate::durations::format_duration;
-use crate::error::{Error, Result};
+use crate::error::{Error, Failed};
 
 /// Shows what the data paths of stopped members hold, and makes a new cluster from one of them
 ///
@@ -46,7 +45,7 @@ pub(super) struct Recover {
 
 impl Recover {
     /// Checks that a new cluster is made from one data path.
-    pub(super) fn check(&self) -> Result<()> {
+    pub(super) fn check(&self) -> Result<(), Error> {
         if self.force_new_cluster && self.data_path.len() > 1 {
             let text = "--force-new-cluster takes one --data-path: the one with the newest log";
             return Err(Error::Usage(text.into()));
@@ -56,7 +55,7 @@ impl Recover {
 }
 
 /// Shows what the data paths hold, makes a new cluster from the one that is given, or sets the data aside.
-pub(super) async fn run(recover: Recover) -> Result<()> {
+pub(super) async fn run(recover: Recover) -> Result<(), Failed> {
     if recover.set_aside {
         return set_all_aside(&recover);
     }
@@ -67,7 +66,7 @@ pub(super) async fn run(recover: Recover) -> Result<()> {
             false => inspect(data_path),
         };
         give_to_owner(data_path);
-        all.push(contents.map_err(Error::Recover)?);
+        all.push(contents?);
     }
     let report = Report::new(&all);
     let text = match (recover.output, recover.force_new_cluster) {
@@ -75,17 +74,15 @@ pub(super) async fn run(recover: Recover) -> Result<()> {
         (Output::Table, false) => report.table(SystemTime::now()) + &report.advice(),
         (Output::Table, true) => report.table(SystemTime::now()) + &report.next_steps(),
     };
-    // If nobody reads it, that is not a failure.
-    let _ = std::io::stdout().write_all(text.as_bytes());
-    Ok(())
+    print_text(&text)
 }
 
-fn set_all_aside(recover: &Recover) -> Result<()> {
+fn set_all_aside(recover: &Recover) -> Result<(), Failed> {
     let (mut text, mut answers) = (String::new(), Vec::new());
     for data_path in &recover.data_path {
         let kept = empty(data_path);
         give_to_owner(data_path);
-        let kept = kept.map_err(|error| Error::Recover(error.into()))?;
+        let kept = kept.map_err(raftlookupd_raft::Error::from)?;
         let (shown, kept) = (
             data_path.display().to_string(),
             kept.map(|kept| kept.display().to_string()),
@@ -98,8 +95,7 @@ fn set_all_aside(recover: &Recover) -> Result<()> {
         };
         answers.push(json!({ "data_path": shown, "set_aside": kept }));
     }
-    print(recover.output, &json!({ "data_paths": answers }), &text);
-    Ok(())
+    print(recover.output, &json!({ "data_paths": answers }), &text)
 }
 
 /// Gives files that root has created to the service's user, if that is the owner of the data path. Elsewhere, the

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use crate::api::{Channels, Explained, IdleNames, Lookup, Nodes, Topics};
 use crate::commands::address::Address;
 use crate::commands::endpoints::{ClusterClient, Target, parse};
-use crate::commands::output::{Output, print};
+use crate::commands::output::{Output, print, print_text};
 use crate::commands::{apply, cluster, migrate, name};
 use crate::durations::{format_duration, parse_long_duration};
 use crate::error::{Failed, FailureKind};
@@ -295,8 +295,7 @@ pub(super) async fn run(registry: RegistryCommand) -> Result<(), Failed> {
             from,
         } => {
             let topics = migrate::durable_names(&registry.target, &from).await?;
-            print(Output::Table, &Value::Null, &apply::write(&topics));
-            Ok(())
+            print_text(&apply::write(&topics))
         }
         Verb::Topics { .. } => {
             let answer = client.get("/topics").await?;
@@ -362,8 +361,7 @@ fn show<T: DeserializeOwned>(
     answer: &Value,
     text: impl FnOnce(T) -> String,
 ) -> Result<(), Failed> {
-    print(output, answer, &text(parse(answer)?));
-    Ok(())
+    print(output, answer, &text(parse(answer)?))
 }
 
 async fn explain(client: &ClusterClient, topic: &str, producer: &str) -> Result<Value, Failed> {
@@ -414,6 +412,5 @@ async fn change(
         output,
         &json!({ "topic": topic, "channel": channel }),
         &text,
-    );
-    Ok(())
+    )
 }

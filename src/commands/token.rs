@@ -1,14 +1,13 @@
 //! Runs `raftlookupd token`: makes a token for `--auth-file`.
 
-use std::io::Write;
 use std::time::Duration;
 
 use clap::Args;
 
-use super::output::{note, utc};
+use super::output::{Pipe, note, utc, write_stdout};
 use crate::access::{Scope, check_name, hash};
 use crate::durations::{millis, parse_long_duration, unix_millis};
-use crate::error::{Failed, FailureKind};
+use crate::error::Failed;
 
 /// Makes tokens recognizable, for people and for tools that search for leaked secrets.
 const PREFIX: &str = "rlk_";
@@ -44,12 +43,10 @@ pub(super) struct Token {
 pub(super) fn run(request: &Token) -> std::result::Result<(), Failed> {
     let secret = new_secret();
     let lines = request.lines(&secret, unix_millis());
-    let mut out = std::io::stdout();
-    let written = out.write_all(lines.as_bytes()).and_then(|()| out.flush());
-    written.map_err(|error| {
-        let what = format!("cannot write the lines for --auth-file: {error}");
-        Failed::new(FailureKind::Failed, what)
-    })?;
+    if write_stdout(|out| out.write_all(lines.as_bytes()))? == Pipe::Closed {
+        // Without its hash in the file, the token is useless.
+        return Err(Failed::other("nobody reads the lines for --auth-file"));
+    }
     note(&secret);
     Ok(())
 }

@@ -2,7 +2,7 @@
 //! producer per line.
 
 use std::io;
-use std::io::{BufWriter, Read, Write};
+use std::io::{Read, Write};
 use std::path::Path;
 
 use raftlookupd_raft::storage::backup::{Backup, Origin};
@@ -10,8 +10,8 @@ use raftlookupd_raft::storage::registry::db::{Lifetimes, ProducerView, Registrat
 use serde::Serialize;
 
 use crate::commands::backup::{open, unusable};
-use crate::commands::output::{Output, named_values, utc};
-use crate::error::{Error, Result};
+use crate::commands::output::{Output, named_values, print_text, utc, write_stdout};
+use crate::error::Failed;
 use crate::json;
 
 /// The origin and contents of a backup, as JSON.
@@ -32,28 +32,25 @@ pub(super) struct Description {
 }
 
 /// Reads a backup completely and describes it.
-pub(super) fn inspect(file: &Path, output: Output) -> Result<()> {
+pub(super) fn inspect(file: &Path, output: Output) -> Result<(), Failed> {
     let (description, _) = load(file)?;
     let text = match output {
         Output::Table => description.table(),
         Output::Json => serde_json::to_string_pretty(&description).unwrap_or_default() + "\n",
     };
-    // A closed pipe is not an error.
-    let _ = std::io::stdout().write_all(text.as_bytes());
-    Ok(())
+    print_text(&text)
 }
 
 /// Reads a backup completely, as a restore would.
-pub(super) fn verify(file: &Path) -> Result<()> {
+pub(super) fn verify(file: &Path) -> Result<(), Failed> {
     let backup = open(file)?;
     let line = line(&backup);
     backup.load().map_err(unusable)?;
-    let _ = writeln!(std::io::stdout(), "{}: ok: {line}", file.display());
-    Ok(())
+    print_text(&format!("{}: ok: {line}\n", file.display()))
 }
 
 /// Reads a backup completely.
-pub(super) fn load(file: &Path) -> Result<(Description, RegistrationDb)> {
+pub(super) fn load(file: &Path) -> Result<(Description, RegistrationDb), Failed> {
     let backup = open(file)?;
     let (software, origin) = (backup.software().to_string(), backup.origin().clone());
     let bytes = backup.bytes();
@@ -141,13 +138,9 @@ struct ExportedTopic<'a> {
 }
 
 /// Prints a backup to standard output, after checking all of it.
-pub(super) fn export(file: &Path) -> Result<()> {
+pub(super) fn export(file: &Path) -> Result<(), Failed> {
     let (description, db) = load(file)?;
-    let out = BufWriter::new(io::stdout().lock());
-    write(out, &description, &db).map_err(|source| Error::System {
-        action: "print the backup",
-        source,
-    })
+    write_stdout(|out| write(out, &description, &db)).map(drop)
 }
 
 fn write(mut out: impl Write, description: &Description, db: &RegistrationDb) -> io::Result<()> {
@@ -179,8 +172,7 @@ fn write(mut out: impl Write, description: &Description, db: &RegistrationDb) ->
         },
     });
     list(&mut out, "topics", topics)?;
-    writeln!(out, "}}")?;
-    out.flush()
+    writeln!(out, "}}")
 }
 
 fn list(

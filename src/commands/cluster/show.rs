@@ -184,7 +184,7 @@ pub(in crate::commands) async fn status(
                 .join("\n"),
         }
     );
-    print(output, &answer, &text);
+    print(output, &answer, &text)?;
     // The problems are on standard output.
     let unhealthy = |kind| Err(Failed::new(kind, "the cluster is not healthy"));
     match (healthy, health.quorum) {

@@ -6,7 +6,7 @@ use super::secured::Secured;
 use crate::commands::dev::{Dev, HOST};
 use crate::commands::output::quote;
 use crate::config::{self, Invocation};
-use crate::error::{Error, Result};
+use crate::error::{Error, Failed, FailureKind};
 use crate::listen;
 
 /// Distance between the ports of two members.
@@ -55,7 +55,7 @@ pub(super) struct Place {
 
 impl TrialCluster {
     /// Creates a plan for this machine, and checks that it is possible.
-    pub(super) fn new(args: Dev) -> Result<TrialCluster> {
+    pub(super) fn new(args: Dev) -> Result<TrialCluster, Failed> {
         let system = |action| move |source| Error::System { action, source };
         // Absolute, because users paste the commands into terminals with other working directories.
         let data_path =
@@ -72,21 +72,21 @@ impl TrialCluster {
         program: PathBuf,
         data_path: PathBuf,
         known: Option<Known>,
-    ) -> Result<TrialCluster> {
+    ) -> Result<TrialCluster, Failed> {
         let default = known.unwrap_or(DEFAULTS);
         let number = args.nodes.unwrap_or(default.members);
         let base_port = args.base_port.unwrap_or(default.base_port);
         if let Some(known) = known {
             let shown = data_path.display();
             if number < known.members {
-                return Err(Error::Dev(format!(
+                return Err(Failed::other(format!(
                     "{shown} has the data of {0} members, so {number} may have no quorum: use \
                      --nodes {0} or another --data-path",
                     known.members
                 )));
             }
             if base_port != known.base_port {
-                return Err(Error::Dev(format!(
+                return Err(Failed::other(format!(
                     "the members in {shown} use ports from {0} on: \
                      use --base-port {0} or another --data-path",
                     known.base_port
@@ -95,7 +95,7 @@ impl TrialCluster {
         }
         let last = u32::from(base_port) + u32::from((number - 1) * STRIDE) + 3;
         if last > u32::from(u16::MAX) {
-            return Err(Error::Dev(format!(
+            return Err(Failed::other(format!(
                 "--base-port {base_port} is too high: the last port would be {last}"
             )));
         }
@@ -121,7 +121,7 @@ impl TrialCluster {
         })
     }
 
-    fn check_member_flags(&self) -> Result<()> {
+    fn check_member_flags(&self) -> Result<(), Failed> {
         let Some(first) = self.members.first() else {
             return Ok(());
         };
@@ -129,10 +129,13 @@ impl TrialCluster {
         // If the plan's flags were ignored, the name would be the hostname.
         match config::read(words, [], "unread")? {
             Invocation::Member { config, .. } if config.name() == first.name => Ok(()),
-            _ => Err(Error::Usage(format!(
-                "not all of these are flags of a member: {}",
-                self.member_flags.join(" ")
-            ))),
+            _ => Err(Failed::new(
+                FailureKind::Usage,
+                format!(
+                    "not all of these are flags of a member: {}",
+                    self.member_flags.join(" ")
+                ),
+            )),
         }
     }
 
@@ -171,7 +174,7 @@ impl TrialCluster {
     }
 
     /// Checks every port before anything is started.
-    pub(super) fn check_ports(&self) -> Result<()> {
+    pub(super) fn check_ports(&self) -> Result<(), Failed> {
         let mut taken = Vec::new();
         for place in &self.members {
             let ports = [
@@ -182,9 +185,7 @@ impl TrialCluster {
             ];
             let used = if self.secured.is_some() { 4 } else { 3 };
             for (port, what) in ports.into_iter().take(used) {
-                if let Err(error) = listen::bind(&format!("{HOST}:{port}")) {
-                    let reason = error.to_string();
-                    let reason = reason.rsplit(" failed - ").next().unwrap_or(&reason);
+                if let Err(Error::Listen { reason, .. }) = listen::bind(&format!("{HOST}:{port}")) {
                     taken.push(format!("{port} ({} {what}: {reason})", place.name));
                 }
             }
@@ -197,20 +198,20 @@ impl TrialCluster {
         } else {
             "choose others with --base-port"
         };
-        Err(Error::Dev(format!(
+        Err(Failed::other(format!(
             "cannot listen on {}; stop the process that does, or {other}",
             taken.join(", ")
         )))
     }
 
     /// Stores the plan in the data path, for the next start.
-    pub(super) fn remember(&self) -> Result<()> {
+    pub(super) fn remember(&self) -> Result<(), Failed> {
         let saved = std::fs::create_dir_all(&self.data_path).and_then(|()| {
             let text = format!("{}\n", self.base_port);
             std::fs::write(self.data_path.join(BASE_PORT_FILE), text)
         });
         saved.map_err(|error| {
-            Error::Dev(format!(
+            Failed::other(format!(
                 "cannot write to {}: {error}",
                 self.data_path.display()
             ))
@@ -302,7 +303,7 @@ mod tests {
         base_port: Option<u16>,
         known: Option<(u16, u16)>,
         extra: &[&str],
-    ) -> Result<TrialCluster> {
+    ) -> Result<TrialCluster, Failed> {
         let args = Dev {
             nodes,
             data_path: "data".into(),

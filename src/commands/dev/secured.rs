@@ -14,7 +14,7 @@ use crate::commands::credentials::authorization;
 use crate::commands::dev::HOST;
 use crate::commands::output::quote;
 use crate::commands::token;
-use crate::error::{Error, Result};
+use crate::error::Failed;
 
 /// The files of a cluster. All members have the same certificate, because they have the same address.
 #[derive(Debug)]
@@ -43,18 +43,18 @@ impl Secured {
     }
 
     /// Creates the files, unless an earlier start has.
-    pub(super) fn prepare(&self) -> Result<()> {
+    pub(super) fn prepare(&self) -> Result<(), Failed> {
         if self.auth.exists() {
             return Ok(());
         }
         let created = self.create();
         created.map_err(|reason| {
             let folder = self.folder.display();
-            Error::Dev(format!("cannot make certificates in {folder}: {reason}"))
+            Failed::other(format!("cannot make certificates in {folder}: {reason}"))
         })
     }
 
-    fn create(&self) -> std::result::Result<(), Box<dyn std::error::Error>> {
+    fn create(&self) -> Result<(), Box<dyn std::error::Error>> {
         let mut params = named("raftlookupd dev CA", Vec::new())?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         // Its key is not stored, so it cannot issue more certificates.
@@ -116,7 +116,7 @@ impl Secured {
 }
 
 /// A certificate with this subject, for these hosts.
-fn named(name: &str, hosts: Vec<String>) -> std::result::Result<CertificateParams, rcgen::Error> {
+fn named(name: &str, hosts: Vec<String>) -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::new(hosts)?;
     params.distinguished_name.push(DnType::CommonName, name);
     Ok(params)

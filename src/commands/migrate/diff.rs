@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::io::{BufWriter, Write};
 
 use raftlookupd_raft::storage::registry::values::is_ephemeral;
 
@@ -10,16 +9,16 @@ use crate::commands::Ended;
 use crate::commands::migrate::Diff;
 use crate::commands::migrate::fetch::Sides;
 use crate::commands::migrate::inventory::{Inventory, Listing, NsqdAddress, TopicContents};
-use crate::commands::output::note;
-use crate::error::{Error, Result};
+use crate::commands::output::{note, write_stdout};
+use crate::error::Failed;
 
 /// Reads both sides and prints what differs.
-pub(super) async fn run(diff: Diff) -> Result<Ended> {
+pub(super) async fn run(diff: Diff) -> Result<Ended, Failed> {
     let sides = Sides::read(diff.registries).await?;
     let differences = compare(&sides.there, &sides.here);
-    print(&differences, &sides.each).map_err(|source| Error::System {
-        action: "write to standard output",
-        source,
+    write_stdout(|out| {
+        let mut differences = differences.iter();
+        differences.try_for_each(|one| writeln!(out, "{}", line(one, &sides.each)))
     })?;
     let ephemeral = sides.there.ephemeral_names();
     if ephemeral > 0 {
@@ -35,14 +34,6 @@ pub(super) async fn run(diff: Diff) -> Result<Ended> {
     }
     note(&format!("differences: {}", differences.len()));
     Ok(Ended::Different)
-}
-
-fn print(differences: &[Difference], each: &[(String, Inventory)]) -> std::io::Result<()> {
-    let mut out = BufWriter::new(std::io::stdout().lock());
-    for difference in differences {
-        writeln!(out, "{}", line(difference, each))?;
-    }
-    out.flush()
 }
 
 /// Names the nsqlookupds that list the item.

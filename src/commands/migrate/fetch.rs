@@ -17,7 +17,7 @@ use crate::commands::http_client::{Answer, HttpClient, NoAnswer, each};
 use crate::commands::migrate::Registries;
 use crate::commands::migrate::inventory::{Inventory, Listing, NsqdAddress, TopicContents};
 use crate::commands::output::note;
-use crate::error::{Error, Result};
+use crate::error::Failed;
 use crate::nsqd::protocol::is_valid_name;
 
 /// The contents of running nsqlookupds and of a cluster.
@@ -34,7 +34,7 @@ pub(super) struct Sides {
 
 impl Sides {
     /// Reads both.
-    pub(super) async fn read(registries: Registries) -> Result<Sides> {
+    pub(super) async fn read(registries: Registries) -> Result<Sides, Failed> {
         let https = &registries.https;
         let token = authorization(registries.token_file.as_deref())?;
         let cluster = cluster(registries.to, https, token).await?;
@@ -53,7 +53,7 @@ impl Sides {
                 Lookupd::new(role, vec![address], https, token.clone())?,
             ))
         });
-        let sources = sources.collect::<Result<Vec<_>>>()?;
+        let sources = sources.collect::<Result<Vec<_>, Failed>>()?;
         // Reading can take long; a wrong address should show at once.
         for registry in sources.iter().map(|(_, source)| source).chain([&cluster]) {
             registry.ping().await?;
@@ -74,7 +74,7 @@ impl Sides {
 }
 
 /// Reads these nsqlookupds together, or else the cluster.
-pub(super) async fn all(target: &Target, from: &[Address]) -> Result<Inventory> {
+pub(super) async fn all(target: &Target, from: &[Address]) -> Result<Inventory, Failed> {
     if from.is_empty() {
         let token = authorization(target.token_file.as_deref())?;
         let endpoints = target.endpoints.clone();
@@ -100,16 +100,16 @@ async fn cluster(
     named: Option<Vec<Address>>,
     https: &Https,
     token: Option<HeaderValue>,
-) -> Result<Lookupd> {
+) -> Result<Lookupd, Failed> {
     if let Some(named) = named {
         return Lookupd::new(Role::Target, named, https, token);
     }
-    let here = Address::parse(HERE).map_err(Error::Usage)?;
+    let here = Address::parse(HERE).map_err(Failed::other)?;
     let cluster = Lookupd::new(Role::Target, vec![here], https, token)?;
     cluster.ping().await?;
     if !cluster.is_raftlookupd().await {
         let what = format!("{HERE} is not a raftlookupd; name a member with --to");
-        return Err(Error::Lookupd(what));
+        return Err(Failed::other(what));
     }
     Ok(cluster)
 }
@@ -134,7 +134,7 @@ struct Odd {
 }
 
 /// Reads everything that the registry lists; notes call it `name`.
-pub(super) async fn inventory(registry: &Lookupd, name: &str) -> Result<Inventory> {
+pub(super) async fn inventory(registry: &Lookupd, name: &str) -> Result<Inventory, Failed> {
     // Producers first: the lists that are read later contain whatever they have registered.
     let nodes: Nodes = registry.get("/nodes", &[], LONGEST_LIST).await?;
     let Topics { topics } = registry.get("/topics", &[], LONGEST_LIST).await?;
@@ -159,7 +159,7 @@ pub(super) async fn inventory(registry: &Lookupd, name: &str) -> Result<Inventor
         names += channels.len();
         if names > MOST_NAMES {
             let what = format!("{name}: more than {MOST_NAMES} topics and channels");
-            return Err(Error::Lookupd(what));
+            return Err(Failed::other(what));
         }
         let read = TopicContents {
             channels: channels.into_iter().collect(),
@@ -321,13 +321,13 @@ impl Lookupd {
         addresses: Vec<Address>,
         https: &Https,
         token: Option<HeaderValue>,
-    ) -> Result<Lookupd> {
+    ) -> Result<Lookupd, Failed> {
         let mut headers = HeaderMap::new();
         // Before 1.0, nsqlookupd answered in another form unless it was asked for this one.
         let form = HeaderValue::from_static("application/vnd.nsq; version=1.0");
         headers.insert(ACCEPT, form);
         headers.extend(token.map(|token| (AUTHORIZATION, token)));
-        let tls = https.tls(&addresses).map_err(Error::Lookupd)?;
+        let tls = https.tls(&addresses).map_err(Failed::other)?;
         Ok(Lookupd {
             role,
             http: HttpClient::new(tls, CONNECT, headers),
@@ -338,7 +338,7 @@ impl Lookupd {
     }
 
     /// Checks that the registry answers.
-    pub(super) async fn ping(&self) -> Result<()> {
+    pub(super) async fn ping(&self) -> Result<(), Failed> {
         let answer = self.ask(&Method::GET, "/ping", &[], LONGEST_ERROR);
         answer.await.map(|_| ())
     }
@@ -355,7 +355,7 @@ impl Lookupd {
         path: &str,
         arguments: &[(&str, &str)],
         longest: usize,
-    ) -> Result<T> {
+    ) -> Result<T, Failed> {
         // nsqlookupd ignores it. Without it, a member without a quorum gives a stale answer.
         let consistency = match self.role {
             Role::Source { stale: true } => "stale",
@@ -366,13 +366,13 @@ impl Lookupd {
         serde_json::from_slice(&body).map_err(|error| {
             // It may quote the response.
             let reason: String = error.to_string().chars().take(LONGEST_REASON).collect();
-            Error::Lookupd(format!("{url} did not answer like an nsqlookupd: {reason}"))
+            Failed::other(format!("{url} did not answer like an nsqlookupd: {reason}"))
         })
     }
 
     /// Sends an idempotent write.
     /// If it is not acknowledged in time, it may have happened.
-    pub(super) async fn post(&self, path: &str, arguments: &[(&str, &str)]) -> Result<()> {
+    pub(super) async fn post(&self, path: &str, arguments: &[(&str, &str)]) -> Result<(), Failed> {
         let answer = self.ask(&Method::POST, path, arguments, LONGEST_ERROR);
         answer.await.map(|_| ())
     }
@@ -383,7 +383,7 @@ impl Lookupd {
         path: &str,
         arguments: &[(&str, &str)],
         longest: usize,
-    ) -> Result<(String, Vec<u8>)> {
+    ) -> Result<(String, Vec<u8>), Failed> {
         let started = Instant::now();
         loop {
             let mut reasons = Vec::new();
@@ -399,7 +399,7 @@ impl Lookupd {
                         self.answered.store(true, Ordering::Relaxed);
                         return Ok((url, body));
                     }
-                    Err(Failure::Final(reason)) => return Err(Error::Lookupd(failed(reason))),
+                    Err(Failure::Final(reason)) => return Err(Failed::other(failed(reason))),
                     Err(Failure::NotNow(reason)) => {
                         is_there = true;
                         reasons.push(failed(reason));
@@ -408,7 +408,7 @@ impl Lookupd {
                 }
             }
             if !is_there || started.elapsed() > PATIENCE {
-                return Err(Error::Lookupd(reasons.join("; ")));
+                return Err(Failed::other(reasons.join("; ")));
             }
             tokio::time::sleep(PAUSE).await;
         }
@@ -419,7 +419,7 @@ impl Lookupd {
         method: &Method,
         url: &str,
         longest: usize,
-    ) -> std::result::Result<Vec<u8>, Failure> {
+    ) -> Result<Vec<u8>, Failure> {
         let longest = |status: StatusCode| match status.is_success() {
             true => longest,
             false => LONGEST_ERROR,

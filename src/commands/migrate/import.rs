@@ -1,52 +1,52 @@
 //! Runs `raftlookupd import`: creates in the cluster what only the nsqlookupds list.
 
 use std::fmt;
-use std::io::Write;
 
 use crate::commands::http_client::each;
 use crate::commands::migrate::Import;
 use crate::commands::migrate::diff::{Difference, Item, Side, compare};
 use crate::commands::migrate::fetch::{Lookupd, Progress, Sides};
 use crate::commands::migrate::inventory::Inventory;
-use crate::error::Result;
+use crate::commands::output::print_text;
+use crate::error::Failed;
 
 /// Reads both sides and creates what is missing, or prints what that would be.
 /// After an error, what was created until then is reported and stays.
-pub(super) async fn run(import: Import) -> Result<()> {
+pub(super) async fn run(import: Import) -> Result<(), Failed> {
     let sides = Sides::read(import.registries).await?;
     let plan = Plan::new(&sides.there, &sides.here);
     let mut done = Counts::default();
     let (title, outcome) = if import.dry_run {
-        plan.steps.iter().for_each(|step| tick_off(step, &mut done));
-        ("to be imported", Ok(()))
+        let mut steps = plan.steps.iter();
+        (
+            "to be imported",
+            steps.try_for_each(|step| tick_off(step, &mut done)),
+        )
     } else {
         (
             "imported",
             carry_out(&plan, &sides.cluster, &mut done).await,
         )
     };
-    for line in plan.summary(title, done) {
-        say(&line);
-    }
-    outcome
+    let summary = plan.summary(title, done).join("\n") + "\n";
+    outcome.and(print_text(&summary))
 }
 
-async fn carry_out(plan: &Plan, cluster: &Lookupd, done: &mut Counts) -> Result<()> {
+async fn carry_out(plan: &Plan, cluster: &Lookupd, done: &mut Counts) -> Result<(), Failed> {
     let mut progress = Progress::new("importing".into(), plan.steps.len());
     let work = |step: Item| {
         let cluster = cluster.clone();
         async move { create(&cluster, &step).await.map(|()| step) }
     };
     each(plan.steps.iter().cloned(), work, |step| {
-        tick_off(&step, done);
         progress.step();
-        Ok(())
+        tick_off(&step, done)
     })
     .await
 }
 
 /// Creating a channel creates its topic, so the order does not matter.
-async fn create(cluster: &Lookupd, step: &Item) -> Result<()> {
+async fn create(cluster: &Lookupd, step: &Item) -> Result<(), Failed> {
     match step {
         Item::Topic(topic) => cluster.post("/topic/create", &[("topic", topic)]).await,
         Item::Channel { topic, channel } => {
@@ -68,14 +68,9 @@ async fn create(cluster: &Lookupd, step: &Item) -> Result<()> {
     }
 }
 
-fn tick_off(step: &Item, done: &mut Counts) {
+fn tick_off(step: &Item, done: &mut Counts) -> Result<(), Failed> {
     done.count(step);
-    say(&format!("+ {step}"));
-}
-
-/// Prints a line of the result. If it cannot be written, the import goes on.
-fn say(line: &str) {
-    let _ = writeln!(std::io::stdout(), "{line}");
+    print_text(&format!("+ {step}\n"))
 }
 
 /// The steps of an import.

@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use raftlookupd_raft::health::for_people;
-use serde_json::Value;
 
 use crate::api::{
     Explained, ExplainedConnection, ExplainedProducer, History, IdleNames, Lookup, Nodes, Producer,
 };
 use crate::commands::endpoints::{ClusterClient, parse};
-use crate::commands::output::{Output, align, note, print, utc};
+use crate::commands::output::{Output, Pipe, align, note, pretty_json, utc, write_stdout};
 use crate::commands::registry::Events;
 use crate::durations::format_duration;
 use crate::error::{Failed, FailureKind};
@@ -205,36 +204,24 @@ pub(super) async fn follow(
     output: Output,
     which: &Events,
 ) -> Result<(), Failed> {
-    let mut since = which.since.clone();
-    let mut next = ask(client, output, which, since.as_deref()).await?;
-    if !which.follow {
-        return Ok(());
-    }
-    loop {
+    let mut next = ask(client, output, which, which.since.as_deref()).await?;
+    while let Some(since) = next.filter(|_| which.follow) {
         tokio::time::sleep(INTERVAL).await;
-        since = Some(next.to_string());
-        next = match ask(client, output, which, since.as_deref()).await {
-            Err(failed)
-                if matches!(
-                    failed.kind,
-                    FailureKind::Unreachable | FailureKind::NoQuorum
-                ) =>
-            {
-                note(&format!("{failed}; retrying"));
-                next
-            }
-            answered => answered?,
-        };
+        match ask(client, output, which, Some(&since.to_string())).await {
+            Err(failed) if failed.kind.may_pass() => note(&format!("{failed}; retrying")),
+            answered => next = answered?,
+        }
     }
+    Ok(())
 }
 
-/// Prints one answer. Returns where the next one begins.
+/// Prints one answer. Returns where the next one begins, or `None` if nobody reads the output any longer.
 async fn ask(
     client: &ClusterClient,
     output: Output,
     which: &Events,
     since: Option<&str>,
-) -> Result<u64, Failed> {
+) -> Result<Option<u64>, Failed> {
     let limit = which.limit.to_string();
     let mut arguments = vec![("limit", &*limit)];
     arguments.extend(which.topic.as_deref().map(|topic| ("topic", topic)));
@@ -244,13 +231,15 @@ async fn ask(
     let History { events, next } = parse(&answer)?;
     let lines = events.iter();
     let lines = lines.map(|event| format!("{}  {}\n", utc(event.at_ms), event.summary));
-    match (output, which.follow) {
+    let text: String = match output {
+        Output::Table => lines.collect(),
         // One value for each event, as programs read streams.
-        (Output::Json, true) => {
+        Output::Json if which.follow => {
             let events = answer["events"].as_array().into_iter().flatten();
-            events.for_each(|event: &Value| print(output, event, ""));
+            events.map(pretty_json).collect()
         }
-        _ => print(output, &answer, &lines.collect::<String>()),
-    }
-    Ok(next)
+        Output::Json => pretty_json(&answer),
+    };
+    let pipe = write_stdout(|out| out.write_all(text.as_bytes()))?;
+    Ok((pipe == Pipe::Open).then_some(next))
 }

@@ -1,7 +1,6 @@
 //! Follows a topic: `raftlookupd watch`. Reads the events of /watch, and words what changes between two of them.
 
 use std::collections::BTreeSet;
-use std::io::Write;
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -9,7 +8,7 @@ use serde_json::Value;
 
 use crate::api::Lookup;
 use crate::commands::endpoints::{AnswerStream, ClusterClient};
-use crate::commands::output::{Output, note, printable, utc};
+use crate::commands::output::{Output, Pipe, note, printable, utc, write_stdout};
 use crate::durations::unix_millis;
 use crate::error::{Failed, FailureKind};
 use crate::json;
@@ -26,8 +25,8 @@ struct Followed {
 
 /// Why a stream is no longer read.
 enum Ended {
-    /// Nobody reads the output.
-    Output,
+    /// Nobody reads the output, or it cannot be written.
+    Output(Result<(), Failed>),
     /// The connection, with the reason.
     Stream(String),
 }
@@ -42,8 +41,9 @@ pub(super) async fn watch(
     let mut followed = Followed::default();
     let mut stream = client.stream("/watch", &[("topic", topic)]).await?;
     loop {
-        let Ended::Stream(reason) = followed.follow(stream, output).await else {
-            return Ok(());
+        let reason = match followed.follow(stream, output).await {
+            Ended::Stream(reason) => reason,
+            Ended::Output(result) => return result,
         };
         note(&format!("disconnected ({reason}); trying all endpoints"));
         stream = loop {
@@ -84,13 +84,9 @@ impl Followed {
                     },
                 };
                 self.index = event.index;
-                let mut out = std::io::stdout().lock();
-                if out
-                    .write_all(text.as_bytes())
-                    .and_then(|()| out.flush())
-                    .is_err()
-                {
-                    return Ended::Output;
+                match write_stdout(|out| out.write_all(text.as_bytes())) {
+                    Ok(Pipe::Open) => {}
+                    written => return Ended::Output(written.map(drop)),
                 }
             }
         }
