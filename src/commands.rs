@@ -22,6 +22,7 @@ mod nsqds;
 mod output;
 mod recover;
 mod registry;
+mod retry;
 mod token;
 
 use std::ffi::{OsStr, OsString};

@@ -148,6 +148,10 @@ pub enum FailureKind {
     Failed,
     /// No endpoint responds.
     Unreachable,
+    /// Every endpoint is some other server.
+    WrongServer,
+    /// A member or proxy keeps refusing requests because of its rate limit.
+    RateLimited,
     /// No leader with a quorum.
     NoQuorum,
     /// No member, topic, channel or nsqd has this name.
@@ -172,8 +176,9 @@ impl FailureKind {
             FailureKind::Failed
             | FailureKind::Denied
             | FailureKind::NoSpace
+            | FailureKind::RateLimited
             | FailureKind::Unknown => 1,
-            FailureKind::Unreachable => 3,
+            FailureKind::Unreachable | FailureKind::WrongServer => 3,
             FailureKind::NoQuorum => 4,
             FailureKind::NotFound => 5,
             FailureKind::Refused => 6,
@@ -183,10 +188,11 @@ impl FailureKind {
 
     /// Whether the same change of the registry may succeed a little later. After a start, it can also be refused
     /// because a member has not been met yet.
-    pub(crate) fn may_pass(self) -> bool {
+    pub(crate) fn is_retryable(self) -> bool {
         matches!(
             self,
             FailureKind::Unreachable
+                | FailureKind::RateLimited
                 | FailureKind::NoQuorum
                 | FailureKind::Refused
                 | FailureKind::NoSpace
@@ -203,6 +209,7 @@ impl FailureKind {
             }
             (409, "CHANGE_REFUSED") => FailureKind::Refused,
             (401 | 403, _) => FailureKind::Denied,
+            (429, _) => FailureKind::RateLimited,
             (_, "DISK_FULL") => FailureKind::NoSpace,
             (_, "OUTCOME_UNKNOWN") => FailureKind::Unknown,
             _ => FailureKind::Failed,
@@ -224,6 +231,14 @@ impl Failed {
     /// Puts what was attempted, or where, in front of the reason.
     pub(crate) fn context(self, context: impl Display) -> Failed {
         Failed::new(self.kind, format!("{context}: {}", self.reason))
+    }
+
+    /// For a failure after the command has made a change. Scripts take most exit statuses to mean that nothing happened.
+    pub(crate) fn after_change(self, change: impl Display) -> Failed {
+        Failed::other(format!(
+            "{change}, but the next step failed: {}",
+            self.reason
+        ))
     }
 
     /// Changes the exit status.

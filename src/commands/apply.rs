@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
 use raftlookupd_raft::storage::registry::values::Listed;
@@ -19,6 +19,7 @@ use crate::api::{PinnedName, PinnedNames};
 use crate::commands::endpoints::{ClusterClient, Target, parse};
 use crate::commands::http_client::each;
 use crate::commands::output::{note, print};
+use crate::commands::retry::{RETRY_TIMEOUT, retry};
 use crate::durations::parse_long_duration;
 use crate::error::{Failed, FailureKind};
 use file::Declaration;
@@ -26,12 +27,6 @@ pub(super) use file::write;
 
 /// The longest file, in bytes: far more than the names that a cluster can hold.
 const LONGEST: u64 = 256 << 20;
-
-/// How long the cluster may be without a quorum once the first names are declared: longer than an election.
-const PATIENCE: Duration = Duration::from_secs(15);
-
-/// The pause before a retry.
-const PAUSE: Duration = Duration::from_millis(500);
 
 /// Declares the topics and channels of a file, so that they exist before their first message
 ///
@@ -113,11 +108,11 @@ pub(super) async fn run(apply: Apply) -> Result<(), Failed> {
     let patience = apply.wait.unwrap_or_default();
     // A stale answer could claim that nothing is left to do.
     let arguments = [("set", &*set), ("consistency", "linearizable")];
-    let read = || client.read("/pinned", &arguments);
+    let read = async || client.read("/pinned", &arguments).await;
     let pinned = match read().await {
-        Err(failed) if failed.kind.may_pass() && !patience.is_zero() => {
+        Err(failed) if failed.kind.is_retryable() && !patience.is_zero() => {
             note(&format!("waiting for the cluster: {}", failed.reason));
-            persist(patience, read).await?
+            retry(patience, read).await?
         }
         pinned => pinned?,
     };
@@ -128,7 +123,7 @@ pub(super) async fn run(apply: Apply) -> Result<(), Failed> {
         false => std::mem::take(&mut difference.surplus),
     };
     if !apply.dry_run {
-        let patience = patience.max(PATIENCE);
+        let patience = patience.max(RETRY_TIMEOUT);
         change(&client, patience, &set, true, &difference.missing).await?;
         change(&client, patience, &set, false, &difference.surplus).await?;
     }
@@ -189,7 +184,10 @@ async fn change(
             let path = if declared { "/declare" } else { "/withdraw" };
             let mut arguments = vec![("set", &*set), ("topic", &*topic)];
             arguments.extend(channel.as_deref().map(|channel| ("channel", channel)));
-            persist(patience, || client.post(path, &arguments)).await
+            retry(patience, async || {
+                client.post_idempotent(path, &arguments).await
+            })
+            .await
         }
     };
     let counted = |_| {
@@ -202,22 +200,6 @@ async fn change(
         let reason = format!("{reason}; {done} of {total} names are done, run it again");
         Failed { reason, ..failed }
     })
-}
-
-/// Repeats a request while the cluster cannot carry it out, for up to this time.
-async fn persist<R: Future<Output = Result<Value, Failed>>>(
-    patience: Duration,
-    request: impl Fn() -> R,
-) -> Result<Value, Failed> {
-    let started = Instant::now();
-    loop {
-        match request().await {
-            Err(failed) if failed.kind.may_pass() && started.elapsed() < patience => {
-                tokio::time::sleep(PAUSE).await;
-            }
-            outcome => return outcome,
-        }
-    }
 }
 
 fn objects(names: &[Listed]) -> Vec<Value> {

@@ -17,7 +17,7 @@ use raftlookupd_raft::storage::backup::Backup;
 use raftlookupd_raft::storage::disk::fs::NewFile;
 
 use crate::commands::address::Address;
-use crate::commands::credentials::Https;
+use crate::commands::credentials::{Https, authorization};
 use crate::commands::endpoints::{AnswerStream, ClusterClient, OWN_ENDPOINTS};
 use crate::commands::output::{Output, print_text, registry_size};
 use crate::commands::recover::give_to_owner;
@@ -222,7 +222,8 @@ async fn take(take: Take) -> Result<(), Failed> {
     };
     // Fail before sending a request to the cluster.
     let destination = Destination::open(&file)?;
-    let client = ClusterClient::new(take.endpoints, &take.https, take.token_file.as_deref())?;
+    let token = authorization(take.token_file.as_deref())?;
+    let client = ClusterClient::new(take.endpoints, &take.https, token)?;
     let consistency = if take.stale { "stale" } else { "linearizable" };
     let arguments = [("consistency", consistency)];
     let stream = client.stream("/cluster/backup", &arguments).await;

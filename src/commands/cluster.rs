@@ -157,7 +157,7 @@ pub(super) async fn run(cluster: Cluster) -> Result<(), Failed> {
         }
         Verb::Move { member, address } => {
             let arguments = [("name", &*member), ("address", &*address)];
-            let done = client.post("/cluster/move", &arguments).await?;
+            let done = client.post_idempotent("/cluster/move", &arguments).await?;
             let text = format!("{}: new address {address}\n", named(&done));
             print(output, &done, &text)?;
             point_to_nsqds(&client, "update --replace").await;
@@ -178,9 +178,7 @@ async fn add(
     address: &str,
     wait: &Wait,
 ) -> Result<(), Failed> {
-    let arguments = [("name", name), ("address", address)];
-    let done = client.post("/cluster/add", &arguments).await?;
-    let start = start_command(client, name, address).await?;
+    let (done, start) = announce(client, name, address).await?;
     let text = format!("{} may join: {start}\n", named(&done));
     if wait.wait {
         note(text.trim_end());
@@ -191,6 +189,20 @@ async fn add(
     }
     point_to_nsqds(client, "update").await;
     Ok(())
+}
+
+/// Announces a member. Returns the response, and how to start the member.
+async fn announce(
+    client: &ClusterClient,
+    name: &str,
+    address: &str,
+) -> Result<(Value, String), Failed> {
+    let arguments = [("name", name), ("address", address)];
+    let done = client.post_idempotent("/cluster/add", &arguments).await?;
+    match start_command(client, name, address).await {
+        Ok(start) => Ok((done, start)),
+        Err(failed) => Err(failed.after_change(format!("{} was announced", named(&done)))),
+    }
 }
 
 /// The replacement.
@@ -237,9 +249,7 @@ async fn replace(
         // It has joined in an earlier attempt, which was interrupted.
         Since::Announced(there.id)
     } else {
-        let arguments = [("name", name), ("address", address)];
-        let done = client.post("/cluster/add", &arguments).await?;
-        let start = start_command(client, name, address).await?;
+        let (done, start) = announce(client, name, address).await?;
         note(&format!("{} may join: {start}", named(&done)));
         Since::Announced(id_in(&done))
     };
@@ -249,7 +259,9 @@ async fn replace(
     });
     if old.name != name {
         match take_out(client, &old.id.to_string(), false).await {
-            Err(failed) if failed.kind != FailureKind::NotFound => return Err(failed),
+            Err(failed) if failed.kind != FailureKind::NotFound => {
+                return Err(failed.context(format!("{name} is a voter; removing {}", old.name)));
+            }
             Ok(_) | Err(_) => {}
         }
     }
@@ -434,7 +446,10 @@ async fn take_out(client: &ClusterClient, member: &str, force: bool) -> Result<V
     let force = if force { "true" } else { "false" };
     let arguments = [("name", member), ("force", force)];
     let connected = nsqds(client).await;
-    let done = match (client.post("/cluster/remove", &arguments).await, there) {
+    let done = match (
+        client.post_idempotent("/cluster/remove", &arguments).await,
+        there,
+    ) {
         // The endpoint itself was removed, and exited before it responded; another endpoint
         // confirms the removal.
         (Err(failed), Some(there)) if failed.kind == FailureKind::NotFound => {

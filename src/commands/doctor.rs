@@ -10,19 +10,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use hyper::Method;
-use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
-use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
-use crate::api::{ClusterHealth, ClusterStatus, ListedNsqd, Nodes, Nsqds, Producer, Topics};
+use crate::api::{
+    Channels, ClusterHealth, ClusterStatus, ListedNsqd, Nodes, Nsqds, Producer, Topics,
+};
 use crate::commands::address::Address;
-use crate::commands::credentials::authorization;
-use crate::commands::endpoints::{Target, refusal};
-use crate::commands::http_client::HttpClient;
+use crate::commands::endpoints::{ClusterClient, Target};
 use crate::commands::name;
 use crate::commands::nsqd_client::{NsqdError, connect, info, is_unusable, resolve, try_each};
 use crate::commands::output::{counted, note, print};
@@ -91,23 +88,20 @@ fn checked(seen: &Seen) -> String {
     format!("{members} and {nsqds}")
 }
 
-/// nsqd waits this long for a connection when it asks for channels.
-const CONNECT: Duration = Duration::from_secs(2);
-
 /// nsqd waits this long for the channels.
 const ANSWER: Duration = Duration::from_secs(5);
 
-/// Size limit of an answer, in bytes: the names of very many topics.
-const LONGEST: usize = 64 * 1024 * 1024;
-
 /// Asks all endpoints.
 async fn survey(target: &Target, topic: Option<&str>) -> Result<Seen, Failed> {
-    let operator = client(target, authorization(target.token_file.as_deref())?)?;
-    let nsqd = client(target, None)?;
+    let operator = target.client()?.with_timeout(ANSWER);
+    let nsqd =
+        ClusterClient::new(target.endpoints.clone(), &target.https, None)?.with_timeout(ANSWER);
     let mut members = Vec::new();
     let mut answering = Vec::new();
     for endpoint in &target.endpoints {
-        let said = ask_member(&operator, &nsqd, endpoint, topic).await;
+        let said = ask_member(&operator, &nsqd, endpoint, topic)
+            .await
+            .map_err(|failed| failed.reason);
         if said.is_ok() {
             answering.push(endpoint);
         }
@@ -144,44 +138,19 @@ async fn survey(target: &Target, topic: Option<&str>) -> Result<Seen, Failed> {
     })
 }
 
-fn client(target: &Target, token: Option<HeaderValue>) -> Result<HttpClient, Failed> {
-    let tls = target.https.tls(&target.endpoints);
-    let tls = tls.map_err(|reason| Failed::new(FailureKind::Failed, reason))?;
-    let mut headers = HeaderMap::new();
-    headers.extend(token.map(|token| (AUTHORIZATION, token)));
-    Ok(HttpClient::new(tls, CONNECT, headers))
-}
-
-/// Reads an answer of one member, however stale.
-async fn ask<T: DeserializeOwned>(
-    http: &HttpClient,
-    endpoint: &Address,
-    path: &str,
-) -> Result<T, String> {
-    let url = endpoint.url(path, &[]);
-    let answer = http.ask(&Method::GET, &url, |_| LONGEST, ANSWER).await?;
-    let status = answer.status.as_u16();
-    serde_json::from_slice(&answer.body).map_err(|_| match status {
-        200 => format!("{path} is not that of a raftlookupd"),
-        _ => refusal(status, &answer.body).map_or_else(|reason| reason, |failed| failed.reason),
-    })
-}
-
 async fn ask_member(
-    operator: &HttpClient,
-    nsqd: &HttpClient,
+    operator: &ClusterClient,
+    nsqd: &ClusterClient,
     endpoint: &Address,
     topic: Option<&str>,
-) -> Result<Said, String> {
-    let status: ClusterStatus = ask(operator, endpoint, "/cluster/status").await?;
-    let health: ClusterHealth = ask(operator, endpoint, "/cluster/health").await?;
-    let url = endpoint.url("/channels", &[("topic", topic.unwrap_or("doctor"))]);
-    let channels = nsqd.ask(&Method::GET, &url, |_| LONGEST, ANSWER).await;
-    let refused = match channels {
-        Ok(answer) if answer.status.is_success() => None,
-        Ok(answer) => Some(format!("it answers {}", answer.status.as_u16())),
-        Err(reason) => Some(reason.into()),
-    };
+) -> Result<Said, Failed> {
+    let status: ClusterStatus = operator.read_at(endpoint, "/cluster/status", &[]).await?;
+    let health: ClusterHealth = operator.read_at(endpoint, "/cluster/health", &[]).await?;
+    let arguments = [("topic", topic.unwrap_or("doctor"))];
+    let channels = nsqd
+        .read_at::<Channels>(endpoint, "/channels", &arguments)
+        .await;
+    let refused = channels.err().map(|failed| failed.reason);
     Ok(Said {
         name: status.name,
         cluster_id: status.cluster_id,
@@ -196,12 +165,12 @@ async fn ask_member(
 
 /// Returns all topics, and the listed nsqds: those of one topic, or all.
 async fn ask_registry(
-    http: &HttpClient,
+    client: &ClusterClient,
     endpoint: &Address,
     topic: Option<&str>,
-) -> Result<(Vec<String>, Vec<Nsqd>), String> {
-    let topics: Topics = ask(http, endpoint, "/topics").await?;
-    let nodes: Nodes = ask(http, endpoint, "/nodes").await?;
+) -> Result<(Vec<String>, Vec<Nsqd>), Failed> {
+    let topics: Topics = client.read_at(endpoint, "/topics", &[]).await?;
+    let nodes: Nodes = client.read_at(endpoint, "/nodes", &[]).await?;
     let of_topic =
         |node: &ListedNsqd| topic.is_none_or(|topic| node.topics.iter().any(|name| name == topic));
     let nodes = nodes.producers.into_iter().filter(of_topic);
@@ -225,11 +194,11 @@ fn port(announced: i64) -> u16 {
 
 /// Adds where the nsqds are connected. Each member knows only its own connections, and those of 0.1.0 do not list them.
 async fn ask_connections(
-    http: &HttpClient,
+    client: &ClusterClient,
     endpoint: &Address,
     nsqds: &mut [Nsqd],
-) -> Result<(), String> {
-    let listed: Nsqds = ask(http, endpoint, "/nsqds").await?;
+) -> Result<(), Failed> {
+    let listed: Nsqds = client.read_at(endpoint, "/nsqds", &[]).await?;
     let listed = listed.nsqds.into_iter();
     let mut listed: BTreeMap<_, _> = listed.map(|one| (key(&one.producer), one)).collect();
     for nsqd in nsqds {

@@ -1,27 +1,43 @@
 //! Sends requests to the endpoints of a cluster, in order, until one responds and has a quorum. Declares the flags that
 //! name them.
+//!
+//! | what happens at an endpoint | a read | a change |
+//! |---|---|---|
+//! | no connection, or it is still loading | next endpoint | next endpoint |
+//! | it has no quorum | next endpoint; the least stale response is kept | next endpoint |
+//! | 429 | repeated there | repeated there |
+//! | the response is lost | next endpoint | the outcome is unknown; next endpoint only if it is safe to repeat |
+//!
+//! - `response` interprets what an endpoint has sent. PURE.
 
-use std::cell::RefCell;
+mod response;
+
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use axum::body::Bytes;
 use hyper::Method;
-use hyper::header::{AUTHORIZATION, HeaderMap};
+use hyper::header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderValue};
 use raftlookupd_raft::health::for_people;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::task::JoinSet;
 
-use crate::api::{ClusterHealth, ClusterStatus, ErrorMessage};
+use crate::api::{ClusterHealth, ClusterStatus};
 use crate::commands::address::Address;
-use crate::commands::credentials::{ADVICE, Https, authorization};
-use crate::commands::http_client::{Arriving, HttpClient, NoAnswer};
-use crate::commands::output::{Output, note, printable};
+use crate::commands::credentials::{Https, authorization};
+use crate::commands::http_client::{Answer, Arriving, HttpClient, NoAnswer};
+use crate::commands::output::{Output, note};
+use crate::commands::retry::{Throttle, rate_limit_delay};
 use crate::config::ENDPOINTS;
 use crate::error::{Failed, FailureKind};
+use response::{
+    EndpointResponse, Freshness, all_failed, decode_change, decode_json, interpret, no_response,
+    refusal, unknown_if_lost,
+};
 
 /// Deadline for connecting.
 const CONNECT: Duration = Duration::from_secs(2);
@@ -45,52 +61,61 @@ const BEGINNING: Duration = Duration::from_secs(150);
 const PIECE: Duration = Duration::from_secs(60);
 
 /// Size limit of a response, in bytes: the names of very many topics.
-const LONGEST: usize = 64 * 1024 * 1024;
+pub(super) const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 
-/// A client of one cluster.
+/// A client of one cluster, or of one nsqlookupd.
 pub(super) struct ClusterClient {
     http: HttpClient,
     endpoints: Vec<Address>,
+    response_timeout: Duration,
+    throttle: Throttle,
     /// Those that did not answer. They are asked last.
     silent: RefCell<BTreeSet<String>>,
     /// When an endpoint has last shown that it is a member and does not hang.
     checked: RefCell<BTreeMap<String, Instant>>,
+    /// Whether the user was told that responses are stale. A command can send thousands of requests.
+    is_stale: Cell<bool>,
 }
 
-/// A response, or an error response.
-struct Answer<T> {
-    content: Result<T, Failed>,
-    freshness: Freshness,
-}
-
-/// Whether the member that has responded has a quorum. The best comes first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Freshness {
-    /// It has one.
-    Current,
-    /// It has none, and may have missed the changes of this time.
-    Stale(Duration),
-    /// It has none, and says so in its answer.
-    Isolated,
+/// What a request does, which decides what may follow if its response is lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RequestKind {
+    Read,
+    /// A change that has the same effect and the same response if it is made twice.
+    IdempotentChange,
+    Change,
 }
 
 impl ClusterClient {
+    /// Creates a client that sends this `Authorization` header, if any.
     pub(super) fn new(
         endpoints: Vec<Address>,
         https: &Https,
-        token_file: Option<&Path>,
+        token: Option<HeaderValue>,
     ) -> Result<ClusterClient, Failed> {
-        let token = authorization(token_file)?;
         let mut headers = HeaderMap::new();
+        // Before 1.0, nsqlookupd answered in another form unless it was asked for this one.
+        let form = HeaderValue::from_static("application/vnd.nsq; version=1.0");
+        headers.insert(ACCEPT, form);
         headers.extend(token.map(|token| (AUTHORIZATION, token)));
-        let tls = https.tls(&endpoints);
-        let tls = tls.map_err(|reason| Failed::new(FailureKind::Failed, reason))?;
+        let tls = https.tls(&endpoints).map_err(Failed::other)?;
         Ok(ClusterClient {
             http: HttpClient::new(tls, CONNECT, headers),
             endpoints,
+            response_timeout: ANSWER,
+            throttle: Throttle::default(),
             silent: RefCell::default(),
             checked: RefCell::default(),
+            is_stale: Cell::default(),
         })
+    }
+
+    /// Changes how long each response may take.
+    pub(super) fn with_timeout(self, response_timeout: Duration) -> ClusterClient {
+        ClusterClient {
+            response_timeout,
+            ..self
+        }
     }
 
     /// Sends a GET request to the first endpoint that responds and has a quorum. If none has one, returns
@@ -105,78 +130,146 @@ impl ClusterClient {
         path: &str,
         arguments: &[(&str, &str)],
     ) -> Result<Value, Failed> {
-        self.ask(&Method::GET, path, arguments).await
+        self.read_as(path, arguments, MAX_RESPONSE_BYTES).await
     }
 
-    /// Sends a change to the first endpoint that responds and has a quorum. All changes are idempotent.
+    /// The same for a response that is not printed as JSON. A type takes a fraction of the memory of a [`Value`].
+    pub(super) async fn read_as<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        arguments: &[(&str, &str)],
+        max_bytes: usize,
+    ) -> Result<T, Failed> {
+        let read = async |endpoint: &Address| {
+            let url = endpoint.url(path, arguments);
+            let response = self.send(&Method::GET, &url, max_bytes).await?;
+            interpret(&Method::GET, path, &response, decode_json)
+        };
+        self.first(RequestKind::Read, read).await
+    }
+
+    /// Reads the response of one endpoint, however stale.
+    pub(super) async fn read_at<T: DeserializeOwned>(
+        &self,
+        endpoint: &Address,
+        path: &str,
+        arguments: &[(&str, &str)],
+    ) -> Result<T, Failed> {
+        let url = endpoint.url(path, arguments);
+        let response = self.send(&Method::GET, &url, MAX_RESPONSE_BYTES).await?;
+        interpret(&Method::GET, path, &response, decode_json)?.content
+    }
+
+    /// Checks that an endpoint responds.
+    pub(super) async fn ping(&self) -> Result<(), Failed> {
+        let ping = async |endpoint: &Address| {
+            let url = endpoint.url("/ping", &[]);
+            let response = self.send(&Method::GET, &url, MAX_RESPONSE_BYTES).await?;
+            interpret(&Method::GET, "/ping", &response, |_| Ok(()))
+        };
+        self.first(RequestKind::Read, ping).await
+    }
+
+    /// Sends a change to the first endpoint that responds and has a quorum. It is made at most once.
     pub(super) async fn post(
         &self,
         path: &str,
         arguments: &[(&str, &str)],
     ) -> Result<Value, Failed> {
-        self.ask(&Method::POST, path, arguments).await
+        self.change(RequestKind::Change, path, arguments).await
     }
 
-    async fn ask(
+    /// The same for a change that is safe to repeat: if its response is lost, the next endpoint is tried.
+    pub(super) async fn post_idempotent(
         &self,
-        method: &Method,
         path: &str,
         arguments: &[(&str, &str)],
     ) -> Result<Value, Failed> {
-        let is_change = *method == Method::POST;
-        let ask = async |endpoint: &Address| {
+        self.change(RequestKind::IdempotentChange, path, arguments)
+            .await
+    }
+
+    async fn change(
+        &self,
+        kind: RequestKind,
+        path: &str,
+        arguments: &[(&str, &str)],
+    ) -> Result<Value, Failed> {
+        let post = async |endpoint: &Address| {
             let url = endpoint.url(path, arguments);
-            self.exchange(method, url).await
+            let response = self.send(&Method::POST, &url, MAX_RESPONSE_BYTES).await?;
+            interpret(&Method::POST, path, &response, decode_change)
         };
-        self.first(is_change, ask).await
+        self.first(kind, post).await
     }
 
     /// Tries the endpoints in order, until one responds and has a quorum. Without a quorum, nothing was
     /// changed, and another member may have one.
     async fn first<T>(
         &self,
-        is_change: bool,
-        attempt: impl AsyncFn(&Address) -> Result<Answer<T>, String>,
+        kind: RequestKind,
+        attempt: impl AsyncFn(&Address) -> Result<EndpointResponse<T>, Failed>,
     ) -> Result<T, Failed> {
-        let mut silent = Vec::new();
-        let mut best: Option<(&Address, Answer<T>)> = None;
+        let mut failures = Vec::new();
+        let mut best: Option<(&Address, EndpointResponse<T>)> = None;
         for endpoint in self.in_order() {
-            let checked = match is_change || self.endpoints.len() > 1 {
-                true => self.check(endpoint).await,
-                false => Ok(()),
-            };
-            let answer = match checked {
-                Ok(()) => attempt(endpoint).await,
-                Err(reason) => Err(reason),
-            };
-            match answer {
-                Ok(answer) if answer.freshness == Freshness::Current => {
-                    return self.explained(endpoint, answer.content).await;
+            let checked_attempt = async {
+                if kind != RequestKind::Read || self.endpoints.len() > 1 {
+                    self.check(endpoint).await?;
                 }
-                Ok(answer) => {
-                    let known = best.as_ref().map(|(_, best)| best.freshness);
-                    if known.is_none_or(|known| answer.freshness < known) {
-                        best = Some((endpoint, answer));
+                attempt(endpoint).await
+            };
+            let is_final = match checked_attempt.await {
+                Ok(response) => {
+                    let freshness = response.freshness;
+                    if best
+                        .as_ref()
+                        .is_none_or(|(_, best)| freshness < best.freshness)
+                    {
+                        best = Some((endpoint, response));
                     }
+                    freshness == Freshness::Current
                 }
-                Err(reason) => {
+                Err(failed) => {
+                    let is_lost = failed.kind == FailureKind::Unknown;
                     self.silent.borrow_mut().insert(endpoint.to_string());
-                    silent.push(format!("{endpoint}: {reason}"));
+                    failures.push(failed.context(endpoint));
+                    is_lost && kind == RequestKind::Change
                 }
+            };
+            if is_final {
+                break;
             }
         }
-        let (endpoint, best) =
-            best.ok_or_else(|| Failed::new(FailureKind::Unreachable, silent.join("; ")))?;
-        if let Freshness::Stale(time) = best.freshness {
-            let (time, health) = (for_people(time), self.health(endpoint).await);
-            let (missing, reason) = ("may be missing", reason(&health));
-            // The complaint about a lost quorum says how stale the member is.
-            note(&match reason.contains(missing) {
-                true => format!("stale{reason}"),
-                false => format!("stale: changes of the last {time} {missing}{reason}"),
-            });
+        let outcome = match best {
+            Some((endpoint, response)) => {
+                self.note_staleness(endpoint, response.freshness).await;
+                self.explained(endpoint, response.content).await
+            }
+            None => Err(all_failed(&failures)),
+        };
+        outcome.map_err(|failed| unknown_if_lost(failed, &failures))
+    }
+
+    /// Tells the user when responses become stale.
+    async fn note_staleness(&self, endpoint: &Address, freshness: Freshness) {
+        let Freshness::Stale(time) = freshness else {
+            self.is_stale.set(false);
+            return;
+        };
+        if self.is_stale.replace(true) {
+            return;
         }
-        self.explained(endpoint, best.content).await
+        let health = self.health(endpoint).await;
+        let (time, reason) = (for_people(time), reason(&health));
+        if health.quorum || reason.is_empty() {
+            note(&format!(
+                "stale: changes of the last {time} may be missing{reason}"
+            ));
+        } else {
+            // The complaint about a lost quorum says how stale the member is.
+            note(&format!("stale{reason}"));
+        }
     }
 
     /// Adds the reason to a failure that is the cluster's.
@@ -214,7 +307,10 @@ impl ClusterClient {
             let (name, url) = (endpoint.to_string(), endpoint.url(path, arguments));
             let http = self.http.clone();
             asked.spawn(async move {
-                let answer = http.ask(&Method::GET, &url, |_| LONGEST, SOON).await.ok()?;
+                let answer = http
+                    .ask(&Method::GET, &url, MAX_RESPONSE_BYTES, SOON)
+                    .await
+                    .ok()?;
                 Some((name, serde_json::from_slice(&answer.body).ok()?))
             });
         }
@@ -230,9 +326,7 @@ impl ClusterClient {
 
     /// What a member knows about the cluster; nothing if it does not say.
     async fn health(&self, endpoint: &Address) -> ClusterHealth {
-        let asked = self.exchange(&Method::GET, endpoint.url("/cluster/health", &[]));
-        let health = asked.await.ok().and_then(|answer| answer.content.ok());
-        let health = health.and_then(|health| parse(&health).ok());
+        let health = self.read_at(endpoint, "/cluster/health", &[]).await;
         health.unwrap_or_default()
     }
 
@@ -246,47 +340,44 @@ impl ClusterClient {
 
     /// Checks that the member does not hang, and is not an nsqd: that has the same paths for topics and channels, and
     /// would delete their messages.
-    async fn check(&self, endpoint: &Address) -> Result<(), String> {
+    async fn check(&self, endpoint: &Address) -> Result<(), Failed> {
         let name = endpoint.to_string();
         let checked = self.checked.borrow().get(&name).copied();
         if checked.is_some_and(|at| at.elapsed() < SOUND) {
             return Ok(());
         }
         let url = endpoint.url("/info", &[]);
-        let deadline = match self.endpoints.len() {
-            1 => ANSWER,
+        let timeout = match self.endpoints.len() {
+            1 => self.response_timeout,
             _ => ALIVE,
         };
-        let asked = self.http.ask(&Method::GET, &url, |_| LONGEST, deadline);
-        let answer = asked.await?;
-        let info = serde_json::from_slice::<Value>(&answer.body).unwrap_or_default();
-        match info.get("tcp_port") {
-            Some(_) => Err("it is an nsqd: give the HTTP address of a member".into()),
-            None => {
-                self.checked.borrow_mut().insert(name, Instant::now());
-                Ok(())
-            }
+        let response = self.send_within(&Method::GET, &url, MAX_RESPONSE_BYTES, timeout);
+        let info = serde_json::from_slice::<Value>(&response.await?.body).unwrap_or_default();
+        if info.get("tcp_port").is_some() {
+            let reason = "it is an nsqd: give the HTTP address of a member";
+            return Err(Failed::new(FailureKind::WrongServer, reason));
         }
+        self.checked.borrow_mut().insert(name, Instant::now());
+        Ok(())
     }
 
-    async fn exchange(&self, method: &Method, url: String) -> Result<Answer<Value>, String> {
-        let answer = self.http.ask(method, &url, |_| LONGEST, ANSWER).await?;
-        let (status, body) = (answer.status.as_u16(), &answer.body);
-        let value = match status {
-            // Changes are answered without a body.
-            200 if body.is_empty() => Some(Value::Null),
-            200 => Some(serde_json::from_slice(body).map_err(|_| "not a raftlookupd")?),
-            _ => report(status, body),
-        };
-        let content = match value {
-            Some(value) => Ok(value),
-            None => Err(refusal(status, body)?),
-        };
-        Ok(Answer {
-            freshness: staleness(&answer.headers)
-                .map_or_else(|| freshness(&content), Freshness::Stale),
-            content,
-        })
+    async fn send(&self, method: &Method, url: &str, max_bytes: usize) -> Result<Answer, Failed> {
+        self.send_within(method, url, max_bytes, self.response_timeout)
+            .await
+    }
+
+    async fn send_within(
+        &self,
+        method: &Method,
+        url: &str,
+        max_bytes: usize,
+        timeout: Duration,
+    ) -> Result<Answer, Failed> {
+        let sent = self.throttle.send(
+            async || self.http.ask(method, url, max_bytes, timeout).await,
+            |sent| rate_limit_delay(sent.as_ref().ok()?.status, &sent.as_ref().ok()?.headers),
+        );
+        sent.await.map_err(|error| no_response(method, &error))
     }
 
     /// Starts streaming a long response from the first endpoint that responds and has a quorum.
@@ -295,21 +386,30 @@ impl ClusterClient {
         path: &str,
         arguments: &[(&str, &str)],
     ) -> Result<AnswerStream, Failed> {
-        let begin = async |endpoint: &Address| self.begin(endpoint.url(path, arguments)).await;
-        self.first(false, begin).await
+        let begin = async |endpoint: &Address| self.begin(&endpoint.url(path, arguments)).await;
+        self.first(RequestKind::Read, begin).await
     }
 
-    async fn begin(&self, url: String) -> Result<Answer<AnswerStream>, String> {
-        let answer = self.http.begin(&url, BEGINNING).await?;
-        let content = match answer.status().as_u16() {
-            200 => Ok(AnswerStream(answer)),
-            status => Err(refusal(status, &answer.rest(LONGEST, ANSWER).await?.body)?),
-        };
-        let freshness = match &content {
-            Err(failed) if failed.kind == FailureKind::NoQuorum => Freshness::Isolated,
-            _ => Freshness::Current,
-        };
-        Ok(Answer { content, freshness })
+    async fn begin(&self, url: &str) -> Result<EndpointResponse<AnswerStream>, Failed> {
+        let failed = |error| no_response(&Method::GET, &error);
+        let begun = self.throttle.send(
+            async || self.http.begin(url, BEGINNING).await,
+            |begun| {
+                rate_limit_delay(
+                    begun.as_ref().ok()?.status(),
+                    begun.as_ref().ok()?.headers(),
+                )
+            },
+        );
+        let arriving = begun.await.map_err(failed)?;
+        if arriving.status().is_success() {
+            return Ok(EndpointResponse {
+                content: Ok(AnswerStream(arriving)),
+                freshness: Freshness::Current,
+            });
+        }
+        let response = arriving.rest(MAX_RESPONSE_BYTES, self.response_timeout);
+        refusal(&Method::GET, &response.await.map_err(failed)?)
     }
 }
 
@@ -336,31 +436,6 @@ fn reason(health: &ClusterHealth) -> String {
     }
 }
 
-/// How old a response is that no quorum has confirmed.
-fn staleness(headers: &HeaderMap) -> Option<Duration> {
-    let millis = headers.get("x-raftlookupd-staleness-ms")?;
-    let millis = millis.to_str().ok()?.parse().ok()?;
-    Some(Duration::from_millis(millis))
-}
-
-/// Answers under /cluster name the leader, unless the member knows none that has a quorum.
-fn freshness(content: &Result<Value, Failed>) -> Freshness {
-    let is_isolated = match content {
-        Ok(value) => value.get("leader").is_some_and(Value::is_null),
-        Err(failed) => failed.kind == FailureKind::NoQuorum,
-    };
-    match is_isolated {
-        true => Freshness::Isolated,
-        false => Freshness::Current,
-    }
-}
-
-/// What /cluster/health says with 503: the cluster is not healthy, but the request has not failed.
-fn report(status: u16, body: &[u8]) -> Option<Value> {
-    let body = (status == 503).then(|| serde_json::from_slice::<Value>(body));
-    body?.ok().filter(|body| body.get("healthy").is_some())
-}
-
 /// Reads an answer.
 pub(super) fn parse<T: DeserializeOwned>(answer: &Value) -> Result<T, Failed> {
     T::deserialize(answer).map_err(|error| {
@@ -369,57 +444,29 @@ pub(super) fn parse<T: DeserializeOwned>(answer: &Value) -> Result<T, Failed> {
     })
 }
 
-/// Interprets an error response.
-pub(super) fn refusal(status: u16, body: &[u8]) -> Result<Failed, String> {
-    let Ok(ErrorMessage { message, reason }) = serde_json::from_slice(body) else {
-        return Err(format!("answered {status}"));
-    };
-    match &*message {
-        "LOADING" => Err(reason.unwrap_or_else(|| "still loading".into())),
-        // nsqlookupd's response to every path under /cluster.
-        "NOT_FOUND" => Err("not a raftlookupd".into()),
-        "UNAUTHORIZED" => {
-            let reason = reason.unwrap_or_default();
-            let text = format!("{}; {ADVICE}", printable(&reason));
-            Ok(Failed::new(FailureKind::Denied, text))
-        }
-        _ => {
-            let kind = FailureKind::of(status, &message);
-            let text = reason.unwrap_or_else(|| explained(&message).into());
-            Ok(Failed::new(kind, printable(&text)))
-        }
-    }
-}
-
-/// Explains an error message.
-fn explained(message: &str) -> &str {
-    match message {
-        "NO_QUORUM" => "nothing was changed, since there is no quorum",
-        "OUTCOME_UNKNOWN" => {
-            "the leader did not respond in time, so the change may have been made; check, then retry"
-        }
-        "DISK_FULL" => "nothing was changed, since a disk or memory is almost full",
-        "TOPIC_NOT_FOUND" => "there is no such topic; see raftlookupd topics",
-        "CHANNEL_NOT_FOUND" => "there is no such channel; see raftlookupd channels TOPIC",
-        "INVALID_ARG_SINCE" => "since is a duration, such as 24h, or the id of an event",
-        "INVALID_ARG_LIMIT" => "the limit is a number from 1 to 1000",
-        "INVALID_ARG_DRY_RUN" => "dry-run is a duration, such as 168h",
-        "INVALID_ARG_PRODUCER" => "an nsqd is given as ADDRESS:PORT",
-        "TOO_MANY_WATCHERS" => "the member has too many watchers; try another one",
-        "TOO_MANY_REQUESTS" => {
-            "the member limits the requests of each client; try again in a second"
-        }
-        "BUSY" => "the member is busy with other long answers; try again",
-        other => other,
-    }
-}
+/// Where a member listens by default.
+pub(super) const DEFAULT_ENDPOINT: &str = "127.0.0.1:4161";
 
 /// The endpoints of a command without `--endpoints`: those in the environment, or this machine's member.
-pub(super) static OWN_ENDPOINTS: LazyLock<String> = LazyLock::new(|| {
-    let given = std::env::var(ENDPOINTS).ok();
-    let given = given.filter(|given| !given.trim().is_empty());
-    given.unwrap_or_else(|| "127.0.0.1:4161".into())
-});
+pub(super) static OWN_ENDPOINTS: LazyLock<String> =
+    LazyLock::new(|| endpoints_variable().unwrap_or_else(|| DEFAULT_ENDPOINT.into()));
+
+fn endpoints_variable() -> Option<String> {
+    let value = std::env::var_os(ENDPOINTS)?.to_string_lossy().into_owned();
+    (!value.trim().is_empty()).then_some(value)
+}
+
+/// The endpoints in the environment, for commands whose default is not simply [`OWN_ENDPOINTS`].
+pub(super) fn endpoints_from_environment() -> Result<Option<Vec<Address>>, Failed> {
+    let parse = |value: String| {
+        let endpoints: Result<_, _> = value.split(',').map(Address::parse).collect();
+        endpoints.map_err(|reason| {
+            let reason = format!("invalid value {value:?} for {ENDPOINTS}: each address {reason}");
+            Failed::new(FailureKind::Usage, reason)
+        })
+    };
+    endpoints_variable().map(parse).transpose()
+}
 
 /// Whom to ask, and how to print the answer.
 #[derive(Debug, clap::Args)]
@@ -442,11 +489,8 @@ pub(super) struct Target {
 impl Target {
     /// A client of these endpoints.
     pub(super) fn client(&self) -> Result<ClusterClient, Failed> {
-        ClusterClient::new(
-            self.endpoints.clone(),
-            &self.https,
-            self.token_file.as_deref(),
-        )
+        let token = authorization(self.token_file.as_deref())?;
+        ClusterClient::new(self.endpoints.clone(), &self.https, token)
     }
 }
 
@@ -480,7 +524,7 @@ mod tests {
         let client = ClusterClient::new(vec![endpoint], &Https::default(), None).unwrap();
         let deleted = client.post("/topic/delete", &[("topic", "orders")]).await;
         let failed = deleted.unwrap_err();
-        assert_eq!(failed.kind, FailureKind::Unreachable);
+        assert_eq!(failed.kind, FailureKind::WrongServer);
         assert!(failed.reason.contains("it is an nsqd"), "{failed}");
         drop(client);
         // The connection is closed by a task of this runtime.

@@ -16,10 +16,12 @@ use rustls::ClientConfig;
 
 use crate::commands::address::Address;
 use crate::commands::credentials::Https;
+use crate::commands::endpoints::endpoints_from_environment;
 use crate::commands::http_client::HttpClient;
-use crate::commands::output::print_text;
+use crate::commands::output::{note, print_text};
+use crate::commands::{Chosen, choose_as};
 use crate::config;
-use crate::config::{Invocation, TlsFiles, split_host_port};
+use crate::config::{ENDPOINTS, Invocation, TlsFiles, split_host_port};
 use crate::error::{Failed, FailureKind};
 use crate::security::tls;
 
@@ -40,8 +42,8 @@ Examples:
   until raftlookupd health --probe=sync; do sleep 1; done   after a restart
 Exit status: 0 passed, 1 failed, 3 the member does not answer.")]
 pub(super) struct HealthCheck {
-    /// HTTP address of the member [default: that of the member in this container, or
-    /// 127.0.0.1:4161]
+    /// HTTP address of the member [default: that of the member in this container, or the variable
+    /// RAFTLOOKUPD_ENDPOINTS if it has one address, or 127.0.0.1:4161]
     #[arg(long, alias = "endpoints", value_name = "ADDRESS", value_parser = Address::parse)]
     endpoint: Option<Address>,
     #[command(flatten)]
@@ -63,13 +65,20 @@ enum Probe {
 
 /// Sends the probe, and prints a line.
 pub(super) async fn run(health: HealthCheck) -> std::result::Result<(), Failed> {
-    let (endpoint, tls) = match health.endpoint {
+    let command_line = std::fs::read(FIRST_PROCESS).unwrap_or_default();
+    let flags = flags(&command_line);
+    let endpoint = match health.endpoint {
+        // A container's check is about its own member, wherever the other commands are sent.
+        None if flags.is_none() => endpoint_from_environment()?,
+        endpoint => endpoint,
+    };
+    let (endpoint, tls) = match endpoint {
         Some(endpoint) => {
             let tls = health.https.tls(std::slice::from_ref(&endpoint));
             (endpoint, tls)
         }
         None => {
-            let member = member()?;
+            let member = member(flags.unwrap_or_default())?;
             let tls = member.client_tls();
             (member.address, tls)
         }
@@ -81,7 +90,7 @@ pub(super) async fn run(health: HealthCheck) -> std::result::Result<(), Failed> 
         Probe::Ready => endpoint.url("/readyz", &[]),
         Probe::Sync => endpoint.url("/readyz", &[("sync", "")]),
     };
-    let answer = client.ask(&Method::GET, &url, |_| LONGEST, ANSWER).await;
+    let answer = client.ask(&Method::GET, &url, LONGEST, ANSWER).await;
     let answer = answer
         .map_err(|reason| Failed::new(FailureKind::Unreachable, format!("{endpoint}: {reason}")))?;
     if answer.status.is_success() {
@@ -90,6 +99,18 @@ pub(super) async fn run(health: HealthCheck) -> std::result::Result<(), Failed> 
     let report = String::from_utf8_lossy(&answer.body);
     let reason = failed_checks(&report, answer.status.as_u16());
     Err(Failed::new(FailureKind::Failed, reason))
+}
+
+/// The endpoint in the environment. A list names a cluster, and does not say which member to check.
+fn endpoint_from_environment() -> Result<Option<Address>, Failed> {
+    let mut endpoints = endpoints_from_environment()?.unwrap_or_default();
+    if endpoints.len() > 1 {
+        note(&format!(
+            "{ENDPOINTS} has several addresses, so this machine's member is checked; --endpoint selects another"
+        ));
+        return Ok(None);
+    }
+    Ok(endpoints.pop())
 }
 
 /// Extracts the failed checks from a probe's response: `leader: no leader with a quorum is known`.
@@ -111,8 +132,8 @@ const FIRST_PROCESS: &str = "/proc/1/cmdline";
 const NAMES: [&str; 2] = ["raftlookupd", "nsqlookupd"];
 
 /// The member in this container.
-pub(super) struct LocalMember {
-    pub(super) address: Address,
+struct LocalMember {
+    address: Address,
     /// Its certificate, if it only serves HTTPS.
     tls: Option<TlsFiles>,
 }
@@ -134,14 +155,13 @@ fn read(file: &Path) -> Result<Vec<u8>, String> {
     std::fs::read(file).map_err(|error| format!("cannot read {}: {error}", file.display()))
 }
 
-/// Returns the member in this container. Outside of containers, one with this environment.
-pub(super) fn member() -> Result<LocalMember, Failed> {
-    let command_line = std::fs::read(FIRST_PROCESS).unwrap_or_default();
+/// Returns the member that has these flags and this environment.
+fn member(flags: Vec<OsString>) -> Result<LocalMember, Failed> {
     let unknown = |reason: String| {
         let reason = format!("cannot find the member's address, use --endpoint: {reason}");
         Failed::new(FailureKind::Failed, reason)
     };
-    let invocation = config::read(flags(&command_line), std::env::vars_os(), "localhost");
+    let invocation = config::read(flags, std::env::vars_os(), "localhost");
     match invocation.map_err(|error| unknown(error.to_string()))? {
         Invocation::Member { config, .. } => {
             let (scheme, listening, tls) = match (config.http_address(), config.https_address()) {
@@ -157,19 +177,19 @@ pub(super) fn member() -> Result<LocalMember, Failed> {
     }
 }
 
-/// Returns the member's flags from a command line of words that end in NUL. Empty if it does not run
-/// a member.
-fn flags(command_line: &[u8]) -> Vec<OsString> {
-    let words = command_line.split(|byte| *byte == 0).map(OsStr::from_bytes);
-    let is_program = |word: &&OsStr| {
+/// Returns the member's flags from a command line of words that end in NUL; `None` if it does not run a member.
+fn flags(command_line: &[u8]) -> Option<Vec<OsString>> {
+    // Empty words are values, as in `--log-prefix ""`.
+    let terminated = command_line.strip_suffix(b"\0").unwrap_or(command_line);
+    let mut words = terminated.split(|byte| *byte == 0).map(OsStr::from_bytes);
+    let program = words.find(|word| {
         let name = Path::new(word).file_name().and_then(OsStr::to_str);
         name.is_some_and(|name| NAMES.contains(&name))
-    };
-    let flags = words.skip_while(|word| !is_program(word)).skip(1);
-    flags
-        .filter(|word| !word.is_empty())
-        .map(OsStr::to_os_string)
-        .collect()
+    })?;
+    match choose_as(program, words.map(OsStr::to_os_string)) {
+        Ok(Chosen::Member(flags)) => Some(flags),
+        _ => None,
+    }
 }
 
 /// Converts an address to listen on to one that can be dialled.
@@ -209,11 +229,20 @@ mod tests {
                 "/sbin/docker-init\0--\0/nsqlookupd\0--name=a\0",
                 &["--name=a"],
             ),
-            ("/usr/lib/systemd/systemd\0--system\0", &[]),
+            (
+                "raftlookupd\0--log-prefix\0\0--name\0\0",
+                &["--log-prefix", "", "--name", ""],
+            ),
             ("raftlookupd\0", &[]),
-            ("", &[]),
         ] {
-            assert_eq!(flags(line.as_bytes()), expected, "{line}");
+            assert_eq!(flags(line.as_bytes()).unwrap(), expected, "{line}");
+        }
+        for line in [
+            "/usr/lib/systemd/systemd\0--system\0",
+            "raftlookupd\0health\0",
+            "",
+        ] {
+            assert_eq!(flags(line.as_bytes()), None, "{line}");
         }
     }
 

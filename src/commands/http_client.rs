@@ -51,9 +51,11 @@ pub(super) struct Answer {
 /// Why a response is missing or incomplete.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum NoAnswer {
-    /// It did not arrive, or not completely; with the reason.
+    /// The request was not sent, so it had no effect; with the reason.
+    NotSent(String),
+    /// The request may have arrived, but its response did not, or not completely; with the reason.
     Lost(String),
-    /// It has this status, and more bytes than this.
+    /// The body of a response with this status exceeds this size limit.
     TooLong(StatusCode, usize),
 }
 
@@ -78,13 +80,12 @@ impl HttpClient {
         }
     }
 
-    /// Sends a request, and reads the response. `longest` returns its size limit in bytes, given its
-    /// status. The deadline is for both together.
+    /// Sends a request, and reads the response. `longest` is its size limit in bytes. The deadline is for both together.
     pub(super) async fn ask(
         &self,
         method: &Method,
         url: &str,
-        longest: impl FnOnce(StatusCode) -> usize,
+        longest: usize,
         deadline: Duration,
     ) -> Result<Answer, NoAnswer> {
         self.exchange(method, url, Bytes::new(), longest, deadline)
@@ -99,7 +100,6 @@ impl HttpClient {
         longest: usize,
         deadline: Duration,
     ) -> Result<Answer, NoAnswer> {
-        let longest = |_| longest;
         self.exchange(&Method::PUT, url, body.into(), longest, deadline)
             .await
     }
@@ -109,12 +109,11 @@ impl HttpClient {
         method: &Method,
         url: &str,
         body: Bytes,
-        longest: impl FnOnce(StatusCode) -> usize,
+        longest: usize,
         deadline: Duration,
     ) -> Result<Answer, NoAnswer> {
         let exchange = async {
             let arriving = self.send(method, url, body).await?;
-            let longest = longest(arriving.status());
             arriving.whole(longest).await
         };
         within(deadline, exchange).await
@@ -126,7 +125,9 @@ impl HttpClient {
     }
 
     async fn send(&self, method: &Method, url: &str, body: Bytes) -> Result<Arriving, NoAnswer> {
-        let url = url.parse::<Uri>().map_err(|error| lost(&error))?;
+        let url = url
+            .parse::<Uri>()
+            .map_err(|error| NoAnswer::NotSent(error.to_string()))?;
         let mut request = Request::new(Full::new(body));
         *request.method_mut() = method.clone();
         *request.uri_mut() = url;
@@ -135,9 +136,13 @@ impl HttpClient {
         answer.map(Arriving).map_err(|error| {
             if cause(&error).is::<NotConnected>() {
                 let limit = format_duration(self.connect);
-                return NoAnswer::Lost(format!("no connection within {limit}"));
+                return NoAnswer::NotSent(format!("no connection within {limit}"));
             }
-            lost(&error)
+            if error.is_connect() {
+                NoAnswer::NotSent(reason(&error))
+            } else {
+                NoAnswer::Lost(reason(&error))
+            }
         })
     }
 }
@@ -145,6 +150,10 @@ impl HttpClient {
 impl Arriving {
     pub(super) fn status(&self) -> StatusCode {
         self.0.status()
+    }
+
+    pub(super) fn headers(&self) -> &HeaderMap {
+        self.0.headers()
     }
 
     /// The length of the body, if known.
@@ -180,7 +189,10 @@ impl Arriving {
     async fn piece(&mut self) -> Result<Option<Bytes>, NoAnswer> {
         while let Some(frame) = self.0.body_mut().frame().await {
             // Trailers have no meaning here.
-            if let Ok(data) = frame.map_err(|error| lost(&error))?.into_data() {
+            if let Ok(data) = frame
+                .map_err(|error| NoAnswer::Lost(reason(&error)))?
+                .into_data()
+            {
                 return Ok(Some(data));
             }
         }
@@ -199,7 +211,7 @@ async fn within<T>(
     })
 }
 
-fn lost(error: &(dyn Error + 'static)) -> NoAnswer {
+fn reason(error: &(dyn Error + 'static)) -> String {
     let cause = cause(error);
     let advice = if cause
         .downcast_ref::<hyper::Error>()
@@ -214,7 +226,7 @@ fn lost(error: &(dyn Error + 'static)) -> NoAnswer {
     } else {
         tls_error(cause).and_then(advice)
     };
-    NoAnswer::Lost(advice.map_or_else(|| cause.to_string(), String::from))
+    advice.map_or_else(|| cause.to_string(), String::from)
 }
 
 /// The TLS error that an I/O error contains, which is not its source. Libraries put one into another.
@@ -257,7 +269,7 @@ fn cause<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) 
 impl fmt::Display for NoAnswer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            NoAnswer::Lost(reason) => f.write_str(reason),
+            NoAnswer::NotSent(reason) | NoAnswer::Lost(reason) => f.write_str(reason),
             NoAnswer::TooLong(status, longest) => {
                 write!(f, "answered {status} with more than {longest} bytes")
             }
@@ -332,7 +344,7 @@ mod tests {
         let limit = Duration::from_secs(5);
         let client = HttpClient::new(tls, limit, HeaderMap::new());
         let url = format!("https://{address}/ping");
-        let answer = client.ask(&Method::GET, &url, |_| 100, limit).await;
+        let answer = client.ask(&Method::GET, &url, 100, limit).await;
         let reason = answer.err().map(String::from).unwrap_or_default();
         assert!(reason.starts_with("it does not answer in TLS"), "{reason}");
         server.join().unwrap();
@@ -348,7 +360,7 @@ mod tests {
         let address = hanging.local_addr().unwrap();
         let reason = async |scheme: &str| {
             let url = format!("{scheme}://{address}/ping");
-            let answer = client.ask(&Method::GET, &url, |_| 100, 4 * limit).await;
+            let answer = client.ask(&Method::GET, &url, 100, 4 * limit).await;
             answer.err().map(String::from).unwrap_or_default()
         };
         assert_eq!(reason("https").await, "no connection within 50ms");

@@ -25,7 +25,8 @@ use clap::Subcommand;
 use crate::commands::Ended;
 use crate::commands::address::Address;
 use crate::commands::credentials::Https;
-use crate::commands::endpoints::Target;
+use crate::commands::endpoints::{Target, endpoints_from_environment};
+use crate::config::ENDPOINTS;
 use crate::error::{Error, Failed, FailureKind};
 
 /// A command of a migration, with its flags.
@@ -89,8 +90,9 @@ struct Registries {
     #[arg(long, value_name = "URL,...", required = true, value_delimiter = ',',
         value_parser = Address::parse)]
     from: Vec<Address>,
-    /// Members of the cluster, tried in order [default: http://127.0.0.1:4161, if it is a member]
-    #[arg(long, value_name = "URL,...", value_delimiter = ',', value_parser = Address::parse)]
+    /// Members of the cluster, tried in order [default: the variable RAFTLOOKUPD_ENDPOINTS, or
+    /// http://127.0.0.1:4161 if that is a member]
+    #[arg(long, visible_alias = "endpoints", value_name = "URL,...", value_delimiter = ',', value_parser = Address::parse)]
     to: Option<Vec<Address>>,
     /// File with a token, if the cluster wants one [default: the variable RAFTLOOKUPD_TOKEN]
     #[arg(long, value_name = "FILE")]
@@ -110,12 +112,19 @@ impl Migrate {
     pub(in crate::commands) fn check(&self) -> Result<(), Error> {
         let (Migrate::Import(Import { registries, .. }) | Migrate::Diff(Diff { registries })) =
             self;
-        let (from, to) = (&registries.from, &registries.to);
-        let mut pairs = from
-            .iter()
-            .flat_map(|from| to.iter().flatten().map(move |to| (from, to)));
-        match pairs.find(|(from, to)| from == to) {
-            Some((from, _)) => Err(Error::Usage(format!("--from and --to both name {from}"))),
+        let to = match &registries.to {
+            Some(to) => Some(("--to", to.clone())),
+            None => endpoints_from_environment()
+                .map_err(|failed| Error::Usage(failed.reason))?
+                .map(|to| (ENDPOINTS, to)),
+        };
+        let Some((source, to)) = to else {
+            return Ok(());
+        };
+        match registries.from.iter().find(|from| to.contains(from)) {
+            Some(from) => Err(Error::Usage(format!(
+                "--from and {source} both name {from}"
+            ))),
             None => Ok(()),
         }
     }

@@ -149,7 +149,7 @@ pub(super) async fn set_lookupds(address: SocketAddr, list: &[String]) -> Result
 async fn get<T: DeserializeOwned>(address: SocketAddr, path: &str) -> Result<T, NsqdError> {
     let url = format!("http://{address}{path}");
     let http = http()?;
-    let answer = http.ask(&Method::GET, &url, |_| LONGEST_INFO, STEP).await;
+    let answer = http.ask(&Method::GET, &url, LONGEST_INFO, STEP).await;
     let answer = answer.map_err(String::from)?;
     check(&answer)?;
     serde_json::from_slice(&answer.body).map_err(|_| NsqdError::Other("it is no nsqd".into()))

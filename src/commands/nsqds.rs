@@ -21,7 +21,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::api::{self, RegisteredNsqd};
-use crate::commands::endpoints::{ClusterClient, Target, parse};
+use crate::commands::endpoints::{ClusterClient, MAX_RESPONSE_BYTES, Target, parse};
 use crate::commands::http_client::each;
 use crate::commands::nsqd_client::{
     NsqdError, ResolveError, connect, info, is_loopback, lookupds, resolve, set_lookupds, try_each,
@@ -137,7 +137,10 @@ struct Skipped {
 
 async fn run_update(client: &ClusterClient, output: Output, update: Update) -> Result<(), Failed> {
     let members = members(client, update.replace || update.members.is_some()).await?;
-    let (wanted, others) = select(parse(&client.get("/nsqds").await?)?, &update.nsqds)?;
+    let (wanted, others) = select(
+        client.read_as("/nsqds", &[], MAX_RESPONSE_BYTES).await?,
+        &update.nsqds,
+    )?;
     let (met, skipped) = meet_all(wanted, &members).await?;
     let wish = Wish {
         each: update.members.map(usize::from),
@@ -485,10 +488,10 @@ async fn lost_member(client: &ClusterClient, nsqd: &Met, change: &Change) -> Opt
 
 /// The members that an nsqd is connected to; none if no quorum confirms them.
 async fn connected_members(client: &ClusterClient, nsqd: &Met) -> Vec<String> {
-    let answer = client
-        .read("/nsqds", &[("consistency", "linearizable")])
+    let arguments = [("consistency", "linearizable")];
+    let known: Result<api::Nsqds, _> = client
+        .read_as("/nsqds", &arguments, MAX_RESPONSE_BYTES)
         .await;
-    let known = answer.and_then(|answer| parse::<api::Nsqds>(&answer));
     let mut known = known.into_iter().flat_map(|known| known.nsqds);
     let found = known.find(|one| name(one) == nsqd.name);
     found.map_or(Vec::new(), |one| one.members)

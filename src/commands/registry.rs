@@ -388,8 +388,11 @@ async fn tombstone(
     };
     let by_http_port = format!("{address}:{port}");
     let arguments = [("topic", topic), ("node", &*by_http_port)];
-    client.post("/topic/tombstone", &arguments).await?;
-    let answer = explain(client, topic, node).await?;
+    client
+        .post_idempotent("/topic/tombstone", &arguments)
+        .await?;
+    let answer = explain(client, topic, node).await;
+    let answer = answer.map_err(|failed| failed.after_change("the tombstone was set"))?;
     show(output, &answer, |found: Explained| found.summary + "\n")
 }
 
@@ -403,7 +406,12 @@ async fn change(
 ) -> Result<(), Failed> {
     let mut arguments = vec![("topic", topic)];
     arguments.extend(channel.map(|channel| ("channel", channel)));
-    client.post(path, &arguments).await?;
+    // A second delete could remove what an nsqd has registered since, and a second unpin would find nothing to do.
+    if path.ends_with("/delete") || path.ends_with("/unpin") {
+        client.post(path, &arguments).await?;
+    } else {
+        client.post_idempotent(path, &arguments).await?;
+    }
     let text = match channel {
         None => format!("{done} topic {topic}\n"),
         Some(channel) => format!("{done} channel {channel} of {topic}\n"),

@@ -11,6 +11,7 @@ mod backup;
 mod bad_days;
 mod client_libraries;
 mod cluster_command;
+mod command_failures;
 mod connections;
 mod data_paths;
 mod description;

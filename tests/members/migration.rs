@@ -183,13 +183,15 @@ fn a_member_without_a_quorum_is_read_only_with_stale() {
 
     let refused = run(&["import", "--from", &from, "--to", &to]);
     assert_eq!((refused.code, refused.lines), (Some(1), vec![]));
-    let advice = "answered 503 NO_QUORUM: this member has no quorum, so its answers may be stale; \
+    let advice = "this member has no quorum, so its answers may be stale; \
                   --stale takes them\n";
     assert!(refused.stderr.ends_with(advice), "{}", refused.stderr);
     assert_eq!(refused.stderr.lines().count(), 1, "{}", refused.stderr);
 
     let taken = run(&["import", "--from", &from, "--to", &to, "--stale"]);
-    assert_eq!((taken.code, taken.stderr.as_str()), (Some(0), ""));
+    assert_eq!(taken.code, Some(0), "{}", taken.stderr);
+    assert!(taken.stderr.starts_with("stale: "), "{}", taken.stderr);
+    assert_eq!(taken.stderr.lines().count(), 1, "{}", taken.stderr);
     assert_eq!(taken.lines[..2], ["+ channel t/x", "+ topic t"]);
     let diff = run(&["diff", "--from", &from, "--to", &to, "--stale"]);
     assert_eq!((diff.code, diff.lines), (Some(0), vec![]));
@@ -202,9 +204,9 @@ fn errors_are_one_line_and_an_exit_status() {
     let there = url(member.http);
     let dead = url(free_port());
     for (words, code, text) in [
-        (["import", &there, &dead], 1, format!("{dead}/ping: ")),
-        (["import", &dead, &there], 1, format!("{dead}/ping: ")),
-        (["diff", &there, &dead], 2, format!("{dead}/ping: ")),
+        (["import", &there, &dead], 1, format!("{dead}: ")),
+        (["import", &dead, &there], 1, format!("{dead}: ")),
+        (["diff", &there, &dead], 2, format!("{dead}: ")),
         (
             ["import", "ftp://x:1", &dead],
             2,
@@ -234,7 +236,8 @@ fn one_topic(target: &str, channels: &str) -> (u16, String) {
         "/topics" => r#"{"topics":["t"]}"#.into(),
         "/nodes" => r#"{"producers":[]}"#.into(),
         "/channels" => format!(r#"{{"channels":{channels}}}"#),
-        _ => "OK".into(),
+        "/ping" => "OK".into(),
+        _ => String::new(),
     };
     (200, body)
 }
@@ -247,36 +250,27 @@ fn an_invalid_response_from_a_source_changes_nothing() {
         (
             200,
             "<html>".to_string(),
-            "did not answer like an nsqlookupd: expected value",
+            "/channels is not that of a lookupd: expected value",
         ),
         (
             200,
             format!(r#"{{"channels":"{}"}}"#, "long".repeat(1000)),
-            "did not answer like an nsqlookupd: invalid type: string \"longlong",
+            "/channels is not that of a lookupd: invalid type: string \"longlong",
         ),
         (
             200,
             " ".repeat(9 << 20),
             "answered 200 OK with more than 8388608 bytes",
         ),
-        (
-            500,
-            " ".repeat(5000),
-            "answered 500 Internal Server Error with more than 4096 bytes",
-        ),
-        (301, String::new(), "answered 301 Moved Permanently"),
-        (
-            500,
-            r#"{"message":"IN\nPIECES"}"#.into(),
-            "answered 500 IN\\nPIECES",
-        ),
+        (301, String::new(), "answered 301"),
+        (500, r#"{"message":"IN\nPIECES"}"#.into(), "PIECES"),
     ] {
         let source = scripted::serve(move |_, target| match target {
             channels if channels.starts_with("/channels?") => (status, body.clone()),
             target => one_topic(target, "[]"),
         });
         let ran = run(&["import", "--from", &url(source), "--to", &url(new.http)]);
-        let expected = format!("{}/channels?topic=t&consistency=linearizable", url(source));
+        let expected = format!("raftlookupd: {}: ", url(source));
         assert!(ran.stderr.contains(&expected), "{}", ran.stderr);
         assert!(ran.stderr.contains(text), "{text}: {}", ran.stderr);
         assert_eq!(ran.stderr.lines().count(), 1, "{}", ran.stderr);
@@ -336,10 +330,7 @@ fn a_failed_import_reports_what_was_created() {
     });
     let ran = run(&["import", "--from", &url(source), "--to", &url(target)]);
     assert_eq!(ran.code, Some(1));
-    let expected = format!(
-        "raftlookupd: {}/channel/create?topic=t&channel=x: answered 400 NO\n",
-        url(target)
-    );
+    let expected = "raftlookupd: cannot create channel t/x: NO\n";
     assert_eq!(ran.stderr, expected);
     assert_eq!(
         ran.lines,

@@ -241,7 +241,7 @@ pub(super) async fn watch(
 
 async fn ask(client: &HttpClient, port: u16) -> Sight {
     let url = format!("http://127.0.0.1:{port}{STATUS_TARGET}");
-    let answer = client.ask(&Method::GET, &url, |_| LONGEST, ANSWER);
+    let answer = client.ask(&Method::GET, &url, LONGEST, ANSWER);
     let Ok(answer) = answer.await else {
         return Sight::Gone;
     };

@@ -1,23 +1,24 @@
 //! Reads everything that the two sides of a migration list: an nsqlookupd, or a cluster at any member that answers.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use hyper::header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderValue};
-use hyper::{Method, StatusCode};
+use hyper::header::HeaderValue;
 use serde::de::DeserializeOwned;
 
-use crate::api::{Channels, ErrorMessage, ListedNsqd, Nodes, Topics};
+use crate::api::{Channels, ListedNsqd, Nodes, Topics};
 use crate::commands::address::Address;
 use crate::commands::credentials::{Https, authorization};
-use crate::commands::endpoints::Target;
-use crate::commands::http_client::{Answer, HttpClient, NoAnswer, each};
+use crate::commands::endpoints::{
+    ClusterClient, DEFAULT_ENDPOINT, MAX_RESPONSE_BYTES, Target, endpoints_from_environment,
+};
+use crate::commands::http_client::each;
 use crate::commands::migrate::Registries;
 use crate::commands::migrate::inventory::{Inventory, Listing, NsqdAddress, TopicContents};
 use crate::commands::output::note;
-use crate::error::Failed;
+use crate::commands::retry::{RETRY_TIMEOUT, retry};
+use crate::error::{Failed, FailureKind};
 use crate::nsqd::protocol::is_valid_name;
 
 /// The contents of running nsqlookupds and of a cluster.
@@ -56,7 +57,7 @@ impl Sides {
         let sources = sources.collect::<Result<Vec<_>, Failed>>()?;
         // Reading can take long; a wrong address should show at once.
         for registry in sources.iter().map(|(_, source)| source).chain([&cluster]) {
-            registry.ping().await?;
+            registry.client.ping().await?;
         }
         let mut each = Vec::new();
         for (name, source) in sources {
@@ -79,6 +80,7 @@ pub(super) async fn all(target: &Target, from: &[Address]) -> Result<Inventory, 
         let token = authorization(target.token_file.as_deref())?;
         let endpoints = target.endpoints.clone();
         let cluster = Lookupd::new(Role::Target, endpoints, &target.https, token)?;
+        cluster.client.ping().await?;
         return inventory(&cluster, "the cluster").await;
     }
     let mut each = Vec::new();
@@ -86,36 +88,36 @@ pub(super) async fn all(target: &Target, from: &[Address]) -> Result<Inventory, 
         let role = Role::Source { stale: false };
         // The nsqlookupds must not learn the cluster's token.
         let source = Lookupd::new(role, vec![address.clone()], &target.https, None)?;
+        source.client.ping().await?;
         each.push(inventory(&source, &address.to_string()).await?);
     }
     Ok(Inventory::union(&each))
 }
 
-/// Where a member listens by default.
-const HERE: &str = "http://127.0.0.1:4161";
-
-/// The named cluster, or the member on this machine. An nsqlookupd that listens there instead is most
+/// The cluster in `--to` or in the environment, or the member on this machine. An nsqlookupd that listens there instead is most
 /// likely one of the sources: nothing would differ.
 async fn cluster(
     named: Option<Vec<Address>>,
     https: &Https,
     token: Option<HeaderValue>,
 ) -> Result<Lookupd, Failed> {
+    let named = match named {
+        None => endpoints_from_environment()?,
+        named => named,
+    };
     if let Some(named) = named {
         return Lookupd::new(Role::Target, named, https, token);
     }
-    let here = Address::parse(HERE).map_err(Failed::other)?;
+    let here = Address::parse(DEFAULT_ENDPOINT).map_err(Failed::other)?;
     let cluster = Lookupd::new(Role::Target, vec![here], https, token)?;
-    cluster.ping().await?;
-    if !cluster.is_raftlookupd().await {
-        let what = format!("{HERE} is not a raftlookupd; name a member with --to");
-        return Err(Failed::other(what));
+    // Only a raftlookupd has a cluster status.
+    match cluster.client.get("/cluster/status").await {
+        Err(failed) if failed.kind == FailureKind::WrongServer => {
+            Err(Failed::other(format!("{failed}; name a member with --to")))
+        }
+        status => status.map(|_| cluster),
     }
-    Ok(cluster)
 }
-
-/// The longest list of topics, or of producers with their topics, in bytes.
-const LONGEST_LIST: usize = 64 << 20;
 
 /// The longest list of one topic's channels, in bytes: more than 100,000 channels.
 const LONGEST_CHANNELS: usize = 8 << 20;
@@ -136,8 +138,8 @@ struct Odd {
 /// Reads everything that the registry lists; notes call it `name`.
 pub(super) async fn inventory(registry: &Lookupd, name: &str) -> Result<Inventory, Failed> {
     // Producers first: the lists that are read later contain whatever they have registered.
-    let nodes: Nodes = registry.get("/nodes", &[], LONGEST_LIST).await?;
-    let Topics { topics } = registry.get("/topics", &[], LONGEST_LIST).await?;
+    let nodes: Nodes = registry.get("/nodes", &[], MAX_RESPONSE_BYTES).await?;
+    let Topics { topics } = registry.get("/topics", &[], MAX_RESPONSE_BYTES).await?;
     let mut odd = Odd::default();
     let topics: BTreeSet<String> = odd.without(topics).into_iter().collect();
 
@@ -257,31 +259,12 @@ impl Progress {
     }
 }
 
-/// Deadline for connecting.
-const CONNECT: Duration = Duration::from_secs(5);
-
 /// Deadline for one response, its body included. /nodes of a large nsqlookupd takes long.
-const ANSWER: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a registry that has answered before may be unreachable or without a quorum. An election
-/// and the restart of a member take much less.
-const PATIENCE: Duration = Duration::from_secs(15);
-
-/// The pause before a retry.
-const PAUSE: Duration = Duration::from_millis(200);
-
-/// The longest cluster status, in bytes.
-const LONGEST_STATUS: usize = 1024 * 1024;
-
-/// The longest body of an error that is read, in bytes.
-const LONGEST_ERROR: usize = 4096;
-
-/// How much of an error about a response is shown, in characters.
-const LONGEST_REASON: usize = 200;
-
-/// Follows the error of a source that has no quorum.
+/// The error of a source that has no quorum.
 const STALE_ADVICE: &str =
-    ": this member has no quorum, so its answers may be stale; --stale takes them";
+    "this member has no quorum, so its answers may be stale; --stale takes them";
 
 /// What a registry is to a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -292,69 +275,37 @@ pub(super) enum Role {
     Target,
 }
 
-/// A client of one registry. Clones share its state.
-#[derive(Debug, Clone)]
+/// One side of a migration. Requests are retried, so it should be pinged first: a wrong address then shows at once.
+#[derive(Clone)]
 pub(super) struct Lookupd {
     role: Role,
-    http: HttpClient,
-    addresses: Arc<[Address]>,
-    /// The address that answered last; it is tried first.
-    current: Arc<AtomicUsize>,
-    /// Whether it ever answered. If not, the address is more likely wrong than restarting.
-    answered: Arc<AtomicBool>,
-}
-
-/// Why a request failed.
-enum Failure {
-    /// There was no response.
-    NoAnswer(String),
-    /// The registry cannot do it now, or does not know the outcome.
-    NotNow(String),
-    /// A retry would not help.
-    Final(String),
+    /// Its addresses, for errors.
+    name: Rc<str>,
+    client: Rc<ClusterClient>,
 }
 
 impl Lookupd {
-    /// A client of the registry at these addresses, which sends this token, if any.
-    pub(super) fn new(
+    fn new(
         role: Role,
         addresses: Vec<Address>,
         https: &Https,
         token: Option<HeaderValue>,
     ) -> Result<Lookupd, Failed> {
-        let mut headers = HeaderMap::new();
-        // Before 1.0, nsqlookupd answered in another form unless it was asked for this one.
-        let form = HeaderValue::from_static("application/vnd.nsq; version=1.0");
-        headers.insert(ACCEPT, form);
-        headers.extend(token.map(|token| (AUTHORIZATION, token)));
-        let tls = https.tls(&addresses).map_err(Failed::other)?;
+        let names: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+        let client = ClusterClient::new(addresses, https, token)?;
         Ok(Lookupd {
             role,
-            http: HttpClient::new(tls, CONNECT, headers),
-            addresses: addresses.into(),
-            current: Arc::default(),
-            answered: Arc::default(),
+            name: names.join(",").into(),
+            client: Rc::new(client.with_timeout(RESPONSE_TIMEOUT)),
         })
     }
 
-    /// Checks that the registry answers.
-    pub(super) async fn ping(&self) -> Result<(), Failed> {
-        let answer = self.ask(&Method::GET, "/ping", &[], LONGEST_ERROR);
-        answer.await.map(|_| ())
-    }
-
-    /// Whether it is a raftlookupd: only those have a cluster status.
-    async fn is_raftlookupd(&self) -> bool {
-        let status = self.ask(&Method::GET, "/cluster/status", &[], LONGEST_STATUS);
-        status.await.is_ok()
-    }
-
     /// Reads something; linearizable if it is a cluster, unless stale answers are allowed.
-    pub(super) async fn get<T: DeserializeOwned>(
+    async fn get<T: DeserializeOwned>(
         &self,
         path: &str,
         arguments: &[(&str, &str)],
-        longest: usize,
+        max_bytes: usize,
     ) -> Result<T, Failed> {
         // nsqlookupd ignores it. Without it, a member without a quorum gives a stale answer.
         let consistency = match self.role {
@@ -362,94 +313,27 @@ impl Lookupd {
             Role::Source { stale: false } | Role::Target => "linearizable",
         };
         let arguments = [arguments, &[("consistency", consistency)]].concat();
-        let (url, body) = self.ask(&Method::GET, path, &arguments, longest).await?;
-        serde_json::from_slice(&body).map_err(|error| {
-            // It may quote the response.
-            let reason: String = error.to_string().chars().take(LONGEST_REASON).collect();
-            Failed::other(format!("{url} did not answer like an nsqlookupd: {reason}"))
-        })
+        let read = async || self.client.read_as(path, &arguments, max_bytes).await;
+        retry(RETRY_TIMEOUT, read)
+            .await
+            .map_err(|failed| match (self.role, failed.kind) {
+                (Role::Source { .. }, FailureKind::NoQuorum) => {
+                    Failed::other(STALE_ADVICE).context(&self.name)
+                }
+                // These name the endpoint already.
+                (_, FailureKind::Unreachable | FailureKind::WrongServer) => failed,
+                _ => failed.context(&self.name),
+            })
     }
 
-    /// Sends an idempotent write.
-    /// If it is not acknowledged in time, it may have happened.
-    pub(super) async fn post(&self, path: &str, arguments: &[(&str, &str)]) -> Result<(), Failed> {
-        let answer = self.ask(&Method::POST, path, arguments, LONGEST_ERROR);
-        answer.await.map(|_| ())
-    }
-
-    async fn ask(
+    /// Creates a topic, channel or tombstone, which is safe to repeat.
+    pub(super) async fn create(
         &self,
-        method: &Method,
         path: &str,
         arguments: &[(&str, &str)],
-        longest: usize,
-    ) -> Result<(String, Vec<u8>), Failed> {
-        let started = Instant::now();
-        loop {
-            let mut reasons = Vec::new();
-            let mut is_there = self.answered.load(Ordering::Relaxed);
-            let first = self.current.load(Ordering::Relaxed);
-            for number in first..first + self.addresses.len() {
-                let number = number % self.addresses.len();
-                let url = self.addresses[number].url(path, arguments);
-                let failed = |reason: String| format!("{url}: {reason}");
-                match self.exchange(method, &url, longest).await {
-                    Ok(body) => {
-                        self.current.store(number, Ordering::Relaxed);
-                        self.answered.store(true, Ordering::Relaxed);
-                        return Ok((url, body));
-                    }
-                    Err(Failure::Final(reason)) => return Err(Failed::other(failed(reason))),
-                    Err(Failure::NotNow(reason)) => {
-                        is_there = true;
-                        reasons.push(failed(reason));
-                    }
-                    Err(Failure::NoAnswer(reason)) => reasons.push(failed(reason)),
-                }
-            }
-            if !is_there || started.elapsed() > PATIENCE {
-                return Err(Failed::other(reasons.join("; ")));
-            }
-            tokio::time::sleep(PAUSE).await;
-        }
-    }
-
-    async fn exchange(
-        &self,
-        method: &Method,
-        url: &str,
-        longest: usize,
-    ) -> Result<Vec<u8>, Failure> {
-        let longest = |status: StatusCode| match status.is_success() {
-            true => longest,
-            false => LONGEST_ERROR,
-        };
-        let answer = self.http.ask(method, url, longest, ANSWER).await;
-        let Answer { status, body, .. } = answer.map_err(|reason| match reason {
-            NoAnswer::Lost(reason) => Failure::NoAnswer(reason),
-            too_long @ NoAnswer::TooLong(..) => Failure::Final(too_long.to_string()),
-        })?;
-        match status.as_u16() {
-            200 => Ok(body),
-            // 502 comes from a proxy in front of it.
-            502..=504 => Err(Failure::NotNow(self.refusal(status, &body))),
-            _ => Err(Failure::Final(self.refusal(status, &body))),
-        }
-    }
-
-    /// Such as `answered 503 NO_QUORUM`.
-    fn refusal(&self, status: StatusCode, body: &[u8]) -> String {
-        match serde_json::from_slice(body) {
-            Ok(ErrorMessage { message, .. }) => {
-                let advice = match (self.role, &*message) {
-                    (Role::Source { stale: false }, "NO_QUORUM") => STALE_ADVICE,
-                    _ => "",
-                };
-                let message = message.escape_debug();
-                format!("answered {} {message}{advice}", status.as_u16())
-            }
-            Err(_) => format!("answered {status}"),
-        }
+    ) -> Result<(), Failed> {
+        let post = async || self.client.post_idempotent(path, arguments).await;
+        retry(RETRY_TIMEOUT, post).await.map(drop)
     }
 }
 

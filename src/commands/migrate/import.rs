@@ -36,7 +36,12 @@ async fn carry_out(plan: &Plan, cluster: &Lookupd, done: &mut Counts) -> Result<
     let mut progress = Progress::new("importing".into(), plan.steps.len());
     let work = |step: Item| {
         let cluster = cluster.clone();
-        async move { create(&cluster, &step).await.map(|()| step) }
+        async move {
+            match create(&cluster, &step).await {
+                Ok(()) => Ok(step),
+                Err(failed) => Err(failed.context(format!("cannot create {step}"))),
+            }
+        }
     };
     each(plan.steps.iter().cloned(), work, |step| {
         progress.step();
@@ -48,10 +53,10 @@ async fn carry_out(plan: &Plan, cluster: &Lookupd, done: &mut Counts) -> Result<
 /// Creating a channel creates its topic, so the order does not matter.
 async fn create(cluster: &Lookupd, step: &Item) -> Result<(), Failed> {
     match step {
-        Item::Topic(topic) => cluster.post("/topic/create", &[("topic", topic)]).await,
+        Item::Topic(topic) => cluster.create("/topic/create", &[("topic", topic)]).await,
         Item::Channel { topic, channel } => {
             let arguments = [("topic", topic.as_str()), ("channel", channel)];
-            cluster.post("/channel/create", &arguments).await
+            cluster.create("/channel/create", &arguments).await
         }
         Item::Tombstone {
             topic,
@@ -61,7 +66,7 @@ async fn create(cluster: &Lookupd, step: &Item) -> Result<(), Failed> {
             // nsqlookupd's form: no brackets around an IPv6 address.
             let node = format!("{}:{http_port}", producer.broadcast_address);
             let arguments = [("topic", topic.as_str()), ("node", &node)];
-            cluster.post("/topic/tombstone", &arguments).await
+            cluster.create("/topic/tombstone", &arguments).await
         }
         // Only an nsqd itself can register.
         Item::Producer { .. } => Ok(()),

@@ -11,7 +11,7 @@ use crate::commands::endpoints::{ClusterClient, parse};
 use crate::commands::output::{Output, Pipe, align, note, pretty_json, utc, write_stdout};
 use crate::commands::registry::Events;
 use crate::durations::format_duration;
-use crate::error::{Failed, FailureKind};
+use crate::error::Failed;
 
 /// Lists names, one a line.
 pub(super) fn names(names: &[String]) -> String {
@@ -208,7 +208,7 @@ pub(super) async fn follow(
     while let Some(since) = next.filter(|_| which.follow) {
         tokio::time::sleep(INTERVAL).await;
         match ask(client, output, which, Some(&since.to_string())).await {
-            Err(failed) if failed.kind.may_pass() => note(&format!("{failed}; retrying")),
+            Err(failed) if failed.kind.is_retryable() => note(&format!("{failed}; retrying")),
             answered => next = answered?,
         }
     }

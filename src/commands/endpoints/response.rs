@@ -1,0 +1,269 @@
+//! Interprets the response of an endpoint, or the lack of one. PURE.
+//!
+//! There are two levels of errors. An endpoint that has served the request, if only by refusing it, gives an
+//! [`EndpointResponse`]. Otherwise the result is `Err`, and another endpoint may do better.
+
+use std::time::Duration;
+
+use hyper::header::HeaderMap;
+use hyper::{Method, StatusCode};
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::Value;
+
+use crate::api::ErrorMessage;
+use crate::commands::credentials::ADVICE;
+use crate::commands::http_client::{Answer, NoAnswer};
+use crate::commands::output::printable;
+use crate::error::{Failed, FailureKind};
+
+/// How much of a parser's error is shown, in characters. It may quote the response.
+const MAX_REASON_CHARS: usize = 200;
+
+/// A response, or an error response.
+pub(super) struct EndpointResponse<T> {
+    pub(super) content: Result<T, Failed>,
+    pub(super) freshness: Freshness,
+}
+
+/// Whether the member that has responded has a quorum. The best comes first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Freshness {
+    /// It has one.
+    Current,
+    /// It has none, and may have missed the changes of this time.
+    Stale(Duration),
+    /// It has none, and says so in its answer.
+    Isolated,
+}
+
+/// Interprets the response to a request for `path`.
+pub(super) fn interpret<T>(
+    method: &Method,
+    path: &str,
+    response: &Answer,
+    decode: impl FnOnce(&[u8]) -> serde_json::Result<T>,
+) -> Result<EndpointResponse<T>, Failed> {
+    if response.status != StatusCode::OK && !is_health_report(response) {
+        return refusal(method, response);
+    }
+    let content = decode(&response.body).map_err(|error| {
+        let error: String = error.to_string().chars().take(MAX_REASON_CHARS).collect();
+        let reason = format!("{path} is not that of a lookupd: {}", printable(&error));
+        Failed::new(FailureKind::WrongServer, reason)
+    })?;
+    let freshness = if path.starts_with("/cluster/") && lacks_leader(&response.body) {
+        Freshness::Isolated
+    } else {
+        Freshness::Current
+    };
+    Ok(EndpointResponse {
+        content: Ok(content),
+        freshness: staleness(&response.headers).map_or(freshness, Freshness::Stale),
+    })
+}
+
+pub(super) fn decode_json<T: DeserializeOwned>(body: &[u8]) -> serde_json::Result<T> {
+    serde_json::from_slice(body)
+}
+
+/// Changes of the registry are answered without a body.
+pub(super) fn decode_change(body: &[u8]) -> serde_json::Result<Value> {
+    decode_json(if body.is_empty() { b"null" } else { body })
+}
+
+/// Interprets an error response.
+pub(super) fn refusal<T>(
+    method: &Method,
+    response: &Answer,
+) -> Result<EndpointResponse<T>, Failed> {
+    let status = response.status;
+    let Ok(ErrorMessage { message, reason }) = serde_json::from_slice(&response.body) else {
+        let kind = match status.as_u16() {
+            429 => FailureKind::RateLimited,
+            // A proxy, which may have passed the request on.
+            500.. => after_sending(method),
+            _ => FailureKind::WrongServer,
+        };
+        return Err(Failed::new(kind, format!("answered {}", status.as_u16())));
+    };
+    let text = printable(reason.as_deref().unwrap_or_else(|| explained(&message)));
+    let failed = match &*message {
+        "LOADING" => return Err(Failed::new(FailureKind::Unreachable, text)),
+        // nsqlookupd's response to every path under /cluster.
+        "NOT_FOUND" => return Err(Failed::new(FailureKind::WrongServer, text)),
+        "UNAUTHORIZED" => Failed::new(FailureKind::Denied, format!("{text}; {ADVICE}")),
+        _ => match (status.as_u16(), FailureKind::of(status.as_u16(), &message)) {
+            // Members use these statuses only with messages that have a kind. Some gateways use the same JSON.
+            (502 | 504, FailureKind::Failed) => {
+                return Err(Failed::new(after_sending(method), text));
+            }
+            (_, kind) => Failed::new(kind, text),
+        },
+    };
+    let freshness = match failed.kind {
+        FailureKind::NoQuorum => Freshness::Isolated,
+        _ => Freshness::Current,
+    };
+    Ok(EndpointResponse {
+        content: Err(failed),
+        freshness: staleness(&response.headers).map_or(freshness, Freshness::Stale),
+    })
+}
+
+/// Classifies a request that got no complete response.
+pub(super) fn no_response(method: &Method, error: &NoAnswer) -> Failed {
+    let kind = match error {
+        NoAnswer::NotSent(_) => FailureKind::Unreachable,
+        NoAnswer::Lost(_) => after_sending(method),
+        NoAnswer::TooLong(..) => FailureKind::WrongServer,
+    };
+    Failed::new(kind, error.to_string())
+}
+
+/// The kind of a failure after the request may have reached a member.
+fn after_sending(method: &Method) -> FailureKind {
+    if method.is_safe() {
+        FailureKind::Unreachable
+    } else {
+        FailureKind::Unknown
+    }
+}
+
+/// Combines the failures of all endpoints.
+pub(super) fn all_failed(failures: &[Failed]) -> Failed {
+    let mut kinds = failures.iter().map(|failed| failed.kind);
+    let first = kinds.next();
+    let shared = first.filter(|first| kinds.all(|kind| kind == *first));
+    let reasons: Vec<&str> = failures.iter().map(|failed| &*failed.reason).collect();
+    Failed::new(
+        shared.unwrap_or(FailureKind::Unreachable),
+        reasons.join("; "),
+    )
+}
+
+/// Once the response to a change was lost, no other endpoint's failure means that nothing was changed. "Not found" is
+/// kept, because it is a fact about the present.
+pub(super) fn unknown_if_lost(failed: Failed, earlier: &[Failed]) -> Failed {
+    let lost = earlier.iter().find(|one| one.kind == FailureKind::Unknown);
+    match lost {
+        Some(lost) if failed.kind != FailureKind::NotFound => Failed::new(
+            FailureKind::Unknown,
+            format!(
+                "the response was lost ({lost}), so the change may have been made; check, then retry"
+            ),
+        ),
+        _ => failed,
+    }
+}
+
+/// How old a response is that no quorum has confirmed.
+fn staleness(headers: &HeaderMap) -> Option<Duration> {
+    let millis = headers.get("x-raftlookupd-staleness-ms")?;
+    let millis = millis.to_str().ok()?.parse().ok()?;
+    Some(Duration::from_millis(millis))
+}
+
+/// Responses under /cluster name the leader, unless the member knows none that has a quorum.
+fn lacks_leader(body: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct WithLeader {
+        leader: Value,
+    }
+    serde_json::from_slice(body).is_ok_and(|WithLeader { leader }| leader.is_null())
+}
+
+/// Whether it is what /cluster/health says with 503: the cluster is not healthy, but the request has not failed.
+fn is_health_report(response: &Answer) -> bool {
+    #[derive(Deserialize)]
+    struct Report {
+        healthy: Option<IgnoredAny>,
+    }
+    response.status == StatusCode::SERVICE_UNAVAILABLE
+        && serde_json::from_slice(&response.body).is_ok_and(|Report { healthy }| healthy.is_some())
+}
+
+/// Explains an error message.
+fn explained(message: &str) -> &str {
+    match message {
+        "NO_QUORUM" => "nothing was changed, since there is no quorum",
+        "OUTCOME_UNKNOWN" => {
+            "the leader did not respond in time, so the change may have been made; check, then retry"
+        }
+        "DISK_FULL" => "nothing was changed, since a disk or memory is almost full",
+        "TOPIC_NOT_FOUND" => "there is no such topic; see raftlookupd topics",
+        "CHANNEL_NOT_FOUND" => "there is no such channel; see raftlookupd channels TOPIC",
+        "INVALID_ARG_SINCE" => "since is a duration, such as 24h, or the id of an event",
+        "INVALID_ARG_LIMIT" => "the limit is a number from 1 to 1000",
+        "INVALID_ARG_DRY_RUN" => "dry-run is a duration, such as 168h",
+        "INVALID_ARG_PRODUCER" => "an nsqd is given as ADDRESS:PORT",
+        "TOO_MANY_WATCHERS" => "the member has too many watchers; try another one",
+        "TOO_MANY_REQUESTS" => {
+            "the member keeps refusing requests because of --max-request-rate-per-client"
+        }
+        "BUSY" => "the member is busy with other long answers; try again",
+        "LOADING" => "still loading",
+        "NOT_FOUND" => "not a raftlookupd",
+        other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the kind of the failure, and whether the endpoint has served the request.
+    fn kind(method: &Method, status: u16, body: &str) -> (FailureKind, bool) {
+        let response = Answer {
+            status: StatusCode::from_u16(status).unwrap(),
+            headers: HeaderMap::new(),
+            body: body.into(),
+        };
+        match interpret(method, "/topic/delete", &response, decode_change) {
+            Ok(served) => (served.content.unwrap_err().kind, true),
+            Err(failed) => (failed.kind, false),
+        }
+    }
+
+    #[test]
+    fn an_error_of_a_proxy_leaves_the_outcome_of_a_change_unknown() {
+        for (status, body) in [
+            (502, "<html>"),
+            (503, "upstream reset"),
+            (504, r#"{"message":"Endpoint request timed out"}"#),
+        ] {
+            assert_eq!(
+                kind(&Method::POST, status, body),
+                (FailureKind::Unknown, false)
+            );
+            assert_eq!(
+                kind(&Method::GET, status, body),
+                (FailureKind::Unreachable, false)
+            );
+        }
+    }
+
+    #[test]
+    fn a_member_says_when_nothing_was_changed() {
+        for (status, message, expected) in [
+            (503, "NO_QUORUM", (FailureKind::NoQuorum, true)),
+            (503, "LOADING", (FailureKind::Unreachable, false)),
+            (429, "TOO_MANY_REQUESTS", (FailureKind::RateLimited, true)),
+            (504, "OUTCOME_UNKNOWN", (FailureKind::Unknown, true)),
+        ] {
+            let body = format!(r#"{{"message":"{message}"}}"#);
+            assert_eq!(kind(&Method::POST, status, &body), expected, "{message}");
+        }
+    }
+
+    #[test]
+    fn a_later_refusal_does_not_hide_a_lost_response() {
+        let lost = [Failed::new(FailureKind::Unknown, "the connection broke")];
+        let refused = Failed::new(FailureKind::NoQuorum, "nothing was changed");
+        assert_eq!(
+            unknown_if_lost(refused.clone(), &lost).kind,
+            FailureKind::Unknown
+        );
+        assert_eq!(unknown_if_lost(refused.clone(), &[]), refused);
+    }
+}
