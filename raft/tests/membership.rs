@@ -64,6 +64,45 @@ fn a_member_joins_only_once_it_is_announced() {
 }
 
 #[test]
+fn a_change_that_is_in_the_log_but_undecided_has_an_unknown_outcome() {
+    run(async {
+        let members = start_three().await;
+        settled(&members).await;
+        let (leader, followers) = parted(&members);
+        let [old, new] = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+        let [old_address, address] =
+            [&old, &new].map(|listener| listener.local_addr().unwrap().to_string());
+        change(&leader, add("d", &old_address)).await.unwrap();
+        followers[0].shutdown().await;
+        let moved = MembershipChange::Move {
+            member: "d".into(),
+            address: address.clone(),
+        };
+        let lose_quorum = async {
+            // Before it writes the change, the leader probes the old address, and then the new one.
+            let probe = tokio::task::spawn_blocking(move || old.accept().unwrap()).await;
+            followers[1].shutdown().await;
+            drop((probe, new));
+        };
+        let (undecided, ()) = tokio::join!(
+            leader.change_membership(moved, Duration::from_secs(12)),
+            lose_quorum
+        );
+        assert!(
+            matches!(undecided, Err(Error::OutcomeUnknown)),
+            "{undecided:?}"
+        );
+        assert_eq!(leader.status().members[3].peer_address, address);
+
+        let refused = leader
+            .change_membership(add("e", &old_address), Duration::from_millis(500))
+            .await;
+        assert!(matches!(refused, Err(Error::NoQuorum)), "{refused:?}");
+        assert_eq!(leader.status().members.len(), 4);
+    });
+}
+
+#[test]
 fn any_member_can_be_removed_and_its_id_is_not_reused() {
     run(async {
         let members = start_three().await;

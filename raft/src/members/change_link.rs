@@ -9,6 +9,7 @@ use crate::error::{Error, Result};
 use crate::members::membership::{Membership, find};
 use crate::peer::client::{ANSWER, CallError, PeerClient};
 use crate::peer::message::{AskProgress, Declined, Reply, TimedChange};
+use crate::read::barrier::Rounds;
 use crate::read::clock::ClusterClock;
 use crate::types::PeerNode;
 
@@ -27,28 +28,25 @@ pub(crate) struct ChangeLink {
 }
 
 impl ChangeLink {
-    /// Retries the change until a leader reports its outcome.
-    /// If a leader was found but did not answer, the outcome is unknown.
+    /// Retries the change until a leader reports its outcome. It is sent only once a leader has proved that it has a
+    /// quorum, so [`Error::NoQuorum`] means that it was never sent. After that, it may be in the log whatever became
+    /// of the request: a leader that declines it as [`Declined::NotLeader`] may have lost its quorum halfway.
     pub(crate) async fn change(
         &self,
         change: MembershipChange,
         deadline: Duration,
     ) -> Result<Changed> {
         let begun = Instant::now();
-        let (mut unanswered, mut repeated) = (false, false);
-        let hopeless = HOPELESS.max(4 * self.view.lost_after());
-        let mut led = begun;
         let to_remove = self.member_to_remove(&change);
+        let quorum_timeout = HOPELESS.max(4 * self.view.lost_after()).min(deadline);
+        tokio::time::timeout(quorum_timeout, self.wait_for_quorum())
+            .await
+            .map_err(|_| Error::NoQuorum)?;
+        let mut repeated = false;
         loop {
             let left = deadline.saturating_sub(begun.elapsed());
-            if self.has_leader() {
-                led = Instant::now();
-            }
-            if left.is_zero() || (led.elapsed() > hopeless && !unanswered) {
-                return Err(match unanswered {
-                    true => Error::OutcomeUnknown,
-                    false => Error::NoQuorum,
-                });
+            if left.is_zero() {
+                return Err(Error::OutcomeUnknown);
             }
             match self.ask(change.clone(), left).await {
                 Some(Ok(changed)) => return Ok(changed),
@@ -59,19 +57,18 @@ impl ChangeLink {
                     let removed = to_remove.filter(|_| repeated);
                     return removed.ok_or(Error::UnknownMember(reason));
                 }
-                Some(Err(_)) => {}
-                None => unanswered |= self.view.leader().is_some(),
+                Some(Err(_)) | None => {}
             }
             repeated = true;
             self.view.leader_changed(RETRY.min(left)).await;
         }
     }
 
-    /// Whether a leader is known that may have a quorum.
-    fn has_leader(&self) -> bool {
-        match self.view.leads() {
-            true => self.view.leads_with_quorum(self.view.lost_after()),
-            false => self.view.leader().is_some(),
+    /// Waits until a leader provides a read index. Unlike a barrier, this does not wait for the entries, so it also
+    /// works at a member that cannot store them.
+    async fn wait_for_quorum(&self) {
+        while self.membership.rounds.index().await.is_none() {
+            self.view.leader_changed(RETRY).await;
         }
     }
 

@@ -43,7 +43,7 @@ pub(crate) struct Membership {
     pub(super) state: Arc<RegistryState>,
     pub(super) proposer: Arc<Proposer>,
     pub(super) handover: Arc<Handover>,
-    rounds: Arc<ReadRound>,
+    pub(super) rounds: Arc<ReadRound>,
     pub(super) changing: Mutex<()>,
     /// Whether this member accepts connections from others.
     reachable: bool,
@@ -246,8 +246,8 @@ impl Membership {
         settled(tokio::time::timeout(DEADLINE, changed).await)
     }
 
-    /// Makes a change. [`Declined::NotLeader`] means that nothing was done, or that this member
-    /// stopped leading halfway: ask the leader.
+    /// Makes a change. [`Declined::NotLeader`] leaves the outcome open: nothing was done, or the change is in
+    /// the log and undecided. The caller repeats it at the leader.
     pub(crate) async fn change_for_operator(&self, change: MembershipChange) -> Reply<Changed> {
         // Without a quorum, the change before this one may never end.
         let turn = tokio::time::timeout(TURN, self.changing.lock()).await;
@@ -464,12 +464,12 @@ impl Membership {
 type Written = Result<ClientWriteResponse<TypeConfig>, RaftError<MemberId, WriteError>>;
 type WriteError = ClientWriteError<MemberId, PeerNode>;
 
-/// Translates openraft's result of a change.
+/// Translates openraft's result of a change. Only a change that is certainly not in the log is refused.
 fn settled(written: Result<Written, Elapsed>) -> Reply<()> {
     match written {
         Ok(Ok(_)) => Ok(()),
         Err(_)
-        | Ok(Err(RaftError::APIError(
+        | Ok(Err(RaftError::Fatal(_) | RaftError::APIError(
             ClientWriteError::ForwardToLeader(_)
             // The change before this one is not committed, so there is no quorum for another.
             | ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_)),
