@@ -2,19 +2,23 @@
 //!
 //! Members exchange versions in the handshake. Two followers make one, too, since they ask each other for reports.
 //!
-//! A level that the registry uses stays: members below it could not read the registry. So a member that is down, and was
-//! not met since the leader started, does not take it back.
+//! A member that is down or only announced has not reported a level. It counts as [`MIN_PEER_LEVEL`], since it could not
+//! connect with a lower one. A level that the registry uses stays: members below it could not read the registry.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use raftlookupd_storage::event::Event;
-use raftlookupd_storage::feature_level::{self, LEVEL, Level, UNKNOWN};
+use raftlookupd_storage::feature_level::{self, Level, UNKNOWN};
 use raftlookupd_storage::registry::values::MemberId;
 
 use crate::cluster::view::View;
 use crate::error::{Error, Result};
 use crate::peer::speakers::{Software, Speakers};
+
+/// The level of the oldest release that this one talks to: see
+/// [`OLDEST_FORMAT`](crate::peer::identity::handshake::OLDEST_FORMAT).
+const MIN_PEER_LEVEL: Level = feature_level::SETS;
 
 /// The software versions of the cluster, as far as this member knows them.
 #[derive(Clone)]
@@ -35,7 +39,8 @@ impl Levels {
 
     /// The feature level of the cluster, as far as it is known here.
     pub(crate) fn of_cluster(&self) -> Level {
-        feature_level::of_cluster(self.of_members().into_iter().map(|(_, level)| level))
+        let members = self.of_members().into_iter();
+        feature_level::of_cluster(members.map(|(_, level)| level.unwrap_or(UNKNOWN)))
     }
 
     /// Checks that all members can read an event.
@@ -45,17 +50,16 @@ impl Levels {
             return Ok(());
         }
         let members = self.of_members();
-        let members = members.iter().map(|(name, level)| (name.as_str(), *level));
+        let members = members
+            .iter()
+            .map(|(name, level)| (name.as_str(), level.unwrap_or(MIN_PEER_LEVEL)));
         feature_level::check(needed, members).map_err(Error::TooNew)
     }
 
-    /// The name and level of each member.
-    fn of_members(&self) -> Vec<(String, Level)> {
-        let (me, software) = (self.view.me(), self.speakers.software());
-        let level = |id| match id == me {
-            true => LEVEL,
-            false => software.get(&id).map_or(UNKNOWN, |software| software.level),
-        };
+    /// The name of each member, and its level if it has reported one.
+    fn of_members(&self) -> Vec<(String, Option<Level>)> {
+        let software = self.software();
+        let level = |id| software.get(&id).map(|software| software.level);
         let nodes = self.view.nodes().into_iter();
         nodes.map(|(id, node)| (node.name, level(id))).collect()
     }
@@ -65,5 +69,32 @@ impl Levels {
         let software = self.software();
         let mut nodes = self.view.nodes().into_iter();
         nodes.all(|(id, node)| node.is_announced() || software.contains_key(&id))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{FakeMetrics, levels, me, run};
+
+    #[test]
+    fn only_a_member_that_has_reported_a_lower_level_holds_an_event_back() {
+        run(async {
+            let levels = Levels {
+                view: FakeMetrics::new(&[&[1, 2, 3]], Some(1)).view(),
+                ..levels()
+            };
+            let declare = Event::Declare {
+                set: "s".into(),
+                topic: "t".into(),
+                channel: None,
+                declared: true,
+            };
+            levels.check(&declare).unwrap();
+            let mut older = me(2).party();
+            older.level = feature_level::HISTORY;
+            levels.speakers.met(2, &older, "").await.unwrap();
+            assert!(matches!(levels.check(&declare), Err(Error::TooNew(_))));
+        });
     }
 }

@@ -583,11 +583,14 @@ mod tests {
     #[test]
     fn a_request_that_a_member_cannot_read_delays_no_others() {
         run(async {
-            // Member 2 was not met yet.
-            let mut scene = Scene::at(Levels {
+            let levels = Levels {
                 view: FakeMetrics::new(&[&[1, 2]], Some(1)).view(),
                 ..levels()
-            });
+            };
+            let mut older = crate::testing::me(2).party();
+            older.level -= 1;
+            levels.speakers.met(2, &older, "").await.unwrap();
+            let mut scene = Scene::at(levels);
             let declared = Event::Declare {
                 set: "s".into(),
                 topic: "t".into(),
