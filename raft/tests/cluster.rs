@@ -226,6 +226,34 @@ fn members_whose_clocks_differ_by_minutes_agree_on_the_time() {
 }
 
 #[test]
+fn the_time_does_not_go_back_when_all_members_restart_with_late_clocks() {
+    run(async {
+        let members = start_three().await;
+        let first = &members[0].1;
+        wait_until("the time is recorded", || {
+            first.read(|db| db.time().is_some())
+        })
+        .await;
+        let before = first.now();
+        write(first, create("orders")).await.unwrap();
+        for (_, member) in &members {
+            barrier(member).await;
+        }
+        let mut places = Vec::new();
+        for (mut place, member) in members {
+            member.shutdown().await;
+            place.wall_clock = || NOON - 10 * 60_000;
+            places.push(place);
+        }
+        let (a, b) = tokio::join!(places[0].start(), places[1].start());
+        for member in [a, b].iter() {
+            barrier(member).await;
+            assert!(member.now() >= before, "{before}, then {}", member.now());
+        }
+    });
+}
+
+#[test]
 fn writes_waiting_for_a_quorum_are_bounded() {
     run(async {
         let mut members = start_three().await;

@@ -41,7 +41,7 @@ use crate::peer::server::{Doors, Server};
 use crate::peer::speakers;
 use crate::peer::speakers::Speakers;
 use crate::read::barrier::{Barrier, ReadAuthority, ReadRound};
-use crate::read::clock::ClusterClock;
+use crate::read::clock::{ClusterClock, start_time};
 use crate::recovery::format_3::convert_if_alone;
 use crate::types::{PeerNode, Raft};
 use crate::watch::elections::{Collecting, Elections, RaftCore};
@@ -245,7 +245,8 @@ impl Opened {
         };
 
         // Reads.
-        let clock = Arc::new(ClusterClock::starting_at((config.wall_clock)()));
+        let now = state.read(|db| start_time((config.wall_clock)(), db));
+        let clock = Arc::new(ClusterClock::starting_at(now));
         let read_authority = ReadAuthority {
             view: view.clone(),
             facts: log.facts(),

@@ -4,15 +4,21 @@
 //! The leader's time is the cluster's. The others adopt it with every keep-alive and every read
 //! index, and the next leader continues from there. The leader's time approaches its wall clock
 //! slowly: it runs faster or slower by one part in [`SLEW`], so it never goes back, and no timeout
-//! changes by more. A member reads its wall clock directly only when it starts.
+//! changes by more. A member reads its wall clock directly only when it starts, and not even then if
+//! its registry has recorded a later time: see [`start_time`].
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use raftlookupd_storage::registry::db::{HistoryFilter, RegistrationDb};
 use raftlookupd_storage::registry::values::UnixMillis;
 
 /// The leader's time changes its speed by at most one part in this many.
 const SLEW: u64 = 50;
+
+/// A recorded time that is further ahead of the wall clock than this came from a wrong clock. Approaching the wall clock
+/// from there would take more than two days.
+const MAX_START_AHEAD: Duration = Duration::from_secs(60 * 60);
 
 /// The cluster's time as known to this member: behind by the network delay from the leader.
 #[derive(Debug)]
@@ -49,9 +55,9 @@ impl Reading {
 }
 
 impl ClusterClock {
-    /// Starts with the member's own wall clock.
-    pub(crate) fn starting_at(wall_clock: UnixMillis) -> Self {
-        ClusterClock(Mutex::new(Reading::of(wall_clock)))
+    /// Starts at this time.
+    pub(crate) fn starting_at(time: UnixMillis) -> Self {
+        ClusterClock(Mutex::new(Reading::of(time)))
     }
 
     pub(crate) fn now(&self) -> UnixMillis {
@@ -79,6 +85,19 @@ impl ClusterClock {
     }
 }
 
+/// The time at which a member's clock starts. It is not before the last time that its registry has recorded, so that
+/// the cluster's time does not go back when all members restart, unless that is more than [`MAX_START_AHEAD`] ahead.
+pub(crate) fn start_time(wall_clock: UnixMillis, db: &RegistrationDb) -> UnixMillis {
+    // The leader records its time only once a minute.
+    let (last_change, _) = db.history(&HistoryFilter::default(), 1);
+    let changed = last_change.last().map(|(_, entry)| entry.at);
+    let plausible = wall_clock..=wall_clock.saturating_add(millis(MAX_START_AHEAD));
+    db.time()
+        .max(changed)
+        .filter(|recorded| plausible.contains(recorded))
+        .unwrap_or(wall_clock)
+}
+
 /// A duration in the unit of the cluster's time.
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
@@ -86,7 +105,10 @@ pub(crate) fn millis(duration: Duration) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use raftlookupd_storage::event::{Event, MemberBatch, Proposal};
+
     use super::*;
+    use crate::testing::create;
 
     const HOUR: u64 = 3_600_000;
 
@@ -114,6 +136,44 @@ mod tests {
         }
         let early = (0..200).map(|elapsed| after(noon, 0, elapsed));
         assert!(early.is_sorted(), "it never goes back");
+    }
+
+    #[test]
+    fn the_time_starts_from_the_last_record_unless_that_is_far_ahead() {
+        let (recorded, changed) = (1_000 * HOUR, 1_000 * HOUR + 30_000);
+        let mut db = RegistrationDb::new();
+        assert_eq!(start_time(HOUR, &db), HOUR);
+        let time = Event::Time {
+            at: recorded,
+            longest: 0,
+            retention: 0,
+        };
+        db.apply(&Proposal {
+            batches: Vec::new(),
+            own: vec![time],
+        })
+        .unwrap();
+        assert_eq!(start_time(recorded - 1, &db), recorded);
+        let batch = MemberBatch {
+            member: 1,
+            incarnation: 1,
+            sequence: 1,
+            at: changed,
+            events: vec![create("orders")],
+        };
+        db.apply(&Proposal {
+            batches: vec![batch],
+            own: Vec::new(),
+        })
+        .unwrap();
+        for (wall_clock, expected) in [
+            (changed + 1, changed + 1),
+            (recorded, changed),
+            (changed - HOUR, changed),
+            (changed - HOUR - 1, changed - HOUR - 1),
+        ] {
+            assert_eq!(start_time(wall_clock, &db), expected, "{wall_clock}");
+        }
     }
 
     #[test]
