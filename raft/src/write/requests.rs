@@ -2,12 +2,15 @@
 //!
 //! A request whose client has stopped waiting leaves the queue. If it is already in a batch, it is taken out: a client
 //! that was told that the outcome of its change is unknown may repeat the change elsewhere, and nsqds may register
-//! again. The first request must not take effect after that. So it is settled within seconds, or never:
+//! again. The first request must not take effect after that. So it reaches the leader's log within seconds, or never:
 //!
 //! - The member resends its batch without it. Of the versions of a batch, the first one that is
 //!   committed counts, since they have the same sequence number.
 //! - The leader drops it from a batch that was sent too long ago: the batch may have waited in a
 //!   socket buffer or in the leader's own queue. Changes of the membership are dropped in the same way.
+//!
+//! A request that is in the log cannot be taken back. Without a quorum it stays undecided, and may take effect when the
+//! quorum returns, but always before any later write.
 //!
 //! The positions in a batch never change, since its sessions' outcomes are matched by position.
 
@@ -219,7 +222,8 @@ fn size_of(event: &Event) -> usize {
 /// in a member's batch.
 const NOTHING: Event = Event::Sweep;
 
-/// The refusal of [`NOTHING`], and of no request.
+/// The refusal of [`NOTHING`]. The registry must not refuse a request in this way, or its client would be told that
+/// there is no quorum; a test checks that.
 const WITHDRAWN: Refusal = Refusal::NotAttached;
 
 /// Changes that were sent longer ago, in milliseconds, are not carried out. While a client waits, members resend
@@ -411,15 +415,11 @@ mod tests {
         assert_eq!(apply(only).1, ["b"]);
     }
 
-    #[test]
-    fn only_requests_are_dropped_from_an_old_batch() {
+    /// One request of each kind.
+    fn all_requests() -> Vec<Event> {
         let topic = || "orders".to_string();
         let channel = || "billing".to_string();
-        let change = || Event::Administered {
-            change: "cluster remove b".into(),
-        };
-        let kept = || vec![Event::Sweep, requested_by(), change()];
-        let requests = vec![
+        vec![
             create("a"),
             Event::DeleteTopic { topic: topic() },
             Event::CreateChannel {
@@ -446,7 +446,35 @@ mod tests {
                 channel: None,
                 declared: true,
             },
-        ];
+        ]
+    }
+
+    #[test]
+    fn no_request_is_refused_like_a_withdrawn_one() {
+        let alone = all_requests().into_iter().map(|request| vec![request]);
+        for events in alone.chain([all_requests()]) {
+            let proposal = Proposal {
+                batches: vec![batch(events)],
+                own: Vec::new(),
+            };
+            let results = RegistrationDb::new().apply(&proposal).unwrap().results;
+            let [BatchResult::Applied { refused }] = &results[..] else {
+                panic!("{results:?}");
+            };
+            assert!(
+                refused.iter().all(|(_, refusal)| *refusal != WITHDRAWN),
+                "{proposal:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_requests_are_dropped_from_an_old_batch() {
+        let change = || Event::Administered {
+            change: "cluster remove b".into(),
+        };
+        let kept = || vec![Event::Sweep, requested_by(), change()];
+        let requests = all_requests();
         let count = requests.len();
         let old = batch([kept(), requests].concat());
         let mut in_time = old.clone();
