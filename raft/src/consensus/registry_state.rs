@@ -3,7 +3,7 @@
 //! one atomic load for each applied step.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use raftlookupd_storage::histogram::{Histogram, LATENCY_MICROS};
@@ -29,6 +29,7 @@ pub(crate) struct RegistryState {
     watched: Arc<Watched>,
     /// The last incarnation under which this process has proposed anything.
     proposed: AtomicU64,
+    diverged: AtomicBool,
 }
 
 impl RegistryState {
@@ -41,6 +42,7 @@ impl RegistryState {
             trail: Mutex::default(),
             watched: Arc::default(),
             proposed: AtomicU64::new(0),
+            diverged: AtomicBool::new(false),
         }
     }
 
@@ -100,6 +102,16 @@ impl RegistryState {
     /// Returns whether the state hash after this entry was the same; `None` if it is not remembered.
     pub(crate) fn agrees(&self, index: u64, state_hash: u128) -> Option<bool> {
         self.trail().agrees(index, state_hash)
+    }
+
+    /// Whether the comparisons have shown that this is not the cluster's registry.
+    pub(crate) fn is_diverged(&self) -> bool {
+        self.diverged.load(Ordering::Relaxed)
+    }
+
+    /// Records the result of the comparisons. Returns whether it has changed.
+    pub(crate) fn set_diverged(&self, diverged: bool) -> bool {
+        self.diverged.swap(diverged, Ordering::Relaxed) != diverged
     }
 
     fn trail(&self) -> MutexGuard<'_, Trail> {

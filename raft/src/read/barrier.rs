@@ -13,6 +13,10 @@
 //! The follower that asks is usually a voter as well. Its request confirms that it follows this
 //! leader, and two of three members are a majority, so one request is enough.
 //!
+//! All of this assumes that this member has applied the leader's entries and no others, with the same result. That is
+//! not so after data paths were restored from older copies and histories have forked, or after a hardware fault. A member
+//! that notices it confirms no reads.
+//!
 //! With `--read-lease`, a round also asks for a lease, under which the next reads need none: see `consensus::read_lease`.
 
 use std::collections::BTreeSet;
@@ -109,6 +113,9 @@ impl Barrier {
 
     /// After `Ok`, a read includes everything acknowledged by any member before this call.
     pub(crate) async fn wait(&self, deadline: Duration) -> Result<()> {
+        if self.authority.state.is_diverged() {
+            return Err(Error::NoQuorum);
+        }
         if self.authority.has_lease() {
             self.leased.fetch_add(1, Ordering::Relaxed);
             return Ok(());
@@ -227,6 +234,12 @@ impl Rounds for ReadRound {
                 () = self.authority.view.another_leader(Some(leader.node_id)) => return None,
             },
         };
+        // The leader's own entries begin at or before its read index. An earlier leader's entry there or after it
+        // belongs to another history.
+        let applied = self.authority.state.applied_log_id();
+        if applied.is_some_and(|applied| applied.index >= index && applied.leader_id < leader) {
+            return None;
+        }
         if is_leased {
             self.authority.facts.leases().hold(index, asked);
         }
@@ -576,6 +589,16 @@ mod tests {
     }
 
     #[test]
+    fn a_member_whose_registry_has_diverged_confirms_no_read() {
+        run(async {
+            let mut scene = Scene::new();
+            scene.barrier.authority.state.set_diverged(true);
+            let refused = scene.call(DEADLINE).await.await.unwrap();
+            assert!(matches!(refused, Err(Error::NoQuorum)) && scene.is_idle());
+        });
+    }
+
+    #[test]
     fn a_read_waits_until_its_index_is_applied() {
         run(async {
             let mut scene = Scene::new();
@@ -890,6 +913,28 @@ mod round_tests {
         let mut others = [(2, ()), (3, ())];
         let nobody = BTreeSet::new();
         assert_eq!(ask_first(&mut others, &nobody, &nobody, |_| false), 2);
+    }
+
+    #[test]
+    fn a_member_with_entries_of_another_history_gets_no_index() {
+        run(async {
+            let point = ReadPoint { index: 7, time: 1 };
+            let peers = peers(move |_, _| std::future::ready(Response::ReadIndex(Some(point))));
+            let (state, progress) = registry();
+            let facts = LogFacts::default();
+            facts.set_vote(Some(Vote::new_committed(2, 2)));
+            let authority = ReadAuthority {
+                view: FakeMetrics::new(&[&[1, 2, 3]], Some(2)).view(),
+                facts: Arc::new(facts),
+                state,
+            };
+            let round = ReadRound::new(authority, Arc::new(ClusterClock::starting_at(0)), peers);
+            // All of these are entries of the first leader.
+            for (index, expected) in [(6, Some(7)), (7, None), (9, None)] {
+                progress.send_replace(applied(index));
+                assert_eq!(round.index().await, expected, "{index}");
+            }
+        });
     }
 
     /// A member that has just started does not know whether its leader still leads, but that one does.

@@ -7,8 +7,9 @@
 //! It also compares what must be the same everywhere: the state hash at the same log index, and some settings.
 //! Members that have applied the same entries must have the same registry. Otherwise lookups depend on the member
 //! that answers them, and nothing else would show it. So do timeouts, which apply where a lookup is answered.
+//! Of two members with different registries, at least one stops answering as current: see [`is_diverged`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use tokio::time::Instant;
 
 use crate::change::Progress;
 use crate::cluster::levels::Levels;
+use crate::cluster::view::View;
 use crate::config::UnusableFiles;
 use crate::consensus::registry_state::RegistryState;
 use crate::health::{Alarm, CommonSetting, OtherSetting, RaisedAlarm, SILENT};
@@ -199,10 +201,10 @@ impl Reports {
         self.others().retain(|id, _| is_member(*id));
         self.returned().retain(|id, _| is_member(*id));
         self.tcp_addresses().retain(|id, _| is_member(*id));
-        self.compared
-            .lock()
-            .differing
-            .retain(|id, _| is_member(*id));
+        let mut compared = self.compared.lock();
+        compared.differing.retain(|id, _| is_member(*id));
+        compared.agreeing.retain(|id| is_member(*id));
+        drop(compared);
         self.settings.retain(is_member);
     }
 
@@ -260,7 +262,26 @@ impl ReportCollection {
             let collection = self.clone();
             asked.spawn(async move { collection.note(id, &node).await });
         }
-        asked.join_all().await;
+        while asked.join_next().await.is_some() {
+            self.fence_if_diverged();
+        }
+        // The last member that differed may have been removed.
+        self.fence_if_diverged();
+    }
+
+    fn fence_if_diverged(&self) {
+        let diverged = is_diverged(&self.reports.compared.lock(), &self.levels.view);
+        if !self.state.set_diverged(diverged) {
+            return;
+        }
+        if diverged {
+            tracing::error!(
+                "this member's registry is not the cluster's: it marks its answers as stale and refuses changes. \
+                 Stop it, run raftlookupd recover --set-aside, and start it again"
+            );
+        } else {
+            tracing::info!("this member's registry counts as the cluster's again");
+        }
     }
 
     async fn note(&self, id: MemberId, node: &PeerNode) {
@@ -307,6 +328,8 @@ pub struct StateComparisons {
     pub different: u64,
     /// The names of members that differed in their latest comparison.
     pub differing: BTreeMap<MemberId, String>,
+    /// The members that had the same registry in their latest comparison.
+    agreeing: BTreeSet<MemberId>,
 }
 
 impl StateComparisons {
@@ -315,14 +338,31 @@ impl StateComparisons {
         match agrees {
             true => {
                 self.same += 1;
+                self.agreeing.insert(id);
                 self.differing.remove(&id).is_some()
             }
             false => {
                 self.different += 1;
+                self.agreeing.remove(&id);
                 self.differing.insert(id, name.into()).is_none()
             }
         }
     }
+}
+
+/// Whether this member must not answer as current: so many voters differ from it that no majority can have its
+/// registry, or the leader differs and no majority is known to have it. The second rule decides while members are down.
+fn is_diverged(comparisons: &StateComparisons, view: &View) -> bool {
+    let differs = |id: &MemberId| comparisons.differing.contains_key(id);
+    if comparisons.differing.is_empty() {
+        return false;
+    }
+    let mut same = view.voters();
+    same.retain(|id| !differs(id));
+    if view.leader().as_ref().is_some_and(differs) {
+        same.retain(|id| *id == view.me() || comparisons.agreeing.contains(id));
+    }
+    !view.is_quorum(&same)
 }
 
 /// Shares the results with metrics and health.
@@ -538,6 +578,37 @@ mod tests {
             let hangs = "a disk sync of m1 does not finish";
             assert_eq!(summaries.collect::<Vec<_>>(), [hangs]);
         });
+    }
+
+    #[test]
+    fn a_member_is_fenced_unless_its_registry_may_be_the_clusters() {
+        let (three, five): (&[MemberId], &[MemberId]) = (&[1, 2, 3], &[1, 2, 3, 4, 5]);
+        // This is member 1.
+        let rows: [(_, _, &[MemberId], &[MemberId], _); 9] = [
+            (three, 2, &[], &[], false),
+            (three, 1, &[], &[2, 3], true),
+            (three, 2, &[3], &[2], false),
+            // The third member is down.
+            (three, 2, &[], &[2], true),
+            (three, 1, &[], &[2], false),
+            // A learner has no say.
+            (three, 2, &[], &[3, 9], false),
+            (five, 2, &[2], &[3, 4, 5], true),
+            (five, 2, &[3], &[2, 4], true),
+            (five, 2, &[3, 5], &[2, 4], false),
+        ];
+        for (voters, leader, agreeing, differing, expected) in rows {
+            let mut comparisons = StateComparisons::default();
+            for id in agreeing.iter().chain(differing) {
+                comparisons.note(*id, "", agreeing.contains(id));
+            }
+            let view = FakeMetrics::new(&[voters], Some(leader)).view();
+            assert_eq!(
+                is_diverged(&comparisons, &view),
+                expected,
+                "{comparisons:?}, leader {leader}"
+            );
+        }
     }
 
     #[test]
