@@ -130,6 +130,7 @@ async fn handshakes() {
         line(ConnectionRefusal::Copy { id: 2, address: "h2:4162".into() }, b"\x02\x08\x02\x07h2:4162"),
         line(ConnectionRefusal::NotAtItsAddress { id: 2, address: "h2:4162".into(), reason: "r".into() }, b"\x02\t\x02\x07h2:4162\x01r"),
         line(ConnectionRefusal::OneSecret, b"\x02\n"),
+        line(ConnectionRefusal::Forked, b"\x02\x0b"),
     ]);
 }
 

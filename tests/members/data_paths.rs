@@ -1,6 +1,8 @@
 //! Tests copied, restored, incomplete and lost data paths: at most one process per member takes
 //! part, and no acknowledged write is lost.
 
+mod forks;
+
 use std::path::Path;
 use std::time::Duration;
 

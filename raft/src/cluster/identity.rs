@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use raftlookupd_storage::encoding::{decode, encode};
 use raftlookupd_storage::log::StoredVote;
@@ -15,7 +16,7 @@ use tokio::sync::watch;
 use crate::config::Forming;
 use crate::error::{Error, Result};
 use crate::peer::identity::handshake::{Me, Place};
-use crate::peer::identity::lineage::{Known, Lineage, Promises};
+use crate::peer::identity::lineage::{Known, Lineage, Promises, start_id};
 use crate::peer::message::LogReport;
 use crate::types::{LeaderId, PeerNode};
 
@@ -124,7 +125,11 @@ pub(crate) fn begin_start(store: &Store) -> raftlookupd_storage::Result<Lineage>
         candidate: vote.map_or(0, |vote| vote.node_id),
         next: last.map_or(0, |last| last.saturating_add(1)),
     };
-    lineage.begin(rand::random(), found);
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
+    let now = u64::try_from(now.as_millis()).unwrap_or_default();
+    lineage.begin(start_id(now, rand::random()), found);
     file.save(&encode(LINEAGE, &lineage)?)?;
     Ok(lineage)
 }
@@ -142,7 +147,8 @@ fn lineage_in(data_path: &Path) -> raftlookupd_storage::Result<(RecordFile, Line
 }
 
 /// Makes a data path that was restored from an older copy remember its promises again, as the next start
-/// will find them: see [`Lineage::relearn`]. `logs` are those of all voters, this one included.
+/// will find them: see [`Lineage::relearn`]. `logs` are those of all voters that share its history, this one
+/// included.
 pub(crate) fn relearn(
     store: &Store,
     own: MemberId,

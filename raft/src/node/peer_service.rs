@@ -65,6 +65,9 @@ impl PeerService {
         self.speakers.ask_registry(move |id| {
             state.read(|db| db.member(id).map_or(0, |row| row.incarnation))
         });
+        let facts = running.read_authority.facts.clone();
+        self.me
+            .track_vote(move || facts.vote().map(|vote| vote.leader_id));
         let _ = self.running.set(running);
     }
 
@@ -334,7 +337,16 @@ impl Service for PeerService {
             return Err(self.refuse_twin(place.id));
         }
         let known = |id| self.node(id).map(|node| node.instance);
-        let sender = self.me.admit(introduction, known)?;
+        let is_superseded = || {
+            self.running()
+                .is_ok_and(|running| running.supersedes(introduction))
+        };
+        let sender = match self.me.admit(introduction, known) {
+            Err(ConnectionRefusal::ReceiverForgot) if is_superseded() => {
+                Err(ConnectionRefusal::Forked)
+            }
+            admitted => admitted,
+        }?;
         if let Sender::Member { id, .. } = sender {
             let recorded = self.node(id).map(|node| node.address);
             self.speakers.check(id, from, recorded).await?;

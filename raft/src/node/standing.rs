@@ -5,16 +5,18 @@
 //! lead without the others. So if no leader is known, and all other voters answer, a member asks them for
 //! what they know of it, and continues with that.
 //!
-//! What was written before the member with the newest copy returned may be lost. If the same member had led in
-//! the same term before, its entries cannot even be told from the earlier ones, and registries may differ
-//! afterwards. The [comparison of registries](crate::watch::reports) reports that.
+//! Restored members that are a majority may also continue without the others. Their history has then forked, and one
+//! side rejoins as new members: see [`forks`].
+
+pub(super) mod forks;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use raftlookupd_storage::registry::values::MemberId;
-use raftlookupd_storage::store::set_aside;
+use raftlookupd_storage::store::{Store, set_aside};
 use tokio::task::JoinSet;
 
 use crate::cluster::identity::{OwnMembership, relearn};
@@ -66,17 +68,37 @@ pub(super) async fn join(mut config: MemberConfig) -> Result<(Opened, OwnMembers
                 return Err(Error::Membership(explain(&verdict)));
             }
             Some(SpeakerBan::Forgotten { by }) => catch_up(opened, &by).await?,
+            Some(SpeakerBan::Forked { from }) => forks::rejoin(opened, &from).await?,
         }
     }
 }
 
 impl Opened {
+    /// Stops answering peers, and returns the store.
+    async fn close(mut self) -> Store {
+        self.stop.cancel();
+        self.tasks.shutdown().await;
+        self.store
+    }
+
+    /// Sets the data aside, so that the member rejoins as a new one. Returns the directory that has the data.
+    async fn set_aside(self) -> Result<PathBuf> {
+        let data_path = self.config.data_path.clone();
+        let store = self.close().await;
+        blocking(move || {
+            store.close()?;
+            Ok(set_aside(&data_path)?)
+        })
+        .await
+    }
+
     /// Asks the members, at their addresses and at this member's own, whether this process may act
     /// for it. Slow answers are not waited for: every later connection begins with the same check.
     async fn verdict(&self) -> Option<SpeakerBan> {
         self.identity.membership.as_ref()?;
         let mut addresses = vec![self.config.peer_broadcast_address.clone()];
-        addresses.extend(self.speakers.addresses());
+        let met = self.speakers.addresses();
+        addresses.extend(met.keys().cloned());
         let listed = self.hello.initial.iter();
         addresses.extend(listed.map(|(_, address)| address.clone()));
         addresses.sort();
@@ -84,14 +106,17 @@ impl Opened {
         let mut greetings = tokio::task::JoinSet::new();
         for address in addresses {
             let speakers = self.speakers.clone();
+            // A peer that has forgotten this says whether a majority has continued without it.
+            let known = met.get(&address).and_then(|id| speakers.known(*id));
             greetings.spawn(async move {
                 // The client records the answer's meaning for this process while reading it.
-                if let Err(error) = speakers.greet(&address, None).await {
+                if let Err(error) = speakers.greet(&address, known).await {
                     tracing::debug!(address, %error, "could not ask about this member");
                 }
             });
         }
         greetings.join_all().await;
+        forks::yield_to_leader(&self.hello, &self.peers).await;
         self.me.verdict().borrow().clone()
     }
 }
@@ -99,9 +124,8 @@ impl Opened {
 /// Waits until there is a leader that can readmit this member, and sets the data path aside. Or until all
 /// others are there but have no leader, as when all data paths were restored, and learns from them what this
 /// one lacks.
-async fn catch_up(mut opened: Opened, by: &str) -> Result<()> {
-    let data_path = opened.config.data_path.clone();
-    let shown = data_path.display().to_string();
+async fn catch_up(opened: Opened, by: &str) -> Result<()> {
+    let shown = opened.config.data_path.display().to_string();
     if opened.config.forming == Forming::Alone {
         return Err(Error::Membership(format!(
             "{shown} was restored from an older copy: member {by} remembers votes or log entries of this \
@@ -136,16 +160,8 @@ async fn catch_up(mut opened: Opened, by: &str) -> Result<()> {
         tokio::time::sleep(RETRY).await;
     };
     let own = opened.me.place().map_or(0, |place| place.id);
-    opened.stop.cancel();
-    opened.tasks.shutdown().await;
-    drop(opened.server);
-    let store = opened.store;
-    let Some(found) = found else {
-        let kept = blocking(move || {
-            store.close()?;
-            Ok(set_aside(&data_path)?)
-        })
-        .await?;
+    let Some(mut found) = found else {
+        let kept = opened.set_aside().await?;
         tracing::warn!(
             data_path = shown,
             remembered_by = by,
@@ -155,6 +171,13 @@ async fn catch_up(mut opened: Opened, by: &str) -> Result<()> {
         );
         return Ok(());
     };
+    // Members of a history that this one has left are no source: they rejoin once this one has a leader.
+    found.retain(|_, other| {
+        !other
+            .known
+            .is_some_and(|known| opened.me.has_forked(&known))
+    });
+    let store = opened.close().await;
     blocking(move || {
         let known: Vec<_> = found.values().filter_map(|other| other.known).collect();
         let mut logs = vec![log_report(&store.log())?];
@@ -193,7 +216,7 @@ pub(crate) async fn watch_standing(me: Arc<Me>, failure: Failure) {
     if let Some(verdict) = verdict.ok().and_then(|verdict| verdict.clone()) {
         let reason = explain(&verdict);
         failure.send_replace(Some(match verdict {
-            SpeakerBan::Forgotten { .. } => Ending::Outdated(reason),
+            SpeakerBan::Forgotten { .. } | SpeakerBan::Forked { .. } => Ending::Outdated(reason),
             SpeakerBan::Copy { .. } => Ending::Member(reason),
         }));
     }
@@ -238,6 +261,11 @@ fn explain(verdict: &SpeakerBan) -> String {
             "the data path was restored from an older copy: member {by} remembers votes or log entries of \
              this member that it does not have. It catches up when it starts again"
         ),
+        SpeakerBan::Forked { from } => format!(
+            "the history of this member has forked from that of member {from}, because data paths were restored \
+             from older copies, and the cluster continues with the other one. This member rejoins as a new one \
+             when it starts again"
+        ),
         SpeakerBan::Copy { by, address } => format!(
             "{by} reports another process of this member at {address}: one of the two runs on a \
              copy of the other's data path. Stop the one that should not run; a new member needs an \
@@ -259,7 +287,7 @@ pub(crate) struct Testimony {
 async fn ask_all_voters(opened: &Opened) -> Option<BTreeMap<MemberId, Testimony>> {
     let listed = opened.hello.initial.iter();
     let mut addresses: BTreeSet<String> = listed.map(|(_, address)| address.clone()).collect();
-    addresses.extend(opened.speakers.addresses());
+    addresses.extend(opened.speakers.addresses().into_keys());
     let mut found = ask_at(opened, &addresses).await;
     let voters = |found: &BTreeMap<MemberId, Testimony>| {
         let loaded = found.values().filter(|one| !one.log.voters.is_empty());

@@ -23,8 +23,8 @@ use tokio::time::Instant;
 
 use crate::peer::frames::{Frames, set_number};
 use crate::peer::identity::handshake::{
-    self, ConnectionRefusal, FORMAT, HandshakeError, Introduction, Me, Party, Recipient,
-    SpeakerBan, Welcome,
+    self, ConnectionRefusal, FORMAT, ForkedPeer, HandshakeError, Introduction, Me, Party,
+    Recipient, SpeakerBan, Welcome,
 };
 use crate::peer::identity::lineage::Known;
 use crate::peer::message::{Class, Response};
@@ -294,7 +294,7 @@ pub(crate) async fn dial(
             introduce(connector, (address, segments), &introduction, format).await?;
     }
     if me.is_judged_by(&welcome.from, address) {
-        judge(me, &welcome, to.is_some())?;
+        judge(me, &welcome, address, to.is_some())?;
     }
     let connection = Connection {
         frames: Frames::new(stream, class.longest_frame()),
@@ -338,7 +338,7 @@ async fn introduce(
 
 /// Evaluates the peer's judgement of this process, which may no longer be allowed to speak for its
 /// member. It may still ask for the identity of a peer.
-fn judge(me: &Me, welcome: &Welcome, as_member: bool) -> Result<(), DialError> {
+fn judge(me: &Me, welcome: &Welcome, address: &str, as_member: bool) -> Result<(), DialError> {
     let by = || welcome.from.name.clone();
     let ours = me.place().map(|place| place.cluster);
     let theirs = welcome.from.place.map(|place| place.cluster);
@@ -346,11 +346,19 @@ fn judge(me: &Me, welcome: &Welcome, as_member: bool) -> Result<(), DialError> {
         && ours == theirs
         && welcome.known.is_some_and(|known| !me.remembers(&known));
     match &welcome.refused {
-        Some(ConnectionRefusal::SenderForgot) => me.condemn(SpeakerBan::Forgotten { by: by() }),
+        Some(ConnectionRefusal::Forked) => me.condemn(SpeakerBan::Forked { from: by() }),
         Some(ConnectionRefusal::Copy { address, .. }) => me.condemn(SpeakerBan::Copy {
             by: by(),
             address: address.clone(),
         }),
+        // One peer cannot decide which of the two histories continues.
+        _ if forgotten && welcome.known.is_some_and(|known| me.has_forked(&known)) => {
+            me.record_forked_peer(ForkedPeer {
+                party: welcome.from.clone(),
+                address: address.into(),
+            });
+        }
+        Some(ConnectionRefusal::SenderForgot) => me.condemn(SpeakerBan::Forgotten { by: by() }),
         _ if forgotten => me.condemn(SpeakerBan::Forgotten { by: by() }),
         _ => {}
     }

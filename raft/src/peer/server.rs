@@ -304,7 +304,7 @@ impl<S: Service> Server<S> {
     ) -> io::Result<()> {
         let welcome = Welcome {
             from: self.service.introduce(),
-            refused: refused.map(ConnectionRefusal::shortened),
+            refused: refused.map(|refusal| refusal.in_format(format).shortened()),
             known,
         };
         handshake::send(stream, format, &welcome).await

@@ -7,7 +7,7 @@
 //! | the client | result | decided by |
 //! |---|---|---|
 //! | is another process of this very member | refused: `Copy` | [`Me::is_twin`] |
-//! | remembers promises that this member has lost | refused: `ReceiverForgot` | [`Me::admit`] |
+//! | remembers promises that this member has lost | refused: `ReceiverForgot`, or `Forked` if a majority has continued without them | [`Me::admit`] |
 //! | names no recipient | a guest | |
 //! | is not of this cluster, or expects another member or data path here | refused | |
 //! | has another data path than its member | refused: `UnknownInstance` | |
@@ -177,10 +177,10 @@ impl Speakers {
         self.peers().software.insert(id, software);
     }
 
-    /// The addresses at which members were reached.
-    pub(crate) fn addresses(&self) -> Vec<String> {
+    /// The addresses at which members were reached, each with the latest member that was there.
+    pub(crate) fn addresses(&self) -> BTreeMap<String, MemberId> {
         let peers = self.peers();
-        let addresses = peers.met.all().map(|(_, met)| met.address.clone());
+        let addresses = peers.met.all().map(|(id, met)| (met.address.clone(), id));
         addresses.collect()
     }
 
@@ -388,7 +388,9 @@ impl Speakers {
                 id,
                 address: address.into(),
             }),
-            Some(ConnectionRefusal::ReceiverForgot) => Err(ConnectionRefusal::SenderForgot),
+            Some(ConnectionRefusal::ReceiverForgot | ConnectionRefusal::Forked) => {
+                Err(ConnectionRefusal::SenderForgot)
+            }
             _ => {
                 let met = self.met(id, &greeted.party, address).await;
                 met.map_err(|error| unreachable(error.to_string()))

@@ -9,9 +9,10 @@
 //! first tries its newest format, and tries again with the server's if that is an older one it
 //! supports.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use raftlookupd_storage::encoding::{decode, encode};
@@ -25,17 +26,20 @@ use tokio::sync::watch;
 use crate::error::{Error, Result};
 use crate::peer::identity::lineage::{Known, Lineage};
 use crate::peer::message::Class;
-use crate::types::LogId;
+use crate::types::{LeaderId, LogId};
 
 /// The first bytes in both directions.
 const MAGIC: [u8; 4] = *b"RLKP";
 
 /// Version of the handshake, the frames and the messages.
-pub(crate) const FORMAT: u8 = 9;
+pub(crate) const FORMAT: u8 = 10;
 
 /// The oldest version that is still supported: that of the previous release, 0.2.0. Members that support no common
 /// version are refused.
 pub(crate) const OLDEST_FORMAT: u8 = 9;
+
+/// The first version that has [`ConnectionRefusal::Forked`].
+const FORKED_SINCE: u8 = 10;
 
 /// The version in which release 0.2.0 refuses a member that has no cluster secret. The refusal has no feature level.
 const SECRET_REFUSAL_FORMAT: u8 = 5;
@@ -83,7 +87,7 @@ pub(crate) struct Party {
     pub(crate) name: String,
     /// Random; chosen once for each data path.
     pub(crate) instance: u128,
-    /// Random; chosen at each start of the process.
+    /// Chosen at each start of the process: see [`start_id`](super::lineage::start_id).
     pub(crate) start: u64,
     /// Its place in a cluster, if any. Sent as soon as the identity is read, before the member has
     /// loaded.
@@ -203,6 +207,12 @@ pub(crate) enum ConnectionRefusal {
          --cluster-secret-file"
     )]
     OneSecret,
+    /// The server has forgotten what the client remembers of it, and continues with a majority that does not mind.
+    #[error(
+        "their histories have forked: a majority was restored from older copies and has continued from there. \
+         The member that was not restored rejoins as a new one"
+    )]
+    Forked,
 }
 
 /// The reason why this process must not speak for its member.
@@ -212,6 +222,11 @@ pub(crate) enum SpeakerBan {
     Forgotten {
         /// The name of that peer.
         by: String,
+    },
+    /// Its history has forked from a peer's, and the cluster continues with the peer's.
+    Forked {
+        /// The name of that peer.
+        from: String,
     },
     /// Another process answers at the member's address.
     Copy {
@@ -226,6 +241,14 @@ impl ConnectionRefusal {
     /// Whether the refusal is normal while a cluster forms, and not worth a log line.
     pub(crate) fn is_passing(&self) -> bool {
         matches!(self, ConnectionRefusal::NoCluster)
+    }
+
+    /// The closest refusal that a peer of this protocol version knows.
+    pub(crate) fn in_format(self, format: u8) -> Self {
+        match self {
+            ConnectionRefusal::Forked if format < FORKED_SINCE => ConnectionRefusal::ReceiverForgot,
+            known => known,
+        }
     }
 
     /// The refusal with texts that fit into a welcome.
@@ -268,8 +291,18 @@ pub(crate) enum Sender {
     Guest,
 }
 
+/// A peer that remembers a history of this member which [has forked](Lineage::has_forked) from its present one.
+#[derive(Debug, Clone)]
+pub(crate) struct ForkedPeer {
+    pub(crate) party: Party,
+    /// Where it was reached.
+    pub(crate) address: String,
+}
+
+/// Returns the vote of the running member.
+type CurrentVote = dyn Fn() -> Option<LeaderId> + Send + Sync;
+
 /// This process, as it introduces itself.
-#[derive(Debug)]
 pub(crate) struct Me {
     name: String,
     instance: u128,
@@ -280,6 +313,9 @@ pub(crate) struct Me {
     /// The addresses at which peers look for this member.
     addresses: OnceLock<Vec<String>>,
     verdict: watch::Sender<Option<SpeakerBan>>,
+    vote: OnceLock<Box<CurrentVote>>,
+    /// By instance. Each attempt to dial such a peer adds it again.
+    forked_peers: Mutex<BTreeMap<u128, ForkedPeer>>,
 }
 
 impl Me {
@@ -307,6 +343,8 @@ impl Me {
             place: OnceLock::new(),
             addresses: OnceLock::new(),
             verdict: watch::Sender::new(None),
+            vote: OnceLock::new(),
+            forked_peers: Mutex::default(),
         })
     }
 
@@ -323,18 +361,50 @@ impl Me {
                 && known.incarnation <= self.incarnation.load(Ordering::Acquire))
     }
 
+    /// Reads the member's vote with this function from now on. Only the first call has an effect.
+    pub(crate) fn track_vote(&self, vote: impl Fn() -> Option<LeaderId> + Send + Sync + 'static) {
+        let _ = self.vote.set(Box::new(vote));
+    }
+
+    /// Whether the data path lacks something that a peer remembers, and has continued without it: see
+    /// [`Lineage::has_forked`].
+    pub(crate) fn has_forked(&self, known: &Known) -> bool {
+        let vote = self.vote.get().and_then(|vote| vote());
+        !self.remembers(known) && self.lineage.has_forked(known, vote)
+    }
+
+    /// Records a peer from whose history this member's has forked.
+    pub(crate) fn record_forked_peer(&self, peer: ForkedPeer) {
+        let mut peers = self
+            .forked_peers
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        peers.insert(peer.party.instance, peer);
+    }
+
+    /// Returns the peers that were recorded since the last call.
+    pub(crate) fn take_forked_peers(&self) -> Vec<ForkedPeer> {
+        let mut peers = self
+            .forked_peers
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        std::mem::take(&mut *peers).into_values().collect()
+    }
+
     /// Whether this member may vote for a candidate whose log ends here: see [`Lineage::may_elect`].
     pub(crate) fn may_elect(&self, last: Option<LogId>) -> bool {
         self.lineage.may_elect(last)
     }
 
     /// Records that this process must not speak for its member. The first reason is kept, except
-    /// that a running original takes precedence over forgotten promises.
+    /// that a running original takes precedence over the others.
     pub(crate) fn condemn(&self, verdict: SpeakerBan) {
         self.verdict.send_if_modified(|known| {
             let counts = match known {
                 None => true,
-                Some(SpeakerBan::Forgotten { .. }) => matches!(verdict, SpeakerBan::Copy { .. }),
+                Some(SpeakerBan::Forgotten { .. } | SpeakerBan::Forked { .. }) => {
+                    matches!(verdict, SpeakerBan::Copy { .. })
+                }
                 Some(SpeakerBan::Copy { .. }) => false,
             };
             if counts {

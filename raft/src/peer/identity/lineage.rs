@@ -2,16 +2,17 @@
 //!
 //! A member makes promises: votes that it has granted, entries that it has acknowledged. A data
 //! path restored from an older copy has forgotten some of them, but looks intact. So every start
-//! chooses a random id, and records it with the promises found on disk. Peers remember the id of
+//! chooses a unique id, and records it with the promises found on disk. Peers remember the id of
 //! the process that they last talked to, and what it promised them. If a data path does not know of
 //! these, it has forgotten them.
 //!
 //! Two cases go unnoticed: promises of the last two seconds before the only witness crashed, and promises made only to
 //! members that are lost.
 //!
-//! It can learn them again if all other voters are there: see [`Lineage::relearn`].
+//! A data path can learn its promises again if all other voters are there: see [`Lineage::relearn`]. That is only safe
+//! while its log is a part of theirs, which ends with its first election: see [`Lineage::has_forked`].
 
-use raftlookupd_storage::registry::values::MemberId;
+use raftlookupd_storage::registry::values::{MemberId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
 use crate::types::{LeaderId, LogId};
@@ -19,6 +20,16 @@ use crate::types::{LeaderId, LogId};
 /// The most starts remembered. A peer that has been out of contact for all of them takes the data
 /// path for a copy.
 const MOST_STARTS: usize = 20_000;
+
+/// The number of random bits in a start id.
+const RANDOM_BITS: u32 = 20;
+
+/// The id of a start: the wall clock, followed by random bits. A data path that was restored has forgotten the start
+/// that a peer remembers, and only this order tells which of its own starts came after that one. Ids of release 0.2.0
+/// are entirely random.
+pub(crate) fn start_id(wall_clock: UnixMillis, random: u64) -> u64 {
+    (wall_clock << RANDOM_BITS) | (random % (1 << RANDOM_BITS))
+}
 
 /// A member's promises, ordered by age. The index is only compared under the same leader, since every
 /// later one may have replaced entries. One term can have several leaders, one after the other:
@@ -49,7 +60,7 @@ impl Promises {
 /// One start of a process on this data path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Start {
-    /// Chosen at random.
+    /// See [`start_id`].
     id: u64,
     /// The promises of earlier starts, as found on disk.
     found: Promises,
@@ -121,6 +132,41 @@ impl Lineage {
         };
         let later = self.starts.iter().skip(position + 1);
         later.take(1).all(|next| next.found >= known.promised)
+    }
+
+    /// Whether this data path, which has forgotten something that a peer remembers, has voted since it was restored.
+    /// `vote` is that of the running member; `None` while it loads.
+    ///
+    /// Every history that continues from a copy begins with an election, since a start ends any leadership. That
+    /// election may repeat a term of the forgotten history, with the same leader. The two logs then have different
+    /// entries with equal log ids, which Raft can neither notice nor repair.
+    pub(crate) fn has_forked(&self, known: &Known, vote: Option<LeaderId>) -> bool {
+        let Some(current) = self.starts.last() else {
+            return false;
+        };
+        let restored = self.first_start_after_restore(known).unwrap_or(current);
+        let voted = vote.map_or(current.found, |vote| Promises::to(vote, 0));
+        (voted.term, voted.candidate) > (restored.found.term, restored.found.candidate)
+    }
+
+    /// The earliest start that is known to lack what a peer remembers. `None` if the starts do not show it, as when the
+    /// wall clock was set back.
+    fn first_start_after_restore(&self, known: &Known) -> Option<&Start> {
+        if let Some(position) = self
+            .starts
+            .iter()
+            .rposition(|start| start.id == known.start)
+        {
+            return self
+                .starts
+                .get(position + 1)
+                .filter(|next| next.found < known.promised);
+        }
+        let later = known.start..=self.current()?;
+        let newest_first = self.starts.iter().rev();
+        newest_first
+            .take_while(|start| later.contains(&start.id))
+            .last()
     }
 
     /// Learns again what was forgotten, from all other voters: the starts that they remember, and the end of
@@ -203,6 +249,33 @@ mod tests {
         copy.begin(13, promises(1, 1, 5));
         assert!(!copy.remembers(&known(12, Promises::default())));
         assert!(original.remembers(&known(12, Promises::default())));
+    }
+
+    #[test]
+    fn a_history_forks_with_the_first_vote_after_a_restore() {
+        let vote = |term| Some(LeaderId::new(term, 1));
+        let id = |time| start_id(time, u64::MAX - time);
+        let mut copy = Lineage::default();
+        copy.begin(id(10), Promises::default());
+        copy.begin(id(20), promises(1, 1, 5));
+        // The peer remembers a later start, or more of the start during which the copy was taken.
+        for known in [
+            known(id(30), promises(3, 1, 9)),
+            known(id(20), promises(2, 1, 9)),
+        ] {
+            let mut lineage = copy.clone();
+            for time in [40, 50] {
+                lineage.begin(id(time), promises(2, 1, 7));
+                assert!(!lineage.remembers(&known));
+                assert!(!lineage.has_forked(&known, None) && !lineage.has_forked(&known, vote(2)));
+                assert!(lineage.has_forked(&known, vote(3)));
+            }
+            lineage.begin(id(60), promises(3, 1, 8));
+            assert!(lineage.has_forked(&known, None) && lineage.has_forked(&known, vote(3)));
+        }
+        // The clock was set back together with the data path.
+        copy.begin(id(21), promises(2, 1, 7));
+        assert!(copy.has_forked(&known(id(30), promises(3, 1, 9)), vote(3)));
     }
 
     #[test]

@@ -8,7 +8,9 @@
 //! from a process that has forgotten a promise of its node.
 //!
 //! If several members are restored at once, and meet before one of them leads, all of them serve again, and what
-//! a majority has is not lost.
+//! a majority has is not lost. [`forks`] models those that do not meet first.
+
+mod forks;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,0 +1,100 @@
+//! Tests clusters in which a majority is restored from older copies and continues without the other members.
+
+use std::path::PathBuf;
+
+use super::must_create;
+use crate::support::cluster::Cluster;
+use crate::support::member::Member;
+use crate::support::wait_until;
+
+/// The topics, if the member answers as current.
+fn current_topics(member: &Member) -> Option<serde_json::Value> {
+    let answer = member.get("/topics?consistency=linearizable")?;
+    (answer.status == 200).then(|| answer.json()["topics"].clone())
+}
+
+fn kill_all(cluster: &mut Cluster) {
+    cluster.members.iter_mut().for_each(Member::kill);
+}
+
+/// Waits until each member has met all others, and so remembers their starts.
+fn wait_until_all_have_met(cluster: &Cluster) {
+    for member in &cluster.members {
+        wait_until("all have met", || {
+            member.status().is_some_and(|status| {
+                let mut members = status["members"].as_array().into_iter().flatten();
+                status["leader"] != serde_json::Value::Null
+                    && members.all(|one| one["version"].is_string())
+            })
+        });
+    }
+}
+
+/// Returns a cluster whose first members run, and have written `restored` after they were restored. The others are down,
+/// and have `lost` instead. Both histories begin with an election among the first members, so their terms are equal.
+fn forked(size: usize) -> Cluster {
+    let majority = size / 2 + 1;
+    let mut cluster = Cluster::start(size, &[]);
+    must_create(&cluster.members[0], "common");
+    kill_all(&mut cluster);
+    let copies = cluster.members[..majority].iter();
+    let copies: Vec<PathBuf> = copies
+        .map(|member| member.copy_data(&format!("copy-{}", member.name)))
+        .collect();
+    cluster.members[..majority]
+        .iter_mut()
+        .for_each(Member::start);
+    must_create(&cluster.members[0], "lost");
+    cluster.members[majority..]
+        .iter_mut()
+        .for_each(Member::start);
+    cluster.wait_ready();
+    wait_until_all_have_met(&cluster);
+    kill_all(&mut cluster);
+    for (member, copy) in cluster.members.iter_mut().zip(&copies) {
+        member.restore(copy);
+        member.start();
+    }
+    must_create(&cluster.members[0], "restored");
+    cluster
+}
+
+/// Starts the members that are down, and waits until all vote with the registry of the restored ones.
+fn check_that_the_others_rejoin(mut cluster: Cluster) {
+    let size = cluster.members.len();
+    for member in &mut cluster.members {
+        if !member.is_running() {
+            member.start();
+        }
+    }
+    let expected = serde_json::json!(["common", "restored"]);
+    for member in cluster.members.iter().rev() {
+        wait_until("it answers as current", || {
+            let topics = current_topics(member);
+            topics
+                .inspect(|topics| assert_eq!(*topics, expected, "{}", member.log()))
+                .is_some()
+        });
+    }
+    wait_until("all vote", || {
+        let status = cluster.members[0].status().unwrap();
+        let members = status["members"].as_array().unwrap();
+        members.len() == size && members.iter().all(|member| member["voter"] == true)
+    });
+    for (number, member) in cluster.members.iter().enumerate() {
+        let has_rejoined = member.data_path.join("set-aside-1").is_dir();
+        assert_eq!(has_rejoined, number > size / 2, "{}", member.log());
+    }
+}
+
+#[test]
+fn members_that_return_to_a_restored_majority_rejoin_as_new_ones() {
+    check_that_the_others_rejoin(forked(5));
+}
+
+#[test]
+fn a_fork_is_still_recognised_after_all_members_have_restarted() {
+    let mut cluster = forked(3);
+    kill_all(&mut cluster);
+    check_that_the_others_rejoin(cluster);
+}
