@@ -67,6 +67,13 @@ impl ClusterSecret {
     /// What is wrong with the text, without quoting it.
     pub fn parse(text: &str) -> Result<ClusterSecret, String> {
         let lines = text.lines().map(str::trim);
+        if let Some(index) = lines.clone().position(is_comment) {
+            return Err(format!(
+                "line {} looks like a comment, and the file must have only the secret: remove that line. If \
+                 running members have this file, see \"A comment in the secret's file\" in docs/upgrading.md",
+                index + 1
+            ));
+        }
         let lines: Vec<&str> = lines.filter(|line| !line.is_empty()).collect();
         if let Some(short) = lines.iter().position(|line| line.len() < SHORTEST) {
             return Err(format!(
@@ -110,6 +117,12 @@ impl ClusterSecret {
         let mut sessions = keys.map(|key| BoundSecret::new(key, client, server));
         sessions.find(|session| session.is_proof(End::Client, proof))
     }
+}
+
+/// Whether a line begins like the comments that configuration management puts into its files. Such a line is public, so
+/// it must not become the secret. Skipping it instead would silently change the secret of clusters that already use it.
+fn is_comment(line: &str) -> bool {
+    ["#", "; ", "// "].iter().any(|mark| line.starts_with(mark))
 }
 
 /// One end of a connection.

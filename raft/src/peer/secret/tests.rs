@@ -239,6 +239,27 @@ fn texts() {
     assert_eq!(format!("{:?}", secret(&[OLD])), "ClusterSecret");
 }
 
+#[test]
+fn a_file_with_a_comment_is_refused() {
+    let words = "This file is managed by a tool, do not edit it";
+    for (text, line) in [
+        (format!("# {words}\n{OLD}"), 1),
+        (format!("{OLD}\n\n  #{words}"), 3),
+        (format!("# short\n{OLD}"), 1),
+        (format!("; {words}\n{OLD}"), 1),
+        (format!("// {words}"), 1),
+    ] {
+        let error = ClusterSecret::parse(&text).unwrap_err();
+        assert!(
+            error.starts_with(&format!("line {line} looks like a comment")),
+            "{error}"
+        );
+        assert!(!error.contains(words) && !error.contains(OLD), "{error}");
+    }
+    // Base64 may begin like this.
+    ClusterSecret::parse(&format!("//{OLD}")).unwrap();
+}
+
 mod proof {
     //! Tests the proof between ends with the same, another, and no secret.
 
