@@ -88,9 +88,9 @@ pub enum Error {
     /// The running member cannot continue.
     #[error("cannot continue: {0}")]
     Failed(#[source] raft::Error),
-    /// A part of the program ended unexpectedly.
-    #[error("cannot continue: {0} ended unexpectedly; restart the member")]
-    Ended(&'static str),
+    /// A part of the program has panicked, or ended although it must not.
+    #[error("cannot continue: {0}. This is a bug: please report this line, and restart the member")]
+    Bug(String),
     /// The system grants too little for a start. The reason may have passed a moment later, so the member
     /// is worth a restart.
     #[error("cannot start: {0}")]

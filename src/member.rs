@@ -1,6 +1,7 @@
 //! Runs one member: binds its interfaces before it changes anything on disk, loads, serves, stops.
 
 mod data_path;
+mod panics;
 mod scheduled_backups;
 
 use std::net::{SocketAddr, TcpListener};
@@ -11,10 +12,10 @@ use std::time::{Duration, Instant};
 use raftlookupd_raft::health::CommonSetting;
 use raftlookupd_raft::storage::store::is_in_use;
 use raftlookupd_raft::{
-    Forming, MemberConfig, Networks, Registry, Startup, UnusableFiles, registration_patience,
+    Forming, MemberConfig, Networks, Registry, Startup, Tasks, UnusableFiles, registration_patience,
 };
 use tokio::sync::{Semaphore, watch};
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinHandle;
 
 use crate::accept::{Limits, Slots};
 use crate::config::{Config, join_host_port};
@@ -36,6 +37,7 @@ use crate::signals::stopped;
 use crate::system_limits::raise_limit;
 use crate::{http, listen, version};
 use data_path::{DataPath, InService, explain, is_taken};
+use panics::Panics;
 use scheduled_backups::ScheduledBackups;
 
 /// Deadline for closing the registry. All acknowledged data is on disk already.
@@ -46,6 +48,17 @@ const CLOSE: Duration = Duration::from_secs(3);
 /// # Errors
 /// Why the member could not start, or cannot continue.
 pub async fn run(config: Config, log: Log, stop: watch::Receiver<bool>) -> Result<()> {
+    run_with(config, log, stop, Tasks::default()).await
+}
+
+/// Runs a member, which supervises these tasks together with its own.
+async fn run_with(
+    config: Config,
+    log: Log,
+    mut stop: watch::Receiver<bool>,
+    mut tasks: Tasks,
+) -> Result<()> {
+    let panics = Panics::install();
     tracing::info!("{}", version::nsqlookupd_line());
     tracing::info!("{}", version::raftlookupd_line());
     let metrics = Arc::new(Metrics::new());
@@ -65,7 +78,7 @@ pub async fn run(config: Config, log: Log, stop: watch::Receiver<bool>) -> Resul
         ..Settings::with_timeout(timeout)
     };
     let keeper = Keeper::new(sessions, registry.clone(), metrics.clone());
-    tokio::spawn(keeper.clone().run(timeout));
+    tasks.spawn(keeper.clone().run(timeout));
     let startup = Startup::default();
     let common = Common {
         metrics: metrics.clone(),
@@ -93,9 +106,7 @@ pub async fn run(config: Config, log: Log, stop: watch::Receiver<bool>) -> Resul
         tcp_address: join_host_port(config.broadcast_address(), address(&tcp)?.port()),
     };
     let peer_port = peers.port()?;
-    let mut serving = Serving::start((tcp, interface), (http, context))?;
-    // Aborted when this function returns.
-    let mut tasks = JoinSet::new();
+    let serving = Serving::start((tcp, interface), (http, context))?;
     if let Some(watching) = security.watch() {
         tasks.spawn(watching);
     }
@@ -111,24 +122,38 @@ pub async fn run(config: Config, log: Log, stop: watch::Receiver<bool>) -> Resul
             error = registry.failed() => return Err(Error::Failed(error)),
         }
         loaded.send_replace(Some(registry.clone()));
+        Ok(registry)
+    };
+    let mut supervisor = Supervisor {
+        serving,
+        tasks,
+        panics,
+    };
+    let live = async {
+        let registry = supervisor.during(start).await?;
         if let Some(schedule) = schedule {
             let backups = ScheduledBackups {
                 schedule,
                 registry: registry.clone(),
                 metrics,
             };
-            tasks.spawn(backups.run());
+            supervisor.tasks.spawn(backups.run());
         }
-        Ok(registry)
+        supervisor
+            .during(async { Err(Error::Failed(registry.failed().await)) })
+            .await
     };
-    let ended = live(start, &mut serving, stop).await;
+    let ended = tokio::select! {
+        failed = live => failed,
+        () = stopped(&mut stop) => Ok(()),
+    };
     drop(in_service);
     if let Some(registry) = &started {
         registry.announce_shutdown();
     }
-    tasks.abort_all();
+    drop(supervisor.tasks);
     manager.stopping().await;
-    serving.stop().await;
+    supervisor.serving.stop().await;
     if let Some(registry) = started {
         close(registry).await;
     }
@@ -195,13 +220,14 @@ fn slots(what: &'static str, most: usize, config: &Config, allowed: &Option<Netw
 /// Starts a task that reports to the service manager. Counting the sessions needs the locks of the
 /// owner and of the registry, so a member that hangs sends no keep-alives.
 fn report(
-    tasks: &mut JoinSet<()>,
+    tasks: &mut Tasks,
     keeper: Keeper,
     mut registry: watch::Receiver<Option<Registry>>,
 ) -> Arc<ServiceManager> {
     let manager = Arc::new(ServiceManager::from_environment());
     let reporting = manager.clone();
-    tasks.spawn(async move {
+    // It ends after the start unless the manager wants keep-alives.
+    tasks.spawn_finite(async move {
         let loaded = async {
             // The sender lives until this task is aborted.
             let _ = registry.wait_for(Option::is_some).await;
@@ -224,21 +250,25 @@ fn identity(config: &Config, tcp: &TcpListener, http: &HttpListeners) -> Result<
     })
 }
 
-/// Loads the registry, then waits for a reason to stop.
-async fn live(
-    start: impl Future<Output = Result<Registry>>,
-    serving: &mut Serving,
-    mut stop: watch::Receiver<bool>,
-) -> Result<()> {
-    let registry = tokio::select! {
-        started = start => started?,
-        what = serving.ended() => return Err(Error::Ended(what)),
-        () = stopped(&mut stop) => return Ok(()),
-    };
-    tokio::select! {
-        error = registry.failed() => Err(Error::Failed(error)),
-        what = serving.ended() => Err(Error::Ended(what)),
-        () = stopped(&mut stop) => Ok(()),
+/// The parts of a member that run in the background. A member that has lost one of them stops.
+struct Supervisor {
+    serving: Serving,
+    tasks: Tasks,
+    panics: Panics,
+}
+
+impl Supervisor {
+    /// Waits for `work`, or fails as soon as a part does.
+    async fn during<T>(&mut self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let reason = tokio::select! {
+            // A panic says more than the failures that follow from it.
+            biased;
+            panic = self.panics.fatal() => panic,
+            done = work => return done,
+            failure = self.tasks.failed() => failure,
+            server = self.serving.ended() => format!("{server} ended"),
+        };
+        Err(Error::Bug(reason))
     }
 }
 
@@ -518,3 +548,6 @@ fn address(listener: &TcpListener) -> Result<SocketAddr> {
         source,
     })
 }
+
+#[cfg(test)]
+mod tests;

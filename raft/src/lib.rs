@@ -20,7 +20,7 @@
 //! 10. [`recovery`]: inspects a data path, and makes a new cluster from it after a lost quorum.
 //! 11. [`backup`] and [`restore`]: a copy for use outside the cluster, and a new cluster
 //!     made from it.
-//! 12. `node`: connects all of it, on threads of its own.
+//! 12. `node`: connects all of it, on threads of its own. [`Tasks`] notices when a background task fails.
 //!
 //! Imports between the folders run one way: `node` and `recovery` use all of them; then `watch` and
 //! `members`, `write`, `read`, `consensus`, `cluster`, `peer`.
@@ -53,6 +53,7 @@ pub mod recovery;
 mod registry;
 pub mod restore;
 mod status;
+mod tasks;
 #[cfg(test)]
 mod testing;
 pub mod types;
@@ -65,12 +66,14 @@ pub use config::{Forming, MemberConfig, UnusableFiles};
 pub use consensus::registry_state::Watch;
 pub use error::{Error, Result};
 pub use networks::Networks;
+pub use node::runtime::is_panic_fatal;
 pub use peer::connection::{Connecting, Security, Stream, Transport};
 pub use peer::rate_limit::RateLimit;
 pub use peer::secret::ClusterSecret;
 pub use raftlookupd_storage as storage;
 pub use registry::Registry;
 pub use status::{Measures, MemberStatus, PeerMeasures, Status};
+pub use tasks::Tasks;
 pub use write::pace::registration_patience;
 pub use write::requests::Pending;
 

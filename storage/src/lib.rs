@@ -75,6 +75,7 @@ pub mod hashed_map;
 pub mod histogram;
 pub mod log;
 pub mod memory;
+pub mod panics;
 pub mod registry;
 pub mod snapshots;
 pub mod store;

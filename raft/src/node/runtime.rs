@@ -11,6 +11,15 @@ use crate::error::{Error, Result};
 /// entries.
 const MOST_THREADS: usize = 2;
 
+const THREAD_NAME: &str = "raft";
+
+/// Whether a member cannot continue after a panic on the current thread; for a panic hook. openraft applies entries
+/// and replicates them in tasks that nobody joins, so only a hook notices when one of them panics.
+pub fn is_panic_fatal() -> bool {
+    std::thread::current().name() == Some(THREAD_NAME)
+        && !raftlookupd_storage::panics::is_expected()
+}
+
 /// Half of the processors. If there are only two, a second thread would add context switches to the
 /// latency of each write. Applying yields every few hundred microseconds.
 fn threads() -> usize {
@@ -25,7 +34,7 @@ impl RaftRuntime {
     pub(crate) fn start() -> Result<Self> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(threads())
-            .thread_name("raft")
+            .thread_name(THREAD_NAME)
             .enable_all()
             .build()
             .map_err(|error| Error::Fatal(format!("no threads for raft: {error}")))?;

@@ -129,7 +129,6 @@ use std::collections::HashSet;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::ErrorKind;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -231,13 +230,7 @@ impl Engine {
 
 /// Turns a panic into [`Error::Corrupt`]: sled has assertions that a damaged file violates.
 pub(super) fn guarded<T>(data_path: &Path, read: impl FnOnce() -> Result<T>) -> Result<T> {
-    // Unwind safe: whatever the closure was building is dropped, not used again.
-    catch_unwind(AssertUnwindSafe(read)).unwrap_or_else(|panic| {
-        let reason = panic
-            .downcast_ref::<String>()
-            .map(String::as_str)
-            .or_else(|| panic.downcast_ref::<&str>().copied())
-            .unwrap_or("no reason given");
+    crate::panics::catch(read).unwrap_or_else(|reason| {
         let what = format!("reading it failed unexpectedly ({reason})");
         Err(Error::corrupt(data_path, what))
     })
