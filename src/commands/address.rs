@@ -1,4 +1,4 @@
-//! Parses the address of an nsqlookupd's or member's HTTP interface. PURE.
+//! Parses the address of an nsqlookupd's or member's HTTP interface, and formats and parses those of nsqds. PURE.
 
 use std::fmt;
 
@@ -61,6 +61,28 @@ impl fmt::Display for Address {
     }
 }
 
+/// The address of an nsqd as all commands print it: `host:port`, with brackets around an IPv6 host. An nsqd can announce
+/// any number as its port.
+pub(super) fn nsqd_address(host: &str, port: impl fmt::Display) -> String {
+    if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    }
+}
+
+/// Parses the address of an nsqd as it was printed, or without brackets. Returns it without them, which every version of
+/// a member understands.
+pub(super) fn parse_nsqd_address(text: &str) -> Result<String, std::convert::Infallible> {
+    let bracketed = text
+        .strip_prefix('[')
+        .and_then(|rest| rest.rsplit_once("]:"));
+    Ok(match bracketed {
+        Some((host, port)) if host.contains(':') => format!("{host}:{port}"),
+        _ => text.into(),
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -95,6 +117,16 @@ mod tests {
         ] {
             let said = Address::parse(text).unwrap_err();
             assert_eq!(said, "must be http://host:port", "{text}");
+        }
+    }
+
+    #[test]
+    fn the_printed_address_of_an_nsqd_is_accepted() {
+        for (host, printed) in [("nsqd1", "nsqd1:4150"), ("fd00::7", "[fd00::7]:4150")] {
+            assert_eq!(nsqd_address(host, 4150), printed);
+            let plain = format!("{host}:4150");
+            assert_eq!(parse_nsqd_address(printed).unwrap(), plain);
+            assert_eq!(parse_nsqd_address(&plain).unwrap(), plain);
         }
     }
 

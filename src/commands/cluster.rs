@@ -13,6 +13,7 @@ use raftlookupd_raft::health::SILENT;
 use serde_json::{Value, json};
 
 use crate::api::{Member, Members, Nsqds, RegisteredNsqd};
+use crate::commands::address::nsqd_address;
 use crate::commands::endpoints::{ClusterClient, Target, parse};
 use crate::commands::output::{Output, note, print, printable};
 use crate::config::{check_host_port, parse_name};
@@ -429,12 +430,12 @@ async fn nsqds(client: &ClusterClient) -> Vec<RegisteredNsqd> {
 /// Names the nsqds that had only this member. The cluster no longer knows them, so nothing else can.
 fn report_stranded(before: &[RegisteredNsqd], member: &str) {
     for nsqd in before.iter().filter(|nsqd| nsqd.members == [member]) {
-        let (host, port) = (
-            printable(&nsqd.producer.broadcast_address),
+        let address = printable(&nsqd_address(
+            &nsqd.producer.broadcast_address,
             nsqd.producer.tcp_port,
-        );
+        ));
         note(&format!(
-            "the nsqd {host}:{port} was connected only to {member}, and is no longer listed: give it another \
+            "the nsqd {address} was connected only to {member}, and is no longer listed: give it another \
              --lookupd-tcp-address"
         ));
     }

@@ -18,12 +18,11 @@ use tokio::time::{Instant, timeout_at};
 use crate::api::{
     Channels, ClusterHealth, ClusterStatus, ListedNsqd, Nodes, Nsqds, Producer, Topics,
 };
-use crate::commands::address::Address;
+use crate::commands::address::{Address, nsqd_address};
 use crate::commands::endpoints::{ClusterClient, Target};
 use crate::commands::name;
 use crate::commands::nsqd_client::{NsqdError, connect, info, is_unusable, resolve, try_each};
 use crate::commands::output::{counted, note, print};
-use crate::config::join_host_port;
 use crate::error::{Failed, FailureKind};
 use findings::{Finding, Member, Nsqd, Said, Seen, Visit, judge};
 
@@ -265,7 +264,7 @@ async fn visit(nsqd: &Nsqd) -> Visit {
     };
     match try_each(&addresses, identify).await {
         Ok(Some(info)) if info.broadcast_address != nsqd.host || info.tcp_port != nsqd.tcp_port => {
-            let announced = join_host_port(&info.broadcast_address, info.tcp_port);
+            let announced = nsqd_address(&info.broadcast_address, info.tcp_port);
             let version = info.version;
             Visit::Other(format!(
                 "another nsqd {version}, which announces {announced}"

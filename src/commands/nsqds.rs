@@ -21,13 +21,14 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::api::{self, RegisteredNsqd};
+use crate::commands::address::{nsqd_address, parse_nsqd_address};
 use crate::commands::endpoints::{ClusterClient, MAX_RESPONSE_BYTES, Target, parse};
 use crate::commands::http_client::each;
 use crate::commands::nsqd_client::{
     NsqdError, ResolveError, connect, info, is_loopback, lookupds, resolve, set_lookupds, try_each,
 };
 use crate::commands::output::{Output, align, counted, note, print, printable};
-use crate::config::{join_host_port, split_host_port};
+use crate::config::split_host_port;
 use crate::error::{Failed, FailureKind};
 use plan::{Change, Entry, Members, Nsqd, Wish, plan};
 use target::{EntryTarget, MemberAddresses, entry_target};
@@ -77,7 +78,7 @@ nsqd; 6 a member does not answer, so nothing can be dropped.")]
 #[derive(Debug, Args)]
 struct Update {
     /// Only these nsqds, by broadcast address and TCP port
-    #[arg(value_name = "ADDRESS:PORT")]
+    #[arg(value_name = "ADDRESS:PORT", value_parser = parse_nsqd_address)]
     nsqds: Vec<String>,
     /// Make the changes; otherwise they are only shown
     #[arg(long)]
@@ -117,8 +118,7 @@ fn table(answer: &api::Nsqds) -> String {
 
 /// The address by which clients know an nsqd.
 fn name(nsqd: &RegisteredNsqd) -> String {
-    let port = u16::try_from(nsqd.producer.tcp_port).unwrap_or_default();
-    join_host_port(&nsqd.producer.broadcast_address, port)
+    nsqd_address(&nsqd.producer.broadcast_address, nsqd.producer.tcp_port)
 }
 
 /// An nsqd that was met, with where to change it.
@@ -191,12 +191,18 @@ fn select(
     all: api::Nsqds,
     names: &[String],
 ) -> Result<(Vec<RegisteredNsqd>, Vec<RegisteredNsqd>), Failed> {
-    let is_known = |given: &String| all.nsqds.iter().any(|nsqd| name(nsqd) == *given);
+    let plain = |nsqd: &RegisteredNsqd| {
+        format!(
+            "{}:{}",
+            nsqd.producer.broadcast_address, nsqd.producer.tcp_port
+        )
+    };
+    let is_known = |given: &String| all.nsqds.iter().any(|nsqd| plain(nsqd) == *given);
     if let Some(unknown) = names.iter().find(|given| !is_known(given)) {
         let reason = format!("no nsqd {unknown} is registered; see raftlookupd nsqds");
         return Err(Failed::new(FailureKind::NotFound, reason));
     }
-    let is_wanted = |nsqd: &RegisteredNsqd| names.is_empty() || names.contains(&name(nsqd));
+    let is_wanted = |nsqd: &RegisteredNsqd| names.is_empty() || names.contains(&plain(nsqd));
     Ok(all.nsqds.into_iter().partition(is_wanted))
 }
 

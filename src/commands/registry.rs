@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::api::{Channels, Explained, IdleNames, Lookup, Nodes, Topics};
-use crate::commands::address::Address;
+use crate::commands::address::{Address, parse_nsqd_address};
 use crate::commands::endpoints::{ClusterClient, Target, parse};
 use crate::commands::output::{Output, print, print_text};
 use crate::commands::{apply, cluster, migrate, name};
@@ -133,7 +133,7 @@ Examples:
         #[arg(value_parser = name)]
         topic: String,
         /// Broadcast address of an nsqd, and its TCP or HTTP port
-        #[arg(value_name = "ADDRESS:PORT")]
+        #[arg(value_name = "ADDRESS:PORT", value_parser = parse_nsqd_address)]
         producer: Option<String>,
     },
     /// Shows what changed in the registry, when, and who caused it
@@ -151,7 +151,7 @@ Example:
         #[arg(value_parser = name)]
         topic: String,
         /// Broadcast address of an nsqd, and its TCP or HTTP port
-        #[arg(value_name = "ADDRESS:PORT")]
+        #[arg(value_name = "ADDRESS:PORT", value_parser = parse_nsqd_address)]
         node: String,
     },
     /// Lists topics and channels that no nsqd has, and when they are removed
@@ -192,7 +192,7 @@ pub(super) struct Events {
     #[arg(long, value_parser = name)]
     pub(super) topic: Option<String>,
     /// Only events about this nsqd: its broadcast address, and its TCP or HTTP port
-    #[arg(long, value_name = "ADDRESS:PORT")]
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = parse_nsqd_address)]
     pub(super) producer: Option<String>,
     /// Only events of this last part of the time, such as 24h, or after the event with this id
     #[arg(long, value_name = "DURATION|ID")]

@@ -102,3 +102,21 @@ fn members_with_a_quorum_are_preferred() {
     let status = raftlookupd(&both, &["status"]).expect(1);
     assert!(status.out.contains("registry: 1 topic,"), "{status:?}");
 }
+
+#[test]
+fn an_ipv6_nsqd_is_printed_with_brackets_and_accepted_with_or_without_them() {
+    let cluster = Cluster::start(1, &[]);
+    let member = &cluster.members[0];
+    let mut nsqd = member.nsqd("fd00::7");
+    nsqd.registered("orders", "billing");
+    let prints = |args: &[&str]| raftlookupd(&[member.http], args).expect(0).out;
+    for args in [&["nsqds"][..], &["nodes"], &["lookup", "orders"]] {
+        assert!(prints(args).contains("[fd00::7]:4150"), "{args:?}");
+    }
+    for address in ["[fd00::7]:4150", "fd00::7:4150", "[fd00::7]:4151"] {
+        assert!(prints(&["explain", "orders", address]).contains(" is listed"));
+        assert!(prints(&["events", "--producer", address]).contains("fd00::7"));
+    }
+    prints(&["tombstone", "orders", "[fd00::7]:4150"]);
+    assert_eq!(member.lookup("orders"), Some(vec![]));
+}

@@ -9,6 +9,7 @@ use raftlookupd_raft::storage::backup::{Backup, Origin};
 use raftlookupd_raft::storage::registry::db::{Lifetimes, ProducerView, RegistrationDb, Totals};
 use serde::Serialize;
 
+use crate::commands::address::nsqd_address;
 use crate::commands::backup::{open, unusable};
 use crate::commands::output::{Output, named_values, print_text, utc, write_stdout};
 use crate::error::Failed;
@@ -165,9 +166,8 @@ fn write(mut out: impl Write, description: &Description, db: &RegistrationDb) ->
         channels: db.channels(topic).into_iter().flatten().collect(),
         producers: {
             let producers = db.producers(topic, all).into_iter().flatten();
-            let address = |view: ProducerView<'_>| {
-                format!("{}:{}", view.id.broadcast_address, view.id.tcp_port)
-            };
+            let address =
+                |view: ProducerView<'_>| nsqd_address(&view.id.broadcast_address, view.id.tcp_port);
             producers.map(address).collect()
         },
     });

@@ -22,6 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
+use crate::commands::address::nsqd_address;
 use crate::commands::output::printable;
 use crate::suggestion::closest;
 
@@ -353,10 +354,7 @@ fn judge_nsqd(nsqd: &Nsqd, members: usize, is_trial: bool, found: &mut Vec<Findi
 
 impl Nsqd {
     pub(super) fn address(&self) -> String {
-        match self.host.contains(':') {
-            true => format!("[{}]:{}", self.host, self.tcp_port),
-            false => format!("{}:{}", self.host, self.tcp_port),
-        }
+        nsqd_address(&self.host, self.tcp_port)
     }
 }
 

@@ -5,6 +5,8 @@ use std::fmt;
 
 use raftlookupd_raft::storage::registry::values::is_ephemeral;
 
+use crate::commands::address::nsqd_address;
+
 /// The contents of one registry, or of several together.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Inventory {
@@ -114,8 +116,8 @@ impl TopicContents {
 impl fmt::Display for NsqdAddress {
     /// `broadcast_address:tcp_port`, escaped: nsqds may announce anything.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let address = self.broadcast_address.escape_debug();
-        write!(f, "{address}:{}", self.tcp_port)
+        let address = nsqd_address(&self.broadcast_address, self.tcp_port);
+        write!(f, "{}", address.escape_debug())
     }
 }
 

@@ -7,6 +7,7 @@ use raftlookupd_raft::health::for_people;
 use crate::api::{
     Explained, ExplainedConnection, ExplainedProducer, History, IdleNames, Lookup, Nodes, Producer,
 };
+use crate::commands::address::nsqd_address;
 use crate::commands::endpoints::{ClusterClient, parse};
 use crate::commands::output::{Output, Pipe, align, note, pretty_json, utc, write_stdout};
 use crate::commands::registry::Events;
@@ -96,7 +97,7 @@ impl IdleNames {
 impl Producer {
     fn cells(&self) -> [String; 4] {
         [
-            format!("{}:{}", self.broadcast_address, self.tcp_port),
+            nsqd_address(&self.broadcast_address, self.tcp_port),
             self.http_port.to_string(),
             self.hostname.clone(),
             self.version.clone(),

@@ -7,6 +7,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::api::Lookup;
+use crate::commands::address::nsqd_address;
 use crate::commands::endpoints::{AnswerStream, ClusterClient};
 use crate::commands::output::{Output, Pipe, note, printable, utc, write_stdout};
 use crate::durations::unix_millis;
@@ -157,8 +158,12 @@ impl Shown {
             None => Lookup::deserialize(answer)?,
         };
         let producers = found.producers.iter();
-        let producers =
-            producers.map(|one| format!("producer {}:{}", one.broadcast_address, one.tcp_port));
+        let producers = producers.map(|one| {
+            format!(
+                "producer {}",
+                nsqd_address(&one.broadcast_address, one.tcp_port)
+            )
+        });
         let channels = found.channels.iter().map(|name| format!("channel {name}"));
         let names: BTreeSet<String> = producers
             .chain(channels)
