@@ -213,7 +213,7 @@ fn name(text: &str) -> std::result::Result<String, String> {
 }
 
 /// A member ignores the words after its flags. If the first of them is a command, starting a member is not what was
-/// meant.
+/// meant, unless `--` precedes it.
 fn refuse_late_command(words: &[OsString]) -> Result<()> {
     match config::first_ignored(words) {
         Some(word) if Tree::has_subcommand(&word) => Err(Error::UnknownCommand(format!(
@@ -343,7 +343,12 @@ mod tests {
 
     #[test]
     fn flags_without_a_command_are_a_members() {
-        for line in ["--name=a stray", "- stray"] {
+        for line in [
+            "--name=a stray",
+            "- stray",
+            "--name=a -- dev",
+            "-- status --bogus",
+        ] {
             assert!(is_member(try_choose(line), line), "{line}");
         }
         assert!(is_member(choose([]), ""));
@@ -399,7 +404,6 @@ mod tests {
         for (line, command) in [
             ("--data-path=/x status", "status"),
             ("--data-path /x topic --bogus", "topic"),
-            ("--name=a -- dev", "dev"),
         ] {
             let error = try_choose(line).unwrap_err();
             let first = format!("a command comes first, as in raftlookupd {command} --help");

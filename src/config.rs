@@ -56,7 +56,9 @@ pub fn read(
 ) -> Result<Invocation> {
     let (from_flags, ignored) = match go_args::read(words)? {
         CommandLine::Help => return Ok(Invocation::Help),
-        CommandLine::Member { settings, ignored } => (settings, ignored),
+        CommandLine::Member {
+            settings, ignored, ..
+        } => (settings, ignored),
     };
     let ignored = ignored.map(|word| {
         format!("ignoring {word:?} and everything after it on the command line: it is not a flag")
@@ -90,14 +92,19 @@ pub fn read(
     })
 }
 
-/// The first word after the flags of a member, which ignores it; `None` if they only ask for help or the version.
+/// The first word after the flags of a member, which ignores it; `None` if they only ask for help or the version,
+/// or if `--` asks for the rest to be ignored.
 pub(crate) fn first_ignored(words: &[OsString]) -> Option<String> {
     match go_args::read(words.iter().cloned()) {
-        Ok(CommandLine::Member { settings, ignored }) => {
+        Ok(CommandLine::Member {
+            settings,
+            ignored,
+            is_terminated: false,
+        }) => {
             let flags = Config::parse_canonical(&settings, Source::CommandLine);
             ignored.filter(|_| !flags.is_ok_and(|flags| flags.version == Some(true)))
         }
-        Ok(CommandLine::Help) | Err(_) => None,
+        Ok(_) | Err(_) => None,
     }
 }
 

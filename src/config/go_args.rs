@@ -21,6 +21,8 @@ pub(super) enum CommandLine {
         settings: Vec<String>,
         /// The first word that is ignored, with all that follow it.
         ignored: Option<String>,
+        /// Whether `--` has ended the flags.
+        is_terminated: bool,
     },
 }
 
@@ -29,6 +31,7 @@ pub(super) fn read(words: impl IntoIterator<Item = OsString>) -> Result<CommandL
     let flags = declared();
     let mut settings = Vec::new();
     let mut ignored = None;
+    let mut is_terminated = false;
     let mut words = words.into_iter();
     while let Some(word) = words.next() {
         let word = text(word)?;
@@ -38,6 +41,7 @@ pub(super) fn read(words: impl IntoIterator<Item = OsString>) -> Result<CommandL
         };
         if flag == "-" {
             ignored = words.next().map(|word| word.to_string_lossy().into_owned());
+            is_terminated = true;
             break;
         }
         let flag = flag.strip_prefix('-').unwrap_or(flag);
@@ -66,7 +70,11 @@ pub(super) fn read(words: impl IntoIterator<Item = OsString>) -> Result<CommandL
         };
         settings.push(canonical(name, &value));
     }
-    Ok(CommandLine::Member { settings, ignored })
+    Ok(CommandLine::Member {
+        settings,
+        ignored,
+        is_terminated,
+    })
 }
 
 fn read_switch(name: &str, value: Option<String>) -> Result<String> {
