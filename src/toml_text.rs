@@ -1,7 +1,8 @@
 //! Reads TOML files as people and their editors write them, and explains mistakes. PURE.
 //!
 //! The parser's messages name what it expected, not what is wrong: for a word without quotes, it
-//! expects a number. So the usual mistakes are recognized by the line that the parser rejects.
+//! expects a number. So the usual mistakes are recognized by the line that the parser rejects. A
+//! wrong hint is worse than none, so the parser's message stays wherever that line allows several readings.
 
 use std::fmt::Write;
 
@@ -37,10 +38,18 @@ pub(crate) fn explain(text: &str, error: &toml::de::Error) -> String {
         // Writing to a string does not fail.
         let _ = write!(said, ", {key}");
     }
-    let mistake = odd_character(line)
-        .or_else(|| misquoted(value))
-        .or_else(|| without_quotes(key?, value))
-        .or_else(|| other_format(line));
+    let line_start = text
+        .get(..start)
+        .and_then(|before| before.rfind('\n'))
+        .map_or(0, |end| end + 1);
+    let mistake = odd_character(line).or_else(|| {
+        if let Some(list_start) = open_list(text.get(..start)?) {
+            return in_list(text, list_start, line_start, start);
+        }
+        misquoted(value)
+            .or_else(|| without_quotes(key?, value))
+            .or_else(|| other_format(line))
+    });
     let reason = mistake.unwrap_or_else(|| error.message().replace('\n', " "));
     format!("{said}: {reason}")
 }
@@ -56,21 +65,68 @@ fn is_key(text: &str) -> bool {
     !text.is_empty() && text.chars().all(is_valid)
 }
 
+/// The characters outside of quotes and comments, with their positions.
+fn unquoted(text: &str) -> impl Iterator<Item = (usize, char)> {
+    // The character that ends the current string or comment.
+    let mut end = None;
+    let mut is_escaped = false;
+    text.char_indices().filter(move |&(_, c)| {
+        let was_outside = end.is_none();
+        end = match end {
+            Some(end) if (c == end && !is_escaped) || c == '\n' => None,
+            None if matches!(c, '"' | '\'') => Some(c),
+            None if c == '#' => Some('\n'),
+            unchanged => unchanged,
+        };
+        is_escaped = end == Some('"') && c == '\\' && !is_escaped;
+        was_outside && end.is_none()
+    })
+}
+
+/// The position of the bracket that opens a list, if the text ends within one.
+fn open_list(text: &str) -> Option<usize> {
+    let mut open = Vec::new();
+    let mut previous = '\n';
+    for (position, c) in unquoted(text).filter(|(_, c)| !matches!(c, ' ' | '\t')) {
+        match c {
+            // Other brackets begin the header of a table.
+            '[' if previous == '=' || !open.is_empty() => open.push(position),
+            ']' => drop(open.pop()),
+            _ => {}
+        }
+        previous = c;
+    }
+    open.pop()
+}
+
+/// Explains a mistake at `position`, within the list that begins at `list_start`.
+fn in_list(text: &str, list_start: usize, line_start: usize, position: usize) -> Option<String> {
+    let rest = text.get(position..)?;
+    let line = text.get(line_start..)?.lines().next().unwrap_or_default();
+    let is_next_key =
+        line_start > list_start && !line.contains('{') && unquoted(line).any(|(_, c)| c == '=');
+    if is_next_key || rest.trim().is_empty() {
+        let first = line_at(text.as_bytes(), list_start);
+        return Some(format!(
+            "the list that begins in line {first} has no closing bracket, ]"
+        ));
+    }
+    let is_separator = |c: char| c.is_whitespace() || "[],#\"'".contains(c);
+    let word_start = text
+        .get(..position)?
+        .trim_end_matches(|c| !is_separator(c))
+        .len();
+    let is_after_quote = text.get(..word_start)?.ends_with(['"', '\'']);
+    let word = text.get(word_start..)?.split(is_separator).next()?;
+    let is_word = !is_after_quote && word.starts_with(|c: char| c.is_ascii_alphanumeric());
+    is_word.then(|| "each text in a list must be in quotes".into())
+}
+
 /// Names the first character outside of quotes and comments that only looks right, as in text copied
 /// from a web page or a word processor.
-fn odd_character(line: &str) -> Option<String> {
-    let mut quote = None;
-    for c in line.chars() {
-        match quote {
-            Some(open) if c == open => quote = None,
-            Some(_) => {}
-            None if matches!(c, '"' | '\'') => quote = Some(c),
-            None if c == '#' => return None,
-            None if !c.is_ascii() => return Some(explain_character(c)),
-            None => {}
-        }
-    }
-    None
+pub(crate) fn odd_character(line: &str) -> Option<String> {
+    let (_, odd) = unquoted(line).find(|(_, c)| !c.is_ascii())?;
+    Some(explain_character(odd))
 }
 
 fn explain_character(c: char) -> String {
@@ -101,6 +157,11 @@ fn misquoted(value: &str) -> Option<String> {
         return Some(format!("its value has no closing quote, {quote}"));
     };
     let rest = rest.trim_start();
+    if rest.trim_start_matches([',', ' ']).starts_with(['"', '\'']) {
+        return rest
+            .starts_with(',')
+            .then(|| "several values need brackets, as in [\"a\", \"b\"]".into());
+    }
     let is_short = !rest.is_empty() && rest.len() <= LONGEST_VALUE && !rest.starts_with('#');
     is_short.then(|| format!("remove {rest:?} after its value"))
 }
@@ -116,13 +177,15 @@ fn without_quotes(key: &str, value: &str) -> Option<String> {
         return Some("write the number without commas".into());
     }
     if value.is_empty() {
-        return Some(format!(
-            "it has no value: write {key} = \"...\", or remove the line"
-        ));
+        return Some("it has no value: write one after the =, or remove the line".into());
     }
     let is_valid = format!("value = {value}").parse::<toml::Table>().is_ok();
     if is_valid || value.starts_with(['"', '\'', '[', '{']) {
         return None;
+    }
+    if value.contains(',') {
+        // Whether the key takes a list is not known here.
+        return Some("its value must be in quotes, or be a list as in [\"a\", \"b\"]".into());
     }
     let shown = match value.len() <= LONGEST_VALUE && !value.contains(['"', '\\']) {
         true => value,
@@ -139,9 +202,7 @@ fn other_format(line: &str) -> Option<String> {
         return Some("a comment begins with #".into());
     }
     if let Some((key, _)) = colon.filter(|(key, _)| is_key(key)) {
-        return Some(format!(
-            "write {key} = \"...\", with = and not with a colon"
-        ));
+        return Some(format!("write = after {key}, not a colon"));
     }
     let is_setting = !line.is_empty() && !line.contains('=') && !line.starts_with('[');
     is_setting.then(|| "a line must have the form KEY = VALUE".into())
@@ -200,12 +261,9 @@ mod tests {
             ),
             (
                 "name =",
-                "line 1, name: it has no value: write name = \"...\", or remove the line",
+                "line 1, name: it has no value: write one after the =, or remove the line",
             ),
-            (
-                "name: a",
-                "line 1: write name = \"...\", with = and not with a colon",
-            ),
+            ("name: a", "line 1: write = after name, not a colon"),
             ("; a comment", "line 1: a comment begins with #"),
             ("name 'a'", "line 1: a line must have the form KEY = VALUE"),
             (
@@ -224,6 +282,26 @@ mod tests {
                 "snapshot_count = 10,000",
                 "line 1, snapshot_count: write the number without commas",
             ),
+            (
+                "a = [true_name]",
+                "line 1, a: each text in a list must be in quotes",
+            ),
+            (
+                "a = [\n  'b', # [\n  c,\n]",
+                "line 3: each text in a list must be in quotes",
+            ),
+            (
+                "a = ['b'\nc = []",
+                "line 2, c: the list that begins in line 1 has no closing bracket, ]",
+            ),
+            (
+                "a = 'b', 'c'",
+                "line 1, a: several values need brackets, as in [\"a\", \"b\"]",
+            ),
+            (
+                "a = b, c",
+                "line 1, a: its value must be in quotes, or be a list as in [\"a\", \"b\"]",
+            ),
             ("a = 1\na = 2", "line 2, a: duplicate key"),
         ] {
             let error = text.parse::<toml::Table>().unwrap_err();
@@ -233,7 +311,14 @@ mod tests {
 
     #[test]
     fn other_errors_keep_the_parsers_words() {
-        for text in ["a = [1", "[a", "a = \"\\x\"", "", "="] {
+        for text in [
+            "a = [\n'b'\n'c'\n]",
+            "a = ['b';'c']",
+            "[a",
+            "a = \"\\x\"",
+            "",
+            "=",
+        ] {
             if let Err(error) = text.parse::<toml::Table>() {
                 let said = explain(text, &error);
                 assert!(

@@ -40,9 +40,12 @@ impl Declaration {
     /// Reads a file, or returns its mistakes.
     pub(super) fn read(content: &[u8]) -> Result<Declaration, Vec<String>> {
         let text = toml_text::decode(content).map_err(|mistake| vec![mistake])?;
-        let item = match text.trim_start().starts_with('{') {
-            true => serde_json::from_str(text).map_err(|error| error.to_string()),
-            false => toml::from_str(text).map_err(|error| toml_text::explain(text, &error)),
+        let is_content = |line: &&str| !line.is_empty() && !line.starts_with(['#', '/']);
+        let first_line = text.lines().map(str::trim).find(is_content);
+        let item = if first_line.is_some_and(|line| line.starts_with('{')) {
+            serde_json::from_str(text).map_err(|error| explain_json(text, &error))
+        } else {
+            toml::from_str(text).map_err(|error| explain_toml(text, &error))
         };
         let Item::Table(keys) = item.map_err(|mistake| vec![mistake])? else {
             return Err(vec!["it must have a set and its topics".into()]);
@@ -53,6 +56,47 @@ impl Declaration {
             Some(declaration) => Ok(declaration),
             None => Err(mistakes.listed()),
         }
+    }
+}
+
+/// Names the character that the JSON parser has rejected, if it is a usual mistake.
+fn explain_json(text: &str, error: &serde_json::Error) -> String {
+    let line = text
+        .lines()
+        .nth(error.line().saturating_sub(1))
+        .unwrap_or_default();
+    let mistake = match line.as_bytes().get(error.column().saturating_sub(1)) {
+        _ if error.is_eof() => None,
+        Some(b'#' | b'/') => {
+            Some("JSON has no comments: remove it, or write the file in TOML".into())
+        }
+        Some(b'\'') => Some("JSON needs double quotes, \"".into()),
+        _ => toml_text::odd_character(line),
+    };
+    match mistake {
+        Some(mistake) => format!("line {}: {mistake}", error.line()),
+        None => format!("invalid JSON: {error}"),
+    }
+}
+
+/// In TOML, `orders.eu` without quotes is the key `eu` in a table `orders`, which conflicts with a topic `orders`. The
+/// parser reports the conflict, but the mistake is the missing quotes.
+fn explain_toml(text: &str, error: &toml::de::Error) -> String {
+    let rejected = error
+        .span()
+        .and_then(|span| text.get(span))
+        .unwrap_or_default();
+    let dotted = text.lines().zip(1..).find_map(|(line, number)| {
+        let key = line.split_once('=')?.0.trim();
+        let (table, _) = key.rsplit_once('.')?;
+        let conflicts = table.split('.').any(|part| part == rejected);
+        (conflicts && name(key).is_ok() && !key.starts_with("topics.")).then_some((key, number))
+    });
+    match dotted {
+        Some((key, number)) => {
+            format!("line {number}: a name with dots needs quotes, as in \"{key}\" = []")
+        }
+        None => toml_text::explain(text, error),
     }
 }
 
@@ -315,7 +359,28 @@ mod tests {
                 r#"{"set": "a", "topics": {"b": [], "b": ["c"]}}"#,
                 &["topics.b: is there twice"],
             ),
-            ("{\"set\": \"a\",\n}", &["trailing comma at line 2"]),
+            (
+                "{\"set\": \"a\",\n}",
+                &["invalid JSON: trailing comma at line 2"],
+            ),
+            ("# ours\n{}", &["line 1: JSON has no comments"]),
+            (
+                "{\n\"set\": \"a\" // ours\n}",
+                &["line 2: JSON has no comments"],
+            ),
+            ("{'set': 'a'}", &["line 1: JSON needs double quotes"]),
+            (
+                "{\"set\": \u{201c}a\u{201d}}",
+                &["line 1: it has a curly quote"],
+            ),
+            (
+                "[topics]\na.b = []\na = []",
+                &["line 2: a name with dots needs quotes"],
+            ),
+            (
+                "[topics]\na = []\na.b = []",
+                &["line 3: a name with dots needs quotes"],
+            ),
             ("a\0", &["it is in UTF-16"]),
         ] {
             let mistakes = Declaration::read(text.as_bytes()).unwrap_err();
