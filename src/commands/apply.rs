@@ -22,11 +22,12 @@ use crate::commands::output::{note, print};
 use crate::commands::retry::{RETRY_TIMEOUT, retry};
 use crate::durations::parse_long_duration;
 use crate::error::{Failed, FailureKind};
+use crate::user_file::read_up_to;
 use file::Declaration;
 pub(super) use file::write;
 
-/// The longest file, in bytes: far more than the names that a cluster can hold.
-const LONGEST: u64 = 256 << 20;
+/// The size limit of a file. It has room for about a million names, and parsing takes up to thirty times as much memory.
+const MAX_FILE_MIB: u64 = 16;
 
 /// Declares the topics and channels of a file, so that they exist before their first message
 ///
@@ -150,14 +151,15 @@ pub(super) async fn run(apply: Apply) -> Result<(), Failed> {
 }
 
 fn read(path: &Path) -> Result<Declaration, Failed> {
-    let mut content = Vec::new();
     let opened: io::Result<Box<dyn Read>> = match path.to_str() {
         Some("-") => Ok(Box::new(io::stdin())),
         _ => File::open(path).map(|file| Box::new(file) as Box<dyn Read>),
     };
     let shown = path.display();
-    let read = opened.and_then(|file| file.take(LONGEST).read_to_end(&mut content));
-    read.map_err(|error| Failed::new(FailureKind::Usage, format!("cannot read {shown}: {error}")))?;
+    let read = opened.and_then(|file| read_up_to(file, MAX_FILE_MIB));
+    let content = read.map_err(|error| {
+        Failed::new(FailureKind::Usage, format!("cannot read {shown}: {error}"))
+    })?;
     Declaration::read(&content).map_err(|mistakes| {
         let (last, others) = mistakes
             .split_last()

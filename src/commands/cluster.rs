@@ -15,10 +15,11 @@ use serde_json::{Value, json};
 use crate::api::{Member, Members, Nsqds, RegisteredNsqd};
 use crate::commands::address::nsqd_address;
 use crate::commands::endpoints::{ClusterClient, Target, parse};
-use crate::commands::output::{Output, note, print, printable};
+use crate::commands::output::{Output, note, print};
 use crate::config::{check_host_port, parse_name};
 use crate::durations::parse_long_duration;
 use crate::error::{Failed, FailureKind};
+use crate::escape::escape;
 pub(super) use show::status;
 
 /// Shows and changes the members of a cluster
@@ -430,13 +431,11 @@ async fn nsqds(client: &ClusterClient) -> Vec<RegisteredNsqd> {
 /// Names the nsqds that had only this member. The cluster no longer knows them, so nothing else can.
 fn report_stranded(before: &[RegisteredNsqd], member: &str) {
     for nsqd in before.iter().filter(|nsqd| nsqd.members == [member]) {
-        let address = printable(&nsqd_address(
-            &nsqd.producer.broadcast_address,
-            nsqd.producer.tcp_port,
-        ));
+        let address = nsqd_address(&nsqd.producer.broadcast_address, nsqd.producer.tcp_port);
         note(&format!(
-            "the nsqd {address} was connected only to {member}, and is no longer listed: give it another \
-             --lookupd-tcp-address"
+            "the nsqd {} was connected only to {member}, and is no longer listed: give it another \
+             --lookupd-tcp-address",
+            escape(&address)
         ));
     }
 }

@@ -10,6 +10,7 @@ use crate::commands::address::Address;
 use crate::config::TOKEN;
 use crate::error::{Failed, FailureKind};
 use crate::security::tls;
+use crate::user_file;
 
 /// How to give a token, for the errors of commands.
 pub(super) const ADVICE: &str = "give one with --token-file or RAFTLOOKUPD_TOKEN";
@@ -18,11 +19,14 @@ pub(super) const ADVICE: &str = "give one with --token-file or RAFTLOOKUPD_TOKEN
 pub(super) fn authorization(file: Option<&Path>) -> Result<Option<HeaderValue>, Failed> {
     let (token, source) = match file {
         Some(file) => {
-            let token = std::fs::read_to_string(file).map_err(|error| {
+            let token = user_file::read(file).map_err(|error| {
                 let reason = format!("cannot read the token from {}: {error}", file.display());
                 Failed::new(FailureKind::Failed, reason)
             })?;
-            (token, file.display().to_string())
+            (
+                String::from_utf8_lossy(&token).into_owned(),
+                file.display().to_string(),
+            )
         }
         None => match std::env::var(TOKEN) {
             Ok(token) if !token.is_empty() => (token, TOKEN.into()),
@@ -93,7 +97,8 @@ impl Https {
 }
 
 fn read(flag: &str, file: &Path) -> Result<Vec<u8>, String> {
-    std::fs::read(file).map_err(|error| format!("{flag}: cannot read {}: {error}", file.display()))
+    user_file::read(file)
+        .map_err(|error| format!("{flag}: cannot read {}: {error}", file.display()))
 }
 
 #[cfg(test)]

@@ -23,7 +23,9 @@ use crate::commands::{Chosen, choose_as};
 use crate::config;
 use crate::config::{ENDPOINTS, Invocation, TlsFiles, split_host_port};
 use crate::error::{Failed, FailureKind};
+use crate::escape::escape;
 use crate::security::tls;
+use crate::user_file;
 
 /// Deadline for the whole request. A member answers a probe within 100 ms in every state.
 const ANSWER: Duration = Duration::from_secs(2);
@@ -98,7 +100,7 @@ pub(super) async fn run(health: HealthCheck) -> std::result::Result<(), Failed> 
     }
     let report = String::from_utf8_lossy(&answer.body);
     let reason = failed_checks(&report, answer.status.as_u16());
-    Err(Failed::new(FailureKind::Failed, reason))
+    Err(Failed::other(escape(&reason)))
 }
 
 /// The endpoint in the environment. A list names a cluster, and does not say which member to check.
@@ -152,7 +154,7 @@ impl LocalMember {
 }
 
 fn read(file: &Path) -> Result<Vec<u8>, String> {
-    std::fs::read(file).map_err(|error| format!("cannot read {}: {error}", file.display()))
+    user_file::read(file).map_err(|error| format!("cannot read {}: {error}", file.display()))
 }
 
 /// Returns the member that has these flags and this environment.

@@ -27,9 +27,10 @@ use crate::commands::http_client::each;
 use crate::commands::nsqd_client::{
     NsqdError, ResolveError, connect, info, is_loopback, lookupds, resolve, set_lookupds, try_each,
 };
-use crate::commands::output::{Output, align, counted, note, print, printable};
+use crate::commands::output::{Output, align, counted, note, print};
 use crate::config::split_host_port;
 use crate::error::{Failed, FailureKind};
+use crate::escape::escape;
 use plan::{Change, Entry, Members, Nsqd, Wish, plan};
 use target::{EntryTarget, MemberAddresses, entry_target};
 
@@ -163,13 +164,11 @@ async fn run_update(client: &ClusterClient, output: Output, update: Update) -> R
         .map(|(nsqd, change)| line(&nsqd.name, change, &members));
     print(output, &answer, &lines.collect::<String>())?;
     let problems = problems(&met, &skipped, wish);
-    problems
-        .iter()
-        .for_each(|problem| note(&printable(problem)));
+    problems.iter().for_each(|problem| note(&escape(problem)));
 
     for (nsqd, change) in changes.iter().filter(|_| update.yes) {
         apply(client, nsqd, change, &members).await?;
-        note(&format!("{} is changed", printable(&nsqd.name)));
+        note(&format!("{} is changed", escape(&nsqd.name)));
     }
     match (changes.is_empty(), update.yes) {
         (true, _) if problems.is_empty() => note("every listed nsqd has its members"),
@@ -267,7 +266,7 @@ fn line(nsqd: &str, change: &Change, members: &Members) -> String {
     });
     let dropped = change.dropped.iter().map(|address| format!(" - {address}"));
     let parts: String = added.chain(dropped).collect();
-    printable(&format!("{nsqd}:{parts}")) + "\n"
+    format!("{}:{}\n", escape(nsqd), escape(&parts))
 }
 
 /// The members that nsqds can connect to. Before addresses are dropped, all must be known.

@@ -12,6 +12,7 @@ use clap::ValueEnum;
 use serde_json::Value;
 
 use crate::error::Failed;
+use crate::escape::escape;
 use crate::json;
 
 /// A form of results.
@@ -70,20 +71,6 @@ pub(super) fn note(line: &str) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
-/// Makes text that clients have chosen safe for one line of a terminal.
-pub(super) fn printable(text: &str) -> String {
-    let mut line = String::new();
-    for c in text.chars() {
-        match c {
-            _ if c.is_control() => line.push(' '),
-            // These would reverse the rest of the line.
-            '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => line.extend(c.escape_unicode()),
-            _ => line.push(c),
-        }
-    }
-    line
-}
-
 /// A number of things: `1 topic`, `2 topics`.
 pub(super) fn counted(count: usize, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })
@@ -101,13 +88,17 @@ pub(super) fn registry_size(topics: usize, channels: usize, producers: usize) ->
 
 /// Formats rows as a table with aligned columns.
 pub(super) fn align<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> String {
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
+    let width = |column: usize| {
+        rows.iter()
+            .map(|row| escape(&row[column]).chars().count())
+            .max()
+    };
     let widths: [usize; COLUMNS] = std::array::from_fn(|column| width(column).unwrap_or(0) + 2);
     let mut text = String::new();
     for row in rows {
         let mut line = String::new();
         for (cell, width) in row.iter().zip(widths) {
-            let cell = printable(cell);
+            let cell = escape(cell);
             // Writing to a string does not fail.
             let _ = write!(line, "{cell:width$}");
         }
@@ -148,11 +139,6 @@ pub(super) fn utc(millis: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn text_of_clients_does_not_control_the_terminal() {
-        assert_eq!(printable("é\x1b[2J\n\u{202e}b"), "é [2J \\u{202e}b");
-    }
 
     #[test]
     fn words_are_quoted_for_a_shell() {

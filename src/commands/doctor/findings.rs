@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use crate::commands::address::nsqd_address;
-use crate::commands::output::printable;
+use crate::escape::escape;
 use crate::suggestion::closest;
 
 /// A container's id, which Docker makes its host name.
@@ -132,7 +132,7 @@ impl Finding {
             format!("{}: {}", self.about, self.problem),
             format!("  {} ({})", self.advice, self.kind),
         ];
-        let lines = lines.map(|line| printable(&line) + "\n");
+        let lines = lines.map(|line| format!("{}\n", escape(&line)));
         lines.concat()
     }
 }
@@ -521,6 +521,6 @@ mod tests {
     #[test]
     fn what_others_say_stays_on_its_line() {
         let finding = Finding::new("cluster", "a\x1b[31m", "b\nc".into(), "d");
-        assert_eq!(finding.lines(), "a [31m: b c\n  d (cluster)\n");
+        assert_eq!(finding.lines(), "a\\u{1b}[31m: b\\nc\n  d (cluster)\n");
     }
 }

@@ -14,8 +14,8 @@ use serde_json::Value;
 use crate::api::ErrorMessage;
 use crate::commands::credentials::ADVICE;
 use crate::commands::http_client::{Answer, NoAnswer};
-use crate::commands::output::printable;
 use crate::error::{Failed, FailureKind};
+use crate::escape::escape;
 
 /// How much of a parser's error is shown, in characters. It may quote the response.
 const MAX_REASON_CHARS: usize = 200;
@@ -49,7 +49,7 @@ pub(super) fn interpret<T>(
     }
     let content = decode(&response.body).map_err(|error| {
         let error: String = error.to_string().chars().take(MAX_REASON_CHARS).collect();
-        let reason = format!("{path} is not that of a lookupd: {}", printable(&error));
+        let reason = format!("{path} is not that of a lookupd: {}", escape(&error));
         Failed::new(FailureKind::WrongServer, reason)
     })?;
     let freshness = if path.starts_with("/cluster/") && lacks_leader(&response.body) {
@@ -87,7 +87,7 @@ pub(super) fn refusal<T>(
         };
         return Err(Failed::new(kind, format!("answered {}", status.as_u16())));
     };
-    let text = printable(reason.as_deref().unwrap_or_else(|| explained(&message)));
+    let text = escape(reason.as_deref().unwrap_or_else(|| explained(&message)));
     let failed = match &*message {
         "LOADING" => return Err(Failed::new(FailureKind::Unreachable, text)),
         // nsqlookupd's response to every path under /cluster.

@@ -6,6 +6,7 @@ use std::fmt;
 use raftlookupd_raft::storage::registry::values::is_ephemeral;
 
 use crate::commands::address::nsqd_address;
+use crate::escape::escape;
 
 /// The contents of one registry, or of several together.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -117,7 +118,7 @@ impl fmt::Display for NsqdAddress {
     /// `broadcast_address:tcp_port`, escaped: nsqds may announce anything.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let address = nsqd_address(&self.broadcast_address, self.tcp_port);
-        write!(f, "{}", address.escape_debug())
+        f.write_str(&escape(&address))
     }
 }
 

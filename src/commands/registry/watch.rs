@@ -9,9 +9,10 @@ use serde_json::Value;
 use crate::api::Lookup;
 use crate::commands::address::nsqd_address;
 use crate::commands::endpoints::{AnswerStream, ClusterClient};
-use crate::commands::output::{Output, Pipe, note, printable, utc, write_stdout};
+use crate::commands::output::{Output, Pipe, note, utc, write_stdout};
 use crate::durations::unix_millis;
 use crate::error::{Failed, FailureKind};
+use crate::escape::escape;
 use crate::json;
 
 /// Pause before the endpoints are tried again.
@@ -167,7 +168,7 @@ impl Shown {
         let channels = found.channels.iter().map(|name| format!("channel {name}"));
         let names: BTreeSet<String> = producers
             .chain(channels)
-            .map(|name| printable(&name))
+            .map(|name| escape(&name).into_owned())
             .collect();
         let gone = self.0.difference(&names).map(|name| format!("- {name}"));
         let new = names.difference(&self.0).map(|name| format!("+ {name}"));
