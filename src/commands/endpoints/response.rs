@@ -159,6 +159,13 @@ pub(super) fn unknown_if_lost(failed: Failed, earlier: &[Failed]) -> Failed {
 
 /// How old a response is that no quorum has confirmed.
 fn staleness(headers: &HeaderMap) -> Option<Duration> {
+    // The member has a quorum, and the response only adds registrations that are not committed yet.
+    if headers
+        .get("x-raftlookupd-stale-reason")
+        .is_some_and(|reason| reason == "pending")
+    {
+        return None;
+    }
     let millis = headers.get("x-raftlookupd-staleness-ms")?;
     let millis = millis.to_str().ok()?.parse().ok()?;
     Some(Duration::from_millis(millis))
@@ -253,6 +260,19 @@ mod tests {
         ] {
             let body = format!(r#"{{"message":"{message}"}}"#);
             assert_eq!(kind(&Method::POST, status, &body), expected, "{message}");
+        }
+    }
+
+    #[test]
+    fn pending_registrations_are_no_sign_of_a_lost_quorum() {
+        for (reason, expected) in [
+            ("pending", None),
+            ("no-quorum", Some(Duration::from_secs(2))),
+        ] {
+            let mut headers = HeaderMap::new();
+            headers.insert("x-raftlookupd-staleness-ms", 2000.into());
+            headers.insert("x-raftlookupd-stale-reason", reason.parse().unwrap());
+            assert_eq!(staleness(&headers), expected, "{reason}");
         }
     }
 
