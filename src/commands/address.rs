@@ -48,6 +48,11 @@ impl Address {
         url.extend_pairs(arguments).finish()
     }
 
+    /// The address without its scheme.
+    pub(super) fn host_port(&self) -> &str {
+        self.authority.as_str()
+    }
+
     /// Whether it is reached by HTTPS.
     pub(super) fn is_https(&self) -> bool {
         self.is_https

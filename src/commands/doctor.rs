@@ -16,15 +16,19 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use crate::api::{
-    Channels, ClusterHealth, ClusterStatus, ListedNsqd, Nodes, Nsqds, Producer, Topics,
+    Channels, ClusterHealth, ClusterStatus, ListedNsqd, Members, Nodes, Nsqds, Producer, Topics,
 };
 use crate::commands::address::{Address, nsqd_address};
+use crate::commands::credentials::Https;
 use crate::commands::endpoints::{ClusterClient, Target};
 use crate::commands::name;
-use crate::commands::nsqd_client::{NsqdError, connect, info, is_unusable, resolve, try_each};
+use crate::commands::nsqd_client::{
+    NsqdError, connect, info, is_loopback, is_unusable, resolve, try_each,
+};
 use crate::commands::output::{counted, note, print};
+use crate::config::{join_host_port, split_host_port};
 use crate::error::{Failed, FailureKind};
-use findings::{Finding, Member, Nsqd, Said, Seen, Visit, judge};
+use findings::{ChannelsError, Finding, Member, Nsqd, Said, Seen, Visit, judge};
 
 /// Finds out why consumers do not reach nsqds, or nsqds their lookupds
 ///
@@ -93,16 +97,14 @@ const ANSWER: Duration = Duration::from_secs(5);
 /// Asks all endpoints.
 async fn survey(target: &Target, topic: Option<&str>) -> Result<Seen, Failed> {
     let operator = target.client()?.with_timeout(ANSWER);
-    let nsqd =
-        ClusterClient::new(target.endpoints.clone(), &target.https, None)?.with_timeout(ANSWER);
     let mut members = Vec::new();
     let mut answering = Vec::new();
     for endpoint in &target.endpoints {
-        let said = ask_member(&operator, &nsqd, endpoint, topic)
+        let said = ask_member(&operator, &target.https, endpoint, topic)
             .await
             .map_err(|failed| failed.reason);
-        if said.is_ok() {
-            answering.push(endpoint);
+        if let Ok(said) = &said {
+            answering.push((endpoint, said.name.clone()));
         }
         members.push(Member {
             endpoint: endpoint.to_string(),
@@ -114,7 +116,7 @@ async fn survey(target: &Target, topic: Option<&str>) -> Result<Seen, Failed> {
         Some(format!("{}: {reason}", member.endpoint))
     });
     let silent: Vec<String> = silent.collect();
-    let Some(endpoint) = answering.first() else {
+    let Some((endpoint, _)) = answering.first() else {
         return Err(Failed::new(FailureKind::Unreachable, silent.join("; ")));
     };
     let registry = ask_registry(&operator, endpoint, topic).await;
@@ -122,8 +124,8 @@ async fn survey(target: &Target, topic: Option<&str>) -> Result<Seen, Failed> {
         let reason = format!("{endpoint}: {reason}");
         Failed::new(FailureKind::Unreachable, reason)
     })?;
-    for endpoint in answering {
-        if let Err(reason) = ask_connections(&operator, endpoint, &mut nsqds).await {
+    for (endpoint, member) in answering {
+        if let Err(reason) = ask_connections(&operator, endpoint, &member, &mut nsqds).await {
             note(&format!(
                 "{endpoint}: the connections of nsqds were not checked, which needs 0.2.0: {reason}"
             ));
@@ -139,17 +141,38 @@ async fn survey(target: &Target, topic: Option<&str>) -> Result<Seen, Failed> {
 
 async fn ask_member(
     operator: &ClusterClient,
-    nsqd: &ClusterClient,
+    https: &Https,
     endpoint: &Address,
     topic: Option<&str>,
 ) -> Result<Said, Failed> {
     let status: ClusterStatus = operator.read_at(endpoint, "/cluster/status", &[]).await?;
     let health: ClusterHealth = operator.read_at(endpoint, "/cluster/health", &[]).await?;
-    let arguments = [("topic", topic.unwrap_or("doctor"))];
-    let channels = nsqd
-        .read_at::<Channels>(endpoint, "/channels", &arguments)
-        .await;
-    let refused = channels.err().map(|failed| failed.reason);
+    let topic = topic.unwrap_or("doctor");
+    let members: Members = operator.read_at(endpoint, "/cluster/members", &[]).await?;
+    let own = members.members.iter().find(|member| member.id == status.id);
+    let announced =
+        own.and_then(|own| announced_http_addresses(own.tcp_address.as_deref()?, endpoint));
+    let (http_address, channels) = match announced {
+        Some([likely, usual]) if !endpoint.is_https() => {
+            let mut fetched = fetch_channels_at(&likely, topic, &status.cluster_id).await;
+            if matches!(fetched, Err(ChannelsError::Unreachable(_)))
+                && likely != usual
+                && fetch_channels_at(&usual, topic, &status.cluster_id)
+                    .await
+                    .is_ok()
+            {
+                fetched = Ok(());
+            }
+            (likely, fetched)
+        }
+        // The port of an HTTPS endpoint says nothing about the plain one, and 0.1.0 reports no address.
+        announced => {
+            let fetched = fetch_channels(endpoint, https, topic, &status.cluster_id).await;
+            let address =
+                announced.map_or_else(|| endpoint.host_port().into(), |[likely, _]| likely);
+            (address, fetched)
+        }
+    };
     Ok(Said {
         name: status.name,
         cluster_id: status.cluster_id,
@@ -158,8 +181,71 @@ async fn ask_member(
         applied_index: status.applied_index,
         state_hash: status.state_hash,
         complaints: health.complaints,
-        channels: refused,
+        http_address,
+        channels: channels.err(),
     })
+}
+
+/// Where a member may tell nsqds to request channels. It reports only the host and its TCP port, so the HTTP port is taken
+/// to be that of the endpoint, or the one after the TCP port in case the endpoint's port is forwarded.
+fn announced_http_addresses(tcp_address: &str, endpoint: &Address) -> Option<[String; 2]> {
+    let (host, tcp_port) = split_host_port(tcp_address).ok()?;
+    let (_, endpoint_port) = split_host_port(endpoint.host_port()).ok()?;
+    let usual_port = tcp_port.parse::<u16>().ok()?.saturating_add(1);
+    Some([endpoint_port.parse().ok()?, usual_port].map(|port| join_host_port(host, port)))
+}
+
+/// Requests the channels of a topic as an nsqd does: in plain HTTP, at the address that the member announces.
+async fn fetch_channels_at(
+    address: &str,
+    topic: &str,
+    cluster_id: &str,
+) -> Result<(), ChannelsError> {
+    let (host, port) = split_host_port(address).map_err(String::from)?;
+    let addresses = resolve(host, port.parse().unwrap_or_default()).await;
+    let fetch = async |address: SocketAddr| {
+        let address = Address::parse(&address.to_string())?;
+        fetch_channels(&address, &Https::default(), topic, cluster_id).await
+    };
+    try_each(&addresses.map_err(|error| error.to_string())?, fetch).await
+}
+
+/// Requests the channels of a topic without a token, and checks that they come from this cluster.
+async fn fetch_channels(
+    address: &Address,
+    https: &Https,
+    topic: &str,
+    cluster_id: &str,
+) -> Result<(), ChannelsError> {
+    let client = ClusterClient::new(vec![address.clone()], https, None)?.with_timeout(ANSWER);
+    let _: Channels = client
+        .read_at(address, "/channels", &[("topic", topic)])
+        .await?;
+    match client
+        .read_at::<ClusterStatus>(address, "/cluster/status", &[])
+        .await
+    {
+        Ok(status) if status.cluster_id != cluster_id => {
+            Err(format!("{} of another cluster responds there", status.name).into())
+        }
+        // The status may need a token.
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+impl From<Failed> for ChannelsError {
+    fn from(failed: Failed) -> Self {
+        match failed.kind {
+            FailureKind::Denied => ChannelsError::Denied,
+            _ => ChannelsError::Unreachable(failed.reason),
+        }
+    }
+}
+
+impl From<String> for ChannelsError {
+    fn from(reason: String) -> Self {
+        ChannelsError::Unreachable(reason)
+    }
 }
 
 /// Returns all topics, and the listed nsqds: those of one topic, or all.
@@ -173,10 +259,11 @@ async fn ask_registry(
     let of_topic =
         |node: &ListedNsqd| topic.is_none_or(|topic| node.topics.iter().any(|name| name == topic));
     let nodes = nodes.producers.into_iter().filter(of_topic);
-    let nsqds = nodes.map(|ListedNsqd { producer, .. }| Nsqd {
-        tcp_port: port(producer.tcp_port),
-        http_port: port(producer.http_port),
-        host: producer.broadcast_address,
+    let nsqds = nodes.map(|node| Nsqd {
+        tcp_port: port(node.producer.tcp_port),
+        http_port: port(node.producer.http_port),
+        host: node.producer.broadcast_address,
+        tombstones: node.topics.into_iter().zip(node.tombstones).collect(),
         ..Nsqd::default()
     });
     Ok((topics.topics, nsqds.collect()))
@@ -195,6 +282,7 @@ fn port(announced: i64) -> u16 {
 async fn ask_connections(
     client: &ClusterClient,
     endpoint: &Address,
+    member: &str,
     nsqds: &mut [Nsqd],
 ) -> Result<(), Failed> {
     let listed: Nsqds = client.read_at(endpoint, "/nsqds", &[]).await?;
@@ -204,7 +292,18 @@ async fn ask_connections(
         let Some(listed) = listed.remove(&(nsqd.host.clone(), nsqd.tcp_port)) else {
             continue;
         };
-        nsqd.members.extend(listed.members);
+        let members = nsqd.members.get_or_insert_default();
+        members.extend(listed.members);
+        // Without a quorum, the registry does not have new connections.
+        members.extend(listed.connections.first().map(|_| member.to_string()));
+        let is_remote = |origin: &String| {
+            origin
+                .parse()
+                .is_ok_and(|origin: SocketAddr| !is_loopback(origin.ip()))
+        };
+        if listed.connections.iter().any(is_remote) {
+            nsqd.remote_members.insert(member.into());
+        }
         match &listed.connections[..] {
             [one] => nsqd
                 .origins

@@ -8,6 +8,7 @@ use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::nsqd::Nsqd;
 use crate::support::operator::{Done, raftlookupd};
+use crate::support::real::{Real, find};
 use crate::support::{free_port, wait_until};
 
 /// Announces an nsqd at 127.0.0.1 to these members.
@@ -96,4 +97,47 @@ fn the_doctor_dials_what_nsqds_announce() {
     let done = raftlookupd(&ports, &["doctor", "--output=json"]).expect(1);
     assert!(kinds(&done).contains(&"member-silent".into()), "{done:?}");
     raftlookupd(&[free_port()], &["doctor"]).expect(3);
+}
+
+#[test]
+fn the_doctor_requests_channels_where_a_member_tells_nsqds_to() {
+    // The member listens only on 127.0.0.1.
+    let cluster = Cluster::start(1, &["--broadcast-address=127.0.0.2"]);
+    let member = &cluster.members[0];
+    let done = raftlookupd(&[member.http], &["doctor", "--output=json"]).expect(1);
+    assert_eq!(kinds(&done), ["member-address"], "{done:?}");
+    assert!(
+        done.out.contains(&format!("127.0.0.2:{}", member.http)),
+        "{done:?}"
+    );
+}
+
+#[test]
+fn a_real_nsqd_behind_a_port_mapping_is_healthy_until_it_is_tombstoned() {
+    let Some(program) = find("nsqd") else { return };
+    let cluster = Cluster::start(1, &[]);
+    let member = &cluster.members[0];
+    let directory = tempfile::tempdir().unwrap();
+    let mapping = TcpListener::bind("127.0.0.1:0").unwrap();
+    let flags = [
+        format!("--data-path={}", directory.path().display()),
+        format!("--lookupd-tcp-address=127.0.0.1:{}", member.tcp),
+        format!(
+            "--broadcast-tcp-port={}",
+            mapping.local_addr().unwrap().port()
+        ),
+    ];
+    let nsqd = Real::start(&program, flags);
+    nsqd.create_channel("orders", "billing");
+    wait_until("it is listed", || {
+        member
+            .lookup("orders")
+            .is_some_and(|hosts| hosts.len() == 1)
+    });
+    raftlookupd(&[member.http], &["doctor", "orders"]).expect(0);
+
+    let address = format!("127.0.0.1:{}", nsqd.http);
+    raftlookupd(&[member.http], &["tombstone", "orders", &address]).expect(0);
+    let done = raftlookupd(&[member.http], &["doctor", "--output=json"]).expect(1);
+    assert_eq!(kinds(&done), ["tombstoned"], "{done:?}");
 }

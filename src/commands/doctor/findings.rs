@@ -8,6 +8,8 @@
 //! | `lists-differ` | members were started with different `--initial-cluster` |
 //! | `cluster` | a member complains about the cluster |
 //! | `channels-refused` | a new nsqd would not get the channels of its topics there |
+//! | `member-address` | nsqds cannot use the address that a member announces |
+//! | `tombstoned` | tombstones hide all nsqds of a topic |
 //! | `no-such-topic` | the topic is unknown, or lists no nsqd |
 //! | `names-alike` | topics or nsqds whose names differ only in case |
 //! | `address-unknown` | an nsqd's address cannot be resolved here |
@@ -17,12 +19,15 @@
 //! | `http-unreachable` | it cannot be told which nsqd it is, since its HTTP port does not answer |
 //! | `one-address` | one address is announced from several machines, or over several connections to a member |
 //! | `one-member` | an nsqd is registered at a single member |
+//! | `no-member` | an nsqd is still listed, but connected to no member |
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
 use crate::commands::address::nsqd_address;
+use crate::commands::nsqd_client::is_loopback;
+use crate::config::split_host_port;
 use crate::escape::escape;
 use crate::suggestion::closest;
 
@@ -46,7 +51,12 @@ pub(super) struct Seen {
 impl Seen {
     /// The members without nsqds, if others have some. This is not a finding: two members are enough for an nsqd.
     pub(super) fn unused_members(&self) -> Vec<&str> {
-        let used: BTreeSet<&String> = self.nsqds.iter().flat_map(|nsqd| &nsqd.members).collect();
+        let used: BTreeSet<&String> = self
+            .nsqds
+            .iter()
+            .flat_map(|nsqd| &nsqd.members)
+            .flatten()
+            .collect();
         let members = self.members.iter().flat_map(|member| &member.said);
         let unused = members.filter(|said| !used.is_empty() && !used.contains(&said.name));
         unused.map(|said| &*said.name).collect()
@@ -71,8 +81,31 @@ pub(super) struct Said {
     pub(super) applied_index: u64,
     pub(super) state_hash: String,
     pub(super) complaints: Vec<String>,
-    /// Why a client without a token does not get the channels of a topic.
-    pub(super) channels: Option<String>,
+    /// The `host:port` at which nsqds request the channels of a topic.
+    pub(super) http_address: String,
+    /// Why they do not get them.
+    pub(super) channels: Option<ChannelsError>,
+}
+
+impl Said {
+    fn announces_loopback(&self) -> bool {
+        split_host_port(&self.http_address).is_ok_and(|(host, _)| is_loopback_host(host))
+    }
+}
+
+/// Why an nsqd would not get the channels of a topic from a member.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum ChannelsError {
+    /// The member requires a token.
+    Denied,
+    /// The member does not respond at the address that it announces.
+    Unreachable(String),
+}
+
+/// Whether a host means the local machine wherever it is resolved. A machine's own name does not, even if it resolves to
+/// a loopback address there.
+fn is_loopback_host(host: &str) -> bool {
+    host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(is_loopback)
 }
 
 /// A listed nsqd.
@@ -81,8 +114,12 @@ pub(super) struct Nsqd {
     pub(super) host: String,
     pub(super) tcp_port: u16,
     pub(super) http_port: u16,
-    /// The members that have a connection from it.
-    pub(super) members: BTreeSet<String>,
+    /// For each of its topics, whether a tombstone hides it.
+    pub(super) tombstones: BTreeMap<String, bool>,
+    /// The members that have a connection from it; `None` if no member reports that.
+    pub(super) members: Option<BTreeSet<String>>,
+    /// The members that it does not reach over loopback, so that they probably run on another machine.
+    pub(super) remote_members: BTreeSet<String>,
     /// Where these connections come from.
     pub(super) origins: BTreeSet<String>,
     /// `None` if it was not tried.
@@ -141,13 +178,16 @@ impl Finding {
 pub(super) fn judge(seen: &Seen) -> Vec<Finding> {
     let mut found = Vec::new();
     for member in &seen.members {
-        judge_member(member, &mut found);
+        judge_member(member, &seen.nsqds, &mut found);
     }
     judge_cluster(seen, &mut found);
     judge_names(seen, &mut found);
-    // Everything of a trial cluster on one machine has such addresses.
-    let is_local = |member: &Member| member.endpoint.contains("//127.0.0.1:");
-    let is_trial = seen.members.iter().all(is_local);
+    judge_tombstones(seen, &mut found);
+    // Loopback addresses are fine if everything runs on one machine. The endpoints do not tell: operators also use
+    // 127.0.0.1 on the machine of a member that serves others.
+    let mut members = seen.members.iter().flat_map(|member| &member.said);
+    let is_trial = members.all(Said::announces_loopback)
+        && seen.nsqds.iter().all(|nsqd| nsqd.remote_members.is_empty());
     let members = seen.members.iter().flat_map(|member| &member.said);
     let members = members.map(|said| said.members).max().unwrap_or_default();
     for nsqd in &seen.nsqds {
@@ -156,7 +196,7 @@ pub(super) fn judge(seen: &Seen) -> Vec<Finding> {
     found
 }
 
-fn judge_member(member: &Member, found: &mut Vec<Finding>) {
+fn judge_member(member: &Member, nsqds: &[Nsqd], found: &mut Vec<Finding>) {
     let said = match &member.said {
         Ok(said) => said,
         Err(reason) => {
@@ -171,16 +211,46 @@ fn judge_member(member: &Member, found: &mut Vec<Finding>) {
             ));
         }
     };
-    if let Some(reason) = &said.channels {
-        let problem = format!("a new nsqd does not get the channels of its topics: {reason}");
-        let advice =
-            "nsqds send no token: allow everybody the scope nsqd, or first messages are lost.";
-        found.push(Finding::new(
+    let address = &said.http_address;
+    let mut add =
+        |kind, problem, advice| found.push(Finding::new(kind, &member.endpoint, problem, advice));
+    let announce = "Start this member with a --broadcast-address at which nsqds reach its plain HTTP port, or first messages are lost.";
+    let has_remote_nsqds = nsqds
+        .iter()
+        .any(|nsqd| nsqd.remote_members.contains(&said.name));
+    match &said.channels {
+        Some(ChannelsError::Denied) => add(
             "channels-refused",
-            &member.endpoint,
-            problem,
-            advice,
-        ));
+            "a new nsqd does not get the channels of its topics, because that requires a token"
+                .into(),
+            "nsqds send no token: allow everybody the scope nsqd, or first messages are lost.",
+        ),
+        Some(ChannelsError::Unreachable(reason)) => {
+            let problem = format!(
+                "tells nsqds to request channels at {address}, which fails from here: {reason}"
+            );
+            add("member-address", problem, announce);
+        }
+        None if said.announces_loopback() && has_remote_nsqds => {
+            let problem = format!("tells nsqds on other machines to request channels at {address}");
+            add("member-address", problem, announce);
+        }
+        None => {}
+    }
+}
+
+/// Finds the topics whose nsqds are all hidden. Hiding only some of them is how a topic is drained.
+fn judge_tombstones(seen: &Seen, found: &mut Vec<Finding>) {
+    let mut is_hidden = BTreeMap::new();
+    for (topic, is_tombstoned) in seen.nsqds.iter().flat_map(|nsqd| &nsqd.tombstones) {
+        *is_hidden.entry(topic).or_insert(true) &= is_tombstoned;
+    }
+    for (topic, is_hidden) in is_hidden {
+        if is_hidden && seen.topic.as_ref().is_none_or(|wanted| wanted == topic) {
+            let problem = "lists no nsqd, because a tombstone hides each one that has it".into();
+            let advice = "raftlookupd explain shows when the tombstones expire.";
+            found.push(Finding::new("tombstoned", topic, problem, advice));
+        }
     }
 }
 
@@ -226,7 +296,7 @@ fn judge_cluster(seen: &Seen, found: &mut Vec<Finding>) {
     let asked: BTreeSet<&str> = said().map(|said| &*said.name).collect();
     if members > seen.members.len() && clusters.len() == 1 {
         let problem = format!(
-            "it has {members} members, of which only {} was asked",
+            "it has {members} members, but the endpoints include only {}",
             some(&asked.into_iter().collect::<Vec<_>>())
         );
         let advice = "Name the HTTP addresses of all members with --endpoints.";
@@ -296,9 +366,12 @@ fn judge_nsqd(nsqd: &Nsqd, members: usize, is_trial: bool, found: &mut Vec<Findi
         found.push(Finding::new(kind, &address, problem, advice));
     };
     let announce = "Start that nsqd with a --broadcast-address that consumers reach.";
-    let is_loopback =
-        nsqd.host == "localhost" || nsqd.host.starts_with("127.") || nsqd.host == "::1";
     match &nsqd.visit {
+        // Whatever responds at such an address here, or does not, says nothing about the nsqd.
+        _ if is_loopback_host(&nsqd.host) && !is_trial => {
+            let problem = "announces an address that only its own machine can use".into();
+            add("address-unusable", problem, announce);
+        }
         Some(Visit::Unknown(reason)) => {
             let is_id =
                 nsqd.host.len() == CONTAINER_ID && nsqd.host.chars().all(|c| c.is_ascii_hexdigit());
@@ -330,10 +403,6 @@ fn judge_nsqd(nsqd: &Nsqd, members: usize, is_trial: bool, found: &mut Vec<Findi
             add("http-unreachable", problem, advice);
         }
         Some(Visit::Other(what)) => add("another-nsqd", format!("there is {what}"), announce),
-        Some(Visit::Met) | None if is_loopback && !is_trial => {
-            let problem = "announces an address that only its own machine can use".into();
-            add("address-unusable", problem, announce);
-        }
         Some(Visit::Met) | None => {}
     }
     if nsqd.origins.len() > 1 {
@@ -342,7 +411,13 @@ fn judge_nsqd(nsqd: &Nsqd, members: usize, is_trial: bool, found: &mut Vec<Findi
         let advice = "If these are different nsqds, give each its own --broadcast-address.";
         add("one-address", problem, advice);
     }
-    if let [member] = nsqd.members.iter().collect::<Vec<_>>()[..]
+    if nsqd.members.as_ref().is_some_and(BTreeSet::is_empty) {
+        let problem = "is still listed, but connected to no member".into();
+        let advice = "Its new topics are not listed. After a restart of a member, wait half a minute; otherwise \
+                      check that the nsqd runs, and its --lookupd-tcp-address.";
+        add("no-member", problem, advice);
+    }
+    if let [member] = nsqd.members.iter().flatten().collect::<Vec<_>>()[..]
         && members > 1
     {
         let problem = format!("is registered only at {member}");
@@ -380,6 +455,7 @@ mod tests {
             members: 2,
             applied_index: 7,
             state_hash: "aa".into(),
+            http_address: format!("{name}:4161"),
             ..Said::default()
         }
     }
@@ -397,7 +473,9 @@ mod tests {
                 host: "nsqd1".into(),
                 tcp_port: 4150,
                 http_port: 4151,
-                members: ["a".into(), "b".into()].into(),
+                tombstones: [("orders".into(), false)].into(),
+                members: Some(["a".into(), "b".into()].into()),
+                remote_members: ["a".into(), "b".into()].into(),
                 origins: ["10.0.0.7".into()].into(),
                 visit: Some(Visit::Met),
             }],
@@ -454,8 +532,13 @@ mod tests {
             change(|said| said.complaints.push("b is away".into())),
             ["cluster"]
         );
-        let refused = change(|said| said.channels = Some("answered 401".into()));
+        let refused = change(|said| said.channels = Some(ChannelsError::Denied));
         assert_eq!(refused, ["channels-refused"]);
+        let unreachable =
+            change(|said| said.channels = Some(ChannelsError::Unreachable("refused".into())));
+        assert_eq!(unreachable, ["member-address"]);
+        let loopback = change(|said| said.http_address = "[::1]:4161".into());
+        assert_eq!(loopback, ["member-address"]);
     }
 
     #[test]
@@ -468,10 +551,16 @@ mod tests {
         assert_eq!(of_visit(Visit::Other(reason())), ["another-nsqd"]);
         let local = |seen: &mut Seen| seen.nsqds[0].host = "127.0.0.1".into();
         assert_eq!(found(local), ["address-unusable"]);
+        let from_elsewhere = found(|seen| {
+            local(seen);
+            seen.nsqds[0].visit = Some(Visit::Unreachable(reason()));
+        });
+        assert_eq!(from_elsewhere, ["address-unusable"]);
         let trial = found(|seen| {
             local(seen);
+            seen.nsqds[0].remote_members.clear();
             for member in &mut seen.members {
-                member.endpoint = "http://127.0.0.1:4161".into();
+                member.said.as_mut().unwrap().http_address = "localhost:4161".into();
             }
         });
         assert!(trial.is_empty(), "{trial:?}");
@@ -490,14 +579,35 @@ mod tests {
     fn registrations_of_nsqds() {
         let one = found(|seen| {
             assert!(seen.unused_members().is_empty());
-            seen.nsqds[0].members.remove("b");
+            seen.nsqds[0].members.as_mut().unwrap().remove("b");
             assert_eq!(seen.unused_members(), ["b"]);
         });
         assert_eq!(one, ["one-member"]);
+        assert_eq!(
+            found(|seen| seen.nsqds[0].members = Some(BTreeSet::new())),
+            ["no-member"]
+        );
+        assert!(found(|seen| seen.nsqds[0].members = None).is_empty());
         let shared = found(|seen| {
             seen.nsqds[0].origins.insert("10.0.0.8".into());
         });
         assert_eq!(shared, ["one-address"]);
+    }
+
+    #[test]
+    fn a_topic_is_reported_if_all_its_nsqds_are_tombstoned() {
+        let hide = |seen: &mut Seen| seen.nsqds[0].tombstones = [("orders".into(), true)].into();
+        assert_eq!(found(hide), ["tombstoned"]);
+        let one_of_two = found(|seen| {
+            seen.nsqds.push(seen.nsqds[0].clone());
+            hide(seen);
+        });
+        assert!(one_of_two.is_empty(), "{one_of_two:?}");
+        let other_topic = found(|seen| {
+            hide(seen);
+            seen.topic = Some("mails".into());
+        });
+        assert!(other_topic.is_empty(), "{other_topic:?}");
     }
 
     #[test]
