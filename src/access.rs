@@ -43,6 +43,11 @@ impl AuthFile {
         self.0.borrow().authorize(authorization, scope, now())
     }
 
+    /// Looks at the current rules.
+    pub(crate) fn inspect<T>(&self, look: impl FnOnce(&AccessRules) -> T) -> T {
+        look(&self.0.borrow())
+    }
+
     /// Until when a check is not worth repeating if the rules do not change.
     fn until_expiry(&self, authorization: Option<&[u8]>) -> Duration {
         let expires = self.0.borrow().expires(authorization);

@@ -32,6 +32,7 @@ use crate::nsqd::keeper::Keeper;
 use crate::nsqd::owner::Settings;
 use crate::nsqd::{IdentifyAnswer, TcpInterface, connection};
 use crate::security::InterfaceSecurity;
+use crate::security::sharing::OwnSettings;
 use crate::service_manager::ServiceManager;
 use crate::signals::stopped;
 use crate::system_limits::raise_limit;
@@ -111,11 +112,13 @@ async fn run_with(
         tasks.spawn(watching);
     }
     let manager = report(&mut tasks, keeper.clone(), loaded.subscribe());
+    let own_settings = OwnSettings::new(&config, security.auth.clone());
     let (mut started, mut in_service) = (None, None);
     let start = async {
         let config = |data_path| registry_config(&config, &peers, peer_port, data_path);
         let (registry, mark) = open(data_path, config, &keeper).await?;
         in_service = mark;
+        own_settings.publish(&registry);
         started = Some(registry.clone());
         tokio::select! {
             () = registry.caught_up() => {}
@@ -131,6 +134,9 @@ async fn run_with(
     };
     let live = async {
         let registry = supervisor.during(start).await?;
+        supervisor
+            .tasks
+            .spawn(own_settings.clone().share(registry.clone()));
         if let Some(schedule) = schedule {
             let backups = ScheduledBackups {
                 schedule,

@@ -4,7 +4,10 @@
 //! - `watched`: values read from files, which are read again when the files change.
 //! - `tls`: parses certificates, creates rustls' settings from them, accepts handshakes, and words their errors.
 //! - `socket`: the connections of clients and members.
+//! - `comparison` (PURE) finds members with other security settings, and `sharing` reports this member's.
 
+pub(crate) mod comparison;
+pub(crate) mod sharing;
 pub(crate) mod socket;
 pub(crate) mod tls;
 mod watched;

@@ -125,6 +125,15 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not have the same settings as another member"
 
+      # Every member reports on all, so this also names a new member that is not scraped yet.
+      - alert: RaftlookupdSecuritySettingsDiffer
+        expr: max by (job, member) (nsqlookup_security_settings_differ) == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.member }} does not have the same security settings as the other members"
+
       - alert: RaftlookupdMemberBehind
         expr: max by (job, peer) (nsqlookup_peer_lag_entries) > 10000
         for: 5m

@@ -323,6 +323,29 @@ tests:
             exp_annotations:
               summary: "a:4161 does not have the same settings as another member"
 
+  - interval: 1m
+    name: RaftlookupdSecuritySettingsDiffer
+    input_series:
+      - series: 'nsqlookup_security_settings_differ{job="raftlookupd",instance="a:4161",member="a"}'
+        values: '0x24'
+      - series: 'nsqlookup_security_settings_differ{job="raftlookupd",instance="a:4161",member="d"}'
+        values: '0x4 1x20'
+      - series: 'nsqlookup_security_settings_differ{job="raftlookupd",instance="b:4161",member="d"}'
+        values: '0x4 1x20'
+    alert_rule_test:
+      - eval_time: 19m
+        alertname: RaftlookupdSecuritySettingsDiffer
+        exp_alerts: []
+      - eval_time: 20m
+        alertname: RaftlookupdSecuritySettingsDiffer
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              job: raftlookupd
+              member: d
+            exp_annotations:
+              summary: "d does not have the same security settings as the other members"
+
   - interval: 30s
     name: RaftlookupdMemberBehind
     input_series:

@@ -16,7 +16,7 @@ use crate::change::{Changed, MembershipChange, Progress};
 use crate::config::MemberConfig;
 use crate::consensus::registry_state::Watch;
 use crate::error::{self, Error, Result};
-use crate::health::{Alarm, Health, MemberHealth, Role, VoterChange, WriteTimes};
+use crate::health::{Alarm, CommonSetting, Health, MemberHealth, Role, VoterChange, WriteTimes};
 use crate::node::Node;
 use crate::node::runtime::RaftRuntime;
 use crate::owner::SharedOwner;
@@ -361,6 +361,19 @@ impl Registry {
     /// The problems of this member.
     pub fn alarms(&self) -> Vec<Alarm> {
         self.node.reports.own_alarms()
+    }
+
+    /// Adds this member's security settings to what it reports to the others, replacing earlier ones.
+    pub fn report_security_settings(&self, settings: Vec<CommonSetting>) {
+        *self.node.reports.settings.security() = settings;
+    }
+
+    /// The name and the last reported settings of each member, this one included.
+    pub fn settings_by_member(&self) -> Vec<(String, Vec<CommonSetting>)> {
+        let settings = &self.node.reports.settings;
+        let mut members = vec![(self.node.config.name.clone(), settings.for_peers())];
+        members.extend(settings.reported().values().cloned());
+        members
     }
 
     /// Shows why scheduled backups fail; `None` if they do not.

@@ -78,6 +78,20 @@ impl AccessRules {
         includes(&self.anonymous, scope)
     }
 
+    /// The names of the scopes that clients without a token have.
+    pub(crate) fn anonymous_scopes(&self) -> Vec<&'static str> {
+        self.anonymous.iter().map(|scope| scope.name()).collect()
+    }
+
+    /// A checksum of the tokens with their scopes and expiry, for members to compare. It is shown to clients, so it is
+    /// too short to confirm a guessed token. Members of different versions must compute the same value.
+    pub(crate) fn checksum(&self) -> u16 {
+        let mut lines: Vec<String> = self.tokens.iter().map(Token::summary).collect();
+        lines.sort();
+        let digest: [u8; 32] = Sha256::digest(lines.join("\n")).into();
+        u16::from_be_bytes([digest[0], digest[1]])
+    }
+
     /// Decides about a request that needs this scope, by its `Authorization` header. A token that
     /// is not valid takes nothing away from what clients without one may do: go-nsq also sends the
     /// secret for nsqd here.
@@ -125,6 +139,15 @@ impl AccessRules {
     }
 }
 
+impl Token {
+    /// What the token allows, as one line.
+    fn summary(&self) -> String {
+        let scopes: Vec<_> = self.scopes.iter().map(|scope| scope.name()).collect();
+        let expires = self.expires.unwrap_or(i64::MAX);
+        format!("{} {} {expires}", hex(&self.hash), scopes.join(","))
+    }
+}
+
 /// Checks the name of a token.
 pub(crate) fn check_name(name: &str) -> Result<(), String> {
     let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
@@ -141,10 +164,13 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
 
 /// The hash of a token, as in the file.
 pub(crate) fn hash(token: &str) -> String {
-    let digits = Sha256::digest(token)
+    format!("{ALGORITHM}{}", hex(&Sha256::digest(token)))
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes
         .iter()
-        .fold(String::new(), |text, byte| format!("{text}{byte:02x}"));
-    format!("{ALGORITHM}{digits}")
+        .fold(String::new(), |text, byte| format!("{text}{byte:02x}"))
 }
 
 pub(super) fn parse_hash(text: &str) -> Option<[u8; 32]> {

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | a background task of this crate | the member stops, through [`Tasks`](raftlookupd_raft::Tasks) |
 //! | any task on Raft's threads | the member stops, through this module: openraft spawns tasks that nobody joins |
-//! | a client's connection | only that connection ends, unless it held the owner's lock |
+//! | a client's connection | only that connection ends |
 //! | sled, while it reads a damaged file | the registry's tables are rewritten |
 
 use std::backtrace::{Backtrace, BacktraceStatus};

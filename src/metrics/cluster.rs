@@ -8,6 +8,7 @@ use raftlookupd_raft::storage::registry::db::{Lifetimes, ProducerStates};
 use raftlookupd_raft::{Measures, ProposalCounts, Registry, Status};
 
 use crate::metrics::page::Page;
+use crate::security::comparison::compare;
 
 /// Writes the metrics about the leader. A member without a status has not loaded, and knows none.
 pub(super) fn show_leader(page: &mut Page, status: Option<&Status>) {
@@ -175,6 +176,16 @@ pub(super) fn show_alarms(page: &mut Page, registry: &Registry) {
         "type",
         Alarm::KINDS.map(|kind| (kind, u8::from(is_raised(kind)))),
     );
+    let members = registry.settings_by_member();
+    let outliers = compare(&members).outliers;
+    let differs = members
+        .iter()
+        .map(|(name, _)| (name, u8::from(outliers.contains(name))));
+    page.gauge(
+        "nsqlookup_security_settings_differ",
+        "1 if a member's tokens, allow-lists or TLS settings differ from those of most members",
+    )
+    .by("member", by_name(differs));
     page.gauge(
         "nsqlookup_writes_slow",
         "1 while registrations at this member are not committed in time, although there is a leader",

@@ -2,8 +2,10 @@
 
 use serde_json::Value;
 
+use crate::access::new_token;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
+use crate::support::operator::raftlookupd;
 use crate::support::wait_until;
 
 /// What a member shows as wrong with the cluster.
@@ -46,4 +48,38 @@ fn another_value_is_shown_by_every_member_until_it_is_corrected() {
             health.is_some_and(|health| health["healthy"] == Value::Bool(true))
         });
     }
+}
+
+#[test]
+fn a_member_with_other_security_settings_is_named_while_the_cluster_stays_healthy() {
+    let directory = tempfile::tempdir().unwrap();
+    let files = ["a", "b"].map(|name| directory.path().join(name));
+    let mut cluster = Cluster::prepare(3, &[]);
+    for (member, file) in cluster.members.iter_mut().zip(&files) {
+        std::fs::write(file, "anonymous = ['read', 'cluster']\n").unwrap();
+        member.args.push(format!("--auth-file={}", file.display()));
+    }
+    for member in &mut cluster.members {
+        member.start();
+    }
+    cluster.wait_ready();
+    let warning = "--auth-file is not set at c, but set at a, b";
+    for member in &cluster.members {
+        wait_until("status succeeds", || {
+            raftlookupd(&[member.http], &["status"]).code == Some(0)
+        });
+        wait_until("the log warns", || member.log().contains(warning));
+        let differs = |name| {
+            member.metric(&format!(
+                "nsqlookup_security_settings_differ{{member=\"{name}\"}}"
+            ))
+        };
+        assert_eq!(["a", "b", "c"].map(differs), [0, 0, 1]);
+    }
+    let open = &cluster.members[2];
+
+    new_token(&files[0], "ci", "write");
+    wait_until("a token that only one member has is noticed", || {
+        open.log().contains("the tokens in --auth-file")
+    });
 }

@@ -384,7 +384,7 @@ impl Node {
     fn report(&self) -> MemberReport {
         MemberReport {
             alarms: self.reports.alarms_for_peers(),
-            settings: self.reports.settings.own.clone(),
+            settings: self.reports.settings.for_peers(),
             returned_by: self.reports.own_returned_by(self.view.me()),
             tcp_address: self.config.tcp_address.clone(),
             state: Some(self.state_point()),

@@ -406,7 +406,11 @@ fn judge(
 /// The settings of this member, and where others have other values.
 #[derive(Debug)]
 pub(crate) struct SettingsReport {
-    pub(crate) own: Vec<CommonSetting>,
+    own: Vec<CommonSetting>,
+    /// This member's security settings. A difference in these is no alarm, so the caller of the crate compares them.
+    security: Mutex<Vec<CommonSetting>>,
+    /// All settings that the other members have last reported.
+    reported: Mutex<BTreeMap<MemberId, (String, Vec<CommonSetting>)>>,
     others: Mutex<BTreeMap<MemberId, Vec<OtherSetting>>>,
 }
 
@@ -414,8 +418,25 @@ impl SettingsReport {
     pub(crate) fn new(own: Vec<CommonSetting>) -> SettingsReport {
         SettingsReport {
             own,
+            security: Mutex::default(),
+            reported: Mutex::default(),
             others: Mutex::default(),
         }
+    }
+
+    /// All settings of this member. Members of 0.2.0 ignore the security settings, which they do not know.
+    pub(crate) fn for_peers(&self) -> Vec<CommonSetting> {
+        [&self.own[..], &self.security()].concat()
+    }
+
+    pub(crate) fn security(&self) -> MutexGuard<'_, Vec<CommonSetting>> {
+        self.security.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn reported(
+        &self,
+    ) -> MutexGuard<'_, BTreeMap<MemberId, (String, Vec<CommonSetting>)>> {
+        self.reported.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The values of other members that differ from this member's.
@@ -426,6 +447,7 @@ impl SettingsReport {
     /// Compares the settings of a member, and logs what has changed. Either may have settings that the
     /// other does not know.
     pub(crate) fn compare(&self, id: MemberId, peer: &str, theirs: &[CommonSetting]) {
+        self.reported().insert(id, (peer.into(), theirs.into()));
         let both = self.own.iter().filter_map(|own| {
             let their = theirs.iter().find(|their| their.flag == own.flag)?;
             Some((own, their))
@@ -460,6 +482,7 @@ impl SettingsReport {
     /// Forgets members that are no longer in the cluster.
     pub(crate) fn retain(&self, is_member: impl Fn(MemberId) -> bool) {
         self.others().retain(|id, _| is_member(*id));
+        self.reported().retain(|id, _| is_member(*id));
     }
 
     fn others(&self) -> MutexGuard<'_, BTreeMap<MemberId, Vec<OtherSetting>>> {

@@ -1,0 +1,220 @@
+//! Finds the members whose security settings differ from those of the others. PURE.
+//!
+//! Clients can make any change at any member, so the cluster is only as closed as its most open member. A difference
+//! is a warning and leaves the cluster healthy, because settings and tokens are rolled out member by member.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raftlookupd_raft::health::CommonSetting;
+
+use crate::access::AccessRules;
+use crate::config::Config;
+
+/// A flag of which only the presence is compared. Its value may differ for good reasons, such as a member's own network
+/// or host name.
+struct Flag {
+    name: &'static str,
+    is_set: fn(&Config) -> bool,
+}
+
+const FLAGS: [Flag; 9] = [
+    Flag {
+        name: "--auth-file",
+        is_set: |config| config.auth_file.is_some(),
+    },
+    Flag {
+        name: "--tcp-allow",
+        is_set: |config| config.tcp_allow.is_some(),
+    },
+    Flag {
+        name: "--http-allow",
+        is_set: |config| config.http_allow.is_some(),
+    },
+    Flag {
+        name: "--peer-allow",
+        is_set: |config| config.peer_allow.is_some(),
+    },
+    Flag {
+        name: "--announce-allow",
+        is_set: |config| config.announce_allow.is_some(),
+    },
+    Flag {
+        name: "--cluster-secret-file",
+        is_set: |config| config.cluster_secret_file.is_some(),
+    },
+    Flag {
+        name: "--peer-tls-cert",
+        is_set: |config| config.peer_tls().is_some(),
+    },
+    Flag {
+        name: "--tls-cert",
+        is_set: |config| config.tls().is_some(),
+    },
+    Flag {
+        name: "--tls-client-auth-policy",
+        is_set: |config| {
+            config
+                .tls()
+                .is_some_and(|files| files.authorities.is_some())
+        },
+    },
+];
+
+const SET: &str = "set";
+const NOT_SET: &str = "not set";
+
+const ANONYMOUS: &str = "anonymous in --auth-file";
+const TOKENS: &str = "the checksum of the tokens in --auth-file";
+
+/// A member's security settings that cannot change while it runs.
+pub(super) fn flags_of(config: &Config) -> Vec<CommonSetting> {
+    let value = |flag: &Flag| if (flag.is_set)(config) { SET } else { NOT_SET };
+    FLAGS
+        .iter()
+        .map(|flag| setting(flag.name, value(flag)))
+        .collect()
+}
+
+/// The security settings in a member's auth file.
+pub(super) fn rules_of(rules: &AccessRules) -> [CommonSetting; 2] {
+    [
+        setting(
+            ANONYMOUS,
+            &format!("[{}]", rules.anonymous_scopes().join(", ")),
+        ),
+        setting(TOKENS, &format!("{:04x}", rules.checksum())),
+    ]
+}
+
+fn setting(flag: &str, value: &str) -> CommonSetting {
+    CommonSetting {
+        flag: flag.into(),
+        value: value.into(),
+    }
+}
+
+/// The result of comparing the members.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Differences {
+    /// One sentence for each setting that differs.
+    pub(crate) warnings: Vec<String>,
+    /// The members that lack the most common value of a setting. In a tie, these are all members that have the setting.
+    pub(crate) outliers: BTreeSet<String>,
+}
+
+/// Compares the settings that members have reported, by name. A member that has not reported a setting, as those of
+/// 0.2.0 never do, is left out.
+pub(crate) fn compare(members: &[(String, Vec<CommonSetting>)]) -> Differences {
+    let mut differences = Differences::default();
+    for flag in FLAGS
+        .iter()
+        .map(|flag| flag.name)
+        .chain([ANONYMOUS, TOKENS])
+    {
+        let mut by_value: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+        for (name, settings) in members {
+            if let Some(setting) = settings.iter().find(|setting| setting.flag == flag) {
+                by_value.entry(&setting.value).or_default().insert(name);
+            }
+        }
+        let mut groups = Vec::from_iter(by_value);
+        groups.sort_by_key(|(_, names)| names.len());
+        let [rare @ .., common] = &groups[..] else {
+            continue;
+        };
+        let Some(runner_up) = rare.last() else {
+            continue;
+        };
+        let is_tie = runner_up.1.len() == common.1.len();
+        let outliers = if is_tie { &groups[..] } else { rare };
+        let names = outliers.iter().flat_map(|(_, names)| names);
+        differences.outliers.extend(names.map(ToString::to_string));
+        let rare: Vec<String> = rare.iter().map(describe).collect();
+        differences.warnings.push(format!(
+            "security settings differ: {flag} is {}, but {}",
+            rare.join(" and "),
+            describe(common)
+        ));
+    }
+    differences
+}
+
+fn describe((value, names): &(&str, BTreeSet<&str>)) -> String {
+    format!(
+        "{value} at {}",
+        Vec::from_iter(names.iter().copied()).join(", ")
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::access::hash;
+
+    /// The members are called a, b, c and so on; `None` is one that reports other settings only.
+    fn compare_values(values: &[Option<&str>]) -> Differences {
+        let members = ('a'..).zip(values).map(|(name, value)| {
+            let mut settings = vec![setting("--tombstone-lifetime", &name.to_string())];
+            settings.extend(value.map(|value| setting("--auth-file", value)));
+            (name.to_string(), settings)
+        });
+        compare(&members.collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn the_members_that_differ_from_most_are_named() {
+        let (set, unset) = (Some("set"), Some("not set"));
+        for (values, warning, outliers) in [
+            (&[set, set, unset][..], "not set at c, but set at a, b", "c"),
+            (&[set, unset, unset], "set at a, but not set at b, c", "a"),
+            (&[set, None, unset], "not set at c, but set at a", "ac"),
+        ] {
+            let found = compare_values(values);
+            assert_eq!(
+                found.warnings,
+                [format!(
+                    "security settings differ: --auth-file is {warning}"
+                )]
+            );
+            assert_eq!(String::from_iter(found.outliers), outliers);
+        }
+    }
+
+    #[test]
+    fn members_that_report_nothing_do_not_differ() {
+        for values in [&[][..], &[None, None], &[Some("set"), None, Some("set")]] {
+            assert_eq!(compare_values(values), Differences::default());
+        }
+    }
+
+    #[test]
+    fn auth_files_differ_only_if_they_allow_different_things() {
+        let token = |name: &str, secret, rest: &str| {
+            format!("[tokens.{name}]\nhash = '{}'\n{rest}\n", hash(secret))
+        };
+        let settings = |anonymous: &str, tokens: &[&String]| {
+            let tokens: String = tokens.iter().map(|token| token.as_str()).collect();
+            rules_of(&AccessRules::parse(&format!("anonymous = {anonymous}\n{tokens}")).unwrap())
+        };
+        let (a, b) = (
+            token("a", "1", "scopes = ['write']"),
+            token("b", "2", "scopes = []"),
+        );
+        let usual = settings("['read', 'write']", &[&a, &b]);
+        assert_eq!(usual[0].value, "[read, write]");
+        assert_eq!(usual, settings("['write', 'read'] # a comment", &[&b, &a]));
+        assert_ne!(usual, settings("['read']", &[&a, &b]));
+        for changed in [
+            String::new(),
+            token("b", "3", "scopes = []"),
+            token("b", "2", "scopes = ['cluster']"),
+            token("b", "2", "scopes = []\nexpires = 2030-01-01"),
+        ] {
+            assert_ne!(
+                usual,
+                settings("['read', 'write']", &[&a, &changed]),
+                "{changed}"
+            );
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! Tells the other members this member's security settings, and logs when theirs differ.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlookupd_raft::Registry;
+use raftlookupd_raft::health::CommonSetting;
+
+use crate::access::AuthFile;
+use crate::config::Config;
+use crate::security::comparison::{compare, flags_of, rules_of};
+
+/// Interval between comparisons. The auth file may change while the member runs.
+const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The security settings of this member.
+#[derive(Clone)]
+pub(crate) struct OwnSettings {
+    flags: Vec<CommonSetting>,
+    auth: Option<Arc<AuthFile>>,
+}
+
+impl OwnSettings {
+    pub(crate) fn new(config: &Config, auth: Option<Arc<AuthFile>>) -> OwnSettings {
+        OwnSettings {
+            flags: flags_of(config),
+            auth,
+        }
+    }
+
+    /// Passes the current settings to the registry, from which the other members collect them.
+    pub(crate) fn publish(&self, registry: &Registry) {
+        let rules = self.auth.iter().flat_map(|auth| auth.inspect(rules_of));
+        registry.report_security_settings(self.flags.iter().cloned().chain(rules).collect());
+    }
+
+    /// Runs for as long as the member does.
+    pub(crate) async fn share(self, registry: Registry) {
+        let mut logged = Vec::new();
+        loop {
+            tokio::time::sleep(COMPARE_INTERVAL).await;
+            self.publish(&registry);
+            let warnings = compare(&registry.settings_by_member()).warnings;
+            for warning in warnings.iter().filter(|warning| !logged.contains(*warning)) {
+                tracing::warn!("{warning}");
+            }
+            if warnings.is_empty() && !logged.is_empty() {
+                tracing::info!("security settings no longer differ");
+            }
+            logged = warnings;
+        }
+    }
+}
