@@ -11,7 +11,8 @@
 //! advances the durable mark.
 //!
 //! Opening the log replays all segments (`recovery`, `replay`), and continues after damage if nothing is
-//! lost with it. Every sync is timed, and all segments are read again now and then ([`RaftLog::scrub`]).
+//! lost with it. Every sync is timed (`sync_estimate`), and all segments are read again now and then
+//! ([`RaftLog::scrub`]).
 //!
 //! # Invariants
 //! - Entries above the purge point are contiguous. On disk this holds at every instant: an
@@ -35,8 +36,10 @@ mod replay;
 pub(crate) mod segments;
 mod shared;
 mod state;
+mod sync_estimate;
 mod sync_thread;
 
 pub use durable_mark::StoredVote;
 pub use raft_log::RaftLog;
 pub use recovery::Value;
+pub use sync_estimate::SyncEstimate;

@@ -144,6 +144,11 @@ impl DurableMark {
         })
     }
 
+    /// Writes and syncs the record, even if it has not changed.
+    pub(crate) fn rewrite(&self) -> Result<()> {
+        self.update(|_| true)
+    }
+
     /// Lowers the last index, before entries from `from` on are removed.
     pub(crate) fn lower(&self, from: u64) -> Result<()> {
         self.update(|mark| {

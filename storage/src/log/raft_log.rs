@@ -41,9 +41,7 @@ impl Hold {
     /// Lets the later changes be written.
     pub fn release(self) {
         self.released.store(true, Ordering::Release);
-        // Locked, so that the thread cannot miss it between its check and its sleep.
-        drop(self.shared.state());
-        self.shared.wake.notify_one();
+        self.shared.wake_thread();
     }
 
     /// Stops all writes to the data path, for this reason.
@@ -238,8 +236,11 @@ impl RaftLog {
     pub fn save_vote(&self, vote: StoredVote) -> Result<()> {
         let shared = &*self.shared;
         shared.gate.check()?;
+        let saved = shared.times.measure_mark(|| shared.mark.set_vote(vote));
+        // If the sync was slow, the thread must probe the disk.
+        shared.wake_thread();
         // After a failure it is unknown which vote a restart would find.
-        shared.gate.close_if_failed(shared.mark.set_vote(vote))
+        shared.gate.close_if_failed(saved)
     }
 
     /// The vote that was saved last.
@@ -292,6 +293,11 @@ impl RaftLog {
     /// The distribution of sync durations.
     pub fn sync_counts(&self) -> Counts {
         self.shared.times.counts()
+    }
+
+    /// How long a sync usually takes: see [`SyncEstimate`](super::SyncEstimate).
+    pub fn usual_sync_time(&self) -> Duration {
+        self.shared.times.estimate().get()
     }
 
     /// For how long the current sync has been running; `None` if none is.

@@ -21,6 +21,7 @@ use crate::log::record::{Position, Record, SYNCED_LENGTH};
 use crate::log::segments;
 use crate::log::segments::{SEGMENT_BYTES, Segments};
 use crate::log::state::{Change, Place, State, Stored};
+use crate::log::sync_estimate::SyncEstimate;
 
 /// Capacity that is kept for the next records.
 const LARGEST_BUFFER: usize = 64 << 10;
@@ -83,6 +84,13 @@ impl Shared {
         if !waits {
             self.wake.notify_one();
         }
+    }
+
+    /// Makes the thread look for work.
+    pub(super) fn wake_thread(&self) {
+        // Locked, so that the thread cannot miss it between its check and its sleep.
+        drop(self.state());
+        self.wake.notify_one();
     }
 
     pub(super) fn count(&self, state: &State) {
@@ -407,12 +415,13 @@ fn check_length(bytes: &[u8]) -> std::result::Result<(), IoError> {
 /// A sync that takes longer is logged.
 const SLOW: Duration = Duration::from_secs(1);
 
-/// Counts syncs, of which only one runs at a time.
+/// Counts the syncs of segments, of which only one runs at a time. The estimate includes those of the mark.
 pub(super) struct SyncTimes {
     base: Instant,
     /// Microseconds from `base` to the start of the running sync, plus one; 0 if none is running.
     running: AtomicU64,
     durations: Histogram,
+    estimate: Mutex<SyncEstimate>,
 }
 
 impl SyncTimes {
@@ -421,6 +430,7 @@ impl SyncTimes {
             base: Instant::now(),
             running: AtomicU64::new(0),
             durations: Histogram::new(LATENCY_MICROS),
+            estimate: Mutex::default(),
         }
     }
 
@@ -433,6 +443,18 @@ impl SyncTimes {
         self.running.store(0, Ordering::Relaxed);
         self.count(started.elapsed());
         outcome
+    }
+
+    /// Runs a write of the mark, which takes one sync, and adds it to the estimate.
+    pub(super) fn measure_mark<T>(&self, write: impl FnOnce() -> T) -> T {
+        let started = Instant::now();
+        let outcome = write();
+        self.estimate().record(started.elapsed());
+        outcome
+    }
+
+    pub(super) fn estimate(&self) -> MutexGuard<'_, SyncEstimate> {
+        self.estimate.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// For how long the running sync has been running.
@@ -449,6 +471,7 @@ impl SyncTimes {
 
     fn count(&self, took: Duration) {
         self.durations.observe_micros(took);
+        self.estimate().record(took);
         if took > SLOW {
             tracing::warn!(took_ms = took.as_millis(), "disk sync was slow");
         }

@@ -9,7 +9,7 @@ use super::shared::Shared;
 use super::state::{Change, State};
 use crate::error::{Error, Result};
 
-/// How far the durable mark may lag behind new entries.
+/// How far the durable mark may lag behind new entries. Also the interval between probes of a slow disk.
 const MARK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a committed position may wait for the next append. Written alone, it would wake the thread a
@@ -111,8 +111,7 @@ impl Worker {
         loop {
             let now = Instant::now();
             let healthy = self.shared.gate.check().is_ok();
-            let mark =
-                (healthy && self.shared.mark.is_behind(self.durable)).then_some(self.mark_due);
+            let mark = (healthy && self.needs_mark()).then_some(self.mark_due);
             // Changes go first, except when they arrive without a pause.
             if mark.is_some_and(|due| now >= due + MARK_INTERVAL) {
                 return Job::Mark;
@@ -142,6 +141,12 @@ impl Worker {
                 }
             };
         }
+    }
+
+    /// Whether the mark must be written: because it lags, or to measure a disk that was slow. Without that probe, an
+    /// idle member would delay the next election although its disk has recovered.
+    fn needs_mark(&self) -> bool {
+        self.shared.mark.is_behind(self.durable) || self.shared.times.estimate().needs_probe()
     }
 
     /// The first segment that is needed, if there are any before it.
@@ -188,9 +193,18 @@ impl Worker {
     }
 
     fn mark(&mut self) -> Result<()> {
+        let Shared { mark, times, .. } = &*self.shared;
+        let outcome = times.measure_mark(|| {
+            if mark.is_behind(self.durable) {
+                mark.raise(self.durable)
+            } else {
+                // Syncing a file without changes would not reach the disk.
+                mark.rewrite()
+            }
+        });
         // Also postponed after a failure: syncs come first.
         self.mark_due = Instant::now() + MARK_INTERVAL;
-        self.shared.mark.raise(self.durable)
+        outcome
     }
 
     fn sweep(&mut self, before: u64) -> Result<()> {
@@ -209,6 +223,6 @@ impl Worker {
         writer.sync(&self.shared)?;
         self.durable = writer.durable();
         drop(writer);
-        self.mark()
+        self.shared.mark.raise(self.durable)
     }
 }

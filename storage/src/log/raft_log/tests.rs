@@ -31,6 +31,34 @@ fn wait_until(condition: impl Fn() -> bool) {
     }
 }
 
+#[test]
+fn an_idle_log_finds_out_that_its_disk_has_recovered() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = Store::open(directory.path()).unwrap();
+    let log = store.log();
+    for _ in 0..2 {
+        log.shared.times.estimate().record(Duration::MAX);
+    }
+    log.shared.wake_thread();
+    wait_until(|| log.usual_sync_time() < Duration::MAX);
+}
+
+#[test]
+fn the_sync_of_a_vote_counts_for_the_estimate() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = Store::open(directory.path()).unwrap();
+    let log = store.log();
+    for term in 1..=2 {
+        let vote = StoredVote {
+            term,
+            node_id: 1,
+            committed: false,
+        };
+        log.save_vote(vote).unwrap();
+    }
+    assert!(log.usual_sync_time() > Duration::ZERO);
+}
+
 /// Modifies the first segment.
 fn change_file(data_path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     let path = segments::folder_in(data_path).join("0000000000000001.log");
