@@ -10,6 +10,7 @@
 //! the same writes as one with little disk space.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -92,11 +93,15 @@ impl DiskSpace {
 
     /// Measures regularly until the member stops. Calls `eased` when more events are accepted
     /// again.
-    pub(crate) async fn watch(&self, eased: impl Fn()) {
+    pub(crate) async fn watch(self: Arc<Self>, eased: impl Fn()) {
         loop {
             tokio::time::sleep(INTERVAL).await;
             let before = self.level();
-            self.update();
+            // A network volume may take seconds to report its free space, and heartbeats must not wait for that.
+            let space = self.clone();
+            if let Err(error) = tokio::task::spawn_blocking(move || space.update()).await {
+                tracing::debug!(%error, "free space was not measured");
+            }
             if self.level() < before {
                 eased();
             }
