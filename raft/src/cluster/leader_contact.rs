@@ -171,12 +171,11 @@ impl QuorumContact {
     }
 }
 
-/// Whether this member has given up its leadership, or may.
+/// Whether this member has given up its leadership.
 #[derive(Debug, Default)]
 pub(crate) struct Resignation {
     is_silent: AtomicBool,
     stands_last: Period,
-    stays: Period,
 }
 
 /// Some time from now.
@@ -196,7 +195,7 @@ impl Period {
 }
 
 impl Resignation {
-    /// Stops all AppendEntries. Stopping only the heartbeats would not be enough: openraft repeats
+    /// Stops all AppendEntries and snapshots. Stopping only the heartbeats would not be enough: openraft repeats
     /// entries that were not acknowledged, and each of them counts as a heartbeat.
     pub(crate) fn begin(&self) {
         self.is_silent.store(true, Ordering::Release);
@@ -220,16 +219,6 @@ impl Resignation {
     /// Whether all other voters stand first.
     pub(crate) fn stands_last(&self) -> bool {
         self.stands_last.lasts()
-    }
-
-    /// Keeps this member from resigning because its writes are slow.
-    pub(crate) fn stay_for(&self, duration: Duration) {
-        self.stays.begin(duration);
-    }
-
-    /// Whether it must not resign.
-    pub(crate) fn stays(&self) -> bool {
-        self.stays.lasts()
     }
 }
 

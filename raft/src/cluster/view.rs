@@ -170,6 +170,11 @@ impl View {
         self.with_membership(|membership| membership.voter_ids().collect())
     }
 
+    /// The sets of voters of which a quorum needs a majority: two during a membership change.
+    pub(crate) fn voter_sets(&self) -> Vec<BTreeSet<MemberId>> {
+        self.with_membership(|membership| membership.membership().get_joint_config().clone())
+    }
+
     /// The voters as of the last complete change.
     pub(crate) fn settled_voters(&self) -> BTreeSet<MemberId> {
         let change = self.voter_change();

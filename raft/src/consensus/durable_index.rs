@@ -20,6 +20,7 @@ use std::io::Result as IoResult;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftlookupd_storage::log::RaftLog;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -28,9 +29,9 @@ use tokio::time::Instant;
 #[error("{0}")]
 pub(crate) struct SyncFailed(String);
 
-/// The durable index of one log. Clones share it.
+/// The durable index of one log, and the log that times the syncs. Clones share it.
 #[derive(Clone)]
-pub(crate) struct DurableIndex(Arc<watch::Sender<End>>);
+pub(crate) struct DurableIndex(Arc<watch::Sender<End>>, Option<RaftLog>);
 
 #[derive(Default)]
 struct End {
@@ -46,15 +47,6 @@ struct End {
     failed: Option<String>,
     /// The time since which entries have been waiting for the disk.
     waits_since: Option<Instant>,
-    /// How long the last two syncs took.
-    last_syncs: [Duration; 2],
-}
-
-impl End {
-    fn synced_after(&mut self, took: Duration) {
-        let [_, last] = self.last_syncs;
-        self.last_syncs = [last, took];
-    }
 }
 
 impl DurableIndex {
@@ -65,7 +57,12 @@ impl DurableIndex {
             durable: next,
             ..End::default()
         };
-        DurableIndex(Arc::new(watch::Sender::new(end)))
+        DurableIndex(Arc::new(watch::Sender::new(end)), None)
+    }
+
+    /// The same index, with the sync times of this log.
+    pub(crate) fn timed_by(self, log: RaftLog) -> Self {
+        DurableIndex(self.0, Some(log))
     }
 
     /// Waits until the log is durable up to and including this index.
@@ -87,17 +84,16 @@ impl DurableIndex {
     /// durable.
     pub(crate) fn written(&self, last: u64) -> impl FnOnce(IoResult<()>) + Send + 'static {
         let written = last.saturating_add(1);
-        let begun = Instant::now();
         let mut number = 0;
         self.0.send_if_modified(|end| {
             end.written = end.written.max(written);
-            end.waits_since.get_or_insert(begun);
+            end.waits_since.get_or_insert_with(Instant::now);
             number = end.next;
             end.next += 1;
             end.awaited.insert(number, written);
             false
         });
-        let DurableIndex(end) = self.clone();
+        let end = self.0.clone();
         move |synced| {
             end.send_modify(|end| {
                 let written = end.awaited.remove(&number).unwrap_or(0);
@@ -106,27 +102,17 @@ impl DurableIndex {
                     Err(error) => end.failed = Some(error.to_string()),
                 }
                 end.waits_since = (end.durable < end.written).then(Instant::now);
-                end.synced_after(begun.elapsed());
             });
         }
     }
 
-    /// Records the duration of a sync that was not for entries.
-    pub(crate) fn synced_after(&self, took: Duration) {
-        self.0.send_if_modified(|end| {
-            end.synced_after(took);
-            false
-        });
-    }
-
-    /// How long a sync usually takes, or how long entries have been waiting for the current one if
-    /// that is longer. A single slow sync does not count.
+    /// How long a sync usually takes, or how long entries have been waiting for the current one if that is longer.
     pub(crate) fn sync_time(&self) -> Duration {
         let end = self.0.borrow();
         let waits_since = end.waits_since.filter(|_| end.durable < end.written);
         let waiting = waits_since.map(|since| since.elapsed());
-        let [one, other] = end.last_syncs;
-        one.min(other).max(waiting.unwrap_or_default())
+        let usual = self.1.as_ref().map(RaftLog::usual_sync_time);
+        usual.max(waiting).unwrap_or_default()
     }
 
     /// Records that entries from this index on are removed.
@@ -190,15 +176,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn slow_syncs_are_noticed_while_they_run_but_one_alone_is_forgotten() {
+    async fn a_slow_sync_is_noticed_while_it_runs() {
         let (end, second) = (DurableIndex::new(0), Duration::from_secs(1));
         let synced = end.written(0);
         tokio::time::advance(second).await;
         assert_eq!(end.sync_time(), second);
         synced(Ok(()));
         assert_eq!(end.sync_time(), Duration::ZERO);
-        end.synced_after(2 * second);
-        assert_eq!(end.sync_time(), second);
     }
 
     #[test]

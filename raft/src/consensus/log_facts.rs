@@ -41,7 +41,7 @@ impl LogFacts {
         *self.voted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The index of the last membership entry appended since the start; 0 if there was none.
+    /// The index of the last membership entry in the log; 0 if there is none, or it was truncated.
     pub(crate) fn membership_index(&self) -> u64 {
         self.membership.load(Ordering::Acquire)
     }

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
 use std::ops::{Bound, RangeBounds};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
 
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
 use openraft::{
@@ -19,6 +18,7 @@ use raftlookupd_storage::snapshots::SnapshotFiles;
 use crate::consensus::durable_index::DurableIndex;
 use crate::consensus::log_facts::LogFacts;
 use crate::consensus::registry_state::RegistryState;
+use crate::consensus::tables::aside;
 use crate::error::Error;
 use crate::peer::message::LogReport;
 use crate::types::{Entry, LogId, PeerNode, StorageError, TypeConfig, Vote};
@@ -61,11 +61,12 @@ impl LogStore {
         facts
             .leases()
             .pledge(tokio::time::Instant::now().into_std());
+        let durable = DurableIndex::new(end.map_or(0, |end| end.saturating_add(1)));
         Ok(LogStore {
+            durable: durable.timed_by(table.clone()),
             table,
             recent: Arc::default(),
             facts: Arc::new(facts),
-            durable: DurableIndex::new(end.map_or(0, |end| end.saturating_add(1))),
             behind: None,
         })
     }
@@ -126,7 +127,8 @@ impl LogStore {
         if let Some(entries) = self.recent().read(start, end, bytes) {
             return Ok(entries);
         }
-        let stored = self.table.read(start, end, bytes)?;
+        // Heartbeats must not wait for the disk.
+        let stored = aside(|| self.table.read(start, end, bytes))?;
         let entries = stored.iter().map(|(_, bytes)| decode("a log entry", bytes));
         entries.collect()
     }
@@ -276,9 +278,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             committed: vote.committed,
         };
         self.facts.withdraw_vote().await;
-        let (table, begun) = (self.table.clone(), Instant::now());
+        let table = self.table.clone();
         let saved = tokio::task::spawn_blocking(move || table.save_vote(stored)).await;
-        self.durable.synced_after(begun.elapsed());
         let error: openraft::AnyError = match saved {
             Ok(Ok(())) => {
                 self.facts.set_vote(Some(*vote));
@@ -510,6 +511,28 @@ mod tests {
         assert!(!waits(Vote::new(2, 2)).await);
         assert!(facts.pledge(LeaderId::new(2, 2)));
         assert!(waits(Vote::new(3, 3)).await);
+    }
+
+    #[tokio::test]
+    async fn a_stall_is_forgotten_however_many_appends_have_waited_for_it() {
+        const STALL: Duration = Duration::from_millis(300);
+        let directory = tempfile::tempdir().unwrap();
+        let store = Store::open(directory.path()).unwrap();
+        let log = LogStore::new(store.log()).unwrap();
+        let hold = store.log().hold();
+        for index in 0..3 {
+            let entry = Entry {
+                log_id: LogId::new(LeaderId::new(1, 1), index),
+                payload: EntryPayload::Blank,
+            };
+            log.append_encoded(vec![entry], vec![(index, vec![1])])
+                .unwrap();
+        }
+        tokio::time::sleep(STALL).await;
+        assert!(log.durable_index().sync_time() >= STALL);
+        hold.release();
+        log.durable_index().reaches(2).await.unwrap();
+        assert!(log.durable_index().sync_time() < STALL);
     }
 
     #[tokio::test]

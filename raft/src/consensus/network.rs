@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use openraft::EntryPayload;
 use openraft::error::{
     Fatal, InstallSnapshotError, RPCError, RaftError, ReplicationClosed, StreamingError,
     Unreachable,
@@ -23,7 +24,7 @@ use crate::peer::client::{ANSWER, CallError, PeerClient};
 use crate::peer::identity::lineage::Promises;
 use crate::peer::message::{AskState, Call, RaftAnswer};
 use crate::peer::speakers::Speakers;
-use crate::types::{LogId, PeerNode, Snapshot, TypeConfig, Vote};
+use crate::types::{Entry, LogId, PeerNode, Snapshot, TypeConfig, Vote};
 
 /// Pause in replication to a peer that could not be reached.
 const BACKOFF: Duration = Duration::from_millis(100);
@@ -33,6 +34,10 @@ const SHORT_BACKOFF: Duration = Duration::from_millis(20);
 
 /// The number of these pauses. Together they take ten seconds, longer than most restarts.
 const SHORT_BACKOFFS: usize = 500;
+
+/// The pause for a member that is only announced. Each attempt reads entries from the disk, and openraft starts the
+/// replication anew when the member joins. The pause is not endless because it delays purges of the log.
+const ANNOUNCED_BACKOFF: Duration = Duration::from_secs(10);
 
 /// Deadline of an AppendEntries call, in heartbeat intervals. It allows for a slow disk, or a link
 /// across half the world. A follower that hangs for longer is dialled again.
@@ -81,6 +86,8 @@ pub(crate) struct PeerConnection {
     durable: DurableIndex,
     facts: Arc<LogFacts>,
     speakers: Arc<Speakers>,
+    resignation: Arc<Resignation>,
+    contact: Arc<QuorumContact>,
     heartbeat_interval: Duration,
     /// The last entry that was announced as committed.
     announced: Option<LogId>,
@@ -136,6 +143,8 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             durable: self.durable.clone(),
             facts: self.facts.clone(),
             speakers: self.speakers.clone(),
+            resignation: self.resignation.clone(),
+            contact: self.contact.clone(),
             heartbeat_interval: self.heartbeat_interval,
             announced: None,
             target,
@@ -182,6 +191,23 @@ impl PeerConnection {
         Ok(())
     }
 
+    /// The position of the first entry that the peer must not get yet.
+    fn first_withheld(&self, entries: &[Entry]) -> Option<usize> {
+        entries.iter().position(|entry| {
+            let EntryPayload::Membership(membership) = &entry.payload else {
+                return false;
+            };
+            let is_voter = membership.voter_ids().any(|id| id == self.target);
+            let latest = self.facts.membership_index();
+            must_withhold(
+                entry.log_id.index,
+                is_voter,
+                self.facts.committed_index(),
+                latest,
+            )
+        })
+    }
+
     /// Waits until the follower answers. It has to be asked: openraft sends it no heartbeats meanwhile.
     async fn answers(&self) {
         let ask = || self.client.call(self.target, &self.node, AskState, ANSWER);
@@ -215,8 +241,7 @@ impl Network {
                 }
                 let sent = Instant::now();
                 let leader = request.vote.leader_id;
-                let last = request.entries.last().map(|entry| entry.log_id);
-                let last = last.or(request.prev_log_id);
+                let last = last_log_id(&request);
                 let answer = call(&client, target, &node, request, deadline).await;
                 let answer = answer.inspect_err(|_| contact.missed(target))?;
                 if is_heartbeat {
@@ -234,6 +259,19 @@ impl Network {
     }
 }
 
+/// Whether the membership entry at `index` must not be sent to a member yet: the member is no voter in it, and it is not
+/// committed.
+///
+/// Otherwise the last entry of a removal could reach only the leaving member. If the leader then died, the others would
+/// need that member's vote; it would refuse their shorter logs, and could not stand itself. Its acknowledgement does not
+/// count for the entry anyway.
+///
+/// Membership entries before the `latest` one are committed, even if a new leader does not know that yet. It may need the
+/// vote of a member that was a learner in them.
+pub(crate) fn must_withhold(index: u64, is_voter: bool, committed: u64, latest: u64) -> bool {
+    !is_voter && index > committed && index >= latest
+}
+
 /// The index after the last entry that a follower has acknowledged; 0 if it acknowledged none.
 fn acknowledged(answer: &AppendEntriesResponse<MemberId>, sent: Option<LogId>) -> u64 {
     let last = match answer {
@@ -242,6 +280,12 @@ fn acknowledged(answer: &AppendEntriesResponse<MemberId>, sent: Option<LogId>) -
         AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => None,
     };
     last.map_or(0, |last| last.index + 1)
+}
+
+/// The entry up to which a follower has the leader's log after it has accepted this request.
+fn last_log_id(request: &Append) -> Option<LogId> {
+    let last = request.entries.last();
+    last.map(|entry| entry.log_id).or(request.prev_log_id)
 }
 
 async fn call<Q, T, E>(
@@ -269,10 +313,24 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         mut rpc: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<MemberId>, RpcError<RaftError<MemberId>>> {
+        let withheld = self.first_withheld(&rpc.entries);
+        if let Some(position) = withheld {
+            rpc.entries.truncate(position);
+        }
+        if withheld == Some(0) {
+            // What is left is a heartbeat, and openraft repeats the request as soon as it is answered.
+            tokio::time::sleep(self.heartbeat_interval / 4).await;
+        }
+        let last = last_log_id(&rpc);
         self.limit_announcement(&mut rpc).await?;
         let appends = self.appends.get_mut();
         let appends = appends.unwrap_or_else(PoisonError::into_inner);
-        appends.append(rpc).await
+        Ok(match appends.append(rpc).await? {
+            AppendEntriesResponse::Success if withheld.is_some() => {
+                AppendEntriesResponse::PartialSuccess(last)
+            }
+            response => response,
+        })
     }
 
     async fn install_snapshot(
@@ -284,7 +342,15 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         RpcError<RaftError<MemberId, InstallSnapshotError>>,
     > {
         let arrived = rpc.offset.saturating_add(rpc.data.len() as u64);
-        let answer = self.call(rpc, &option).await?;
+        // A piece counts as a heartbeat at the follower. The transfer continues if this member leads on.
+        while self.resignation.is_silent() {
+            tokio::time::sleep(BACKOFF).await;
+        }
+        let (vote, sent) = (rpc.vote, Instant::now());
+        let answer: InstallSnapshotResponse<MemberId> = self.call(rpc, &option).await?;
+        if answer.vote == vote {
+            self.contact.accepted(self.target, sent);
+        }
         if let Some(sending) = &mut self.sending {
             sending.arrived(arrived, &self.node.name);
         }
@@ -340,6 +406,9 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
     }
 
     fn backoff(&self) -> Backoff {
+        if self.node.is_announced() {
+            return Backoff::new(std::iter::repeat(ANNOUNCED_BACKOFF));
+        }
         let pauses = std::iter::repeat(BACKOFF);
         if self.sending.is_some() {
             // Each attempt to send a snapshot reads all of it.
@@ -354,10 +423,14 @@ mod tests {
     //! Tests when a commit is announced, with a leader whose log is not durable yet and a follower that
     //! records its messages.
 
+    use std::collections::BTreeMap;
+
+    use openraft::Membership;
+
     use super::*;
     use crate::peer::message::{Declined, Request, Response, StatePoint};
     use crate::testing::{node, peers, run, speakers};
-    use crate::types::{Entry, LeaderId};
+    use crate::types::LeaderId;
 
     /// The commit indexes that have reached member 2.
     type Announced = Arc<Mutex<Vec<Option<u64>>>>;
@@ -390,6 +463,10 @@ mod tests {
                         let answer = Response::Append(Ok(AppendEntriesResponse::Success));
                         (answer, takes)
                     }
+                    Request::Snapshot(piece) => {
+                        let response = InstallSnapshotResponse { vote: piece.vote };
+                        (Response::Snapshot(Ok(response)), Duration::ZERO)
+                    }
                     Request::State(_) if begun.elapsed() < AWAY => {
                         (Response::Declined(Declined::Loading), Duration::ZERO)
                     }
@@ -409,11 +486,11 @@ mod tests {
             }),
             durable: log.clone(),
             facts: Arc::default(),
-            contact: Arc::default(),
             heartbeat_interval: PATIENCE,
             speakers: speakers(),
             read_signals: ReadSignals::default(),
             resignation: Arc::default(),
+            contact: Arc::default(),
         };
         (network, announced)
     }
@@ -501,6 +578,80 @@ mod tests {
             network.resignation.end();
             let heartbeat = connection.append_entries(committed(6), option());
             heartbeat.await.unwrap();
+        });
+    }
+
+    #[test]
+    fn a_snapshot_pauses_while_the_leader_is_silent_and_counts_as_contact() {
+        run(async {
+            let (mut network, _) = network(&DurableIndex::new(7), Duration::ZERO);
+            let mut connection = network.new_client(2, &node(2)).await;
+            let piece = InstallSnapshotRequest {
+                vote: Vote::new_committed(1, 1),
+                meta: Default::default(),
+                offset: 0,
+                data: vec![0],
+                done: false,
+            };
+            let contacts = network.contact.clone();
+            network.resignation.begin();
+            let mut sent = std::pin::pin!(connection.install_snapshot(piece, option()));
+            let early = tokio::time::timeout(Duration::from_secs(3), &mut sent);
+            early.await.unwrap_err();
+            assert_eq!(contacts.last_accepted(2), None);
+            network.resignation.end();
+            sent.await.unwrap();
+            assert!(contacts.last_accepted(2).is_some());
+        });
+    }
+
+    #[test]
+    fn a_member_gets_the_entry_that_takes_its_vote_only_after_the_commit() {
+        run(async {
+            let (mut connection, announced) = connection(&DurableIndex::new(10)).await;
+            let id = |index| LogId::new(LeaderId::new(1, 1), index);
+            let membership = |index, voters: &[&[MemberId]]| {
+                let voters = voters.iter().map(|ids| ids.iter().copied().collect());
+                let nodes: BTreeMap<_, _> = (1..=3).map(|id| (id, node(id))).collect();
+                Entry {
+                    log_id: id(index),
+                    payload: EntryPayload::Membership(Membership::new(voters.collect(), nodes)),
+                }
+            };
+            let removal = [
+                membership(8, &[&[1, 2, 3], &[1, 3]]),
+                membership(9, &[&[1, 3]]),
+            ];
+            for (first, commit, expected) in [
+                (8, 7, AppendEntriesResponse::PartialSuccess(Some(id(8)))),
+                (9, 8, AppendEntriesResponse::PartialSuccess(Some(id(8)))),
+                (9, 9, AppendEntriesResponse::Success),
+            ] {
+                connection.facts.committed(commit);
+                let request = AppendEntriesRequest {
+                    prev_log_id: Some(id(first - 1)),
+                    entries: removal
+                        .iter()
+                        .filter(|entry| entry.log_id.index >= first)
+                        .cloned()
+                        .collect(),
+                    ..committed(commit)
+                };
+                let response = connection.append_entries(request, option()).await;
+                assert_eq!(response.unwrap(), expected);
+                tokio::time::sleep(PATIENCE).await;
+            }
+            assert_eq!(announced.lock().unwrap().len(), 3, "heartbeats continue");
+        });
+    }
+
+    #[test]
+    fn an_announced_member_is_rarely_tried() {
+        run(async {
+            let (mut network, _) = network(&DurableIndex::new(7), Duration::ZERO);
+            let announced = PeerNode::announced("m2".into(), "2".into());
+            let connection = network.new_client(2, &announced).await;
+            assert_eq!(connection.backoff().next(), Some(ANNOUNCED_BACKOFF));
         });
     }
 

@@ -9,6 +9,8 @@
 //! A leader that stops does the same, with one exception: often all members stop together. Then none can take over,
 //! and to wait for an heir would only delay the end.
 
+mod transferee;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -20,9 +22,10 @@ use crate::cluster::leader_contact::Resignation;
 use crate::cluster::view::View;
 use crate::consensus::log_facts::LogFacts;
 use crate::peer::client::{ANSWER, PeerClient};
-use crate::peer::message::{AskDisk, DiskState, LeaderLeaves};
+use crate::peer::message::{AskDisk, LeaderLeaves};
 use crate::types::{Raft, RaftMetrics};
 use crate::write::proposer::Proposer;
+use transferee::choose_transferee;
 
 /// Deadline for the entry in flight. Until it is in the log, the heir may seem to have everything,
 /// but would not get this member's vote.
@@ -57,8 +60,8 @@ pub(crate) struct Handover {
 /// The reason why this member still leads.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Stayed {
-    /// No other voter answers.
-    #[error("no other voter answers")]
+    /// No other voter can take over.
+    #[error("no other voter answers and can take writes")]
     NoHeir,
     /// The heir did not receive the last entries in time.
     #[error("{0} misses entries")]
@@ -88,10 +91,13 @@ impl Drop for Held<'_> {
 }
 
 impl Handover {
-    /// Transfers leadership to this follower, or to the most up-to-date one. Returns when another
+    /// Transfers leadership to this follower, or to the [best one](transferee). Returns when another
     /// member leads.
     pub(crate) async fn hand_over(&self, to: Option<MemberId>) -> Result<MemberId, Stayed> {
-        let heir = to.or_else(|| self.best()).ok_or(Stayed::NoHeir)?;
+        let heir = match to {
+            Some(named) => named,
+            None => self.choose_heir().await.ok_or(Stayed::NoHeir)?,
+        };
         let node = self.view.node(heir).ok_or(Stayed::NoHeir)?;
         self.wait_for_lease().await;
         // Also resumes if the caller gives up.
@@ -140,22 +146,12 @@ impl Handover {
 
     /// Deadline for a question to another member. One that has just died must not delay this one's end for
     /// long.
-    pub(super) fn round(&self) -> Duration {
+    fn round(&self) -> Duration {
         self.view.round().min(ANSWER)
     }
 
-    /// The most up-to-date voter among those heard from recently.
-    fn best(&self) -> Option<MemberId> {
-        let contact = self.view.contact();
-        let heard = |id: &MemberId| {
-            let last = contact.last_accepted(*id);
-            last.is_some_and(|at| at.elapsed() < self.lease)
-        };
-        let others = self.view.other_voters().into_iter().map(|(id, _)| id);
-        let lags = others
-            .filter(heard)
-            .filter_map(|id| Some((self.lag(id)?, id)));
-        lags.min().map(|(_, id)| id)
+    async fn choose_heir(&self) -> Option<MemberId> {
+        choose_transferee(&self.view, &self.peers, self.round(), |id| self.lag(id)).await
     }
 
     /// The number of entries a member lacks; `None` if it was never reached, or this member does
@@ -190,7 +186,7 @@ impl Handover {
 /// Transfers leadership to a voter that stays, if there is one.
 pub(crate) async fn leave(handover: &Handover) {
     loop {
-        let Some(heir) = heir(handover).await else {
+        let Some(heir) = handover.choose_heir().await else {
             tracing::info!("no other voter can take over the leadership");
             break;
         };
@@ -204,21 +200,6 @@ pub(crate) async fn leave(handover: &Handover) {
     }
     handover.resignation.begin();
     handover.announce_departure(None).await;
-}
-
-/// The most up-to-date voter that can lead.
-async fn heir(handover: &Handover) -> Option<MemberId> {
-    let (mut asked, round) = (JoinSet::new(), handover.round());
-    for (id, node) in handover.view.other_voters() {
-        let peers = handover.peers.clone();
-        asked.spawn(async move {
-            let disk = peers.call(id, &node, AskDisk, round).await;
-            disk.is_ok_and(DiskState::takes_writes).then_some(id)
-        });
-    }
-    let fit = asked.join_all().await.into_iter().flatten();
-    let lags = fit.filter_map(|id| Some((handover.lag(id)?, id)));
-    lags.min().map(|(_, id)| id)
 }
 
 /// Resolves when a member stops, or does not answer.

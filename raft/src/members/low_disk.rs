@@ -8,15 +8,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd_storage::feature_level::UNKNOWN;
-use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
-use crate::cluster::levels::Levels;
+use crate::members::handover::Stayed;
 use crate::members::membership::Membership;
 use crate::peer::client::ANSWER;
-use crate::peer::message::{AskDisk, DiskState};
-use crate::types::PeerNode;
+use crate::peer::message::AskDisk;
 use crate::write::batcher::Batcher;
 use crate::write::space::DiskSpace;
 
@@ -31,7 +28,6 @@ pub(crate) struct LowDisk {
     pub(crate) space: Arc<DiskSpace>,
     pub(crate) membership: Arc<Membership>,
     pub(crate) batcher: Arc<Batcher>,
-    pub(crate) levels: Levels,
 }
 
 impl LowDisk {
@@ -42,7 +38,11 @@ impl LowDisk {
             tokio::time::sleep(INTERVAL).await;
             let view = &self.membership.view;
             if let Some((leader, node)) = view.other_leader() {
-                if let Some(disk) = self.disk_of(leader, &node).await
+                if let Ok(disk) = self
+                    .membership
+                    .peers
+                    .call(leader, &node, AskDisk, ANSWER)
+                    .await
                     && self.space.note_leader(!disk.has_space)
                 {
                     self.batcher.wake();
@@ -59,40 +59,22 @@ impl LowDisk {
 
     /// Transfers leadership to another voter. Returns whether one leads now.
     async fn hand_on(&self) -> bool {
-        let mut heirs = Vec::new();
-        for (id, node) in self.membership.view.other_voters() {
-            let disk = self.disk_of(id, &node).await;
-            if disk.is_some_and(DiskState::takes_writes) {
-                heirs.extend(self.membership.handover.lag(id).map(|lag| (lag, id)));
-            }
-        }
-        let Some((_, heir)) = heirs.into_iter().min() else {
-            tracing::debug!("no other voter can take writes");
-            return false;
-        };
         let _changing = self.membership.changing.lock().await;
-        match self.membership.handover.hand_over(Some(heir)).await {
+        match self.membership.handover.hand_over(None).await {
             Ok(_) => {
                 tracing::info!(
                     "transferred leadership: this member's disk or memory is almost full, or its disk hangs"
                 );
                 true
             }
+            Err(Stayed::NoHeir) => {
+                tracing::debug!("no other voter can take writes");
+                false
+            }
             Err(stayed) => {
                 tracing::warn!(%stayed, "this member's disk or memory is almost full, or its disk hangs, and leadership could not be transferred");
                 false
             }
         }
-    }
-
-    /// The state of a member's disk; `None` if it does not report one.
-    async fn disk_of(&self, id: MemberId, node: &PeerNode) -> Option<DiskState> {
-        // Versions that do not report a feature level do not know this request.
-        let level = self.levels.software().get(&id).map(|its| its.level);
-        if level.unwrap_or(UNKNOWN) == UNKNOWN {
-            return None;
-        }
-        let peers = &self.membership.peers;
-        peers.call(id, node, AskDisk, ANSWER).await.ok()
     }
 }

@@ -23,7 +23,7 @@ use crate::peer::message::Promote;
 use crate::read::barrier::ReadRound;
 use crate::read::catching_up::CatchingUp;
 use crate::watch::cleanup::{Expiry, Timekeeping, approach_wall_clock, sweep};
-use crate::watch::elections::WriteWatch;
+use crate::watch::elections::LeaderWatch;
 use crate::watch::liveness::Liveness;
 use crate::watch::reports::ReportCollection;
 use crate::watch::transitions::log_transitions;
@@ -44,6 +44,7 @@ impl Node {
         if !reachable {
             node.check_alone().await?;
         }
+        node.record_loaded_membership().await;
         node.watch(&mut tasks);
         node.catch_up(&mut tasks);
         node.config.startup.waits(
@@ -83,6 +84,18 @@ impl Node {
         if let Err(error) = closed {
             tracing::warn!(%error, "the store did not close cleanly");
         }
+    }
+
+    /// Records the last membership entry that Raft has loaded. The log store only sees those that are appended.
+    async fn record_loaded_membership(&self) {
+        let facts = self.log_store.facts();
+        let recorded = self.raft.with_raft_state(move |state| {
+            if let Some(id) = state.membership_state.effective().log_id() {
+                facts.appended_membership(id.index);
+            }
+        });
+        // If Raft has stopped, others report that.
+        let _ = recorded.await;
     }
 
     /// Checks that a member that accepts no connections is the only one.
@@ -201,7 +214,6 @@ impl Node {
             space: self.space.clone(),
             membership: self.membership.clone(),
             batcher: self.batcher.clone(),
-            levels: self.levels.clone(),
         };
         tasks.spawn(low_disk.run());
         let (space, batcher) = (self.space.clone(), self.batcher.clone());
@@ -213,14 +225,19 @@ impl Node {
         let (raft, view, own) = (&self.raft, &self.view, &self.own);
         let (hello, peers) = (&self.hello, &self.peers);
         let (contact, failure) = (&self.leader_contact, &self.failure);
-        tasks.spawn(self.elections.clone().run());
-        let writes = WriteWatch {
+        tasks.spawn(
+            self.elections
+                .clone()
+                .run(self.keep_alives.clone(), self.space.clone()),
+        );
+        let leader_watch = LeaderWatch {
+            keep_alives: self.keep_alives.clone(),
             rules: self.elections.rules,
             trial: self.trial(),
             proposer: self.proposer.clone(),
             handover: self.handover.clone(),
         };
-        tasks.spawn(writes.run());
+        tasks.spawn(leader_watch.run());
         let patience = self.config.election_timeout.start;
         tasks.spawn(log_transitions(
             view.clone(),

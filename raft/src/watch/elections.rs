@@ -1,5 +1,5 @@
-//! Carries out what [`leadership`] decides: elections, and the trials by which a leader with
-//! slow writes finds out whether another member could do better, and resigns.
+//! Carries out what [`leadership`] decides: elections, resignations, and the trials by which a leader with
+//! slow writes finds out whether another member could do better.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,20 +18,23 @@ use crate::members::handover::Handover;
 use crate::peer::client::{CallError, PeerClient};
 use crate::peer::identity::lineage::Promises;
 use crate::peer::message::{EarlyVote, Hello, PreVote, PreVoteAnswer, TrialEntry, TryCommits};
+use crate::peer::rate_limit::RateLimit;
 use crate::peer::speakers::Speakers;
 use crate::types::{LeaderId, LogId, PeerNode, Raft, Vote};
 use crate::watch::leadership;
 use crate::watch::leadership::{
-    Attempt, COMPARES_AGAIN, ElectionStep, HEIR_STAYS, Rules, STANDS_LAST, Situation, Slowness,
-    Turn,
+    Attempt, Candidacy, ContactSnapshot, ElectionStep, LastContact, LeaderAction, LeaderCheck,
+    LeaderState, Rules, STANDS_LAST, Situation,
 };
+use crate::watch::liveness::KeepAlives;
 use crate::write::proposer::Proposer;
+use crate::write::space::DiskSpace;
 
 /// A leader that was not heard for this many heartbeat intervals may be gone, so its port is dialled.
 /// openraft sends heartbeats every 1.5 intervals.
 const MISSED: u32 = 3;
 
-/// Interval between checks of the leader's writes.
+/// Interval between checks of the leader's quorum and writes.
 const INTERVAL: Duration = Duration::from_millis(100);
 
 /// Size of an entry in a trial: longer than a packet, since long packets may be lost on their own.
@@ -147,8 +150,6 @@ impl Gone {
 enum Answer {
     /// It agrees, and has this vote.
     Agrees(MemberId, Vote),
-    /// Its version cannot be asked.
-    CannotBeAsked(MemberId),
     /// It does not agree, or did not answer.
     Disagrees(MemberId),
     /// It has voted for this member.
@@ -159,7 +160,8 @@ enum Answer {
 
 impl<C: Core> Elections<C> {
     /// Runs until Raft stops.
-    pub(crate) async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>, keep_alives: Arc<KeepAlives>, space: Arc<DiskSpace>) {
+        let started = now();
         let mut gone: Option<Gone> = None;
         while let Some(situation) = self.core.situation().await {
             let leader = situation.vote.leader_id;
@@ -168,13 +170,20 @@ impl<C: Core> Elections<C> {
                 gone.since.elapsed() < situation.silence.saturating_add(self.rules.lease)
             };
             gone = gone.filter(|gone| gone.leader == leader && is_silent(gone));
-            let turn = match gone {
-                Some(Gone { is_heir: true, .. }) => Turn::First,
-                _ if self.resignation.is_silent() => Turn::Never,
-                _ if self.resignation.stands_last() => Turn::Last,
-                _ => Turn::ById,
+            let candidacy = Candidacy {
+                is_heir: gone.is_some_and(|gone| gone.is_heir),
+                is_silent: self.resignation.is_silent(),
+                was_slow: self.resignation.stands_last(),
+                takes_writes: space.state().takes_writes(),
+                is_called: self.rules.is_called(
+                    &situation,
+                    &contacts(&self.view, &self.peers, &keep_alives),
+                    started,
+                ),
             };
-            let after = self.rules.stands_after(&situation, gone.is_some(), turn);
+            let after = self
+                .rules
+                .stands_after(&situation, gone.is_some(), candidacy.turn());
             let left = after.map(|after| after.saturating_sub(situation.silence));
             if left == Some(Duration::ZERO) {
                 self.stand(situation).await;
@@ -196,7 +205,8 @@ impl<C: Core> Elections<C> {
                         gone = Some(Gone::now(leader, false));
                     }
                 }
-                () = tokio::time::sleep(left.unwrap_or(self.rules.lease)) => {}
+                // The wait may shrink meanwhile, as when the disk recovers.
+                () = tokio::time::sleep(left.unwrap_or(Duration::MAX).min(self.rules.lease)) => {}
             }
         }
     }
@@ -210,9 +220,6 @@ impl<C: Core> Elections<C> {
             return None;
         }
         let is_heir = goodbye.heir == Some(situation.me);
-        if is_heir {
-            self.resignation.stay_for(HEIR_STAYS);
-        }
         if is_heir && situation.needs_only(goodbye.leader) {
             // The leader votes for its heir at once.
             tracing::info!("taking over leadership");
@@ -241,7 +248,8 @@ impl<C: Core> Elections<C> {
             return;
         }
         let mut attempt = Attempt::begin(&situation);
-        let deadline = Instant::now() + self.rules.attempt(&situation);
+        let begun = Instant::now();
+        let mut deadline = begun + self.rules.attempt(&situation);
         let (mut calls, mut asked) = (JoinSet::new(), BTreeSet::new());
         let mut ask_at = Instant::now();
         loop {
@@ -274,11 +282,7 @@ impl<C: Core> Elections<C> {
             tokio::select! {
                 biased;
                 Some(Ok(answer)) = calls.join_next() => match answer {
-                    Answer::Agrees(voter, vote) => attempt.agreed(voter, Some(vote)),
-                    Answer::CannotBeAsked(voter) => {
-                        attempt.agreed(voter, None);
-                        attempt.granted(voter);
-                    }
+                    Answer::Agrees(voter, vote) => attempt.agreed(voter, vote),
                     Answer::Votes(voter) => attempt.granted(voter),
                     Answer::Disagrees(voter) => {
                         asked.remove(&voter);
@@ -290,6 +294,8 @@ impl<C: Core> Elections<C> {
             let Some(now) = self.core.situation().await else {
                 break;
             };
+            // The disk may have recovered.
+            deadline = deadline.min(begun + self.rules.attempt(&now));
             if Instant::now() >= deadline {
                 break;
             }
@@ -317,7 +323,6 @@ impl<C: Core> Elections<C> {
             let left = deadline.saturating_duration_since(Instant::now());
             match peers.call(id, &node, PreVote { last_log }, left).await {
                 Ok(PreVoteAnswer { agrees: true, vote }) => Answer::Agrees(id, vote),
-                Err(CallError::Older) => Answer::CannotBeAsked(id),
                 Ok(_) | Err(_) => Answer::Disagrees(id),
             }
         }
@@ -353,10 +358,10 @@ impl<C: Core> Elections<C> {
     ) -> Option<PreVoteAnswer> {
         let situation = self.core.situation().await?;
         let resigned = self.resignation.is_silent();
+        let agrees = self.rules.agrees(&situation, resigned, asked.last_log);
+        tracing::trace!(candidate, agrees, "answered a pre-vote");
         Some(PreVoteAnswer {
-            agrees: self
-                .rules
-                .agrees(&situation, resigned, candidate, asked.last_log),
+            agrees,
             vote: situation.vote,
         })
     }
@@ -427,44 +432,59 @@ impl CommitTrial {
     }
 }
 
-/// Watches the writes of this member while it leads.
-pub(crate) struct WriteWatch {
+/// Watches the quorum and the writes of this member while it leads.
+pub(crate) struct LeaderWatch {
     pub(crate) rules: Rules,
     pub(crate) trial: CommitTrial,
     pub(crate) proposer: Arc<Proposer>,
     pub(crate) handover: Arc<Handover>,
+    pub(crate) keep_alives: Arc<KeepAlives>,
 }
 
-impl WriteWatch {
+impl LeaderWatch {
     /// Runs until the member stops.
     pub(crate) async fn run(self) {
-        let view = &self.trial.view;
-        let mut slowness = Slowness::new(now());
-        let mut compares_after = Instant::now();
+        let (view, resignation) = (&self.trial.view, &self.handover.resignation);
+        let mut check = LeaderCheck::new(now());
+        // While the cluster has no quorum, its leader may resign every few seconds.
+        let warnings = RateLimit::default();
         loop {
             tokio::time::sleep(INTERVAL).await;
-            let is_slow = view.leads() && self.proposer.slowest() > self.rules.slow();
-            slowness.check(now(), is_slow);
-            let stays = self.handover.resignation.stays() || Instant::now() < compares_after;
-            if !is_slow || !slowness.is_lasting() || stays {
+            if !view.leads() || resignation.is_silent() {
+                check = LeaderCheck::new(now());
                 continue;
             }
-            if let Some(better) = self.find_better().await
-                && view.leads()
-            {
-                tracing::warn!(
-                    better,
-                    "writes are slow, and another member could do better: resigning as leader"
-                );
-                self.handover.resignation.stand_last_for(STANDS_LAST);
-                if !self.handover.resign(self.rules.resignation()).await {
-                    tracing::warn!("no other member has taken over: leading on");
-                    compares_after = Instant::now() + STANDS_LAST;
-                    continue;
+            let reason = match check.next(self.rules, &self.state()) {
+                LeaderAction::Lead => continue,
+                LeaderAction::Resign => {
+                    "no quorum is in contact with this member in both directions".into()
                 }
-                slowness = Slowness::new(now());
+                LeaderAction::Compare => {
+                    let Some(better) = self.find_better().await.filter(|_| view.leads()) else {
+                        continue;
+                    };
+                    resignation.stand_last_for(STANDS_LAST);
+                    format!("writes are slow, and {better} could do better")
+                }
+            };
+            let is_logged = warnings.allows(&format!("{} {reason}", view.term()), now());
+            if is_logged {
+                tracing::warn!(reason, "resigning as leader");
             }
-            compares_after = Instant::now() + COMPARES_AGAIN;
+            if !self.handover.resign(self.rules.resignation()).await && is_logged {
+                tracing::warn!("no other member has taken over: leading on");
+            }
+            check = LeaderCheck::new(now());
+        }
+    }
+
+    fn state(&self) -> LeaderState {
+        let view = &self.trial.view;
+        LeaderState {
+            me: view.me(),
+            voters: view.voter_sets(),
+            contacts: contacts(view, &self.trial.peers, &self.keep_alives),
+            slowest_write: self.proposer.slowest(),
         }
     }
 
@@ -486,6 +506,21 @@ impl WriteWatch {
         let (best, name) = trials.join_all().await.into_iter().max()?;
         tracing::debug!(own, best, name, "writes are slow: compared the members");
         leadership::resigns(own, best).then_some(name)
+    }
+}
+
+/// The last contact with each other voter.
+fn contacts(view: &View, peers: &PeerClient, keep_alives: &KeepAlives) -> ContactSnapshot {
+    let calls = peers.contacts();
+    let contact = |id| LastContact {
+        accepted: view.contact().last_accepted(id),
+        responded: calls.get(&id).and_then(|calls| calls.answered),
+        requested: keep_alives.last(id),
+    };
+    let others = view.other_voters().into_iter();
+    ContactSnapshot {
+        now: now(),
+        peers: others.map(|(id, _)| (id, contact(id))).collect(),
     }
 }
 
@@ -564,6 +599,8 @@ mod tests {
         /// How often it has dialled its leader.
         dialled: Arc<AtomicUsize>,
         elections: Arc<Elections<Arc<FakeCore>>>,
+        keep_alives: Arc<KeepAlives>,
+        space: Arc<DiskSpace>,
     }
 
     impl Follower {
@@ -617,6 +654,8 @@ mod tests {
                     response
                 }
             });
+            let space = Arc::new(DiskSpace::new(std::env::temp_dir(), Some(0), Some(0)));
+            let keep_alives = Arc::<KeepAlives>::default();
             let elections = Arc::new(Elections {
                 core: core.clone(),
                 rules: RULES,
@@ -629,12 +668,14 @@ mod tests {
                 resignation: Arc::default(),
                 collecting: Collecting::default(),
             });
-            tokio::spawn(elections.clone().run());
+            tokio::spawn(elections.clone().run(keep_alives.clone(), space.clone()));
             settle().await;
             Follower {
                 core,
                 dialled,
                 elections,
+                keep_alives,
+                space,
             }
         }
 
@@ -698,6 +739,33 @@ mod tests {
                 elections.len() == 1 && elections[0] >= 1280,
                 "{elections:?}"
             );
+        });
+    }
+
+    #[test]
+    fn a_member_that_nobody_calls_or_whose_disk_hangs_stands_last() {
+        run(async {
+            for (is_called, hangs, at) in [
+                (true, false, 4_480),
+                (false, false, 4_720),
+                (true, true, 4_720),
+            ] {
+                let follower = Follower::start(3, GOOD).await;
+                follower.space.note_stuck(hangs);
+                for _ in 0..40 {
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                    *follower.core.heard.lock().unwrap() = Instant::now();
+                    if is_called {
+                        follower.keep_alives.received(3);
+                    }
+                }
+                follower.is_left(None).await;
+                let elections = follower.elections().await;
+                assert!(
+                    elections.len() == 1 && (at..at + 5).contains(&elections[0]),
+                    "{elections:?}"
+                );
+            }
         });
     }
 

@@ -9,21 +9,29 @@
 //! | situation | behaviour |
 //! |---|---|
 //! | a member hears no leader | it asks all voters (pre-vote), after [`Rules::stands_after`]: S, and a little longer if the leader may be alive. Each voter before it adds some time, so that votes are not split |
-//! | a voter is asked | it agrees if it has heard no leader for S either, the candidate's log is as new as its own, and the candidate is a voter. A leader refuses, unless it has resigned |
+//! | no quorum has called a member for three seconds, or it cannot take writes | it stands after all others. That is no veto: a voter that has never met the member never calls it |
+//! | a voter is asked | it agrees if it has heard no leader for S either, and the candidate's log is as new as its own. Its own list of voters may be out of date, and does not count. A leader refuses, unless it has resigned |
 //! | disks are slow | S is at least four times the duration of a sync, so that nobody interrupts an election that waits for one |
 //! | a quorum agrees | the member collects their votes first, however long their disks take, and then starts openraft's election: it repeats the requests, which no longer need the disk. Meanwhile it refuses its own vote to a lower candidate |
 //! | a voter that agrees has a higher term | the member starts the election at once: it will fail, and raise its term |
 //! | nobody has ever led, or there is only one voter | S is zero |
-//! | writes are slow at the leader for two seconds | each voter tries how many entries it could commit. The leader resigns if another one is clearly better |
-//! | a leader has resigned | it sends no AppendEntries until another member leads, and accepts no batches. It stands last for a minute |
-//! | a leader hands over | the heir stands at once; without asking if its vote and the leader's are a majority. It does not resign for a minute: an operator may have chosen it. Until another member leads, or the attempt ends, the leader does not stand |
+//! | a leader lacks a quorum of voters that *each* accept its messages and send it requests | it resigns (check-quorum), but only while a voter still hears it: otherwise it blocks no election |
+//! | writes are slow at the leader for two seconds, also right after a transfer | each voter tries how many entries it could commit. The leader resigns if another one is clearly better, and stands last for a minute |
+//! | a leader has resigned | for three seconds, it sends its followers nothing, and accepts no batches. If nobody takes over, it leads on and checks again: it may have the longest log |
+//! | a leader hands over | the heir stands at once; without asking if its vote and the leader's are a majority. Until another member leads, or the attempt ends, the leader does not stand |
+//!
+//! The goal is liveness: if a majority of the voters run, have healthy disks and reach each other, one of them accepts
+//! writes within ten seconds, whatever happened before and whatever the others do. That also takes a
+//! [sync estimate](raftlookupd_storage::log::SyncEstimate) that forgets past stalls, and
+//! [`must_withhold`](crate::consensus::network::must_withhold).
 //!
 //! Some wordings that are shorter were refuted by [`simulation`]. If members agreed before S, openraft
 //! would refuse their votes. If a leader resigned whenever its writes are slow, or in favour of the member
 //! with the best connection, a cluster in which all are slow would never settle. If it only stopped its
-//! heartbeats, repeated entries would keep its followers.
+//! heartbeats, repeated entries would keep its followers. The simulation's `scripts` have the counterexamples
+//! to shorter wordings of the other rules.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use raftlookupd_storage::registry::values::MemberId;
@@ -42,21 +50,25 @@ const SYNCS: u32 = 4;
 /// leases end at slightly different moments.
 const AFTER_LEASE: Duration = Duration::from_millis(30);
 
+/// A voter that has accepted no message of its leader for this long does not count for check-quorum.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A member that can reach another one sends it a request within this time: followers send their leader a keep-alive
+/// every second, and all members request each other's reports every two seconds.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// A leader whose writes were slow for this long compares itself with the others.
 const SLOW_FOR: Duration = Duration::from_secs(2);
 
 /// Pause between two comparisons.
-pub(crate) const COMPARES_AGAIN: Duration = Duration::from_secs(3);
+const COMPARES_AGAIN: Duration = Duration::from_secs(3);
 
 /// A voter that could commit no more entries than this in a trial is not worth an election, unless the
 /// leader could commit none.
 const FEWEST: u32 = 4;
 
-/// For this long, a leader that has resigned stands last.
+/// For this long, a leader that has resigned because of slow writes stands last.
 pub(crate) const STANDS_LAST: Duration = Duration::from_secs(60);
-
-/// For this long, an heir does not resign.
-pub(crate) const HEIR_STAYS: Duration = Duration::from_secs(60);
 
 /// What a member knows at one moment. Must be read behind all messages that openraft has queued:
 /// otherwise, a member that was busy would miss that its leader is alive.
@@ -83,9 +95,50 @@ impl Situation {
 
     /// Whether this member needs no other vote than that of the leader.
     pub(crate) fn needs_only(&self, leader: MemberId) -> bool {
-        let both = |id: &&MemberId| **id == self.me || **id == leader;
-        let mut sets = self.voters.iter();
-        sets.all(|voters| is_majority(voters.iter().filter(both).count(), voters.len()))
+        is_quorum(&self.voters, |id| id == self.me || id == leader)
+    }
+}
+
+/// Whether the members that count are a majority of each set of voters.
+fn is_quorum(voters: &[BTreeSet<MemberId>], counts: impl Fn(MemberId) -> bool) -> bool {
+    voters.iter().all(|voters| {
+        let counted = voters.iter().filter(|id| counts(**id));
+        is_majority(counted.count(), voters.len())
+    })
+}
+
+/// The last contact with one peer.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct LastContact {
+    /// When this member sent the last message that the peer has accepted from it as the leader.
+    pub(crate) accepted: Option<Instant>,
+    /// When the peer last responded to any request.
+    pub(crate) responded: Option<Instant>,
+    /// When the peer last sent any request.
+    pub(crate) requested: Option<Instant>,
+}
+
+/// The last contact with each peer, as of one moment.
+#[derive(Debug, Clone)]
+pub(crate) struct ContactSnapshot {
+    pub(crate) now: Instant,
+    pub(crate) peers: BTreeMap<MemberId, LastContact>,
+}
+
+impl ContactSnapshot {
+    /// Whether there was this kind of contact with a peer within the timeout.
+    fn is_recent(
+        &self,
+        peer: MemberId,
+        kind: fn(&LastContact) -> Option<Instant>,
+        timeout: Duration,
+    ) -> bool {
+        let last = self.peers.get(&peer).and_then(kind);
+        last.is_some_and(|last| self.is_within(last, timeout))
+    }
+
+    fn is_within(&self, since: Instant, timeout: Duration) -> bool {
+        self.now.saturating_duration_since(since) < timeout
     }
 }
 
@@ -125,12 +178,14 @@ impl Rules {
         let leader = situation.vote.leader_id.node_id;
         let voters: BTreeSet<MemberId> = situation.voters.iter().flatten().copied().collect();
         let others = voters.iter().filter(|id| **id != leader && **id != me);
-        let before = others.filter(|id| match turn {
-            Turn::First => false,
-            Turn::ById => **id < me,
-            Turn::Last | Turn::Never => true,
-        });
-        let before = u32::try_from(before.count()).unwrap_or(u32::MAX);
+        let lower = others.clone().filter(|id| **id < me).count();
+        let before = match turn {
+            Turn::First => 0,
+            Turn::ById => lower,
+            // Several members may stand last, so these take turns as well.
+            Turn::Last | Turn::Never => others.count() + 1 + lower,
+        };
+        let before = u32::try_from(before).unwrap_or(u32::MAX);
         let turn = self.lease * 3 / 10 * before;
         let pause = match gone || !situation.vote.committed {
             true => AFTER_LEASE,
@@ -142,21 +197,52 @@ impl Rules {
         })
     }
 
-    /// Whether a voter agrees that this candidate stands for election.
+    /// Whether a quorum has called this member recently, or has had no time to since the member started. As a leader
+    /// that followers cannot call, it would get no writes.
+    pub(crate) fn is_called(
+        &self,
+        situation: &Situation,
+        contacts: &ContactSnapshot,
+        started: Instant,
+    ) -> bool {
+        contacts.is_within(started, self.request_timeout())
+            || is_quorum(&situation.voters, |id| {
+                id == situation.me || self.calls(contacts, id)
+            })
+    }
+
+    /// Whether a peer sends requests to this member.
+    fn calls(&self, contacts: &ContactSnapshot, peer: MemberId) -> bool {
+        contacts.is_recent(peer, |last| last.requested, self.request_timeout())
+    }
+
+    /// Whether a peer accepts the messages of this leader.
+    fn follows(&self, contacts: &ContactSnapshot, peer: MemberId) -> bool {
+        contacts.is_recent(peer, |last| last.accepted, self.accept_timeout())
+    }
+
+    /// Long enough for a heartbeat interval and a round trip, whatever they are configured to be.
+    fn accept_timeout(&self) -> Duration {
+        ACCEPT_TIMEOUT.max(3 * self.lease)
+    }
+
+    fn request_timeout(&self) -> Duration {
+        REQUEST_TIMEOUT.max(self.accept_timeout())
+    }
+
+    /// Whether a voter agrees that a candidate with this log stands for election. A removed member cannot disturb the
+    /// cluster this way: the voters hear their leader, and have entries that it lacks.
     pub(crate) fn agrees(
         &self,
         situation: &Situation,
         resigned: bool,
-        candidate: MemberId,
         its_log: Option<LogId>,
     ) -> bool {
         let has_no_leader = match situation.leads {
             true => resigned,
             false => situation.silence >= self.patience(situation),
         };
-        // The members of a new cluster learn its voters from the first leader.
-        let is_voter = situation.voters.is_empty() || situation.is_voter(candidate);
-        has_no_leader && is_voter && its_log >= situation.last_log
+        has_no_leader && its_log >= situation.last_log
     }
 
     /// Whether a member still has no leader.
@@ -178,7 +264,7 @@ impl Rules {
     }
 
     /// A write that takes longer is slow.
-    pub(crate) fn slow(&self) -> Duration {
+    fn slow(&self) -> Duration {
         self.lease / 2
     }
 
@@ -199,10 +285,39 @@ pub(crate) enum Turn {
     /// It is the leader's heir.
     First,
     ById,
-    /// It has resigned.
+    /// Any other voter would probably be a better leader.
     Last,
     /// It is handing over, and may have given its vote to the heir.
     Never,
+}
+
+/// What decides a member's [`Turn`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Candidacy {
+    /// Whether the leader has named it as its heir.
+    pub(crate) is_heir: bool,
+    /// Whether it is handing over, or resigning.
+    pub(crate) is_silent: bool,
+    /// Whether it has resigned because of slow writes, within [`STANDS_LAST`].
+    pub(crate) was_slow: bool,
+    /// Whether its disk and its memory have space, and its disk does not hang.
+    pub(crate) takes_writes: bool,
+    /// See [`Rules::is_called`].
+    pub(crate) is_called: bool,
+}
+
+impl Candidacy {
+    pub(crate) fn turn(self) -> Turn {
+        if self.is_heir {
+            Turn::First
+        } else if self.is_silent {
+            Turn::Never
+        } else if self.was_slow || !self.takes_writes || !self.is_called {
+            Turn::Last
+        } else {
+            Turn::ById
+        }
+    }
 }
 
 /// The next step of a candidate.
@@ -255,10 +370,10 @@ impl Attempt {
         voters.filter(|id| !self.agreed.contains(id)).collect()
     }
 
-    /// Records that a voter agrees. Its vote is unknown if it cannot be asked.
-    pub(crate) fn agreed(&mut self, voter: MemberId, its_vote: Option<Vote>) {
+    /// Records that a voter agrees.
+    pub(crate) fn agreed(&mut self, voter: MemberId, its_vote: Vote) {
         self.agreed.insert(voter);
-        self.is_behind |= its_vote.is_some_and(|vote| vote.leader_id >= self.vote.leader_id);
+        self.is_behind |= its_vote.leader_id >= self.vote.leader_id;
     }
 
     /// Records that a voter has granted its vote.
@@ -294,23 +409,95 @@ impl Attempt {
     }
 
     fn is_quorum(&self, members: &BTreeSet<MemberId>) -> bool {
-        let has_majority = |voters: &BTreeSet<MemberId>| {
-            is_majority(voters.intersection(members).count(), voters.len())
+        is_quorum(&self.voters, |id| members.contains(&id))
+    }
+}
+
+/// What a leader knows at one moment.
+#[derive(Debug, Clone)]
+pub(crate) struct LeaderState {
+    pub(crate) me: MemberId,
+    /// The voters; two sets during a membership change.
+    pub(crate) voters: Vec<BTreeSet<MemberId>>,
+    pub(crate) contacts: ContactSnapshot,
+    /// The duration of the slowest write of the last second.
+    pub(crate) slowest_write: Duration,
+}
+
+/// What a leader must do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LeaderAction {
+    Lead,
+    /// Run a trial, and resign if [`resigns`] says so.
+    Compare,
+    /// Resign without a trial: it has no quorum.
+    Resign,
+}
+
+/// Decides whether a leader goes on. It begins anew at the election, and at the end of each silence.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LeaderCheck {
+    /// Since when the voters have had the chance to get in contact with this leader.
+    since: Instant,
+    slowness: Slowness,
+    compares_after: Instant,
+}
+
+impl LeaderCheck {
+    pub(crate) fn new(now: Instant) -> LeaderCheck {
+        LeaderCheck {
+            since: now,
+            slowness: Slowness::new(now),
+            compares_after: now,
+        }
+    }
+
+    /// Must be called several times a second.
+    pub(crate) fn next(&mut self, rules: Rules, state: &LeaderState) -> LeaderAction {
+        if self.blocks_without_quorum(rules, state) {
+            return LeaderAction::Resign;
+        }
+        let now = state.contacts.now;
+        let is_slow = state.slowest_write > rules.slow();
+        self.slowness.check(now, is_slow);
+        if is_slow && self.slowness.is_lasting() && now >= self.compares_after {
+            self.compares_after = now + rules.trial() + COMPARES_AGAIN;
+            return LeaderAction::Compare;
+        }
+        LeaderAction::Lead
+    }
+
+    /// Whether this leader has no quorum, but keeps a voter from agreeing to another leader.
+    fn blocks_without_quorum(&mut self, rules: Rules, state: &LeaderState) -> bool {
+        let contacts = &state.contacts;
+        let voters = state.voters.iter().flatten().copied();
+        let followers: Vec<MemberId> = voters.filter(|id| rules.follows(contacts, *id)).collect();
+        if followers.is_empty() {
+            // The first follower that returns needs time to send a request.
+            self.since = contacts.now;
+        }
+        // The time of an accepted message is when it was sent, which over a slow link is more than a lease ago.
+        let hears = |id: &MemberId| contacts.is_recent(*id, |last| last.responded, rules.lease);
+        let is_in_contact = |id| {
+            (followers.contains(&id) || contacts.is_within(self.since, rules.accept_timeout()))
+                && (rules.calls(contacts, id)
+                    || contacts.is_within(self.since, rules.request_timeout()))
         };
-        self.voters.iter().all(has_majority)
+        followers.iter().any(hears)
+            && !is_quorum(&state.voters, |id| id == state.me || is_in_contact(id))
     }
 }
 
 /// Decides whether a leader's writes are slow. It grows while they are, and shrinks while they are not:
 /// with lost packets, some are fast by chance.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Slowness {
+struct Slowness {
     lasts: Duration,
     checked: Instant,
 }
 
 impl Slowness {
-    pub(crate) fn new(now: Instant) -> Slowness {
+    fn new(now: Instant) -> Slowness {
         Slowness {
             lasts: Duration::ZERO,
             checked: now,
@@ -318,7 +505,7 @@ impl Slowness {
     }
 
     /// Checks the slowest write of the last second. Must be called several times a second.
-    pub(crate) fn check(&mut self, now: Instant, is_slow: bool) {
+    fn check(&mut self, now: Instant, is_slow: bool) {
         let passed = now.duration_since(self.checked);
         self.checked = now;
         self.lasts = match is_slow {
@@ -328,7 +515,7 @@ impl Slowness {
     }
 
     /// Whether writes have been slow for so long that the leader compares itself with the others.
-    pub(crate) fn is_lasting(&self) -> bool {
+    fn is_lasting(&self) -> bool {
         self.lasts >= SLOW_FOR
     }
 }
@@ -377,7 +564,7 @@ mod tests {
         assert_eq!(turns, [Some(430), Some(550), Some(550), None]);
         let others = [(false, Turn::ById), (true, Turn::First), (true, Turn::Last)];
         let others = others.map(|(gone, turn)| stands_after(&follower(3), gone, turn));
-        assert_eq!(others, [Some(770), Some(430), Some(790)]);
+        assert_eq!(others, [Some(770), Some(430), Some(1030)]);
         assert_eq!(stands_after(&follower(3), true, Turn::Never), None);
         let slow = Situation {
             sync: Duration::from_millis(300),
@@ -417,8 +604,8 @@ mod tests {
     #[test]
     fn a_voter_agrees_to_a_good_candidate_when_it_has_no_leader() {
         let voter = follower(3);
-        let agrees = |voter: &Situation, candidate| RULES.agrees(voter, false, candidate, None);
-        assert!(agrees(&voter, 1) && !agrees(&voter, 6), "6 is no voter");
+        let agrees = |voter: &Situation| RULES.agrees(voter, false, None);
+        assert!(agrees(&voter));
         let is_led = Situation {
             silence: Duration::from_millis(399),
             ..voter.clone()
@@ -427,12 +614,90 @@ mod tests {
             last_log: Some(LogId::default()),
             ..voter.clone()
         };
-        assert!(!agrees(&is_led, 1) && !agrees(&knows_more, 1));
+        assert!(!agrees(&is_led) && !agrees(&knows_more));
         let leader = Situation {
             leads: true,
             ..voter
         };
-        assert!(!agrees(&leader, 1) && RULES.agrees(&leader, true, 1, None));
+        assert!(!agrees(&leader) && RULES.agrees(&leader, true, None));
+    }
+
+    /// After how many milliseconds leader 1 of three resigns, if it does within a minute. The function returns how many
+    /// milliseconds ago, at a given time, a peer has accepted a message, responded, and sent a request.
+    fn resigns_after(rules: Rules, ages: impl Fn(MemberId, u64) -> [u64; 3]) -> Option<u64> {
+        let elected = Instant::now();
+        let mut check = LeaderCheck::new(elected);
+        let at = |millis| elected + Duration::from_millis(millis);
+        (0..60_000).step_by(100).find(|now: &u64| {
+            let contact = |id| {
+                let [accepted, responded, requested] =
+                    ages(id, *now).map(|age| now.checked_sub(age).map(at));
+                let contact = LastContact {
+                    accepted,
+                    responded,
+                    requested,
+                };
+                (id, contact)
+            };
+            let state = LeaderState {
+                me: 1,
+                voters: vec![(1..=3).collect()],
+                contacts: ContactSnapshot {
+                    now: at(*now),
+                    peers: [2, 3].map(contact).into(),
+                },
+                slowest_write: Duration::ZERO,
+            };
+            check.next(rules, &state) == LeaderAction::Resign
+        })
+    }
+
+    const NEVER: u64 = u64::MAX;
+
+    #[test]
+    fn a_leader_needs_a_quorum_of_voters_that_are_each_in_contact_in_both_directions() {
+        for (second, third, expected) in [
+            ([0, 0, 0], [NEVER; 3], None),
+            ([0, 0, NEVER], [0, 0, NEVER], Some(3_000)),
+            ([0, 0, NEVER], [NEVER, NEVER, 0], Some(3_000)),
+            // Nobody hears it, or only a member that is loading.
+            ([NEVER, NEVER, 0], [NEVER; 3], None),
+            ([NEVER, 0, 0], [NEVER; 3], None),
+            // It is heard over a link whose round trip exceeds the lease.
+            ([500, 0, NEVER], [NEVER; 3], Some(3_400)),
+        ] {
+            let ages = |id, _| if id == 2 { second } else { third };
+            assert_eq!(resigns_after(RULES, ages), expected, "{second:?} {third:?}");
+        }
+    }
+
+    #[test]
+    fn a_follower_that_returns_has_time_to_send_a_request() {
+        let returns = |_, now| match now {
+            ..20_000 => [NEVER; 3],
+            20_000..22_000 => [0, 0, NEVER],
+            _ => [0, 0, 0],
+        };
+        assert_eq!(resigns_after(RULES, returns), None);
+    }
+
+    /// The pauses are too short for an election.
+    #[test]
+    fn short_pauses_of_its_heartbeats_do_not_keep_a_leader_without_a_quorum() {
+        let pauses = |_, now: u64| {
+            let age = (now % 2_000).saturating_sub(1_400);
+            [age, age, NEVER]
+        };
+        assert_eq!(resigns_after(RULES, pauses), Some(3_000));
+    }
+
+    #[test]
+    fn longer_election_timeouts_allow_for_rarer_contact() {
+        let distant = Rules {
+            lease: Duration::from_secs(2),
+        };
+        assert_eq!(resigns_after(distant, |_, _| [4_000, 1_500, 4_000]), None);
+        assert_eq!(resigns_after(distant, |_, _| [0, 0, NEVER]), Some(6_000));
     }
 
     #[test]

@@ -95,7 +95,8 @@ impl KeepAlives {
         members.retain(|member, _| nodes.contains_key(member));
     }
 
-    fn last(&self, member: MemberId) -> Option<StdInstant> {
+    /// When a member last sent any request.
+    pub(crate) fn last(&self, member: MemberId) -> Option<StdInstant> {
         self.last_received().get(&member).map(|heard| heard.last)
     }
 

@@ -2,27 +2,37 @@
 //!
 //! Raft is simplified, but takes as long as openraft 0.9: its core does one thing at a time and waits
 //! for the disk when it saves a vote, heartbeats and entries are separate messages, and votes are
-//! refused during the lease. [`scenarios`] has the faults and what they may cost. No run may lose a
-//! committed entry.
+//! refused during the lease. No run may lose a committed entry.
+//!
+//! - [`scenarios`]: lasting faults, and what they may cost.
+//! - [`liveness`]: after a random history, a healthy majority accepts writes.
+//! - [`scripts`]: the histories that refute simpler rules, and that chance rarely finds.
 
+mod liveness;
 mod members;
+mod membership;
 mod raft;
 mod scenarios;
+mod scripts;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use raftlookupd_storage::log::SyncEstimate;
 use raftlookupd_storage::registry::values::MemberId;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{
-    Attempt, COMPARES_AGAIN, ElectionStep, Rules, STANDS_LAST, Situation, Slowness, Turn, resigns,
+    Attempt, Candidacy, ContactSnapshot, ElectionStep, LastContact, LeaderAction, LeaderCheck,
+    LeaderState, Rules, STANDS_LAST, Situation, resigns,
 };
+use crate::consensus::network::must_withhold;
 use crate::types::{LeaderId, LogId, Vote};
 use crate::write::proposer::SlowestWrite;
+use membership::Membership;
 
 /// Microseconds since the start of a run.
 type Time = u64;
@@ -48,6 +58,8 @@ struct Entry {
     id: LogId,
     /// Whether it needs a long packet.
     long: bool,
+    /// The membership that is in effect with this entry.
+    membership: Membership,
 }
 
 /// A client's write: when it was made, and whether it has succeeded.
@@ -77,14 +89,22 @@ struct Process {
     messages: VecDeque<Act>,
     notes: VecDeque<Act>,
     busy: bool,
-    syncing: Vec<Time>,
+    started: Time,
+    /// When the running sync of the log began.
+    syncing: Option<Time>,
+    /// What waits for the next sync of the log.
+    unsynced: Vec<Act>,
+    estimate: SyncEstimate,
+    /// The durable end of the log, as of the last write of the mark.
+    marked: usize,
+    contacts: BTreeMap<MemberId, LastContact>,
     matching: Vec<usize>,
     in_flight: Vec<Option<Time>>,
     committed: usize,
-    attempt: Option<(u64, Attempt)>,
+    /// With the time at which it began.
+    attempt: Option<(Time, Attempt)>,
     slowest: SlowestWrite,
-    slowness: Slowness,
-    compares_after: Time,
+    check: LeaderCheck,
     silent_until: Time,
     held: bool,
     trial: Option<BTreeMap<usize, u32>>,
@@ -102,7 +122,6 @@ struct Member {
     saved: LeaderId,
     log: Vec<Entry>,
     durable: usize,
-    last_syncs: [Time; 2],
     last_until: Time,
     disk: Disk,
     process: Process,
@@ -114,6 +133,8 @@ enum Disk {
     Takes(Time),
     /// Usually a millisecond; this long with this probability.
     Stalls(f64, Time),
+    /// No sync ends until the disk is replaced by another variant.
+    Hangs,
 }
 
 #[derive(Clone, Copy)]
@@ -125,6 +146,9 @@ struct Link {
     cut: Option<Time>,
     /// Long packets disappear.
     is_narrow: bool,
+    /// Connections that are opened in this direction carry nothing, as behind a firewall. Those that the other member
+    /// opens still work.
+    is_blocked: bool,
 }
 
 struct World {
@@ -138,11 +162,13 @@ struct World {
     links: Vec<Vec<Link>>,
     /// Interval between the writes of a member's clients.
     load: Time,
+    /// Whether the clients pause.
+    is_idle: bool,
     /// The share of entries that need a long packet.
     long: f64,
     /// Whether candidates ask first. Without that, the runs must fail.
     asks: bool,
-    committed: Vec<LogId>,
+    committed: Vec<Entry>,
     /// What has happened: leaders, and each client's successes and failures.
     leaders: Vec<(Time, usize)>,
     succeeded: Vec<(Time, usize)>,
@@ -155,11 +181,18 @@ fn millis(millis: f64) -> Time {
 
 impl World {
     fn new(count: usize, seed: u64, disk: f64, delay: f64) -> World {
+        World::with_spares(count, 0, seed, disk, delay)
+    }
+
+    /// A cluster of the first `voters` members. The spare ones do not run until they are added.
+    fn with_spares(voters: usize, spares: usize, seed: u64, disk: f64, delay: f64) -> World {
+        let count = voters + spares;
         let link = Link {
             delay: millis(delay),
             loss: 0.0,
             cut: None,
             is_narrow: false,
+            is_blocked: false,
         };
         let base = Instant::now();
         let mut world = World {
@@ -174,6 +207,7 @@ impl World {
             members: Vec::new(),
             links: vec![vec![link; count]; count],
             load: 200 * MS,
+            is_idle: false,
             long: 0.2,
             asks: true,
             committed: Vec::new(),
@@ -181,26 +215,26 @@ impl World {
             succeeded: Vec::new(),
             failed: Vec::new(),
         };
-        for _ in 0..count {
+        for member in 0..count {
             let founding = Entry {
                 id: LogId::default(),
                 long: false,
+                membership: Membership::founding(voters),
             };
             let process = world.process(Vote::default(), count);
             world.members.push(Member {
-                is_up: true,
+                is_up: member < voters,
                 starts: 0,
                 paused_until: 0,
                 saved: LeaderId::default(),
                 log: vec![founding],
                 durable: 1,
-                last_syncs: [0; 2],
                 last_until: 0,
                 disk: Disk::Takes(millis(disk)),
                 process,
             });
         }
-        for member in 0..count {
+        for member in 0..voters {
             world.start(member);
         }
         world
@@ -215,14 +249,18 @@ impl World {
             messages: VecDeque::new(),
             notes: VecDeque::new(),
             busy: false,
-            syncing: Vec::new(),
+            started: self.now,
+            syncing: None,
+            unsynced: Vec::new(),
+            estimate: SyncEstimate::default(),
+            marked: 0,
+            contacts: BTreeMap::new(),
             matching: vec![0; count],
             in_flight: vec![None; count],
             committed: 0,
             attempt: None,
             slowest: SlowestWrite::default(),
-            slowness: Slowness::new(self.instant()),
-            compares_after: 0,
+            check: LeaderCheck::new(self.instant()),
             silent_until: 0,
             held: false,
             trial: None,
@@ -234,7 +272,11 @@ impl World {
     }
 
     fn instant(&self) -> Instant {
-        self.base + Duration::from_micros(self.now)
+        self.instant_at(self.now)
+    }
+
+    fn instant_at(&self, time: Time) -> Instant {
+        self.base + Duration::from_micros(time)
     }
 
     fn of(&mut self, member: usize) -> &mut Process {
@@ -248,10 +290,6 @@ impl World {
     fn draw(&mut self) -> u64 {
         self.number += 1;
         self.number
-    }
-
-    fn majority(&self) -> usize {
-        self.members.len() / 2 + 1
     }
 
     fn others(&self, member: usize) -> impl Iterator<Item = usize> + use<> {
@@ -295,6 +333,18 @@ impl World {
         self.at(tick, Some(member), move |world| world.tick(member));
         self.at(write, Some(member), move |world| world.write(member));
         self.at(0, Some(member), move |world| world.consider(member));
+        self.every(SECOND, member, World::keep_alive);
+        self.every(2 * SECOND, member, World::request_reports);
+        self.every(SECOND, member, World::mark);
+    }
+
+    /// Repeats a task of a member until its process ends.
+    fn every(&mut self, interval: Time, member: usize, task: fn(&mut World, usize)) {
+        let pause = interval + self.random.random_range(0..interval / 10);
+        task(self, member);
+        self.at(pause, Some(member), move |world| {
+            world.every(interval, member, task)
+        });
     }
 
     fn kill(&mut self, member: usize) {
@@ -315,34 +365,111 @@ impl World {
         self.start(member);
     }
 
-    fn sync(&mut self, member: usize, then: impl FnOnce(&mut World) + 'static) {
+    /// Makes one sync, of the log or of a vote.
+    fn sync(&mut self, member: usize, begun: Time, then: impl FnOnce(&mut World) + 'static) {
         let disk = self.members[member].disk;
         let takes = match disk {
             Disk::Takes(usually) => (usually as f64 * self.between(0.8, 1.2)) as Time,
             Disk::Stalls(chance, long) if self.random.random_bool(chance) => long,
             Disk::Stalls(..) => MS,
+            Disk::Hangs => {
+                self.at(50 * MS, Some(member), move |world| {
+                    world.sync(member, begun, then)
+                });
+                return;
+            }
         };
-        let begun = self.now;
-        self.of(member).syncing.push(begun);
         self.at(takes, Some(member), move |world| {
-            world.of(member).syncing.retain(|at| *at != begun);
-            let [_, last] = world.members[member].last_syncs;
-            world.members[member].last_syncs = [last, takes];
+            let took = Duration::from_micros(world.now - begun);
+            world.of(member).estimate.record(took);
             then(world);
         });
     }
 
+    /// Syncs the log. One sync serves all that have waited for it.
+    fn sync_log(&mut self, member: usize, then: impl FnOnce(&mut World) + 'static) {
+        self.of(member).unsynced.push(Box::new(then));
+        self.sync_next(member);
+    }
+
+    fn sync_next(&mut self, member: usize) {
+        let now = self.now;
+        let process = self.of(member);
+        if process.syncing.is_some() || process.unsynced.is_empty() {
+            return;
+        }
+        process.syncing = Some(now);
+        let waiting = std::mem::take(&mut process.unsynced);
+        self.sync(member, now, move |world| {
+            waiting.into_iter().for_each(|then| then(world));
+            world.of(member).syncing = None;
+            world.sync_next(member);
+        });
+    }
+
+    /// Writes the mark if it lags, or if the disk must be probed.
+    fn mark(&mut self, member: usize) {
+        let Member {
+            process, durable, ..
+        } = &mut self.members[member];
+        if process.syncing.is_none()
+            && (process.marked != *durable || process.estimate.needs_probe())
+        {
+            process.marked = *durable;
+            self.sync_log(member, |_| {});
+        }
+    }
+
     fn sync_time(&self, member: usize) -> Time {
-        let member = &self.members[member];
-        let running = member.process.syncing.iter().map(|begun| self.now - begun);
-        let [one, other] = member.last_syncs;
-        running.max().unwrap_or(0).max(one.min(other))
+        let Member {
+            process,
+            log,
+            durable,
+            ..
+        } = &self.members[member];
+        let waits_since = process.syncing.filter(|_| *durable < log.len());
+        let waiting = waits_since.map_or(0, |begun| self.now - begun);
+        waiting.max(micros(process.estimate.get()))
     }
 
     /// Whether messages do not arrive. A connection also breaks if its answers do not.
     fn is_cut(&self, from: usize, to: usize) -> bool {
         let back = self.links[to][from].cut;
         self.links[from][to].cut.is_some() || back.is_some_and(|cut| self.now - cut > SECOND / 2)
+    }
+
+    /// Sends a request, over a connection that the sender has opened.
+    fn request(
+        &mut self,
+        from: usize,
+        to: usize,
+        is_long: bool,
+        receive: impl FnOnce(&mut World) + 'static,
+    ) {
+        if self.links[from][to].is_blocked {
+            return;
+        }
+        self.send(from, to, is_long, move |world| {
+            if world.membership(to).has(from) {
+                world.contact(to, from).requested = Some(world.instant());
+            }
+            receive(world);
+        });
+    }
+
+    /// Sends a response, over the connection of the request.
+    fn respond(&mut self, from: usize, to: usize, receive: impl FnOnce(&mut World) + 'static) {
+        if self.links[to][from].is_blocked {
+            return;
+        }
+        self.send(from, to, false, move |world| {
+            world.contact(to, from).responded = Some(world.instant());
+            receive(world);
+        });
+    }
+
+    fn contact(&mut self, member: usize, peer: usize) -> &mut LastContact {
+        self.of(member).contacts.entry(id(peer)).or_default()
     }
 
     fn send(

@@ -1,5 +1,7 @@
 //! Applies the rules as members do, and writes as their clients do.
 
+use std::cell::RefCell;
+
 use super::*;
 
 impl World {
@@ -11,9 +13,37 @@ impl World {
             vote: process.vote,
             silence: Duration::from_micros(self.now - process.heard),
             last_log: Some(self.last_log(member)),
-            voters: vec![(0..self.members.len()).map(id).collect()],
+            voters: self.membership(member).voter_sets(),
             sync: Duration::from_micros(self.sync_time(member)),
         }
+    }
+
+    fn contacts(&self, member: usize) -> ContactSnapshot {
+        ContactSnapshot {
+            now: self.instant(),
+            peers: self.members[member].process.contacts.clone(),
+        }
+    }
+
+    pub(super) fn keep_alive(&mut self, member: usize) {
+        let process = self.of(member);
+        if process.vote.committed && !process.leads {
+            let leader = index(process.vote.leader_id.node_id);
+            self.ping(member, leader);
+        }
+    }
+
+    pub(super) fn request_reports(&mut self, member: usize) {
+        for peer in self.peers(member) {
+            self.ping(member, peer);
+        }
+    }
+
+    /// Makes a call whose contents do not matter here.
+    fn ping(&mut self, member: usize, peer: usize) {
+        self.request(member, peer, false, move |world| {
+            world.respond(peer, member, |_| {})
+        });
     }
 
     pub(super) fn consider(&mut self, member: usize) {
@@ -28,33 +58,37 @@ impl World {
         let situation = self.situation(member);
         let vote = situation.vote;
         let leader = index(vote.leader_id.node_id.max(1));
-        let has_left = !self.members[leader].is_up || self.is_silent(leader);
-        let gone = has_left && !self.is_cut(member, leader);
-        let turn = match self.now < self.members[member].last_until {
-            _ if self.is_silent(member) => Turn::Never,
-            true => Turn::Last,
-            false => Turn::ById,
+        let has_ended = !self.members[leader].is_up && !self.links[member][leader].is_blocked;
+        let has_resigned = self.is_silent(leader) && !self.links[leader][member].is_blocked;
+        let gone = (has_ended || has_resigned) && !self.is_cut(member, leader);
+        let started = self.instant_at(self.members[member].process.started);
+        let candidacy = Candidacy {
+            is_heir: false,
+            is_silent: self.is_silent(member),
+            was_slow: self.now < self.members[member].last_until,
+            takes_writes: true,
+            is_called: self
+                .rules
+                .is_called(&situation, &self.contacts(member), started),
         };
-        let Some(after) = self.rules.stands_after(&situation, gone, turn) else {
+        let (now, timeout) = (self.now, micros(self.rules.attempt(&situation)));
+        self.of(member)
+            .attempt
+            .take_if(|(begun, _)| now - *begun >= timeout);
+        let Some(after) = self.rules.stands_after(&situation, gone, candidacy.turn()) else {
             return 200 * MS;
         };
         let left = after.saturating_sub(situation.silence);
         if !left.is_zero() && self.of(member).attempt.is_none() {
-            return micros(left).max(10 * MS);
+            return micros(left).clamp(10 * MS, LEASE);
         }
         if !self.asks {
             self.elect(member);
             return TICK;
         }
-        if self.of(member).attempt.is_none() {
-            let number = self.draw();
-            self.of(member).attempt = Some((number, Attempt::begin(&situation)));
-            let deadline = micros(self.rules.attempt(&situation));
-            self.at(deadline, Some(member), move |world| {
-                let own = |attempt: &mut (u64, Attempt)| attempt.0 == number;
-                world.of(member).attempt.take_if(own);
-            });
-        }
+        self.of(member)
+            .attempt
+            .get_or_insert_with(|| (now, Attempt::begin(&situation)));
         self.ask(member);
         micros(self.rules.asks_again(&situation))
     }
@@ -62,24 +96,22 @@ impl World {
     /// Asks the voters that have not agreed yet.
     pub(super) fn ask(&mut self, member: usize) {
         let last = self.last_log(member);
-        let Some((number, attempt)) = &self.of(member).attempt else {
+        let Some((begun, attempt)) = &self.of(member).attempt else {
             return;
         };
-        let (number, missing) = (*number, attempt.missing());
+        let (begun, missing) = (*begun, attempt.missing());
         for voter in missing.into_iter().map(index) {
-            self.send(member, voter, false, move |world| {
+            self.request(member, voter, false, move |world| {
                 world.core(voter, move |world| {
                     let situation = world.situation(voter);
                     let resigned = world.is_silent(voter);
-                    let agrees = world
-                        .rules
-                        .agrees(&situation, resigned, id(member), Some(last));
+                    let agrees = world.rules.agrees(&situation, resigned, Some(last));
                     if !agrees {
                         return;
                     }
-                    world.send(voter, member, false, move |world| {
-                        world.advance(member, number, &|attempt| {
-                            attempt.agreed(id(voter), Some(situation.vote));
+                    world.respond(voter, member, move |world| {
+                        world.advance(member, begun, &|attempt| {
+                            attempt.agreed(id(voter), situation.vote);
                         });
                     });
                 });
@@ -87,14 +119,14 @@ impl World {
         }
     }
 
-    pub(super) fn advance(&mut self, member: usize, number: u64, answer: &dyn Fn(&mut Attempt)) {
+    pub(super) fn advance(&mut self, member: usize, begun: Time, answer: &dyn Fn(&mut Attempt)) {
         let situation = self.situation(member);
         let rules = self.rules;
         let Some((_, attempt)) = self
             .of(member)
             .attempt
             .as_mut()
-            .filter(|own| own.0 == number)
+            .filter(|own| own.0 == begun)
         else {
             return;
         };
@@ -111,11 +143,10 @@ impl World {
             ElectionStep::Request(voters) => {
                 let last = self.last_log(member);
                 for voter in voters.into_iter().map(index) {
-                    self.send(member, voter, false, move |world| {
+                    self.request(member, voter, false, move |world| {
                         world.request_vote(voter, vote, last, move |world, granted, _| {
                             if granted {
-                                world
-                                    .advance(member, number, &|attempt| attempt.granted(id(voter)));
+                                world.advance(member, begun, &|attempt| attempt.granted(id(voter)));
                             }
                         });
                     });
@@ -124,27 +155,33 @@ impl World {
         }
     }
 
-    /// Checks the leader's writes, and lets all voters try to do better.
-    pub(super) fn compare(&mut self, leader: usize) {
-        let (now, at, slow) = (self.now, self.instant(), self.rules.slow());
-        let is_silent = self.is_silent(leader);
-        let process = self.of(leader);
-        process.slowness.check(at, process.slowest.get(at) > slow);
-        if !process.slowness.is_lasting()
-            || is_silent
-            || now < process.compares_after
-            || process.trial.is_some()
-        {
+    /// Checks the leader's quorum and its writes.
+    pub(super) fn check_leader(&mut self, leader: usize) {
+        let (now, rules) = (self.instant(), self.rules);
+        if self.is_silent(leader) || self.of(leader).trial.is_some() {
             return;
         }
-        process.trial = Some(BTreeMap::new());
-        for voter in 0..self.members.len() {
-            match voter == leader {
-                true => self.try_commits(voter, leader),
-                false => self.send(leader, voter, false, move |world| {
-                    world.try_commits(voter, leader)
-                }),
-            }
+        let state = LeaderState {
+            me: id(leader),
+            voters: self.membership(leader).voter_sets(),
+            contacts: self.contacts(leader),
+            slowest_write: self.of(leader).slowest.get(now),
+        };
+        match self.of(leader).check.next(rules, &state) {
+            LeaderAction::Lead => {}
+            LeaderAction::Compare => self.compare(leader),
+            LeaderAction::Resign => self.give_up(leader),
+        }
+    }
+
+    /// Lets all voters try to do better than the leader.
+    fn compare(&mut self, leader: usize) {
+        self.of(leader).trial = Some(BTreeMap::new());
+        self.try_commits(leader, leader);
+        for voter in self.other_voters(leader) {
+            self.request(leader, voter, false, move |world| {
+                world.try_commits(voter, leader)
+            });
         }
         let deadline = micros(self.rules.trial()) + SECOND;
         self.at(deadline, Some(leader), move |world| world.judge(leader));
@@ -160,8 +197,6 @@ impl World {
         if process.leads && resigns(own, counts.into_values().max().unwrap_or(0)) {
             self.members[leader].last_until = now + micros(STANDS_LAST);
             self.give_up(leader);
-        } else {
-            process.compares_after = now + micros(COMPARES_AGAIN);
         }
     }
 
@@ -172,7 +207,7 @@ impl World {
         self.try_commit(member, end, count.clone());
         self.at(duration, Some(member), move |world| {
             let report = move |world: &mut World| {
-                let all = world.members.len();
+                let all = world.membership(leader).voters().count();
                 let trial = world.of(leader).trial.as_mut();
                 let is_over = trial.is_some_and(|counts| {
                     counts.insert(member, count.get());
@@ -184,22 +219,21 @@ impl World {
             };
             match member == leader {
                 true => report(world),
-                false => world.send(member, leader, false, report),
+                false => world.respond(member, leader, report),
             }
         });
     }
 
     fn try_commit(&mut self, member: usize, end: Time, count: Rc<Cell<u32>>) {
-        let (begun, needed) = (self.now, self.majority() - 1);
-        let answers = Rc::new(Cell::new(0));
-        for other in self.others(member) {
+        let begun = self.now;
+        let answers = Rc::new(Responses::new(self.membership(member), member));
+        for other in self.other_voters(member) {
             let (answers, count) = (answers.clone(), count.clone());
-            self.send(member, other, true, move |world| {
+            self.request(member, other, true, move |world| {
                 let sync = world.sync_time(other);
                 world.at(sync, Some(other), move |world| {
-                    world.send(other, member, false, move |world| {
-                        answers.set(answers.get() + 1);
-                        if answers.get() != needed {
+                    world.respond(other, member, move |world| {
+                        if !answers.completes_quorum(other) {
                             return;
                         }
                         let done = begun + world.sync_time(member).max(20 * MS);
@@ -226,12 +260,15 @@ impl World {
             let now = world.instant();
             let process = world.of(leader);
             process.held = false;
-            process.slowness = Slowness::new(now);
+            process.check = LeaderCheck::new(now);
         });
     }
 
     /// Hands over to an heir, which stands without asking.
     pub(super) fn hand_over(&mut self, leader: usize, heir: usize) {
+        if !self.of(leader).leads {
+            return;
+        }
         self.of(leader).held = true;
         let Member { process, log, .. } = &self.members[leader];
         if process.matching[heir] < log.len() {
@@ -241,9 +278,35 @@ impl World {
             return;
         }
         self.give_up(leader);
-        self.send(leader, heir, false, move |world| {
+        self.request(leader, heir, false, move |world| {
             world.core(heir, move |world| world.elect(heir));
         });
+    }
+}
+
+/// The voters that have responded to a member, which counts itself.
+struct Responses {
+    membership: Membership,
+    voters: RefCell<BTreeSet<usize>>,
+}
+
+impl Responses {
+    fn new(membership: Membership, member: usize) -> Responses {
+        Responses {
+            membership,
+            voters: RefCell::new(BTreeSet::from([member])),
+        }
+    }
+
+    /// Records a response. Returns whether it is the one that completes a quorum.
+    fn completes_quorum(&self, voter: usize) -> bool {
+        let is_quorum = || {
+            self.membership
+                .is_quorum(|voter| self.voters.borrow().contains(&voter))
+        };
+        let before = is_quorum();
+        self.voters.borrow_mut().insert(voter);
+        !before && is_quorum()
     }
 }
 
@@ -252,6 +315,9 @@ impl World {
     pub(super) fn write(&mut self, member: usize) {
         let next = (self.load as f64 * self.between(0.8, 1.2)) as Time;
         self.at(next, Some(member), move |world| world.write(member));
+        if self.is_idle {
+            return;
+        }
         let done = Rc::new(Cell::new(false));
         self.members[member]
             .process
@@ -266,7 +332,7 @@ impl World {
     }
 
     pub(super) fn flush(&mut self, member: usize, again: bool) {
-        let (now, number, majority) = (self.now, self.draw(), self.majority());
+        let (now, number) = (self.now, self.draw());
         let process = self.of(member);
         if !again
             && process
@@ -292,28 +358,56 @@ impl World {
         };
         process.batch = Some((now, number, writes));
         let leader = index(vote.leader_id.node_id);
-        let confirmed = Rc::new(Cell::new(0));
-        let (asked, needed) = match leader == member {
-            true => (self.others(member).collect(), majority - 1),
-            false => (vec![leader], 1),
-        };
-        for other in asked {
-            let (batch, confirmed) = (batch.clone(), confirmed.clone());
-            self.send(member, other, false, move |world| {
-                world.send(other, member, false, move |world| {
-                    confirmed.set(confirmed.get() + 1);
-                    if confirmed.get() != needed {
-                    } else if leader == member {
-                        world.submit(leader, batch);
-                    } else {
-                        // Their clocks differ, so the member tells how long the write has waited.
-                        let waited = world.now - batch.since;
-                        world.send(member, leader, false, move |world| {
-                            let since = world.now - waited;
-                            world.submit(leader, Batch { since, ..batch });
-                        });
+        if leader == member {
+            self.confirm(leader, None, move |world| world.submit(leader, batch));
+            return;
+        }
+        self.request(member, leader, false, move |world| {
+            let read_index = world.of(leader).committed;
+            world.confirm(leader, Some(member), move |world| {
+                world.respond(leader, member, move |world| {
+                    world.forward(leader, read_index, batch)
+                });
+            });
+        });
+    }
+
+    /// Confirms that a quorum still follows the leader. A follower that has asked for that counts as well.
+    fn confirm(
+        &mut self,
+        leader: usize,
+        follower: Option<usize>,
+        then: impl FnOnce(&mut World) + Clone + 'static,
+    ) {
+        let confirmed = Rc::new(Responses::new(self.membership(leader), leader));
+        if follower.is_some_and(|follower| confirmed.completes_quorum(follower)) {
+            then(self);
+            return;
+        }
+        for voter in self.other_voters(leader) {
+            let (confirmed, then) = (confirmed.clone(), then.clone());
+            self.request(leader, voter, false, move |world| {
+                world.respond(voter, leader, move |world| {
+                    if confirmed.completes_quorum(voter) {
+                        then(world);
                     }
                 });
+            });
+        }
+    }
+
+    /// Sends a batch to the leader, as soon as its member has the entries before the read index.
+    fn forward(&mut self, leader: usize, read_index: usize, batch: Batch) {
+        let (member, waited) = (batch.from, self.now - batch.since);
+        if self.members[member].log.len() >= read_index {
+            // Their clocks differ, so the member tells how long the write has waited.
+            self.request(member, leader, false, move |world| {
+                let since = world.now - waited;
+                world.submit(leader, Batch { since, ..batch });
+            });
+        } else if waited < PATIENCE {
+            self.at(5 * MS, Some(member), move |world| {
+                world.forward(leader, read_index, batch)
             });
         }
     }
@@ -333,7 +427,7 @@ impl World {
         let answer = move |world: &mut World| world.answered(member, number, committed);
         match member == leader {
             true => self.at(0, Some(member), answer),
-            false => self.send(leader, member, false, answer),
+            false => self.respond(leader, member, answer),
         }
     }
 
@@ -383,7 +477,7 @@ impl World {
             batches,
         });
         let long = self.random.random_bool(self.long);
-        let end = self.append(leader, long);
+        let end = self.append(leader, long, self.membership(leader));
         if let Some(proposal) = &mut self.of(leader).proposal {
             proposal.end = end;
         }

@@ -5,6 +5,9 @@ use std::collections::BTreeSet;
 
 use super::*;
 
+/// A later response to a heartbeat is lost.
+const HEARTBEAT_TIMEOUT: Time = 500 * MS;
+
 impl World {
     pub(super) fn core(&mut self, member: usize, act: impl FnOnce(&mut World) + 'static) {
         self.of(member).messages.push_back(Box::new(act));
@@ -57,7 +60,7 @@ impl World {
             return true;
         }
         self.of(member).busy = true;
-        self.sync(member, move |world| {
+        self.sync(member, now, move |world| {
             world.members[member].saved = vote.leader_id;
             world.of(member).busy = false;
             then(world);
@@ -71,7 +74,7 @@ impl World {
     }
 
     pub(super) fn elect(&mut self, member: usize) {
-        if self.of(member).leads {
+        if self.of(member).leads || !self.membership(member).is_voter(member) {
             return;
         }
         let term = self.of(member).vote.leader_id.term + 1;
@@ -80,8 +83,8 @@ impl World {
         let last = self.last_log(member);
         self.accept(member, vote, move |world| {
             let sent = world.now;
-            for voter in world.others(member) {
-                world.send(member, voter, false, move |world| {
+            for voter in world.other_voters(member) {
+                world.request(member, voter, false, move |world| {
                     world.request_vote(voter, vote, last, move |world, granted, its_vote| {
                         // openraft drops answers that take longer.
                         if world.now - sent < LEASE - MS {
@@ -115,15 +118,11 @@ impl World {
                 && vote.leader_id >= own.leader_id
                 && !(own.committed && vote.leader_id == own.leader_id);
             if is_leased || last < world.last_log(voter) || !is_higher {
-                world.send(voter, candidate, false, move |world| {
-                    answer(world, false, own)
-                });
+                world.respond(voter, candidate, move |world| answer(world, false, own));
                 return;
             }
             world.accept(voter, vote, move |world| {
-                world.send(voter, candidate, false, move |world| {
-                    answer(world, true, vote)
-                });
+                world.respond(voter, candidate, move |world| answer(world, true, vote));
             });
         });
     }
@@ -136,7 +135,7 @@ impl World {
         granted: bool,
         its_vote: Vote,
     ) {
-        let majority = self.majority();
+        let membership = self.membership(member);
         let process = self.of(member);
         let Some(votes) = process.candidate.as_mut().filter(|_| process.vote == sent) else {
             return;
@@ -150,7 +149,7 @@ impl World {
             return;
         }
         votes.insert(voter);
-        if votes.len() < majority {
+        if !membership.is_quorum(|voter| votes.contains(&voter)) {
             return;
         }
         let (now, at, count) = (self.now, self.instant(), self.members.len());
@@ -166,9 +165,10 @@ impl World {
         process.silent_until = 0;
         process.trial = None;
         process.slowest = SlowestWrite::default();
-        process.slowness = Slowness::new(at);
+        process.check = LeaderCheck::new(at);
+        process.committed = 0;
         self.leaders.push((now, member));
-        self.append(member, false);
+        self.append(member, false, membership);
         self.flush(member, true);
     }
 
@@ -182,29 +182,36 @@ impl World {
         self.note(member, move |world| {
             let process = world.of(member);
             if process.leads && !world.is_silent(member) {
-                let vote = world.of(member).vote;
-                for follower in world.others(member) {
-                    world.send(member, follower, false, move |world| {
-                        world.core(follower, move |world| world.follow(follower, vote, None));
+                let (vote, sent) = (world.of(member).vote, world.now);
+                for follower in world.peers(member) {
+                    world.request(member, follower, false, move |world| {
+                        world.core(follower, move |world| {
+                            world.follow(follower, vote, sent, None)
+                        });
                     });
                 }
+                world.complete_change(member);
                 world.replicate(member);
             }
         });
-        self.compare(member);
+        self.check_leader(member);
     }
 
     pub(super) fn is_silent(&self, member: usize) -> bool {
         self.now < self.members[member].process.silent_until
     }
 
-    pub(super) fn append(&mut self, member: usize, long: bool) -> usize {
+    pub(super) fn append(&mut self, member: usize, long: bool, membership: Membership) -> usize {
         let leader = self.of(member).vote.leader_id;
         let log = &mut self.members[member].log;
         let id = LogId::new(leader, log.len() as u64);
-        log.push(Entry { id, long });
+        log.push(Entry {
+            id,
+            long,
+            membership,
+        });
         let end = log.len();
-        self.sync(member, move |world| {
+        self.sync_log(member, move |world| {
             let member_ = &mut world.members[member];
             if member_.log.get(end - 1).is_some_and(|entry| entry.id == id) {
                 member_.durable = member_.durable.max(end);
@@ -219,9 +226,13 @@ impl World {
         if !self.of(member).leads || self.is_silent(member) {
             return;
         }
-        for follower in self.others(member) {
-            let now = self.now;
+        for follower in self.peers(member) {
+            if !self.members[follower].is_up {
+                continue;
+            }
+            let (now, end) = (self.now, self.sendable(member, follower));
             let Member { process, log, .. } = &mut self.members[member];
+            let log = &log[..end];
             let matching = process.matching[follower];
             let busy = process.in_flight[follower].is_some_and(|sent| now - sent < SECOND);
             if busy || matching >= log.len() {
@@ -235,10 +246,11 @@ impl World {
                 matching
             };
             let long = log[sent..].iter().any(|entry| entry.long);
-            let (log, vote) = (log.clone(), process.vote);
-            self.send(member, follower, long, move |world| {
-                let entries = Some((log, now));
-                world.core(follower, move |world| world.follow(follower, vote, entries));
+            let (log, vote) = (log.to_vec(), process.vote);
+            self.request(member, follower, long, move |world| {
+                world.core(follower, move |world| {
+                    world.follow(follower, vote, now, Some(log))
+                });
             });
         }
     }
@@ -247,12 +259,13 @@ impl World {
         &mut self,
         follower: usize,
         vote: Vote,
-        entries: Option<(Vec<Entry>, Time)>,
+        sent: Time,
+        entries: Option<Vec<Entry>>,
     ) {
         let leader = index(vote.leader_id.node_id);
         let before = self.of(follower).vote;
         if !self.accept(follower, vote, |_| {}) {
-            self.send(follower, leader, false, move |world| {
+            self.respond(follower, leader, move |world| {
                 world.note(leader, move |world| {
                     if world.of(leader).vote == vote {
                         world.accept(leader, before, |_| {});
@@ -262,17 +275,28 @@ impl World {
             return;
         }
         if before != vote {
+            self.of(follower).silent_until = 0;
             self.at(0, Some(follower), move |world| world.flush(follower, true));
         }
-        let Some((log, sent)) = entries else {
+        let Some(log) = entries else {
+            self.respond(follower, leader, move |world| {
+                if world.now - sent < HEARTBEAT_TIMEOUT {
+                    world.accepted(leader, follower, sent);
+                }
+            });
             return;
         };
         let member = &mut self.members[follower];
         let (end, last) = (log.len(), log[log.len() - 1]);
         let has_all = member.log.get(end - 1) == Some(&last);
         if !has_all {
+            let same = member
+                .log
+                .iter()
+                .zip(&log)
+                .take_while(|(one, other)| one == other);
+            member.durable = member.durable.min(same.count());
             member.log = log;
-            member.durable = member.durable.min(end);
         } else if member.durable < end {
             return;
         }
@@ -280,15 +304,22 @@ impl World {
             let member = &mut world.members[follower];
             if member.log.get(end - 1) == Some(&last) {
                 member.durable = member.durable.max(end);
-                world.send(follower, leader, false, move |world| {
+                world.respond(follower, leader, move |world| {
                     world.acknowledged(leader, follower, vote, end, sent);
                 });
             }
         };
-        match has_all {
-            true => answer(self),
-            false => self.sync(follower, answer),
+        if has_all {
+            answer(self);
+        } else {
+            self.sync_log(follower, answer);
         }
+    }
+
+    fn accepted(&mut self, leader: usize, follower: usize, sent: Time) {
+        let sent = Some(self.instant_at(sent));
+        let contact = self.contact(leader, follower);
+        contact.accepted = contact.accepted.max(sent);
     }
 
     pub(super) fn acknowledged(
@@ -307,12 +338,13 @@ impl World {
         if process.in_flight[follower] == Some(sent) {
             process.in_flight[follower] = None;
         }
+        self.accepted(leader, follower, sent);
         self.progress(leader);
         self.replicate(leader);
     }
 
     pub(super) fn progress(&mut self, leader: usize) {
-        let (majority, now) = (self.majority(), self.instant());
+        let (membership, now) = (self.membership(leader), self.instant());
         let Member {
             process,
             log,
@@ -324,8 +356,7 @@ impl World {
         }
         let mut ends = process.matching.clone();
         ends[leader] = log.len();
-        ends.sort_unstable_by(|one, other| other.cmp(one));
-        let end = ends[majority - 1];
+        let end = membership.quorum_reached(|voter| ends[voter]);
         if end > 0 && log[end - 1].id.leader_id == process.vote.leader_id {
             process.committed = process.committed.max(end);
         }
@@ -335,13 +366,12 @@ impl World {
         let committed = &log[..process.committed];
         let known = self.committed.len().min(committed.len());
         if let Some(last) = known.checked_sub(1) {
-            assert_eq!(
-                self.committed[last], committed[last].id,
+            assert!(
+                self.committed[last] == committed[last],
                 "a committed entry is lost"
             );
         }
-        let new = committed[known..].iter().map(|entry| entry.id);
-        self.committed.extend(new);
+        self.committed.extend(&committed[known..]);
         let is_decided = |proposal: &mut Proposal| process.committed >= proposal.end;
         let Some(proposal) = process.proposal.take_if(is_decided) else {
             return;

@@ -46,7 +46,7 @@ fn seeds() -> std::ops::Range<u64> {
 }
 
 impl World {
-    fn choose<T: Copy>(&mut self, of: &[T]) -> T {
+    pub(super) fn choose<T: Copy>(&mut self, of: &[T]) -> T {
         *of.choose(&mut self.random).unwrap()
     }
 
@@ -131,12 +131,12 @@ impl World {
         });
     }
 
-    fn leader(&self) -> Option<usize> {
+    pub(super) fn leader(&self) -> Option<usize> {
         self.leaders.last().map(|(_, leader)| *leader)
     }
 
     /// The leaders elected after this time.
-    fn elected_after(&self, at: Time) -> usize {
+    pub(super) fn elected_after(&self, at: Time) -> usize {
         self.leaders
             .iter()
             .filter(|(elected, _)| *elected > at)
@@ -145,11 +145,20 @@ impl World {
 }
 
 /// Fails if more than this share of the runs does, and names them.
-fn check(allowed: f64, run: impl Fn(u64) -> Option<String>) {
-    let failed: Vec<(u64, String)> = seeds()
+pub(super) fn check(allowed: f64, run: impl Fn(u64) -> Option<String>) {
+    check_seeds(seeds(), allowed, run);
+}
+
+pub(super) fn check_seeds(
+    seeds: std::ops::Range<u64>,
+    allowed: f64,
+    run: impl Fn(u64) -> Option<String>,
+) {
+    let failed: Vec<(u64, String)> = seeds
+        .clone()
         .filter_map(|seed| Some((seed, run(seed)?)))
         .collect();
-    let count = seeds().count();
+    let count = seeds.count();
     for (seed, reason) in &failed {
         println!("seed {seed}: {reason}");
     }

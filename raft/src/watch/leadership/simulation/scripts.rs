@@ -1,0 +1,171 @@
+//! Plays the histories in which a simpler rule loses liveness. Each test names the wording that it refutes.
+
+use super::liveness::LIMIT;
+use super::scenarios::check_seeds;
+use super::*;
+
+/// The time in which writes resume if a leader has to resign first.
+const AFTER_RESIGNATION: Time = 5 * SECOND;
+
+/// The time in which writes resume if nothing but an election is needed.
+const AFTER_ELECTION: Time = 2 * SECOND;
+
+/// Plays a script with a few timings. It gets the leader and its followers, and describes its failure.
+fn play<const FOLLOWERS: usize>(
+    script: impl Fn(&mut World, usize, [usize; FOLLOWERS]) -> Option<String>,
+) {
+    check_seeds(0..5, 0.0, |seed| {
+        let (mut world, leader) = World::settled(FOLLOWERS + 1, seed);
+        let followers: Vec<usize> = world.other_voters(leader).collect();
+        script(&mut world, leader, followers.try_into().unwrap())
+    });
+}
+
+/// "A leader resigns if no quorum accepts its messages."
+#[test]
+fn a_leader_that_nobody_can_call_resigns() {
+    play(|world, leader, [a, b]| {
+        world.block(a, leader);
+        world.block(b, leader);
+        world.require_writes(&[a, b], AFTER_RESIGNATION)
+    });
+}
+
+/// "A leader resigns if no quorum calls it."
+#[test]
+fn a_leader_that_reaches_only_one_follower_resigns() {
+    play(|world, leader, [dead, faithful, a, b]| {
+        world.kill(dead);
+        world.block(leader, a);
+        world.block(leader, b);
+        world.require_writes(&[faithful, a, b], AFTER_RESIGNATION)
+    });
+}
+
+/// "A leader needs one quorum that accepts its messages, and one that calls it."
+#[test]
+fn a_leader_that_reaches_one_follower_and_is_called_by_the_other_resigns() {
+    play(|world, leader, [a, b]| {
+        world.block(a, leader);
+        world.block(leader, b);
+        world.require_writes(&[a, b], AFTER_RESIGNATION)
+    });
+}
+
+/// "A leader that has resigned is silent until another member leads."
+#[test]
+fn a_leader_with_the_longest_log_leads_on_after_its_resignation() {
+    play(|world, leader, [a, b, c, faithful]| {
+        for member in [a, b, c] {
+            world.kill(member);
+        }
+        world.append(leader, false, world.membership(leader));
+        world.wait(3 * SECOND);
+        assert!(world.is_silent(leader));
+        world.kill(faithful);
+        world.restart(a);
+        world.restart(b);
+        world.require_writes(&[leader, a, b], AFTER_RESIGNATION)
+    });
+}
+
+/// "A leader without a quorum serves nobody, so it may as well resign."
+#[test]
+fn a_leader_that_nobody_hears_is_ready_when_a_follower_returns() {
+    for outage in [2_500, 4_000, 7_000] {
+        play(|world, leader, [a, b]| {
+            world.kill(a);
+            world.kill(b);
+            world.append(leader, false, world.membership(leader));
+            world.wait(outage * MS);
+            world.restart(a);
+            world.require_writes(&[leader, a], SECOND)
+        });
+    }
+}
+
+/// "Check-quorum is enough": each of the three would lead for three seconds in turn.
+#[test]
+fn members_that_the_majority_cannot_call_stand_last() {
+    play(|world, leader, [a, b, majority @ ..]: [usize; 6]| {
+        for from in majority {
+            for to in [leader, a, b] {
+                world.block(from, to);
+            }
+        }
+        world.require_writes(&majority, AFTER_RESIGNATION)
+    });
+}
+
+/// "An heir keeps the leadership for a minute."
+#[test]
+fn an_heir_whose_disk_turns_slow_resigns() {
+    play(|world, leader, [heir, other]| {
+        world.hand_over(leader, heir);
+        world.wait(SECOND);
+        assert_eq!(world.leader(), Some(heir));
+        world.members[heir].disk = Disk::Takes(600 * MS);
+        world.require_writes(&[leader, other], LIMIT)
+    });
+}
+
+/// "A voter agrees only to candidates that are voters in its own log." And: "A member that no quorum calls does not stand."
+#[test]
+fn a_voter_agrees_to_a_candidate_that_it_has_never_heard_of() {
+    play(|world, leader, [absent, old]| {
+        world.kill(absent);
+        for new in [3, 4] {
+            world.add(leader, new);
+            world.wait(4 * SECOND);
+        }
+        world.kill(leader);
+        world.kill(old);
+        world.restart(absent);
+        world.require_writes(&[absent, 3, 4], AFTER_ELECTION)
+    });
+}
+
+/// "The last two syncs show how slow a disk is."
+#[test]
+fn a_disk_that_has_recovered_in_an_idle_cluster_does_not_delay_an_election() {
+    play(|world, leader, [slow, other]| {
+        world.members[slow].disk = Disk::Takes(3 * SECOND);
+        world.wait(SECOND);
+        world.is_idle = true;
+        world.suffer(slow, Disk::Takes(3 * SECOND), 16 * SECOND);
+        world.wait(5 * SECOND);
+        world.kill(leader);
+        world.require_writes(&[slow, other], AFTER_ELECTION)
+    });
+}
+
+/// "Every member gets every entry."
+#[test]
+fn the_last_entry_of_a_removal_cannot_reach_only_the_leaving_member() {
+    play(|world, leader, [a, b, leaving]| {
+        world.remove(leader, leaving);
+        while !world.may_change_members(leader) {
+            world.wait(MS / 10);
+        }
+        world.block(leader, a);
+        world.block(leader, b);
+        world.wait(2 * TICK);
+        assert!(!world.membership(leader).is_joint());
+        world.kill(leader);
+        world.require_writes(&[a, b, leaving], AFTER_ELECTION)
+    });
+}
+
+/// "A member gets no entry in which it is a learner until the leader knows that the entry is committed."
+#[test]
+fn a_new_leader_sends_a_new_voter_the_entry_that_made_it_a_learner() {
+    play(|world, leader, [a, b]| {
+        let new = 3;
+        world.block(leader, new);
+        world.add(leader, new);
+        world.wait(SECOND);
+        assert!(world.membership(a).is_voter(new));
+        world.kill(leader);
+        world.require_writes(&[a, b, new], AFTER_ELECTION)
+    });
+}
