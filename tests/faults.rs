@@ -1,6 +1,7 @@
 //! Injects faults while nsqds, operators and consumers use a cluster, and checks that their
 //! observations were possible with one nsqlookupd. Members die, hang, lose their connections and
-//! disks, and are removed, replaced, moved and copied.
+//! disks, and are removed, replaced, moved and copied. After that history, two healthy members must accept writes
+//! while the third or its links stay broken.
 //!
 //! `FAULT_SECONDS` sets the duration, `FAULT_SEED` repeats a schedule of faults, and `FAULT_ONLY`
 //! selects the faults whose names contain it. With odd seeds, members use `--read-lease`.
@@ -30,6 +31,9 @@ const LIVES: u64 = 3;
 
 /// Shorter runs, in seconds, skip faults that last more than a minute.
 const LONG: u64 = 600;
+
+/// Longer runs end with more checks that a majority accepts writes.
+const SECONDS_PER_MAJORITY_CHECK: u64 = 60;
 
 /// Ends the run when dropped, so that a failed check does not wait indefinitely.
 struct Ending<'a>(&'a Run);
@@ -121,6 +125,9 @@ fn clients_see_one_nsqlookupd_during_faults() {
     );
     assert!(run.reads.load(Ordering::Relaxed) > 100 && run.writes.load(Ordering::Relaxed) > 100);
     check_end(&faulty, &ended);
+    for _ in 0..=seconds / SECONDS_PER_MAJORITY_CHECK {
+        faulty.check_majority(&mut random);
+    }
 }
 
 fn print_summary(run: &Run, injected: &BTreeMap<&str, usize>, violations: usize) {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::support::history::{At, History, Item, Read, Write};
 use crate::support::listing::Listing;
+use crate::support::stopped::UnlistDelays;
 
 fn ms(at: u64) -> At {
     Duration::from_millis(at)
@@ -169,4 +170,24 @@ fn an_unknown_claim_may_be_visible_after_another_session_unregistered() {
     assert_eq!(told(&listing.register(1, ms(3), None)), "");
     let writes = listing.unregister(0, ms(4), Some(ms(5)));
     assert_eq!(told(&writes), "no no? yes? no?");
+}
+
+#[test]
+fn restarts_and_outages_prolong_the_minute_of_a_stopped_nsqd_up_to_a_limit() {
+    let unlisted_by = |starts: &[u64], outage: std::ops::Range<u64>| {
+        let mut delays = UnlistDelays::default();
+        for start in starts {
+            delays.record_start(Duration::from_secs(*start));
+        }
+        for second in (0..600).filter(|second| *second == outage.start || !outage.contains(second))
+        {
+            delays.record_commit(Duration::from_secs(second));
+        }
+        delays.unlisted_by(Duration::from_secs(100)).as_secs()
+    };
+    assert_eq!(unlisted_by(&[90, 161], 10..20), 160);
+    assert_eq!(unlisted_by(&[150, 200], 0..0), 260);
+    assert_eq!(unlisted_by(&[], 95..110), 170);
+    assert_eq!(unlisted_by(&[165], 120..130), 225);
+    assert_eq!(unlisted_by(&[150, 200, 250, 300, 350, 400, 450], 0..0), 460);
 }

@@ -265,28 +265,30 @@ fn a_leader_that_cannot_dial_others_is_replaced() {
     all_hold_the_same(&faulty);
 }
 
+/// The heartbeats of the leader still arrive, so the followers see no reason for an election.
 #[test]
-fn a_leader_that_cannot_be_dialled_serves_no_wrong_reads() {
-    let (faulty, leader) = start();
-    let members = &faulty.cluster.members;
-    let follower = &members[(leader + 1) % 3];
-    let mut nsqd = follower.nsqd("h1");
-    nsqd.registered("orders", "");
-    faulty.links.around(leader, Link::Cut, Link::Pass);
-    // It is still the leader, because its heartbeats reach the followers, but they cannot send it
-    // requests.
-    let (_other, took) = time_to_register(&members[leader], "h2", "during");
-    assert!(took < FAILOVER, "{took:?}");
-    for _ in 0..5 {
-        assert_ne!(look(follower, "during", "h2"), Seen::Hidden);
-        assert_ne!(look(follower, "orders", "h1"), Seen::Hidden);
+fn a_leader_that_lacks_a_quorum_in_both_directions_resigns_and_serves_no_wrong_reads() {
+    for is_called_by_one in [false, true] {
+        let (faulty, leader) = start();
+        let members = &faulty.cluster.members;
+        let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
+        let mut nsqd = members[follower].nsqd("h1");
+        nsqd.registered("orders", "");
+        faulty.links.around(leader, Link::Cut, Link::Pass);
+        if is_called_by_one {
+            faulty.links.set(other, leader, Link::Pass);
+            faulty.links.set(leader, other, Link::Cut);
+        }
+        assert_ne!(look(&members[follower], "orders", "h1"), Seen::Hidden);
+        let (_other, took) = time_to_register(&members[follower], "h2", "during");
+        assert!(took < FAILOVER, "{took:?}");
+        for member in members {
+            assert_ne!(look(member, "during", "h2"), Seen::Hidden);
+        }
+        faulty.links.heal();
+        nsqd.registered("after", "");
+        all_hold_the_same(&faulty);
     }
-    faulty.links.heal();
-    nsqd.registered("after", "");
-    wait_until("its followers reach it again", || {
-        look(follower, "during", "h2") == Seen::Listed
-    });
-    all_hold_the_same(&faulty);
 }
 
 #[test]

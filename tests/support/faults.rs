@@ -155,6 +155,8 @@ pub struct Faulty {
     args: Vec<String>,
     /// Counter for unique names.
     given: usize,
+    /// How often a member was started.
+    starts: usize,
 }
 
 impl Faulty {
@@ -166,6 +168,7 @@ impl Faulty {
             proxies: (0..3).map(|_| free_port()).collect(),
             args: args.iter().map(ToString::to_string).collect(),
             given: 0,
+            starts: 0,
             cluster,
         };
         for (number, member) in faulty.cluster.members.iter().enumerate() {
@@ -228,6 +231,7 @@ impl Faulty {
     pub fn start_member(&mut self, member: usize) {
         self.cluster.members[member].start();
         self.links.up(member);
+        self.starts += 1;
     }
 
     pub fn kill(&mut self, member: usize) {
@@ -260,6 +264,7 @@ impl Faulty {
     pub fn suffer(&mut self, fault: Fault, lasting: Duration, run: &Run, random: &mut StdRng) {
         let victim = fault.victim(self.cluster.leader(), random);
         let links = fault.links(random);
+        let starts = self.starts;
         // The victim's own gaps do not count.
         let disturbed: Vec<usize> = match fault {
             Fault::RestartAll => vec![0, 1, 2],
@@ -303,6 +308,9 @@ impl Faulty {
             }
         }
         self.cluster.wait_ready();
+        if self.starts > starts {
+            run.record_start();
+        }
         disturbed.iter().for_each(|member| run.disturb(*member));
         run.end_fault();
     }

@@ -1,5 +1,5 @@
 //! Runs nsqds that connect to all members, live for some seconds, and stop. They must be unlisted
-//! within a minute, even by members that were down or isolated when they stopped.
+//! [in time](super::stopped), even by members that were down or isolated when they stopped.
 
 use std::time::{Duration, Instant};
 
@@ -20,16 +20,9 @@ const LIFE: std::ops::Range<u64> = 1_000..30_000;
 /// Time until a stopped nsqd is unlisted if all members are healthy.
 const GONE: Duration = Duration::from_secs(5);
 
-/// Time until a stopped nsqd is unlisted in any case. A member that is down is away after 3 s, and
-/// claims that only it holds are removed 45 s after the nsqd's last session ended elsewhere.
-const GONE_IN_ANY_CASE: Duration = Duration::from_secs(60);
-
 /// Time until a topic that an nsqd has unregistered is unlisted in any case, if the nsqd lives on. What a member that
 /// hangs has recorded of it otherwise goes with the nsqd.
 const GIVEN_UP: Duration = Duration::from_secs(15);
-
-/// How long consumers keep checking for a stopped nsqd.
-const LOOKED_FOR: Duration = Duration::from_secs(90);
 
 /// A stopped nsqd, whose expected listing is determined a little later.
 struct Over {
@@ -100,7 +93,7 @@ pub fn lives(run: &Run, at: &[Ports], number: u64, seed: u64) -> Ended {
         });
         nsqd.end();
         for topic in TOPICS {
-            run.watch(topic, &nsqd.host, Some(run.now() + LOOKED_FOR));
+            run.watch(topic, &nsqd.host, Some(run.now()));
         }
     }
     unreachable!("lives follow one another without end")
@@ -121,10 +114,7 @@ fn give_up(
         heard |= nsqd.give_up(path, topic);
     }
     // If no member received it, the topic stays listed until a session ends, at an unknown time.
-    let gone = match run.now() + GIVEN_UP {
-        gone if gone < until => gone,
-        _ => until + GONE_IN_ANY_CASE,
-    };
+    let gone = run.now() + GIVEN_UP;
     let acknowledged = heard.then_some(gone);
     let write = Write {
         listed: false,
@@ -132,6 +122,9 @@ fn give_up(
         acknowledged,
     };
     nsqd.settle(topic, write);
+    if heard && gone >= until {
+        run.postpone_until_unlisted(&item(TOPICS[topic], &nsqd.host), until);
+    }
     acknowledged
 }
 
@@ -144,12 +137,11 @@ fn judge(run: &Run, over: &Over) {
             .all(|count| count.is_multiple_of(2))
         && over.disturbances == run.disturbances()
         && over.at + GONE < run.now();
-    let within = if all_well { GONE } else { GONE_IN_ANY_CASE };
     // The end of a session counts if its member stayed up to propagate it.
     let lived = |(member, ends): &&(usize, u64)| run.ends_of(*member) == *ends;
     let is_known = over.sessions.iter().filter(lived).count() > 1;
     for (number, topic) in TOPICS.iter().enumerate() {
-        let gone = (over.at + within).max(over.given_up[number].unwrap_or_default());
+        let gone = (over.at + GONE).max(over.given_up[number].unwrap_or_default());
         let write = |listed, acknowledged| Write {
             listed,
             began: over.at,
@@ -159,8 +151,12 @@ fn judge(run: &Run, over: &Over) {
         if over.in_doubt[number] {
             writes.splice(0..0, [write(false, None), write(true, None)]);
         }
+        let item = item(topic, &over.host);
         for write in writes {
-            run.note_write(&item(topic, &over.host), write);
+            run.note_write(&item, write);
+        }
+        if !all_well {
+            run.postpone_until_unlisted(&item, over.at);
         }
     }
 }

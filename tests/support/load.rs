@@ -101,6 +101,7 @@ impl<'a> Writer<'a> {
                     self.has[topic] = !self.has[topic];
                     if self.tell(topic) {
                         watch.success(|gaps| &mut gaps.write);
+                        self.run.record_commit();
                     }
                 }
             }

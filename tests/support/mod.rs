@@ -14,6 +14,7 @@ pub mod http;
 pub mod listing;
 pub mod lives;
 pub mod load;
+pub mod majority;
 pub mod member;
 pub mod membership_faults;
 pub mod nsqd;
@@ -23,6 +24,7 @@ pub mod proxy;
 pub mod real;
 pub mod run;
 pub mod scripted;
+pub mod stopped;
 pub mod traffic;
 pub mod watcher;
 

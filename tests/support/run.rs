@@ -7,7 +7,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::history::{At, History, Read, Write};
+use super::stopped::UnlistDelays;
 use super::wait_until;
+
+/// How long consumers keep checking for an nsqd after it must be unlisted.
+const LOOKED_FOR: Duration = Duration::from_secs(30);
 
 /// The longest time without a success, by fault.
 #[derive(Debug, Clone, Copy, Default)]
@@ -40,6 +44,9 @@ pub struct Run {
     stop: AtomicBool,
     pub nsqds: usize,
     history: Mutex<History>,
+    delays: Mutex<UnlistDelays>,
+    /// The writes that are due when a stopped nsqd must be unlisted: item, position, and the time of the stop.
+    unlistings: Mutex<Vec<(String, usize, At)>>,
     trouble: Mutex<Trouble>,
     gaps: Mutex<BTreeMap<&'static str, Gaps>>,
     /// Counts the start and end of each fault of a member itself. While it is odd, gaps at that
@@ -47,7 +54,7 @@ pub struct Run {
     disturbed: Vec<AtomicU64>,
     /// The `broadcast_address` of each nsqd that is connected only to this member.
     residents: Vec<Mutex<BTreeSet<String>>>,
-    /// By topic, the nsqds to look for in lookups, and until when.
+    /// By topic, the nsqds to look for in lookups, and when they have stopped.
     watched: Mutex<BTreeMap<String, BTreeMap<String, Option<At>>>>,
     /// Counts the ends of a member's process that left its data intact.
     ended: Vec<AtomicU64>,
@@ -94,6 +101,8 @@ impl Run {
             stop: AtomicBool::new(false),
             nsqds,
             history: Mutex::default(),
+            delays: Mutex::default(),
+            unlistings: Mutex::default(),
             trouble: Mutex::new(Trouble {
                 number: 0,
                 latest: "none",
@@ -130,11 +139,11 @@ impl Run {
         lock(&self.residents[member]).iter().cloned().collect()
     }
 
-    /// Makes lookups of the topic record whether they list the nsqd, until the given time if any.
-    pub fn watch(&self, topic: &str, host: &str, until: Option<At>) {
+    /// Makes lookups of the topic record whether they list the nsqd; only for a while if it has stopped.
+    pub fn watch(&self, topic: &str, host: &str, stopped: Option<At>) {
         let mut watched = lock(&self.watched);
         let hosts = watched.entry(topic.into()).or_default();
-        hosts.insert(host.into(), until);
+        hosts.insert(host.into(), stopped);
     }
 
     /// Returns the nsqds to look for in this topic now.
@@ -142,7 +151,10 @@ impl Run {
         let now = self.now();
         let mut watched = lock(&self.watched);
         let hosts = watched.entry(topic.into()).or_default();
-        hosts.retain(|_, until| until.is_none_or(|until| now < until));
+        let delays = lock(&self.delays);
+        hosts.retain(|_, stopped| {
+            stopped.is_none_or(|at| now < delays.unlisted_by(at) + LOOKED_FOR)
+        });
         hosts.keys().cloned().collect()
     }
 
@@ -215,7 +227,32 @@ impl Run {
     }
 
     pub fn violations(&self) -> Vec<String> {
-        lock(&self.history).violations()
+        let mut history = lock(&self.history);
+        for (item, position, stopped) in lock(&self.unlistings).iter() {
+            let deadline = lock(&self.delays).unlisted_by(*stopped);
+            // Later writes of the item cannot be due earlier.
+            for write in &mut history.0.get_mut(item).unwrap().writes[*position..] {
+                write.acknowledged = write.acknowledged.map(|at| at.max(deadline));
+            }
+        }
+        history.violations()
+    }
+
+    /// Postpones the last write of an item until an nsqd that stops at this time must be unlisted. That time is only
+    /// known at the end of the run.
+    pub fn postpone_until_unlisted(&self, item: &str, stopped: At) {
+        let position = lock(&self.history).0[item].writes.len() - 1;
+        lock(&self.unlistings).push((item.into(), position, stopped));
+    }
+
+    /// Records that a member has started.
+    pub fn record_start(&self) {
+        lock(&self.delays).record_start(self.now());
+    }
+
+    /// Records that a member has acknowledged a registration.
+    pub fn record_commit(&self) {
+        lock(&self.delays).record_commit(self.now());
     }
 
     pub fn gaps(&self) -> BTreeMap<&'static str, Gaps> {

@@ -1,0 +1,97 @@
+//! Checks liveness: a majority of healthy, connected members accepts writes, whatever the third member does.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use rand::Rng;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+
+use super::faults::Faulty;
+use super::member::Member;
+use super::proxy::Link;
+
+/// The time in which a member of the majority must begin to accept writes.
+const LIMIT: Duration = Duration::from_secs(10);
+
+/// For how long it must then accept every write. A single one proves nothing: a leader takes three seconds to notice that
+/// it has no quorum.
+const STEADY: Duration = Duration::from_secs(4);
+
+const WRITE_INTERVAL: Duration = Duration::from_millis(100);
+
+impl Faulty {
+    /// Breaks one member or its links, most often the leader's, requires writes at the other two, and heals the fault.
+    pub fn check_majority(&mut self, random: &mut StdRng) {
+        let leader = self.cluster.leader();
+        let victim = *[leader, leader, (leader + 1) % 3].choose(random).unwrap();
+        let majority = [(victim + 1) % 3, (victim + 2) % 3];
+        let fault = match random.random_range(0..6) {
+            0 => {
+                self.kill(victim);
+                "dead".into()
+            }
+            1 => {
+                self.pause(victim);
+                "paused".into()
+            }
+            _ => self.break_links(victim, majority, random),
+        };
+        let took = steady_writes(majority.map(|member| &self.cluster.members[member]));
+        let outcome = format!("leader {leader}, member {victim} {fault}: writes after {took:.1?}");
+        println!("{outcome}");
+        assert!(took.is_some(), "{outcome}");
+        self.links.heal();
+        self.kill(victim);
+        self.start_member(victim);
+        self.cluster.wait_ready();
+    }
+
+    /// Breaks each direction of each link of a member, or does not. Returns a description.
+    fn break_links(&self, victim: usize, others: [usize; 2], random: &mut StdRng) -> String {
+        let mut links = Vec::new();
+        for other in others {
+            for (from, to) in [(victim, other), (other, victim)] {
+                let link = *[Link::Pass, Link::Pass, Link::Cut, Link::Stall]
+                    .choose(random)
+                    .unwrap();
+                self.links.set(from, to, link);
+                links.push(format!("{from} to {to}: {link:?}"));
+            }
+        }
+        format!("with links {}", links.join(", "))
+    }
+}
+
+/// Returns when the first of these members began to accept every write; `None` if none did in time.
+pub fn steady_writes(members: [&Member; 2]) -> Option<Duration> {
+    let (begun, is_found) = (Instant::now(), AtomicBool::new(false));
+    let write = |member: &Member| {
+        let mut since = None;
+        while !is_found.load(Ordering::Relaxed) && since.unwrap_or(begun.elapsed()) < LIMIT {
+            let target = format!(
+                "/topic/create?topic={}-{}",
+                member.name,
+                begun.elapsed().as_millis()
+            );
+            let is_accepted = member
+                .post(&target)
+                .is_some_and(|response| response.status == 200);
+            since = is_accepted.then(|| since.unwrap_or(begun.elapsed()));
+            if since.is_some_and(|since| begun.elapsed() >= since + STEADY) {
+                is_found.store(true, Ordering::Relaxed);
+                return since;
+            }
+            std::thread::sleep(WRITE_INTERVAL);
+        }
+        None
+    };
+    // A member that hangs must not delay the other.
+    std::thread::scope(|threads| {
+        let writers = members.map(|member| threads.spawn(move || write(member)));
+        writers
+            .into_iter()
+            .filter_map(|writer| writer.join().unwrap())
+            .min()
+    })
+}

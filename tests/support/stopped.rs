@@ -1,0 +1,62 @@
+//! Computes when an nsqd that has stopped must be unlisted, even if members are down. PURE.
+//!
+//! A member that is down is away after 3 s, and the claims that only it holds are removed 45 s after the nsqd's last
+//! session ended elsewhere. So the nsqd is unlisted within a minute. The minute begins anew when a member starts, since the
+//! nsqd may be about to reconnect to it, and time without a quorum does not count.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use super::history::At;
+
+const UNLIST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// No sequence of restarts may keep an nsqd listed for longer.
+const MAX_UNLIST_TIME: Duration = Duration::from_secs(360);
+
+/// A longer time without an acknowledged registration counts as time without a quorum.
+const MIN_OUTAGE: Duration = Duration::from_secs(1);
+
+/// The events of a run that delay the unlisting. They must be recorded in order.
+#[derive(Debug, Default)]
+pub struct UnlistDelays {
+    starts: Vec<At>,
+    outages: Vec<Range<At>>,
+    last_commit: At,
+}
+
+impl UnlistDelays {
+    /// Records that a member has started.
+    pub fn record_start(&mut self, at: At) {
+        self.starts.push(at);
+    }
+
+    /// Records that some member has acknowledged a registration.
+    pub fn record_commit(&mut self, at: At) {
+        if at > self.last_commit + MIN_OUTAGE {
+            self.outages.push(self.last_commit..at);
+        }
+        self.last_commit = at;
+    }
+
+    /// Returns the time from which an nsqd that has stopped at this time must not be listed.
+    pub fn unlisted_by(&self, stopped: At) -> At {
+        let mut deadline = self.timeout_after(stopped);
+        for start in &self.starts {
+            if (stopped..deadline).contains(start) {
+                deadline = self.timeout_after(*start);
+            }
+        }
+        deadline.min(stopped + MAX_UNLIST_TIME)
+    }
+
+    fn timeout_after(&self, begin: At) -> At {
+        let mut end = begin + UNLIST_TIMEOUT;
+        for outage in &self.outages {
+            if outage.start < end {
+                end += outage.end.saturating_sub(outage.start.max(begin));
+            }
+        }
+        end
+    }
+}
