@@ -311,8 +311,8 @@ async fn start_command(
 ) -> Result<String, Failed> {
     let members = Members::parse(&client.get("/cluster/members").await?)?;
     Ok(format!(
-        "start it with an empty data path, and with the secret and the certificates of the others if \
-         they have any\n\n  {}",
+        "start it with an empty data path, and with the security settings of the others: --auth-file, allow-lists, \
+         secret and certificates\n\n  {}",
         members.start_command(name, address)
     ))
 }
