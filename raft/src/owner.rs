@@ -27,6 +27,8 @@ pub struct Room {
     pub events: usize,
     /// The size of their names in bytes, roughly.
     pub bytes: usize,
+    /// Whether the member is read-only, and accepts only events that unlist an nsqd or one of its names.
+    pub removals_only: bool,
 }
 
 /// Tracks the sessions of one member.

@@ -154,6 +154,11 @@ impl Registry {
         self.node.space.is_read_only()
     }
 
+    /// Whether this member's disk has enough space left to append deletes and other removals to the log.
+    pub fn accepts_removals(&self) -> bool {
+        self.node.space.level() < SpaceLevel::Exhausted
+    }
+
     /// Whether this member knows of a leader.
     pub fn has_leader(&self) -> bool {
         self.node.view.leader().is_some()

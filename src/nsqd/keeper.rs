@@ -114,7 +114,7 @@ impl Keeper {
             let mut shared = self.lock();
             shared.learn_time(registry.as_ref());
             let now = shared.now();
-            let can_commit = can_commit(registry.as_ref());
+            let can_commit = can_commit(registry.as_ref(), Change::Addition);
             let (session, reply) =
                 shared
                     .owner
@@ -133,9 +133,11 @@ impl Keeper {
         topic: &str,
         channel: Option<&str>,
     ) -> impl Future<Output = Verdict> + Send + use<> {
-        self.answer_to(self.command(|owner, now, db, can_commit| {
-            owner.register(now, session, topic, channel, db, can_commit)
-        }))
+        self.answer_to(
+            self.command(Change::Addition, |owner, now, db, can_commit| {
+                owner.register(now, session, topic, channel, db, can_commit)
+            }),
+        )
     }
 
     /// Handles UNREGISTER. The future resolves with its verdict. Earlier commands must have been
@@ -146,23 +148,24 @@ impl Keeper {
         topic: &str,
         channel: Option<&str>,
     ) -> impl Future<Output = Verdict> + Send + use<> {
-        self.answer_to(self.command(|owner, now, db, can_commit| {
+        self.answer_to(self.command(Change::Removal, |owner, now, db, can_commit| {
             owner.unregister(now, session, topic, channel, db, can_commit)
         }))
     }
 
     /// Handles PING.
     pub(crate) fn ping(&self, session: SessionId) -> impl Future<Output = Verdict> + Send + use<> {
-        self.answer_to(
-            self.command(|owner, now, _, can_commit| owner.ping(now, session, can_commit)),
-        )
+        self.answer_to(self.command(Change::Addition, |owner, now, _, can_commit| {
+            owner.ping(now, session, can_commit)
+        }))
     }
 
     /// Ends the session. Waits briefly until its registrations are removed.
     pub(crate) async fn close(&self, session: SessionId) {
         self.lock().connections.remove(&session);
-        let closed =
-            self.command(|owner, now, _, can_commit| owner.close(now, session, can_commit));
+        let closed = self.command(Change::Removal, |owner, now, _, can_commit| {
+            owner.close(now, session, can_commit)
+        });
         self.wait(closed).await;
     }
 
@@ -197,12 +200,13 @@ impl Keeper {
 
     fn command(
         &self,
+        change: Change,
         command: impl FnOnce(&mut Owner, Now, Option<&RegistrationDb>, bool) -> CommandReply,
     ) -> Awaited {
         let registry = self.registry();
         let mut shared = self.lock();
         let now = shared.now();
-        let can_commit = can_commit(registry.as_ref());
+        let can_commit = can_commit(registry.as_ref(), change);
         let reply = match &registry {
             Some(registry) => {
                 registry.read(|db| command(&mut shared.owner, now, Some(db), can_commit))
@@ -356,9 +360,22 @@ impl Drop for Held {
     }
 }
 
+/// The direction in which a command changes the registry.
+#[derive(Clone, Copy)]
+enum Change {
+    Addition,
+    Removal,
+}
+
 /// Whether a command may be committed in time. A member that is loading may be about to finish.
-fn can_commit(registry: Option<&Registry>) -> bool {
-    registry.is_none_or(|registry| registry.has_leader() && !registry.is_read_only())
+fn can_commit(registry: Option<&Registry>, change: Change) -> bool {
+    registry.is_none_or(|registry| {
+        let has_space = match change {
+            Change::Addition => !registry.is_read_only(),
+            Change::Removal => registry.accepts_removals(),
+        };
+        has_space && registry.has_leader()
+    })
 }
 
 /// Limit of log lines per tick about nsqds with two connections: a mass reconnect must not flood

@@ -31,6 +31,8 @@
 //! | no | no | none; for an UNREGISTER, `Release` if it has an effect elsewhere |
 //!
 //! # Rules
+//! - A read-only member proposes only changes that unlist something. `Attach`, `Claim` and a reactivation wait until it
+//!   has space again, and do not hold up the other changes.
 //! - Claims of several sessions of one producer add up; each session withdraws only its own.
 //! - Names recorded by an earlier incarnation are *inherited*: not wanted, but kept until the
 //!   nsqd's first PING here, or until the timeout. If no member has a session of the nsqd, they are
@@ -104,6 +106,8 @@ pub struct Owner {
     /// Queue of producers with names to compare.
     ready: VecDeque<Arc<ProducerId>>,
     flights: VecDeque<Flight>,
+    /// Whether the last batch was limited to removals.
+    is_read_only: bool,
     tickets: BTreeMap<Ticket, Waiting>,
     last_session: u64,
     last_ticket: u64,
@@ -176,6 +180,7 @@ impl Owner {
             departed: Departed::new(),
             ready: VecDeque::new(),
             flights: VecDeque::new(),
+            is_read_only: false,
             tickets: BTreeMap::new(),
             last_session: 0,
             last_ticket: 0,
@@ -221,6 +226,13 @@ impl Owner {
         };
         if !std::mem::replace(&mut producer.is_ready, true) {
             self.ready.push_back(id.clone());
+        }
+    }
+
+    fn wake_all(&mut self) {
+        let ids: Vec<Arc<ProducerId>> = self.producers.keys().cloned().collect();
+        for id in ids {
+            self.wake(&id);
         }
     }
 

@@ -17,6 +17,7 @@ const ROOM: Room = Room {
     first: 0,
     events: 4096,
     bytes: 128 * 1024,
+    removals_only: false,
 };
 
 fn at(seconds: u64) -> Now {

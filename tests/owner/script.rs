@@ -17,6 +17,7 @@
 //! | `1 confirms` | completes the barriers at member 1 |
 //! | `log: delete t/c` | commits this event without applying it; also `delete t`, `create t`, `create t/c` |
 //! | `no quorum`, `quorum` | |
+//! | `1 is read-only`, `1 has space` | member 1 accepts only removals; it accepts everything again |
 //! | `1 stops`, `1 starts`, `1 gets a snapshot` | |
 //! | `1 dies` | it stops before it has stored which nsqds have ended |
 //! | `2 is cut off`, `2 is reached again` | isolates member 2 from the others, and reconnects it |
@@ -51,6 +52,7 @@ const ROOM: Room = Room {
     first: 0,
     events: 4096,
     bytes: 128 * 1024,
+    removals_only: false,
 };
 
 /// The member that receives HTTP requests.
@@ -87,6 +89,8 @@ struct Story {
     quorum: bool,
     /// Isolated members.
     cut: BTreeSet<MemberId>,
+    /// Members that accept only removals.
+    read_only: BTreeSet<MemberId>,
     /// Members that died before they had stored which nsqds have ended.
     forgetful: BTreeSet<MemberId>,
     settings: Settings,
@@ -118,6 +122,7 @@ impl Story {
     fn new(settings: Settings) -> Self {
         let mut story = Story {
             cut: BTreeSet::new(),
+            read_only: BTreeSet::new(),
             forgetful: BTreeSet::new(),
             settings,
             millis: 0,
@@ -160,6 +165,11 @@ impl Story {
             ["quorum"] => self.quorum = true,
             ["after", time] => self.pass(time),
             ["log:", what @ ..] => self.operate(what),
+            [member, "is", "read-only"] => drop(self.read_only.insert(number(member))),
+            [member, "has", "space"] => {
+                self.read_only.remove(&number(member));
+                self.members.get_mut(&number(member)).unwrap().woken = true;
+            }
             [member, "stops"] => self.stop(number(member)),
             [member, "dies"] => {
                 self.stop(number(member));
@@ -257,7 +267,7 @@ impl Story {
     }
 
     fn can_commit(&self, member: MemberId) -> bool {
-        self.quorum && !self.cut.contains(&member)
+        self.quorum && !self.cut.contains(&member) && !self.read_only.contains(&member)
     }
 
     fn is_away(&self, member: MemberId, expected: bool) -> Result<(), String> {
@@ -270,13 +280,14 @@ impl Story {
         let now = self.now();
         let client = self.clients.get_mut(client).expect("it identified itself");
         let quorum = self.quorum && !self.cut.contains(&client.member);
+        let can_add = quorum && !self.read_only.contains(&client.member);
         let member = self.members.get_mut(&client.member).unwrap();
         let (owner, db, id) = (&mut member.owner, member.db.as_ref(), client.id);
         let channel = rest.get(1).copied();
         let reply = match command {
-            "REGISTER" => owner.register(now, id, rest[0], channel, db, quorum),
+            "REGISTER" => owner.register(now, id, rest[0], channel, db, can_add),
             "UNREGISTER" => owner.unregister(now, id, rest[0], channel, db, quorum),
-            "PING" => owner.ping(now, id, quorum),
+            "PING" => owner.ping(now, id, can_add),
             "ends" => owner.close(now, id, quorum),
             other => panic!("{other:?} is no command"),
         };
@@ -368,7 +379,11 @@ impl Story {
     fn propose(&mut self, id: MemberId) -> String {
         let now = self.now();
         let member = self.members.get_mut(&id).unwrap();
-        let batch = member.propose(now, ROOM);
+        let room = Room {
+            removals_only: self.read_only.contains(&id),
+            ..ROOM
+        };
+        let batch = member.propose(now, room);
         let events: Vec<String> = batch
             .map(|batch| batch.events.iter().map(text::event).collect())
             .unwrap_or_default();
@@ -600,4 +615,9 @@ fn absence() {
 #[test]
 fn deletes() {
     play("deletes.txt", include_str!("scripts/deletes.txt"));
+}
+
+#[test]
+fn read_only() {
+    play("read-only.txt", include_str!("scripts/read-only.txt"));
 }

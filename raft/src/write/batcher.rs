@@ -30,7 +30,7 @@ use crate::read::clock::ClusterClock;
 use crate::write::pace::{WritePace, registration_patience};
 use crate::write::proposer::Proposer;
 use crate::write::requests::{BatchRequests, Pending, Requests, Waiter, withdraw};
-use crate::write::space::DiskSpace;
+use crate::write::space::{DiskSpace, SpaceLevel};
 
 /// The size of one batch. The entry that carries it must reach the followers within a heartbeat
 /// interval.
@@ -38,6 +38,7 @@ const ROOM: Room = Room {
     first: 0,
     events: 4096,
     bytes: 128 * 1024,
+    removals_only: false,
 };
 
 /// Pause before a batch is retried, unless the leader changes.
@@ -294,11 +295,11 @@ impl Batcher {
             } = self.requests.take(with_clients);
             let room = Room {
                 first: events.len(),
+                removals_only: parts.space.is_read_only(),
                 ..ROOM
             };
-            // While the disk is almost full, the sessions' events are held back. Requests were
-            // already checked individually.
-            let has_more = !parts.space.is_read_only() && {
+            // Requests were already checked against the free space, one by one.
+            let has_more = parts.space.level() < SpaceLevel::Exhausted && {
                 let mut owner = parts.owner.lock();
                 let propose = |db: &_| owner.propose(incarnation, sequence, at, room, db);
                 events.extend(parts.state.read(propose));

@@ -1,7 +1,7 @@
 //! Makes a member read-only while its disk or memory is almost full, before it is actually full.
 //!
 //! A full disk stops the member, and disks of equal size fill up together. Below the limit,
-//! registrations are refused, but deletes are accepted, and so are the leader's entries at a
+//! registrations are refused, but whatever unlists a name or an nsqd is accepted, and so are the leader's entries at a
 //! follower. Below a quarter of the limit, nothing is appended. Followers refuse the same writes as
 //! a leader whose disk is almost full.
 //!
@@ -43,7 +43,7 @@ const RESERVE: u64 = 4;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SpaceLevel {
     Enough,
-    /// Only events that free space are accepted.
+    /// Only removals are accepted.
     Low,
     /// Nothing is appended.
     Exhausted,
@@ -159,7 +159,7 @@ impl DiskSpace {
         self.leader_low.load(Ordering::Acquire)
     }
 
-    /// Whether only events that free space are accepted, because of this disk or the leader's.
+    /// Whether only removals are accepted, because of this disk or the leader's.
     pub(crate) fn is_read_only(&self) -> bool {
         self.level() > SpaceLevel::Enough || self.is_leader_low()
     }
@@ -168,7 +168,7 @@ impl DiskSpace {
     pub(crate) fn admits<'a>(&self, events: impl IntoIterator<Item = &'a Event>) -> bool {
         match self.level() {
             SpaceLevel::Enough if !self.is_read_only() => true,
-            SpaceLevel::Enough | SpaceLevel::Low => events.into_iter().all(frees_space),
+            SpaceLevel::Enough | SpaceLevel::Low => events.into_iter().all(is_removal),
             SpaceLevel::Exhausted => false,
         }
     }
@@ -271,8 +271,9 @@ fn next(before: SpaceLevel, free: u64, limit: u64) -> SpaceLevel {
     }
 }
 
-/// Whether an event frees more space than it uses.
-fn frees_space(event: &Event) -> bool {
+/// Whether an event unlists something, or only keeps the records of such events. A read-only member must accept them all,
+/// because consumers would otherwise keep dialling nsqds that have gone.
+fn is_removal(event: &Event) -> bool {
     matches!(
         event,
         Event::DeleteTopic { .. }
@@ -280,6 +281,8 @@ fn frees_space(event: &Event) -> bool {
             | Event::Release { .. }
             | Event::Detach { .. }
             | Event::Vacate { .. }
+            | Event::SetActive { active: false, .. }
+            | Event::Tombstone { .. }
             | Event::Expire { .. }
             | Event::ExpireName { .. }
             | Event::Away { .. }

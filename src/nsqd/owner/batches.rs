@@ -64,6 +64,10 @@ impl Owner {
         let Some(me) = self.me else {
             return Vec::new();
         };
+        if std::mem::replace(&mut self.is_read_only, room.removals_only) && !room.removals_only {
+            // Any producer may have changes that were held back.
+            self.wake_all();
+        }
         let mut draft = Draft {
             db,
             room,
@@ -126,6 +130,7 @@ impl Owner {
             now: self.now.moment,
             timeout: self.settings.inactive_producer_timeout,
             clock: self.now.clock,
+            removals_only: draft.room.removals_only,
             looks: &mut draft.looks,
             done: &mut draft.done,
             unproven: &mut draft.unproven,

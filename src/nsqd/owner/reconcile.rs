@@ -39,6 +39,8 @@ pub(super) struct Reconciler<'a> {
     pub(super) now: Moment,
     pub(super) timeout: Moment,
     pub(super) clock: UnixMillis,
+    /// Whether changes that would list something have to wait, because the member is read-only.
+    pub(super) removals_only: bool,
     /// How many more names may be compared for this batch.
     pub(super) looks: &'a mut usize,
     /// Commands whose change turned out to be recorded already, or that need a barrier.
@@ -69,6 +71,9 @@ impl Reconciler<'_> {
                     .unwrap_or_else(|| self.next_name())
             }
             (Some(_), _) if self.producer.all_taken => Found::Nothing,
+            (Some(_), known) if self.removals_only => known
+                .and_then(|known| self.show_or_hide(known.active))
+                .unwrap_or_else(|| self.next_name()),
             (Some(newest), known) => self.attach(newest, known.is_none()),
             (None, Some(_)) if !is_kept => self.detach(),
             (None, Some(known)) if self.has_unrecorded_end(known) => self.vacate(),
@@ -90,7 +95,8 @@ impl Reconciler<'_> {
     fn show_or_hide(&mut self, recorded: bool) -> Option<Found> {
         let active = self.is_heard();
         let is_missing = recorded != active && !self.producer.undecided.activity;
-        is_missing.then(|| self.set_active(active))
+        let is_allowed = !active || !self.removals_only;
+        (is_missing && is_allowed).then(|| self.set_active(active))
     }
 
     /// Compares the names that have changed.
@@ -104,7 +110,9 @@ impl Reconciler<'_> {
             *self.looks -= 1;
             let found = if let Some(withdrawn) = self.producer.withdrawn.pop_front() {
                 self.withdraw(withdrawn)
-            } else if let Some(name) = self.producer.registered.pop_first() {
+            } else if !self.removals_only
+                && let Some(name) = self.producer.registered.pop_first()
+            {
                 self.register(name)
             } else if let Some(review) = self
                 .producer

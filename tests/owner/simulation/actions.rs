@@ -25,6 +25,8 @@ pub enum Action {
     Terminate(usize, u64),
     /// Loses the member's batches for this time, but not its keep-alives.
     Stick(usize, u64),
+    /// Makes the member read-only for this time.
+    Fill(usize, u64),
     /// Isolates the member from the others, but not from its nsqds, for this time.
     Cut(usize, u64),
     /// Suspends the process for this time.
@@ -189,7 +191,8 @@ fn draw_one(random: &mut Random) -> Action {
     let stranger = random.index(STRANGERS);
     let peer = random.index(MEMBERS);
     match random.below(100) {
-        0..9 => Action::Crash(
+        0..2 => Action::Fill(member, random.pick(&[3_000, 20_000, 60_000])),
+        2..9 => Action::Crash(
             member,
             random.pick(&[50, 500, 1_500, 5_000, 20_000, 60_000]),
         ),
@@ -267,6 +270,9 @@ impl fmt::Display for Action {
             }
             Action::Stick(member, time) => {
                 write!(out, "m{} cannot commit for {}", m(member), seconds(time))
+            }
+            Action::Fill(member, time) => {
+                write!(out, "m{} is read-only for {}", m(member), seconds(time))
             }
             Action::Alone(nsqd, peer, time) => {
                 write!(

@@ -492,7 +492,7 @@ impl World {
             let long = |since: Time| since + GRACE < self.now;
             let reachable = nsqd.lookupds.iter().any(|place| {
                 let node = &self.nodes[*place];
-                node.healthy_since.is_some_and(long) && long(node.stuck_until)
+                node.healthy_since.is_some_and(long) && long(node.impaired_until())
             });
             let lives = nsqd.alive && long(nsqd.since) && long(nsqd.disturbed);
             if lives && reachable && recorded.all(|known| known.is_none()) {
@@ -582,7 +582,7 @@ impl World {
             && live
             && !leads_late
             && node.member.stage == Stage::Live
-            && node.lags_until.max(node.stuck_until) + SETTLED <= self.now
+            && node.lags_until.max(node.impaired_until()) + SETTLED <= self.now
             && self.led_since + SETTLED <= self.now
     }
 
@@ -669,7 +669,7 @@ impl World {
         let led_for = self.led_for();
         for place in 0..MEMBERS {
             let node = &self.nodes[place];
-            let is_late = node.lags_until.max(node.stuck_until) > self.now;
+            let is_late = node.lags_until.max(node.impaired_until()) > self.now;
             if node.healthy_since.is_none() || is_late || node.member.stage != Stage::Live {
                 self.watched.unable[place] = led_for;
             }

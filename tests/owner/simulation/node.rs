@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use raftlookupd::nsqd::owner::{CloseReason, CommandReply, Effect, SessionId, Ticket, Verdict};
-use raftlookupd_raft::owner::{Departed, GracePeriod};
+use raftlookupd_raft::owner::{Departed, GracePeriod, Room};
 use raftlookupd_raft::storage::event::Proposal;
 use raftlookupd_raft::storage::registry::db::RegistrationDb;
 use raftlookupd_raft::storage::registry::values::MemberId;
@@ -34,6 +34,8 @@ pub struct Node {
     pub lags_until: Time,
     /// Until when its batches are lost.
     pub stuck_until: Time,
+    /// Until when it accepts only removals.
+    pub read_only_until: Time,
     /// The time of a planned restart, and its duration.
     pub restarts_at: Option<(Time, Time)>,
     /// How far its clock is behind.
@@ -82,6 +84,7 @@ impl Node {
             start: 0,
             lags_until: 0,
             stuck_until: 0,
+            read_only_until: 0,
             restarts_at: None,
             late: luck.between(0, 200),
             returned_by: 0,
@@ -100,6 +103,11 @@ impl Node {
             incarnation: 0,
             proposes: false,
         }
+    }
+
+    /// Until when it may fail to commit a registration although it reaches the leader.
+    pub fn impaired_until(&self) -> Time {
+        self.stuck_until.max(self.read_only_until)
     }
 
     pub fn is_reachable(&self) -> bool {
@@ -284,6 +292,8 @@ impl World {
         if member.is_recorded_away() {
             member.present = true;
         }
+        // The member measures its free space regularly, and wakes the batcher when there is enough again.
+        member.woken |= (self.now.saturating_sub(TICK)..=self.now).contains(&node.read_only_until);
         member.owner.tick(now, member.db.as_ref(), has_quorum);
         node.departed = member.owner.departed();
         self.carry_out(place);
@@ -309,7 +319,10 @@ impl World {
 
     pub fn propose(&mut self, place: usize) {
         let now = self.time_at(place);
-        let room = self.room;
+        let room = Room {
+            removals_only: self.nodes[place].read_only_until > self.now,
+            ..self.room
+        };
         let node = &mut self.nodes[place];
         node.proposes = false;
         if let Some(batch) = node.member.propose(now, room) {

@@ -180,6 +180,7 @@ impl World {
     fn obey(&mut self, place: usize, connection: ConnectionId, message: Message) {
         let now = self.time_at(place);
         let can_commit = self.can_commit(place);
+        let can_add = can_commit && self.nodes[place].read_only_until <= self.now;
         let time = self.now;
         let receiving = &mut self.connections[connection];
         let number = Some(message.number);
@@ -202,7 +203,7 @@ impl World {
             let remote = format!("10.0.0.1:{connection}");
             let node = &mut self.nodes[place];
             let owner = &mut node.member.owner;
-            let (session, reply) = owner.identify(now, producer, info, remote, can_commit);
+            let (session, reply) = owner.identify(now, producer, info, remote, can_add);
             receiving.session = Some(session);
             node.sessions.insert(session, connection);
             self.watched
@@ -253,7 +254,7 @@ impl World {
                     receiving.changed = time;
                 }
                 receiving.waiting.push_back((message, time));
-                owner.ping(now, session, can_commit)
+                owner.ping(now, session, can_add)
             }
             Command::Register(name) => {
                 let (id, producer) = (member.id, &self.producers[receiving.producer]);
@@ -265,7 +266,7 @@ impl World {
                 receiving.changed = time;
                 receiving.waiting.push_back((message, time));
                 let (topic, channel) = (name.topic_text(), name.channel_text());
-                owner.register(now, session, topic, channel, db, can_commit)
+                owner.register(now, session, topic, channel, db, can_add)
             }
             Command::Unregister(name) => {
                 receiving.words.unregister(name);

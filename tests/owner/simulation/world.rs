@@ -184,6 +184,7 @@ impl World {
                 4096
             },
             bytes: 128 * 1024,
+            removals_only: false,
         };
         let purged = luck.between(10, 80) as usize;
         let mut world = World {
@@ -353,6 +354,7 @@ impl World {
             Action::Crash(place, time) => self.crash(place, Some(time)),
             Action::Terminate(place, time) => self.terminate(place, time),
             Action::Stick(place, time) => self.nodes[place].stuck_until = self.now + time,
+            Action::Fill(place, time) => self.nodes[place].read_only_until = self.now + time,
             Action::Cut(place, time) => self.cut(place, time),
             Action::Pause(place, time) => self.pause(place, time),
             Action::Lag(place, time) => self.nodes[place].lags_until = self.now + time,
@@ -390,6 +392,7 @@ impl World {
         for place in 0..MEMBERS {
             self.nodes[place].lags_until = 0;
             self.nodes[place].stuck_until = self.nodes[place].stuck_until.min(self.now);
+            self.nodes[place].read_only_until = self.nodes[place].read_only_until.min(self.now);
             self.nodes[place].restarts_at = None;
             if self.nodes[place].paused {
                 self.resume(place);

@@ -56,9 +56,12 @@ impl SessionOwner for Wants {
         _: u64,
         _: u64,
         _: UnixMillis,
-        _: Room,
+        room: Room,
         _: &RegistrationDb,
     ) -> Vec<Event> {
+        if room.removals_only {
+            return Vec::new();
+        }
         self.topics.drain(..).map(create).collect()
     }
     fn has_more(&self) -> bool {
