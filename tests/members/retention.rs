@@ -82,3 +82,38 @@ fn names_without_nsqds_are_removed_after_the_retention() {
     let explained = run("explain gone").expect(5).err;
     assert!(explained.contains("had no nsqd"), "{explained}");
 }
+
+/// The member cannot commit the registration that would keep the topic, and the leader has no other way to know of it.
+#[test]
+fn no_name_is_removed_while_any_member_is_read_only() {
+    let retention = format!("--registration-retention={}s", RETENTION.as_secs());
+    let mut cluster = Cluster::prepare(3, &[&retention]);
+    cluster.members[2].args.push("--max-memory-bytes=1".into());
+    for member in &mut cluster.members {
+        member.start();
+    }
+    cluster.wait_ready();
+    wait_until("the healthy members know of the full one", || {
+        cluster.members[..2].iter().all(|member| {
+            let health = member.get("/cluster/health");
+            health.is_some_and(|health| health.body.contains("no_memory"))
+        })
+    });
+    let healthy = &cluster.members[0];
+    wait_until("the topic is idle", || {
+        healthy.post("/topic/create?topic=monthly");
+        thread::sleep(RETENTION / 5);
+        idle_topic(healthy, "monthly").is_some()
+    });
+    // The condition is the passage of time itself.
+    thread::sleep(OFF);
+    assert_eq!(names(healthy, "/topics"), ["monthly"]);
+
+    let full = &mut cluster.members[2];
+    full.kill();
+    full.args.pop();
+    full.start();
+    wait_until("the retention continues", || {
+        names(&cluster.members[0], "/topics").is_empty()
+    });
+}

@@ -166,6 +166,7 @@ impl Node {
             state: state.clone(),
             clock: self.clock.clone(),
             proposer: proposer.clone(),
+            reports: self.reports.clone(),
             retention: self.config.registration_retention,
         };
         tasks.spawn(timekeeping.run());

@@ -56,6 +56,9 @@ const COMPARE: Duration = Duration::from_secs(1);
 /// The most names that one event marks. Applying it looks for each in all claims of its topic.
 const MOST_MARKED: usize = 64;
 
+/// The kinds of alarm with which a member reports that it refuses registrations.
+const READ_ONLY_ALARMS: [&str; 2] = ["no_space", "no_memory"];
+
 /// Sweeps until the member stops.
 pub(crate) async fn sweep(view: View, state: Arc<RegistryState>, proposer: Arc<Proposer>) {
     loop {
@@ -186,6 +189,7 @@ pub(crate) struct Timekeeping {
     pub(crate) state: Arc<RegistryState>,
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) proposer: Arc<Proposer>,
+    pub(crate) reports: Arc<Reports>,
     /// How long names without producers are kept; zero is indefinitely.
     pub(crate) retention: Duration,
 }
@@ -195,21 +199,34 @@ impl Timekeeping {
     pub(crate) async fn run(self) {
         let interval = interval(self.retention);
         let mut marked: Option<Instant> = None;
+        let mut was_paused = false;
         loop {
+            // A read-only member refuses the registrations and pins that would keep a name, so that time must not count.
+            let is_paused = self.is_any_member_read_only();
+            let counts = !std::mem::replace(&mut was_paused, is_paused) && !is_paused;
             if self.view.leads() {
-                self.record(interval).await;
+                let longest = if counts { interval * 2 } else { Duration::ZERO };
+                self.record(longest).await;
                 if marked.is_none_or(|marked| marked.elapsed() >= interval) {
                     self.mark_idle().await;
                     marked = Some(Instant::now());
                 }
             }
-            tokio::time::sleep(self.pause(interval)).await;
+            tokio::time::sleep(self.pause(interval, is_paused)).await;
         }
     }
 
+    fn is_any_member_read_only(&self) -> bool {
+        let alarms = self.reports.all_alarms();
+        alarms
+            .iter()
+            .any(|alarm| READ_ONLY_ALARMS.contains(&alarm.kind.as_str()))
+    }
+
     /// Until the next record: names are removed on time.
-    fn pause(&self, interval: Duration) -> Duration {
-        let next = |db: &RegistrationDb| (db.keeps_history(), db.next_removal());
+    fn pause(&self, interval: Duration, is_paused: bool) -> Duration {
+        let next =
+            |db: &RegistrationDb| (db.keeps_history(), db.next_removal().filter(|_| !is_paused));
         match self.state.read(next) {
             (false, _) => START,
             (true, None) => interval,
@@ -217,10 +234,11 @@ impl Timekeeping {
         }
     }
 
-    async fn record(&self, interval: Duration) {
+    /// Records the time. At most `longest` of the time since the last record counts towards the retention.
+    async fn record(&self, longest: Duration) {
         let time = Event::Time {
             at: self.clock.now(),
-            longest: millis(interval * 2),
+            longest: millis(longest),
             retention: millis(self.retention),
         };
         // Not worth a warning: during a rolling upgrade, this is the normal state.
