@@ -293,6 +293,15 @@ impl Keeper {
         Ok(self.follow(shared, reply, Some(until)))
     }
 
+    fn expire(&self, ticket: Ticket) -> Verdict {
+        let mut shared = self.lock();
+        shared.tickets.remove(&ticket);
+        let now = shared.now();
+        let verdict = shared.owner.expire(now, ticket);
+        self.carry_out(shared);
+        verdict
+    }
+
     fn held(&self, ticket: Ticket) -> Held {
         Held {
             keeper: self.clone(),
@@ -344,18 +353,14 @@ struct Held {
 impl Held {
     fn expire(mut self) -> Verdict {
         self.is_open = false;
-        let mut shared = self.keeper.lock();
-        shared.tickets.remove(&self.ticket);
-        shared.owner.expire(self.ticket)
+        self.keeper.expire(self.ticket)
     }
 }
 
 impl Drop for Held {
     fn drop(&mut self) {
         if self.is_open {
-            let mut shared = self.keeper.lock();
-            shared.tickets.remove(&self.ticket);
-            shared.owner.expire(self.ticket);
+            self.keeper.expire(self.ticket);
         }
     }
 }
@@ -553,7 +558,7 @@ impl SessionOwner for Shared {
 
     fn committed(&mut self, incarnation: u64, sequence: u64, refused: &[(u32, Refusal)]) {
         if self.owner.is(incarnation) {
-            self.owner.committed(sequence, refused);
+            self.owner.committed(self.now(), sequence, refused);
             self.carry_out();
         }
     }

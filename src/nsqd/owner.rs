@@ -63,13 +63,14 @@
 //!
 //! # Reading order
 //! - `session` and `producer`: the state, which [`Owner`] holds.
-//! - `commands` of clients, and their `answers`.
+//! - `commands` of clients, and their `answers`; the `budget` limits how long they wait.
 //! - `reconcile` finds the differences of one producer; `batches` proposes them, and handles what was
 //!   applied.
 //! - `ticking`: what happens with time.
 
 mod answers;
 mod batches;
+mod budget;
 mod commands;
 mod producer;
 mod reconcile;
@@ -85,6 +86,7 @@ use raftlookupd_raft::storage::hashed_map::HashedMap;
 use raftlookupd_raft::storage::registry::db::{Inherited, Name, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 
+use budget::{Latency, Started};
 use producer::{Fact, Producer, Want};
 use session::{Channels, Session};
 
@@ -113,8 +115,8 @@ pub struct Owner {
     last_ticket: u64,
     /// The number of REGISTERs so far.
     registers: u64,
-    /// The number of committed batches.
-    committed: u64,
+    commit_latency: Latency,
+    barrier_latency: Latency,
     undecided_bytes: usize,
     grace: GracePeriod,
     /// An nsqd whose last session ended up to this time has had its time to reconnect.
@@ -152,8 +154,9 @@ struct Flight {
     registers: u64,
     /// Recorded names whose REGISTERs are confirmed with it.
     unconfirmed: Vec<(Arc<ProducerId>, Name)>,
-    /// Whether the commands that wait for it were answered.
-    is_answered: bool,
+    started: Started,
+    /// When it became known to be committed, and the commands that wait for it were answered.
+    committed_at: Option<Moment>,
 }
 
 #[derive(Debug)]
@@ -163,6 +166,9 @@ struct Waiting {
     want: Want,
     /// The last REGISTER before it.
     registers: u64,
+    since: Moment,
+    /// Set if it waits only for a barrier.
+    barrier: Option<Started>,
 }
 
 impl Owner {
@@ -185,7 +191,8 @@ impl Owner {
             last_session: 0,
             last_ticket: 0,
             registers: 0,
-            committed: 0,
+            commit_latency: Latency::default(),
+            barrier_latency: Latency::default(),
             undecided_bytes: 0,
             grace: GracePeriod::default(),
             returned_by: 0,
@@ -284,9 +291,6 @@ pub struct Settings {
     pub inactive_producer_timeout: Duration,
     /// How long a command waits for its commit. nsqd gives a lookupd one second.
     pub patience: Duration,
-    /// The same while an earlier command of the session is overdue. An nsqd that waits half a
-    /// second for each of a thousand commands would neglect its other lookupds for minutes.
-    pub patience_when_late: Duration,
     /// Limit of undecided changes per session, in bytes.
     pub most_undecided: usize,
     /// Limit of undecided changes in total, in bytes.
@@ -299,7 +303,6 @@ impl Settings {
         Settings {
             inactive_producer_timeout,
             patience: Duration::from_millis(500),
-            patience_when_late: Duration::from_millis(10),
             most_undecided: 24 << 20,
             most_undecided_in_total: 64 << 20,
         }

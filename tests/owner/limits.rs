@@ -1,11 +1,9 @@
-//! Tests the timeouts of commands, and the limit of sessions per nsqd.
+//! Tests the limits of sessions per nsqd, and of the work of audits.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd::nsqd::owner::{
-    CloseReason, CommandReply, Effect, Now, Owner, SessionId, Settings,
-};
+use raftlookupd::nsqd::owner::{CloseReason, Effect, Now, Owner, SessionId, Settings};
 use raftlookupd_raft::owner::Room;
 use raftlookupd_raft::storage::event::{BatchResult, Event, Proposal};
 use raftlookupd_raft::storage::registry::db::RegistrationDb;
@@ -38,13 +36,6 @@ fn identify(owner: &mut Owner, now: Now) -> SessionId {
         .0
 }
 
-fn patience(reply: CommandReply) -> Duration {
-    match reply {
-        CommandReply::Wait(_, patience) | CommandReply::Confirm(_, patience) => patience,
-        CommandReply::Now(verdict) => panic!("answered at once: {verdict:?}"),
-    }
-}
-
 #[test]
 fn the_longest_silent_session_is_closed_if_there_are_too_many() {
     let mut owner = Owner::new(Settings::with_timeout(Duration::from_secs(300)));
@@ -66,7 +57,7 @@ fn settle(member: &mut Member) {
         };
         member.apply(at(0), &entry);
         let refused = Vec::new();
-        member.decided(number, &BatchResult::Applied { refused });
+        member.decided(at(0), number, &BatchResult::Applied { refused });
     }
 }
 
@@ -122,33 +113,6 @@ fn a_large_producer_is_audited_a_little_at_a_time() {
     assert!(ticks > 10, "found after {ticks} ticks");
     assert!(matches!(&repair[..], [Event::Claim { .. }]), "{repair:?}");
     assert_eq!(owner.counts(Some(db)).repairs, 1);
-}
-
-/// nsqd serves its lookupds one after another, so one that cannot commit must not take half a
-/// second for each command.
-#[test]
-fn after_a_timeout_commands_wait_briefly_until_a_batch_is_committed() {
-    let settings = Settings::with_timeout(Duration::from_secs(300));
-    let db = RegistrationDb::new();
-    let mut owner = Owner::new(settings);
-    owner.begin(at(0), 1, 1, false);
-    let session = identify(&mut owner, at(0));
-    let waits = owner.register(at(0), session, "orders", None, Some(&db), true);
-    assert_eq!(patience(waits), settings.patience);
-    let CommandReply::Wait(ticket, _) = waits else {
-        panic!("{waits:?}");
-    };
-    owner.expire(ticket);
-    for _ in 0..3 {
-        let waits = owner.unregister(at(1), session, "mails", None, Some(&db), true);
-        assert_eq!(patience(waits), settings.patience_when_late);
-        let waits = owner.register(at(1), session, "orders", None, Some(&db), true);
-        assert_eq!(patience(waits), settings.patience_when_late);
-    }
-    assert!(!owner.propose(at(2), 2, ROOM, &db).is_empty());
-    owner.committed(2, &[]);
-    let waits = owner.register(at(2), session, "orders", None, Some(&db), true);
-    assert_eq!(patience(waits), settings.patience);
 }
 
 #[test]

@@ -9,4 +9,5 @@ mod log;
 mod member;
 mod script;
 mod simulation;
+mod slow_commits;
 mod text;

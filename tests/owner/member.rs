@@ -170,7 +170,12 @@ impl Member {
     }
 
     /// Handles the outcome of a batch of this member.
-    pub fn decided(&mut self, batch: (u64, u64), result: &BatchResult) -> Option<Decided> {
+    pub fn decided(
+        &mut self,
+        now: Now,
+        batch: (u64, u64),
+        result: &BatchResult,
+    ) -> Option<Decided> {
         let is_this = |flight: &Flight| (flight.batch.incarnation, flight.batch.sequence) == batch;
         let flight = self.flight.take_if(|flight| is_this(flight))?;
         let BatchResult::Applied { refused } = result else {
@@ -181,7 +186,7 @@ impl Member {
             self.stage = Stage::Behind;
             return None;
         }
-        self.owner.committed(flight.batch.sequence, refused);
+        self.owner.committed(now, flight.batch.sequence, refused);
         // The batcher checks for more after each batch.
         self.woken = true;
         let refusal = |position: usize| {

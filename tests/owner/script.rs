@@ -297,10 +297,11 @@ impl Story {
     }
 
     fn expire(&mut self, client: &str) {
+        let now = self.now();
         let client = self.clients.get_mut(client).unwrap();
         if let Answer::Waits(ticket) | Answer::Barrier(ticket) = client.answer {
             let member = self.members.get_mut(&client.member).unwrap();
-            client.answer = Answer::Given(member.owner.expire(ticket));
+            client.answer = Answer::Given(member.owner.expire(now, ticket));
             let at = client.member;
             self.heed(at);
         }
@@ -406,8 +407,9 @@ impl Story {
             own: Vec::new(),
         };
         let result = self.log.commit(Rc::new(entry)).remove(0);
+        let now = self.now();
         let member = self.members.get_mut(&id).unwrap();
-        member.decided(number, &result);
+        member.decided(now, number, &result);
         self.heed(id);
     }
 

@@ -7,60 +7,52 @@ use std::time::Duration;
 use raftlookupd_raft::storage::registry::db::{Name, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
+use super::budget::{Latency, Started};
 use super::producer::{Fact, MOST_LISTED, Producer, Want, Withdrawn};
 use super::{CloseReason, CommandReply, Effect, Now, SessionId, Ticket, Verdict};
 use super::{Owner, Waiting};
 
 impl Owner {
-    /// Makes a command of an open session wait for its change.
-    pub(super) fn wait(
-        &mut self,
-        session: SessionId,
-        want: Want,
-        can_commit: bool,
-        patience: Duration,
-    ) -> CommandReply {
-        let id = self
-            .sessions
-            .get(&session)
-            .map(|session| session.producer.clone());
-        match id {
-            Some(id) => self.wait_for(session, &id, want, can_commit, patience),
-            None => CommandReply::Now(Verdict::Unavailable),
-        }
-    }
-
-    /// Makes a command wait for its change. Answers it at once if nothing can be committed now.
+    /// Makes a command wait for its change, for at most `timeout`. Answers it at once if that is zero.
     pub(super) fn wait_for(
         &mut self,
         session: SessionId,
         id: &Arc<ProducerId>,
         want: Want,
-        can_commit: bool,
-        patience: Duration,
+        timeout: Duration,
     ) -> CommandReply {
-        if !can_commit {
-            let in_any_case = matches!(want, Want::Attached | Want::Active | Want::Ended);
-            if !in_any_case {
-                self.note_late(session);
-            }
-            return CommandReply::Now(match in_any_case {
-                true => Verdict::Done,
-                false => Verdict::Unavailable,
-            });
+        if timeout.is_zero() {
+            return CommandReply::Now(want.verdict_if_uncommitted());
         }
-        let ticket = self.ticket(session, id, want.clone());
+        let ticket = self.ticket(session, id, want.clone(), None);
         if let Some(producer) = self.producers.get_mut(id) {
             producer.waiters.entry(want).or_default().push(ticket);
         }
-        CommandReply::Wait(ticket, patience)
+        CommandReply::Wait(ticket, timeout)
     }
 
-    pub(super) fn ticket(
+    /// Makes a command wait for a barrier, which proves that it changes nothing. `None` if it may not wait.
+    pub(super) fn wait_for_barrier(
         &mut self,
         session: SessionId,
         id: &Arc<ProducerId>,
         want: Want,
+        db: &RegistrationDb,
+    ) -> Option<CommandReply> {
+        let timeout = self.timeout(session, &self.barrier_latency);
+        if timeout.is_zero() {
+            return None;
+        }
+        let ticket = self.ticket(session, id, want, Some(self.started(db)));
+        Some(CommandReply::Confirm(ticket, timeout))
+    }
+
+    fn ticket(
+        &mut self,
+        session: SessionId,
+        id: &Arc<ProducerId>,
+        want: Want,
+        barrier: Option<Started>,
     ) -> Ticket {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
@@ -69,70 +61,87 @@ impl Owner {
             producer: id.clone(),
             want,
             registers: self.registers,
+            since: self.now.moment,
+            barrier,
         };
         self.tickets.insert(ticket, waiting);
         ticket
     }
 
-    /// How long a command of the session may wait: less while an earlier one is overdue.
-    pub(super) fn patience(&self, session: SessionId) -> Duration {
-        let late = self.sessions.get(&session).and_then(|session| session.late);
-        // A batch was committed since, so commands are likely to succeed again.
-        match late == Some(self.committed) {
-            true => self.settings.patience_when_late,
-            false => self.settings.patience,
+    pub(super) fn started(&self, db: &RegistrationDb) -> Started {
+        Started {
+            at: self.now.moment,
+            applied_events: db.applied_events(),
+        }
+    }
+
+    /// How long a command of the session may wait for a commit.
+    pub(super) fn commit_timeout(&self, session: SessionId, can_commit: bool) -> Duration {
+        if !can_commit {
+            return Duration::ZERO;
+        }
+        self.timeout(session, &self.commit_latency)
+    }
+
+    fn timeout(&self, session: SessionId, latency: &Latency) -> Duration {
+        self.sessions
+            .get(&session)
+            .map_or(Duration::ZERO, |session| {
+                session
+                    .budget
+                    .timeout(self.now.moment, self.settings.patience, latency)
+            })
+    }
+
+    /// Charges the wait of a command to its session.
+    fn charge(&mut self, waiting: &Waiting) {
+        let latency = match waiting.barrier {
+            Some(_) => &self.barrier_latency,
+            None => &self.commit_latency,
+        };
+        if let Some(session) = self.sessions.get_mut(&waiting.session) {
+            session
+                .budget
+                .charge(waiting.since, self.now.moment, latency);
         }
     }
 
     /// Expires a command that was not decided in time. Returns its answer.
-    pub fn expire(&mut self, ticket: Ticket) -> Verdict {
+    pub fn expire(&mut self, now: Now, ticket: Ticket) -> Verdict {
+        self.now = now;
         let Some(waiting) = self.tickets.remove(&ticket) else {
             return Verdict::Unavailable;
         };
-        if let Some(producer) = self.producers.get_mut(&waiting.producer)
-            && let Some(others) = producer.waiters.get_mut(&waiting.want)
-        {
+        if now.moment.saturating_sub(waiting.since) >= self.settings.patience {
+            match waiting.barrier {
+                Some(_) => self.barrier_latency.record_timeout(),
+                None => self.commit_latency.record_timeout(),
+            }
+        }
+        self.charge(&waiting);
+        let Some(producer) = self.producers.get_mut(&waiting.producer) else {
+            return waiting.want.verdict_if_uncommitted();
+        };
+        if let Some(others) = producer.waiters.get_mut(&waiting.want) {
             others.retain(|other| *other != ticket);
             if others.is_empty() {
                 producer.waiters.remove(&waiting.want);
             }
         }
-        match waiting.want {
-            Want::Claim(name) => {
-                if self.note_late(waiting.session) {
-                    if let Some(producer) = self.producers.get_mut(&waiting.producer) {
-                        producer.registered.insert(name);
-                    }
-                    self.wake(&waiting.producer);
-                }
-                Verdict::Unavailable
-            }
-            Want::Release(_) => {
-                self.note_late(waiting.session);
-                Verdict::Unavailable
-            }
-            // These succeed in any case.
-            Want::Attached | Want::Active | Want::Ended => Verdict::Done,
+        if let Want::Claim(name) = &waiting.want
+            && self.sessions.contains_key(&waiting.session)
+        {
+            producer.registered.insert(name.clone());
+            self.wake(&waiting.producer);
         }
-    }
-
-    /// Notes that a command of the session is answered `E_UNAVAILABLE`. Returns whether the session
-    /// is open.
-    fn note_late(&mut self, session: SessionId) -> bool {
-        let committed = self.committed;
-        let session = self.sessions.get_mut(&session);
-        session
-            .map(|session| session.late = Some(committed))
-            .is_some()
+        waiting.want.verdict_if_uncommitted()
     }
 
     pub(super) fn answer(&mut self, ticket: Ticket, verdict: Verdict) {
         let Some(waiting) = self.tickets.remove(&ticket) else {
             return;
         };
-        if let Some(session) = self.sessions.get_mut(&waiting.session) {
-            session.late = None;
-        }
+        self.charge(&waiting);
         self.effects.push(Effect::Answer(ticket, verdict));
     }
 
@@ -199,43 +208,39 @@ impl Owner {
         let Some(waiting) = self.tickets.remove(&ticket) else {
             return CommandReply::Now(Verdict::Unavailable);
         };
+        if let Some(started) = waiting.barrier {
+            self.barrier_latency
+                .record(started, now.moment, db.applied_events());
+        }
+        self.charge(&waiting);
         let Waiting {
             session,
             producer: id,
             want,
             registers,
+            ..
         } = waiting;
         match want {
             Want::Claim(name) => {
-                if self.is_settled(&id, &name, Some(db)) {
+                if self.is_settled(&id, &name, db) {
                     self.proven(&id, name, registers);
-                    self.note_in_time(session);
                     return CommandReply::Now(Verdict::Done);
                 }
                 if let Some(producer) = self.producers.get_mut(&id) {
                     producer.registered.insert(name.clone());
                 }
                 self.wake(&id);
-                let patience = self.patience(session);
-                self.wait_for(session, &id, Want::Claim(name), true, patience)
+                let timeout = self.commit_timeout(session, true);
+                self.wait_for(session, &id, Want::Claim(name), timeout)
             }
-            Want::Release(name) => match self.needs_release(&id, &name, Some(db)) {
+            Want::Release(name) => match self.needs_release(&id, &name, db) {
                 true => {
                     let withdrawn = Withdrawn::spoken(&name);
                     self.release(session, &id, name, withdrawn, true)
                 }
-                false => {
-                    self.note_in_time(session);
-                    CommandReply::Now(Verdict::Done)
-                }
+                false => CommandReply::Now(Verdict::Done),
             },
             Want::Attached | Want::Active | Want::Ended => CommandReply::Now(Verdict::Done),
-        }
-    }
-
-    fn note_in_time(&mut self, session: SessionId) {
-        if let Some(session) = self.sessions.get_mut(&session) {
-            session.late = None;
         }
     }
 
@@ -244,9 +249,9 @@ impl Owner {
         &self,
         id: &Arc<ProducerId>,
         name: &Name,
-        db: Option<&RegistrationDb>,
+        db: &RegistrationDb,
     ) -> bool {
-        let (Some(me), Some(db), Some(producer)) = (self.me, db, self.producers.get(id)) else {
+        let (Some(me), Some(producer)) = (self.me, self.producers.get(id)) else {
             return false;
         };
         let is_current = || {
@@ -264,10 +269,10 @@ impl Owner {
         &self,
         id: &Arc<ProducerId>,
         name: &Name,
-        db: Option<&RegistrationDb>,
+        db: &RegistrationDb,
     ) -> bool {
         let (topic, channel) = (&name.0, name.1.as_deref());
-        let (Some(producer), Some((me, db))) = (self.producers.get(id), self.me.zip(db)) else {
+        let (Some(producer), Some(me)) = (self.producers.get(id), self.me) else {
             return true;
         };
         let is_wanted = producer.sessions.iter().any(|session| {
@@ -302,8 +307,8 @@ impl Owner {
             }
         }
         self.wake(id);
-        let patience = self.patience(session);
-        self.wait_for(session, id, Want::Release(name), can_commit, patience)
+        let timeout = self.commit_timeout(session, can_commit);
+        self.wait_for(session, id, Want::Release(name), timeout)
     }
 
     /// Confirms the REGISTERs of a name up to this number.

@@ -105,7 +105,8 @@ impl Owner {
                 facts: draft.facts,
                 registers: self.registers,
                 unconfirmed: draft.unconfirmed,
-                is_answered: false,
+                started: self.started(db),
+                committed_at: None,
             });
         }
         draft.events
@@ -222,17 +223,18 @@ fn size_of(event: &Event) -> usize {
 
 impl Owner {
     /// Answers the commands of a committed batch.
-    pub fn committed(&mut self, sequence: u64, refused: &[(u32, Refusal)]) {
+    pub fn committed(&mut self, now: Now, sequence: u64, refused: &[(u32, Refusal)]) {
+        self.now = now;
         let mut flights = self.flights.iter_mut();
         let Some(flight) = flights.find(|flight| flight.sequence == sequence) else {
             return;
         };
-        if std::mem::replace(&mut flight.is_answered, true) {
+        if flight.committed_at.is_some() {
             return;
         }
+        flight.committed_at = Some(now.moment);
         let (first, registers) = (flight.first, flight.registers);
         let facts = std::mem::take(&mut flight.facts);
-        self.committed += 1;
         let mut refused = positions_from(first, refused);
         for (position, fact) in (first..).zip(&facts) {
             if refused.next_if_eq(&position).is_none() {
@@ -272,7 +274,7 @@ impl Owner {
 
     fn batch_applied(&mut self, sequence: u64, refused: &[(u32, Refusal)], db: &RegistrationDb) {
         // The leader's result may arrive later than the entry, or never.
-        self.committed(sequence, refused);
+        self.committed(self.now, sequence, refused);
         let Some(position) = self
             .flights
             .iter()
@@ -283,6 +285,9 @@ impl Owner {
         let Some(flight) = self.flights.remove(position) else {
             return;
         };
+        let committed_at = flight.committed_at.unwrap_or(self.now.moment);
+        self.commit_latency
+            .record(flight.started, committed_at, db.applied_events());
         let mut refused = positions_from(flight.first, refused);
         let mut last: Option<Arc<ProducerId>> = None;
         for (position, fact) in (flight.first..).zip(flight.facts) {

@@ -63,8 +63,11 @@ impl Owner {
         self.report_shared(&id);
         self.bound_sessions(&id);
         self.wake(&id);
-        let reply = self.wait(session, Want::Attached, can_commit, self.settings.patience);
-        (session, reply)
+        let timeout = self.commit_timeout(session, can_commit);
+        (
+            session,
+            self.wait_for(session, &id, Want::Attached, timeout),
+        )
     }
 
     /// Handles REGISTER.
@@ -94,16 +97,21 @@ impl Owner {
         if self.bound(session) {
             return CommandReply::Now(Verdict::Unavailable);
         }
-        let patience = self.patience(session);
-        if can_commit && self.is_settled(&id, &name, db) {
-            let ticket = self.ticket(session, &id, Want::Claim(name));
-            return CommandReply::Confirm(ticket, patience);
+        let mut timeout = self.commit_timeout(session, can_commit);
+        if let Some(db) = db
+            && can_commit
+            && self.is_settled(&id, &name, db)
+        {
+            match self.wait_for_barrier(session, &id, Want::Claim(name.clone()), db) {
+                Some(reply) => return reply,
+                None => timeout = Duration::ZERO,
+            }
         }
         if let Some(producer) = self.producers.get_mut(&id) {
             producer.registered.insert(name.clone());
         }
         self.wake(&id);
-        self.wait(session, Want::Claim(name), can_commit, patience)
+        self.wait_for(session, &id, Want::Claim(name), timeout)
     }
 
     /// Handles UNREGISTER. Earlier commands of the session have been answered.
@@ -183,10 +191,11 @@ impl Owner {
         if changed || reactivates {
             self.wake(&id);
         }
-        match reactivates && can_commit {
-            true => self.wait(session, Want::Active, true, REACTIVATED),
-            false => CommandReply::Now(Verdict::Done),
+        if !reactivates {
+            return CommandReply::Now(Verdict::Done);
         }
+        let timeout = self.commit_timeout(session, can_commit).min(REACTIVATED);
+        self.wait_for(session, &id, Want::Active, timeout)
     }
 
     /// Ends a session. The reply resolves when its registrations are removed.
@@ -195,7 +204,8 @@ impl Owner {
         let Some(id) = self.remove(session) else {
             return CommandReply::Now(Verdict::Done);
         };
-        self.wait_for(session, &id, Want::Ended, can_commit, FAREWELL)
+        let timeout = if can_commit { FAREWELL } else { Duration::ZERO };
+        self.wait_for(session, &id, Want::Ended, timeout)
     }
 
     /// Returns the producer of a session and the name in its command, if the session is open.
@@ -229,15 +239,16 @@ impl Owner {
             producer.registered.insert(topic);
             self.wake(id);
         }
-        match self.needs_release(id, &name, db) {
-            // Another session may want the topic, but not all of its channels.
-            false if can_commit && withdrawn.channels.is_empty() => {
-                let patience = self.patience(session);
-                let ticket = self.ticket(session, id, Want::Release(name));
-                CommandReply::Confirm(ticket, patience)
-            }
-            _ => self.release(session, id, name, withdrawn, can_commit),
+        // Another session may want the topic, but not all of its channels.
+        if let Some(db) = db
+            && can_commit
+            && withdrawn.channels.is_empty()
+            && !self.needs_release(id, &name, db)
+        {
+            let reply = self.wait_for_barrier(session, id, Want::Release(name), db);
+            return reply.unwrap_or(CommandReply::Now(Verdict::Unavailable));
         }
+        self.release(session, id, name, withdrawn, can_commit)
     }
 
     /// Closes a session on this member's initiative.

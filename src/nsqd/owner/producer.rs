@@ -8,7 +8,7 @@ use raftlookupd_raft::storage::registry::db::Name;
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
 use super::session::{Channels, Claims};
-use super::{Moment, SessionId, Ticket};
+use super::{Moment, SessionId, Ticket, Verdict};
 
 /// Limit of names queued for comparison. Beyond it, all names are compared.
 pub(super) const MOST_LISTED: usize = 50_000;
@@ -146,6 +146,17 @@ pub(super) enum Want {
     Release(Name),
     /// The claims of an ended session are removed.
     Ended,
+}
+
+impl Want {
+    /// The answer to a command whose change was not committed in time.
+    pub(super) fn verdict_if_uncommitted(&self) -> Verdict {
+        match self {
+            Want::Claim(_) | Want::Release(_) => Verdict::Unavailable,
+            // nsqd closes its connection if IDENTIFY or PING fails.
+            Want::Attached | Want::Active | Want::Ended => Verdict::Done,
+        }
+    }
 }
 
 impl Producer {

@@ -9,6 +9,7 @@ use raftlookupd_raft::storage::registry::db::Name;
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId, UnixMillis};
 
 use super::Moment;
+use super::budget::WaitBudget;
 
 /// Memory used by an unconfirmed name in addition to its text: set entries and allocations.
 const NAME_BYTES: usize = 200;
@@ -111,9 +112,7 @@ pub(super) struct Session {
     /// meantime counts as earlier.
     unconfirmed: BTreeMap<Name, u64>,
     unconfirmed_bytes: usize,
-    /// [`committed`](super::Owner::committed) when a command was last answered
-    /// `E_UNAVAILABLE`; `None` if one was confirmed since.
-    pub(super) late: Option<u64>,
+    pub(super) budget: WaitBudget,
 }
 
 impl Session {
@@ -134,7 +133,7 @@ impl Session {
             claims: Claims::default(),
             unconfirmed: BTreeMap::new(),
             unconfirmed_bytes: 0,
-            late: None,
+            budget: WaitBudget::new(heard),
         }
     }
 

@@ -120,6 +120,8 @@ pub struct RegistrationDb {
     channel_count: usize,
     claim_count: usize,
     state_hash: u128,
+    /// Local to this process, and not part of the replicated state.
+    applied_events: u64,
 }
 
 #[derive(Debug)]
@@ -193,6 +195,11 @@ impl RegistrationDb {
     /// The sum of all row hashes: equal at two members that applied the same events.
     pub fn state_hash(&self) -> u128 {
         self.state_hash
+    }
+
+    /// The number of events applied since this registry was loaded, as a measure of the cluster's load.
+    pub fn applied_events(&self) -> u64 {
+        self.applied_events
     }
 }
 

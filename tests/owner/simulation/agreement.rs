@@ -282,8 +282,9 @@ impl World {
     }
 
     pub fn decided(&mut self, place: usize, batch: (u64, u64), result: &BatchResult) {
+        let now = self.time_at(place);
         let member = &mut self.nodes[place].member;
-        let decided = member.decided(batch, result);
+        let decided = member.decided(now, batch, result);
         if member.stage == Stage::Superseded {
             self.violate("superseded", format!("m{}", place + 1));
             return;

@@ -485,7 +485,7 @@ impl World {
             !of_it
         });
         for ticket in dropped {
-            self.nodes[place].member.owner.expire(ticket);
+            self.nodes[place].member.owner.expire(now, ticket);
         }
         let can_commit = self.can_commit(place);
         self.nodes[place]
@@ -560,7 +560,8 @@ impl World {
             self.nodes[place].tickets.insert(ticket, held);
             return;
         }
-        let verdict = self.nodes[place].member.owner.expire(ticket);
+        let now = self.time_at(place);
+        let verdict = self.nodes[place].member.owner.expire(now, ticket);
         self.carry_out(place);
         self.answer(held, verdict);
     }

@@ -237,6 +237,7 @@ impl RegistrationDb {
         event: &Event,
         log: &mut RowLog,
     ) -> Result<Outcome> {
+        self.applied_events += 1;
         let before = self.before(source, event, log);
         let outcome = self.apply_event(source, event, log)?;
         if outcome.is_ok() {

@@ -1,0 +1,188 @@
+//! Tests how long an nsqd, which sends one command at a time, needs to register its names, in virtual time.
+
+use std::time::Duration;
+
+use raftlookupd::nsqd::owner::{CommandReply, Effect, Now, SessionId, Settings, Ticket, Verdict};
+use raftlookupd_raft::owner::Room;
+use raftlookupd_raft::storage::event::{BatchResult, Proposal};
+use raftlookupd_raft::storage::registry::db::RegistrationDb;
+use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
+
+use crate::member::Member;
+
+const ROOM: Room = Room {
+    first: 0,
+    events: 4096,
+    bytes: 128 * 1024,
+    removals_only: false,
+};
+
+/// A member with one session, in a cluster whose commits and barriers take a fixed time.
+struct Cluster {
+    member: Member,
+    session: SessionId,
+    millis: u64,
+    commit_millis: u64,
+    barrier_millis: u64,
+    /// When the batch in flight was proposed.
+    proposed_at: u64,
+}
+
+impl Cluster {
+    fn new() -> Cluster {
+        let settings = Settings::with_timeout(Duration::from_secs(300));
+        let mut cluster = Cluster {
+            member: Member::new(1, 1, settings),
+            session: SessionId(0),
+            millis: 0,
+            commit_millis: 2,
+            barrier_millis: 1,
+            proposed_at: 0,
+        };
+        let now = cluster.now();
+        cluster.member.load(now, RegistrationDb::new(), 0);
+        let nsqd = ProducerId {
+            broadcast_address: "h1".into(),
+            tcp_port: 4150,
+        };
+        let owner = &mut cluster.member.owner;
+        (cluster.session, _) = owner.identify(now, nsqd, PeerInfo::default(), "1:2".into(), true);
+        for _ in 0..2 {
+            cluster.member.has_caught_up();
+            cluster.run_for(10);
+        }
+        cluster
+    }
+
+    fn now(&self) -> Now {
+        Now {
+            moment: Duration::from_millis(self.millis),
+            clock: self.millis,
+        }
+    }
+
+    /// Advances the time by a millisecond.
+    fn step(&mut self) {
+        self.millis += 1;
+        let (now, member) = (self.now(), &mut self.member);
+        if let Some(flight) = &member.flight
+            && self.millis >= self.proposed_at + self.commit_millis
+        {
+            let number = (flight.batch.incarnation, flight.batch.sequence);
+            let entry = Proposal {
+                batches: vec![flight.batch.clone()],
+                own: Vec::new(),
+            };
+            member.apply(now, &entry);
+            let refused = Vec::new();
+            member.decided(now, number, &BatchResult::Applied { refused });
+        }
+        member.woken |= member.owner.has_work();
+        if member.propose(now, ROOM).is_some() {
+            self.proposed_at = self.millis;
+        }
+    }
+
+    fn run_for(&mut self, millis: u64) {
+        (0..millis).for_each(|_| self.step());
+    }
+
+    /// Registers this many channels one after the other. Returns the milliseconds that it took, and the number of `OK`s.
+    fn register(&mut self, prefix: &str, count: usize) -> (u64, usize) {
+        let started = self.millis;
+        let mut confirmed = 0;
+        for number in 0..count {
+            let (now, channel) = (self.now(), format!("{prefix}{number}"));
+            let (owner, db) = (&mut self.member.owner, self.member.db.as_ref());
+            let reply = owner.register(now, self.session, "orders", Some(&channel), db, true);
+            confirmed += usize::from(self.wait(reply) == Verdict::Done);
+            self.step();
+        }
+        (self.millis - started, confirmed)
+    }
+
+    fn wait(&mut self, reply: CommandReply) -> Verdict {
+        match reply {
+            CommandReply::Now(verdict) => verdict,
+            CommandReply::Wait(ticket, timeout) => {
+                for _ in 0..timeout.as_millis() {
+                    self.step();
+                    let answer = Effect::Answer(ticket, Verdict::Done);
+                    if self.member.owner.take_effects().contains(&answer) {
+                        return Verdict::Done;
+                    }
+                }
+                self.expire(ticket)
+            }
+            CommandReply::Confirm(ticket, timeout) => {
+                let timeout = u64::try_from(timeout.as_millis()).unwrap();
+                self.run_for(self.barrier_millis.min(timeout));
+                if timeout < self.barrier_millis {
+                    return self.expire(ticket);
+                }
+                let (now, db) = (self.now(), self.member.db.as_ref().unwrap());
+                let reply = self.member.owner.confirm(now, ticket, db);
+                self.wait(reply)
+            }
+        }
+    }
+
+    fn expire(&mut self, ticket: Ticket) -> Verdict {
+        let now = self.now();
+        self.member.owner.expire(now, ticket)
+    }
+
+    fn recorded_channels(&self) -> usize {
+        self.member.db.as_ref().unwrap().totals().channels
+    }
+}
+
+#[test]
+fn a_fast_cluster_confirms_every_name() {
+    let mut cluster = Cluster::new();
+    cluster.commit_millis = 19;
+    assert_eq!(cluster.register("c", 1_000).1, 1_000);
+}
+
+/// A third of ten seconds, because nsqd registers at three members in turn. Each command itself takes a millisecond.
+#[test]
+fn slow_commits_delay_an_nsqd_by_seconds_and_lose_no_name() {
+    for commit_millis in [200, 400, 600, 5_000] {
+        let mut cluster = Cluster::new();
+        cluster.commit_millis = commit_millis;
+        let (took, _) = cluster.register("c", 1_000);
+        assert!(took < 3_300, "{took} ms at {commit_millis} ms a commit");
+        cluster.run_for(3 * commit_millis);
+        assert_eq!(cluster.recorded_channels(), 1_000);
+    }
+}
+
+#[test]
+fn slow_barriers_do_not_delay_an_nsqd_whose_names_are_recorded() {
+    let mut cluster = Cluster::new();
+    cluster.register("c", 1_000);
+    (cluster.commit_millis, cluster.barrier_millis) = (560, 280);
+    let (took, _) = cluster.register("c", 1_000);
+    assert!(took < 3_300, "{took} ms");
+}
+
+#[test]
+fn a_session_that_never_pings_is_confirmed_again_when_commits_are_fast() {
+    let mut cluster = Cluster::new();
+    cluster.commit_millis = 400;
+    assert!(cluster.register("slow", 100).1 < 10);
+    cluster.commit_millis = 2;
+    cluster.run_for(10);
+    cluster.register("first", 5);
+    assert_eq!(cluster.register("fast", 1_000).1, 1_000);
+}
+
+#[test]
+fn occasional_names_are_confirmed_by_a_slow_cluster() {
+    let mut cluster = Cluster::new();
+    cluster.commit_millis = 400;
+    for round in 0..20 {
+        assert_eq!(cluster.register(&format!("r{round}-"), 1).1, 1);
+        cluster.run_for(5_000);
+    }
+}
