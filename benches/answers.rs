@@ -6,6 +6,7 @@ use std::hint::black_box;
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use raftlookupd::http::pages::Listing;
+use raftlookupd::nsqd::owner::Pending;
 use raftlookupd_raft::storage::event::{Event, MemberBatch, Proposal};
 use raftlookupd_raft::storage::registry::db::{Lifetimes, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
@@ -66,7 +67,7 @@ fn lookup(criterion: &mut Criterion) {
         let lookup = Listing::Lookup("topic-00000".into());
         let answer = || {
             black_box(&lookup)
-                .at_once(&db, LIFETIMES)
+                .at_once(&db, &Pending::default(), LIFETIMES)
                 .expect("a topic")
                 .0
         };
@@ -82,7 +83,12 @@ fn nodes(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("nodes");
     for topics in [10, 1_000, 20_000] {
         let db = registry(10, topics);
-        let answer = || Listing::Nodes.at_once(&db, LIFETIMES).expect("a list").0;
+        let answer = || {
+            Listing::Nodes
+                .at_once(&db, &Pending::default(), LIFETIMES)
+                .expect("a list")
+                .0
+        };
         group.throughput(Throughput::Bytes(answer().len() as u64));
         group.bench_function(BenchmarkId::new("topics", topics), |bencher| {
             bencher.iter(answer);

@@ -270,6 +270,9 @@ pub struct ExplainedProducer {
     pub http_port: Option<i64>,
     /// Whether lookups of the topic return it.
     pub listed: bool,
+    /// Whether only the member that answers lists it, because its registration is not committed yet.
+    #[serde(default)]
+    pub pending: bool,
     /// The reason in one sentence.
     pub summary: String,
     /// Time until its tombstone ends. `null` without one.
@@ -569,6 +572,9 @@ pub struct ClusterStatus {
     pub state_hash: String,
     /// Number of changes by its nsqds that wait to be committed.
     pub pending_events: usize,
+    /// Number of nsqds, topics and channels that it could not commit in time, and serves in responses marked stale.
+    #[serde(default)]
+    pub pending_registrations: usize,
     /// Number of changes by its nsqds that were committed since its start.
     pub committed_events: u64,
     /// It may have missed the changes of this time.

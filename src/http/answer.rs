@@ -38,6 +38,7 @@ const NSQ_CONTENT_TYPE: HeaderName = HeaderName::from_static("x-nsq-content-type
 const NSQ_VERSION: HeaderValue = HeaderValue::from_static("nsq; version=1.0");
 const CONSISTENCY: HeaderName = HeaderName::from_static("x-raftlookupd-consistency");
 const STALENESS: HeaderName = HeaderName::from_static("x-raftlookupd-staleness-ms");
+const STALE_REASON: HeaderName = HeaderName::from_static("x-raftlookupd-stale-reason");
 const INDEX: HeaderName = HeaderName::from_static("x-raftlookupd-index");
 /// Makes nginx pass events on at once.
 const NO_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
@@ -175,9 +176,15 @@ impl Answer {
         answer.with(header::LOCATION, HeaderValue::from_static(location))
     }
 
-    /// Marks a response that may miss the most recent changes, for up to this time.
-    pub(super) fn stale(self, staleness: Duration) -> Answer {
+    /// Marks a response that may miss the changes of this time, or contains uncommitted ones.
+    pub(super) fn stale(self, reason: StaleReason, staleness: Duration) -> Answer {
+        let reason = match reason {
+            StaleReason::NoQuorum => "no-quorum",
+            StaleReason::Requested => "requested",
+            StaleReason::Pending => "pending",
+        };
         self.with(CONSISTENCY, HeaderValue::from_static("stale"))
+            .with(STALE_REASON, HeaderValue::from_static(reason))
             .with(STALENESS, HeaderValue::from(staleness.as_millis() as u64))
     }
 
@@ -206,6 +213,17 @@ impl Answer {
         self.0.headers_mut().insert(name, value);
         self
     }
+}
+
+/// Why a response is marked stale.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum StaleReason {
+    /// No quorum has confirmed the read in time.
+    NoQuorum,
+    /// The client has asked for the member's own state.
+    Requested,
+    /// A quorum has confirmed the read, but the response also contains pending registrations.
+    Pending,
 }
 
 /// An answer with its index.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raftlookupd_raft::storage::history::{Action, Cause, HistoryEntry, Kind};
 use raftlookupd_raft::storage::registry::db::{
-    ExplainedAttachment, Explanation, Hidden, Keeping, Loss, TopicExplanation,
+    ExplainedAttachment, Explanation, Hidden, Keeping, Loss, ProducerCopy, TopicExplanation,
 };
 use raftlookupd_raft::storage::registry::values::{
     MemberId, ProducerId, Requester, UnixMillis, is_ephemeral,
@@ -27,6 +27,8 @@ pub(super) struct Around {
     pub(super) names: BTreeMap<MemberId, String>,
     /// The cluster's time.
     pub(super) now: UnixMillis,
+    /// Whether the member that answers has too little disk space or memory to commit registrations.
+    pub(super) is_read_only: bool,
 }
 
 impl Around {
@@ -107,11 +109,51 @@ impl ExplainedProducer {
             tcp_port: explanation.producer.tcp_port,
             http_port: explanation.http_port,
             listed: explanation.listed,
+            pending: false,
             summary,
             tombstone_left_ms: explanation.tombstone_left,
             disconnected_ms: ended.or(disconnected_ms),
             unregistered_ms,
             members: members.map(|one| connection(one, heard, around)).collect(),
+        }
+    }
+
+    /// An nsqd that only this member lists, because its registration is pending.
+    pub(super) fn pending(
+        topic: &str,
+        nsqd: &ProducerCopy,
+        heard: Option<Duration>,
+        around: &Around,
+    ) -> ExplainedProducer {
+        let attachment = ExplainedAttachment {
+            member: around.here,
+            since: nsqd.attached_at,
+            remote_address: nsqd.remote_address.clone(),
+            inherited: false,
+            vacant_since: None,
+            away_since: None,
+            hidden: None,
+        };
+        let (address, member) = (address_of(&nsqd.id), around.name(around.here));
+        let obstacle = if around.is_read_only {
+            "disk space or memory"
+        } else {
+            "a quorum"
+        };
+        ExplainedProducer {
+            broadcast_address: nsqd.id.broadcast_address.clone(),
+            tcp_port: nsqd.id.tcp_port,
+            http_port: Some(nsqd.info.http_port),
+            listed: true,
+            pending: true,
+            summary: format!(
+                "{address} is listed for {topic}: it is connected to {member}, but its registration waits for \
+                 {obstacle}, so other members may not list it"
+            ),
+            tombstone_left_ms: None,
+            disconnected_ms: None,
+            unregistered_ms: None,
+            members: vec![connection(attachment, heard, around)],
         }
     }
 }
@@ -492,6 +534,7 @@ mod tests {
             here: 1,
             names: names.into(),
             now: 100_000,
+            is_read_only: false,
         };
         let sentence = of_producer("orders", explanation, &around);
         assert_eq!(sentence, format!("h1:4150 {expected}"));

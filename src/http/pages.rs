@@ -4,9 +4,11 @@
 //! at most a millisecond. Changes between two pages are visible only in the later one, so a
 //! producer that disconnects and returns, or moves to another member, may be missing or listed
 //! twice.
+//!
+//! Pending registrations are merged in. They were found before the registry is read, so it may have them by now.
 
 use std::cmp::Ordering;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +27,7 @@ use crate::config::join_host_port;
 use crate::http::error::HttpError;
 use crate::http::explanation::{Around, of_topic};
 use crate::http::long_answers::{NotBuilt, Page};
+use crate::nsqd::owner::{Pending, PendingNsqd, Scope};
 
 /// Number of names or claims per page.
 const NAMES: usize = 500;
@@ -62,6 +65,17 @@ impl Listing {
         }
     }
 
+    /// The pending registrations that belong into it; `None` if it shows committed state only.
+    pub(super) fn scope(&self) -> Option<Scope> {
+        match self {
+            Listing::Lookup(topic) => Some(Scope::Lookup(topic.as_str().into())),
+            Listing::Channels(topic) => Some(Scope::Channels(topic.as_str().into())),
+            Listing::Topics => Some(Scope::Topics),
+            Listing::Nodes => Some(Scope::Nodes),
+            Listing::Debug => None,
+        }
+    }
+
     /// Whether the answer may be written under one lock, by a thread that serves sockets.
     pub(super) fn is_short(&self, db: &RegistrationDb) -> bool {
         match self {
@@ -78,10 +92,15 @@ impl Listing {
     }
 
     /// The whole answer, and whether to keep it until the next event. `None` if the topic is not listed.
-    pub fn at_once(&self, db: &RegistrationDb, lifetimes: Lifetimes) -> Option<(Vec<u8>, bool)> {
+    pub fn at_once(
+        &self,
+        db: &RegistrationDb,
+        pending: &Pending,
+        lifetimes: Lifetimes,
+    ) -> Option<(Vec<u8>, bool)> {
         let mut body = Vec::new();
         let is_lasting = self
-            .write(db, Sizes::default(), lifetimes, &mut body)
+            .write(db, pending, Sizes::default(), lifetimes, &mut body)
             .ok()?;
         Some((body, is_lasting))
     }
@@ -90,21 +109,23 @@ impl Listing {
     pub(super) fn write(
         &self,
         source: &impl Source,
+        pending: &Pending,
         sizes: Sizes,
         lifetimes: Lifetimes,
         page: &mut impl Page,
     ) -> Result<bool, HttpError> {
         match self {
             Listing::Lookup(topic) => {
-                lookup(source, sizes, topic, lifetimes, page)?.ok_or(HttpError::TopicNotFound)?;
+                lookup(source, pending, sizes, topic, lifetimes, page)?
+                    .ok_or(HttpError::TopicNotFound)?;
                 return Ok(source.read(|db| db.is_timeless(topic)));
             }
             Listing::Nodes => {
-                let has_tombstones = nodes(source, sizes, lifetimes, page)?;
+                let has_tombstones = nodes(source, pending, sizes, lifetimes, page)?;
                 return Ok(!has_tombstones && source.read(RegistrationDb::no_member_is_away));
             }
-            Listing::Channels(topic) => channels(source, sizes, topic, page)?,
-            Listing::Topics => topics(source, sizes, page)?,
+            Listing::Channels(topic) => channels(source, pending, sizes, topic, page)?,
+            Listing::Topics => topics(source, pending, sizes, page)?,
             Listing::Debug => {
                 debug(source, sizes, page)?;
                 // It is the largest, and rarely repeated.
@@ -172,10 +193,15 @@ fn collect<T: Ord, P>(
 }
 
 /// GET /topics.
-fn topics(source: &impl Source, sizes: Sizes, page: &mut impl Page) -> Result<(), NotBuilt> {
+fn topics(
+    source: &impl Source,
+    pending: &Pending,
+    sizes: Sizes,
+    page: &mut impl Page,
+) -> Result<(), NotBuilt> {
     page.raw(b"{\"topics\":");
     let after = |last: Option<&str>| Some(source.read(|db| db.topics_after(last, sizes.names)));
-    names(after, page)?;
+    names(after, &pending.topics, page)?;
     page.raw(b"}");
     Ok(())
 }
@@ -183,12 +209,13 @@ fn topics(source: &impl Source, sizes: Sizes, page: &mut impl Page) -> Result<()
 /// GET /channels.
 fn channels(
     source: &impl Source,
+    pending: &Pending,
     sizes: Sizes,
     topic: &str,
     page: &mut impl Page,
 ) -> Result<(), NotBuilt> {
     page.raw(b"{\"channels\":");
-    names(channels_of(source, sizes, topic), page)?;
+    names(channels_of(source, sizes, topic), &pending.channels, page)?;
     page.raw(b"}");
     Ok(())
 }
@@ -196,6 +223,7 @@ fn channels(
 /// GET /lookup; `None` if the topic is not listed.
 fn lookup(
     source: &impl Source,
+    pending: &Pending,
     sizes: Sizes,
     topic: &str,
     lifetimes: Lifetimes,
@@ -203,18 +231,21 @@ fn lookup(
 ) -> Result<Option<()>, NotBuilt> {
     let listed =
         |db: &RegistrationDb, behind| db.listed_after(topic, behind, lifetimes, sizes.names);
-    let Some(numbers) = collect(source, listed, page)? else {
+    let numbers = collect(source, listed, page)?;
+    if numbers.is_none() && pending.is_empty() {
         return Ok(None);
-    };
+    }
     page.raw(b"{\"channels\":");
-    names(channels_of(source, sizes, topic), page)?;
+    names(channels_of(source, sizes, topic), &pending.channels, page)?;
     page.raw(b",\"producers\":[");
     let mut first = true;
-    for some in numbers.chunks(sizes.producers) {
+    let mut unlisted = unlisted(pending);
+    for some in numbers.unwrap_or_default().chunks(sizes.producers) {
         // The page may wait for memory, which it must not do while the registry is locked.
         let mut written = Vec::new();
         source.read(|db| {
             for view in db.listed_among(topic, some, lifetimes) {
+                unlisted.remove(view.id);
                 comma(&mut first, &mut written);
                 written.json(&Producer::from(view));
             }
@@ -222,13 +253,23 @@ fn lookup(
         page.raw(&written);
         page.done()?;
     }
+    for nsqd in unlisted.values() {
+        comma(&mut first, page);
+        page.json(&Producer::from(nsqd.producer.view()));
+    }
     page.raw(b"]}");
     Ok(Some(()))
+}
+
+/// The pending nsqds. The caller removes those that it finds in the registry, and appends the rest.
+fn unlisted(pending: &Pending) -> BTreeMap<&ProducerId, &PendingNsqd> {
+    pending.nsqds.iter().collect()
 }
 
 /// GET /nodes. Returns whether a tombstone is shown, which ends without an event.
 fn nodes(
     source: &impl Source,
+    pending: &Pending,
     sizes: Sizes,
     lifetimes: Lifetimes,
     page: &mut impl Page,
@@ -236,14 +277,20 @@ fn nodes(
     page.raw(b"{\"producers\":[");
     let mut first = true;
     let mut has_tombstones = false;
+    let mut unlisted = unlisted(pending);
     let mut behind = None;
     loop {
         let (nodes, next) = source.read(|db| db.nodes_after(behind, lifetimes, sizes.producers));
         for mut node in nodes {
             complete(source, sizes, lifetimes, &mut node, page)?;
             has_tombstones |= node.topics.iter().any(|(_, tombstoned)| *tombstoned);
+            if let Some(nsqd) = unlisted.remove(&node.producer.id) {
+                let mut topics = nsqd.topics.clone();
+                topics.extend(node.topics);
+                node.topics = topics.into_iter().collect();
+            }
             comma(&mut first, page);
-            write_node(&node, page);
+            write_node(&node.producer, &node.topics, page);
             page.done()?;
         }
         page.done()?;
@@ -252,21 +299,39 @@ fn nodes(
         }
         behind = next;
     }
+    for nsqd in unlisted.values() {
+        comma(&mut first, page);
+        write_node(&nsqd.producer, &Vec::from_iter(nsqd.topics.clone()), page);
+    }
     page.raw(b"]}");
     Ok(has_tombstones)
 }
 
-/// GET /nsqds. `name` returns that of a member.
-pub(super) fn nsqds<'a>(
+/// GET /nsqds.
+pub(super) fn nsqds(
     source: &impl Source,
+    pending: &Pending,
     sizes: Sizes,
     lifetimes: Lifetimes,
-    name: impl Fn(MemberId) -> Option<&'a str>,
+    around: &Around,
     connections: impl Fn(&ProducerId) -> Vec<String>,
     page: &mut impl Page,
 ) -> Result<(), NotBuilt> {
     page.raw(b"{\"nsqds\":[");
     let (mut first, mut behind) = (true, None);
+    let mut write = |nsqd: &ProducerCopy, members: &BTreeSet<MemberId>, page: &mut _| {
+        comma(&mut first, page);
+        let names = members.iter().filter_map(|id| around.names.get(id));
+        Page::json(
+            page,
+            &RegisteredNsqd {
+                producer: Producer::from(nsqd.view()),
+                members: names.map(String::as_str).collect(),
+                connections: connections(&nsqd.id),
+            },
+        );
+    };
+    let mut unlisted = unlisted(pending);
     loop {
         let (nsqds, next) = source.read(|db| {
             let (nsqds, next) = db.producers_after(behind, Some(lifetimes), sizes.producers);
@@ -276,19 +341,18 @@ pub(super) fn nsqds<'a>(
                 next,
             )
         });
-        for (members, nsqd) in &nsqds {
-            comma(&mut first, page);
-            page.json(&RegisteredNsqd {
-                producer: Producer::from(nsqd.view()),
-                members: members.iter().filter_map(|id| name(*id)).collect(),
-                connections: connections(&nsqd.id),
-            });
+        for (members, nsqd) in nsqds {
+            let here = unlisted.remove(&nsqd.id).map(|_| around.here);
+            write(&nsqd, &members.into_iter().chain(here).collect(), page);
         }
         page.done()?;
         if next.is_none() {
             break;
         }
         behind = next;
+    }
+    for nsqd in unlisted.values() {
+        write(&nsqd.producer, &[around.here].into(), page);
     }
     page.raw(b"]}");
     Ok(())
@@ -490,17 +554,11 @@ fn complete(
     Ok(())
 }
 
-fn write_node(node: &NodePage, page: &mut impl Page) {
-    let tombstones: Vec<bool> = node
-        .topics
-        .iter()
-        .map(|(_, tombstoned)| *tombstoned)
-        .collect();
-    let topics = node.topics.iter().map(|(name, _)| &**name);
+fn write_node(producer: &ProducerCopy, topics: &[(Arc<str>, bool)], page: &mut impl Page) {
     page.json(&ListedNsqd {
-        producer: Producer::from(node.producer.view()),
-        tombstones,
-        topics: topics.collect(),
+        producer: Producer::from(producer.view()),
+        tombstones: topics.iter().map(|(_, tombstoned)| *tombstoned).collect(),
+        topics: topics.iter().map(|(name, _)| &**name).collect(),
     });
 }
 
@@ -512,21 +570,32 @@ fn channels_of<'a, S: Source>(
     move |last: Option<&str>| source.read(|db| db.channels_after(topic, last, sizes.names))
 }
 
-/// Writes a list of names, page by page until one is empty.
+/// Writes a sorted list of names, page by page until one is empty, with the pending ones in their places.
 fn names(
     after: impl Fn(Option<&str>) -> Option<Vec<Arc<str>>>,
+    pending: &BTreeSet<Arc<str>>,
     page: &mut impl Page,
 ) -> Result<(), NotBuilt> {
     page.raw(b"[");
     let mut first = true;
     let mut last: Option<Arc<str>> = None;
+    let mut pending = pending.iter().peekable();
     while let Some(some) = after(last.as_deref()).filter(|some| !some.is_empty()) {
         for name in &some {
+            while let Some(earlier) = pending.next_if(|pending| *pending < name) {
+                comma(&mut first, page);
+                page.json(&**earlier);
+            }
+            pending.next_if_eq(&name);
             comma(&mut first, page);
             page.json(&**name);
         }
         last = some.last().cloned();
         page.done()?;
+    }
+    for name in pending {
+        comma(&mut first, page);
+        page.json(&**name);
     }
     page.raw(b"]");
     Ok(())
@@ -607,30 +676,46 @@ impl<'a> From<(ProducerView<'a>, Option<u64>)> for DebugProducer<&'a str> {
 /// `None` if the topic is not listed. `heard` says when a producer last sent a PING here.
 pub(in crate::http) fn explain(
     source: &impl Source,
+    pending: &Pending,
     sizes: Sizes,
     (topic, lifetimes): (&str, Lifetimes),
     (heard, around): (impl Fn(&ProducerId) -> Option<Duration>, &Around),
     page: &mut impl Page,
 ) -> Result<Option<()>, NotBuilt> {
     let claims = |db: &RegistrationDb, behind| db.claimants_after(topic, None, behind, sizes.names);
-    let Some(numbers) = collect(source, claims, page)? else {
+    let numbers = collect(source, claims, page)?;
+    if numbers.is_none() && pending.is_empty() {
         return Ok(None);
-    };
+    }
     let explanation = source.read(|db| db.explain_topic(topic));
     let keeping = explanation.keeping;
     page.raw(b"{\"topic\":");
     page.json(&ExplainedTopic::new(topic, explanation, around));
     page.raw(b",\"producers\":[");
     let (mut listed, mut registered, mut first) = (0, 0, true);
-    for some in numbers.chunks(sizes.producers) {
+    let mut write = |explained: ExplainedProducer, page: &mut _| {
+        listed += usize::from(explained.listed);
+        registered += 1;
+        comma(&mut first, page);
+        Page::json(page, &explained);
+    };
+    for some in numbers.unwrap_or_default().chunks(sizes.producers) {
         for explanation in source.read(|db| db.explain_claimants(topic, some, lifetimes)) {
-            let heard = heard(&explanation.producer);
-            listed += usize::from(explanation.listed);
-            registered += 1;
-            comma(&mut first, page);
-            page.json(&ExplainedProducer::new(topic, explanation, heard, around));
+            if !pending.nsqds.contains_key(&explanation.producer) {
+                let heard = heard(&explanation.producer);
+                write(
+                    ExplainedProducer::new(topic, explanation, heard, around),
+                    page,
+                );
+            }
         }
         page.done()?;
+    }
+    for (id, nsqd) in &pending.nsqds {
+        write(
+            ExplainedProducer::pending(topic, &nsqd.producer, heard(id), around),
+            page,
+        );
     }
     page.raw(b"],\"summary\":");
     page.json(&of_topic(topic, (listed, registered), keeping));

@@ -1,4 +1,4 @@
-//! Provides the registry to reads with the requested consistency, and marks stale answers.
+//! Provides the registry to reads with the requested consistency, adds pending registrations, and marks stale answers.
 
 use std::time::{Duration, Instant};
 
@@ -8,13 +8,15 @@ use raftlookupd_raft::storage::registry::db::{Lifetimes, RegistrationDb};
 use raftlookupd_raft::{Registry, Watch};
 
 use crate::http::Context;
-use crate::http::answer::Answer;
+use crate::http::answer::{Answer, StaleReason};
 use crate::http::arguments::Arguments;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
-use crate::http::long_answers::{AnswerPool, BuiltBody, PooledPage};
+use crate::http::long_answers::{AnswerPool, BuiltBody, NotBuilt, Page, PooledPage};
 use crate::http::pages::{Listing, Sizes};
 use crate::metrics::Read;
+use crate::nsqd::keeper::Keeper;
+use crate::nsqd::owner::{Pending, PendingScan, Scope};
 
 /// Deadline of a barrier: longer than an election, and short enough to answer within a second.
 pub(super) const BARRIER: Duration = Duration::from_millis(900);
@@ -108,15 +110,19 @@ impl RegistryRead {
         client: (&Context, &ClientSocket),
         listing: &Listing,
     ) -> Answer {
-        let body = match self
-            .registry
-            .read(|db| self.list_short(client.0, listing, db))
-        {
-            Some(short) => short,
+        let context = client.0;
+        let mut search = self.search_pending(context, || listing.scope());
+        let short = search.step(&self.registry).and_then(|pending| {
+            let body = self
+                .registry
+                .read(|db| self.list_short(context, listing, pending, db))?;
+            Some(self.marked(body.map(Answer::built), !pending.is_empty()))
+        });
+        match short {
+            Some(answer) => answer,
             // Boxed, because all reads have room for this one: moving it would slow down the short ones.
-            None => Box::pin(self.list_long(client, listing)).await,
-        };
-        self.marked(body.map(Answer::built))
+            None => Box::pin(self.list_long(client, listing, search)).await,
+        }
     }
 
     /// `None` if the answer is long, and not cached.
@@ -124,17 +130,20 @@ impl RegistryRead {
         &self,
         context: &Context,
         listing: &Listing,
+        pending: &Pending,
         db: &RegistrationDb,
     ) -> Option<Result<BuiltBody, HttpError>> {
-        if let Some(body) = context.cache.get(db.state_hash(), listing) {
+        if pending.is_empty()
+            && let Some(body) = context.cache.get(db.state_hash(), listing)
+        {
             return Some(Ok(body));
         }
         listing.is_short(db).then(|| {
-            let written = listing.at_once(db, self.lifetimes);
+            let written = listing.at_once(db, pending, self.lifetimes);
             let (body, is_lasting) = written.ok_or(HttpError::TopicNotFound)?;
             // Without spare capacity, which the cache would not count.
             let body = BuiltBody::from(vec![body.into_boxed_slice().into()]);
-            if is_lasting {
+            if is_lasting && pending.is_empty() {
                 context.cache.keep(db.state_hash(), listing, &body);
             }
             Ok(body)
@@ -145,22 +154,47 @@ impl RegistryRead {
         &self,
         (context, client): (&Context, &ClientSocket),
         listing: &Listing,
-    ) -> Result<BuiltBody, HttpError> {
+        search: PendingSearch,
+    ) -> Answer {
         let pool = listing
             .topic()
             .map_or(AnswerPool::Registry, |_| AnswerPool::Topic);
         let (registry, lifetimes, asked) = (self.registry.clone(), self.lifetimes, listing.clone());
         let state = registry.read(RegistrationDb::state_hash);
-        let build =
-            move |page: &mut PooledPage| asked.write(&registry, Sizes::default(), lifetimes, page);
-        let (is_lasting, body) = context.long_answers.build(pool, client, build).await?;
+        let build = move |page: &mut PooledPage| {
+            let pending = search.finish(&registry, page)?;
+            let is_lasting = asked.write(&registry, &pending, Sizes::default(), lifetimes, page)?;
+            Ok((is_lasting, !pending.is_empty()))
+        };
+        let ((is_lasting, has_pending), body) =
+            match context.long_answers.build(pool, client, build).await {
+                Ok(built) => built,
+                Err(error) => return self.marked(Err(error), false),
+            };
         // Changes between two pages may be in the later one only.
         let is_lasting = is_lasting && self.registry.read(RegistrationDb::state_hash) == state;
         // Kept answers about many topics would use up their pool.
-        if is_lasting && pool == AnswerPool::Registry {
+        if is_lasting && !has_pending && pool == AnswerPool::Registry {
             context.cache.keep(state, listing, &body);
         }
-        Ok(body)
+        self.marked(Ok(Answer::built(body)), has_pending)
+    }
+
+    /// Starts to search for what is pending in a scope. A linearizable read shows committed state only.
+    fn search_pending(
+        &self,
+        context: &Context,
+        scope: impl FnOnce() -> Option<Scope>,
+    ) -> PendingSearch {
+        let is_needed =
+            context.keeper.has_pending() && self.consistency != Consistency::Linearizable;
+        match is_needed.then(scope).flatten() {
+            Some(scope) => {
+                let scan = PendingScan::new(scope, self.lifetimes);
+                PendingSearch::Running(Box::new((context.keeper.clone(), scan)))
+            }
+            None => PendingSearch::Done(Pending::default()),
+        }
     }
 
     /// Builds a short answer from several reads of the registry.
@@ -168,7 +202,7 @@ impl RegistryRead {
         &self,
         query: impl FnOnce(&Registry, Lifetimes) -> Result<Answer, HttpError>,
     ) -> Answer {
-        self.marked(query(&self.registry, self.lifetimes))
+        self.marked(query(&self.registry, self.lifetimes), false)
     }
 
     /// Starts to watch a topic, or the list of topics.
@@ -208,27 +242,85 @@ impl RegistryRead {
         self.staleness.is_some() || self.registry.staleness() <= within
     }
 
-    /// Builds a long answer from many short reads of the registry.
+    /// Builds a long answer from many short reads of the registry, with committed state only.
     pub(super) async fn long(
         self,
-        (context, client): (&Context, &ClientSocket),
-        scope: AnswerPool,
+        client: (&Context, &ClientSocket),
+        pool: AnswerPool,
         build: impl FnOnce(&Registry, &mut PooledPage, Lifetimes) -> Result<(), HttpError>
         + Send
         + 'static,
     ) -> Answer {
+        self.long_with_pending(client, pool, None, move |registry, _, page, lifetimes| {
+            build(registry, page, lifetimes)
+        })
+        .await
+    }
+
+    /// The same with what is pending in a scope. `build` removes whatever it does not put into the answer.
+    pub(super) async fn long_with_pending(
+        self,
+        (context, client): (&Context, &ClientSocket),
+        pool: AnswerPool,
+        scope: Option<Scope>,
+        build: impl FnOnce(&Registry, &mut Pending, &mut PooledPage, Lifetimes) -> Result<(), HttpError>
+        + Send
+        + 'static,
+    ) -> Answer {
         let (registry, lifetimes) = (self.registry.clone(), self.lifetimes);
-        let build = move |page: &mut PooledPage| build(&registry, page, lifetimes);
-        let built = context.long_answers.build(scope, client, build).await;
-        self.marked(built.map(|((), body)| Answer::built(body)))
+        let search = self.search_pending(context, || scope);
+        let build = move |page: &mut PooledPage| {
+            let mut pending = search.finish(&registry, page)?;
+            build(&registry, &mut pending, page, lifetimes)?;
+            Ok(!pending.is_empty())
+        };
+        match context.long_answers.build(pool, client, build).await {
+            Ok((has_pending, body)) => self.marked(Ok(Answer::built(body)), has_pending),
+            Err(error) => self.marked(Err(error), false),
+        }
     }
 
     /// Marks a stale answer. Errors can be stale as well.
-    fn marked(&self, answer: Result<Answer, HttpError>) -> Answer {
+    fn marked(&self, answer: Result<Answer, HttpError>, has_pending: bool) -> Answer {
         let answer = answer.unwrap_or_else(Answer::from);
-        match self.staleness {
-            Some(staleness) => answer.stale(staleness),
-            None => answer,
+        match (self.staleness, self.consistency) {
+            (Some(staleness), Consistency::Stale) => {
+                answer.stale(StaleReason::Requested, staleness)
+            }
+            (Some(staleness), _) => answer.stale(StaleReason::NoQuorum, staleness),
+            (None, _) if has_pending => answer.stale(StaleReason::Pending, Duration::ZERO),
+            (None, _) => answer,
+        }
+    }
+}
+
+/// The search for the pending registrations of one response.
+enum PendingSearch {
+    Running(Box<(Keeper, PendingScan)>),
+    Done(Pending),
+}
+
+impl PendingSearch {
+    /// Does one step, which is enough unless many nsqds or names are overdue. Returns the result once it is complete.
+    fn step(&mut self, registry: &Registry) -> Option<&Pending> {
+        if let PendingSearch::Running(running) = self {
+            let (keeper, scan) = &mut **running;
+            *self = PendingSearch::Done(keeper.scan_pending(scan, registry)?);
+        }
+        match self {
+            PendingSearch::Running(_) => None,
+            PendingSearch::Done(pending) => Some(pending),
+        }
+    }
+
+    /// Does the remaining steps, on the thread of a long answer.
+    fn finish(mut self, registry: &Registry, page: &mut PooledPage) -> Result<Pending, NotBuilt> {
+        loop {
+            self.step(registry);
+            if let PendingSearch::Done(pending) = self {
+                return Ok(pending);
+            }
+            page.done()?;
         }
     }
 }

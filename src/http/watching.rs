@@ -1,6 +1,7 @@
 //! Waits for answers to change: for long polls, and for `/watch`, which sends each as a server-sent event.
 //!
-//! A watcher is a read that is repeated when the registry reports a change of its topic. Only the
+//! A watcher is a read that is repeated when the registry reports a change of its topic, or the
+//! pending registrations change. Only the
 //! newest answer counts, so a slow client misses intermediate answers, never the last one, and
 //! nothing is queued for it. Two answers are the same if their [`Index`] is.
 //!
@@ -18,6 +19,7 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use hyper::body::{Body, Frame};
 use raftlookupd_raft::Watch;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::accept::Slot;
@@ -93,7 +95,7 @@ impl LongPoll {
     ) -> Result<Answer, HttpError> {
         let started = Instant::now();
         let until = started + wait;
-        let mut watcher = Watcher::new(client, listing, read);
+        let mut watcher = Watcher::new(context, client, listing, read);
         let mut waited = Duration::ZERO;
         let mut woken = Woken::Changed;
         loop {
@@ -125,6 +127,7 @@ pub(super) struct Watcher {
     client: ClientSocket,
     listing: Listing,
     watch: Watch,
+    pending: watch::Receiver<()>,
     begun: RegistryRead,
     /// When the last answer may change without an event.
     expires: Option<Instant>,
@@ -134,10 +137,16 @@ pub(super) struct Watcher {
 
 impl Watcher {
     /// Starts to watch a topic, or the list of topics.
-    pub(super) fn new(client: &ClientSocket, listing: Listing, read: RegistryRead) -> Watcher {
+    pub(super) fn new(
+        context: &Context,
+        client: &ClientSocket,
+        listing: Listing,
+        read: RegistryRead,
+    ) -> Watcher {
         Watcher {
             client: client.clone(),
             watch: read.watch(listing.topic()),
+            pending: context.keeper.watch_pending(),
             listing,
             begun: read,
             expires: None,
@@ -197,6 +206,7 @@ impl Watcher {
         let ended = ended(&self.client, &self.slot);
         tokio::select! {
             () = self.watch.changed() => Ok(Woken::Changed),
+            Ok(()) = self.pending.changed() => Ok(Woken::Changed),
             () = ended => Ok(Woken::Ended),
             () = tokio::time::sleep_until(expires.unwrap_or(until)) => match expires {
                 Some(_) => Ok(Woken::Changed),

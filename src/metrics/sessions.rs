@@ -53,6 +53,8 @@ pub(crate) struct SessionCounts {
     pub(crate) inherited: usize,
     /// Differences that periodic checks have found and repaired.
     pub(crate) repairs: u64,
+    /// Attachments, topics and channels that could not be committed in time.
+    pub(crate) pending: usize,
 }
 
 #[derive(Debug, Default)]
@@ -95,6 +97,11 @@ impl SessionMetrics {
             "Memory held by registrations waiting to be committed, in bytes",
         )
         .value(counts.undecided_bytes);
+        page.gauge(
+            "nsqlookup_pending_registrations",
+            "nsqds, topics and channels that this member serves although it could not commit them",
+        )
+        .value(counts.pending);
         page.gauge(
             "nsqlookup_inherited_attachments",
             "nsqds registered before this member's restart that have not reconnected",

@@ -4,6 +4,7 @@
 //! Lock order: the owner, then the registry. The state machine follows it as well.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -17,7 +18,8 @@ use tokio::sync::{Notify, oneshot, watch};
 use crate::durations::{millis, unix_millis};
 use crate::metrics::{Metrics, SessionCounts, SessionEvent};
 use crate::nsqd::owner::{
-    CloseReason, CommandReply, Effect, Now, Owner, SessionId, Settings, Ticket, Verdict,
+    CloseReason, CommandReply, Effect, Now, Owner, Pending, PendingScan, SessionId, Settings,
+    Ticket, Verdict,
 };
 
 /// The owner checks all producers within eight ticks, so a timeout is detected at most a tenth
@@ -37,7 +39,17 @@ const CURRENT: Duration = Duration::from_secs(3);
 pub(crate) struct Keeper {
     shared: Arc<Mutex<Shared>>,
     waker: Arc<Notify>,
+    pending: Arc<PendingSignals>,
     registry: watch::Receiver<Option<Registry>>,
+}
+
+/// What readers can learn about pending registrations without locking the owner.
+#[derive(Default)]
+struct PendingSignals {
+    /// Whether there may be any.
+    exist: AtomicBool,
+    /// Notified at most once a tick, because a change wakes every watcher.
+    changed: watch::Sender<()>,
 }
 
 impl std::fmt::Debug for Keeper {
@@ -62,6 +74,7 @@ impl Keeper {
     ) -> Self {
         let shared = Shared::new(settings, metrics);
         Keeper {
+            pending: shared.pending.clone(),
             shared: Arc::new(Mutex::new(shared)),
             waker: Arc::default(),
             registry,
@@ -94,7 +107,11 @@ impl Keeper {
                     None => shared.owner.tick(now, None, false),
                 }
                 let discarded = shared.owner.take_discarded();
+                let pending_changed = shared.owner.take_pending_changed();
                 self.carry_out(shared);
+                if pending_changed {
+                    self.pending.changed.send_replace(());
+                }
                 discarded
             };
             drop(discarded);
@@ -181,6 +198,26 @@ impl Keeper {
         self.lock().owner.remote_addresses(producer)
     }
 
+    /// Whether any registration may be pending. Takes no lock.
+    pub(crate) fn has_pending(&self) -> bool {
+        self.pending.exist.load(Ordering::Acquire)
+    }
+
+    /// Does one step of a scan for pending registrations. Returns them after the last step.
+    pub(crate) fn scan_pending(
+        &self,
+        scan: &mut PendingScan,
+        registry: &Registry,
+    ) -> Option<Pending> {
+        let shared = self.lock();
+        registry.read(|db| scan.step(&shared.owner, db))
+    }
+
+    /// Returns a receiver that is notified when the pending registrations may have changed.
+    pub(crate) fn watch_pending(&self) -> watch::Receiver<()> {
+        self.pending.changed.subscribe()
+    }
+
     /// Counts sessions, for metrics.
     pub(crate) fn counts(&self) -> SessionCounts {
         let registry = self.registry();
@@ -195,6 +232,7 @@ impl Keeper {
             undecided_bytes: counts.undecided_bytes,
             inherited: counts.inherited,
             repairs: counts.repairs,
+            pending: counts.pending,
         }
     }
 
@@ -394,6 +432,7 @@ struct Shared {
     tickets: HashMap<Ticket, oneshot::Sender<Verdict>>,
     /// Connections that this member may have to close.
     connections: HashMap<SessionId, oneshot::Sender<CloseReason>>,
+    pending: Arc<PendingSignals>,
     metrics: Arc<Metrics>,
     began: Instant,
     /// The cluster's time as last known here, and when that was.
@@ -407,6 +446,7 @@ impl Shared {
             owner: Owner::new(settings),
             tickets: HashMap::new(),
             connections: HashMap::new(),
+            pending: Arc::default(),
             metrics,
             began: Instant::now(),
             clock: (unix_millis(), Instant::now()),
@@ -440,6 +480,10 @@ impl Shared {
 
     /// Carries out the owner's effects: answers, closes, logs, counts.
     fn carry_out(&mut self) {
+        // Before any answer, so that a lookup that follows the answer finds the name.
+        self.pending
+            .exist
+            .store(self.owner.has_overdue(), Ordering::Release);
         for effect in self.owner.take_effects() {
             match effect {
                 Effect::Answer(ticket, verdict) => {

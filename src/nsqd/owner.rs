@@ -67,11 +67,13 @@
 //! - `reconcile` finds the differences of one producer; `batches` proposes them, and handles what was
 //!   applied.
 //! - `ticking`: what happens with time.
+//! - `pending`: what responses add to the registry while the member cannot commit.
 
 mod answers;
 mod batches;
 mod budget;
 mod commands;
+mod pending;
 mod producer;
 mod reconcile;
 mod session;
@@ -87,6 +89,8 @@ use raftlookupd_raft::storage::registry::db::{Inherited, Name, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 
 use budget::{Latency, Started};
+use pending::Overdue;
+pub use pending::{Pending, PendingNsqd, PendingScan, Scope};
 use producer::{Fact, Producer, Want};
 use session::{Channels, Session};
 
@@ -111,6 +115,7 @@ pub struct Owner {
     /// Whether the last batch was limited to removals.
     is_read_only: bool,
     tickets: BTreeMap<Ticket, Waiting>,
+    overdue: Overdue,
     last_session: u64,
     last_ticket: u64,
     /// The number of REGISTERs so far.
@@ -157,6 +162,8 @@ struct Flight {
     started: Started,
     /// When it became known to be committed, and the commands that wait for it were answered.
     committed_at: Option<Moment>,
+    /// Whether its names are served as pending, because it is committed but still not applied here.
+    is_overdue: bool,
 }
 
 #[derive(Debug)]
@@ -188,6 +195,7 @@ impl Owner {
             flights: VecDeque::new(),
             is_read_only: false,
             tickets: BTreeMap::new(),
+            overdue: Overdue::default(),
             last_session: 0,
             last_ticket: 0,
             registers: 0,
@@ -270,6 +278,7 @@ impl Owner {
             self.producers = HashedMap::default();
             self.ready.clear();
             self.tickets.clear();
+            self.overdue.clear();
             self.undecided_bytes = 0;
             return;
         }
@@ -400,6 +409,8 @@ pub struct OwnerCounts {
     pub repairs: u64,
     /// Attachments of earlier incarnations.
     pub inherited: usize,
+    /// Attachments, topics and channels that could not be committed in time.
+    pub pending: usize,
 }
 
 impl Owner {
@@ -414,6 +425,7 @@ impl Owner {
             undecided_bytes: self.undecided_bytes,
             repairs: self.repairs,
             inherited: inherited.map_or(0, |(me, db)| db.inherited(me.member, me.incarnation)),
+            pending: db.map_or(0, |db| self.count_pending(db)),
         }
     }
 }

@@ -1149,9 +1149,13 @@ fn a_member_is_notified_of_changes_that_concern_it() {
         channel: name().1,
         holders: Vec::new(),
     };
+    let not_found = Note::ChannelNotFound {
+        topic: "x".into(),
+        channel: "y".into(),
+    };
     assert_eq!(
         notes,
-        [taken, deleted],
+        [taken, deleted, not_found],
         "notes on its own batches would be included"
     );
     let empty = story.batch(2, Vec::new());

@@ -33,7 +33,9 @@ mod membership;
 mod metrics;
 mod migration;
 mod nsqds;
+mod outages;
 mod partitions;
+mod pending;
 #[cfg(feature = "profiles")]
 mod profiles;
 mod read_lease;

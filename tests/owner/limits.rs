@@ -1,12 +1,14 @@
-//! Tests the limits of sessions per nsqd, and of the work of audits.
+//! Tests the limits of sessions per nsqd, and of the work of audits and of scans for pending registrations.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd::nsqd::owner::{CloseReason, Effect, Now, Owner, SessionId, Settings};
+use raftlookupd::nsqd::owner::{
+    CloseReason, Effect, Now, Owner, PendingScan, Scope, SessionId, Settings,
+};
 use raftlookupd_raft::owner::Room;
 use raftlookupd_raft::storage::event::{BatchResult, Event, Proposal};
-use raftlookupd_raft::storage::registry::db::RegistrationDb;
+use raftlookupd_raft::storage::registry::db::{Lifetimes, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 
 use crate::member::{Member, Request};
@@ -133,4 +135,39 @@ fn an_nsqd_that_returns_while_its_member_loads_has_not_ended() {
     owner.remember(earlier.into());
     let departed: Vec<_> = owner.departed().into_keys().collect();
     assert_eq!(departed, [Arc::new(nsqd("gone"))]);
+}
+
+#[test]
+fn many_pending_registrations_are_found_in_short_steps() {
+    let db = RegistrationDb::new();
+    let mut owner = Owner::new(Settings::with_timeout(Duration::from_secs(300)));
+    owner.begin(at(0), 1, 1, false);
+    for number in 0..1_500 {
+        let nsqd = ProducerId {
+            broadcast_address: format!("h{number}"),
+            tcp_port: 4150,
+        };
+        let (session, _) = owner.identify(at(0), nsqd, PeerInfo::default(), "1:2".into(), false);
+        // Some nsqds have several pages of channels, or exactly one.
+        let channels = match number % 500 {
+            0 => 1_300,
+            1 => 512,
+            _ => 1,
+        };
+        for channel in 0..channels {
+            let channel = format!("c{number}-{channel}");
+            owner.register(at(0), session, "orders", Some(&channel), Some(&db), false);
+        }
+    }
+    let lifetimes = Lifetimes {
+        now: 0,
+        tombstone: 0,
+        away: 0,
+    };
+    let mut scan = PendingScan::new(Scope::Lookup("orders".into()), lifetimes);
+    let mut steps = (1..100).filter_map(|step| Some((step, scan.step(&owner, &db)?)));
+    let (steps, pending) = steps.next().unwrap();
+    assert!(steps > 8, "{steps} steps");
+    assert_eq!(pending.nsqds.len(), 1_500);
+    assert_eq!(pending.channels.len(), 3 * (1_300 + 512 + 498));
 }

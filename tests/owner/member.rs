@@ -1,10 +1,10 @@
 //! Simulates a member without sockets, disks or threads: the owner, its registry, and the batcher
 //! between them.
 
-use raftlookupd::nsqd::owner::{Now, Owner, Settings};
+use raftlookupd::nsqd::owner::{Now, Owner, Pending, PendingScan, Scope, Settings};
 use raftlookupd_raft::owner::Room;
 use raftlookupd_raft::storage::event::{BatchResult, Event, MemberBatch, Proposal, Refusal};
-use raftlookupd_raft::storage::registry::db::{Applying, RegistrationDb};
+use raftlookupd_raft::storage::registry::db::{Applying, Lifetimes, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::MemberId;
 
 /// A change requested over HTTP.
@@ -206,6 +206,17 @@ impl Member {
             && self.flight.is_none()
             && self.requests.is_empty()
             && !self.owner.has_work()
+    }
+
+    /// What a response of this member adds to its registry, which has loaded.
+    pub fn pending(&self, scope: Scope, lifetimes: Lifetimes) -> Pending {
+        let db = self.db.as_ref().expect("the registry has loaded");
+        let mut scan = PendingScan::new(scope, lifetimes);
+        loop {
+            if let Some(pending) = scan.step(&self.owner, db) {
+                return pending;
+            }
+        }
     }
 
     pub fn is_recorded_away(&self) -> bool {

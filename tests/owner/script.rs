@@ -26,6 +26,9 @@
 //! | `after 10s` | advances time, and settles each second; the leader records absences |
 //! | `t: h1 h2` | expects lookups to list these nsqds for a topic; also `nobody`, `not listed` |
 //! | `t has c d` | expects these channels; also `nothing` |
+//! | `1 adds to t: h1 /c` | expects member 1 to add these pending nsqds and channels to lookups of a topic; also `nothing` |
+//! | `1 adds nodes: h1 h2/t` | the same for /nodes, with the missing topics of each nsqd |
+//! | `log: tombstone t/h1` | commits a tombstone for an nsqd |
 //! | `1 records h1: t t/c` | expects these recorded names for an nsqd at a member; also `nothing` |
 //! | `mark`, `2 more entries` | expects this growth of the log since the mark |
 
@@ -34,7 +37,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use raftlookupd::nsqd::owner::{
-    CloseReason, CommandReply, Effect, Now, SessionId, Settings, Ticket, Verdict,
+    CloseReason, CommandReply, Effect, Now, Scope, SessionId, Settings, Ticket, Verdict,
 };
 use raftlookupd_raft::owner::{GracePeriod, Room};
 use raftlookupd_raft::storage::event::{Event, MemberBatch, Proposal};
@@ -188,6 +191,16 @@ impl Story {
                 let expected = expected.join(" ");
                 let (host, names) = expected.split_once(": ").unwrap();
                 return same(&self.recorded(number(member), host), names);
+            }
+            [member, "adds", "to", topic, expected @ ..] => {
+                let scope = Scope::Lookup(topic.trim_end_matches(':').into());
+                return same(&self.pending(number(member), scope), &expected.join(" "));
+            }
+            [member, "adds", "nodes:", expected @ ..] => {
+                return same(
+                    &self.pending(number(member), Scope::Nodes),
+                    &expected.join(" "),
+                );
             }
             [topic, "has", channels @ ..] => {
                 let found = self.log.registry.channels(topic);
@@ -473,6 +486,11 @@ impl Story {
             ("delete", Some(channel)) => Event::DeleteChannel { topic, channel },
             ("create", None) => Event::CreateTopic { topic },
             ("create", Some(channel)) => Event::CreateChannel { topic, channel },
+            ("tombstone", Some(host)) => Event::Tombstone {
+                topic,
+                node: format!("{host}:0"),
+                at: self.now().clock,
+            },
             other => panic!("{other:?}?"),
         };
         self.operations += 1;
@@ -524,13 +542,28 @@ impl Story {
         or_nothing(&names.collect::<Vec<_>>())
     }
 
-    fn look_up(&self, topic: &str) -> String {
-        let lifetimes = Lifetimes {
+    fn lifetimes(&self) -> Lifetimes {
+        Lifetimes {
             now: self.now().clock,
             tombstone: 45_000,
             away: u64::try_from(TIMEOUT.as_millis()).unwrap(),
-        };
-        let Some(found) = self.log.registry.producers(topic, lifetimes) else {
+        }
+    }
+
+    fn pending(&self, member: MemberId, scope: Scope) -> String {
+        let pending = self.members[&member].pending(scope, self.lifetimes());
+        let nsqds = pending.nsqds.iter().map(|(id, nsqd)| {
+            let topics = nsqd.topics.keys();
+            topics.fold(id.broadcast_address.clone(), |text, topic| {
+                format!("{text}/{topic}")
+            })
+        });
+        let channels = pending.channels.iter().map(|channel| format!("/{channel}"));
+        or_nothing(&nsqds.chain(channels).collect::<Vec<_>>())
+    }
+
+    fn look_up(&self, topic: &str) -> String {
+        let Some(found) = self.log.registry.producers(topic, self.lifetimes()) else {
             return "not listed".into();
         };
         let hosts: Vec<&str> = found
@@ -622,4 +655,9 @@ fn deletes() {
 #[test]
 fn read_only() {
     play("read-only.txt", include_str!("scripts/read-only.txt"));
+}
+
+#[test]
+fn pending() {
+    play("pending.txt", include_str!("scripts/pending.txt"));
 }

@@ -12,6 +12,7 @@
 //! - Names that every present member has withdrawn are removed in time. A running nsqd loses no
 //!   name that it has not unregistered, and reconnects within its grace period.
 //! - An nsqd that has stopped is unlisted within a minute, unless a member that is away holds it.
+//! - A member that has its data lists every nsqd with a live session there, whether or not it can commit ([`pending`]).
 //! - Ephemeral names are removed with their last claim.
 //! - All registries are equal at the same log index.
 //! - At the end, each nsqd is listed for exactly the names of its open sessions, nothing is
@@ -27,6 +28,7 @@ mod checks;
 mod names;
 mod node;
 mod nsqd;
+mod pending;
 mod random;
 mod shrink;
 mod stranger;

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::api::{ClusterHealth, ClusterStatus, Member, Members};
 use crate::commands::endpoints::{ClusterClient, parse};
-use crate::commands::output::{Output, align, print, quote, registry_size};
+use crate::commands::output::{Output, align, counted, print, quote, registry_size};
 use crate::config::split_host_port;
 use crate::error::{Failed, FailureKind};
 
@@ -156,9 +156,19 @@ pub(in crate::commands) async fn status(
         )
     }));
     let healthy = complaints.is_empty();
+    // Each member knows only its own pending registrations.
+    let statuses = client
+        .read_each::<ClusterStatus>("/cluster/status", &[])
+        .await;
+    let pending: BTreeMap<String, usize> = statuses
+        .into_values()
+        .filter(|status| status.pending_registrations > 0)
+        .map(|status| (status.name, status.pending_registrations))
+        .collect();
     if let Value::Object(fields) = &mut answer {
         fields.insert("healthy".into(), healthy.into());
         fields.insert("complaints".into(), json!(complaints));
+        fields.insert("pending_registrations".into(), json!(pending));
         fields.insert("failure_tolerance".into(), json!(health.failure_tolerance));
         let totals = json!({
             "topics": registry.topics,
@@ -168,9 +178,16 @@ pub(in crate::commands) async fn status(
         fields.insert("registry".into(), totals);
     }
     let tolerance = health.failure_tolerance;
+    let mut notes = String::new();
+    for (name, count) in &pending {
+        notes += &format!(
+            "pending at {name}: {}, listed there but not committed\n",
+            counted(*count, "registration")
+        );
+    }
     let text = format!(
         "{}\nregistry: {}\nfailure tolerance: {}\n\
-         feature level: {}\n{}\n",
+         feature level: {}\n{notes}{}\n",
         members.table(),
         registry_size(registry.topics, registry.channels, registry.producers),
         tolerance.map_or_else(|| "-".into(), |members| members.to_string()),

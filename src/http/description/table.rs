@@ -171,7 +171,11 @@ arguments! {
 }
 
 pub(super) const NSQ: &str = "X-NSQ-Content-Type";
-pub(super) const STALE: [&str; 2] = ["X-Raftlookupd-Consistency", "X-Raftlookupd-Staleness-Ms"];
+pub(super) const STALE: [&str; 3] = [
+    "X-Raftlookupd-Consistency",
+    "X-Raftlookupd-Staleness-Ms",
+    "X-Raftlookupd-Stale-Reason",
+];
 pub(super) const ANSWER_INDEX: &str = "X-Raftlookupd-Index";
 pub(super) const NO_SNIFF: &str = "X-Content-Type-Options";
 pub(super) const GO_PPROF: &str = "X-Go-Pprof";
@@ -183,9 +187,16 @@ const BROWSER: [&str; 4] = [
 ];
 
 /// All headers.
-pub(super) const HEADERS: [(&str, &str); 14] = [
+pub(super) const HEADERS: [(&str, &str); 15] = [
     (NSQ, "`nsq; version=1.0`, as nsqlookupd says."),
-    (STALE[0], "`stale` if the newest changes may be missing."),
+    (
+        STALE[0],
+        "`stale` if the newest changes may be missing, or the response contains pending registrations.",
+    ),
+    (
+        STALE[2],
+        "`no-quorum`, `requested`, or `pending` if a quorum exists but the response contains pending registrations.",
+    ),
     (
         STALE[1],
         "The changes of this many milliseconds may be missing.",

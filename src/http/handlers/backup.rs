@@ -12,7 +12,7 @@ use tokio::fs::File;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::http::answer::Answer;
+use crate::http::answer::{Answer, StaleReason};
 use crate::http::audit::Requester;
 use crate::http::error::HttpError;
 use crate::http::read::{BARRIER, Consistency};
@@ -57,7 +57,7 @@ async fn take(
     requester.record(&registry, "backup");
     let answer = Answer::backup(axum::body::Body::new(BackupBody::new(taken, permit)));
     Ok(match staleness {
-        Some(staleness) => answer.stale(staleness),
+        Some(staleness) => answer.stale(StaleReason::Requested, staleness),
         None => answer,
     })
 }

@@ -4,14 +4,15 @@
 
 use std::time::Duration;
 
-use raftlookupd_raft::Registry;
-use raftlookupd_raft::storage::event::Event;
+use raftlookupd_raft::storage::event::{Event, Refusal};
+use raftlookupd_raft::{Error, Registry};
 
 use crate::http::Context;
 use crate::http::answer::Answer;
 use crate::http::arguments::Arguments;
 use crate::http::audit::Requester;
 use crate::http::error::HttpError;
+use crate::nsqd::owner::{PendingScan, Scope};
 use crate::nsqd::protocol::identify::LONGEST_TEXTS;
 use crate::nsqd::protocol::is_valid_name;
 
@@ -104,12 +105,31 @@ pub(in crate::http) async fn change(
     let changed = async {
         let registry = context.registry().await?;
         prepare(&registry, &mut event, context.change_deadline).await?;
+        let deletes_pending = deletes_pending_channel(context, &registry, &event).await;
         let written = registry.write(event, Some(requester.recorded()), context.change_deadline);
-        Ok(written.await?)
+        match written.await {
+            Err(Error::Refused(Refusal::ChannelNotFound)) if deletes_pending => Ok(()),
+            written => Ok(written?),
+        }
     };
     let changed: Result<(), HttpError> = changed.await;
     requester.log(change, &changed);
     changed.map(|()| Answer::empty())
+}
+
+/// Whether the event deletes a channel that this member lists although the registry does not have it.
+async fn deletes_pending_channel(context: &Context, registry: &Registry, event: &Event) -> bool {
+    let Event::DeleteChannel { topic, channel } = event else {
+        return false;
+    };
+    let scope = Scope::Channels(topic.as_str().into());
+    let mut scan = PendingScan::new(scope, context.lifetimes(registry));
+    loop {
+        if let Some(pending) = context.keeper.scan_pending(&mut scan, registry) {
+            return pending.channels.contains(channel.as_str());
+        }
+        tokio::task::yield_now().await;
+    }
 }
 
 /// Completes and checks a change that depends on the registry.

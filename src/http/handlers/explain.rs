@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use axum::extract::State;
 use raftlookupd_raft::Registry;
-use raftlookupd_raft::storage::registry::db::{HistoryFilter, Lifetimes, RegistrationDb};
+use raftlookupd_raft::storage::registry::db::{
+    Explanation, HistoryFilter, Lifetimes, RegistrationDb,
+};
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
 use crate::api::{
@@ -20,14 +22,15 @@ use crate::http::arguments::Arguments;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
 use crate::http::explanation::{Around, sentence};
-use crate::http::long_answers::AnswerPool;
+use crate::http::long_answers::{AnswerPool, Page};
 use crate::http::pages;
 use crate::http::pages::Sizes;
 use crate::http::read::{BARRIER, Consistency, begin_read};
 use crate::nsqd::keeper::Keeper;
+use crate::nsqd::owner::{Pending, Scope};
 
 /// GET /explain?topic=TOPIC[&producer=ADDRESS:PORT]. Without a producer it explains all that have
-/// registered the topic, on the thread for long answers: a topic may have thousands.
+/// registered the topic. It runs on the thread for long answers, because a topic may have thousands.
 pub(in crate::http) async fn explain(
     State(context): State<Shared>,
     client: ClientSocket,
@@ -37,44 +40,72 @@ pub(in crate::http) async fn explain(
     let producer = arguments.get("producer");
     let producer = producer.map(|text| parse_producer(&text)).transpose()?;
     let read = begin_read(&context, Consistency::of(&arguments)?, BARRIER).await?;
-    if let Some(producer) = producer {
-        return Ok(read.reads(|registry, lifetimes| {
-            explain_one(registry, &context.keeper, &topic, producer, lifetimes)
-        }));
-    }
     let keeper = context.keeper.clone();
-    let long = read.long(
+    let long = read.long_with_pending(
         (&context, &client),
         AnswerPool::Topic,
-        move |registry, page, lifetimes| {
+        Some(Scope::Lookup(topic.as_str().into())),
+        move |registry, pending, page, lifetimes| {
             let around = around(registry, lifetimes);
-            let heard = |producer: &ProducerId| keeper.silence(producer);
-            let (topic, around) = ((&*topic, lifetimes), (heard, &around));
-            let found = pages::explain(registry, Sizes::default(), topic, around, page)?;
-            found.ok_or_else(|| not_found(registry, topic.0, around.1))
+            // An explanation does not list channels.
+            pending.channels.clear();
+            let found = if let Some(producer) = producer {
+                explain_one(
+                    registry, &keeper, pending, &topic, &producer, &around, lifetimes,
+                )
+                .map(|explained| page.json(&explained))
+            } else {
+                let heard = |producer: &ProducerId| keeper.silence(producer);
+                pages::explain(
+                    registry,
+                    pending,
+                    Sizes::default(),
+                    (&topic, lifetimes),
+                    (heard, &around),
+                    page,
+                )?
+            };
+            found.ok_or_else(|| not_found(registry, &topic, &around))
         },
     );
     Ok(long.await)
 }
 
+/// `None` if the topic is not listed. Removes the other nsqds from `pending`.
 fn explain_one(
     registry: &Registry,
     keeper: &Keeper,
+    pending: &mut Pending,
     topic: &str,
-    producer: ProducerId,
+    asked: &ProducerId,
+    around: &Around,
     lifetimes: Lifetimes,
-) -> Result<Answer, HttpError> {
-    let around = around(registry, lifetimes);
-    let found = registry.read(|db| {
-        let known = db.find_producer(&producer.broadcast_address, producer.tcp_port);
-        let explanation = db.explain(topic, known.unwrap_or(&producer), lifetimes)?;
-        Some((explanation, db.explain_topic(topic)))
+) -> Option<Explained> {
+    pending.nsqds.retain(|id, nsqd| {
+        id.broadcast_address == asked.broadcast_address
+            && [id.tcp_port, nsqd.producer.info.http_port].contains(&asked.tcp_port)
     });
-    let (explanation, of_topic) = found.ok_or_else(|| not_found(registry, topic, &around))?;
-    let heard = keeper.silence(&explanation.producer);
-    let producer = ExplainedProducer::new(topic, explanation, heard, &around);
-    Answer::json(&Explained {
-        topic: ExplainedTopic::new(topic, of_topic, &around),
+    let (explanation, of_topic) = registry.read(|db| {
+        let known = db.find_producer(&asked.broadcast_address, asked.tcp_port);
+        (
+            db.explain(topic, known.unwrap_or(asked), lifetimes),
+            db.explain_topic(topic),
+        )
+    });
+    let producer = match pending.nsqds.first_key_value() {
+        Some((id, nsqd)) => {
+            ExplainedProducer::pending(topic, &nsqd.producer, keeper.silence(id), around)
+        }
+        None => {
+            let is_topic_pending = !pending.topics.is_empty();
+            let explanation =
+                explanation.or_else(|| is_topic_pending.then(|| Explanation::unknown(asked)))?;
+            let heard = keeper.silence(&explanation.producer);
+            ExplainedProducer::new(topic, explanation, heard, around)
+        }
+    };
+    Some(Explained {
+        topic: ExplainedTopic::new(topic, of_topic, around),
         summary: producer.summary.clone(),
         producers: vec![producer],
     })
@@ -98,6 +129,7 @@ pub(super) fn around(registry: &Registry, lifetimes: Lifetimes) -> Around {
         here: registry.member_id(),
         names,
         now: lifetimes.now,
+        is_read_only: registry.is_read_only(),
     }
 }
 

@@ -1,7 +1,6 @@
 //! Answers GET /lookup, which consumers poll for the producers of a topic, /watch, which follows them, and the
 //! listings: /topics, /channels, /nodes, /debug, /nsqds, /pinned, and /prometheus/targets.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -13,10 +12,12 @@ use crate::http::answer::{Answer, Index};
 use crate::http::arguments::Arguments;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
+use crate::http::handlers::explain::around;
 use crate::http::long_answers::AnswerPool;
 use crate::http::pages::{self, Listing, Sizes};
 use crate::http::read::{BARRIER, Consistency, begin_read};
 use crate::http::watching::{Events, LongPoll, Watcher};
+use crate::nsqd::owner::Scope;
 
 /// Deadline of the barrier for /channels. nsqd requests the channels of a new topic before it
 /// accepts the topic's first message, and continues without those it does not receive in time.
@@ -77,21 +78,20 @@ pub(in crate::http) async fn nsqds(
     consistency: Consistency,
 ) -> Result<Answer, HttpError> {
     let read = begin_read(&context, consistency, BARRIER).await?;
-    let members = context.registry().await?.status().members.into_iter();
-    let names: BTreeMap<u64, String> = members.map(|member| (member.id, member.name)).collect();
     let keeper = context.keeper.clone();
-    let long = read.long(
+    let long = read.long_with_pending(
         (&context, &client),
         AnswerPool::Registry,
-        move |registry, page, lifetimes| {
-            let name = |id| names.get(&id).map(String::as_str);
+        Some(Scope::Connections),
+        move |registry, pending, page, lifetimes| {
+            let around = around(registry, lifetimes);
             let connections = |nsqd: &_| keeper.remote_addresses(nsqd);
-            let sizes = Sizes::default();
             Ok(pages::nsqds(
                 registry,
-                sizes,
+                pending,
+                Sizes::default(),
                 lifetimes,
-                name,
+                &around,
                 connections,
                 page,
             )?)
@@ -175,7 +175,7 @@ pub(in crate::http) async fn watch(
     let resumed = headers.get(LAST_EVENT_ID);
     let resumed = resumed.and_then(|index| Index::parse(index.to_str().ok()?));
     let seen = resumed.or_else(|| Index::parse(&arguments.get("index")?));
-    let watcher = Watcher::new(&client, Listing::Lookup(topic), read);
+    let watcher = Watcher::new(&context, &client, Listing::Lookup(topic), read);
     let events = Events::new(context, watcher, seen)?;
     Ok(Answer::events(Body::new(events)))
 }

@@ -68,6 +68,7 @@ pub(in crate::http) async fn cluster_status(
         damage_found: status.scrubbed.damage(),
         state_hash: status.state_hash,
         pending_events: status.pending_events,
+        pending_registrations: context.keeper.counts().pending,
         committed_events: status.committed_events,
         staleness_ms: registry.staleness().as_millis() as u64,
         topics: totals.topics,

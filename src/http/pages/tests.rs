@@ -157,7 +157,9 @@ fn paged(listing: &Listing, source: &impl Source, size: usize) -> Option<String>
         producers: size,
     };
     let mut body = Vec::new();
-    listing.write(source, sizes, LIFETIMES, &mut body).ok()?;
+    listing
+        .write(source, &Pending::default(), sizes, LIFETIMES, &mut body)
+        .ok()?;
     Some(String::from_utf8(body).unwrap())
 }
 
@@ -237,5 +239,67 @@ fn answers_stay_valid_if_the_registry_changes_between_pages() {
         }
         let answer = paged(&Listing::Debug, &Changing::new(seed), 1).unwrap();
         serde_json::from_str::<Registrations>(&answer).unwrap();
+    }
+}
+
+/// Pending registrations are found before the registry is read, so some of them may have been committed since.
+#[test]
+fn pending_registrations_are_merged_in_order_and_only_once() {
+    let names = |names: &[&str]| names.iter().map(|name| Arc::from(*name)).collect();
+    let nsqd = |number| {
+        let producer = ProducerCopy {
+            id: producer(number),
+            remote_address: String::new(),
+            info: PeerInfo::default(),
+            attached_at: 0,
+        };
+        let topics = TOPICS
+            .iter()
+            .map(|topic| (Arc::from(*topic), false))
+            .collect();
+        (producer.id.clone(), PendingNsqd { producer, topics })
+    };
+    let pending = Pending {
+        topics: names(&["0", "a.b", "aa", "z"]),
+        channels: names(&["0", "c1", "z"]),
+        nsqds: [0, 1, 99].map(nsqd).into(),
+    };
+    for seed in 0..60 {
+        let db = random_registry(seed);
+        let merged = |listing: Listing| listing.at_once(&db, &pending, LIFETIMES).unwrap().0;
+        let union = |listed: Vec<&str>, pending: &BTreeSet<Arc<str>>| -> Vec<String> {
+            let names = listed.into_iter().chain(pending.iter().map(|name| &**name));
+            BTreeSet::from_iter(names)
+                .into_iter()
+                .map(String::from)
+                .collect()
+        };
+        let topics: Topics = serde_json::from_slice(&merged(Listing::Topics)).unwrap();
+        assert_eq!(topics.topics, union(db.topics().collect(), &pending.topics));
+
+        let lookup: Lookup = serde_json::from_slice(&merged(Listing::Lookup("a".into()))).unwrap();
+        let channels = db.channels("a").into_iter().flatten().collect();
+        assert_eq!(lookup.channels, union(channels, &pending.channels));
+        let nodes: Nodes = serde_json::from_slice(&merged(Listing::Nodes)).unwrap();
+        for id in pending.nsqds.keys() {
+            let is_it = |nsqd: &Producer| {
+                (&nsqd.broadcast_address, nsqd.tcp_port) == (&id.broadcast_address, id.tcp_port)
+            };
+            assert_eq!(
+                lookup.producers.iter().filter(|nsqd| is_it(nsqd)).count(),
+                1,
+                "seed {seed}"
+            );
+            let found: Vec<_> = nodes
+                .producers
+                .iter()
+                .filter(|node| is_it(&node.producer))
+                .collect();
+            assert_eq!(found.len(), 1, "seed {seed}");
+            assert!(
+                found[0].topics.iter().eq(BTreeSet::from(TOPICS)),
+                "seed {seed}"
+            );
+        }
     }
 }

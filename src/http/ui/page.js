@@ -84,7 +84,7 @@ function report() {
   }
   state.className = health.healthy ? "badge good" : "badge bad";
   state.textContent = health.healthy ? "healthy" : health.quorum ? "needs attention" : "no quorum";
-  show(notice, !health.quorum && `There is no leader with a quorum. Registrations wait, and changes of the last ${duration(status.staleness_ms)} may be missing here.`);
+  show(notice, !health.quorum && `There is no leader with a quorum. This member still lists the nsqds that are connected to it, but changes of the last ${duration(status.staleness_ms)} may be missing.`);
   entitle();
   show(document.getElementById("about"), `Member ${status.name}, raftlookupd ${status.version}. This page only reads.`);
 }

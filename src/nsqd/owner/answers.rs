@@ -22,6 +22,7 @@ impl Owner {
         timeout: Duration,
     ) -> CommandReply {
         if timeout.is_zero() {
+            self.mark_overdue(session, &want);
             return CommandReply::Now(want.verdict_if_uncommitted());
         }
         let ticket = self.ticket(session, id, want.clone(), None);
@@ -119,6 +120,7 @@ impl Owner {
             }
         }
         self.charge(&waiting);
+        self.mark_overdue(waiting.session, &waiting.want);
         let Some(producer) = self.producers.get_mut(&waiting.producer) else {
             return waiting.want.verdict_if_uncommitted();
         };

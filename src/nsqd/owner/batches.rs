@@ -107,6 +107,7 @@ impl Owner {
                 unconfirmed: draft.unconfirmed,
                 started: self.started(db),
                 committed_at: None,
+                is_overdue: false,
             });
         }
         draft.events
@@ -267,6 +268,9 @@ impl Owner {
                     channel,
                     holders,
                 } => self.deleted(&topic, channel.as_ref(), holders),
+                Note::ChannelNotFound { topic, channel } => {
+                    self.forget_overdue(&topic, Some(&channel))
+                }
                 Note::Taken { producer, name } => self.taken(producer, name),
             }
         }
@@ -440,6 +444,7 @@ impl Owner {
         channel: Option<&Arc<str>>,
         holders: Vec<ProducerId>,
     ) {
+        self.forget_overdue(topic, channel.map(|channel| &**channel));
         let mut ids: Vec<Arc<ProducerId>> = Vec::new();
         for holder in holders {
             ids.extend(
@@ -484,6 +489,7 @@ impl Owner {
         let Some(producer) = self.producers.get_mut(&producer) else {
             return;
         };
+        producer.was_taken = true;
         match name {
             // Without a session, nothing wants to be recorded again.
             None => producer.all_taken = !producer.sessions.is_empty(),

@@ -128,6 +128,7 @@ impl Owner {
         let Some((id, name)) = self.producer_and_name(session, topic, channel, db) else {
             return CommandReply::Now(Verdict::Unavailable);
         };
+        self.overdue.touch(&id);
         let mut channels = None;
         self.account(session, |session| match &name.1 {
             None => channels = session.unregister_topic(&name.0),
@@ -189,6 +190,7 @@ impl Owner {
         }
         let reactivates = !producer.is_active;
         if changed || reactivates {
+            self.overdue.touch(&id);
             self.wake(&id);
         }
         if !reactivates {
@@ -263,6 +265,7 @@ impl Owner {
         let closed = self.sessions.remove(&session)?;
         self.undecided_bytes -= closed.undecided_bytes();
         let id = closed.producer.clone();
+        self.overdue.touch(&id);
         if let Some(producer) = self.producers.get_mut(&id) {
             producer.sessions.retain(|open| *open != session);
             producer.ended = self.now.clock;
@@ -286,6 +289,7 @@ impl Owner {
             if producer.sessions.is_empty() {
                 producer.registered.clear();
                 producer.blocked.registered.clear();
+                self.overdue.remove(&id);
             }
         }
         self.wake(&id);

@@ -32,6 +32,10 @@ pub(super) struct Producer {
     pub(super) taken: BTreeSet<Name>,
     /// Whether the attachment was removed with all claims.
     pub(super) all_taken: bool,
+    /// Whether the attachment or claims were removed, and may not be recorded again yet.
+    pub(super) was_taken: bool,
+    /// Since when the registry has failed to show the attachment, or names that were confirmed earlier.
+    pub(super) needs_repair_since: Option<Moment>,
     /// Registered names to compare with the registry.
     pub(super) registered: BTreeSet<Name>,
     /// Withdrawn names to compare with the registry.
@@ -225,6 +229,11 @@ impl Producer {
     /// Whether nothing is undecided or queued for comparison.
     pub(super) fn is_settled(&self) -> bool {
         self.has_withdrawn_all() && self.registered.is_empty() && self.blocked.registered.is_empty()
+    }
+
+    /// Whether a difference from the registry may still be waiting to be committed.
+    pub(super) fn is_reconciling(&self) -> bool {
+        !self.is_settled() || self.review.as_ref().is_some_and(|review| !review.is_audit)
     }
 
     /// Whether all claims of ended sessions are removed.

@@ -2,6 +2,7 @@
 //! are not confirmed yet.
 
 use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
 use raftlookupd_raft::storage::compact_map::CompactMap;
@@ -33,6 +34,49 @@ impl Claims {
         self.0
             .get(topic)
             .is_some_and(|channels| channel.is_none_or(|channel| channels.contains_key(channel)))
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The number of topics and channels.
+    pub(super) fn len(&self) -> usize {
+        self.0.values().map(|channels| 1 + channels.len()).sum()
+    }
+
+    pub(super) fn topics_after(&self, after: Option<&Arc<str>>) -> impl Iterator<Item = &Arc<str>> {
+        let from = after.map_or(Unbounded, Excluded);
+        self.0
+            .range::<Arc<str>, _>((from, Unbounded))
+            .map(|(topic, _)| topic)
+    }
+
+    pub(super) fn channels_after(
+        &self,
+        topic: &str,
+        after: Option<&Arc<str>>,
+    ) -> impl Iterator<Item = &Arc<str>> {
+        let channels = self.0.get(topic).map(|channels| channels.after(after));
+        channels.into_iter().flatten().map(|(channel, ())| channel)
+    }
+
+    /// Removes a channel, or a topic with its channels. Returns whether it was there.
+    pub(super) fn remove(&mut self, topic: &str, channel: Option<&str>) -> bool {
+        match channel {
+            Some(channel) => self.remove_channel(topic, channel),
+            None => self.remove_topic(topic).is_some(),
+        }
+    }
+
+    /// Removes a name that the registry now has. A recorded channel implies its topic, which stays only for other channels.
+    pub(super) fn remove_recorded(&mut self, (topic, channel): &Name) {
+        if let Some(channel) = channel {
+            self.remove_channel(topic, channel);
+        }
+        if self.0.get(topic).is_some_and(Channels::is_empty) {
+            self.0.remove(topic);
+        }
     }
 
     /// The first channel of a topic.
@@ -68,7 +112,6 @@ impl Claims {
 
     /// Returns at most `most` names after this one, each topic before its channels.
     pub(super) fn after(&self, after: Option<&Name>, most: usize) -> Vec<Name> {
-        use std::ops::Bound::{Excluded, Unbounded};
         let mut names = Vec::new();
         let mut from = Unbounded;
         if let Some((topic, channel)) = after {
@@ -112,6 +155,8 @@ pub(super) struct Session {
     /// meantime counts as earlier.
     unconfirmed: BTreeMap<Name, u64>,
     unconfirmed_bytes: usize,
+    /// The unconfirmed names whose REGISTERs were answered, and that were not deleted since.
+    pub(super) overdue: Claims,
     pub(super) budget: WaitBudget,
 }
 
@@ -133,6 +178,7 @@ impl Session {
             claims: Claims::default(),
             unconfirmed: BTreeMap::new(),
             unconfirmed_bytes: 0,
+            overdue: Claims::default(),
             budget: WaitBudget::new(heard),
         }
     }
@@ -153,6 +199,7 @@ impl Session {
             .is_some_and(|number| *number <= until)
         {
             self.forget(name);
+            self.overdue.remove_recorded(name);
         }
     }
 
@@ -167,6 +214,7 @@ impl Session {
         for name in self.unconfirmed_of(topic) {
             self.forget(&name);
         }
+        self.overdue.remove_topic(topic);
         self.claims.remove_topic(topic)
     }
 
@@ -177,6 +225,7 @@ impl Session {
             self.forget(&name);
             self.register(&(topic.clone(), None), number);
         }
+        self.overdue.remove_channel(topic, channel);
         self.claims.remove_channel(topic, channel);
     }
 
@@ -198,6 +247,12 @@ impl Session {
 
     pub(super) fn is_unconfirmed(&self, name: &Name) -> bool {
         self.unconfirmed.contains_key(name)
+    }
+
+    /// Whether no REGISTER that would create this name is unconfirmed. That of a channel also creates its topic.
+    pub(super) fn is_confirmed(&self, name: &Name) -> bool {
+        let next = self.unconfirmed.range(name.clone()..).next();
+        next.is_none_or(|(next, _)| next.0 != name.0 || name.1.is_some() && next.1 != name.1)
     }
 
     /// The size of this session's undecided changes, in bytes.

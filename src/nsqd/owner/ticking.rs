@@ -41,7 +41,11 @@ impl Owner {
         for id in some {
             self.forget_in_vain(&id, db);
             self.look_at(&id);
+            if let Some(db) = db {
+                self.check_overdue(&id, db);
+            }
         }
+        self.mark_unapplied();
         self.ready.retain(|id| self.producers.contains_key(id));
         if let Some((me, db)) = self.me.zip(db) {
             self.find_abandoned(me, db);
@@ -64,7 +68,7 @@ impl Owner {
             .collect()
     }
 
-    fn sessions_of(&self, producer: &ProducerId) -> impl Iterator<Item = &Session> {
+    pub(super) fn sessions_of(&self, producer: &ProducerId) -> impl Iterator<Item = &Session> {
         let known = self.producers.get(producer).into_iter();
         let sessions = known.flat_map(|known| &known.sessions);
         sessions.filter_map(|session| self.sessions.get(session))
@@ -234,7 +238,7 @@ impl Owner {
         }
     }
 
-    fn is_silent(&self, session: &Session) -> bool {
+    pub(super) fn is_silent(&self, session: &Session) -> bool {
         let silence = self.now.moment.saturating_sub(session.heard);
         silence > self.settings.inactive_producer_timeout
     }

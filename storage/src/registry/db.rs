@@ -177,6 +177,13 @@ pub enum Note {
         /// The producers whose claims at the member were removed with it.
         holders: Vec<ProducerId>,
     },
+    /// A channel was to be deleted over HTTP, but is not listed. The member may be serving it as pending.
+    ChannelNotFound {
+        /// The topic.
+        topic: Arc<str>,
+        /// The channel.
+        channel: Arc<str>,
+    },
     /// An event of another member removed a claim, or the attachment, of a producer at this member.
     Taken {
         /// The producer.

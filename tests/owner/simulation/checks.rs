@@ -548,6 +548,7 @@ impl World {
         if !(self.now / 1000).is_multiple_of(3) {
             return;
         }
+        self.check_pending();
         for place in 0..MEMBERS {
             if self.is_settled(place) {
                 for producer in 0..PRODUCERS {
@@ -810,7 +811,8 @@ impl World {
             });
             // Removed claims of a silent session wait for its next PING.
             let undecided = counts.undecided_bytes > 0 && !silent;
-            if undecided || counts.inherited > 0 || counts.repairs > 0 {
+            let is_overdue = node.member.owner.has_overdue();
+            if undecided || is_overdue || counts.inherited > 0 || counts.repairs > 0 {
                 self.violate("restless", format!("{name}: {counts:?}"));
                 return;
             }

@@ -10,6 +10,7 @@ use raftlookupd_raft::storage::registry::db::RegistrationDb;
 use raftlookupd_raft::storage::registry::values::MemberId;
 
 use super::actions::Weather;
+use super::pending::Excuses;
 use super::random::Random;
 use super::world::{ConnectionId, Time, What, World, trace};
 use crate::log::reloaded;
@@ -57,6 +58,7 @@ pub struct Node {
     /// When its process last died.
     pub died: Time,
     pub luck: Random,
+    pub excuses: Excuses,
     disk: (RegistrationDb, usize),
     /// The ends that are on disk, because they were not recorded.
     departed: Departed,
@@ -98,6 +100,7 @@ impl Node {
             resumed: 0,
             died: 0,
             luck,
+            excuses: Excuses::default(),
             disk: (RegistrationDb::new(), 0),
             departed: Departed::new(),
             incarnation: 0,
@@ -366,6 +369,7 @@ impl World {
             let entry = self.log.entry(member.applied);
             member.apply(now, &entry);
             let applied = member.applied;
+            self.note_excuses(place, &entry);
             if applied.is_multiple_of(WRITTEN_AFTER) {
                 self.write(place);
             }

@@ -36,6 +36,21 @@ pub struct Explanation {
     pub attachments: Vec<ExplainedAttachment>,
 }
 
+impl Explanation {
+    /// The explanation for a producer of which the registry knows nothing.
+    pub fn unknown(producer: &ProducerId) -> Explanation {
+        Explanation {
+            producer: producer.clone(),
+            listed: false,
+            http_port: None,
+            tombstone_left: None,
+            ended: None,
+            loss: None,
+            attachments: Vec::new(),
+        }
+    }
+}
+
 /// The contribution of one attachment to an [`Explanation`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExplainedAttachment {
@@ -89,15 +104,7 @@ impl RegistrationDb {
         let found = self.topics.get(topic)?;
         let known = self.numbers.get(producer);
         let known = known.and_then(|number| self.explain_known(found, *number, lifetimes));
-        let explanation = known.unwrap_or_else(|| Explanation {
-            producer: producer.clone(),
-            listed: false,
-            http_port: None,
-            tombstone_left: None,
-            ended: None,
-            loss: None,
-            attachments: Vec::new(),
-        });
+        let explanation = known.unwrap_or_else(|| Explanation::unknown(producer));
         // One that has reconnected is not disconnected.
         let is_over = |loss: &Loss| {
             matches!(loss, Loss::Disconnected(_)) && !explanation.attachments.is_empty()

@@ -78,6 +78,38 @@ impl RegistrationDb {
         Some(shown.filter_map(|number| self.view(self.producers.get(&number)?)))
     }
 
+    /// Whether /nodes lists the producer.
+    pub fn lists_producer(&self, id: &ProducerId, lifetimes: Lifetimes) -> bool {
+        self.listed_attachments_of(id, lifetimes).next().is_some()
+    }
+
+    /// Whether /nodes lists the topic for the producer. /lookup lists the producer then, unless it is tombstoned.
+    pub fn lists_topic(&self, id: &ProducerId, topic: &str, lifetimes: Lifetimes) -> bool {
+        self.topics.get(topic).is_some_and(|topic| {
+            self.listed_attachments_of(id, lifetimes)
+                .any(|number| topic.is_claimed_by(number, None))
+        })
+    }
+
+    /// Whether a tombstone hides the producer from lookups of the topic.
+    pub fn is_tombstoned(&self, id: &ProducerId, topic: &str, lifetimes: Lifetimes) -> bool {
+        let found = self.topics.get(topic).zip(self.numbers.get(id));
+        found.is_some_and(|(topic, number)| topic.is_tombstoned(*number, lifetimes))
+    }
+
+    fn listed_attachments_of(
+        &self,
+        id: &ProducerId,
+        lifetimes: Lifetimes,
+    ) -> impl Iterator<Item = AttachmentNumber> {
+        self.numbers
+            .get(id)
+            .and_then(|number| self.producers.get(number))
+            .into_iter()
+            .flat_map(move |producer| self.listed_attachments(producer, lifetimes))
+            .map(|(number, _)| number)
+    }
+
     /// The registry's totals.
     pub fn totals(&self) -> Totals {
         Totals {

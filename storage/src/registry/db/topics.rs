@@ -98,6 +98,10 @@ impl RegistrationDb {
             .get_key_value(topic_name)
             .filter(|(_, topic)| topic.channels.find(channel).is_some());
         let Some((name, _)) = found else {
+            source.note_own(log, || Note::ChannelNotFound {
+                topic: topic_name.into(),
+                channel: channel.into(),
+            });
             // A client that sends the request to each member in turn finds the channel gone at the
             // second.
             let just_deleted = match source.origin {

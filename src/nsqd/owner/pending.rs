@@ -1,0 +1,424 @@
+//! Finds the pending registrations: what live sessions want, but the registry does not show because it could not be
+//! committed in time. PURE.
+//!
+//! A lone nsqlookupd lists every nsqd that is connected to it, and so must a member without a quorum or disk space.
+//! Responses therefore consist of the registry plus what is pending. Nothing here is replicated or stored.
+//!
+//! The owner only remembers which producers are [`Overdue`]. A [`PendingScan`] compares their sessions with the registry
+//! for each response, so a name stops being pending as soon as it is committed or withdrawn, or its session ends or falls
+//! silent.
+//!
+//! | a live session of an overdue producer wants a name | pending, unless the registry shows it |
+//! |---|---|
+//! | its REGISTER still waits for an answer | no |
+//! | its REGISTER was answered, but is not applied here | yes, until the name is deleted over HTTP |
+//! | it is recorded, but the attachment is inactive or hidden | yes |
+//! | another member's event removed it | only once the session is heard again, because it may be half-open |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::sync::Arc;
+
+use raftlookupd_raft::storage::registry::db::{Lifetimes, Name, ProducerCopy, RegistrationDb};
+use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId};
+
+use super::producer::{Fact, Producer, Want};
+use super::session::Session;
+use super::{Owner, SessionId};
+
+/// Limit of producers and names that are examined under one lock: less than half a millisecond of work.
+const MAX_SCAN_STEP: usize = 512;
+
+/// The producers that may have pending registrations.
+#[derive(Debug, Default)]
+pub(super) struct Overdue {
+    producers: BTreeSet<Arc<ProducerId>>,
+    /// Whether their pending registrations may have changed since watchers were last told.
+    changed: bool,
+}
+
+impl Overdue {
+    fn insert(&mut self, id: &Arc<ProducerId>) {
+        self.changed |= self.producers.insert(id.clone());
+    }
+
+    pub(super) fn remove(&mut self, id: &ProducerId) {
+        self.changed |= self.producers.remove(id);
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.changed |= !std::mem::take(&mut self.producers).is_empty();
+    }
+
+    /// Records that the sessions of a producer want something else than before.
+    pub(super) fn touch(&mut self, id: &ProducerId) {
+        self.changed |= self.producers.contains(id);
+    }
+}
+
+/// The response for which pending registrations are collected.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Scope {
+    /// The channels and nsqds of a topic.
+    Lookup(Arc<str>),
+    /// The channels of a topic.
+    Channels(Arc<str>),
+    /// All topics.
+    Topics,
+    /// All nsqds, with their topics.
+    Nodes,
+    /// The nsqds that are connected to this member.
+    Connections,
+}
+
+/// What one response has to add to the registry.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Pending {
+    /// Topics that the registry does not list.
+    pub topics: BTreeSet<Arc<str>>,
+    /// Channels of the scope's topic that the registry does not list.
+    pub channels: BTreeSet<Arc<str>>,
+    /// The nsqds that the registry does not list in this scope, or not with all their topics.
+    pub nsqds: BTreeMap<ProducerId, PendingNsqd>,
+}
+
+/// An nsqd that the registry does not show, or not completely.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PendingNsqd {
+    /// The nsqd, as its newest session describes it.
+    pub producer: ProducerCopy,
+    /// In [`Scope::Nodes`], its missing topics, each with whether a tombstone hides the nsqd there.
+    pub topics: BTreeMap<Arc<str>, bool>,
+}
+
+impl Pending {
+    /// Whether the response is the same as without it.
+    pub fn is_empty(&self) -> bool {
+        self.topics.is_empty() && self.channels.is_empty() && self.nsqds.is_empty()
+    }
+
+    fn nsqd(&mut self, session: &Session) -> &mut PendingNsqd {
+        let id = &*session.producer;
+        self.nsqds.entry(id.clone()).or_insert_with(|| PendingNsqd {
+            producer: ProducerCopy {
+                id: id.clone(),
+                remote_address: session.remote_address.clone(),
+                info: session.info.clone(),
+                attached_at: session.at,
+            },
+            topics: BTreeMap::new(),
+        })
+    }
+}
+
+/// Collects what is pending in a scope, in steps of bounded work.
+///
+/// Read the registry for the response afterwards: whatever is committed in between is then found twice, not missed.
+#[derive(Debug)]
+pub struct PendingScan {
+    scope: Scope,
+    lifetimes: Lifetimes,
+    found: Pending,
+    /// The producer that the last step examined last.
+    producer: Option<Arc<ProducerId>>,
+    /// The last of its topics or channels that was examined, if there may be more.
+    name: Option<Arc<str>>,
+}
+
+impl PendingScan {
+    /// Starts a scan.
+    pub fn new(scope: Scope, lifetimes: Lifetimes) -> Self {
+        PendingScan {
+            scope,
+            lifetimes,
+            found: Pending::default(),
+            producer: None,
+            name: None,
+        }
+    }
+
+    /// Examines some more producers and names. Returns the result once all are examined.
+    pub fn step(&mut self, owner: &Owner, db: &RegistrationDb) -> Option<Pending> {
+        let from = match (self.producer.take(), &self.name) {
+            (None, _) => Unbounded,
+            (Some(id), Some(_)) if owner.overdue.producers.contains(&id) => Included(id),
+            (Some(id), _) => {
+                self.name = None;
+                Excluded(id)
+            }
+        };
+        let mut work = 0;
+        for id in owner.overdue.producers.range((from, Unbounded)) {
+            let after = self.name.take();
+            if let Some(wanted) = owner.wanted(id, db) {
+                if after.is_none() {
+                    self.add_producer(&wanted);
+                }
+                work += self.add_names(&wanted, after.as_ref());
+            }
+            work += 1;
+            if work >= MAX_SCAN_STEP {
+                self.producer = Some(id.clone());
+                return None;
+            }
+        }
+        Some(std::mem::take(&mut self.found))
+    }
+
+    fn add_producer(&mut self, wanted: &Wanted<'_>) {
+        let (db, id, lifetimes) = (wanted.db, wanted.id, self.lifetimes);
+        let is_missing = match &self.scope {
+            Scope::Lookup(topic) => {
+                let is_served = wanted.is_served(&(topic.clone(), None));
+                if is_served && db.channels(topic).is_none() {
+                    self.found.topics.insert(topic.clone());
+                }
+                is_served
+                    && !db.lists_topic(id, topic, lifetimes)
+                    && !db.is_tombstoned(id, topic, lifetimes)
+            }
+            Scope::Nodes => !db.lists_producer(id, lifetimes),
+            Scope::Connections => !wanted.is_active() || db.is_hidden(wanted.member, lifetimes),
+            Scope::Channels(_) | Scope::Topics => false,
+        };
+        if is_missing {
+            self.found.nsqd(wanted.newest);
+        }
+    }
+
+    /// Examines the next page of the producer's topics or channels. Returns its length.
+    fn add_names(&mut self, wanted: &Wanted<'_>, after: Option<&Arc<str>>) -> usize {
+        let topic = match &self.scope {
+            Scope::Lookup(topic) | Scope::Channels(topic) => Some(topic),
+            Scope::Topics | Scope::Nodes => None,
+            Scope::Connections => return 0,
+        };
+        let (db, id, lifetimes) = (wanted.db, wanted.id, self.lifetimes);
+        let page = wanted.page(topic, after);
+        for name in &page {
+            if let Some(topic) = topic {
+                if db.shared_name(topic, Some(name)).is_none()
+                    && wanted.is_served(&(topic.clone(), Some(name.clone())))
+                {
+                    self.found.channels.insert(name.clone());
+                }
+            } else if self.scope == Scope::Topics {
+                if db.channels(name).is_none() && wanted.is_served(&(name.clone(), None)) {
+                    self.found.topics.insert(name.clone());
+                }
+            } else if !db.lists_topic(id, name, lifetimes)
+                && wanted.is_served(&(name.clone(), None))
+            {
+                let is_tombstoned = db.is_tombstoned(id, name, lifetimes);
+                self.found
+                    .nsqd(wanted.newest)
+                    .topics
+                    .insert(name.clone(), is_tombstoned);
+            }
+        }
+        self.name = page.last().filter(|_| page.len() == MAX_SCAN_STEP).cloned();
+        page.len()
+    }
+}
+
+/// What the live sessions of one producer want.
+struct Wanted<'a> {
+    id: &'a ProducerId,
+    producer: &'a Producer,
+    sessions: Vec<&'a Session>,
+    newest: &'a Session,
+    member: MemberId,
+    db: &'a RegistrationDb,
+}
+
+impl Wanted<'_> {
+    /// Whether responses must contain the name: the table at the top of this file.
+    fn is_served(&self, name: &Name) -> bool {
+        let (topic, channel) = (&name.0, name.1.as_deref());
+        self.sessions.iter().any(|session| {
+            session.overdue.contains(topic, channel)
+                || session.claims.contains(topic, channel)
+                    && (self.db.is_recorded(self.member, self.id, topic, channel)
+                        || session.is_confirmed(name) && !self.producer.is_taken(name))
+        })
+    }
+
+    /// The next channels of this topic or, without one, the next topics.
+    fn page(&self, topic: Option<&Arc<str>>, after: Option<&Arc<str>>) -> Vec<Arc<str>> {
+        let mut names = BTreeSet::new();
+        for session in &self.sessions {
+            match topic {
+                Some(topic) => names.extend(
+                    session
+                        .claims
+                        .channels_after(topic, after)
+                        .take(MAX_SCAN_STEP),
+                ),
+                None => names.extend(session.claims.topics_after(after).take(MAX_SCAN_STEP)),
+            }
+        }
+        names.into_iter().take(MAX_SCAN_STEP).cloned().collect()
+    }
+
+    /// Whether the registry has an active attachment at this member.
+    fn is_active(&self) -> bool {
+        let recorded = self.db.recorded(self.member, self.id);
+        recorded.is_some_and(|recorded| recorded.active)
+    }
+
+    /// Whether the registry fails to show the attachment or the names that were confirmed earlier, or soon will.
+    fn needs_repair(&self) -> bool {
+        let member = self.db.member(self.member);
+        !self.is_active()
+            || self.producer.undecided.attachment
+            || self.producer.undecided.activity
+            || member.is_some_and(|member| member.away.is_some())
+            || self.producer.was_taken && self.producer.is_reconciling()
+    }
+}
+
+impl Owner {
+    /// Whether anything may be pending. If not, no scan is needed.
+    pub fn has_overdue(&self) -> bool {
+        !self.overdue.producers.is_empty()
+    }
+
+    /// Returns whether the pending registrations may have changed since the last call.
+    pub fn take_pending_changed(&mut self) -> bool {
+        std::mem::take(&mut self.overdue.changed)
+    }
+
+    /// The number of attachments, topics and channels that could not be committed in time.
+    pub(super) fn count_pending(&self, db: &RegistrationDb) -> usize {
+        let producers = self.overdue.producers.iter();
+        producers
+            .filter_map(|id| self.wanted(id, db))
+            .map(|wanted| {
+                let names: usize = wanted
+                    .sessions
+                    .iter()
+                    .map(|session| session.overdue.len())
+                    .sum();
+                names + usize::from(!wanted.is_active())
+            })
+            .sum()
+    }
+
+    /// Records that a command is answered although the registry may not show its change.
+    pub(super) fn mark_overdue(&mut self, session: SessionId, want: &Want) {
+        let Some(session) = self.sessions.get_mut(&session) else {
+            return;
+        };
+        match want {
+            Want::Claim(name) if session.is_unconfirmed(name) => session.overdue.insert(name),
+            Want::Attached | Want::Active => {}
+            Want::Claim(_) | Want::Release(_) | Want::Ended => return,
+        }
+        self.overdue.insert(&session.producer);
+        self.overdue.changed = true;
+    }
+
+    /// Stops serving a name that was deleted over HTTP. Otherwise, nsqds would create a deleted channel again.
+    pub(super) fn forget_overdue(&mut self, topic: &str, channel: Option<&str>) {
+        for session in self.sessions.values_mut() {
+            self.overdue.changed |= session.overdue.remove(topic, channel);
+        }
+    }
+
+    /// Marks the names that were answered `OK` a while ago, but that this member has not applied: the leader may have
+    /// failed before it announced the commit.
+    pub(super) fn mark_unapplied(&mut self) {
+        let deadline = self.now.moment.saturating_sub(self.settings.patience);
+        let mut claims = Vec::new();
+        for flight in &mut self.flights {
+            if flight.committed_at.is_some_and(|at| at <= deadline)
+                && !std::mem::replace(&mut flight.is_overdue, true)
+            {
+                claims.extend(flight.facts.iter().cloned());
+            }
+        }
+        for fact in claims {
+            let Fact::Claimed(id, name) = fact else {
+                continue;
+            };
+            let sessions = self
+                .producers
+                .get(&id)
+                .map(|producer| producer.sessions.clone());
+            let want = Want::Claim(name);
+            for session in sessions.into_iter().flatten() {
+                self.mark_overdue(session, &want);
+            }
+        }
+    }
+
+    /// Decides whether a producer is overdue. It also becomes so without a command, as when this member is recorded as
+    /// away and cannot commit its return.
+    pub(super) fn check_overdue(&mut self, id: &Arc<ProducerId>, db: &RegistrationDb) {
+        self.forget_recorded(id, db);
+        let wanted = self.wanted(id, db);
+        let needs_repair = wanted.as_ref().is_some_and(Wanted::needs_repair);
+        let has_names = wanted.is_some_and(|wanted| {
+            wanted
+                .sessions
+                .iter()
+                .any(|session| !session.overdue.is_empty())
+        });
+        let Some(producer) = self.producers.get_mut(id) else {
+            return;
+        };
+        let now = self.now.moment;
+        producer.was_taken &=
+            producer.all_taken || !producer.taken.is_empty() || producer.is_reconciling();
+        producer.needs_repair_since =
+            needs_repair.then(|| producer.needs_repair_since.unwrap_or(now));
+        let is_late = producer
+            .needs_repair_since
+            .is_some_and(|since| since + self.settings.patience <= now);
+        if has_names || is_late {
+            self.overdue.insert(id);
+        } else if !needs_repair {
+            self.overdue.remove(id);
+        }
+    }
+
+    /// Forgets overdue names that the registry has anyway, as when nsqds reconnect to a restarted member that has no
+    /// quorum. Otherwise every response would have to examine all of these nsqds.
+    fn forget_recorded(&mut self, id: &Arc<ProducerId>, db: &RegistrationDb) {
+        let (Some(me), Some(producer)) = (self.me, self.producers.get(id)) else {
+            return;
+        };
+        for session in &producer.sessions {
+            let Some(session) = self.sessions.get_mut(session) else {
+                continue;
+            };
+            for name in session.overdue.after(None, MAX_SCAN_STEP).iter().rev() {
+                let is_safe = !producer.undecided.attachment && !producer.undecided.has(name);
+                if !is_safe || !db.is_recorded(me.member, id, &name.0, name.1.as_deref()) {
+                    break;
+                }
+                session.overdue.remove_recorded(name);
+            }
+        }
+    }
+
+    /// `None` if the producer has no live session, or another member has removed its attachment and it was not heard since.
+    fn wanted<'a>(&'a self, id: &'a ProducerId, db: &'a RegistrationDb) -> Option<Wanted<'a>> {
+        let producer = self
+            .producers
+            .get(id)
+            .filter(|producer| !producer.all_taken)?;
+        let sessions: Vec<&Session> = self
+            .sessions_of(id)
+            .filter(|session| !self.is_silent(session))
+            .collect();
+        Some(Wanted {
+            id,
+            producer,
+            newest: sessions.last()?,
+            sessions,
+            member: self.me?.member,
+            db,
+        })
+    }
+}

@@ -1,0 +1,150 @@
+//! Tests that consumers receive every message of a new nsqd in the outages that nsqlookupd survives, and in those that
+//! it does not. The nsqd takes 20 messages for a topic with two known channels, and both channels are consumed.
+//!
+//! Uses the real nsqd and nsq_tail if they are installed, and otherwise imitates them.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::process::Command;
+
+use crate::support::cluster::Cluster;
+use crate::support::consumer::Consumer;
+use crate::support::member::Member;
+use crate::support::real::{Real, find, lookupd_flags, publish};
+use crate::support::wait_until;
+
+const CHANNELS: [&str; 2] = ["archive", "billing"];
+const MESSAGES: usize = 20;
+
+fn all_messages_arrive_after(outage: impl FnOnce(&mut [Member])) {
+    let mut cluster = Cluster::start(3, &[]);
+    for channel in CHANNELS {
+        let target = format!("/channel/create?topic=orders&channel={channel}");
+        wait_until("the channel is created", || {
+            cluster.members[0]
+                .post(&target)
+                .is_some_and(|answer| answer.status == 200)
+        });
+    }
+    // Every member has the channels once it has answered a linearizable read.
+    cluster.wait_ready();
+    outage(&mut cluster.members);
+    let running: Vec<&Member> = cluster
+        .members
+        .iter()
+        .filter(|member| member.pid().is_some())
+        .collect();
+    for member in &running {
+        wait_until("the member has loaded", || member.status().is_some());
+    }
+    match (find("nsqd"), find("nsq_tail")) {
+        (Some(nsqd), Some(nsq_tail)) => {
+            consume_with_nsq(&cluster.members, &running, &nsqd, &nsq_tail)
+        }
+        _ => consume_without_nsq(&running),
+    }
+}
+
+fn consume_with_nsq(all: &[Member], running: &[&Member], nsqd: &Path, nsq_tail: &Path) {
+    let directory = tempfile::tempdir().unwrap();
+    let tcp_ports: Vec<u16> = all.iter().map(|member| member.tcp).collect();
+    let nsqd = Real::nsqd(nsqd, directory.path(), &tcp_ports);
+    wait_until("the nsqd has connected", || {
+        running
+            .iter()
+            .all(|member| member.metric("nsqlookup_nsqd_sessions") == 1)
+    });
+    // nsqd knows where to ask for channels only when it has finished connecting. It may register the first topic while
+    // it does that, but not the second.
+    for probe in ["first", "second"] {
+        nsqd.post(&format!("/topic/create?topic={probe}"));
+        wait_until("the nsqd registers a topic", || {
+            running
+                .iter()
+                .all(|member| member.lookup(probe).is_some_and(|hosts| !hosts.is_empty()))
+        });
+    }
+    for message in 0..MESSAGES {
+        publish(&nsqd, "orders", &message.to_string());
+    }
+    let http_ports: Vec<u16> = all.iter().map(|member| member.http).collect();
+    let consumers = CHANNELS.map(|channel| {
+        let mut tail = Command::new(nsq_tail);
+        tail.args([
+            "--topic=orders",
+            "--channel",
+            channel,
+            "--consumer-opt=lookupd_poll_interval,100ms",
+        ])
+        .args(lookupd_flags(&http_ports));
+        Consumer::start(&mut tail, directory.path().join(channel))
+    });
+    wait_until("all messages have arrived", || {
+        consumers
+            .iter()
+            .all(|consumer| (0..MESSAGES).all(|message| consumer.has(&message.to_string())))
+    });
+}
+
+/// An nsqd copies its first messages to the channels that its lookupds name, and consumers get them if they find it.
+fn consume_without_nsq(running: &[&Member]) {
+    let mut sessions: Vec<_> = running.iter().map(|member| member.nsqd("new")).collect();
+    let mut channels = BTreeSet::new();
+    for member in running {
+        let answer = member.get("/channels?topic=orders").unwrap().json();
+        channels.extend(serde_json::from_value::<Vec<String>>(answer["channels"].clone()).unwrap());
+    }
+    assert!(channels.iter().eq(CHANNELS), "{channels:?}");
+    for session in &mut sessions {
+        for channel in &channels {
+            session.register("orders", channel).unwrap();
+        }
+    }
+    for member in running {
+        wait_until("a consumer finds the nsqd", || {
+            member
+                .lookup("orders")
+                .is_some_and(|hosts| hosts == ["new"])
+        });
+    }
+}
+
+#[test]
+fn one_of_three_members_is_down() {
+    all_messages_arrive_after(|members| members[0].kill());
+}
+
+#[test]
+fn two_of_three_members_are_down() {
+    all_messages_arrive_after(|members| members[..2].iter_mut().for_each(Member::kill));
+}
+
+#[test]
+fn all_members_have_restarted() {
+    all_messages_arrive_after(|members| {
+        members.iter_mut().for_each(Member::kill);
+        members.iter_mut().for_each(Member::start);
+    });
+}
+
+#[test]
+fn all_members_lost_power_and_one_returns() {
+    all_messages_arrive_after(|members| {
+        members.iter_mut().for_each(Member::kill);
+        members[0].start();
+    });
+}
+
+#[test]
+fn all_disks_are_almost_full() {
+    all_messages_arrive_after(|members| {
+        let free = members[0].status().unwrap()["disk_free_bytes"]
+            .as_u64()
+            .unwrap();
+        for member in members {
+            member.terminate();
+            member.args.push(format!("--min-free-bytes={}", 2 * free));
+            member.start();
+        }
+    });
+}

@@ -1,0 +1,190 @@
+//! Tests that a member serves the registrations that it cannot commit, and marks exactly the responses that contain them.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crate::support::cluster::Cluster;
+use crate::support::http::Answer;
+use crate::support::member::Member;
+use crate::support::operator::raftlookupd;
+use crate::support::watcher::Watcher;
+use crate::support::{wait_for, wait_until};
+
+/// The responses that show the nsqd `new`, its topic `mails` or its channel `audit`.
+const AFFECTED: [&str; 7] = [
+    "/lookup?topic=orders",
+    "/lookup?topic=mails",
+    "/channels?topic=orders",
+    "/topics?",
+    "/nodes?",
+    "/nsqds?",
+    "/explain?topic=orders",
+];
+
+fn stale_reason(answer: &Answer) -> Option<&str> {
+    let reason = answer.header("X-Raftlookupd-Stale-Reason");
+    assert_eq!(reason.is_some(), answer.is_stale(), "{answer:?}");
+    reason
+}
+
+fn shows_new_names(answer: &Answer) -> bool {
+    ["\"new\"", "\"mails\"", "\"audit\""]
+        .iter()
+        .any(|name| answer.body.contains(name))
+}
+
+/// Starts a single member that has a quorum, and the topic `orders` with a channel, but refuses registrations.
+fn read_only_member() -> Cluster {
+    let mut cluster = Cluster::start(1, &[]);
+    let member = &mut cluster.members[0];
+    member.nsqd("old").registered("orders", "billing");
+    wait_until("the old nsqd is unlisted", || {
+        member.lookup("orders") == Some(Vec::new())
+    });
+    member.kill();
+    member.args.push("--max-memory-bytes=1".into());
+    member.start();
+    member.wait_ready();
+    cluster
+}
+
+#[test]
+fn without_a_quorum_a_new_nsqd_is_listed_in_marked_responses_until_it_is_committed() {
+    let mut cluster = Cluster::start(3, &[]);
+    let mut old = cluster.members[0].nsqd("old");
+    old.registered("orders", "billing");
+    cluster.wait_ready();
+    cluster.members[1..].iter_mut().for_each(Member::kill);
+    let member = &cluster.members[0];
+    let mut new = member.nsqd("new");
+    for (topic, channel) in [("orders", "audit"), ("mails", "")] {
+        let answer = new.register(topic, channel).unwrap();
+        assert!(answer.starts_with("E_UNAVAILABLE"), "{answer}");
+    }
+    for target in AFFECTED {
+        let answer = member.get(target).unwrap();
+        assert!(shows_new_names(&answer), "{target}: {answer:?}");
+        assert_eq!(stale_reason(&answer), Some("no-quorum"), "{target}");
+    }
+    assert_eq!(member.lookup("orders").unwrap(), ["new", "old"]);
+    let explained = raftlookupd(&[member.http], &["explain", "orders", "new:4151"]).out;
+    assert!(explained.contains("waits for a quorum"), "{explained}");
+    assert_eq!(member.metric("nsqlookup_pending_registrations"), 4);
+    assert_eq!(member.status().unwrap()["pending_registrations"], 4);
+
+    cluster.members[1..].iter_mut().for_each(Member::start);
+    cluster.wait_ready();
+    let healed = Instant::now();
+    for member in &cluster.members {
+        for target in AFFECTED {
+            wait_until("the response is committed and unmarked", || {
+                let answer = member.get(target).unwrap();
+                shows_new_names(&answer) && !answer.is_stale()
+            });
+        }
+    }
+    assert!(healed.elapsed() < Duration::from_secs(5));
+    wait_until("nothing is pending", || {
+        cluster.members[0].metric("nsqlookup_pending_registrations") == 0
+    });
+}
+
+#[test]
+fn with_a_quorum_only_responses_with_uncommitted_names_are_marked() {
+    let cluster = read_only_member();
+    let member = &cluster.members[0];
+    // These responses are cached now.
+    for target in AFFECTED {
+        assert!(!member.get(target).unwrap().is_stale());
+    }
+    let mut new = member.nsqd("new");
+    new.register("orders", "audit").unwrap();
+    new.register("mails", "").unwrap();
+    for target in AFFECTED {
+        let answer = member.get(target).unwrap();
+        assert!(shows_new_names(&answer), "{target}: {answer:?}");
+        assert_eq!(stale_reason(&answer), Some("pending"), "{target}");
+        let committed = member
+            .get(&format!("{target}&consistency=linearizable"))
+            .unwrap();
+        assert!(
+            !shows_new_names(&committed) && !committed.is_stale(),
+            "{target}: {committed:?}"
+        );
+    }
+    for target in [
+        "/channels?topic=mails",
+        "/lookup?topic=other",
+        "/debug",
+        "/events",
+    ] {
+        let answer = member.get(target).unwrap();
+        assert!(
+            !shows_new_names(&answer) && !answer.is_stale(),
+            "{target}: {answer:?}"
+        );
+    }
+    assert_eq!(
+        member.metric("nsqlookup_reads_total{consistency=\"degraded\"}"),
+        0
+    );
+    let lookup = raftlookupd(&[member.http], &["lookup", "orders"]).expect(0);
+    assert!(
+        lookup.out.contains("new") && !lookup.err.contains("quorum"),
+        "{lookup:?}"
+    );
+    let status = raftlookupd(&[member.http], &["status"]);
+    assert!(
+        status.out.contains("pending at a: 4 registrations"),
+        "{status:?}"
+    );
+
+    let deleted = member
+        .post("/channel/delete?topic=orders&channel=audit")
+        .unwrap();
+    assert_eq!(deleted.status, 200, "{deleted:?}");
+    let channels = member.get("/channels?topic=orders").unwrap();
+    assert_eq!(
+        (channels.body.as_str(), channels.is_stale()),
+        (r#"{"channels":["billing"]}"#, false)
+    );
+    new.leave();
+    for target in AFFECTED {
+        let answer = member.get(target).unwrap();
+        assert!(
+            !shows_new_names(&answer) && !answer.is_stale(),
+            "{target}: {answer:?}"
+        );
+    }
+}
+
+#[test]
+fn long_polls_and_stale_streams_follow_pending_registrations() {
+    let cluster = read_only_member();
+    let member = &cluster.members[0];
+    let mut stream = Watcher::start(member.http, "orders&consistency=stale", "");
+    stream.until(&[]);
+    let mut committed = Watcher::start(member.http, "orders", "");
+    committed.until(&[]);
+    let before = member.get("/lookup?topic=orders&wait=1ms").unwrap();
+    let index = before.header("X-Raftlookupd-Index").unwrap();
+    let mut new = member.nsqd("new");
+    let polled = thread::scope(|scope| {
+        let poll =
+            scope.spawn(|| member.get(&format!("/lookup?topic=orders&wait=1m&index={index}")));
+        wait_for("the poll waits", || {
+            (member.metric("nsqlookup_watchers") == 3).then_some(())
+        });
+        new.register("orders", "").unwrap();
+        poll.join().unwrap().unwrap()
+    });
+    assert_eq!(
+        polled.body,
+        member.get("/lookup?topic=orders").unwrap().body
+    );
+    assert_eq!(stale_reason(&polled), Some("pending"));
+    stream.until(&["new"]);
+    new.leave();
+    stream.until(&[]);
+    assert!(committed.is_silent());
+}
