@@ -43,6 +43,11 @@ impl Tasks {
         self.names.insert(spawned.id(), type_name::<F>());
     }
 
+    /// Aborts all tasks, and waits until they have ended.
+    pub(crate) async fn shutdown(&mut self) {
+        self.running.shutdown().await;
+    }
+
     /// Waits until a task panics or ends although it must not, and says which one. Cancel safe.
     pub async fn failed(&mut self) -> String {
         let (id, outcome) = match self.running.join_next_with_id().await {

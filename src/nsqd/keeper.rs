@@ -91,7 +91,8 @@ impl Keeper {
         let tick = (timeout / TICKS_PER_TIMEOUT).clamp(SHORTEST_TICK, LONGEST_TICK);
         let mut ticks = tokio::time::interval(tick);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        loop {
+        // After a panic, the owner may be half updated. The end of this task stops the member.
+        while !self.shared.is_poisoned() {
             ticks.tick().await;
             let registry = self.registry();
             let discarded = {

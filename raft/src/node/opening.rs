@@ -10,7 +10,6 @@ use raftlookupd_storage::store::{FORMAT_FILE, Store};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::identity::{Identity, IdentityFile, Incarnation, OwnMembership, begin_start};
@@ -44,6 +43,7 @@ use crate::peer::speakers::Speakers;
 use crate::read::barrier::{Barrier, ReadAuthority, ReadRound};
 use crate::read::clock::{ClusterClock, start_time};
 use crate::recovery::format_3::convert_if_alone;
+use crate::tasks::Tasks;
 use crate::types::{PeerNode, Raft};
 use crate::watch::elections::{Collecting, Elections, RaftCore};
 use crate::watch::leadership::Rules;
@@ -74,7 +74,7 @@ pub(super) struct Opened {
     pub(super) peers: PeerClient,
     pub(super) speakers: Arc<Speakers>,
     pub(super) server: Arc<Server<PeerService>>,
-    pub(super) tasks: JoinSet<()>,
+    pub(super) tasks: Tasks,
     /// Cancels the tasks and closes the connections of peers.
     pub(super) stop: CancellationToken,
 }
@@ -146,7 +146,7 @@ impl Opened {
         let found = log_report(&store.log())?;
         let service = PeerService::new(me.clone(), hello.clone(), speakers.clone(), found);
         let server = Server::new(service);
-        let (mut tasks, stop) = (JoinSet::new(), CancellationToken::new());
+        let (mut tasks, stop) = (Tasks::default(), CancellationToken::new());
         let reachable = listener.is_some();
         if let Some(listener) = listener {
             let doors = doors(&config, share(listener)?);
@@ -202,7 +202,7 @@ impl Opened {
         own: OwnMembership,
         owner: SharedOwner,
         readers: &Handle,
-    ) -> Result<(Arc<Node>, Store, JoinSet<()>)> {
+    ) -> Result<(Arc<Node>, Store, Tasks)> {
         let (config, peers, store, mut tasks) = (self.config, self.peers, self.store, self.tasks);
 
         // The log and the registry.

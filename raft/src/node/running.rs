@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use raftlookupd_storage::store::Store;
 use tokio::runtime::Handle;
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{LONGEST_LOG, MemberConfig};
@@ -22,6 +21,7 @@ use crate::owner::SharedOwner;
 use crate::peer::message::Promote;
 use crate::read::barrier::ReadRound;
 use crate::read::catching_up::CatchingUp;
+use crate::tasks::Tasks;
 use crate::watch::cleanup::{Expiry, Timekeeping, approach_wall_clock, sweep};
 use crate::watch::elections::LeaderWatch;
 use crate::watch::liveness::Liveness;
@@ -30,6 +30,9 @@ use crate::watch::transitions::log_transitions;
 
 /// Deadline for a new Raft to publish the membership that it has loaded.
 const MEMBERSHIP: Duration = Duration::from_secs(5);
+
+/// How long the cause of a failed task may take to be reported. The store is checked once a second.
+const CAUSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Node {
     /// Opens the data path, joins or forms a cluster, and starts to participate.
@@ -115,7 +118,7 @@ impl Node {
     }
 
     /// Starts to wait for the cluster's data.
-    fn catch_up(&self, tasks: &mut JoinSet<()>) {
+    fn catch_up(&self, tasks: &mut Tasks) {
         let catching_up = CatchingUp {
             rounds: ReadRound::new(
                 self.read_authority.clone(),
@@ -128,14 +131,14 @@ impl Node {
             patience: 3 * self.config.election_timeout.end,
         };
         let has_data = self.has_data.clone();
-        tasks.spawn(async move {
+        tasks.spawn_finite(async move {
             catching_up.run().await;
             has_data.send_replace(true);
         });
     }
 
     /// Starts the tasks that monitor the cluster and this member.
-    fn watch(&self, tasks: &mut JoinSet<()>) {
+    fn watch(&self, tasks: &mut Tasks) {
         self.watch_cluster(tasks);
         self.watch_disk(tasks);
         let placement = self.placement();
@@ -189,7 +192,7 @@ impl Node {
         tasks.spawn(collection.run());
     }
 
-    fn watch_disk(&self, tasks: &mut JoinSet<()>) {
+    fn watch_disk(&self, tasks: &mut Tasks) {
         let (log, snapshots) = (self.log.clone(), self.snapshots.clone());
         let scrub = Scrub {
             log: log.clone(),
@@ -198,7 +201,8 @@ impl Node {
             interval: self.config.scrub_interval,
             stop: self.stop.clone(),
         };
-        tasks.spawn(scrub.run());
+        // It ends at once if checks are disabled.
+        tasks.spawn_finite(scrub.run());
         let compaction = Compaction {
             raft: self.raft.clone(),
             log: log.clone(),
@@ -221,7 +225,7 @@ impl Node {
         tasks.spawn(async move { space.watch(|| batcher.wake()).await });
     }
 
-    fn watch_cluster(&self, tasks: &mut JoinSet<()>) {
+    fn watch_cluster(&self, tasks: &mut Tasks) {
         let liveness = self.liveness();
         let (raft, view, own) = (&self.raft, &self.view, &self.own);
         let (hello, peers) = (&self.hello, &self.peers);
@@ -246,7 +250,7 @@ impl Node {
             patience,
             failure.clone(),
         ));
-        tasks.spawn(report_difference(
+        tasks.spawn_finite(report_difference(
             hello.clone(),
             own.cluster,
             view.clone(),
@@ -292,22 +296,48 @@ impl Node {
     }
 }
 
-/// Runs the tasks until the member stops, and stops it if one panics: without its barrier, for
-/// example, it would return stale answers indefinitely.
-async fn supervise(mut tasks: JoinSet<()>, failure: Failure, stop: CancellationToken) {
-    loop {
-        let ended = tokio::select! {
-            biased;
-            () = stop.cancelled() => return,
-            ended = tasks.join_next() => ended,
-        };
-        match ended {
-            Some(Err(error)) if error.is_panic() => {
-                let reason = format!("a task panicked: {error}");
-                failure.send_replace(Some(Ending::Other(reason)));
+/// Runs the tasks until the member stops, and stops it if one of them fails.
+async fn supervise(mut tasks: Tasks, failure: Failure, stop: CancellationToken) {
+    let supervision = async {
+        let reason = tasks.failed().await;
+        // Several tasks end when Raft or the store fails. The task that knows the cause comes first.
+        let mut endings = failure.subscribe();
+        let reported = endings.wait_for(Option::is_some);
+        if tokio::time::timeout(CAUSE_TIMEOUT, reported).await.is_err() {
+            failure.send_replace(Some(Ending::Other(reason)));
+        }
+    };
+    // The other tasks keep running until the member stops: they are needed to hand the leadership over.
+    stop.run_until_cancelled(supervision).await;
+    stop.cancelled().await;
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::watch;
+
+    use super::*;
+    use crate::error::failed;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_task_stops_the_member_unless_another_knows_the_cause() {
+        for (cause, expected) in [
+            (None, "panicked"),
+            (Some("no disk"), "the store failed: no disk"),
+        ] {
+            let (mut tasks, failure) = (Tasks::default(), watch::Sender::new(None));
+            tasks.spawn(async { panic!("injected") });
+            if let Some(cause) = cause {
+                let failure = failure.clone();
+                tasks.spawn(async move {
+                    tokio::time::sleep(CAUSE_TIMEOUT / 2).await;
+                    failure.send_replace(Some(Ending::Storage(cause.into())));
+                });
             }
-            Some(_) => {}
-            None => return,
+            tokio::spawn(supervise(tasks, failure.clone(), CancellationToken::new()));
+            tokio::time::sleep(2 * CAUSE_TIMEOUT).await;
+            let error = failed(&failure).await.to_string();
+            assert!(error.ends_with(expected), "{error}");
         }
     }
 }

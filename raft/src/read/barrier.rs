@@ -30,7 +30,6 @@ use std::time::Duration;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::cluster::view::View;
@@ -40,6 +39,7 @@ use crate::error::{Error, Result};
 use crate::peer::client::PeerClient;
 use crate::peer::message::{AskLease, AskPledge, Following, LeasePoint, ReadIndex};
 use crate::read::clock::ClusterClock;
+use crate::tasks::Tasks;
 use crate::types::{LeaderId, PeerNode};
 
 /// Pause after the first failed round. A handover takes a few milliseconds, so the pause grows with the time of failure.
@@ -93,7 +93,7 @@ impl Barrier {
     pub(crate) fn start(
         rounds: impl Rounds,
         authority: ReadAuthority,
-        tasks: &mut JoinSet<()>,
+        tasks: &mut Tasks,
         readers: &Handle,
     ) -> Arc<Self> {
         let barrier = Arc::new(Barrier {
@@ -476,7 +476,7 @@ mod tests {
         rounds: mpsc::UnboundedReceiver<Outcome>,
         metrics: FakeMetrics,
         applied: watch::Sender<AppliedPoint>,
-        _tasks: JoinSet<()>,
+        _tasks: Tasks,
     }
 
     type Caller = JoinHandle<Result<()>>;
@@ -488,7 +488,7 @@ mod tests {
             let (sender, rounds) = mpsc::unbounded_channel();
             let metrics = FakeMetrics::new(&[&[1, 2, 3]], Some(2));
             let (state, applied) = registry();
-            let mut tasks = JoinSet::new();
+            let mut tasks = Tasks::default();
             let authority = ReadAuthority {
                 view: metrics.view(),
                 facts: Arc::default(),

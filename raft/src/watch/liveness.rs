@@ -288,11 +288,11 @@ mod tests {
 
     use raftlookupd_storage::event::{BatchResult, Proposal};
     use tokio::sync::watch;
-    use tokio::task::JoinSet;
 
     use super::*;
     use crate::consensus::registry_state::AppliedPoint;
     use crate::peer::message::{LeaderStatus, Request, Response};
+    use crate::tasks::Tasks;
     use crate::testing::{FakeMetrics, applied, levels, peers, registry, run, settle};
     use crate::write::proposer::EntryWriter;
 
@@ -329,7 +329,7 @@ mod tests {
         keep_alives: Arc<KeepAlives>,
         leader_contact: Arc<LeaderContact>,
         clock: Arc<ClusterClock>,
-        tasks: JoinSet<()>,
+        tasks: Tasks,
     }
 
     /// The leader's answer to a keep-alive.
@@ -356,7 +356,7 @@ mod tests {
             };
             state.write(|db| db.apply(&entry)).unwrap();
             let commits = Arc::new(AtomicBool::new(true));
-            let (proposed, mut tasks) = (Arc::<Mutex<Vec<Event>>>::default(), JoinSet::new());
+            let (proposed, mut tasks) = (Arc::<Mutex<Vec<Event>>>::default(), Tasks::default());
             let log = FakeLog {
                 state: state.clone(),
                 commits: commits.clone(),

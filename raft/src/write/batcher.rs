@@ -14,7 +14,6 @@ use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Refusal};
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::{MemberId, Requester};
 use tokio::sync::{Notify, watch};
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::cluster::leader_contact::LeaderContact;
@@ -27,6 +26,7 @@ use crate::peer::client::PeerClient;
 use crate::peer::message::SubmitAged;
 use crate::read::barrier::Barrier;
 use crate::read::clock::ClusterClock;
+use crate::tasks::Tasks;
 use crate::write::pace::{WritePace, registration_patience};
 use crate::write::proposer::Proposer;
 use crate::write::requests::{BatchRequests, Pending, Requests, Waiter, withdraw};
@@ -121,7 +121,7 @@ impl Flight {
 impl Batcher {
     /// Starts the task that sends batches. It ends with [`Batcher::close`], or when another process
     /// turns out to speak for this member.
-    pub(crate) fn start(parts: Parts<impl Link>, tasks: &mut JoinSet<()>) -> Arc<Self> {
+    pub(crate) fn start(parts: Parts<impl Link>, tasks: &mut Tasks) -> Arc<Self> {
         let batcher = Arc::new(Batcher {
             requests: Requests::default(),
             arrived: parts.owner.waker().clone(),
@@ -446,7 +446,6 @@ mod link_tests {
     //! Tests batches sent to this member as the leader, to another leader, and without a leader.
 
     use raftlookupd_storage::event::Proposal;
-    use tokio::task::JoinSet;
 
     use super::*;
     use crate::peer::message::{Declined, Request, Response};
@@ -492,7 +491,7 @@ mod link_tests {
 
     /// Whether the batch's outcome was decided, and how long that took.
     async fn submit(leader: Option<u64>, commits: bool, other: Other) -> (bool, Duration) {
-        let mut tasks = JoinSet::new();
+        let mut tasks = Tasks::default();
         let clock = Arc::new(ClusterClock::starting_at(0));
         let proposer = Proposer::start(FakeLog { commits }, levels(), clock, &mut tasks);
         let peers = peers(move |_, request| async move {

@@ -13,12 +13,12 @@ use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
 use raftlookupd_storage::histogram::{Counts, Histogram, LATENCY_MICROS};
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::{Notify, oneshot};
-use tokio::task::JoinSet;
 
 use crate::cluster::levels::Levels;
 use crate::peer::message::{Declined, Reply};
 use crate::read::barrier::ReadRound;
 use crate::read::clock::ClusterClock;
+use crate::tasks::Tasks;
 use crate::types::Raft;
 use crate::write::requests::{withdraw, withdraw_late};
 
@@ -83,7 +83,7 @@ impl Proposer {
         log: impl EntryWriter,
         levels: Levels,
         clock: Arc<ClusterClock>,
-        tasks: &mut JoinSet<()>,
+        tasks: &mut Tasks,
     ) -> Arc<Self> {
         let proposer = Arc::new(Proposer {
             levels,
@@ -466,7 +466,7 @@ mod tests {
         proposed: mpsc::UnboundedReceiver<Proposed>,
         leads: Arc<AtomicBool>,
         clock: Arc<ClusterClock>,
-        tasks: JoinSet<()>,
+        tasks: Tasks,
     }
 
     impl Scene {
@@ -481,7 +481,7 @@ mod tests {
                 proposed: sender,
                 leads: leads.clone(),
             };
-            let mut tasks = JoinSet::new();
+            let mut tasks = Tasks::default();
             let clock = Arc::new(ClusterClock::starting_at(0));
             Scene {
                 proposer: Proposer::start(log, levels, clock.clone(), &mut tasks),

@@ -85,7 +85,7 @@ struct Scene {
     incarnation: watch::Sender<u64>,
     failure: Failure,
     _folder: TempDir,
-    _tasks: JoinSet<()>,
+    _tasks: Tasks,
 }
 
 impl Scene {
@@ -96,7 +96,7 @@ impl Scene {
         let owner = Arc::new(Mutex::new(Wants::default()));
         let incarnation = watch::Sender::new(1);
         let failure = watch::Sender::new(None);
-        let mut tasks = JoinSet::new();
+        let mut tasks = Tasks::default();
         let (view, runtime) = (metrics.view(), Handle::current());
         let authority = ReadAuthority {
             view,
