@@ -425,6 +425,9 @@ pub struct ClusterHealth {
     pub writes_slow: bool,
     /// All problems, one sentence each.
     pub complaints: Vec<String>,
+    /// Differences between the members' security settings, one sentence each. They do not affect `healthy`.
+    #[serde(default)]
+    pub warnings: Vec<String>,
     /// The problems that members have reported about themselves.
     pub alarms: Vec<MemberAlarm>,
     /// All members.
@@ -488,6 +491,9 @@ pub struct Members {
     pub feature_level: u32,
     /// All members.
     pub members: Vec<Member>,
+    /// The security flags that members have, and that a new one needs, with placeholders for their values.
+    #[serde(default)]
+    pub security_flags: Vec<String>,
 }
 
 /// A member, with its address.

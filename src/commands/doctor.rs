@@ -181,6 +181,7 @@ async fn ask_member(
         applied_index: status.applied_index,
         state_hash: status.state_hash,
         complaints: health.complaints,
+        warnings: health.warnings,
         http_address,
         channels: channels.err(),
     })

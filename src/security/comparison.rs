@@ -14,44 +14,55 @@ use crate::config::Config;
 /// or host name.
 struct Flag {
     name: &'static str,
+    /// The flag and those that belong to it, as a start command needs them.
+    usage: &'static str,
     is_set: fn(&Config) -> bool,
 }
 
 const FLAGS: [Flag; 9] = [
     Flag {
         name: "--auth-file",
+        usage: "--auth-file=FILE",
         is_set: |config| config.auth_file.is_some(),
     },
     Flag {
         name: "--tcp-allow",
+        usage: "--tcp-allow=NETWORKS",
         is_set: |config| config.tcp_allow.is_some(),
     },
     Flag {
         name: "--http-allow",
+        usage: "--http-allow=NETWORKS",
         is_set: |config| config.http_allow.is_some(),
     },
     Flag {
         name: "--peer-allow",
+        usage: "--peer-allow=NETWORKS",
         is_set: |config| config.peer_allow.is_some(),
     },
     Flag {
         name: "--announce-allow",
+        usage: "--announce-allow=PAIRS",
         is_set: |config| config.announce_allow.is_some(),
     },
     Flag {
         name: "--cluster-secret-file",
+        usage: "--cluster-secret-file=FILE",
         is_set: |config| config.cluster_secret_file.is_some(),
     },
     Flag {
         name: "--peer-tls-cert",
+        usage: "--peer-tls-cert=FILE --peer-tls-key=FILE --peer-tls-root-ca-file=FILE",
         is_set: |config| config.peer_tls().is_some(),
     },
     Flag {
         name: "--tls-cert",
+        usage: "--tls-cert=FILE --tls-key=FILE",
         is_set: |config| config.tls().is_some(),
     },
     Flag {
         name: "--tls-client-auth-policy",
+        usage: "--tls-client-auth-policy=require-verify --tls-root-ca-file=FILE",
         is_set: |config| {
             config
                 .tls()
@@ -137,6 +148,20 @@ pub(crate) fn compare(members: &[(String, Vec<CommonSetting>)]) -> Differences {
         ));
     }
     differences
+}
+
+/// The security flags that any member has, with placeholders for their values.
+pub(crate) fn flags_in_use(members: &[(String, Vec<CommonSetting>)]) -> Vec<String> {
+    let is_used = |flag: &&Flag| {
+        let set = setting(flag.name, SET);
+        members.iter().any(|(_, settings)| settings.contains(&set))
+    };
+    FLAGS
+        .iter()
+        .filter(is_used)
+        .flat_map(|flag| flag.usage.split(' '))
+        .map(String::from)
+        .collect()
 }
 
 fn describe((value, names): &(&str, BTreeSet<&str>)) -> String {

@@ -65,8 +65,9 @@ fn a_member_with_other_security_settings_is_named_while_the_cluster_stays_health
     cluster.wait_ready();
     let warning = "--auth-file is not set at c, but set at a, b";
     for member in &cluster.members {
-        wait_until("status succeeds", || {
-            raftlookupd(&[member.http], &["status"]).code == Some(0)
+        wait_until("status warns and succeeds", || {
+            let status = raftlookupd(&[member.http], &["status"]);
+            status.code == Some(0) && status.out.contains(warning)
         });
         wait_until("the log warns", || member.log().contains(warning));
         let differs = |name| {
@@ -77,9 +78,15 @@ fn a_member_with_other_security_settings_is_named_while_the_cluster_stays_health
         assert_eq!(["a", "b", "c"].map(differs), [0, 0, 1]);
     }
     let open = &cluster.members[2];
+    let doctor = raftlookupd(&[open.http], &["doctor"]).out;
+    assert!(doctor.contains(warning), "{doctor}");
 
     new_token(&files[0], "ci", "write");
     wait_until("a token that only one member has is noticed", || {
         open.log().contains("the tokens in --auth-file")
     });
+
+    let address = format!("127.0.0.1:{}", cluster.newcomer("d").peer);
+    let added = raftlookupd(&[open.http], &["cluster", "add", "d", &address]);
+    assert!(added.out.contains(" --auth-file=FILE"), "{}", added.out);
 }

@@ -12,6 +12,7 @@ use crate::commands::endpoints::{ClusterClient, parse};
 use crate::commands::output::{Output, align, counted, print, quote, registry_size};
 use crate::config::split_host_port;
 use crate::error::{Failed, FailureKind};
+use crate::escape::escape;
 
 /// The port that members use for each other without --peer-address.
 const PEER_PORT: &str = "4162";
@@ -67,6 +68,7 @@ impl Members {
             words.push(format!("--peer-broadcast-address={address}"));
         }
         words.push(format!("--initial-cluster={list}"));
+        words.extend(self.security_flags.iter().map(|flag| escape(flag).into()));
         let words: Vec<String> = words.iter().map(|word| quote(word)).collect();
         words.join(" ")
     }
@@ -169,6 +171,7 @@ pub(in crate::commands) async fn status(
         fields.insert("healthy".into(), healthy.into());
         fields.insert("complaints".into(), json!(complaints));
         fields.insert("pending_registrations".into(), json!(pending));
+        fields.insert("warnings".into(), json!(health.warnings));
         fields.insert("failure_tolerance".into(), json!(health.failure_tolerance));
         let totals = json!({
             "topics": registry.topics,
@@ -179,6 +182,9 @@ pub(in crate::commands) async fn status(
     }
     let tolerance = health.failure_tolerance;
     let mut notes = String::new();
+    for warning in &health.warnings {
+        notes += &format!("warning: {}\n", escape(warning));
+    }
     for (name, count) in &pending {
         notes += &format!(
             "pending at {name}: {}, listed there but not committed\n",
@@ -213,7 +219,7 @@ pub(in crate::commands) async fn status(
 
 /// Puts the reason for a problem, or what to do about it, on a line of its own.
 fn in_lines(complaint: &str) -> String {
-    complaint.replacen(": ", "\n  ", 1)
+    escape(complaint).replacen(": ", "\n  ", 1)
 }
 
 #[cfg(test)]
@@ -238,6 +244,7 @@ pub(super) mod tests {
             }
         });
         Members {
+            security_flags: Vec::new(),
             leader: Some(1),
             feature_level: 1,
             members: members.collect(),

@@ -7,6 +7,7 @@
 //! | `members-differ` | endpoints belong to different clusters, or hold different data |
 //! | `lists-differ` | members were started with different `--initial-cluster` |
 //! | `cluster` | a member complains about the cluster |
+//! | `security-differs` | a member has other tokens, allow-lists or TLS settings |
 //! | `channels-refused` | a new nsqd would not get the channels of its topics there |
 //! | `member-address` | nsqds cannot use the address that a member announces |
 //! | `tombstoned` | tombstones hide all nsqds of a topic |
@@ -81,6 +82,8 @@ pub(super) struct Said {
     pub(super) applied_index: u64,
     pub(super) state_hash: String,
     pub(super) complaints: Vec<String>,
+    /// Differences between the security settings of the members.
+    pub(super) warnings: Vec<String>,
     /// The `host:port` at which nsqds request the channels of a topic.
     pub(super) http_address: String,
     /// Why they do not get them.
@@ -181,6 +184,7 @@ pub(super) fn judge(seen: &Seen) -> Vec<Finding> {
         judge_member(member, &seen.nsqds, &mut found);
     }
     judge_cluster(seen, &mut found);
+    judge_security(seen, &mut found);
     judge_names(seen, &mut found);
     judge_tombstones(seen, &mut found);
     // Loopback addresses are fine if everything runs on one machine. The endpoints do not tell: operators also use
@@ -302,6 +306,17 @@ fn judge_cluster(seen: &Seen, found: &mut Vec<Finding>) {
         let advice = "Name the HTTP addresses of all members with --endpoints.";
         found.push(Finding::new("members-unasked", "cluster", problem, advice));
     }
+}
+
+fn judge_security(seen: &Seen, found: &mut Vec<Finding>) {
+    let said = seen.members.iter().flat_map(|member| &member.said);
+    let warnings: BTreeSet<&String> = said.flat_map(|said| &said.warnings).collect();
+    let advice = "One member may allow what the others refuse: give all members the same flags and auth file.";
+    found.extend(
+        warnings
+            .into_iter()
+            .map(|warning| Finding::new("security-differs", "cluster", warning.clone(), advice)),
+    );
 }
 
 /// Each value that members have, with their names.

@@ -14,6 +14,7 @@ use crate::http::arguments::Arguments;
 use crate::http::audit::Requester;
 use crate::http::error::HttpError;
 use crate::http::{Context, Shared};
+use crate::security::comparison::flags_in_use;
 
 /// Time after which the outcome of a change is reported as unknown, or as not started. Includes an
 /// election, and the last entries for a new leader.
@@ -54,6 +55,7 @@ pub(in crate::http) async fn members(State(context): State<Shared>) -> Result<An
         leader: status.leader,
         feature_level: status.feature_level,
         members: members.collect(),
+        security_flags: flags_in_use(&registry.settings_by_member()),
     })
 }
 

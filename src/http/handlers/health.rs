@@ -16,6 +16,7 @@ use crate::http::Shared;
 use crate::http::answer::Answer;
 use crate::http::arguments::Arguments;
 use crate::http::error::HttpError;
+use crate::security::comparison::compare;
 
 /// Deadline for the leader to report the members' progress.
 const LEADER: Duration = Duration::from_millis(75);
@@ -162,6 +163,7 @@ pub(in crate::http) async fn cluster(State(context): State<Shared>) -> Result<An
         slowest_write_ms: writes.map(|writes| writes.slowest.as_millis() as u64),
         writes_slow: writes.is_some_and(|writes| writes.slow_for.is_some()),
         complaints,
+        warnings: compare(&registry.settings_by_member()).warnings,
         alarms: alarms
             .map(|alarm| MemberAlarm {
                 member: alarm.member,
