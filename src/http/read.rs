@@ -221,12 +221,8 @@ impl RegistryRead {
     }
 
     /// The same read with a new barrier.
-    pub(super) async fn renewed(
-        &self,
-        context: &Context,
-        barrier: Duration,
-    ) -> Result<RegistryRead, HttpError> {
-        begin_read(context, self.consistency, barrier).await
+    pub(super) async fn renewed(&self, context: &Context) -> Result<RegistryRead, HttpError> {
+        begin_read(context, self.consistency, BARRIER).await
     }
 
     /// How long the topic's producers stay the same without an event; `None` if indefinitely.

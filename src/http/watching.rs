@@ -29,7 +29,7 @@ use crate::http::arguments::Arguments;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
 use crate::http::pages::Listing;
-use crate::http::read::{BARRIER, RegistryRead};
+use crate::http::read::RegistryRead;
 use crate::http::{Context, Shared};
 
 /// The longest time that a long poll waits. Longer ones are shortened.
@@ -106,7 +106,7 @@ impl LongPoll {
             drop(answer);
             woken = watcher.wait(context, until).await?;
             waited = started.elapsed();
-            watcher.renew(context, woken).await?;
+            watcher.renew(context).await?;
         }
     }
 }
@@ -171,13 +171,8 @@ impl Watcher {
     }
 
     /// Makes a barrier: this member may have been cut off while it waited.
-    async fn renew(&mut self, context: &Context, woken: Woken) -> Result<(), HttpError> {
-        let barrier = match woken {
-            Woken::Changed | Woken::TimeUp => BARRIER,
-            // The connection ends soon.
-            Woken::Ended => Duration::ZERO,
-        };
-        self.begun = self.begun.renewed(context, barrier).await?;
+    async fn renew(&mut self, context: &Context) -> Result<(), HttpError> {
+        self.begun = self.begun.renewed(context).await?;
         Ok(())
     }
 
