@@ -205,6 +205,11 @@ impl RegistryRead {
         self.marked(query(&self.registry, self.lifetimes), false)
     }
 
+    /// Whether no quorum has confirmed this read.
+    pub(super) fn is_stale(&self) -> bool {
+        self.staleness.is_some()
+    }
+
     /// Starts to watch a topic, or the list of topics.
     pub(super) fn watch(&self, topic: Option<&str>) -> Watch {
         self.registry.watch(topic)
@@ -235,7 +240,7 @@ impl RegistryRead {
     /// Whether this member can have missed changes only within this time, or may miss any, because
     /// the client accepts a stale answer.
     pub(super) fn is_current(&self, within: Duration) -> bool {
-        self.staleness.is_some() || self.registry.staleness() <= within
+        self.is_stale() || self.registry.staleness() <= within
     }
 
     /// Builds a long answer from many short reads of the registry, with committed state only.

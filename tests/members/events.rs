@@ -112,3 +112,37 @@ fn follow(cluster: &Cluster) {
     let followed = followed.unwrap_or_default();
     assert!(followed.contains("was created"), "{first:?} {followed:?}");
 }
+
+#[test]
+fn a_removal_is_dated_when_it_happens_and_a_stale_member_keeps_the_cursor() {
+    let cluster = Cluster::start(4, &[]);
+    let leader = cluster.leader();
+    let removed = (leader + 1) % 4;
+    wait_until("the history has begun", || {
+        post(&cluster.members[leader], "/topic/create?topic=marker");
+        post(&cluster.members[leader], "/topic/delete?topic=marker");
+        events(&cluster.members[leader])
+            .to_string()
+            .contains("deleted")
+    });
+    let name = &cluster.members[removed].name;
+    post(
+        &cluster.members[leader],
+        &format!("/cluster/remove?name={name}"),
+    );
+    let time_of = |word: &str| {
+        let events = events(&cluster.members[leader]);
+        events
+            .as_array()?
+            .iter()
+            .rfind(|event| event["event"] == word)?["at_ms"]
+            .as_u64()
+    };
+    let removed_at = wait_for("the removal is recorded", || time_of("removed"));
+    assert!(Some(removed_at) >= time_of("deleted"));
+
+    let answer = cluster.members[leader]
+        .get("/events?since=1000000&consistency=stale")
+        .unwrap();
+    assert_eq!(answer.json()["next"], 1_000_000);
+}

@@ -198,6 +198,7 @@ impl Timekeeping {
     /// Runs until the member stops.
     pub(crate) async fn run(self) {
         let interval = interval(self.retention);
+        self.proposer.date_own_events(millis(self.retention));
         let mut marked: Option<Instant> = None;
         let mut was_paused = false;
         loop {

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
@@ -75,6 +75,8 @@ pub(crate) struct Proposer {
     /// Locked while an entry is in flight.
     proposing: tokio::sync::Mutex<()>,
     outcomes: Outcomes,
+    /// The retention that records of the time carry, in milliseconds.
+    retention: OnceLock<u64>,
 }
 
 impl Proposer {
@@ -93,6 +95,7 @@ impl Proposer {
             held: AtomicBool::new(false),
             proposing: tokio::sync::Mutex::const_new(()),
             outcomes: Outcomes::default(),
+            retention: OnceLock::new(),
         });
         tasks.spawn(proposer.clone().run(log));
         proposer
@@ -116,12 +119,33 @@ impl Proposer {
 
     /// Proposes the leader's own events, and waits until they are committed. After
     /// [`Declined::NotLeader`], they most likely never will be.
-    pub(crate) async fn submit_own(&self, events: Vec<Event>) -> Reply<()> {
+    pub(crate) async fn submit_own(&self, mut events: Vec<Event>) -> Reply<()> {
+        let is_dated =
+            |event: &Event| matches!(event, Event::RemoveMember { .. } | Event::Expire { .. });
+        if let Some(&retention) = self.retention.get()
+            && events.iter().any(is_dated)
+        {
+            // Only the regular records know whether their time may count towards the retention.
+            events.insert(
+                0,
+                Event::Time {
+                    at: self.clock.now(),
+                    longest: 0,
+                    retention,
+                },
+            );
+        }
         self.check(&events)?;
         let (waiter, answer) = oneshot::channel();
         self.waiting().own.push((events, waiter));
         self.arrived.notify_one();
         answer.await.unwrap_or(Err(Declined::NotLeader))
+    }
+
+    /// From now on, precedes the leader's own events with a record of the time if the history shows them. The history
+    /// dates them by the last record, which may otherwise be a minute old.
+    pub(crate) fn date_own_events(&self, retention: u64) {
+        self.retention.get_or_init(|| retention);
     }
 
     /// Withdraws the requests of HTTP clients that a member could not read. Otherwise, the registrations in the same

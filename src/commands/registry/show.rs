@@ -230,6 +230,9 @@ async fn ask(
     arguments.extend(since.map(|since| ("since", since)));
     let answer = client.read("/events", &arguments).await?;
     let History { events, next } = parse(&answer)?;
+    if events.is_empty() && which.producer.is_some() && since == which.since.as_deref() {
+        note("no events found; an nsqd that is no longer connected is known only by its TCP port");
+    }
     let lines = events.iter();
     let lines = lines.map(|event| format!("{}  {}\n", utc(event.at_ms), event.summary));
     let text: String = match output {

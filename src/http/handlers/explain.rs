@@ -165,6 +165,7 @@ pub(in crate::http) async fn events(
     let limit = limit.map(|text| parse_limit(&text)).transpose()?;
     let topic = arguments.get("topic").map(Into::into);
     let read = begin_read(&context, Consistency::of(&arguments)?, BARRIER).await?;
+    let is_stale = read.is_stale();
     Ok(read.reads(|registry, lifetimes| {
         let around = around(registry, lifetimes);
         let (entries, next) = registry.read(|db| {
@@ -184,7 +185,12 @@ pub(in crate::http) async fn events(
                     _ => None,
                 },
             };
-            db.history(&filter, limit.unwrap_or(LIMIT))
+            let (entries, next) = db.history(&filter, limit.unwrap_or(LIMIT));
+            // A member that is behind must not send the client back to entries that it has seen elsewhere.
+            (
+                entries,
+                next.max(filter.after.filter(|_| is_stale).unwrap_or(0)),
+            )
         });
         let events = entries
             .into_iter()
