@@ -14,13 +14,14 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{ArgMatches, Args, Command, FromArgMatches, Subcommand};
+use raftlookupd_raft::storage::registry::values::is_ephemeral;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::api::{Channels, Explained, IdleNames, Lookup, Nodes, Topics};
+use crate::api::{Channels, Explained, IdleNames, Lookup, Nodes, PinnedNames, Topics};
 use crate::commands::address::{Address, parse_nsqd_address};
 use crate::commands::endpoints::{ClusterClient, Target, parse};
-use crate::commands::output::{Output, print, print_text};
+use crate::commands::output::{Output, note, print, print_text};
 use crate::commands::{apply, cluster, migrate, name};
 use crate::durations::{format_duration, parse_long_duration};
 use crate::error::{Failed, FailureKind};
@@ -406,16 +407,41 @@ async fn change(
 ) -> Result<(), Failed> {
     let mut arguments = vec![("topic", topic)];
     arguments.extend(channel.map(|channel| ("channel", channel)));
+    if path.ends_with("/pin") && (is_ephemeral(topic) || channel.is_some_and(is_ephemeral)) {
+        let reason =
+            "an #ephemeral name cannot be pinned, because it is removed with its last nsqd";
+        return Err(Failed::new(FailureKind::Refused, reason));
+    }
+    // A token may allow the change but not this read.
+    let pins: Option<PinnedNames> = if path.ends_with("/unpin") {
+        client
+            .read("/pinned", &[])
+            .await
+            .and_then(|pins| parse(&pins))
+            .ok()
+    } else {
+        None
+    };
     // A second delete could remove what an nsqd has registered since, and a second unpin would find nothing to do.
     if path.ends_with("/delete") || path.ends_with("/unpin") {
         client.post(path, &arguments).await?;
     } else {
         client.post_idempotent(path, &arguments).await?;
     }
-    let text = match channel {
-        None => format!("{done} topic {topic}\n"),
-        Some(channel) => format!("{done} channel {channel} of {topic}\n"),
+    let name = match channel {
+        None => format!("topic {topic}"),
+        Some(channel) => format!("channel {channel} of {topic}"),
     };
+    let mut text = format!("{done} {name}\n");
+    if let Some(pins) = pins {
+        if !pins.has_pin(topic, channel) {
+            note(&format!("{name} was not pinned, so nothing has changed"));
+            text.clear();
+        }
+        for line in pins.notes_on_unpin(topic, channel) {
+            note(&line);
+        }
+    }
     print(
         output,
         &json!({ "topic": topic, "channel": channel }),

@@ -117,3 +117,53 @@ fn no_name_is_removed_while_any_member_is_read_only() {
         names(&cluster.members[0], "/topics").is_empty()
     });
 }
+
+#[test]
+fn pin_and_unpin_say_when_they_have_no_effect() {
+    let cluster = Cluster::start(1, &[]);
+    let member = &cluster.members[0];
+    let run = |line: &str| raftlookupd(&[member.http], &line.split(' ').collect::<Vec<_>>());
+    let mut nsqd = member.nsqd("h1");
+    nsqd.registered("live#ephemeral", "billing");
+    nsqd.registered("orders", "billing");
+    let refused = run("channel pin live#ephemeral billing");
+    assert!(
+        refused.code != Some(0) && refused.err.contains("cannot be pinned"),
+        "{refused:?}"
+    );
+    assert_eq!(
+        member
+            .post("/topic/pin?topic=live%23ephemeral")
+            .unwrap()
+            .status,
+        400
+    );
+
+    run("topic pin orders").expect(0);
+    assert!(
+        run("topic unpin ordres")
+            .expect(0)
+            .err
+            .contains("was not pinned")
+    );
+    assert!(
+        run("channel unpin orders billing")
+            .expect(0)
+            .err
+            .contains("its topic is pinned")
+    );
+    assert_eq!(run("topic unpin orders").expect(0).err, "");
+    assert_eq!(
+        member
+            .post("/declare?set=shop&topic=orders")
+            .unwrap()
+            .status,
+        200
+    );
+    assert!(
+        run("topic unpin orders")
+            .expect(0)
+            .err
+            .contains("the set shop")
+    );
+}

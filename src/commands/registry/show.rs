@@ -1,11 +1,13 @@
 //! Words the answers of the registry for people, and follows its history.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raftlookupd_raft::health::for_people;
 
 use crate::api::{
-    Explained, ExplainedConnection, ExplainedProducer, History, IdleNames, Lookup, Nodes, Producer,
+    Explained, ExplainedConnection, ExplainedProducer, History, IdleNames, Lookup, Nodes,
+    PinnedNames, Producer,
 };
 use crate::commands::address::nsqd_address;
 use crate::commands::endpoints::{ClusterClient, parse};
@@ -17,6 +19,41 @@ use crate::error::Failed;
 /// Lists names, one a line.
 pub(super) fn names(names: &[String]) -> String {
     names.iter().map(|name| format!("{name}\n")).collect()
+}
+
+impl PinnedNames {
+    /// Whether an operator has pinned the name.
+    pub(super) fn has_pin(&self, topic: &str, channel: Option<&str>) -> bool {
+        self.pinned
+            .iter()
+            .any(|pin| pin.set.is_none() && pin.topic == topic && pin.channel.as_deref() == channel)
+    }
+
+    /// Says why unpinning a name does not let it expire, given the pins before the change.
+    pub(super) fn notes_on_unpin(&self, topic: &str, channel: Option<&str>) -> BTreeSet<String> {
+        let mut notes = BTreeSet::new();
+        for pin in self.pinned.iter().filter(|pin| pin.topic == topic) {
+            let is_same_name = pin.channel.as_deref() == channel;
+            match (&pin.set, &pin.channel) {
+                (None, _) if is_same_name => {}
+                (Some(set), _) if is_same_name || channel.is_none() => {
+                    notes.insert(format!(
+                        "it is still kept, because the set {set} declares it"
+                    ));
+                }
+                (None, None) => {
+                    notes.insert("it is still kept, because its topic is pinned".into());
+                }
+                (None, Some(pinned)) if channel.is_none() => {
+                    notes.insert(format!(
+                        "it is still kept, because its channel {pinned} is pinned"
+                    ));
+                }
+                _ => {}
+            }
+        }
+        notes
+    }
 }
 
 impl Lookup {

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use raftlookupd_raft::storage::event::{Event, Refusal};
+use raftlookupd_raft::storage::registry::values::is_ephemeral;
 use raftlookupd_raft::{Error, Registry};
 
 use crate::http::Context;
@@ -58,21 +59,27 @@ pub(in crate::http) fn tombstone(arguments: &Arguments) -> RequestedEvent {
 
 /// POST /topic/pin, and /topic/unpin.
 pub(in crate::http) fn pin_topic<const PINNED: bool>(arguments: &Arguments) -> RequestedEvent {
-    let topic = arguments.require_name("topic", "TOPIC")?;
-    Ok(Some(Event::Pin {
-        topic,
-        channel: None,
-        pinned: PINNED,
-    }))
+    pin(arguments.require_name("topic", "TOPIC")?, None, PINNED)
 }
 
 /// POST /channel/pin, and /channel/unpin.
 pub(in crate::http) fn pin_channel<const PINNED: bool>(arguments: &Arguments) -> RequestedEvent {
     let (topic, channel) = topic_and_channel(arguments)?;
+    pin(topic, Some(channel), PINNED)
+}
+
+/// An ephemeral name goes with its last nsqd whether or not it is pinned, so such a pin is refused.
+fn pin(topic: String, channel: Option<String>, pinned: bool) -> RequestedEvent {
+    if pinned && is_ephemeral(&topic) {
+        return Err(HttpError::InvalidArg("TOPIC"));
+    }
+    if pinned && channel.as_deref().is_some_and(is_ephemeral) {
+        return Err(HttpError::InvalidArg("CHANNEL"));
+    }
     Ok(Some(Event::Pin {
         topic,
-        channel: Some(channel),
-        pinned: PINNED,
+        channel,
+        pinned,
     }))
 }
 
