@@ -69,11 +69,7 @@ impl fmt::Display for Address {
 /// The address of an nsqd as all commands print it: `host:port`, with brackets around an IPv6 host. An nsqd can announce
 /// any number as its port.
 pub(super) fn nsqd_address(host: &str, port: impl fmt::Display) -> String {
-    if host.contains(':') {
-        format!("[{host}]:{port}")
-    } else {
-        format!("{host}:{port}")
-    }
+    crate::config::join_host_port(host, port)
 }
 
 /// Parses the address of an nsqd as it was printed, or without brackets. Returns it without them, which every version of

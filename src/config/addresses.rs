@@ -51,7 +51,7 @@ pub(super) fn doubt_host(flag: &str, host: &str) -> Option<String> {
 }
 
 /// The reverse of [`split_host_port`].
-pub(crate) fn join_host_port(host: &str, port: u16) -> String {
+pub(crate) fn join_host_port(host: &str, port: impl std::fmt::Display) -> String {
     if host.contains(':') {
         format!("[{host}]:{port}")
     } else {

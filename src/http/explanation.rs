@@ -16,7 +16,9 @@ use crate::api::{
     DeletedChannel, ExplainedConnection, ExplainedProducer, ExplainedTopic, FormerProducer,
     HistoryEvent,
 };
+use crate::config::join_host_port;
 use crate::durations::{format_duration, millis};
+use crate::escape::escape;
 
 /// What an explanation needs to know besides the registry.
 #[derive(Debug, Clone)]
@@ -449,8 +451,7 @@ pub(super) fn by(cause: &Cause, producer: Option<&ProducerId>) -> String {
 
 /// Escaped, since it may be printed on a terminal and an nsqd can give any text as its address.
 pub(super) fn address_of(producer: &ProducerId) -> String {
-    let address = producer.broadcast_address.escape_debug();
-    format!("{address}:{}", producer.tcp_port)
+    join_host_port(&escape(&producer.broadcast_address), producer.tcp_port)
 }
 
 #[cfg(test)]

@@ -136,6 +136,10 @@ pub(super) fn around(registry: &Registry, lifetimes: Lifetimes) -> Around {
 fn parse_producer(text: &str) -> Result<ProducerId, HttpError> {
     let parts = text.rsplit_once(':').and_then(|(address, port)| {
         let tcp_port = port.parse().ok()?;
+        let unbracketed = address
+            .strip_prefix('[')
+            .and_then(|rest| rest.strip_suffix(']'));
+        let address = unbracketed.unwrap_or(address);
         (!address.is_empty()).then_some((address, tcp_port))
     });
     let (address, tcp_port) = parts.ok_or(HttpError::InvalidArg("PRODUCER"))?;
