@@ -140,7 +140,7 @@ impl ExplainedProducer {
         let obstacle = if around.is_read_only {
             "disk space or memory"
         } else {
-            "a quorum"
+            "a quorum to commit it"
         };
         ExplainedProducer {
             broadcast_address: nsqd.id.broadcast_address.clone(),

@@ -112,6 +112,10 @@ impl RegistryRead {
     ) -> Answer {
         let context = client.0;
         let mut search = self.search_pending(context, || listing.scope());
+        // The result for one topic is small, and nsqds must not wait for the thread of long answers.
+        while listing.topic().is_some() && search.step(&self.registry).is_none() {
+            tokio::task::yield_now().await;
+        }
         let short = search.step(&self.registry).and_then(|pending| {
             let body = self
                 .registry
@@ -180,14 +184,13 @@ impl RegistryRead {
         self.marked(Ok(Answer::built(body)), has_pending)
     }
 
-    /// Starts to search for what is pending in a scope. A linearizable read shows committed state only.
+    /// Starts to search for what is pending in a scope.
     fn search_pending(
         &self,
         context: &Context,
         scope: impl FnOnce() -> Option<Scope>,
     ) -> PendingSearch {
-        let is_needed =
-            context.keeper.has_pending() && self.consistency != Consistency::Linearizable;
+        let is_needed = context.keeper.may_have_pending() && self.includes_pending();
         match is_needed.then(scope).flatten() {
             Some(scope) => {
                 let scan = PendingScan::new(scope, self.lifetimes);
@@ -203,6 +206,11 @@ impl RegistryRead {
         query: impl FnOnce(&Registry, Lifetimes) -> Result<Answer, HttpError>,
     ) -> Answer {
         self.marked(query(&self.registry, self.lifetimes), false)
+    }
+
+    /// Whether its answers may contain pending registrations. A linearizable read shows committed state only.
+    pub(super) fn includes_pending(&self) -> bool {
+        self.consistency != Consistency::Linearizable
     }
 
     /// Whether no quorum has confirmed this read.
@@ -282,7 +290,7 @@ impl RegistryRead {
     }
 
     /// Marks a stale answer. Errors can be stale as well.
-    fn marked(&self, answer: Result<Answer, HttpError>, has_pending: bool) -> Answer {
+    pub(super) fn marked(&self, answer: Result<Answer, HttpError>, has_pending: bool) -> Answer {
         let answer = answer.unwrap_or_else(Answer::from);
         match (self.staleness, self.consistency) {
             (Some(staleness), Consistency::Stale) => {

@@ -201,7 +201,7 @@ impl Watcher {
         let ended = ended(&self.client, &self.slot);
         tokio::select! {
             () = self.watch.changed() => Ok(Woken::Changed),
-            Ok(()) = self.pending.changed() => Ok(Woken::Changed),
+            Ok(()) = self.pending.changed(), if self.begun.includes_pending() => Ok(Woken::Changed),
             () = ended => Ok(Woken::Ended),
             () = tokio::time::sleep_until(expires.unwrap_or(until)) => match expires {
                 Some(_) => Ok(Woken::Changed),

@@ -47,7 +47,7 @@ pub(crate) struct Keeper {
 #[derive(Default)]
 struct PendingSignals {
     /// Whether there may be any.
-    exist: AtomicBool,
+    may_exist: AtomicBool,
     /// Notified at most once a tick, because a change wakes every watcher.
     changed: watch::Sender<()>,
 }
@@ -200,8 +200,8 @@ impl Keeper {
     }
 
     /// Whether any registration may be pending. Takes no lock.
-    pub(crate) fn has_pending(&self) -> bool {
-        self.pending.exist.load(Ordering::Acquire)
+    pub(crate) fn may_have_pending(&self) -> bool {
+        self.pending.may_exist.load(Ordering::Acquire)
     }
 
     /// Does one step of a scan for pending registrations. Returns them after the last step.
@@ -483,7 +483,7 @@ impl Shared {
     fn carry_out(&mut self) {
         // Before any answer, so that a lookup that follows the answer finds the name.
         self.pending
-            .exist
+            .may_exist
             .store(self.owner.has_overdue(), Ordering::Release);
         for effect in self.owner.take_effects() {
             match effect {

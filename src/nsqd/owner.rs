@@ -113,7 +113,7 @@ pub struct Owner {
     ready: VecDeque<Arc<ProducerId>>,
     flights: VecDeque<Flight>,
     /// Whether the last batch was limited to removals.
-    is_read_only: bool,
+    was_removals_only: bool,
     tickets: BTreeMap<Ticket, Waiting>,
     overdue: Overdue,
     last_session: u64,
@@ -193,7 +193,7 @@ impl Owner {
             departed: Departed::new(),
             ready: VecDeque::new(),
             flights: VecDeque::new(),
-            is_read_only: false,
+            was_removals_only: false,
             tickets: BTreeMap::new(),
             overdue: Overdue::default(),
             last_session: 0,

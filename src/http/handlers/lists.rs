@@ -175,7 +175,12 @@ pub(in crate::http) async fn watch(
     let resumed = headers.get(LAST_EVENT_ID);
     let resumed = resumed.and_then(|index| Index::parse(index.to_str().ok()?));
     let seen = resumed.or_else(|| Index::parse(&arguments.get("index")?));
-    let watcher = Watcher::new(&context, &client, Listing::Lookup(topic), read);
+    let watcher = Watcher::new(
+        &context,
+        &client,
+        Listing::Lookup(topic),
+        read.again(&context),
+    );
     let events = Events::new(context, watcher, seen)?;
-    Ok(Answer::events(Body::new(events)))
+    Ok(read.marked(Ok(Answer::events(Body::new(events))), false))
 }

@@ -52,7 +52,7 @@ export function cluster({ health, status, backup }) {
       fact("Name", status.name),
       fact("Version", `${status.version} (${status.commit})`),
       fact("Up to date", status.staleness_ms < 3000 ? "yes" : `changes of the last ${duration(status.staleness_ms)} may be missing`),
-      fact("Pending registrations", status.pending_registrations ? `${status.pending_registrations.toLocaleString("en")}, listed only by this member` : "none"),
+      fact("Pending registrations", status.pending_registrations ? `${status.pending_registrations.toLocaleString("en")}, served here but not committed` : "none"),
       fact("Slowest of its last writes", health.slowest_write_ms === null ? "none yet" : `${health.slowest_write_ms} ms${health.writes_slow ? ", too slow" : ""}`),
       fact("Alarms", alarms.length ? alarms.join(", ") : "none"),
       fact("Free disk space", bytes(status.disk_free_bytes) + (status.read_only ? ", read-only" : "")),

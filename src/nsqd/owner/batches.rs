@@ -64,7 +64,8 @@ impl Owner {
         let Some(me) = self.me else {
             return Vec::new();
         };
-        if std::mem::replace(&mut self.is_read_only, room.removals_only) && !room.removals_only {
+        if std::mem::replace(&mut self.was_removals_only, room.removals_only) && !room.removals_only
+        {
             // Any producer may have changes that were held back.
             self.wake_all();
         }
@@ -477,7 +478,7 @@ impl Owner {
                     None => self.discarded.extend(session.topic_deleted(topic)),
                     Some(channel) => session.channel_deleted(topic, channel),
                 }
-                // Pending REGISTERs count as later than the delete, so they must still be recorded.
+                // Unconfirmed REGISTERs count as later than the delete, so they must still be recorded.
                 let waiting = session.unconfirmed_of(topic);
                 producer.registered.extend(waiting);
             }
@@ -490,6 +491,11 @@ impl Owner {
             return;
         };
         producer.was_taken = true;
+        for session in &producer.sessions {
+            if let Some(session) = self.sessions.get_mut(session) {
+                session.recorded_until = None;
+            }
+        }
         match name {
             // Without a session, nothing wants to be recorded again.
             None => producer.all_taken = !producer.sessions.is_empty(),

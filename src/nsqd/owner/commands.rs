@@ -134,6 +134,7 @@ impl Owner {
             None => channels = session.unregister_topic(&name.0),
             Some(channel) => session.unregister_channel(&name.0, channel),
         });
+        self.dequeue_unwanted(&id, &name);
         let mut withdrawn = Withdrawn::spoken(&name);
         if name.1.is_none() {
             withdrawn.channels = channels.unwrap_or_default();
@@ -222,6 +223,30 @@ impl Owner {
         let shared = db.and_then(|db| db.shared_name(topic, channel));
         let name = shared.unwrap_or_else(|| (topic.into(), channel.map(Into::into)));
         Some((id, name))
+    }
+
+    /// Takes an unregistered name, with its channels, out of the queue for comparison unless another session wants it.
+    /// A read-only member does not drain that queue, which would otherwise grow with every short-lived name.
+    fn dequeue_unwanted(&mut self, id: &Arc<ProducerId>, name: &Name) {
+        let Some(producer) = self.producers.get(id) else {
+            return;
+        };
+        let unwanted: Vec<Name> = producer
+            .registered
+            .range(name.clone()..)
+            .take_while(|queued| queued.0 == name.0 && (name.1.is_none() || queued.1 == name.1))
+            .filter(|(topic, channel)| {
+                !self
+                    .sessions_of(id)
+                    .any(|session| session.claims.contains(topic, channel.as_deref()))
+            })
+            .cloned()
+            .collect();
+        if let Some(producer) = self.producers.get_mut(id) {
+            for name in &unwanted {
+                producer.registered.remove(name);
+            }
+        }
     }
 
     fn withdraw(

@@ -299,7 +299,7 @@ impl Owner {
                     .iter()
                     .map(|session| session.overdue.len())
                     .sum();
-                names + usize::from(!wanted.is_active())
+                names + usize::from(wanted.needs_repair())
             })
             .sum()
     }
@@ -310,7 +310,10 @@ impl Owner {
             return;
         };
         match want {
-            Want::Claim(name) if session.is_unconfirmed(name) => session.overdue.insert(name),
+            Want::Claim(name) if session.is_unconfirmed(name) => {
+                session.overdue.insert(name);
+                session.recorded_until = None;
+            }
             Want::Attached | Want::Active => {}
             Want::Claim(_) | Want::Release(_) | Want::Ended => return,
         }
@@ -355,15 +358,10 @@ impl Owner {
     /// Decides whether a producer is overdue. It also becomes so without a command, as when this member is recorded as
     /// away and cannot commit its return.
     pub(super) fn check_overdue(&mut self, id: &Arc<ProducerId>, db: &RegistrationDb) {
-        self.forget_recorded(id, db);
+        let has_names = self.skip_recorded(id, db);
         let wanted = self.wanted(id, db);
         let needs_repair = wanted.as_ref().is_some_and(Wanted::needs_repair);
-        let has_names = wanted.is_some_and(|wanted| {
-            wanted
-                .sessions
-                .iter()
-                .any(|session| !session.overdue.is_empty())
-        });
+        let has_names = has_names && wanted.is_some();
         let Some(producer) = self.producers.get_mut(id) else {
             return;
         };
@@ -382,24 +380,38 @@ impl Owner {
         }
     }
 
-    /// Forgets overdue names that the registry has anyway, as when nsqds reconnect to a restarted member that has no
-    /// quorum. Otherwise every response would have to examine all of these nsqds.
-    fn forget_recorded(&mut self, id: &Arc<ProducerId>, db: &RegistrationDb) {
+    /// Skips overdue names that the registry has anyway, as when nsqds reconnect to a restarted member that has no
+    /// quorum. Otherwise every response would have to examine all of these nsqds. Returns whether any name is left.
+    fn skip_recorded(&mut self, id: &Arc<ProducerId>, db: &RegistrationDb) -> bool {
         let (Some(me), Some(producer)) = (self.me, self.producers.get(id)) else {
-            return;
+            return false;
         };
+        let stays_recorded = |name: &Name| {
+            !producer.undecided.attachment
+                && !producer.undecided.has(name)
+                && db.is_recorded(me.member, id, &name.0, name.1.as_deref())
+        };
+        let mut is_any_left = false;
         for session in &producer.sessions {
             let Some(session) = self.sessions.get_mut(session) else {
                 continue;
             };
-            for name in session.overdue.after(None, MAX_SCAN_STEP).iter().rev() {
-                let is_safe = !producer.undecided.attachment && !producer.undecided.has(name);
-                if !is_safe || !db.is_recorded(me.member, id, &name.0, name.1.as_deref()) {
+            for _ in 0..MAX_SCAN_STEP {
+                let next = session
+                    .overdue
+                    .after(session.recorded_until.as_ref(), 1)
+                    .pop();
+                let Some(name) = next.filter(stays_recorded) else {
                     break;
-                }
-                session.overdue.remove_recorded(name);
+                };
+                session.recorded_until = Some(name);
             }
+            is_any_left |= !session
+                .overdue
+                .after(session.recorded_until.as_ref(), 1)
+                .is_empty();
         }
+        is_any_left
     }
 
     /// `None` if the producer has no live session, or another member has removed its attachment and it was not heard since.

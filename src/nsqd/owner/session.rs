@@ -36,10 +36,6 @@ impl Claims {
             .is_some_and(|channels| channel.is_none_or(|channel| channels.contains_key(channel)))
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// The number of topics and channels.
     pub(super) fn len(&self) -> usize {
         self.0.values().map(|channels| 1 + channels.len()).sum()
@@ -157,6 +153,8 @@ pub(super) struct Session {
     unconfirmed_bytes: usize,
     /// The unconfirmed names whose REGISTERs were answered, and that were not deleted since.
     pub(super) overdue: Claims,
+    /// The registry is known to have the overdue names up to this one.
+    pub(super) recorded_until: Option<Name>,
     pub(super) budget: WaitBudget,
 }
 
@@ -179,6 +177,7 @@ impl Session {
             unconfirmed: BTreeMap::new(),
             unconfirmed_bytes: 0,
             overdue: Claims::default(),
+            recorded_until: None,
             budget: WaitBudget::new(heard),
         }
     }
