@@ -484,7 +484,9 @@ async fn lost_member(client: &ClusterClient, nsqd: &Met, change: &Change) -> Opt
         tokio::time::sleep(LOOK).await;
         let connected = connected_members(client, nsqd).await;
         let lost = change.kept.iter().find(|kept| !connected.contains(kept));
-        let has_left = !dropped.iter().any(|member| connected.contains(member));
+        // A dropped entry without a known member gives no sign of when the nsqd has closed its connection.
+        let has_left = dropped.len() == change.dropped.len()
+            && !dropped.iter().any(|member| connected.contains(member));
         if lost.is_some() || has_left || begun.elapsed() > DISCONNECT_TIMEOUT {
             return lost.cloned();
         }

@@ -6,6 +6,7 @@
 //! | entry | why it is uncertain |
 //! |---|---|
 //! | a name with several addresses | the nsqd is connected to any one of them |
+//! | a name without an address | the nsqd's network may know it, so it is only certain if the command runs there |
 //! | an address that several members announce | it leads to a load balancer |
 //! | a loopback address | it means the nsqd's machine, so it is only certain if the command runs there |
 //! | an unspecified or link-local address | its meaning depends on the machine, and the command does not dial it |
@@ -38,7 +39,7 @@ pub(super) fn entry_target(
     is_local: bool,
 ) -> EntryTarget {
     let address = match resolved {
-        [] => return EntryTarget::Unresolved,
+        [] if is_local => return EntryTarget::Unresolved,
         [address] => *address,
         _ => return EntryTarget::Uncertain,
     };
@@ -78,7 +79,8 @@ mod tests {
             ("10.0.0.1:4160", false, member("a")),
             ("[fd00::1]:4160", false, member("a")),
             ("10.0.0.1:5160", false, foreign("10.0.0.1:5160")),
-            ("", false, EntryTarget::Unresolved),
+            ("", true, EntryTarget::Unresolved),
+            ("", false, EntryTarget::Uncertain),
             ("10.0.0.1:4160 10.0.0.2:4160", true, EntryTarget::Uncertain),
             ("10.0.0.9:4160", true, EntryTarget::Uncertain),
             ("0.0.0.0:4160", true, EntryTarget::Uncertain),
