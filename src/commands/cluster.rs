@@ -93,7 +93,7 @@ pub(super) enum Verb {
     },
     /// Transfers leadership to another member
     TransferLeader {
-        /// Name or node id of the new leader [default: the most up-to-date follower]
+        /// Name or node id of the new leader [default: the fastest voter that can take writes]
         #[arg(long, value_name = "MEMBER")]
         to: Option<String>,
     },

@@ -163,9 +163,10 @@ pub(in crate::commands) async fn status(
         .read_each::<ClusterStatus>("/cluster/status", &[])
         .await;
     let pending: BTreeMap<String, usize> = statuses
-        .into_values()
+        .values()
+        .chain([&registry])
         .filter(|status| status.pending_registrations > 0)
-        .map(|status| (status.name, status.pending_registrations))
+        .map(|status| (status.name.clone(), status.pending_registrations))
         .collect();
     if let Value::Object(fields) = &mut answer {
         fields.insert("healthy".into(), healthy.into());

@@ -163,7 +163,7 @@ arguments! {
     FORCE "force" false (Boolean) "false" ["maybe"]
     "`true` for a removal that can cost the quorum."
     TO "to" false (Text) "a" []
-    "The next leader, by name or id. The default is the most up-to-date follower."
+    "The next leader, by name or id. The default is the fastest voter that can take writes."
     PORT "port" false (UpTo(65535)) "9117" ["0"]
     "The port to scrape. The default is the HTTP port of each nsqd."
     SECONDS "seconds" false (UpTo(300)) "1" []
