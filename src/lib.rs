@@ -46,6 +46,7 @@ mod member;
 mod metrics;
 pub mod nsqd;
 mod security;
+mod security_settings;
 mod service_manager;
 pub mod signals;
 mod suggestion;

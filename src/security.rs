@@ -4,9 +4,8 @@
 //! - `watched`: values read from files, which are read again when the files change.
 //! - `tls`: parses certificates, creates rustls' settings from them, accepts handshakes, and words their errors.
 //! - `socket`: the connections of clients and members.
-//! - `comparison` (PURE) finds members with other security settings, and `sharing` reports this member's.
+//! - `sharing`: reports this member's security settings to the others.
 
-pub(crate) mod comparison;
 pub(crate) mod sharing;
 pub(crate) mod socket;
 pub(crate) mod tls;

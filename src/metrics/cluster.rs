@@ -8,7 +8,7 @@ use raftlookupd_raft::storage::registry::db::{Lifetimes, ProducerStates};
 use raftlookupd_raft::{Measures, ProposalCounts, Registry, Status};
 
 use crate::metrics::page::Page;
-use crate::security::comparison::compare;
+use crate::security_settings::compare;
 
 /// Writes the metrics about the leader. A member without a status has not loaded, and knows none.
 pub(super) fn show_leader(page: &mut Page, status: Option<&Status>) {

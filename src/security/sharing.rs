@@ -8,7 +8,7 @@ use raftlookupd_raft::health::CommonSetting;
 
 use crate::access::AuthFile;
 use crate::config::Config;
-use crate::security::comparison::{compare, flags_of, rules_of};
+use crate::security_settings::{compare, flags_of, rules_of};
 
 /// Interval between comparisons. The auth file may change while the member runs.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);

@@ -31,7 +31,6 @@ use crate::node::Node;
 use crate::node::departures::Departures;
 use crate::node::peer_service::PeerService;
 use crate::node::runtime::blocking;
-use crate::node::standing::forks::watch_forks;
 use crate::owner::SharedOwner;
 use crate::peer::client::PeerClient;
 use crate::peer::connection::tcp;
@@ -366,7 +365,6 @@ impl Opened {
             stop: self.stop,
         });
         self.server.service().run_as(node.clone());
-        tasks.spawn(watch_forks(Arc::downgrade(&node)));
         Ok((node, store, tasks))
     }
 }

@@ -16,6 +16,7 @@ use crate::members::placement::{Placement, report_difference, watch_removal};
 use crate::node::Node;
 use crate::node::runtime::blocking;
 use crate::node::standing;
+use crate::node::standing::forks::watch_forks;
 use crate::node::standing::{keep_speakers, report_moves, watch_standing};
 use crate::owner::SharedOwner;
 use crate::peer::message::Promote;
@@ -49,6 +50,7 @@ impl Node {
         }
         node.record_loaded_membership().await;
         node.watch(&mut tasks);
+        tasks.spawn(watch_forks(Arc::downgrade(&node)));
         node.catch_up(&mut tasks);
         node.config.startup.waits(
             "the leader has not sent all data of the cluster yet. It cannot without a quorum, or while the disk \

@@ -14,7 +14,7 @@ use crate::http::arguments::Arguments;
 use crate::http::audit::Requester;
 use crate::http::error::HttpError;
 use crate::http::{Context, Shared};
-use crate::security::comparison::flags_in_use;
+use crate::security_settings::flags_in_use;
 
 /// Time after which the outcome of a change is reported as unknown, or as not started. Includes an
 /// election, and the last entries for a new leader.

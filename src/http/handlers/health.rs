@@ -16,7 +16,7 @@ use crate::http::Shared;
 use crate::http::answer::Answer;
 use crate::http::arguments::Arguments;
 use crate::http::error::HttpError;
-use crate::security::comparison::compare;
+use crate::security_settings::compare;
 
 /// Deadline for the leader to report the members' progress.
 const LEADER: Duration = Duration::from_millis(75);

@@ -78,7 +78,7 @@ const ANONYMOUS: &str = "anonymous in --auth-file";
 const TOKENS: &str = "the checksum of the tokens in --auth-file";
 
 /// A member's security settings that cannot change while it runs.
-pub(super) fn flags_of(config: &Config) -> Vec<CommonSetting> {
+pub(crate) fn flags_of(config: &Config) -> Vec<CommonSetting> {
     let value = |flag: &Flag| if (flag.is_set)(config) { SET } else { NOT_SET };
     FLAGS
         .iter()
@@ -87,7 +87,7 @@ pub(super) fn flags_of(config: &Config) -> Vec<CommonSetting> {
 }
 
 /// The security settings in a member's auth file.
-pub(super) fn rules_of(rules: &AccessRules) -> [CommonSetting; 2] {
+pub(crate) fn rules_of(rules: &AccessRules) -> [CommonSetting; 2] {
     [
         setting(
             ANONYMOUS,
