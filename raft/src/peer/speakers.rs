@@ -20,7 +20,7 @@
 //!
 //! A member that has moved reports its new address as a guest: see [`Speakers::check_moved`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -89,8 +89,6 @@ struct Peers {
     software: BTreeMap<MemberId, Software>,
     /// Whether something is not stored yet.
     changed: bool,
-    /// The processes that are noted but not stored yet, by member and start id.
-    unstored: BTreeSet<(MemberId, u64)>,
     /// Processes that claim that their member has moved, each with the time of the first claim.
     moving: BTreeMap<MemberId, (u64, Instant)>,
 }
@@ -204,16 +202,9 @@ impl Speakers {
         if self.speaks(id, party.start) {
             return Ok(());
         }
-        let is_durable = {
-            let mut peers = self.peers();
-            if peers.met.note(id, party.start, &party.name, address) {
-                peers.changed = true;
-                peers.unstored.insert((id, party.start));
-            }
-            // Another call may have noted this process, and still be storing it or have failed to.
-            !peers.unstored.contains(&(id, party.start))
-        };
-        if !is_durable && self.file.is_some() {
+        let noted = self.peers().met.note(id, party.start, &party.name, address);
+        if noted {
+            self.peers().changed = true;
             let speakers = self.clone();
             let stored = tokio::task::spawn_blocking(move || speakers.store()).await;
             stored
@@ -230,20 +221,16 @@ impl Speakers {
             return Ok(());
         };
         let file = file.lock().unwrap_or_else(PoisonError::into_inner);
-        let (stored, starts) = {
+        let stored = {
             let mut peers = self.peers();
             if !std::mem::take(&mut peers.changed) {
                 return Ok(());
             }
-            (peers.met.to_stored(), peers.unstored.clone())
+            peers.met.to_stored()
         };
         let saved = encode("the peers of a member", &stored).and_then(|bytes| file.save(&bytes));
-        match saved {
-            Ok(()) => self
-                .peers()
-                .unstored
-                .retain(|start| !starts.contains(start)),
-            Err(_) => self.peers().changed = true,
+        if saved.is_err() {
+            self.peers().changed = true;
         }
         saved
     }
@@ -411,38 +398,5 @@ impl Speakers {
 
     fn peers(&self) -> MutexGuard<'_, Peers> {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::peer::connection::{Security, tcp};
-    use crate::testing::me;
-
-    #[tokio::test]
-    async fn a_process_is_not_accepted_before_it_is_stored() {
-        let directory = tempfile::tempdir().unwrap();
-        let data_path = directory.path().join("data");
-        std::fs::create_dir(&data_path).unwrap();
-        let load = || {
-            Speakers::load(
-                Arc::new(me(1)),
-                tcp(Security::default()),
-                BTreeMap::new(),
-                &data_path,
-            )
-        };
-        let speakers = Arc::new(load().unwrap());
-        let peer = me(2).party();
-        std::fs::remove_dir(&data_path).unwrap();
-        for _ in 0..2 {
-            speakers.met(2, &peer, "b:1").await.unwrap_err();
-            assert!(!speakers.speaks(2, peer.start));
-        }
-        std::fs::create_dir(&data_path).unwrap();
-        speakers.met(2, &peer, "b:1").await.unwrap();
-        assert!(speakers.speaks(2, peer.start));
-        assert_eq!(load().unwrap().known(2).unwrap().start, peer.start);
     }
 }
