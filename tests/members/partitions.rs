@@ -355,8 +355,9 @@ fn slow_links_only_add_latency() {
         faulty.links.around(member, slow, slow);
     }
     let members = &faulty.cluster.members;
-    let mut nsqd = members[(leader + 1) % 3].nsqd("h1");
-    for number in 0..5 {
+    // Each connection has its own budget for waiting on slow commits.
+    let mut connections = [(); 5].map(|()| members[(leader + 1) % 3].nsqd("h1"));
+    for (number, nsqd) in connections.iter_mut().enumerate() {
         nsqd.registered(&format!("t{number}"), "");
     }
     for member in members {

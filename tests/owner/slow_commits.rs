@@ -105,11 +105,16 @@ impl Cluster {
         match reply {
             CommandReply::Now(verdict) => verdict,
             CommandReply::Wait(ticket, timeout) => {
-                for _ in 0..timeout.as_millis() {
+                let deadline = self.now().moment + timeout;
+                while self.now().moment < deadline {
                     self.step();
-                    let answer = Effect::Answer(ticket, Verdict::Done);
-                    if self.member.owner.take_effects().contains(&answer) {
+                    let effects = self.member.owner.take_effects();
+                    if effects.contains(&Effect::Answer(ticket, Verdict::Done)) {
                         return Verdict::Done;
+                    }
+                    if effects.contains(&Effect::Answer(ticket, Verdict::Confirm)) {
+                        let left = deadline - self.now().moment;
+                        return self.wait(CommandReply::Confirm(ticket, left));
                     }
                 }
                 self.expire(ticket)
@@ -185,4 +190,13 @@ fn occasional_names_are_confirmed_by_a_slow_cluster() {
         assert_eq!(cluster.register(&format!("r{round}-"), 1).1, 1);
         cluster.run_for(5_000);
     }
+}
+
+#[test]
+fn a_client_that_retries_at_once_is_confirmed_eventually() {
+    let mut cluster = Cluster::new();
+    (cluster.commit_millis, cluster.barrier_millis) = (200, 100);
+    cluster.register("c", 100);
+    let confirmed = (0..5_000).any(|_| cluster.register("again", 1).1 == 1);
+    assert!(confirmed);
 }

@@ -115,8 +115,8 @@ impl Owner {
         };
         if now.moment.saturating_sub(waiting.since) >= self.settings.patience {
             match waiting.barrier {
-                Some(_) => self.barrier_latency.record_timeout(),
-                None => self.commit_latency.record_timeout(),
+                Some(_) => self.barrier_latency.record_timeout(self.settings.patience),
+                None => self.commit_latency.record_timeout(self.settings.patience),
             }
         }
         self.charge(&waiting);

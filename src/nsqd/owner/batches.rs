@@ -10,6 +10,7 @@ use raftlookupd_raft::storage::event::{Event, Refusal};
 use raftlookupd_raft::storage::registry::db::{Name, Note, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
+use super::budget::Latency;
 use super::producer::{Fact, Withdrawn};
 use super::reconcile::{Found, Reconciler};
 use super::{Effect, Now, Ticket, Verdict};
@@ -293,6 +294,10 @@ impl Owner {
         let committed_at = flight.committed_at.unwrap_or(self.now.moment);
         self.commit_latency
             .record(flight.started, committed_at, db.applied_events());
+        if self.commit_latency.is_fast() {
+            // A commit includes the round trip that a barrier needs.
+            self.barrier_latency = Latency::default();
+        }
         let mut refused = positions_from(flight.first, refused);
         let mut last: Option<Arc<ProducerId>> = None;
         for (position, fact) in (flight.first..).zip(flight.facts) {

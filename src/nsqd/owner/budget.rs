@@ -36,6 +36,8 @@ pub(super) struct Started {
 #[derive(Debug, Default)]
 pub(super) struct Latency {
     slow_samples: u32,
+    /// The duration of the last slow sample.
+    expected: Duration,
     /// The end of the last sample.
     sampled_until: Moment,
 }
@@ -49,12 +51,18 @@ impl Latency {
             self.slow_samples = 0;
         } else if started.at >= self.sampled_until {
             self.slow_samples = self.slow_samples.saturating_add(1);
+            self.expected = ended.saturating_sub(started.at);
         }
         self.sampled_until = self.sampled_until.max(ended);
     }
 
+    pub(super) fn is_fast(&self) -> bool {
+        self.slow_samples == 0
+    }
+
     /// Records that a command has waited for its whole timeout. There may be no sample for a long time.
-    pub(super) fn record_timeout(&mut self) {
+    pub(super) fn record_timeout(&mut self, timeout: Duration) {
+        self.expected = timeout;
         self.slow_samples = self.slow_samples.max(MIN_SLOW_SAMPLES);
     }
 }
@@ -81,7 +89,9 @@ impl WaitBudget {
             return usual;
         }
         let available = self.available(now);
-        if available <= SLOW_THRESHOLD {
+        // A wait that is bound to fail would use up the budget that a later command could succeed with. A command
+        // may have to wait for the batch in flight before its own.
+        if available < (2 * latency.expected).min(usual) {
             return Duration::ZERO;
         }
         available.min(usual)
@@ -89,7 +99,7 @@ impl WaitBudget {
 
     /// Charges the wait of a command if the cluster is slow. Pipelined commands wait together, and are charged once.
     pub(super) fn charge(&mut self, since: Moment, now: Moment, latency: &Latency) {
-        if latency.slow_samples == 0 || now.saturating_sub(since) <= SLOW_THRESHOLD {
+        if latency.is_fast() || now.saturating_sub(since) <= SLOW_THRESHOLD {
             return;
         }
         let waited = now.saturating_sub(since.max(self.charged_until));
@@ -146,7 +156,7 @@ mod tests {
         for _ in 0..256 {
             budget.charge(ms(0), ms(700), &slow);
         }
-        assert_eq!(budget.timeout(ms(700), USUAL, &slow), ms(300));
+        assert_eq!(budget.available(ms(700)), ms(300));
         assert_eq!(budget.timeout(ms(1_700), USUAL, &slow), ms(400));
         assert_eq!(budget.available(ms(3_600_000)), MAX_BUDGET);
     }
