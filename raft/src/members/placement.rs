@@ -331,8 +331,11 @@ pub(crate) async fn watch_removal(
 }
 
 async fn is_removed(me: &Hello, cluster: u128, view: &View, peers: &PeerClient) -> bool {
+    // Only the others count: a leaving member does not get the last entry of its removal, and still sees itself as a voter.
+    let others = view.other_voters();
+    let voters = others.len();
     let mut strangers = 0;
-    for (id, node) in view.other_voters() {
+    for (id, node) in others {
         let answer = peers.ask_at((id, &node), me.clone(), FIRST_ANSWER).await;
         let formed = answer.ok().and_then(|answer| answer.formed);
         let unknown = formed.is_some_and(|formed| {
@@ -342,7 +345,7 @@ async fn is_removed(me: &Hello, cluster: u128, view: &View, peers: &PeerClient) 
         });
         strangers += usize::from(unknown);
     }
-    is_majority(strangers, view.voters().len())
+    is_majority(strangers, voters)
 }
 
 #[cfg(test)]
