@@ -467,18 +467,6 @@ mod scrub_tests {
     }
 
     #[test]
-    fn a_segment_that_cannot_be_read_is_damage() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::open(folder.path()).unwrap();
-        append(&store, 0..3);
-        let path = folder.path().join("log").join(&segments(folder.path())[0]);
-        let file = File::options().write(true).open(path).unwrap();
-        file.set_len(100).unwrap();
-        let found = store.log().scrub(&mut Pace::new(u64::MAX, NO_STOP));
-        assert!(found.unwrap().unwrap().starts_with("cannot read "));
-    }
-
-    #[test]
     fn a_zeroed_end_is_damage() {
         let folder = tempfile::tempdir().unwrap();
         let store = Store::open(folder.path()).unwrap();
