@@ -547,6 +547,9 @@ pub struct ClusterStatus {
     pub id: u64,
     /// Its name.
     pub name: String,
+    /// Where it tells nsqds to request channels. `null` for members before 0.3.0.
+    #[serde(default)]
+    pub http_address: Option<String>,
     /// The entries of its `--initial-cluster`, as `name=host:port`.
     #[serde(default)]
     pub initial_cluster: Vec<String>,

@@ -205,6 +205,8 @@ pub(crate) type Shared = Arc<Context>;
 /// Shared by all requests.
 #[derive(Debug)]
 pub(crate) struct Context {
+    /// The `host:port` of this interface that nsqds learn from the response to IDENTIFY.
+    pub(crate) announced_address: String,
     /// A session without PING for longer is hidden from lookups.
     pub(crate) inactive_producer_timeout: Duration,
     /// How long a tombstone hides a producer.

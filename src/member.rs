@@ -96,7 +96,7 @@ async fn run_with(
         identity: identity(&config, &tcp, &http)?,
         tls: security.clients.clone(),
     };
-    let context = common.context(&config, log, &security, registry);
+    let context = common.context(&config, &interface.identity, log, &security, registry);
     let schedule = config.backups();
     let peers = PeerInterface {
         listener: peers,
@@ -183,12 +183,14 @@ impl Common {
     fn context(
         self,
         config: &Config,
+        identity: &IdentifyAnswer,
         log: Log,
         security: &InterfaceSecurity,
         registry: watch::Receiver<Option<Registry>>,
     ) -> Context {
         let (_, election_timeout) = config.timing();
         Context {
+            announced_address: join_host_port(&identity.broadcast_address, identity.http_port),
             inactive_producer_timeout: config.inactive_producer_timeout,
             tombstone_lifetime: config.tombstone_lifetime,
             change_deadline: change_deadline(election_timeout.start),

@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use crate::api::{
-    Channels, ClusterHealth, ClusterStatus, ListedNsqd, Members, Nodes, Nsqds, Producer, Topics,
+    Channels, ClusterHealth, ClusterStatus, ListedNsqd, Nodes, Nsqds, Producer, Topics,
 };
 use crate::commands::address::{Address, nsqd_address};
 use crate::commands::credentials::Https;
@@ -26,7 +26,7 @@ use crate::commands::nsqd_client::{
     NsqdError, connect, info, is_loopback, is_unusable, resolve, try_each,
 };
 use crate::commands::output::{counted, note, print};
-use crate::config::{join_host_port, split_host_port};
+use crate::config::split_host_port;
 use crate::error::{Failed, FailureKind};
 use findings::{ChannelsError, Finding, Member, Nsqd, Said, Seen, Visit, judge};
 
@@ -148,31 +148,13 @@ async fn ask_member(
     let status: ClusterStatus = operator.read_at(endpoint, "/cluster/status", &[]).await?;
     let health: ClusterHealth = operator.read_at(endpoint, "/cluster/health", &[]).await?;
     let topic = topic.unwrap_or("doctor");
-    let members: Members = operator.read_at(endpoint, "/cluster/members", &[]).await?;
-    let own = members.members.iter().find(|member| member.id == status.id);
-    let announced =
-        own.and_then(|own| announced_http_addresses(own.tcp_address.as_deref()?, endpoint));
-    let (http_address, channels) = match announced {
-        Some([likely, usual]) if !endpoint.is_https() => {
-            let mut fetched = fetch_channels_at(&likely, topic, &status.cluster_id).await;
-            if matches!(fetched, Err(ChannelsError::Unreachable(_)))
-                && likely != usual
-                && fetch_channels_at(&usual, topic, &status.cluster_id)
-                    .await
-                    .is_ok()
-            {
-                fetched = Ok(());
-            }
-            (likely, fetched)
-        }
-        // The port of an HTTPS endpoint says nothing about the plain one, and 0.1.0 reports no address.
-        announced => {
-            let fetched = fetch_channels(endpoint, https, topic, &status.cluster_id).await;
-            let address =
-                announced.map_or_else(|| endpoint.host_port().into(), |[likely, _]| likely);
-            (address, fetched)
-        }
+    let channels = match &status.http_address {
+        Some(address) => fetch_channels_at(address, topic, &status.cluster_id).await,
+        None => fetch_channels(endpoint, https, topic, &status.cluster_id).await,
     };
+    let http_address = status
+        .http_address
+        .unwrap_or_else(|| endpoint.host_port().into());
     Ok(Said {
         name: status.name,
         cluster_id: status.cluster_id,
@@ -185,15 +167,6 @@ async fn ask_member(
         http_address,
         channels: channels.err(),
     })
-}
-
-/// Where a member may tell nsqds to request channels. It reports only the host and its TCP port, so the HTTP port is taken
-/// to be that of the endpoint, or the one after the TCP port in case the endpoint's port is forwarded.
-fn announced_http_addresses(tcp_address: &str, endpoint: &Address) -> Option<[String; 2]> {
-    let (host, tcp_port) = split_host_port(tcp_address).ok()?;
-    let (_, endpoint_port) = split_host_port(endpoint.host_port()).ok()?;
-    let usual_port = tcp_port.parse::<u16>().ok()?.saturating_add(1);
-    Some([endpoint_port.parse().ok()?, usual_port].map(|port| join_host_port(host, port)))
 }
 
 /// Requests the channels of a topic as an nsqd does: in plain HTTP, at the address that the member announces.

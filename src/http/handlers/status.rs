@@ -53,6 +53,7 @@ pub(in crate::http) async fn cluster_status(
         cluster_id: status.cluster_id,
         id: status.id,
         name: status.name,
+        http_address: Some(context.announced_address.clone()),
         initial_cluster: initial.collect(),
         leader: status.leader,
         term: status.term,
