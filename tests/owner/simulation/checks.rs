@@ -461,7 +461,9 @@ impl World {
     fn outlived(&self, place: usize, producer: usize, ended: Time) -> bool {
         let node = &self.nodes[place];
         let last_open = match node.up {
-            false if self.watched.died[place][producer] == node.died => node.died,
+            false if self.watched.died[place][producer] == node.died => {
+                node.died.min(node.last_contact)
+            }
             false => 0,
             true => {
                 let mut sessions = self.sessions_at(place, producer).into_iter();
