@@ -311,10 +311,13 @@ fn a_list_that_differs_from_the_recorded_members_is_reported() {
         member.terminate();
         member.args.push(list);
     }
+    // A member asks the listed ones only once, at its start, so the other must be running by then.
+    cluster.members[1].start();
+    cluster.members[1].wait_ready();
     for member in &mut cluster.members {
+        member.kill();
         member.start();
-    }
-    for member in &cluster.members {
+        member.wait_ready();
         wait_until("both are named", || {
             let log = member.log();
             log.contains("--initial-cluster differs from the recorded members")
