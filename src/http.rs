@@ -12,7 +12,7 @@
 //! - `audit` records who changed what.
 //! - `misread` changes answers that some clients would misread.
 //! - `Context` is shared by all requests; handlers return an `answer` or an `error`.
-//! - `pages` writes the answers about the registry, `long_answers` limits their memory, and `cache` keeps them.
+//! - `pages` writes the answers about the registry, `long_answers` limits their memory, and `cache` shares them.
 //!   `explanation` words the answers to /explain and /events.
 
 mod answer;
@@ -229,7 +229,7 @@ pub(crate) struct Context {
     pub(crate) metrics: Arc<Metrics>,
     /// Builds long answers.
     pub(crate) long_answers: LongAnswers,
-    /// The answers since the last change of the registry.
+    /// Answers that requests share.
     pub(crate) cache: AnswerCache,
     /// Permits for concurrent backups.
     pub(crate) backups: Arc<Semaphore>,

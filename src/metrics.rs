@@ -59,8 +59,10 @@ pub(crate) struct Scraped<'a> {
     pub(crate) watchers: &'a Slots,
     /// The number of long responses being built.
     pub(crate) long_answers: usize,
-    /// Memory held by long responses being built or sent.
+    /// Memory held by long responses being built, sent or cached.
     pub(crate) long_answer_bytes: usize,
+    /// Memory held by cached responses.
+    pub(crate) cache_bytes: usize,
     /// Log lines dropped because standard error was not read.
     pub(crate) lines_lost: usize,
 }
@@ -149,7 +151,8 @@ impl Metrics {
         self.sessions.show(&mut page, scraped.sessions);
         self.commands.show(&mut page);
         let (building, bytes) = (scraped.long_answers, scraped.long_answer_bytes);
-        self.http.show(&mut page, building, bytes);
+        self.http
+            .show(&mut page, building, bytes, scraped.cache_bytes);
         self.backups.show(&mut page);
         self.certificates.show(&mut page);
         page.finish()

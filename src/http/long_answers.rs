@@ -6,7 +6,8 @@
 //!
 //! There are two pools, so that answers about the whole registry never delay answers about one
 //! topic, which nsqds and consumers wait for. Each pool has one thread, so a build that waits for
-//! memory waits only for clients to read, never for another waiting build.
+//! memory waits only for clients to read, never for another waiting build. A request first waits
+//! for its [`Turn`], and then decides whether to build: the request before it may have built the same answer.
 
 use std::io::{self, Write};
 use std::pin::Pin;
@@ -27,13 +28,17 @@ use crate::http::error::HttpError;
 use crate::json;
 
 /// Unit of allocation, sending and accounting.
-const CHUNK: usize = 64 << 10;
+pub(super) const CHUNK: usize = 64 << 10;
 
 /// Memory for answers about the whole registry: 192 MiB.
 const REGISTRY_CHUNKS: usize = 3 << 10;
 
 /// Memory for answers about one topic: 64 MiB.
 const TOPIC_CHUNKS: usize = 1 << 10;
+
+/// Memory that the cache may keep: 32 MiB. The pool for topics has it in addition, so that cached answers never keep
+/// a large topic from being built. The cache holds at most two answers about the whole registry.
+pub(super) const CACHED_CHUNKS: usize = 1 << 9;
 
 /// How long a request waits for its turn and for memory. nsqadmin's timeout is about the same.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -73,7 +78,7 @@ pub(crate) struct LongAnswers {
     topic: Pool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Pool {
     /// Held by the answer that is being built.
     turn: Arc<Semaphore>,
@@ -82,6 +87,8 @@ struct Pool {
     /// Chunks that can still be allocated.
     room: Arc<Semaphore>,
     chunks: usize,
+    /// The limit of one answer.
+    most_chunks: usize,
     patience: Duration,
 }
 
@@ -97,7 +104,10 @@ impl Default for LongAnswers {
     fn default() -> Self {
         LongAnswers {
             registry: Pool::new(REGISTRY_CHUNKS, PATIENCE),
-            topic: Pool::new(TOPIC_CHUNKS, PATIENCE),
+            topic: Pool {
+                most_chunks: TOPIC_CHUNKS,
+                ..Pool::new(TOPIC_CHUNKS + CACHED_CHUNKS, PATIENCE)
+            },
         }
     }
 }
@@ -108,24 +118,22 @@ impl LongAnswers {
         self.registry.building() + self.topic.building()
     }
 
-    /// Memory used by answers being built or sent.
+    /// Memory used by answers being built, sent or cached.
     pub(crate) fn bytes(&self) -> usize {
         (self.registry.held() + self.topic.held()) * CHUNK
     }
 
-    /// Builds an answer on a pool thread. The build ends early, at its next [`Page::done`], if the
-    /// future is dropped or the client disconnects.
-    pub(super) async fn build<T: Send + 'static, E: From<NotBuilt> + Send + 'static>(
-        &self,
+    /// Waits until this request may build an answer.
+    pub(super) async fn turn<'a>(
+        &'a self,
         scope: AnswerPool,
-        client: &ClientSocket,
-        build: impl FnOnce(&mut PooledPage) -> Result<T, E> + Send + 'static,
-    ) -> Result<(T, BuiltBody), E> {
+        client: &'a ClientSocket,
+    ) -> Result<Turn<'a>, NotBuilt> {
         let pool = match scope {
             AnswerPool::Registry => &self.registry,
             AnswerPool::Topic => &self.topic,
         };
-        pool.build(client, build).await
+        pool.turn(client).await
     }
 }
 
@@ -136,6 +144,7 @@ impl Pool {
             waiting: Arc::default(),
             room: Arc::new(Semaphore::new(chunks)),
             chunks,
+            most_chunks: chunks,
             patience,
         }
     }
@@ -148,62 +157,75 @@ impl Pool {
         self.chunks.saturating_sub(self.room.available_permits())
     }
 
-    async fn build<T: Send + 'static, E: From<NotBuilt> + Send + 'static>(
+    /// Waits for this request's turn. Requests whose client has closed its side are dropped: under
+    /// load, answers for clients that have given up would delay the others.
+    async fn turn<'a>(&'a self, client: &'a ClientSocket) -> Result<Turn<'a>, NotBuilt> {
+        let until = Instant::now() + self.patience;
+        let turn = |permit| Turn {
+            pool: self,
+            client,
+            permit: Arc::new(permit),
+            until,
+        };
+        if let Ok(permit) = self.turn.clone().try_acquire_owned() {
+            return Ok(turn(permit));
+        }
+        let _waiting = Waiting::new(&self.waiting);
+        let permit = tokio::time::timeout_at(until, self.turn.clone().acquire_owned());
+        tokio::select! {
+            permit = permit => match permit {
+                Ok(Ok(permit)) => Ok(turn(permit)),
+                Ok(Err(_)) | Err(_) => Err(NotBuilt::Busy),
+            },
+            () = client.closed() => Err(NotBuilt::Busy),
+        }
+    }
+}
+
+/// The right to use the thread of a pool. The next request waits until it is dropped.
+pub(super) struct Turn<'a> {
+    pool: &'a Pool,
+    client: &'a ClientSocket,
+    /// Shared with the thread, which may outlive a dropped request.
+    permit: Arc<OwnedSemaphorePermit>,
+    /// When the request stops waiting for memory.
+    until: Instant,
+}
+
+impl Turn<'_> {
+    /// Builds an answer on the pool's thread. The build ends early, at its next [`Page::done`], if the
+    /// future is dropped or the client disconnects.
+    pub(super) async fn build<T: Send + 'static, E: From<NotBuilt> + Send + 'static>(
         &self,
-        client: &ClientSocket,
         build: impl FnOnce(&mut PooledPage) -> Result<T, E> + Send + 'static,
     ) -> Result<(T, BuiltBody), E> {
-        let until = Instant::now() + self.patience;
-        let turn = self.turn(client, until).await?;
         let (presence, seen) = watch::channel(Presence::Open);
         let page = PooledPage {
             chunks: Vec::new(),
             current: Vec::new(),
             current_room: None,
             failure: None,
-            room: self.room.clone(),
-            most_chunks: self.chunks,
-            waiting: self.waiting.clone(),
-            until,
+            pool: self.pool.clone(),
+            until: self.until,
             presence: seen,
             runtime: Handle::current(),
         };
+        let permit = self.permit.clone();
         let built = tokio::task::spawn_blocking(move || {
             // Dropped last, so that the next build starts after this one has freed its memory.
-            let _turn = turn;
+            let _permit = permit;
             let mut page = page;
             let built = build(&mut page)?;
             Ok((built, page.finish()?))
         });
         let left = async {
-            client.closed().await;
+            self.client.closed().await;
             presence.send_replace(Presence::Closed);
-            client.gone().await;
+            self.client.gone().await;
         };
         tokio::select! {
             built = built => built.unwrap_or_else(|_| Err(NotBuilt::Abandoned.into())),
             () = left => Err(NotBuilt::Abandoned.into()),
-        }
-    }
-
-    /// Waits for this request's turn. Requests whose client has closed its side are dropped: under
-    /// load, answers for clients that have given up would delay the others.
-    async fn turn(
-        &self,
-        client: &ClientSocket,
-        until: Instant,
-    ) -> Result<OwnedSemaphorePermit, NotBuilt> {
-        if let Ok(turn) = self.turn.clone().try_acquire_owned() {
-            return Ok(turn);
-        }
-        let _waiting = Waiting::new(&self.waiting);
-        let turn = self.turn.clone().acquire_owned();
-        tokio::select! {
-            turn = tokio::time::timeout_at(until, turn) => match turn {
-                Ok(Ok(turn)) => Ok(turn),
-                Ok(Err(_)) | Err(_) => Err(NotBuilt::Busy),
-            },
-            () = client.closed() => Err(NotBuilt::Busy),
         }
     }
 }
@@ -256,9 +278,7 @@ pub(super) struct PooledPage {
     current_room: Option<OwnedSemaphorePermit>,
     /// Set at most once; nothing is written afterwards.
     failure: Option<NotBuilt>,
-    room: Arc<Semaphore>,
-    most_chunks: usize,
-    waiting: Arc<AtomicUsize>,
+    pool: Pool,
     until: Instant,
     presence: watch::Receiver<Presence>,
     runtime: Handle,
@@ -280,14 +300,14 @@ impl PooledPage {
         }
         // A client that may be gone is still answered as long as no other request waits.
         let closed = *self.presence.borrow() == Presence::Closed;
-        (closed && self.waiting.load(Ordering::Relaxed) > 0).then_some(NotBuilt::Busy)
+        (closed && self.pool.waiting.load(Ordering::Relaxed) > 0).then_some(NotBuilt::Busy)
     }
 
     fn next_chunk(&mut self) -> Result<(), NotBuilt> {
         self.done()?;
         self.seal();
-        if self.chunks.len() >= self.most_chunks {
-            let limit_mib = (self.most_chunks * CHUNK) >> 20;
+        if self.chunks.len() >= self.pool.most_chunks {
+            let limit_mib = (self.pool.most_chunks * CHUNK) >> 20;
             tracing::warn!(
                 limit_mib,
                 "refused an HTTP response that exceeds its memory limit; query single topics with \
@@ -295,7 +315,7 @@ impl PooledPage {
             );
             return Err(NotBuilt::TooLarge);
         }
-        let room = match self.room.clone().try_acquire_owned() {
+        let room = match self.pool.room.clone().try_acquire_owned() {
             Ok(room) => room,
             Err(_) => self.wait_for_room()?,
         };
@@ -305,7 +325,7 @@ impl PooledPage {
     }
 
     fn wait_for_room(&mut self) -> Result<OwnedSemaphorePermit, NotBuilt> {
-        let room = self.room.clone().acquire_owned();
+        let room = self.pool.room.clone().acquire_owned();
         let presence = &mut self.presence;
         self.runtime.block_on(async {
             tokio::select! {

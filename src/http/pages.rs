@@ -9,15 +9,16 @@
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use raftlookupd_raft::Registry;
 use raftlookupd_raft::storage::registry::db::{
-    Lifetimes, NodePage, ProducerCopy, ProducerView, RegistrationDb,
+    Lifetimes, NodePage, ProducerCopy, ProducerView, RegistrationDb, Revision,
 };
 use raftlookupd_raft::storage::registry::rows::Pin;
-use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId};
+use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 
 use crate::api::{
     DebugProducer, ExplainedProducer, ExplainedTopic, ListedNsqd, PinnedName, Producer,
@@ -76,10 +77,16 @@ impl Listing {
         }
     }
 
+    /// A revision since which no event has changed the answer.
+    pub(super) fn revision(&self, db: &RegistrationDb) -> Revision {
+        self.topic()
+            .map_or(db.revision(), |topic| db.topic_revision(topic))
+    }
+
     /// Whether the answer may be written under one lock, by a thread that serves sockets.
-    pub(super) fn is_short(&self, db: &RegistrationDb) -> bool {
+    pub(super) fn is_short(&self, db: &RegistrationDb, pending: &Pending) -> bool {
         match self {
-            Listing::Lookup(topic) => db.size_of(topic) <= SHORT,
+            Listing::Lookup(topic) => db.size_of(topic) + pending.nsqds.len() <= SHORT,
             Listing::Channels(topic) => {
                 db.channels(topic).is_none_or(|all| all.len() <= SHORT_LIST)
             }
@@ -91,21 +98,21 @@ impl Listing {
         }
     }
 
-    /// The whole answer, and whether to keep it until the next event. `None` if the topic is not listed.
+    /// The whole answer, and when it may be reused. `None` if the topic is not listed.
     pub fn at_once(
         &self,
         db: &RegistrationDb,
         pending: &Pending,
         lifetimes: Lifetimes,
-    ) -> Option<(Vec<u8>, bool)> {
+    ) -> Option<(Vec<u8>, Option<Validity>)> {
         let mut body = Vec::new();
-        let is_lasting = self
+        let validity = self
             .write(db, pending, Sizes::default(), lifetimes, &mut body)
             .ok()?;
-        Some((body, is_lasting))
+        Some((body, validity))
     }
 
-    /// Writes the answer. Returns whether to keep it until the next event.
+    /// Writes the answer. Returns when it may be reused; `None` if never.
     pub(super) fn write(
         &self,
         source: &impl Source,
@@ -113,27 +120,44 @@ impl Listing {
         sizes: Sizes,
         lifetimes: Lifetimes,
         page: &mut impl Page,
-    ) -> Result<bool, HttpError> {
+    ) -> Result<Option<Validity>, HttpError> {
+        // Before the first page, because later changes may be in some pages only.
+        let validity = source.read(|db| self.validity(db, lifetimes));
         match self {
-            Listing::Lookup(topic) => {
-                lookup(source, pending, sizes, topic, lifetimes, page)?
-                    .ok_or(HttpError::TopicNotFound)?;
-                return Ok(source.read(|db| db.is_timeless(topic)));
-            }
-            Listing::Nodes => {
-                let has_tombstones = nodes(source, pending, sizes, lifetimes, page)?;
-                return Ok(!has_tombstones && source.read(RegistrationDb::no_member_is_away));
-            }
+            Listing::Lookup(topic) => lookup(source, pending, sizes, topic, lifetimes, page)?,
             Listing::Channels(topic) => channels(source, pending, sizes, topic, page)?,
             Listing::Topics => topics(source, pending, sizes, page)?,
-            Listing::Debug => {
-                debug(source, sizes, page)?;
-                // It is the largest, and rarely repeated.
-                return Ok(false);
+            Listing::Nodes => {
+                let has_tombstones = nodes(source, pending, sizes, lifetimes, page)?;
+                return Ok(validity.filter(|_| !has_tombstones));
             }
+            Listing::Debug => debug(source, sizes, page)?,
         }
-        Ok(true)
+        Ok(validity)
     }
+
+    fn validity(&self, db: &RegistrationDb, lifetimes: Lifetimes) -> Option<Validity> {
+        let expiry = match self {
+            Listing::Lookup(topic) => db.next_expiry(topic, lifetimes),
+            Listing::Channels(_) | Listing::Topics => None,
+            Listing::Nodes if db.no_member_is_away() => None,
+            // /debug is the largest answer, and rarely repeated.
+            Listing::Nodes | Listing::Debug => return None,
+        };
+        Some(Validity {
+            revision: db.revision(),
+            times: lifetimes.now..expiry.unwrap_or(UnixMillis::MAX),
+        })
+    }
+}
+
+/// Says for which requests an answer is correct.
+#[derive(Debug, Clone)]
+pub struct Validity {
+    /// The answer includes all changes up to this revision.
+    pub(super) revision: Revision,
+    /// Within these times, no tombstone ends and no absent member becomes hidden.
+    pub(super) times: Range<UnixMillis>,
 }
 
 /// The source of the pages.
@@ -170,14 +194,36 @@ impl Default for Sizes {
     }
 }
 
+/// Writes the items of all pages. `after` returns the page after a position, and the position to continue after, if
+/// there are more.
+fn for_each<T, P, W: Page>(
+    source: &impl Source,
+    after: impl Fn(&RegistrationDb, Option<P>) -> (Vec<T>, Option<P>),
+    page: &mut W,
+    mut write: impl FnMut(T, &mut W) -> Result<(), NotBuilt>,
+) -> Result<(), NotBuilt> {
+    let mut behind = None;
+    loop {
+        let (items, next) = source.read(|db| after(db, behind));
+        for item in items {
+            write(item, page)?;
+        }
+        page.done()?;
+        if next.is_none() {
+            return Ok(());
+        }
+        behind = next;
+    }
+}
+
 /// Collects the items of all pages, sorted and without duplicates; `None` if the topic is not listed.
-/// `after` returns the page after a position, and the position to continue after, if there are more.
+/// `after` is as for [`for_each`].
 fn collect<T: Ord, P>(
     source: &impl Source,
     after: impl Fn(&RegistrationDb, Option<P>) -> Option<(Vec<T>, Option<P>)>,
     page: &mut impl Page,
 ) -> Result<Option<Vec<T>>, NotBuilt> {
-    let mut items = BTreeSet::new();
+    let mut items = Vec::new();
     let mut behind = None;
     loop {
         let Some((some, next)) = source.read(|db| after(db, behind)) else {
@@ -186,7 +232,10 @@ fn collect<T: Ord, P>(
         items.extend(some);
         page.done()?;
         if next.is_none() {
-            return Ok(Some(items.into_iter().collect()));
+            // Each page is sorted already, or nearly, which the stable sort makes use of.
+            items.sort();
+            items.dedup();
+            return Ok(Some(items));
         }
         behind = next;
     }
@@ -220,7 +269,7 @@ fn channels(
     Ok(())
 }
 
-/// GET /lookup; `None` if the topic is not listed.
+/// GET /lookup.
 fn lookup(
     source: &impl Source,
     pending: &Pending,
@@ -228,26 +277,27 @@ fn lookup(
     topic: &str,
     lifetimes: Lifetimes,
     page: &mut impl Page,
-) -> Result<Option<()>, NotBuilt> {
+) -> Result<(), HttpError> {
     let listed =
         |db: &RegistrationDb, behind| db.listed_after(topic, behind, lifetimes, sizes.names);
     let numbers = collect(source, listed, page)?;
     if numbers.is_none() && pending.is_empty() {
-        return Ok(None);
+        return Err(HttpError::TopicNotFound);
     }
     page.raw(b"{\"channels\":");
     names(channels_of(source, sizes, topic), &pending.channels, page)?;
     page.raw(b",\"producers\":[");
     let mut first = true;
     let mut unlisted = unlisted(pending);
+    // The page may wait for memory, which it must not do while the registry is locked.
+    let mut written = Vec::new();
     for some in numbers.unwrap_or_default().chunks(sizes.producers) {
-        // The page may wait for memory, which it must not do while the registry is locked.
-        let mut written = Vec::new();
+        written.clear();
         source.read(|db| {
             for view in db.listed_among(topic, some, lifetimes) {
                 unlisted.remove(view.id);
                 comma(&mut first, &mut written);
-                written.json(&Producer::from(view));
+                write_producer(view, &mut written);
             }
         });
         page.raw(&written);
@@ -255,10 +305,53 @@ fn lookup(
     }
     for nsqd in unlisted.values() {
         comma(&mut first, page);
-        page.json(&Producer::from(nsqd.producer.view()));
+        write_producer(nsqd.producer.view(), page);
     }
     page.raw(b"]}");
-    Ok(Some(()))
+    Ok(())
+}
+
+/// Writes the JSON of a [`Producer`]. The serializer would take most of the time of a large lookup, because it also
+/// searches the names of the fields for characters to escape.
+fn write_producer(view: ProducerView<'_>, page: &mut impl Page) {
+    let Producer {
+        remote_address,
+        hostname,
+        broadcast_address,
+        tcp_port,
+        http_port,
+        version,
+        topology_zone,
+        topology_region,
+    } = Producer::from(view);
+    page.raw(b"{\"remote_address\":");
+    write_string(remote_address, page);
+    page.raw(b",\"hostname\":");
+    write_string(hostname, page);
+    page.raw(b",\"broadcast_address\":");
+    write_string(broadcast_address, page);
+    page.raw(b",\"tcp_port\":");
+    page.json(&tcp_port);
+    page.raw(b",\"http_port\":");
+    page.json(&http_port);
+    page.raw(b",\"version\":");
+    write_string(version, page);
+    page.raw(b",\"topology_zone\":");
+    write_string(topology_zone, page);
+    page.raw(b",\"topology_region\":");
+    write_string(topology_region, page);
+    page.raw(b"}");
+}
+
+fn write_string(text: &str, page: &mut impl Page) {
+    let is_plain = |byte| matches!(byte, b' '..=b'~') && byte != b'"' && byte != b'\\';
+    if text.bytes().all(is_plain) {
+        page.raw(b"\"");
+        page.raw(text.as_bytes());
+        page.raw(b"\"");
+    } else {
+        page.json(text);
+    }
 }
 
 /// The pending nsqds. The caller removes those that it finds in the registry, and appends the rest.
@@ -278,27 +371,19 @@ fn nodes(
     let mut first = true;
     let mut has_tombstones = false;
     let mut unlisted = unlisted(pending);
-    let mut behind = None;
-    loop {
-        let (nodes, next) = source.read(|db| db.nodes_after(behind, lifetimes, sizes.producers));
-        for mut node in nodes {
-            complete(source, sizes, lifetimes, &mut node, page)?;
-            has_tombstones |= node.topics.iter().any(|(_, tombstoned)| *tombstoned);
-            if let Some(nsqd) = unlisted.remove(&node.producer.id) {
-                let mut topics = nsqd.topics.clone();
-                topics.extend(node.topics);
-                node.topics = topics.into_iter().collect();
-            }
-            comma(&mut first, page);
-            write_node(&node.producer, &node.topics, page);
-            page.done()?;
+    let after = |db: &RegistrationDb, behind| db.nodes_after(behind, lifetimes, sizes.producers);
+    for_each(source, after, page, |mut node, page| {
+        complete(source, sizes, lifetimes, &mut node, page)?;
+        has_tombstones |= node.topics.iter().any(|(_, tombstoned)| *tombstoned);
+        if let Some(nsqd) = unlisted.remove(&node.producer.id) {
+            let mut topics = nsqd.topics.clone();
+            topics.extend(node.topics);
+            node.topics = topics.into_iter().collect();
         }
-        page.done()?;
-        if next.is_none() {
-            break;
-        }
-        behind = next;
-    }
+        comma(&mut first, page);
+        write_node(&node.producer, &node.topics, page);
+        page.done()
+    })?;
     for nsqd in unlisted.values() {
         comma(&mut first, page);
         write_node(&nsqd.producer, &Vec::from_iter(nsqd.topics.clone()), page);
@@ -318,7 +403,7 @@ pub(super) fn nsqds(
     page: &mut impl Page,
 ) -> Result<(), NotBuilt> {
     page.raw(b"{\"nsqds\":[");
-    let (mut first, mut behind) = (true, None);
+    let mut first = true;
     let mut write = |nsqd: &ProducerCopy, members: &BTreeSet<MemberId>, page: &mut _| {
         comma(&mut first, page);
         let names = members.iter().filter_map(|id| around.names.get(id));
@@ -332,25 +417,16 @@ pub(super) fn nsqds(
         );
     };
     let mut unlisted = unlisted(pending);
-    loop {
-        let (nsqds, next) = source.read(|db| {
-            let (nsqds, next) = db.producers_after(behind, Some(lifetimes), sizes.producers);
-            let with_members = |nsqd: ProducerCopy| (db.members_of(&nsqd.id), nsqd);
-            (
-                nsqds.into_iter().map(with_members).collect::<Vec<_>>(),
-                next,
-            )
-        });
-        for (members, nsqd) in nsqds {
-            let here = unlisted.remove(&nsqd.id).map(|_| around.here);
-            write(&nsqd, &members.into_iter().chain(here).collect(), page);
-        }
-        page.done()?;
-        if next.is_none() {
-            break;
-        }
-        behind = next;
-    }
+    let after = |db: &RegistrationDb, behind| {
+        let (nsqds, next) = db.producers_after(behind, Some(lifetimes), sizes.producers);
+        let with_members = |nsqd: ProducerCopy| (db.members_of(&nsqd.id), nsqd);
+        (nsqds.into_iter().map(with_members).collect(), next)
+    };
+    for_each(source, after, page, |(members, nsqd), page| {
+        let here = unlisted.remove(&nsqd.id).map(|_| around.here);
+        write(&nsqd, &members.into_iter().chain(here).collect(), page);
+        Ok(())
+    })?;
     for nsqd in unlisted.values() {
         write(&nsqd.producer, &[around.here].into(), page);
     }
@@ -367,23 +443,16 @@ pub(super) fn scrape_targets(
     page: &mut impl Page,
 ) -> Result<(), NotBuilt> {
     page.raw(b"[");
-    let (mut first, mut behind) = (true, None);
-    loop {
-        let (nsqds, next) =
-            source.read(|db| db.producers_after(behind, Some(lifetimes), sizes.producers));
-        let targets = nsqds
-            .iter()
-            .filter_map(|nsqd| ScrapeTarget::new(nsqd, port));
-        for target in targets {
+    let mut first = true;
+    let after =
+        |db: &RegistrationDb, behind| db.producers_after(behind, Some(lifetimes), sizes.producers);
+    for_each(source, after, page, |nsqd, page| {
+        if let Some(target) = ScrapeTarget::new(&nsqd, port) {
             comma(&mut first, page);
             page.json(&target);
         }
-        page.done()?;
-        if next.is_none() {
-            break;
-        }
-        behind = next;
-    }
+        Ok(())
+    })?;
     page.raw(b"]");
     Ok(())
 }
@@ -469,24 +538,17 @@ fn clients(
     first: &mut bool,
     page: &mut impl Page,
 ) -> Result<(), NotBuilt> {
-    let mut behind = None;
     let mut none = true;
-    loop {
-        let (some, next) = source.read(|db| db.producers_after(behind, None, sizes.producers));
-        for copy in &some {
-            if none {
-                comma(first, page);
-                page.raw(b"\"client::\":[");
-            }
-            comma(&mut none, page);
-            page.json(&DebugProducer::from((copy.view(), None)));
+    let after = |db: &RegistrationDb, behind| db.producers_after(behind, None, sizes.producers);
+    for_each(source, after, page, |copy, page| {
+        if none {
+            comma(first, page);
+            page.raw(b"\"client::\":[");
         }
-        page.done()?;
-        if next.is_none() {
-            break;
-        }
-        behind = next;
-    }
+        comma(&mut none, page);
+        page.json(&DebugProducer::from((copy.view(), None)));
+        Ok(())
+    })?;
     if !none {
         page.raw(b"]");
     }

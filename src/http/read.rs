@@ -4,16 +4,17 @@ use std::time::{Duration, Instant};
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use raftlookupd_raft::storage::registry::db::{Lifetimes, RegistrationDb};
+use raftlookupd_raft::storage::registry::db::Lifetimes;
 use raftlookupd_raft::{Registry, Watch};
 
 use crate::http::Context;
 use crate::http::answer::{Answer, StaleReason};
 use crate::http::arguments::Arguments;
+use crate::http::cache::CacheQuery;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
 use crate::http::long_answers::{AnswerPool, BuiltBody, NotBuilt, Page, PooledPage};
-use crate::http::pages::{Listing, Sizes};
+use crate::http::pages::{Listing, Sizes, Validity};
 use crate::metrics::Read;
 use crate::nsqd::keeper::Keeper;
 use crate::nsqd::owner::{Pending, PendingScan, Scope};
@@ -116,72 +117,101 @@ impl RegistryRead {
         while listing.topic().is_some() && search.step(&self.registry).is_none() {
             tokio::task::yield_now().await;
         }
-        let short = search.step(&self.registry).and_then(|pending| {
-            let body = self
-                .registry
-                .read(|db| self.list_short(context, listing, pending, db))?;
-            Some(self.marked(body.map(Answer::built), !pending.is_empty()))
-        });
-        match short {
-            Some(answer) => answer,
-            // Boxed, because all reads have room for this one: moving it would slow down the short ones.
-            None => Box::pin(self.list_long(client, listing, search)).await,
-        }
-    }
-
-    /// `None` if the answer is long, and not cached.
-    fn list_short(
-        &self,
-        context: &Context,
-        listing: &Listing,
-        pending: &Pending,
-        db: &RegistrationDb,
-    ) -> Option<Result<BuiltBody, HttpError>> {
-        if pending.is_empty()
-            && let Some(body) = context.cache.get(db.state_hash(), listing)
-        {
-            return Some(Ok(body));
-        }
-        listing.is_short(db).then(|| {
-            let written = listing.at_once(db, pending, self.lifetimes);
-            let (body, is_lasting) = written.ok_or(HttpError::TopicNotFound)?;
-            // Without spare capacity, which the cache would not count.
-            let body = BuiltBody::from(vec![body.into_boxed_slice().into()]);
-            if is_lasting && pending.is_empty() {
-                context.cache.keep(db.state_hash(), listing, &body);
+        // Without a complete search, it is unknown which cached answer would fit.
+        let mut query = None;
+        if let Some(pending) = search.step(&self.registry) {
+            let query = query.insert(CacheQuery::new(
+                listing,
+                &self.registry,
+                pending,
+                self.lifetimes.now,
+            ));
+            let cached = context.cache.get(query).map(Ok);
+            if let Some(body) = cached.or_else(|| self.list_short(context, query, pending)) {
+                return self.marked(body.map(Answer::built), query.has_pending());
             }
-            Ok(body)
-        })
-    }
-
-    async fn list_long(
-        &self,
-        (context, client): (&Context, &ClientSocket),
-        listing: &Listing,
-        search: PendingSearch,
-    ) -> Answer {
+        }
         let pool = listing
             .topic()
             .map_or(AnswerPool::Registry, |_| AnswerPool::Topic);
-        let (registry, lifetimes, asked) = (self.registry.clone(), self.lifetimes, listing.clone());
-        let state = registry.read(RegistrationDb::state_hash);
-        let build = move |page: &mut PooledPage| {
-            let pending = search.finish(&registry, page)?;
-            let is_lasting = asked.write(&registry, &pending, Sizes::default(), lifetimes, page)?;
-            Ok((is_lasting, !pending.is_empty()))
+        let listing = listing.clone();
+        let long = self.build_long(
+            client,
+            pool,
+            search,
+            query,
+            move |registry, pending, page, lifetimes| {
+                listing.write(registry, pending, Sizes::default(), lifetimes, page)
+            },
+        );
+        // Boxed, because all reads have room for this one: moving it would slow down the short ones.
+        Box::pin(long).await
+    }
+
+    /// `None` if the answer is long.
+    fn list_short(
+        &self,
+        context: &Context,
+        query: &CacheQuery<'_>,
+        pending: &Pending,
+    ) -> Option<Result<BuiltBody, HttpError>> {
+        let listing = query.listing;
+        let written = self.registry.read(|db| {
+            listing
+                .is_short(db, pending)
+                .then(|| listing.at_once(db, pending, self.lifetimes))
+        })?;
+        let Some((body, validity)) = written else {
+            return Some(Err(HttpError::TopicNotFound));
         };
-        let ((is_lasting, has_pending), body) =
-            match context.long_answers.build(pool, client, build).await {
-                Ok(built) => built,
-                Err(error) => return self.marked(Err(error), false),
-            };
-        // Changes between two pages may be in the later one only.
-        let is_lasting = is_lasting && self.registry.read(RegistrationDb::state_hash) == state;
-        // Kept answers about many topics would use up their pool.
-        if is_lasting && !has_pending && pool == AnswerPool::Registry {
-            context.cache.keep(state, listing, &body);
+        // Without spare capacity, which the cache would not count.
+        let body = BuiltBody::from(vec![body.into_boxed_slice().into()]);
+        if let Some(validity) = validity {
+            context.cache.keep_short(query, validity, &body);
         }
-        self.marked(Ok(Answer::built(body)), has_pending)
+        Some(Ok(body))
+    }
+
+    /// Builds an answer on the thread of a pool. With a query, it is shared with other requests through the cache.
+    async fn build_long(
+        &self,
+        (context, client): (&Context, &ClientSocket),
+        pool: AnswerPool,
+        search: PendingSearch,
+        query: Option<CacheQuery<'_>>,
+        build: impl FnOnce(
+            &Registry,
+            &mut Pending,
+            &mut PooledPage,
+            Lifetimes,
+        ) -> Result<Option<Validity>, HttpError>
+        + Send
+        + 'static,
+    ) -> Answer {
+        let (registry, lifetimes) = (self.registry.clone(), self.lifetimes);
+        let build = move |page: &mut PooledPage| {
+            let mut pending = search.finish(&registry, page)?;
+            let validity = build(&registry, &mut pending, page, lifetimes)?;
+            Ok::<_, HttpError>((validity, !pending.is_empty()))
+        };
+        let built = async {
+            let turn = context.long_answers.turn(pool, client).await?;
+            if let Some(query) = &query
+                && let Some(body) = context.cache.get(query)
+            {
+                return Ok((body, query.has_pending()));
+            }
+            let ((validity, has_pending), body) = turn.build(build).await?;
+            // Before the turn ends, so that the next request finds it.
+            if let Some((query, validity)) = query.as_ref().zip(validity) {
+                context.cache.keep_long(query, validity, &body);
+            }
+            Ok((body, has_pending))
+        };
+        match built.await {
+            Ok((body, has_pending)) => self.marked(Ok(Answer::built(body)), has_pending),
+            Err(error) => self.marked(Err(error), false),
+        }
     }
 
     /// Starts to search for what is pending in a scope.
@@ -269,24 +299,24 @@ impl RegistryRead {
     /// The same with what is pending in a scope. `build` removes whatever it does not put into the answer.
     pub(super) async fn long_with_pending(
         self,
-        (context, client): (&Context, &ClientSocket),
+        client: (&Context, &ClientSocket),
         pool: AnswerPool,
         scope: Option<Scope>,
         build: impl FnOnce(&Registry, &mut Pending, &mut PooledPage, Lifetimes) -> Result<(), HttpError>
         + Send
         + 'static,
     ) -> Answer {
-        let (registry, lifetimes) = (self.registry.clone(), self.lifetimes);
-        let search = self.search_pending(context, || scope);
-        let build = move |page: &mut PooledPage| {
-            let mut pending = search.finish(&registry, page)?;
-            build(&registry, &mut pending, page, lifetimes)?;
-            Ok(!pending.is_empty())
-        };
-        match context.long_answers.build(pool, client, build).await {
-            Ok((has_pending, body)) => self.marked(Ok(Answer::built(body)), has_pending),
-            Err(error) => self.marked(Err(error), false),
-        }
+        let search = self.search_pending(client.0, || scope);
+        let long = self.build_long(
+            client,
+            pool,
+            search,
+            None,
+            move |registry, pending, page, lifetimes| {
+                build(registry, pending, page, lifetimes).map(|()| None)
+            },
+        );
+        long.await
     }
 
     /// Marks a stale answer. Errors can be stale as well.

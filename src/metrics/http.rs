@@ -93,8 +93,9 @@ impl HttpMetrics {
         self.stalled.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Writes the metrics. `building` and `bytes` are the number and memory of long responses.
-    pub(super) fn show(&self, page: &mut Page, building: usize, bytes: usize) {
+    /// Writes the metrics. `building` and `bytes` are the number and memory of long responses, `cached` is the
+    /// memory of the cache.
+    pub(super) fn show(&self, page: &mut Page, building: usize, bytes: usize, cached: usize) {
         self.show_requests(page);
         page.counter(
             "nsqlookup_reads_total",
@@ -120,9 +121,14 @@ impl HttpMetrics {
         .value(building);
         page.gauge(
             "nsqlookup_http_long_answer_bytes",
-            "Memory held by long HTTP responses being built or sent, in bytes",
+            "Memory held by long HTTP responses being built, sent or cached, in bytes",
         )
         .value(bytes);
+        page.gauge(
+            "nsqlookup_http_cache_bytes",
+            "Memory held by cached HTTP responses, short and long, in bytes",
+        )
+        .value(cached);
     }
 
     fn show_requests(&self, page: &mut Page) {
@@ -168,7 +174,7 @@ mod tests {
             metrics.request(path, 404, Duration::from_millis(1));
         }
         let mut page = Page::new(Format::Text);
-        metrics.show(&mut page, 0, 0);
+        metrics.show(&mut page, 0, 0, 0);
         let page = page.finish();
         let is_count = |line: &&str| line.starts_with("nsqlookup_http_requests_total{");
         let counts: Vec<&str> = page.lines().filter(is_count).collect();

@@ -94,29 +94,10 @@ fn assert_equals(model: &Model, db: &RegistrationDb) {
         });
         let expected = listed.then(|| model.producers(topic));
         assert_eq!(producers, expected, "producers of {topic}");
-        if db.is_timeless(topic) {
-            assert_timeless(db, topic);
-        }
     }
     assert_eq!(db.totals().claims, model.claims.len());
     assert_eq!(db.totals().attachments, model.attachments.len());
     assert_eq!(db.totals().channels, model.channels());
-}
-
-/// The same producers must be found at any later time.
-fn assert_timeless(db: &RegistrationDb, topic: &str) {
-    let at = |now| {
-        let lifetimes = Lifetimes {
-            now,
-            away: 60_000,
-            ..LIFETIMES
-        };
-        let found = db.producers(topic, lifetimes);
-        found.map(|found| found.map(|view| view.id.clone()).collect::<Vec<_>>())
-    };
-    for now in [1, 45_000, 100_000, u64::MAX] {
-        assert_eq!(at(0), at(now), "{topic} at {now}");
-    }
 }
 
 /// Explanations must agree with lookups about every producer, at any time.
@@ -199,7 +180,16 @@ fn apply_watched(db: &mut RegistrationDb, proposal: &Proposal, lifetimes: Lifeti
     loop {
         let before = TOPICS.map(|topic| looked_up(db, topic, lifetimes));
         let listed: Vec<String> = db.topics().map(String::from).collect();
+        let revision = db.revision();
         let step = applying.step(db).unwrap();
+        for (topic, before) in TOPICS.into_iter().zip(&before) {
+            let is_revised = db.topic_revision(topic) > revision;
+            let same = looked_up(db, topic, lifetimes) == *before;
+            assert!(
+                same || is_revised,
+                "{topic} kept its revision: {proposal:?}"
+            );
+        }
         for watched in &watched {
             let mut woken = BTreeSet::new();
             db.affected(&step.changes, &step.broad, watched, |topic| {

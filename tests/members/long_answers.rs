@@ -13,6 +13,9 @@ use socket2::{Domain, Socket, Type};
 
 const TOPICS: usize = 20_000;
 
+/// Enough for a lookup to be a long answer.
+const CHANNELS: usize = 600;
+
 /// Number of clients that request long answers at the same time.
 const READERS: usize = 40;
 
@@ -201,4 +204,38 @@ fn a_long_answer_is_complete() {
     let mut all = Vec::new();
     stream.read_to_end(&mut all).unwrap();
     assert!(all.ends_with(b"OK"));
+}
+
+#[test]
+fn a_long_lookup_is_cached_until_its_topic_changes() {
+    let cluster = Cluster::start(1, &[]);
+    let member = &cluster.members[0];
+    let mut first = member.nsqd("first");
+    let line = |number| format!("REGISTER orders channel{number}\n");
+    let lines: String = (0..CHANNELS).map(line).collect();
+    first.send(lines.as_bytes()).unwrap();
+    for _ in 0..CHANNELS {
+        first.answer().unwrap();
+    }
+    // The names of a session are committed in order.
+    first.registered("orders", "last");
+    let path = "/lookup?topic=orders&consistency=linearizable";
+    let lookup = || {
+        wait_for("a lookup", || {
+            member.get(path).filter(|answer| answer.status == 200)
+        })
+    };
+    let before = lookup();
+    let cached = member.metric("nsqlookup_http_cache_bytes");
+    assert!(cached > before.bytes.len() as u64, "{cached}");
+
+    let mut second = member.nsqd("second");
+    second.registered("mails", "");
+    assert_eq!(lookup().body, before.body);
+    second.registered("orders", "");
+    assert_eq!(lookup().json()["producers"][1]["hostname"], "second");
+    let tombstone = "/topic/tombstone?topic=orders&node=second:4151";
+    assert_eq!(member.post(tombstone).unwrap().status, 200);
+    assert_eq!(lookup().body, before.body);
+    assert!(bytes_held(member) <= cached, "only the last one is kept");
 }

@@ -266,7 +266,7 @@ impl StateMachine {
 
     /// Replaces the registry. Returns the old one, which takes a while to free.
     fn replace(&mut self, db: RegistrationDb) -> Result<RegistrationDb> {
-        let show = |db| self.state.write(|shown| std::mem::replace(shown, db));
+        let show = |db| self.state.write(|shown| shown.replace(db));
         let Some(served) = &mut self.served else {
             return Ok(show(db));
         };

@@ -126,6 +126,7 @@ fn scrape(
         watchers: &context.watch_slots,
         long_answers: context.long_answers.building(),
         long_answer_bytes: context.long_answers.bytes(),
+        cache_bytes: context.cache.bytes(),
         lines_lost: context.log.lost(),
     };
     context.metrics.text(format, &scraped)

@@ -40,6 +40,16 @@ impl Caller {
     }
 }
 
+impl Pool {
+    async fn build<T: Send + 'static>(
+        &self,
+        client: &ClientSocket,
+        build: impl FnOnce(&mut PooledPage) -> Result<T, NotBuilt> + Send + 'static,
+    ) -> Result<(T, BuiltBody), NotBuilt> {
+        self.turn(client).await?.build(build).await
+    }
+}
+
 fn pool(chunks: usize) -> Arc<Pool> {
     Arc::new(Pool::new(chunks, WATCHDOG))
 }
@@ -198,7 +208,7 @@ async fn the_pools_do_not_wait_for_each_other() {
     let caller = Caller::new().await;
     let (begun, is_begun) = tokio::sync::oneshot::channel();
     let (end, is_over) = std::sync::mpsc::channel::<()>();
-    let registry = answers.build(AnswerPool::Registry, &caller.client, move |page| {
+    let registry = answers.registry.build(&caller.client, move |page| {
         page.raw(b"registry");
         begun.send(()).unwrap();
         is_over.recv().unwrap();
@@ -210,9 +220,8 @@ async fn the_pools_do_not_wait_for_each_other() {
             page.raw(b"topic");
             Ok::<(), NotBuilt>(())
         };
-        let topic = answers
-            .build(AnswerPool::Topic, &caller.client, build)
-            .await;
+        let turn = answers.turn(AnswerPool::Topic, &caller.client).await;
+        let topic = turn.unwrap().build(build).await;
         assert_eq!((answers.building(), answers.bytes()), (1, 2 * CHUNK));
         end.send(()).unwrap();
         topic

@@ -303,3 +303,30 @@ fn pending_registrations_are_merged_in_order_and_only_once() {
         }
     }
 }
+
+#[test]
+fn a_producer_is_written_as_the_serializer_writes_it() {
+    let others = ['\u{9b}', '\u{e9}', '\u{202e}'];
+    for character in ('\0'..='\u{7f}').chain(others) {
+        let text = |field: &str| format!("{field}{character}");
+        let nsqd = ProducerCopy {
+            id: ProducerId {
+                broadcast_address: text("address"),
+                tcp_port: -1,
+            },
+            remote_address: text("remote"),
+            info: PeerInfo {
+                hostname: text("host"),
+                http_port: i64::MAX,
+                version: text("version"),
+                topology_zone: text("zone"),
+                topology_region: text("region"),
+            },
+            attached_at: 0,
+        };
+        let (mut written, mut serialized) = (Vec::new(), Vec::new());
+        write_producer(nsqd.view(), &mut written);
+        serialized.json(&Producer::from(nsqd.view()));
+        assert_eq!(written, serialized, "{character:?}");
+    }
+}

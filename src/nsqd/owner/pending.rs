@@ -72,7 +72,7 @@ pub enum Scope {
 }
 
 /// What one response has to add to the registry.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Pending {
     /// Topics that the registry does not list.
     pub topics: BTreeSet<Arc<str>>,
@@ -83,7 +83,7 @@ pub struct Pending {
 }
 
 /// An nsqd that the registry does not show, or not completely.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct PendingNsqd {
     /// The nsqd, as its newest session describes it.
     pub producer: ProducerCopy,

@@ -60,6 +60,7 @@ mod owned;
 mod pages;
 mod queries;
 mod retention;
+mod revisions;
 mod row_log;
 mod topic;
 mod topics;
@@ -89,6 +90,8 @@ pub use pages::{NodePage, ProducerCopy};
 pub use queries::{Hidden, Lifetimes, ProducerCount, ProducerStates, ProducerView, Totals};
 use retention::Retention;
 pub use retention::{Idle, IdleMark, Keeping};
+pub use revisions::Revision;
+use revisions::Revisions;
 use row_log::RowLog;
 pub use row_log::{Broad, Change, Discarded};
 use topic::Topic;
@@ -122,6 +125,8 @@ pub struct RegistrationDb {
     state_hash: u128,
     /// Local to this process, and not part of the replicated state.
     applied_events: u64,
+    /// Local as well.
+    revisions: Revisions,
 }
 
 #[derive(Debug)]

@@ -52,7 +52,7 @@ pub struct Requester {
 }
 
 /// What nsqd reports about itself in IDENTIFY, beyond its [`ProducerId`].
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PeerInfo {
     /// The host's name.
     pub hostname: String,

@@ -111,6 +111,7 @@ impl<'a> Applying<'a> {
             db.check_sometimes()?;
         }
         let (changes, notes, discarded) = self.log.take();
+        db.revise(&changes, &self.log.broad);
         Ok(Step {
             changes,
             broad: std::mem::take(&mut self.log.broad),

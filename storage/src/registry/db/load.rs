@@ -92,6 +92,7 @@ impl Loader {
             tombstones: packed.tombstones.into_iter().collect(),
             released: released.collect(),
             hash,
+            revision: 0,
         };
         self.db.state_hash = self.db.state_hash.wrapping_add(topic.hash);
         if self.db.topics.contains_key(&name) {

@@ -14,7 +14,7 @@ use crate::registry::rows::{AttachmentNumber, ProducerNumber};
 use crate::registry::values::{MemberId, PeerInfo, ProducerId, UnixMillis};
 
 /// A producer, copied out of the registry.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct ProducerCopy {
     /// The address that consumers dial.
     pub id: ProducerId,

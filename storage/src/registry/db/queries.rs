@@ -150,13 +150,6 @@ impl RegistrationDb {
         attachments.filter(move |(_, attachment)| self.is_listed(attachment, lifetimes))
     }
 
-    /// Whether the producers of this topic cannot change before the next event: no tombstone
-    /// expires, and no member that is away becomes hidden.
-    pub fn is_timeless(&self, topic: &str) -> bool {
-        let topic = self.topics.get(topic);
-        topic.is_none_or(|topic| topic.tombstones.is_empty()) && self.no_member_is_away()
-    }
-
     /// Whether no member is away.
     pub fn no_member_is_away(&self) -> bool {
         let mut members = self.members.values();
@@ -313,7 +306,7 @@ impl RegistrationDb {
 
     /// The attachments of the changed producers, including those that have just ended and still
     /// have claims.
-    fn changed_attachments(&self, broad: &Broad) -> impl Iterator<Item = &Attachment> {
+    pub(super) fn changed_attachments(&self, broad: &Broad) -> impl Iterator<Item = &Attachment> {
         let producers = broad.producers.iter();
         let producers = producers.filter_map(|number| self.producers.get(number));
         let live = producers.flat_map(|producer| producer.attachments.values());

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::channels::{Channels, Claimed};
+use super::revisions::Revision;
 use crate::compact_map::CompactMap;
 use crate::registry::rows::{AttachmentNumber, ProducerNumber};
 use crate::registry::values::UnixMillis;
@@ -22,6 +23,8 @@ pub(super) struct Topic {
     pub(super) released: BTreeMap<Released, UnixMillis>,
     /// The sum of the hashes of all its rows.
     pub(super) hash: u128,
+    /// The last step that changed it, or one of its producers.
+    pub(super) revision: Revision,
 }
 
 /// A producer and the name that it released: the topic, or one of its channels.

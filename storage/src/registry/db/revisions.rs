@@ -1,0 +1,70 @@
+//! Numbers the steps that change the registry, so that a reader can tell whether a topic has changed since it was read.
+//!
+//! Revisions are local to a process, and not part of the replicated state. Unlike hashes, they never return to an earlier
+//! value: a reader that has seen a change between two of its pages cannot mistake its result for the state before.
+
+use std::sync::Arc;
+
+use super::{Broad, Change, RegistrationDb};
+
+/// The number of steps that this process has applied.
+pub type Revision = u64;
+
+/// If the changed producers of a step have more topics, all topics count as changed. This bounds the work of a step.
+const MAX_REVISED_TOPICS: usize = 1024;
+
+#[derive(Debug, Default)]
+pub(super) struct Revisions {
+    current: Revision,
+    /// The last step that may have changed any topic.
+    all_topics: Revision,
+}
+
+impl RegistrationDb {
+    /// The revision of the last step.
+    pub fn revision(&self) -> Revision {
+        self.revisions.current
+    }
+
+    /// A revision since which no event has changed the channels or the producers of a topic.
+    pub fn topic_revision(&self, topic: &str) -> Revision {
+        self.topics.get(topic).map_or(self.revision(), |topic| {
+            topic.revision.max(self.revisions.all_topics)
+        })
+    }
+
+    /// Replaces this registry with one from a snapshot, which continues the revisions. Returns the old registry.
+    pub fn replace(&mut self, mut new: RegistrationDb) -> RegistrationDb {
+        let current = self.revision().max(new.revision()) + 1;
+        new.revisions = Revisions {
+            current,
+            all_topics: current,
+        };
+        std::mem::replace(self, new)
+    }
+
+    /// Gives the next revision to the topics that a step may have changed.
+    pub(super) fn revise(&mut self, changes: &[Change], broad: &Broad) {
+        self.revisions.current += 1;
+        let current = self.revisions.current;
+        let of_producers: Vec<Arc<str>> = self
+            .changed_attachments(broad)
+            .flat_map(|attachment| &attachment.topics)
+            .take(MAX_REVISED_TOPICS + 1)
+            .cloned()
+            .collect();
+        if broad.members || of_producers.len() > MAX_REVISED_TOPICS {
+            self.revisions.all_topics = current;
+            return;
+        }
+        let named = changes.iter().filter_map(|change| match change {
+            Change::Topic { name, .. } => Some(name),
+            Change::Row(_) => None,
+        });
+        for name in named.chain(&of_producers) {
+            if let Some(topic) = self.topics.get_mut(name) {
+                topic.revision = current;
+            }
+        }
+    }
+}
