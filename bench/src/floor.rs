@@ -9,7 +9,7 @@ use std::path::Path;
 use std::thread;
 
 use bytes::Bytes;
-use http::{HeaderValue, Response};
+use http::{HeaderValue, Request, Response, Uri};
 use http_body_util::Full;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -20,6 +20,12 @@ use crate::error::{Error, Result};
 
 /// The length of raftlookupd's answer to /lookup in a small registry.
 const LOOKUP_BYTES: usize = 2062;
+
+/// The length of one nsqd in the answer for a fleet, which is requested with `?nsqds=N`.
+const NSQD_BYTES: usize = 208;
+
+/// The longest answer, for a fleet of 100,000.
+const MAX_LOOKUP_BYTES: usize = 100_000 * NSQD_BYTES;
 
 /// The length of a log entry with one registration.
 const ENTRY_BYTES: usize = 100;
@@ -53,18 +59,28 @@ pub(crate) fn serve(tcp: SocketAddr, http: SocketAddr, folder: &Path) -> Result<
 async fn serve_http(address: SocketAddr) -> Result<()> {
     let listener = tokio::net::TcpListener::bind(address).await;
     let listener = listener.map_err(Error::io(format!("listen on {address}")))?;
-    let body = Bytes::from(vec![b'x'; LOOKUP_BYTES]);
+    let body = Bytes::from(vec![b'x'; MAX_LOOKUP_BYTES]);
     loop {
         let (stream, _) = listener.accept().await.map_err(Error::io("accept"))?;
+        stream.set_nodelay(true).map_err(Error::io("accept"))?;
         let body = body.clone();
-        let answer = service_fn(move |_| {
-            let mut response = Response::new(Full::new(body.clone()));
+        let answer = service_fn(move |request: Request<_>| {
+            let length = lookup_bytes(request.uri());
+            let mut response = Response::new(Full::new(body.slice(..length)));
             let json = HeaderValue::from_static("application/json; charset=utf-8");
             response.headers_mut().insert("content-type", json);
             async { Ok::<_, Infallible>(response) }
         });
         tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), answer));
     }
+}
+
+fn lookup_bytes(uri: &Uri) -> usize {
+    uri.query()
+        .and_then(|query| query.strip_prefix("nsqds=")?.parse().ok())
+        .map_or(LOOKUP_BYTES, |nsqds: usize| {
+            nsqds.saturating_mul(NSQD_BYTES).min(MAX_LOOKUP_BYTES)
+        })
 }
 
 /// Serves one V1 connection, until either side closes it.

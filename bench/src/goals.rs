@@ -10,7 +10,7 @@ use Bound::{AtLeast, AtMost};
 use Measure::{Max, Median, RatioTo, RatioToFive};
 
 /// The goals of a raftlookupd cluster with three members.
-const GOALS: [(&str, Measure, Bound); 11] = [
+const GOALS: [(&str, Measure, Bound); 17] = [
     ("register-64 /s", RatioTo(Etcd), AtLeast(3.0)),
     ("register-512 /s", RatioTo(Etcd), AtLeast(3.0)),
     ("register-1-leader p50 ms", RatioTo(Etcd), AtMost(0.5)),
@@ -26,6 +26,12 @@ const GOALS: [(&str, Measure, Bound); 11] = [
     ("memory-empty small MB", Median, AtMost(12.0)),
     ("register-64 /s", RatioToFive, AtMost(1.4)),
     ("stop-write-gap ms", Max, AtMost(30.0)),
+    ("fleet-lookup 100 /s", RatioTo(Nsqlookupd), AtLeast(3.0)),
+    ("fleet-lookup 1000 /s", RatioTo(Nsqlookupd), AtLeast(4.0)),
+    ("fleet-lookup 10000 /s", RatioTo(Nsqlookupd), AtLeast(4.0)),
+    ("fleet-churn 1000 /s", RatioTo(Nsqlookupd), AtLeast(2.0)),
+    ("fleet-churn 10000 /s", RatioTo(Nsqlookupd), AtLeast(2.0)),
+    ("fleet-connect 10000 s", RatioTo(Nsqlookupd), AtMost(1.0)),
 ];
 
 /// The number that a goal limits.

@@ -24,6 +24,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
+use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -39,8 +40,8 @@ use workloads::{Scenario, Size, Stage};
 #[command(name = "raftlookupd-bench")]
 struct Args {
     /// A target to start: raftlookupd=PATH, nsqlookupd=PATH or etcd=PATH, optionally followed by
-    /// ",members=N" (default 3; nsqlookupd has 1), ",name=NAME" (default: the kind) and ",--FLAG"
-    /// for its members; or "floor", a server that does the least possible work
+    /// ",members=N" (default 3; nsqlookupd has 1), ",name=NAME" (default: the kind), ",delay=MS"
+    /// (between members, in each direction) and ",--FLAG" for its members; or "floor", a server that does the least possible work
     #[arg(long, value_name = "KIND=PATH", required_unless_present_any = ["list", "serve_floor"])]
     start: Vec<Program>,
     /// Size of the registry
@@ -51,6 +52,12 @@ struct Args {
         default_value = "small"
     )]
     size: Vec<Size>,
+    /// Also measure fleets of this many nsqds
+    #[arg(long, value_name = "N", value_delimiter = ',')]
+    fleet: Vec<usize>,
+    /// Also measure the start of this nsqd
+    #[arg(long, value_name = "PATH")]
+    nsqd: Option<PathBuf>,
     /// Only workloads whose names contain one of these words
     #[arg(long, value_name = "WORD", value_delimiter = ',')]
     only: Vec<String>,
@@ -106,6 +113,7 @@ fn main() -> ExitCode {
     if let [tcp, http] = args.serve_floor[..] {
         return exit_code(floor::serve(tcp, http, &args.folder));
     }
+    raise_file_limit();
     let runtime = Builder::new_current_thread().enable_all().build();
     match runtime {
         Ok(runtime) => runtime.block_on(run(args)),
@@ -113,12 +121,20 @@ fn main() -> ExitCode {
     }
 }
 
+/// Each nsqd of a fleet needs a file descriptor, here and in the targets, which inherit the limit.
+fn raise_file_limit() {
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    // If this fails, only a large fleet fails, and says why.
+    let _ = setrlimit(Resource::Nofile, limit);
+}
+
 async fn run(args: Args) -> ExitCode {
     if let Some(name) = args.ambiguous_name() {
         eprintln!("several targets are named {name}; add \",name=NAME\" to tell them apart");
         return ExitCode::from(2);
     }
-    let scenarios = Scenario::all(&args.size);
+    let scenarios = Scenario::all(&args.size, &args.fleet, args.nsqd.as_deref());
     if args.list {
         for scenario in scenarios {
             println!(
@@ -158,7 +174,7 @@ async fn stopped() -> u8 {
 }
 
 /// Runs all scenarios on all targets, for each repetition, and reports the results.
-async fn measure(args: &Args, scenarios: &[Scenario]) -> Result<()> {
+async fn measure(args: &Args, scenarios: &[Scenario<'_>]) -> Result<()> {
     let mut figures = Figures::default();
     let mut failures = 0;
     for repetition in 1..=args.repeat {

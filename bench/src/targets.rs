@@ -1,6 +1,7 @@
 //! Describes the measured programs, starts them as clusters, and finds their leaders.
 
 mod process;
+mod relay;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -13,6 +14,7 @@ use tempfile::TempDir;
 use crate::clients::{etcd, http};
 use crate::error::{Error, Result};
 use process::Process;
+use relay::Relay;
 
 /// Limit of started members, because all share one machine.
 const MOST_MEMBERS: usize = 7;
@@ -58,6 +60,8 @@ pub(crate) struct Program {
     pub(crate) kind: Kind,
     pub(crate) path: PathBuf,
     pub(crate) members: usize,
+    /// The time that a message takes from one member to another; `None` for no relays.
+    pub(crate) delay: Option<Duration>,
     /// Further flags for each member.
     pub(crate) flags: Vec<String>,
 }
@@ -65,7 +69,7 @@ pub(crate) struct Program {
 impl FromStr for Program {
     type Err = String;
 
-    /// Parses `KIND=PATH[,members=N][,name=NAME][,--FLAG...]`, or `floor`, which is this program.
+    /// Parses `KIND=PATH[,members=N][,name=NAME][,delay=MS][,--FLAG...]`, or `floor`, which is this program.
     fn from_str(text: &str) -> Result<Program, String> {
         let mut parts = text
             .split(',')
@@ -83,14 +87,16 @@ impl FromStr for Program {
             _ => return Err("KIND must be raftlookupd, nsqlookupd or etcd".into()),
         };
         let mut members = if kind.is_replicated() { 3 } else { 1 };
+        let mut delay = None;
         let mut flags = Vec::new();
         for part in parts {
             match part {
                 ("name", value) if !value.is_empty() => name = value,
                 ("members", value) => members = value.parse().unwrap_or(0),
+                ("delay", value) => delay = Some(parse_delay(value)?),
                 (flag, "") if flag.starts_with("--") => flags.push(flag.into()),
                 (flag, value) if flag.starts_with("--") => flags.push(format!("{flag}={value}")),
-                _ => return Err("only members=N, name=NAME and --FLAG may follow the path".into()),
+                _ => return Err("only members, name, delay and --FLAG may follow the path".into()),
             }
         }
         if !(1..=MOST_MEMBERS).contains(&members) {
@@ -104,9 +110,18 @@ impl FromStr for Program {
             kind,
             path,
             members,
+            delay,
             flags,
         })
     }
+}
+
+fn parse_delay(millis: &str) -> Result<Duration, String> {
+    millis
+        .parse::<f64>()
+        .ok()
+        .and_then(|millis| Duration::try_from_secs_f64(millis / 1e3).ok())
+        .ok_or_else(|| "delay must be a number of milliseconds".into())
 }
 
 /// One member of a target.
@@ -117,6 +132,8 @@ pub(crate) struct Member {
     /// The HTTP address, or etcd's client address.
     pub(crate) http: SocketAddr,
     pub(crate) process: Process,
+    /// Delays what the other members send to it.
+    _relay: Option<Relay>,
 }
 
 /// The used fields of /cluster/status.
@@ -161,7 +178,7 @@ pub(crate) struct Target {
     pub(crate) kind: Kind,
     pub(crate) members: Vec<Member>,
     /// Data of the started members; dropped after their processes.
-    _folder: TempDir,
+    folder: TempDir,
 }
 
 impl Target {
@@ -184,8 +201,13 @@ impl Target {
             name: program.name.clone(),
             kind,
             members,
-            _folder: folder,
+            folder,
         })
+    }
+
+    /// Starts an nsqd with this metadata that connects to all members. Returns it with its HTTP address.
+    pub(crate) fn start_nsqd(&self, path: &Path, metadata: &str) -> Result<(Process, SocketAddr)> {
+        process::start_nsqd(path, metadata, &self.members, self.folder.path())
     }
 
     /// Returns the member for a client number.
@@ -213,9 +235,18 @@ impl Target {
 
     /// Returns the resident memory of the largest member.
     pub(crate) fn megabytes(&self) -> Result<f64> {
+        self.largest("VmRSS:")
+    }
+
+    /// Returns the most resident memory that a member has had.
+    pub(crate) fn peak_megabytes(&self) -> Result<f64> {
+        self.largest("VmHWM:")
+    }
+
+    fn largest(&self, field: &str) -> Result<f64> {
         let mut most = 0;
         for member in &self.members {
-            most = most.max(member.process.memory()?);
+            most = most.max(member.process.memory(field)?);
         }
         Ok(most as f64 / 1e6)
     }
@@ -284,6 +315,7 @@ mod tests {
             "etcd=x,members=0",
             "etcd=x,members=many",
             "etcd=x,size=1",
+            "etcd=x,delay=-1",
             "nsqlookupd=x,members=3",
         ] {
             assert!(text.parse::<Program>().is_err(), "{text}");

@@ -1,10 +1,13 @@
 //! Groups the workloads into scenarios, and runs them on a target.
 
 mod failover;
+mod fleet;
+mod nsqd_start;
 mod registry;
 mod workers;
 
 use std::fmt;
+use std::path::Path;
 use std::time::Duration;
 
 use crate::clients::v1::Session;
@@ -18,30 +21,38 @@ use workers::{Putter, Registering, etcd_clients};
 
 /// A group of workloads that share one start of a target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Scenario {
+pub(crate) enum Scenario<'a> {
     /// Sessions that register names one by one in an empty registry.
     Registrations,
     /// A registry of some size: filled, then queried.
     Registry(Size),
+    /// This many nsqds with the same topics: connected at once, then queried.
+    Fleet(usize),
+    /// The start of the nsqd at this path.
+    NsqdStart(&'a Path),
     /// The leader fails or leaves.
     Failover(Departure),
 }
 
-impl fmt::Display for Scenario {
+impl fmt::Display for Scenario<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Scenario::Registrations => formatter.write_str("registrations"),
             Scenario::Registry(size) => write!(formatter, "a {size} registry"),
+            Scenario::Fleet(nsqds) => write!(formatter, "a fleet of {nsqds} nsqds"),
+            Scenario::NsqdStart(_) => formatter.write_str("the start of an nsqd"),
             Scenario::Failover(departure) => write!(formatter, "a failover ({departure:?})"),
         }
     }
 }
 
-impl Scenario {
-    /// Returns all scenarios with these sizes.
-    pub(crate) fn all(sizes: &[Size]) -> Vec<Scenario> {
+impl<'a> Scenario<'a> {
+    /// Returns all scenarios with these sizes of registries and fleets.
+    pub(crate) fn all(sizes: &[Size], fleets: &[usize], nsqd: Option<&'a Path>) -> Vec<Self> {
         let mut all = vec![Scenario::Registrations];
         all.extend(sizes.iter().copied().map(Scenario::Registry));
+        all.extend(fleets.iter().copied().map(Scenario::Fleet));
+        all.extend(nsqd.map(Scenario::NsqdStart));
         all.extend(Departure::ALL.map(Scenario::Failover));
         all
     }
@@ -53,7 +64,10 @@ impl Scenario {
             (Scenario::Registrations, Kind::Floor) => vec![REGISTRATIONS[0].0],
             (Scenario::Registrations, _) => REGISTRATIONS.map(|(workload, ..)| workload).to_vec(),
             (Scenario::Registry(size), _) => registry::workloads(kind, size),
-            (Scenario::Failover(_), Kind::Nsqlookupd | Kind::Floor)
+            (Scenario::Fleet(_), _) => fleet::workloads(kind),
+            (Scenario::NsqdStart(_), _) if kind.is_lookupd() => vec![nsqd_start::WORKLOAD],
+            (Scenario::NsqdStart(_), _)
+            | (Scenario::Failover(_), Kind::Nsqlookupd | Kind::Floor)
             | (Scenario::Failover(Departure::Transferred), Kind::Etcd) => Vec::new(),
             (Scenario::Failover(departure), _) => departure.workloads().to_vec(),
         }
@@ -64,6 +78,8 @@ impl Scenario {
         match self {
             Scenario::Registrations => register_new_names(stage).await,
             Scenario::Registry(size) => registry::run(stage, size).await,
+            Scenario::Fleet(nsqds) => fleet::run(stage, nsqds).await,
+            Scenario::NsqdStart(program) => nsqd_start::run(stage, program).await,
             Scenario::Failover(departure) => failover::run(stage, departure).await,
         }
     }
@@ -71,7 +87,7 @@ impl Scenario {
 
 /// One scenario on one target, during one repetition.
 pub(crate) struct Stage<'a> {
-    pub(crate) scenario: Scenario,
+    pub(crate) scenario: Scenario<'a>,
     pub(crate) target: Target,
     /// The workloads that are selected, and possible with this target.
     pub(crate) workloads: Vec<&'static str>,
@@ -100,6 +116,7 @@ impl Stage<'_> {
     fn note(&mut self, workload: &str, unit: &str, value: f64) {
         let name = match self.scenario {
             Scenario::Registry(size) => format!("{workload} {size} {unit}"),
+            Scenario::Fleet(nsqds) => format!("{workload} {nsqds} {unit}"),
             _ => format!("{workload} {unit}"),
         };
         if self.wants(workload) {

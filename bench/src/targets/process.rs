@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{Kind, Member, Program};
+use super::{Kind, Member, Program, Relay};
 use crate::error::{Error, Result};
 
 /// Starts the members of a new cluster, without waiting for them.
@@ -27,7 +27,14 @@ pub(super) fn start_members(program: &Program, folder: &Path) -> Result<Vec<Memb
         .map(|(name, peer)| format!("{name}={scheme}{peer}"));
     let list = list.collect::<Vec<_>>().join(",");
     let mut members = Vec::new();
-    for (name, peer) in &peers {
+    for (name, listed) in &peers {
+        let (peer, relay) = match program.delay {
+            None => (*listed, None),
+            Some(delay) => {
+                let peer = free_address()?;
+                (peer, Some(Relay::start(*listed, peer, delay)?))
+            }
+        };
         let (tcp, http) = (free_address()?, free_address()?);
         let data = folder.join(name);
         let mut args = match program.kind {
@@ -55,7 +62,7 @@ pub(super) fn start_members(program: &Program, folder: &Path) -> Result<Vec<Memb
                 format!("--listen-client-urls=http://{http}"),
                 format!("--advertise-client-urls=http://{http}"),
                 format!("--listen-peer-urls=http://{peer}"),
-                format!("--initial-advertise-peer-urls=http://{peer}"),
+                format!("--initial-advertise-peer-urls=http://{listed}"),
                 format!("--initial-cluster={list}"),
                 "--log-level=error".into(),
             ],
@@ -66,12 +73,41 @@ pub(super) fn start_members(program: &Program, folder: &Path) -> Result<Vec<Memb
         };
         args.extend_from_slice(&program.flags);
         let process = Process::new(&program.path, args, folder.join(format!("{name}.log")));
-        members.push(Member { tcp, http, process });
+        members.push(Member {
+            tcp,
+            http,
+            process,
+            _relay: relay,
+        });
     }
     for member in &mut members {
         member.process.start()?;
     }
     Ok(members)
+}
+
+/// Starts an nsqd that connects to these members. Returns it with its HTTP address.
+pub(super) fn start_nsqd(
+    program: &Path,
+    metadata: &str,
+    members: &[Member],
+    folder: &Path,
+) -> Result<(Process, SocketAddr)> {
+    let file = folder.join("nsqd.dat");
+    fs::write(&file, metadata).map_err(Error::io(format!("write {}", file.display())))?;
+    let (tcp, http) = (free_address()?, free_address()?);
+    let mut args = vec![
+        format!("--data-path={}", folder.display()),
+        format!("--tcp-address={tcp}"),
+        format!("--http-address={http}"),
+        "--broadcast-address=127.0.0.1".into(),
+        "--log-level=warn".into(),
+    ];
+    let lookupd = |member: &Member| format!("--lookupd-tcp-address={}", member.tcp);
+    args.extend(members.iter().map(lookupd));
+    let mut process = Process::new(program, args, folder.join("nsqd.log"));
+    process.start()?;
+    Ok((process, http))
 }
 
 /// Below the ephemeral ports, because one of the many clients could otherwise take the port of a
@@ -147,12 +183,12 @@ impl Process {
         sent.map_err(|error| Error::io("signal a process")(error.into()))
     }
 
-    /// Returns its resident memory in bytes.
-    pub(crate) fn memory(&self) -> Result<u64> {
+    /// Returns a field of the kernel's `status` of the process, in bytes.
+    pub(crate) fn memory(&self, field: &str) -> Result<u64> {
         let id = self.child.as_ref().map_or(0, Child::id);
         let path = format!("/proc/{id}/status");
         let status = fs::read_to_string(&path).map_err(Error::io(format!("read {path}")))?;
-        parse_memory(&status).ok_or_else(|| Error::Answer(format!("{path} without memory")))
+        parse_memory(&status, field).ok_or_else(|| Error::Answer(format!("{path} without memory")))
     }
 }
 
@@ -164,10 +200,8 @@ impl Drop for Process {
 }
 
 /// Parses the kernel's `status` of a process.
-fn parse_memory(status: &str) -> Option<u64> {
-    let line = status
-        .lines()
-        .find_map(|line| line.strip_prefix("VmRSS:"))?;
+fn parse_memory(status: &str, field: &str) -> Option<u64> {
+    let line = status.lines().find_map(|line| line.strip_prefix(field))?;
     let kilobytes = line.trim().strip_suffix(" kB")?;
     Some(kilobytes.parse::<u64>().ok()? * 1024)
 }
@@ -179,8 +213,8 @@ mod tests {
     #[test]
     fn memory_is_parsed_from_the_kernels_status() {
         let status = "Name:\tx\nVmPeak:\t   99 kB\nVmHWM:\t   12 kB\nVmRSS:\t   10 kB\n";
-        assert_eq!(parse_memory(status), Some(10 * 1024));
-        assert_eq!(parse_memory("Name:\tx\n"), None);
+        assert_eq!(parse_memory(status, "VmRSS:"), Some(10 * 1024));
+        assert_eq!(parse_memory("Name:\tx\n", "VmRSS:"), None);
     }
 
     #[test]
@@ -190,7 +224,7 @@ mod tests {
         let args = vec!["60".into()];
         let mut process = Process::new(Path::new("sleep"), args, log);
         process.start().unwrap();
-        assert!(process.memory().unwrap() > 0);
+        assert!(process.memory("VmRSS:").unwrap() > 0);
         let id = process.child.as_ref().unwrap().id();
         drop(process);
         assert!(!Path::new(&format!("/proc/{id}")).exists());

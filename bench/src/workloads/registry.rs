@@ -44,7 +44,7 @@ pub(crate) enum Size {
 }
 
 impl Size {
-    fn topics(self) -> usize {
+    pub(super) fn topics(self) -> usize {
         match self {
             Size::Small => 10,
             Size::Large => 20_000,
@@ -152,7 +152,7 @@ fn register(size: Size, number: usize) -> String {
 }
 
 /// Returns all REGISTER commands of one nsqd.
-fn registrations(size: Size) -> impl Iterator<Item = String> + Send {
+pub(super) fn registrations(size: Size) -> impl Iterator<Item = String> + Send {
     (0..size.registrations_of_an_nsqd()).map(move |number| register(size, number))
 }
 
@@ -203,7 +203,7 @@ async fn wait_until_complete(address: SocketAddr, size: Size) -> Result<()> {
 }
 
 /// Counts the producers in a response.
-fn producers(answer: &[u8]) -> usize {
+pub(super) fn producers(answer: &[u8]) -> usize {
     let key = b"\"broadcast_address\"";
     answer
         .windows(key.len())
