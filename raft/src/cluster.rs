@@ -4,7 +4,7 @@
 //! - `forming`: how a member with an empty data path becomes part of a cluster.
 //! - `levels`: the software versions of the members.
 //! - `view`: the leader, the voters and the members' addresses; the only source for them.
-//! - `leader_contact`: when the leader and its followers last heard each other, and whether it has given up.
+//! - `leader_contact`: what the leader has told this member, and whether this member has given up its leadership.
 
 pub(crate) mod forming;
 pub(crate) mod identity;

@@ -9,7 +9,9 @@ use raftlookupd_storage::feature_level::Level;
 use raftlookupd_storage::registry::values::MemberId;
 use serde::{Deserialize, Serialize};
 
-/// A member that the leader has not heard from for longer than this counts as not answering.
+/// A peer that was not heard from for longer than this is silent: it counts as not answering, is recorded as away, and
+/// is no part of a quorum. Followers send their leader a keep-alive every second, and all members request each other's
+/// reports every two seconds.
 pub const SILENT: Duration = Duration::from_secs(3);
 
 /// A member that lacks more entries than this counts as behind. A burst of registrations stays far

@@ -44,7 +44,6 @@ use crate::read::barrier::{Barrier, ReadAuthority};
 use crate::read::clock::ClusterClock;
 use crate::types::Raft;
 use crate::watch::elections::{CommitTrial, Elections, RaftCore};
-use crate::watch::liveness::KeepAlives;
 use crate::watch::reports::Reports;
 use crate::write::batcher::{Batcher, LeaderLink};
 use crate::write::proposer::Proposer;
@@ -92,7 +91,6 @@ pub(crate) struct Node {
     pub(crate) handover: Arc<Handover>,
     pub(crate) elections: Arc<Elections<RaftCore>>,
     pub(crate) leader_contact: Arc<LeaderContact>,
-    pub(crate) keep_alives: Arc<KeepAlives>,
     pub(crate) reports: Arc<Reports>,
 
     // Its start and its end.

@@ -7,6 +7,7 @@
 //! - `connection`: one outgoing connection. Before the handshake, both ends prove the cluster's `secret`, which then
 //!   authenticates all bytes, and TLS encrypts them.
 //! - `client`: calls a peer, with a deadline, over a pool of connections.
+//! - `contacts`: the last contact with each peer.
 //! - `server`: answers peers, and limits the number of connections.
 //!
 //! # Rules
@@ -18,6 +19,7 @@
 
 pub(crate) mod client;
 pub(crate) mod connection;
+pub(crate) mod contacts;
 pub(crate) mod frames;
 pub(crate) mod identity;
 pub(crate) mod message;

@@ -246,15 +246,12 @@ impl Registry {
             voter: voters.contains(&id),
             version: software.get(&id).map(|its| its.version.clone()),
             feature_level: software.get(&id).map_or(UNKNOWN, |its| its.level),
-            last_contact: contacts
-                .get(&id)
-                .and_then(|contact| contact.answered)
-                .map(|answered| answered.elapsed()),
+            last_contact: contacts.last(id).responded.map(|at| at.elapsed()),
         });
         let (pending_events, committed_events) = self.node.batcher.counts();
         let applied = self.node.state.point();
         let contact = &self.node.leader_contact;
-        let leader = self.node.view.confirmed_leader(contact.heard());
+        let leader = self.node.view.confirmed_leader();
         Status {
             cluster_id: format!("{:032x}", self.node.own.cluster),
             id: self.node.own.id,
@@ -303,10 +300,11 @@ impl Registry {
         let progress: BTreeMap<MemberId, Progress> = progress.collect();
         let contacts = self.node.peers.contacts();
         let answers = |id| {
-            let contact = contacts.get(&id);
+            let contact = contacts.get(id);
             id == status.id
-                || contact
-                    .is_some_and(|contact| contact.answered.is_some() && contact.failures == 0)
+                || contact.is_some_and(|contact| {
+                    contact.last.responded.is_some() && contact.failures == 0
+                })
         };
         let members = status.members.into_iter().map(|member| {
             let known = progress.get(&member.id);
@@ -315,9 +313,7 @@ impl Registry {
                 name: member.name,
                 address: member.peer_address,
                 answers: answers(member.id),
-                refuses: contacts
-                    .get(&member.id)
-                    .and_then(|contact| contact.refuses.clone()),
+                refuses: contacts.get(member.id).and_then(|contact| contact.refuses),
                 role: Role::of(member.joined, member.voter),
                 lag: known.and_then(|known| known.lag),
                 heard: known.and_then(|known| known.heard),

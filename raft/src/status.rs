@@ -139,11 +139,11 @@ impl Measures {
         let (contacts, mut others) = (node.peers.contacts(), node.view.nodes());
         others.remove(&node.own.id);
         let peers = others.into_iter().map(|(id, node)| {
-            let contact = contacts.get(&id);
+            let contact = contacts.get(id);
             PeerMeasures {
                 name: node.name,
                 lag: lag(id),
-                lost: contact.map_or(0, |contact| contact.lost),
+                lost: contact.as_ref().map_or(0, |contact| contact.lost),
                 round_trips: contact.map(|contact| contact.round_trips.counts()),
             }
         });

@@ -7,12 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::watch;
 
-use crate::cluster::leader_contact::QuorumContact;
+use crate::peer::contacts::Contacts;
 use crate::types::{PeerNode, ServerMetrics, StoredMembership};
 
 /// A leader counts as lost after this many (lower) election timeouts without contact.
@@ -26,7 +26,7 @@ const ROUND: Duration = Duration::from_millis(250);
 pub(crate) struct View {
     me: MemberId,
     metrics: watch::Receiver<ServerMetrics>,
-    contact: Arc<QuorumContact>,
+    contacts: Arc<Contacts>,
     lost_after: Duration,
     round: Duration,
     /// How often a new leader was seen.
@@ -51,18 +51,17 @@ pub(crate) fn is_majority(count: usize, of: usize) -> bool {
 }
 
 impl View {
-    /// Creates the view of this member. `contact` tracks when a quorum last followed it, and
-    /// `election_timeout` is the lower bound.
+    /// Creates the view of this member. `election_timeout` is the lower bound.
     pub(crate) fn new(
         me: MemberId,
         metrics: watch::Receiver<ServerMetrics>,
-        contact: Arc<QuorumContact>,
+        contacts: Arc<Contacts>,
         election_timeout: Duration,
     ) -> Self {
         View {
             me,
             metrics,
-            contact,
+            contacts,
             lost_after: election_timeout.saturating_mul(LOST_AFTER),
             round: election_timeout.max(ROUND),
             leader_changes: Arc::default(),
@@ -80,9 +79,9 @@ impl View {
     }
 
     /// The leader as shown to operators: one that has a quorum, as far as this member can know.
-    /// (openraft keeps naming a leader until it learns of another.) `heard` is when this member
-    /// last accepted a message from a leader.
-    pub(crate) fn confirmed_leader(&self, heard: Option<Instant>) -> Option<MemberId> {
+    /// (openraft keeps naming a leader until it learns of another.)
+    pub(crate) fn confirmed_leader(&self) -> Option<MemberId> {
+        let heard = self.contacts.leader_heard();
         let confirmed = match self.leads() {
             true => self.leads_with_quorum(self.lost_after),
             false => heard.is_some_and(|heard| heard.elapsed() < self.lost_after),
@@ -124,12 +123,13 @@ impl View {
     pub(crate) fn quorum_age(&self) -> Option<Duration> {
         let metrics = self.metrics.borrow();
         let membership = metrics.membership_config.membership();
-        self.contact.age(self.me, membership.get_joint_config())
+        self.contacts
+            .quorum_age(self.me, membership.get_joint_config())
     }
 
-    /// Tracks when members last accepted messages from this leader.
-    pub(crate) fn contact(&self) -> &QuorumContact {
-        &self.contact
+    /// The last contact with each member.
+    pub(crate) fn contacts(&self) -> &Contacts {
+        &self.contacts
     }
 
     /// Counts a new leader.
@@ -268,6 +268,8 @@ impl View {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Instant;
+
     use super::*;
     use crate::testing::{FakeMetrics, run, settle};
 
@@ -332,30 +334,33 @@ mod tests {
         assert_eq!(alone.other_leader(), None);
         let unfollowed = view(&[&[1, 2, 3]], Some(1));
         assert!(unfollowed.leads() && !unfollowed.leads_with_quorum(Duration::MAX));
-        unfollowed.contact().accepted(3, std::time::Instant::now());
+        unfollowed
+            .contacts()
+            .record_accepted(3, std::time::Instant::now());
         assert!(unfollowed.leads_with_quorum(Duration::from_secs(60)));
         // Between two heartbeats.
         let rarely = FakeMetrics::new(&[&[1, 2, 3]], Some(1)).view();
         let last = Instant::now().checked_sub(Duration::from_millis(500));
-        rarely.contact().accepted(3, last.unwrap());
+        rarely.contacts().record_accepted(3, last.unwrap());
         assert!(rarely.leads_with_quorum(Duration::from_millis(100)));
         assert_eq!(view(&[&[1, 2, 3]], None).other_leader(), None);
     }
 
     #[test]
     fn only_a_leader_with_a_quorum_is_shown_to_operators() {
-        let now = Instant::now();
-        let long_ago = now.checked_sub(Duration::from_secs(1));
-        let led = view(&[&[1, 2, 3]], Some(2));
-        assert_eq!(led.confirmed_leader(Some(now)), Some(2));
-        assert_eq!(led.confirmed_leader(long_ago), None);
-        assert_eq!(led.confirmed_leader(None), None);
+        let mut led = view(&[&[1, 2, 3]], Some(2));
+        assert_eq!(led.confirmed_leader(), None);
+        led.contacts().record_leader_heard();
+        assert_eq!(led.confirmed_leader(), Some(2));
+        led.lost_after = Duration::ZERO;
+        assert_eq!(led.confirmed_leader(), None, "it was heard too long ago");
         let leads = view(&[&[1, 2, 3]], Some(1));
-        assert_eq!(leads.confirmed_leader(Some(now)), None);
-        leads.contact().accepted(3, now);
-        assert_eq!(leads.confirmed_leader(None), Some(1));
-        assert_eq!(view(&[&[1]], Some(1)).confirmed_leader(None), Some(1));
-        assert_eq!(view(&[&[1]], None).confirmed_leader(Some(now)), None);
+        leads.contacts().record_leader_heard();
+        assert_eq!(leads.confirmed_leader(), None);
+        leads.contacts().record_accepted(3, Instant::now());
+        assert_eq!(leads.confirmed_leader(), Some(1));
+        assert_eq!(view(&[&[1]], Some(1)).confirmed_leader(), Some(1));
+        assert_eq!(view(&[&[1]], None).confirmed_leader(), None);
     }
 
     #[test]

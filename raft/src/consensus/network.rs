@@ -16,7 +16,7 @@ use openraft::raft::{
 };
 use raftlookupd_storage::registry::values::MemberId;
 
-use crate::cluster::leader_contact::{QuorumContact, Resignation};
+use crate::cluster::leader_contact::Resignation;
 use crate::consensus::append_calls::{Append, AppendCalls, Caller, ReadSignals};
 use crate::consensus::durable_index::DurableIndex;
 use crate::consensus::log_facts::LogFacts;
@@ -68,8 +68,6 @@ pub(crate) struct Network {
     pub(crate) durable: DurableIndex,
     /// Records which entries were announced as committed.
     pub(crate) facts: Arc<LogFacts>,
-    /// Records when members accepted messages from this leader.
-    pub(crate) contact: Arc<QuorumContact>,
     /// Interval between two heartbeats.
     pub(crate) heartbeat_interval: Duration,
     /// Records the peers' promises.
@@ -87,7 +85,6 @@ pub(crate) struct PeerConnection {
     facts: Arc<LogFacts>,
     speakers: Arc<Speakers>,
     resignation: Arc<Resignation>,
-    contact: Arc<QuorumContact>,
     heartbeat_interval: Duration,
     /// The last entry that was announced as committed.
     announced: Option<LogId>,
@@ -144,7 +141,6 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             facts: self.facts.clone(),
             speakers: self.speakers.clone(),
             resignation: self.resignation.clone(),
-            contact: self.contact.clone(),
             heartbeat_interval: self.heartbeat_interval,
             announced: None,
             target,
@@ -220,12 +216,12 @@ impl PeerConnection {
 impl Network {
     /// Creates a function that makes AppendEntries calls, which outlive openraft's own deadline.
     fn appending(&self, target: MemberId, node: &PeerNode) -> Arc<Caller<AppendError>> {
-        let (client, contact) = (self.peers.clone(), self.contact.clone());
+        let client = self.peers.clone();
         let (speakers, resignation) = (self.speakers.clone(), self.resignation.clone());
         let (node, interval) = (node.clone(), self.heartbeat_interval);
         let facts = self.facts.clone();
         Arc::new(move |request: AppendEntriesRequest<TypeConfig>| {
-            let (client, node, contact) = (client.clone(), node.clone(), contact.clone());
+            let (client, node) = (client.clone(), node.clone());
             let (speakers, is_silent) = (speakers.clone(), resignation.is_silent());
             let facts = facts.clone();
             let intervals = match request.entries.is_empty() {
@@ -243,12 +239,13 @@ impl Network {
                 let leader = request.vote.leader_id;
                 let last = last_log_id(&request);
                 let answer = call(&client, target, &node, request, deadline).await;
-                let answer = answer.inspect_err(|_| contact.missed(target))?;
+                let contacts = client.contacts();
+                let answer = answer.inspect_err(|_| contacts.record_missed(target))?;
                 if is_heartbeat {
-                    client.note_round_trip(target, sent.elapsed());
+                    contacts.record_round_trip(target, sent.elapsed());
                 }
                 if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
-                    contact.accepted(target, sent);
+                    contacts.record_accepted(target, sent);
                     let next = acknowledged(&answer, last);
                     speakers.promised(target, Promises::to(leader, next));
                     facts.acknowledged(leader, target, next);
@@ -349,7 +346,7 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         let (vote, sent) = (rpc.vote, Instant::now());
         let answer: InstallSnapshotResponse<MemberId> = self.call(rpc, &option).await?;
         if answer.vote == vote {
-            self.contact.accepted(self.target, sent);
+            self.client.contacts().record_accepted(self.target, sent);
         }
         if let Some(sending) = &mut self.sending {
             sending.arrived(arrived, &self.node.name);
@@ -490,7 +487,6 @@ mod tests {
             speakers: speakers(),
             read_signals: ReadSignals::default(),
             resignation: Arc::default(),
-            contact: Arc::default(),
         };
         (network, announced)
     }
@@ -593,15 +589,15 @@ mod tests {
                 data: vec![0],
                 done: false,
             };
-            let contacts = network.contact.clone();
+            let contacts = network.peers.contacts().clone();
             network.resignation.begin();
             let mut sent = std::pin::pin!(connection.install_snapshot(piece, option()));
             let early = tokio::time::timeout(Duration::from_secs(3), &mut sent);
             early.await.unwrap_err();
-            assert_eq!(contacts.last_accepted(2), None);
+            assert_eq!(contacts.last(2).accepted, None);
             network.resignation.end();
             sent.await.unwrap();
-            assert!(contacts.last_accepted(2).is_some());
+            assert!(contacts.last(2).accepted.is_some());
         });
     }
 

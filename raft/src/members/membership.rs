@@ -279,7 +279,7 @@ impl Membership {
             heard: match id == self.view.me() {
                 true => Some(Duration::ZERO),
                 false => {
-                    let heard = self.view.contact().last_accepted(id);
+                    let heard = self.view.contacts().last(id).accepted;
                     heard.map(|at| at.elapsed())
                 }
             },

@@ -321,7 +321,11 @@ pub(crate) async fn watch_removal(
         if view.leads() {
             led = Instant::now();
         }
-        led = led.max(contact.heard().map_or(led, Instant::from_std));
+        led = led.max(
+            view.contacts()
+                .leader_heard()
+                .map_or(led, Instant::from_std),
+        );
         let suspicious = was_notified || led.elapsed() > SUSPICIOUS;
         if suspicious && is_removed(&me, cluster, &view, &peers).await {
             failure.send_replace(Some(Ending::removed(&me.name)));

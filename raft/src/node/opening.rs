@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::identity::{Identity, IdentityFile, Incarnation, OwnMembership, begin_start};
-use crate::cluster::leader_contact::{LeaderContact, QuorumContact, Resignation};
+use crate::cluster::leader_contact::{LeaderContact, Resignation};
 use crate::cluster::levels::Levels;
 use crate::cluster::view::View;
 use crate::cluster::{forming, identity};
@@ -219,14 +219,12 @@ impl Opened {
         state_machine.serve(own.id, owner.clone(), incarnation);
 
         // Raft.
-        let contact = Arc::new(QuorumContact::default());
         let read_signals = ReadSignals::default();
         let resignation = Arc::<Resignation>::default();
         let network = Network {
             peers: peers.clone(),
             durable: log.durable_index(),
             facts: log.facts(),
-            contact: contact.clone(),
             heartbeat_interval: config.heartbeat_interval,
             speakers: self.speakers.clone(),
             read_signals: read_signals.clone(),
@@ -235,7 +233,8 @@ impl Opened {
         let (settings, election) = (config.openraft()?, config.election_timeout.start);
         let raft = Raft::new(own.id, settings, network, log.clone(), state_machine).await;
         let raft = raft.map_err(|error| Error::Fatal(error.to_string()))?;
-        let view = View::new(own.id, raft.server_metrics(), contact, election);
+        let contacts = peers.contacts().clone();
+        let view = View::new(own.id, raft.server_metrics(), contacts, election);
         let leader_contact = Arc::<LeaderContact>::default();
         let its_state = state.clone();
         let levels = Levels {
@@ -263,12 +262,7 @@ impl Opened {
             rounds: rounds.clone(),
         };
         let proposer = Proposer::start(writer, levels.clone(), clock.clone(), &mut tasks);
-        let link = LeaderLink::new(
-            view.clone(),
-            proposer.clone(),
-            peers.clone(),
-            leader_contact.clone(),
-        );
+        let link = LeaderLink::new(view.clone(), proposer.clone(), peers.clone());
         let failure = watch::Sender::new(None);
         let batcher = batcher::Parts {
             member: own.id,
@@ -323,7 +317,7 @@ impl Opened {
             self.hello.name.clone(),
             self.space.clone(),
             SettingsReport::new(config.common.clone()),
-            slow_writes(link.clone(), view.clone(), leader_contact.clone()),
+            slow_writes(link.clone(), view.clone()),
             config.files.clone(),
         );
         reports.note_tcp_address(own.id, config.tcp_address.clone());
@@ -358,7 +352,6 @@ impl Opened {
             handover,
             elections: Arc::new(elections),
             leader_contact,
-            keep_alives: Arc::default(),
             reports: Arc::new(reports),
             has_data: watch::Sender::new(false),
             failure,
@@ -416,9 +409,9 @@ async fn found(log: &LogStore, own: &OwnMembership) -> Result<()> {
 }
 
 /// Reports slow writes. Without a leader they wait as well, but that is another problem.
-fn slow_writes(link: LeaderLink, view: View, contact: Arc<LeaderContact>) -> OwnWrites {
+fn slow_writes(link: LeaderLink, view: View) -> OwnWrites {
     Box::new(move || {
-        let leader = view.node(view.confirmed_leader(contact.heard())?)?;
+        let leader = view.node(view.confirmed_leader()?)?;
         let times = link.times()?;
         times.slow_for?;
         Some(Alarm::WritesSlow {

@@ -13,10 +13,11 @@ use raftlookupd_storage::event::{BatchResult, MemberBatch};
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::MemberId;
 
-use crate::cluster::leader_contact::{Goodbye, LeaderContact};
+use crate::cluster::leader_contact::Goodbye;
 use crate::consensus::durable_index::DurableIndex;
 use crate::consensus::plausibility::{Implausible, check_entries, check_snapshot, check_vote};
 use crate::node::Node;
+use crate::peer::contacts::Contacts;
 use crate::peer::identity::handshake::{ConnectionRefusal, Introduction, Me, Party, Place, Sender};
 use crate::peer::identity::lineage::{Known, Promises};
 use crate::peer::message::{
@@ -28,6 +29,7 @@ use crate::peer::rate_limit::RateLimit;
 use crate::peer::server::Service;
 use crate::peer::speakers::Speakers;
 use crate::types::{LeaderId, PeerNode, Raft, TypeConfig, Vote};
+use crate::watch::liveness::missed_absence;
 use crate::write::requests::is_late;
 use crate::write::space::SpaceLevel;
 
@@ -101,9 +103,7 @@ impl PeerService {
                 cluster: running.own.cluster,
                 members,
                 // A leader that has lost its quorum cannot admit the caller.
-                leader: running
-                    .view
-                    .confirmed_leader(running.leader_contact.heard()),
+                leader: running.view.confirmed_leader(),
             })
         });
         HelloAnswer {
@@ -145,7 +145,7 @@ impl PeerService {
     async fn answer_member(&self, from: MemberId, request: Request) -> Reply<Response> {
         let running = self.running()?;
         if running.view.knows(from) {
-            running.keep_alives.received(from);
+            running.view.contacts().record_request(from);
         }
         let refuse = |implausible| self.refuse(running, from, implausible);
         Ok(match request {
@@ -279,7 +279,7 @@ impl PeerService {
         let committed = request.leader_commit.map_or(0, |last| last.index + 1);
         self.note_promise(from, &request.vote, committed);
         let durable = running.log_store.durable_index();
-        let answer = append(&running.raft, &durable, &running.leader_contact, request).await?;
+        let answer = append(&running.raft, &durable, running.view.contacts(), request).await?;
         match full {
             Some(full) if !matches!(answer, AppendEntriesResponse::HigherVote(_)) => Err(full),
             _ => Ok(Response::Append(Ok(answer))),
@@ -422,7 +422,7 @@ impl Node {
         // proposed before that must not block its later batches.
         self.check_space()?;
         let now = self.clock.now();
-        let missed = |db: &RegistrationDb| self.keep_alives.missed_absence(&batch, db, now);
+        let missed = |db: &RegistrationDb| missed_absence(self.view.contacts(), &batch, db, now);
         if let Some(absence) = self.state.read(missed) {
             // If this fails, the registry estimates when the member was last alive.
             let _ = self.proposer.submit_own(vec![absence]).await;
@@ -471,7 +471,7 @@ impl Node {
         let answer = self.raft.install_snapshot(request).await?;
         // A refused snapshot is answered with another vote.
         if answer.vote == vote {
-            self.leader_contact.record_contact();
+            self.view.contacts().record_leader_heard();
         }
         Ok(answer)
     }
@@ -481,7 +481,7 @@ impl Node {
         // Taken before the quorum is checked: members must confirm the leader after this point.
         let index = authority.index(leader)?;
         self.read_signals.of(from).notify_one();
-        if self.view.contact().take_missed(from) {
+        if self.view.contacts().take_missed(from) {
             // It has probably restarted, and serves nsqds after the next heartbeat.
             let _ = self.raft.trigger().heartbeat().await;
         }
@@ -528,14 +528,14 @@ impl Node {
 async fn append(
     raft: &Raft,
     durable: &DurableIndex,
-    leader_contact: &LeaderContact,
+    contacts: &Contacts,
     request: AppendEntriesRequest<TypeConfig>,
 ) -> Reply<AppendEntriesResponse<MemberId>> {
     let last = request.entries.last().map(|entry| entry.log_id);
     let last = last.or(request.prev_log_id);
     let answer = raft.append_entries(request).await?;
     if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
-        leader_contact.record_contact();
+        contacts.record_leader_heard();
     }
     if let AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_) = answer {
         // The leader counts every acknowledged entry towards the quorum.

@@ -129,7 +129,6 @@ impl Node {
             ),
             view: self.view.clone(),
             state: self.state.clone(),
-            contact: self.leader_contact.clone(),
             patience: 3 * self.config.election_timeout.end,
         };
         let has_data = self.has_data.clone();
@@ -232,13 +231,8 @@ impl Node {
         let (raft, view, own) = (&self.raft, &self.view, &self.own);
         let (hello, peers) = (&self.hello, &self.peers);
         let (contact, failure) = (&self.leader_contact, &self.failure);
-        tasks.spawn(
-            self.elections
-                .clone()
-                .run(self.keep_alives.clone(), self.space.clone()),
-        );
+        tasks.spawn(self.elections.clone().run(self.space.clone()));
         let leader_watch = LeaderWatch {
-            keep_alives: self.keep_alives.clone(),
             rules: self.elections.rules,
             trial: self.trial(),
             proposer: self.proposer.clone(),
@@ -277,7 +271,6 @@ impl Node {
             state: self.state.clone(),
             proposer: self.proposer.clone(),
             show_presence: Box::new(move || batcher.show_presence()),
-            keep_alives: self.keep_alives.clone(),
             leader_contact: self.leader_contact.clone(),
             clock: self.clock.clone(),
             timeout: self.config.member_timeout,

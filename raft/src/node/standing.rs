@@ -230,10 +230,7 @@ pub(crate) async fn report_moves(view: View, peers: PeerClient, own: Promote) {
         let contacts = peers.contacts();
         let mut reports = JoinSet::new();
         for (id, node) in view.nodes() {
-            if contacts
-                .get(&id)
-                .is_some_and(|contact| contact.unknown_here)
-            {
+            if contacts.get(id).is_some_and(|contact| contact.unknown_here) {
                 let (peers, own) = (peers.clone(), own.clone());
                 // The answer does not matter: the peer accepts this process once it has verified the address.
                 reports.spawn(async move { drop(peers.ask_at((id, &node), own, REPORT).await) });

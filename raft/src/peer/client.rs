@@ -1,4 +1,4 @@
-//! Calls peers with a deadline, over connections that it keeps open, and tracks which peers answer.
+//! Calls peers with a deadline, over connections that it keeps open, and records which peers answer.
 //!
 //! A call has a connection to itself, so that only the task that waits for the answer is woken. It
 //! takes an idle connection, or waits for a new one to be dialled. Dialling outlives its caller:
@@ -13,13 +13,13 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use raftlookupd_storage::histogram::{Histogram, LATENCY_MICROS};
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::peer::connection::{Connection, Connector, DialError, Greeted, Segments, dial};
+use crate::peer::contacts::{Contact, Contacts};
 use crate::peer::frames::to_frame;
 use crate::peer::identity::handshake::{ConnectionRefusal, Me, Recipient};
 use crate::peer::message::{Call, Class, Declined, Response};
@@ -104,41 +104,10 @@ pub(crate) struct PeerClient {
     me: Arc<Me>,
     connector: Arc<Connector>,
     pool: Pool,
-    contacts: Arc<Mutex<BTreeMap<MemberId, Contact>>>,
+    contacts: Arc<Contacts>,
     refusals: Arc<RateLimit>,
     /// Cancelled when this member is about to stop. Often the others stop as well, which is no problem.
     pub(crate) leaving: CancellationToken,
-}
-
-/// The history of calls to one peer, for the log and for operators.
-#[derive(Debug, Clone)]
-pub(crate) struct Contact {
-    /// The time of the last answer.
-    pub(crate) answered: Option<std::time::Instant>,
-    /// The number of failed calls since then.
-    pub(crate) failures: u64,
-    /// All calls without an answer since the start.
-    pub(crate) lost: u64,
-    /// The peer refuses this process because it does not know the member's address.
-    pub(crate) unknown_here: bool,
-    /// Why the process at the peer's address does not accept this one, and what to do; `None` if it does, or if
-    /// there is none.
-    pub(crate) refuses: Option<String>,
-    /// Round trips of calls that do not wait for a disk, in microseconds.
-    pub(crate) round_trips: Arc<Histogram>,
-}
-
-impl Default for Contact {
-    fn default() -> Self {
-        Contact {
-            answered: None,
-            failures: 0,
-            lost: 0,
-            unknown_here: false,
-            refuses: None,
-            round_trips: Arc::new(Histogram::new(LATENCY_MICROS)),
-        }
-    }
 }
 
 impl PeerClient {
@@ -248,57 +217,30 @@ impl PeerClient {
         Err(failed)
     }
 
-    /// Records the round trip of a call that does not wait for a disk.
-    pub(crate) fn note_round_trip(&self, peer: MemberId, took: Duration) {
-        let mut contacts = self.contacts.lock().unwrap_or_else(PoisonError::into_inner);
-        let contact = contacts.entry(peer).or_default();
-        contact.round_trips.observe_micros(took);
-    }
-
-    /// The history of calls to each peer.
-    pub(crate) fn contacts(&self) -> BTreeMap<MemberId, Contact> {
-        self.contacts
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+    /// The last contact with each peer.
+    pub(crate) fn contacts(&self) -> &Arc<Contacts> {
+        &self.contacts
     }
 
     /// Logs one line when a peer is lost, and one when it is back. A refusal is an error, since the
     /// address may lead to another process.
     fn note(&self, peer: MemberId, node: &PeerNode, error: Option<&CallError>) {
-        let mut contacts = self.contacts.lock().unwrap_or_else(PoisonError::into_inner);
-        let contact = contacts.entry(peer).or_default();
         let name = node.name.as_str();
         let address = node.address.as_str();
-        contact.unknown_here = matches!(
-            error,
-            Some(CallError::Unwelcome {
-                refusal: ConnectionRefusal::NotAtItsAddress { .. },
-                ..
-            })
-        );
-        contact.refuses = match error {
-            Some(CallError::Unwelcome { refusal, .. }) => Some(refusal.to_string()),
-            Some(CallError::Mismatch(reason)) => Some(reason.clone()),
-            _ => None,
-        };
-        match error {
-            None | Some(CallError::Declined(_) | CallError::Older) => {
-                if contact.failures >= LOST_AFTER {
-                    tracing::info!(peer = name, address, "peer answers again");
-                }
-                contact.failures = 0;
-                contact.answered = Some(std::time::Instant::now());
+        let failure =
+            error.filter(|error| !matches!(error, CallError::Declined(_) | CallError::Older));
+        let earlier_failures = self
+            .contacts
+            .update(peer, |contact| record_call(contact, failure));
+        match failure {
+            None if earlier_failures >= LOST_AFTER => {
+                tracing::info!(peer = name, address, "peer answers again");
             }
-            Some(error) => {
-                contact.failures += 1;
-                contact.lost += 1;
-                if contact.failures == LOST_AFTER && !self.leaving.is_cancelled() {
-                    tracing::warn!(peer = name, address, %error, "peer does not answer");
-                }
+            Some(error) if earlier_failures + 1 == LOST_AFTER && !self.leaving.is_cancelled() => {
+                tracing::warn!(peer = name, address, %error, "peer does not answer");
             }
+            _ => {}
         }
-        drop(contacts);
         if let Some(CallError::Unwelcome {
             peer: found,
             refusal,
@@ -321,6 +263,31 @@ impl PeerClient {
             );
         }
     }
+}
+
+/// Records the outcome of a call. Returns how many calls in a row had failed before it.
+fn record_call(contact: &mut Contact, failure: Option<&CallError>) -> u64 {
+    contact.unknown_here = matches!(
+        failure,
+        Some(CallError::Unwelcome {
+            refusal: ConnectionRefusal::NotAtItsAddress { .. },
+            ..
+        })
+    );
+    contact.refuses = match failure {
+        Some(CallError::Unwelcome { refusal, .. }) => Some(refusal.to_string()),
+        Some(CallError::Mismatch(reason)) => Some(reason.clone()),
+        _ => None,
+    };
+    let earlier_failures = contact.failures;
+    if failure.is_some() {
+        contact.failures += 1;
+        contact.lost += 1;
+    } else {
+        contact.failures = 0;
+        contact.last.responded = Some(Instant::now().into_std());
+    }
+    earlier_failures
 }
 
 fn answer<Q: Call>(response: Response) -> Result<Q::Answer, CallError> {

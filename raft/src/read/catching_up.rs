@@ -17,7 +17,6 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::cluster::leader_contact::LeaderContact;
 use crate::cluster::view::View;
 use crate::consensus::registry_state::RegistryState;
 use crate::read::barrier::Rounds;
@@ -39,7 +38,6 @@ pub(crate) struct CatchingUp<R> {
     pub(crate) rounds: R,
     pub(crate) view: View,
     pub(crate) state: Arc<RegistryState>,
-    pub(crate) contact: Arc<LeaderContact>,
     /// A voter does without a leader after this time.
     pub(crate) patience: Duration,
 }
@@ -93,7 +91,7 @@ impl<R: Rounds> CatchingUp<R> {
 
     /// When a leader last sent something.
     fn heard(&self) -> Option<Instant> {
-        self.contact.heard().map(Instant::from_std)
+        self.view.contacts().leader_heard().map(Instant::from_std)
     }
 }
 
@@ -126,25 +124,24 @@ mod tests {
     struct Scene {
         leader: Leader,
         applied: watch::Sender<AppliedPoint>,
-        contact: Arc<LeaderContact>,
+        view: View,
         running: JoinHandle<()>,
     }
 
     impl Scene {
         fn new(voters: &[u64]) -> Scene {
             let (state, progress) = registry();
-            let (leader, contact) = (Leader::default(), Arc::<LeaderContact>::default());
+            let (leader, view) = (Leader::default(), FakeMetrics::new(&[voters], None).view());
             let catching_up = CatchingUp {
                 rounds: leader.clone(),
-                view: FakeMetrics::new(&[voters], None).view(),
+                view: view.clone(),
                 state,
-                contact: contact.clone(),
                 patience: PATIENCE,
             };
             Scene {
                 leader,
                 applied: progress,
-                contact,
+                view,
                 running: tokio::spawn(catching_up.run()),
             }
         }
@@ -204,10 +201,10 @@ mod tests {
     fn a_leader_that_is_heard_but_has_no_quorum_is_given_up() {
         run(async {
             let scene = Scene::new(&[1, 2, 3]);
-            let contact = scene.contact.clone();
+            let view = scene.view.clone();
             let heartbeats = tokio::spawn(async move {
                 loop {
-                    contact.record_contact();
+                    view.contacts().record_leader_heard();
                     tokio::time::sleep(PATIENCE / 10).await;
                 }
             });

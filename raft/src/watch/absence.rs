@@ -9,8 +9,7 @@ use std::time::{Duration, Instant};
 
 use raftlookupd_storage::registry::values::MemberId;
 
-/// A member is away after this long without a keep-alive: three missed ones.
-pub(crate) const AWAY_AFTER: Duration = Duration::from_secs(3);
+use crate::health::SILENT;
 
 /// A leader that has made no check for this long was suspended.
 const STOPPED: Duration = Duration::from_millis(2_500);
@@ -81,7 +80,7 @@ impl Absence {
         let mut absent = Vec::new();
         for seen in members {
             let heard = seen.heard.max(leading.led_before).unwrap_or(leading.since);
-            let quiet = now.duration_since(heard.max(leading.since)) > AWAY_AFTER;
+            let quiet = now.duration_since(heard.max(leading.since)) > SILENT;
             let recorded = self.recorded.get(&seen.member);
             let again = recorded.is_some_and(|at| now.duration_since(*at) < AGAIN);
             if seen.settled || !quiet || again {

@@ -16,6 +16,7 @@ use crate::cluster::leader_contact::LeaderContact;
 use crate::cluster::levels::Levels;
 use crate::cluster::view::View;
 use crate::consensus::registry_state::RegistryState;
+use crate::health::SILENT;
 use crate::owner::GracePeriod;
 use crate::read::clock::{ClusterClock, millis};
 use crate::watch::reports::Reports;
@@ -29,10 +30,6 @@ const SWEEPS: usize = 8;
 
 /// Interval between checks for expired producers and names.
 const EXPIRE: Duration = Duration::from_secs(1);
-
-/// There is no quorum if the leader, or its followers, were not heard for this long: three missed
-/// keep-alives.
-const HEARD: Duration = Duration::from_secs(3);
 
 /// The number of rows examined in one read of the registry.
 const PAGE: usize = 1000;
@@ -105,10 +102,10 @@ impl Expiry {
 
     fn has_quorum(&self) -> bool {
         if self.view.leads() {
-            return self.view.leads_with_quorum(HEARD);
+            return self.view.leads_with_quorum(SILENT);
         }
         let current = self.contact.current();
-        current.is_some_and(|at| at.elapsed() < HEARD)
+        current.is_some_and(|at| at.elapsed() < SILENT)
     }
 
     /// Expires producers whose last session ended up to this time.

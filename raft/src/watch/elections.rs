@@ -16,6 +16,7 @@ use crate::cluster::view::View;
 use crate::consensus::durable_index::DurableIndex;
 use crate::members::handover::Handover;
 use crate::peer::client::{CallError, PeerClient};
+use crate::peer::contacts::now;
 use crate::peer::identity::lineage::Promises;
 use crate::peer::message::{EarlyVote, Hello, PreVote, PreVoteAnswer, TrialEntry, TryCommits};
 use crate::peer::rate_limit::RateLimit;
@@ -23,10 +24,9 @@ use crate::peer::speakers::Speakers;
 use crate::types::{LeaderId, LogId, PeerNode, Raft, Vote};
 use crate::watch::leadership;
 use crate::watch::leadership::{
-    Attempt, Candidacy, ContactSnapshot, ElectionStep, LastContact, LeaderAction, LeaderCheck,
-    LeaderState, Rules, STANDS_LAST, Situation,
+    Attempt, Candidacy, ElectionStep, LeaderAction, LeaderCheck, LeaderState, Rules, STANDS_LAST,
+    Situation,
 };
-use crate::watch::liveness::KeepAlives;
 use crate::write::proposer::Proposer;
 use crate::write::space::DiskSpace;
 
@@ -160,7 +160,7 @@ enum Answer {
 
 impl<C: Core> Elections<C> {
     /// Runs until Raft stops.
-    pub(crate) async fn run(self: Arc<Self>, keep_alives: Arc<KeepAlives>, space: Arc<DiskSpace>) {
+    pub(crate) async fn run(self: Arc<Self>, space: Arc<DiskSpace>) {
         let started = now();
         let mut gone: Option<Gone> = None;
         while let Some(situation) = self.core.situation().await {
@@ -177,7 +177,7 @@ impl<C: Core> Elections<C> {
                 takes_writes: space.state().takes_writes(),
                 is_called: self.rules.is_called(
                     &situation,
-                    &contacts(&self.view, &self.peers, &keep_alives),
+                    &self.view.contacts().snapshot(),
                     started,
                 ),
             };
@@ -438,7 +438,6 @@ pub(crate) struct LeaderWatch {
     pub(crate) trial: CommitTrial,
     pub(crate) proposer: Arc<Proposer>,
     pub(crate) handover: Arc<Handover>,
-    pub(crate) keep_alives: Arc<KeepAlives>,
 }
 
 impl LeaderWatch {
@@ -483,7 +482,7 @@ impl LeaderWatch {
         LeaderState {
             me: view.me(),
             voters: view.voter_sets(),
-            contacts: contacts(view, &self.trial.peers, &self.keep_alives),
+            contacts: view.contacts().snapshot(),
             slowest_write: self.proposer.slowest(),
         }
     }
@@ -507,25 +506,6 @@ impl LeaderWatch {
         tracing::debug!(own, best, name, "writes are slow: compared the members");
         leadership::resigns(own, best).then_some(name)
     }
-}
-
-/// The last contact with each other voter.
-fn contacts(view: &View, peers: &PeerClient, keep_alives: &KeepAlives) -> ContactSnapshot {
-    let calls = peers.contacts();
-    let contact = |id| LastContact {
-        accepted: view.contact().last_accepted(id),
-        responded: calls.get(&id).and_then(|calls| calls.answered),
-        requested: keep_alives.last(id),
-    };
-    let others = view.other_voters().into_iter();
-    ContactSnapshot {
-        now: now(),
-        peers: others.map(|(id, _)| (id, contact(id))).collect(),
-    }
-}
-
-fn now() -> std::time::Instant {
-    Instant::now().into_std()
 }
 
 #[cfg(test)]
@@ -599,7 +579,6 @@ mod tests {
         /// How often it has dialled its leader.
         dialled: Arc<AtomicUsize>,
         elections: Arc<Elections<Arc<FakeCore>>>,
-        keep_alives: Arc<KeepAlives>,
         space: Arc<DiskSpace>,
     }
 
@@ -655,7 +634,6 @@ mod tests {
                 }
             });
             let space = Arc::new(DiskSpace::new(std::env::temp_dir(), Some(0), Some(0)));
-            let keep_alives = Arc::<KeepAlives>::default();
             let elections = Arc::new(Elections {
                 core: core.clone(),
                 rules: RULES,
@@ -668,13 +646,12 @@ mod tests {
                 resignation: Arc::default(),
                 collecting: Collecting::default(),
             });
-            tokio::spawn(elections.clone().run(keep_alives.clone(), space.clone()));
+            tokio::spawn(elections.clone().run(space.clone()));
             settle().await;
             Follower {
                 core,
                 dialled,
                 elections,
-                keep_alives,
                 space,
             }
         }
@@ -756,7 +733,7 @@ mod tests {
                     tokio::time::sleep(Duration::from_millis(100)).await;
                     *follower.core.heard.lock().unwrap() = Instant::now();
                     if is_called {
-                        follower.keep_alives.received(3);
+                        follower.elections.view.contacts().record_request(3);
                     }
                 }
                 follower.is_left(None).await;

@@ -31,12 +31,14 @@
 //! heartbeats, repeated entries would keep its followers. The simulation's `scripts` have the counterexamples
 //! to shorter wordings of the other rules.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use raftlookupd_storage::registry::values::MemberId;
 
 use crate::cluster::view::is_majority;
+use crate::health::SILENT;
+use crate::peer::contacts::{ContactSnapshot, LastContact};
 use crate::types::{LeaderId, LogId, Vote};
 
 #[cfg(test)]
@@ -52,10 +54,6 @@ const AFTER_LEASE: Duration = Duration::from_millis(30);
 
 /// A voter that has accepted no message of its leader for this long does not count for check-quorum.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A member that can reach another one sends it a request within this time: followers send their leader a keep-alive
-/// every second, and all members request each other's reports every two seconds.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A leader whose writes were slow for this long compares itself with the others.
 const SLOW_FOR: Duration = Duration::from_secs(2);
@@ -105,24 +103,6 @@ fn is_quorum(voters: &[BTreeSet<MemberId>], counts: impl Fn(MemberId) -> bool) -
         let counted = voters.iter().filter(|id| counts(**id));
         is_majority(counted.count(), voters.len())
     })
-}
-
-/// The last contact with one peer.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct LastContact {
-    /// When this member sent the last message that the peer has accepted from it as the leader.
-    pub(crate) accepted: Option<Instant>,
-    /// When the peer last responded to any request.
-    pub(crate) responded: Option<Instant>,
-    /// When the peer last sent any request.
-    pub(crate) requested: Option<Instant>,
-}
-
-/// The last contact with each peer, as of one moment.
-#[derive(Debug, Clone)]
-pub(crate) struct ContactSnapshot {
-    pub(crate) now: Instant,
-    pub(crate) peers: BTreeMap<MemberId, LastContact>,
 }
 
 impl ContactSnapshot {
@@ -227,7 +207,7 @@ impl Rules {
     }
 
     fn request_timeout(&self) -> Duration {
-        REQUEST_TIMEOUT.max(self.accept_timeout())
+        SILENT.max(self.accept_timeout())
     }
 
     /// Whether a voter agrees that a candidate with this log stands for election. A removed member cannot disturb the

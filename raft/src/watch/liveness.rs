@@ -4,10 +4,9 @@
 //! alive. Recording it as away hides nothing by itself: the registry hides the attachments of a
 //! member that is away for too long, and removes what an nsqd releases at another member meanwhile.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant as StdInstant};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
 
 use raftlookupd_storage::event::{Event, MemberBatch};
 use raftlookupd_storage::registry::db::{Lifetimes, RegistrationDb};
@@ -17,18 +16,16 @@ use tokio::time::Instant;
 use crate::cluster::leader_contact::LeaderContact;
 use crate::cluster::view::View;
 use crate::consensus::registry_state::RegistryState;
+use crate::health::SILENT;
 use crate::peer::client::{ANSWER, PeerClient};
+use crate::peer::contacts::Contacts;
 use crate::peer::message::KeepAlive;
 use crate::read::clock::{ClusterClock, millis};
-use crate::types::PeerNode;
-use crate::watch::absence::{AWAY_AFTER, Absence, ObservedMember};
+use crate::watch::absence::{Absence, ObservedMember};
 use crate::write::proposer::Proposer;
 
 /// A leader without a quorum for this long records no absences: it may itself be cut off.
 const QUORUM: Duration = Duration::from_secs(1);
-
-/// A leader without a quorum for this long has lost it.
-const ISOLATED: Duration = Duration::from_secs(3);
 
 /// Interval between keep-alives.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -40,69 +37,27 @@ const NO_LEADER: Duration = Duration::from_millis(50);
 /// How long after a silence the first batch of a restarted member may come.
 const STARTS: Duration = Duration::from_secs(10);
 
-/// When the other members were last heard from.
-#[derive(Default)]
-pub(crate) struct KeepAlives(Mutex<BTreeMap<MemberId, Heard>>);
-
-struct Heard {
-    /// The time of the last keep-alive or other request.
-    last: StdInstant,
-    /// The last time without any for so long that the member counts as away.
-    silence: Option<Range<StdInstant>>,
-}
-
-impl KeepAlives {
-    pub(crate) fn received(&self, member: MemberId) {
-        let now = Instant::now().into_std();
-        let mut members = self.last_received();
-        let heard = members.entry(member).or_insert(Heard {
-            last: now,
-            silence: None,
-        });
-        if now.duration_since(heard.last) > AWAY_AFTER {
-            heard.silence = Some(heard.last..now);
-        }
-        heard.last = now;
+/// The absence before this batch, if it ended with a restart and was not recorded: a leader without a quorum
+/// records none. Otherwise, the registry would take the member to have been alive until shortly before, and
+/// nsqds that stopped meanwhile would have to be waited for.
+pub(crate) fn missed_absence(
+    contacts: &Contacts,
+    batch: &MemberBatch,
+    db: &RegistrationDb,
+    at: UnixMillis,
+) -> Option<Event> {
+    let known = db.member(batch.member)?;
+    if batch.sequence != 1 || batch.incarnation <= known.incarnation || known.away.is_some() {
+        return None;
     }
-
-    /// The absence before this batch, if it ended with a restart and was not recorded: a leader without a quorum
-    /// records none. Otherwise, the registry would take the member to have been alive until shortly before, and
-    /// nsqds that stopped meanwhile would have to be waited for.
-    pub(crate) fn missed_absence(
-        &self,
-        batch: &MemberBatch,
-        db: &RegistrationDb,
-        at: UnixMillis,
-    ) -> Option<Event> {
-        let known = db.member(batch.member)?;
-        if batch.sequence != 1 || batch.incarnation <= known.incarnation || known.away.is_some() {
-            return None;
-        }
-        let now = Instant::now().into_std();
-        let members = self.last_received();
-        let silence = members.get(&batch.member)?.silence.as_ref()?;
-        let just_ended = now.duration_since(silence.end) < STARTS;
-        just_ended.then(|| Event::Away {
-            member: batch.member,
-            last_heard: at.saturating_sub(millis(now.duration_since(silence.start))),
-            at,
-        })
-    }
-
-    /// Forgets the members that have left the cluster.
-    fn keep(&self, nodes: &BTreeMap<MemberId, PeerNode>) {
-        let mut members = self.last_received();
-        members.retain(|member, _| nodes.contains_key(member));
-    }
-
-    /// When a member last sent any request.
-    pub(crate) fn last(&self, member: MemberId) -> Option<StdInstant> {
-        self.last_received().get(&member).map(|heard| heard.last)
-    }
-
-    fn last_received(&self) -> std::sync::MutexGuard<'_, BTreeMap<MemberId, Heard>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+    let silence = contacts.get(batch.member)?.silence?;
+    let now = Instant::now().into_std();
+    let just_ended = now.duration_since(silence.end) < STARTS;
+    just_ended.then(|| Event::Away {
+        member: batch.member,
+        last_heard: at.saturating_sub(millis(now.duration_since(silence.start))),
+        at,
+    })
 }
 
 /// Sends this member's keep-alives, and records absent members while it leads.
@@ -113,7 +68,6 @@ pub(crate) struct Liveness {
     pub(crate) proposer: Arc<Proposer>,
     /// Triggers a batch, which ends this member's absence.
     pub(crate) show_presence: Box<dyn Fn() + Send + Sync>,
-    pub(crate) keep_alives: Arc<KeepAlives>,
     pub(crate) leader_contact: Arc<LeaderContact>,
     pub(crate) clock: Arc<ClusterClock>,
     /// How long a member may be away before its nsqds are hidden.
@@ -166,9 +120,11 @@ impl Liveness {
             // The reply may have sat in the socket buffer while this process was suspended.
             Ok(_) if asked.elapsed() > ANSWER => {}
             Ok(word) => {
-                self.peers.note_round_trip(leader, asked.elapsed());
+                self.view
+                    .contacts()
+                    .record_round_trip(leader, asked.elapsed());
                 self.clock.adopt(word.time);
-                let is_isolated = word.without_quorum > ISOLATED;
+                let is_isolated = word.without_quorum > SILENT;
                 self.leader_contact.record_isolation(leader, is_isolated);
                 // While others write, the newest entries arrive a little later than the answer.
                 let applied = tokio::time::timeout(ANSWER, self.state.wait_applied(word.index));
@@ -186,23 +142,20 @@ impl Liveness {
 
     async fn judge(&self, absence: &mut Absence) {
         let mut others = self.view.nodes();
-        self.keep_alives.keep(&others);
-        self.view.contact().keep(&others);
+        let contacts = self.view.contacts();
+        contacts.retain(|id| others.contains_key(&id));
         others.remove(&self.view.me());
-        let others = others.into_keys();
+        let others = others.into_keys().map(|id| (id, contacts.last(id)));
         let seen: Vec<ObservedMember> = self.state.read(|db| {
             others
-                .map(|member| ObservedMember {
+                .map(|(member, last)| ObservedMember {
                     member,
-                    heard: self
-                        .keep_alives
-                        .last(member)
-                        .max(self.view.contact().last_accepted(member)),
+                    heard: last.requested.max(last.accepted),
                     settled: db.member(member).is_none_or(|row| row.away.is_some()),
                 })
                 .collect()
         });
-        let led_before = self.leader_contact.heard();
+        let led_before = contacts.leader_heard();
         let absent = absence.judge(Instant::now().into_std(), led_before, &seen);
         let at = self.clock.now();
         let mut noticed: Vec<Event> = absent
@@ -284,6 +237,7 @@ mod tests {
     //! Tests member 1 of three, in virtual time: what it records as the leader, and learns as a
     //! follower.
 
+    use std::sync::Mutex;
     use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
     use raftlookupd_storage::event::{BatchResult, Proposal};
@@ -326,7 +280,6 @@ mod tests {
         commits: Arc<AtomicBool>,
         proposed: Arc<Mutex<Vec<Event>>>,
         shown: Arc<AtomicUsize>,
-        keep_alives: Arc<KeepAlives>,
         leader_contact: Arc<LeaderContact>,
         clock: Arc<ClusterClock>,
         tasks: Tasks,
@@ -378,12 +331,10 @@ mod tests {
                 show_presence: Box::new(move || {
                     count.fetch_add(1, Ordering::Relaxed);
                 }),
-                keep_alives: Arc::default(),
                 leader_contact: Arc::default(),
                 clock,
                 timeout: Duration::from_secs(300),
             };
-            let keep_alives = liveness.keep_alives.clone();
             let leader_contact = liveness.leader_contact.clone();
             let clock = liveness.clock.clone();
             tasks.spawn(liveness.run());
@@ -395,7 +346,6 @@ mod tests {
                 commits,
                 proposed,
                 shown,
-                keep_alives,
                 leader_contact,
                 clock,
                 tasks,
@@ -407,7 +357,8 @@ mod tests {
             let view = self.view.clone();
             self.tasks.spawn(async move {
                 loop {
-                    view.contact().accepted(3, Instant::now().into_std());
+                    view.contacts()
+                        .record_accepted(3, Instant::now().into_std());
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             });
@@ -443,7 +394,7 @@ mod tests {
             scene.follow();
             for _ in 0..5 {
                 seconds(1).await;
-                scene.keep_alives.received(2);
+                scene.view.contacts().record_request(2);
             }
             seconds(2).await;
             assert_eq!(scene.proposed(), []);
@@ -569,17 +520,17 @@ mod tests {
             };
             let missed = |batch: &MemberBatch| {
                 let found =
-                    |db: &RegistrationDb| scene.keep_alives.missed_absence(batch, db, 60_000);
+                    |db: &RegistrationDb| missed_absence(scene.view.contacts(), batch, db, 60_000);
                 scene.state.read(found)
             };
-            scene.keep_alives.received(2);
+            scene.view.contacts().record_request(2);
             tokio::time::sleep(Duration::from_secs(2)).await;
-            scene.keep_alives.received(2);
+            scene.view.contacts().record_request(2);
             assert_eq!(missed(&batch(2, 1)), None, "it was never away");
             tokio::time::sleep(Duration::from_secs(9)).await;
-            scene.keep_alives.received(2);
+            scene.view.contacts().record_request(2);
             tokio::time::sleep(Duration::from_secs(1)).await;
-            scene.keep_alives.received(2);
+            scene.view.contacts().record_request(2);
             let away = Event::Away {
                 member: 2,
                 last_heard: 50_000,

@@ -16,7 +16,6 @@ use raftlookupd_storage::registry::values::{MemberId, Requester};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::cluster::leader_contact::LeaderContact;
 use crate::cluster::view::View;
 use crate::consensus::registry_state::RegistryState;
 use crate::error::{Ending, Failure, Result};
@@ -371,23 +370,16 @@ pub(crate) struct LeaderLink {
     view: View,
     proposer: Arc<Proposer>,
     peers: PeerClient,
-    contact: Arc<LeaderContact>,
     pace: Arc<Mutex<WritePace>>,
 }
 
 impl LeaderLink {
-    pub(crate) fn new(
-        view: View,
-        proposer: Arc<Proposer>,
-        peers: PeerClient,
-        contact: Arc<LeaderContact>,
-    ) -> Self {
+    pub(crate) fn new(view: View, proposer: Arc<Proposer>, peers: PeerClient) -> Self {
         let pace = WritePace::new(registration_patience(view.round()));
         LeaderLink {
             view,
             proposer,
             peers,
-            contact,
             pace: Arc::new(Mutex::new(pace)),
         }
     }
@@ -398,7 +390,7 @@ impl LeaderLink {
     }
 
     fn with_pace<T>(&self, act: impl FnOnce(&mut WritePace, std::time::Instant) -> T) -> T {
-        let leader = self.view.confirmed_leader(self.contact.heard());
+        let leader = self.view.confirmed_leader();
         let now = Instant::now().into_std();
         let mut pace = self.pace.lock().unwrap_or_else(PoisonError::into_inner);
         pace.follow(leader, now);
@@ -506,7 +498,7 @@ mod link_tests {
             }
         });
         let view = FakeMetrics::new(&[&[1, 2, 3]], leader).view();
-        let link = LeaderLink::new(view, proposer, peers, Arc::default());
+        let link = LeaderLink::new(view, proposer, peers);
         let begun = Instant::now();
         let result = link.submit(&batch()).await;
         (result == Some(BatchResult::Superseded), begun.elapsed())

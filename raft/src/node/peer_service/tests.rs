@@ -25,7 +25,7 @@ const MOMENT: Duration = Duration::from_millis(100);
 struct Scene {
     raft: Raft,
     durable: DurableIndex,
-    leader_contact: LeaderContact,
+    contacts: Contacts,
     store: Store,
     _folder: TempDir,
 }
@@ -53,7 +53,7 @@ impl Scene {
         let scene = Scene {
             raft: raft.unwrap(),
             durable,
-            leader_contact: LeaderContact::default(),
+            contacts: Contacts::default(),
             store,
             _folder: folder,
         };
@@ -64,7 +64,7 @@ impl Scene {
         &self,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Reply<AppendEntriesResponse<MemberId>> {
-        super::append(&self.raft, &self.durable, &self.leader_contact, request).await
+        super::append(&self.raft, &self.durable, &self.contacts, request).await
     }
 }
 
@@ -87,7 +87,6 @@ fn network(log: &LogStore) -> Network {
         peers: peers(|_, request| async move { panic!("{request:?}") }),
         durable: log.durable_index(),
         facts: log.facts(),
-        contact: Arc::default(),
         heartbeat_interval: MOMENT,
         speakers: speakers(),
         read_signals: ReadSignals::default(),

@@ -45,13 +45,10 @@ impl Node {
         self.me.has_forked(known)
             && self.view.knows(client.id)
             && self
+                .view
                 .confirmed_leader()
                 .is_some_and(|leader| leader != client.id)
             && self.view.is_quorum(&accepting)
-    }
-
-    fn confirmed_leader(&self) -> Option<MemberId> {
-        self.view.confirmed_leader(self.leader_contact.heard())
     }
 }
 
@@ -60,7 +57,7 @@ pub(in crate::node) async fn watch_forks(node: Weak<Node>) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         if let Some(node) = node.upgrade()
-            && node.confirmed_leader().is_none()
+            && node.view.confirmed_leader().is_none()
         {
             yield_to_leader(&node.hello, &node.peers).await;
         }

@@ -191,7 +191,7 @@ async fn one_connection_of_each_class_serves_call_after_call() {
         assert_eq!(result, BatchResult::Superseded);
     }
     assert_eq!(world.dialled(), 2);
-    assert!(client.contacts()[&2].answered.is_some());
+    assert!(client.contacts().last(2).responded.is_some());
     let declined = call(&client, LeaderLeaves { heir: None })
         .await
         .unwrap_err();
@@ -212,7 +212,7 @@ async fn a_refused_connection_names_both_sides() {
         error.to_string(),
         format!("b does not accept the connection: {refusal}")
     );
-    let contact = &client.contacts()[&2];
+    let contact = client.contacts().get(2).unwrap();
     assert_eq!((contact.failures, &contact.refuses), (1, &Some(refusal)));
     // Any process may ask for an identity, but nothing else.
     let hello = Hello {
@@ -492,7 +492,7 @@ async fn a_refused_connection_differs_from_a_silent_peer() {
         let error = call(&client, FOLLOWING).await.unwrap_err();
         assert!(matches!(error, CallError::Refused), "{error}");
     }
-    assert_eq!(client.contacts()[&2].failures, 3);
+    assert_eq!(client.contacts().get(2).unwrap().failures, 3);
     let connector = |_, _| Box::pin(std::future::pending()) as crate::peer::connection::Connecting;
     let client = PeerClient::over(me, Arc::new(connector));
     let error = call(&client, FOLLOWING).await.unwrap_err();

@@ -1,0 +1,231 @@
+//! Tracks the last contact with each peer, in both directions. Elections, absences, health and metrics all read it
+//! here. A peer counts as silent after [`SILENT`].
+//!
+//! openraft reports an age as of when the metrics were published; a process suspended for an hour still reads
+//! milliseconds. We keep the instant.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use raftlookupd_storage::histogram::{Histogram, LATENCY_MICROS};
+use raftlookupd_storage::registry::values::MemberId;
+
+use crate::health::SILENT;
+
+/// When a peer was last in contact with this member.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct LastContact {
+    /// When this member sent the last message that the peer has accepted from it as the leader.
+    pub(crate) accepted: Option<Instant>,
+    /// When the peer last responded to any request.
+    pub(crate) responded: Option<Instant>,
+    /// When the peer last sent any request.
+    pub(crate) requested: Option<Instant>,
+}
+
+/// The last contact with each peer, as of one moment.
+#[derive(Debug, Clone)]
+pub(crate) struct ContactSnapshot {
+    pub(crate) now: Instant,
+    pub(crate) peers: BTreeMap<MemberId, LastContact>,
+}
+
+/// All that is known about the contact with one peer.
+#[derive(Debug, Clone)]
+pub(crate) struct Contact {
+    pub(crate) last: LastContact,
+    /// The last period in which it sent no request for longer than [`SILENT`].
+    pub(crate) silence: Option<Range<Instant>>,
+    /// Whether it has not answered a message of this leader since the last one that it accepted.
+    missed: bool,
+    /// The number of failed calls since its last response.
+    pub(crate) failures: u64,
+    /// All calls without an answer since the start.
+    pub(crate) lost: u64,
+    /// The peer refuses this process because it does not know the member's address.
+    pub(crate) unknown_here: bool,
+    /// Why the process at the peer's address does not accept this one, and what to do; `None` if it does, or if
+    /// there is none.
+    pub(crate) refuses: Option<String>,
+    /// Round trips of calls that do not wait for a disk, in microseconds.
+    pub(crate) round_trips: Arc<Histogram>,
+}
+
+impl Default for Contact {
+    fn default() -> Self {
+        Contact {
+            last: LastContact::default(),
+            silence: None,
+            missed: false,
+            failures: 0,
+            lost: 0,
+            unknown_here: false,
+            refuses: None,
+            round_trips: Arc::new(Histogram::new(LATENCY_MICROS)),
+        }
+    }
+}
+
+/// The contacts of one member with all others.
+#[derive(Debug, Default)]
+pub(crate) struct Contacts(Mutex<Table>);
+
+#[derive(Debug, Default)]
+struct Table {
+    peers: BTreeMap<MemberId, Contact>,
+    /// When this member last accepted a message from a leader, whichever peer that was.
+    leader_heard: Option<Instant>,
+}
+
+impl Contacts {
+    /// Changes what is known about a peer. Every call and request takes the lock, so `change` must be short.
+    pub(super) fn update<T>(&self, peer: MemberId, change: impl FnOnce(&mut Contact) -> T) -> T {
+        change(self.table().peers.entry(peer).or_default())
+    }
+
+    /// Records that a peer has just sent a request.
+    pub(crate) fn record_request(&self, peer: MemberId) {
+        self.update(peer, |contact| {
+            let now = now();
+            if let Some(last) = contact.last.requested.replace(now)
+                && now.duration_since(last) > SILENT
+            {
+                contact.silence = Some(last..now);
+            }
+        });
+    }
+
+    /// Records that a peer has accepted a message that this leader sent at that moment.
+    pub(crate) fn record_accepted(&self, peer: MemberId, sent: Instant) {
+        self.update(peer, |contact| {
+            contact.last.accepted = contact.last.accepted.max(Some(sent));
+            contact.missed = false;
+        });
+    }
+
+    /// Records that a peer has not answered a message of this leader.
+    pub(crate) fn record_missed(&self, peer: MemberId) {
+        self.update(peer, |contact| contact.missed = true);
+    }
+
+    /// Whether a peer has not answered the last message. Tells so once for each message.
+    pub(crate) fn take_missed(&self, peer: MemberId) -> bool {
+        self.update(peer, |contact| std::mem::take(&mut contact.missed))
+    }
+
+    /// Records the round trip of a call that does not wait for a disk.
+    pub(crate) fn record_round_trip(&self, peer: MemberId, took: Duration) {
+        self.update(peer, |contact| contact.round_trips.observe_micros(took));
+    }
+
+    /// Records that this member has just accepted a message from the leader.
+    pub(crate) fn record_leader_heard(&self) {
+        self.table().leader_heard = Some(now());
+    }
+
+    /// When this member last accepted a message from the leader.
+    pub(crate) fn leader_heard(&self) -> Option<Instant> {
+        self.table().leader_heard
+    }
+
+    /// Forgets the peers that have left the cluster.
+    pub(crate) fn retain(&self, is_member: impl Fn(MemberId) -> bool) {
+        self.table().peers.retain(|peer, _| is_member(*peer));
+    }
+
+    /// All that is known about a peer; `None` if there has been no contact, and no attempt.
+    pub(crate) fn get(&self, peer: MemberId) -> Option<Contact> {
+        self.table().peers.get(&peer).cloned()
+    }
+
+    /// The last contact with a peer.
+    pub(crate) fn last(&self, peer: MemberId) -> LastContact {
+        let table = self.table();
+        let contact = table.peers.get(&peer);
+        contact.map(|contact| contact.last).unwrap_or_default()
+    }
+
+    /// The last contact with each peer.
+    pub(crate) fn snapshot(&self) -> ContactSnapshot {
+        let table = self.table();
+        let peers = table.peers.iter().map(|(id, contact)| (*id, contact.last));
+        ContactSnapshot {
+            now: now(),
+            peers: peers.collect(),
+        }
+    }
+
+    /// The longest time for which this leader may have been without a quorum; `None` if it never had one.
+    pub(crate) fn quorum_age(
+        &self,
+        me: MemberId,
+        configs: &[BTreeSet<MemberId>],
+    ) -> Option<Duration> {
+        // A joint configuration needs a majority of each voter set.
+        let ages = configs.iter().map(|voters| self.age_among(me, voters));
+        ages.max_by_key(|age| age.unwrap_or(Duration::MAX))?
+    }
+
+    fn age_among(&self, me: MemberId, voters: &BTreeSet<MemberId>) -> Option<Duration> {
+        let table = self.table();
+        let age = |voter: &MemberId| {
+            if *voter == me {
+                Some(Duration::ZERO)
+            } else {
+                Some(table.peers.get(voter)?.last.accepted?.elapsed())
+            }
+        };
+        let mut ages: Vec<Duration> = voters.iter().filter_map(age).collect();
+        ages.sort_unstable();
+        ages.get(voters.len() / 2).copied()
+    }
+
+    fn table(&self) -> MutexGuard<'_, Table> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The present moment, by the clock that tests can pause.
+pub(crate) fn now() -> Instant {
+    tokio::time::Instant::now().into_std()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missed_message_is_reported_once() {
+        let contact = Contacts::default();
+        assert!(!contact.take_missed(2));
+        contact.record_missed(2);
+        assert!(!contact.take_missed(3));
+        assert_eq!([(); 2].map(|()| contact.take_missed(2)), [true, false]);
+        contact.record_missed(2);
+        contact.record_accepted(2, Instant::now());
+        assert!(!contact.take_missed(2), "it has answered since");
+    }
+
+    #[test]
+    fn the_slowest_member_of_the_best_majority_counts() {
+        let contact = Contacts::default();
+        let age = |voters: &[MemberId]| contact.age_among(1, &voters.iter().copied().collect());
+        assert_eq!(age(&[1]), Some(Duration::ZERO));
+        assert_eq!(age(&[1, 2, 3]), None);
+        let (hour, minute) = (Duration::from_secs(3600), Duration::from_secs(60));
+        let now = Instant::now() + hour;
+        let ago = |age: Duration| now.checked_sub(age + hour).unwrap();
+        contact.record_accepted(2, ago(hour));
+        assert!(age(&[1, 2, 3]).unwrap() >= hour);
+        assert_eq!(age(&[1, 2, 3, 4, 5]), None);
+        contact.record_accepted(3, ago(minute));
+        // Answers may arrive out of order.
+        contact.record_accepted(3, ago(hour));
+        assert!((minute..hour).contains(&age(&[1, 2, 3]).unwrap()));
+        assert!(age(&[1, 2, 3, 4, 5]).unwrap() >= hour);
+        // A leader that is no longer a voter does not count.
+        assert!(age(&[2, 3]).unwrap() >= hour);
+    }
+}
