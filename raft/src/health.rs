@@ -98,6 +98,12 @@ pub struct OtherSetting {
     pub its: String,
 }
 
+/// The kind of [`Alarm::NoSpace`].
+const NO_SPACE: &str = "no_space";
+
+/// The kind of [`Alarm::NoMemory`].
+const NO_MEMORY: &str = "no_memory";
+
 /// A problem at a member that an operator has to fix.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Alarm {
@@ -142,8 +148,8 @@ pub enum Alarm {
 impl Alarm {
     /// The labels of all alarms.
     pub const KINDS: [&str; 9] = [
-        "no_space",
-        "no_memory",
+        NO_SPACE,
+        NO_MEMORY,
         "leader_no_space",
         "disk_hangs",
         "state_differs",
@@ -156,8 +162,8 @@ impl Alarm {
     /// Its label value in metrics.
     pub fn kind(&self) -> &'static str {
         match self {
-            Alarm::NoSpace { .. } => "no_space",
-            Alarm::NoMemory => "no_memory",
+            Alarm::NoSpace { .. } => NO_SPACE,
+            Alarm::NoMemory => NO_MEMORY,
             Alarm::LeaderNoSpace => "leader_no_space",
             Alarm::DiskHangs => "disk_hangs",
             Alarm::StateDiffers(_) => "state_differs",
@@ -234,6 +240,13 @@ pub struct RaisedAlarm {
     pub kind: String,
     /// The problem in one sentence.
     pub summary: String,
+}
+
+impl RaisedAlarm {
+    /// Whether the member refuses registrations, because its own disk or memory is almost full.
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.kind == NO_SPACE || self.kind == NO_MEMORY
+    }
 }
 
 /// A member, as seen by the leader.

@@ -16,7 +16,7 @@ use crate::cluster::leader_contact::LeaderContact;
 use crate::cluster::levels::Levels;
 use crate::cluster::view::View;
 use crate::consensus::registry_state::RegistryState;
-use crate::health::SILENT;
+use crate::health::{RaisedAlarm, SILENT};
 use crate::owner::GracePeriod;
 use crate::read::clock::{ClusterClock, millis};
 use crate::watch::reports::Reports;
@@ -52,9 +52,6 @@ const COMPARE: Duration = Duration::from_secs(1);
 
 /// The most names that one event marks. Applying it looks for each in all claims of its topic.
 const MOST_MARKED: usize = 64;
-
-/// The kinds of alarm with which a member reports that it refuses registrations.
-const READ_ONLY_ALARMS: [&str; 2] = ["no_space", "no_memory"];
 
 /// Sweeps until the member stops.
 pub(crate) async fn sweep(view: View, state: Arc<RegistryState>, proposer: Arc<Proposer>) {
@@ -215,10 +212,10 @@ impl Timekeeping {
     }
 
     fn is_any_member_read_only(&self) -> bool {
-        let alarms = self.reports.all_alarms();
-        alarms
+        self.reports
+            .all_alarms()
             .iter()
-            .any(|alarm| READ_ONLY_ALARMS.contains(&alarm.kind.as_str()))
+            .any(RaisedAlarm::is_read_only)
     }
 
     /// Until the next record: names are removed on time.
