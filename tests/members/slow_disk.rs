@@ -1,5 +1,5 @@
-//! Tests slow disks: if every sync takes 150 ms, writes take longer, but the leader stays. And failed ones: a
-//! start reads the disk, not the page cache.
+//! Tests slow disks: if every sync takes 150 ms, writes take longer, but the leader stays. A leader whose
+//! disk is the only slow one resigns. And failed ones: a start reads the disk, not the page cache.
 //!
 //! strace delays the calls, or lists them. Skipped if it is not on `PATH`, or tracing is not permitted.
 
@@ -8,6 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
+use crate::support::wait_until;
 
 /// Delay of each sync.
 const SYNC: Duration = Duration::from_millis(150);
@@ -15,17 +16,20 @@ const SYNC: Duration = Duration::from_millis(150);
 /// Many election timeouts.
 const LASTING: Duration = Duration::from_secs(12);
 
+/// A slow leader resigns within about four seconds. The rest allows for a busy machine.
+const RESIGN_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Returns the command that slows down the syncs of the following program, which keeps its process
 /// id.
-fn strace() -> Vec<String> {
-    let delay = format!("inject=fsync,fdatasync:delay_exit={}", SYNC.as_micros());
+fn strace(sync: Duration) -> Vec<String> {
+    let delay = format!("inject=fsync,fdatasync:delay_exit={}", sync.as_micros());
     let words = "strace -D -f --seccomp-bpf -qq -o /dev/null -e trace=fsync,fdatasync -e";
     let words = words.split(' ').map(String::from);
     words.chain([delay]).collect()
 }
 
 fn can_trace() -> bool {
-    let words = strace();
+    let words = strace(SYNC);
     let traced = Command::new(&words[0])
         .args(&words[1..])
         .arg("true")
@@ -116,7 +120,7 @@ fn a_slow_disk_delays_writes_but_does_not_depose_the_leader() {
     }
     let mut cluster = Cluster::prepare(3, &[]);
     for member in &mut cluster.members {
-        member.prelude = format!("exec {} \"$0\" \"$@\"", strace().join(" "));
+        member.prelude = format!("exec {} \"$0\" \"$@\"", strace(SYNC).join(" "));
         member.start();
     }
     cluster.wait_ready();
@@ -149,4 +153,35 @@ fn a_slow_disk_delays_writes_but_does_not_depose_the_leader() {
     assert!(median < 4 * SYNC, "{took:?}");
     let hashes = cluster.state_hashes();
     assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]));
+}
+
+#[test]
+fn a_member_with_a_slow_disk_resigns_also_right_after_a_transfer() {
+    if !can_trace() {
+        eprintln!("SKIPPED: no strace on PATH that may trace");
+        return;
+    }
+    let mut cluster = Cluster::start(3, &[]);
+    let leader = cluster.leader();
+    let slow = &mut cluster.members[(leader + 1) % 3];
+    slow.kill();
+    slow.prelude = format!("exec {} \"$0\" \"$@\"", strace(2 * SYNC).join(" "));
+    slow.start();
+    slow.wait_ready();
+    let (fast, slow) = (&cluster.members[leader], &cluster.members[(leader + 1) % 3]);
+    wait_until("the slow member leads", || {
+        fast.post(&format!("/cluster/transfer-leader?to={}", slow.name));
+        slow.status()
+            .is_some_and(|status| status["leader"] == status["id"])
+    });
+    let (mut number, transferred) = (0, Instant::now());
+    wait_until("it resigns", || {
+        assert!(transferred.elapsed() < RESIGN_TIMEOUT, "{}", slow.log());
+        number += 1;
+        fast.post(&format!("/topic/create?topic=t{number}"));
+        slow.log().contains("could do better")
+    });
+    wait_until("another member leads", || {
+        cluster.members[cluster.leader()].name != slow.name
+    });
 }
