@@ -1,6 +1,7 @@
 //! Monitors members and the leader, and cleans up.
 //!
 //! - `reports`: collects the problems of all members, and compares their registries and settings.
+//! - `verification`: compares the registry with a quorum after a start, before any read is answered as current.
 //! - `liveness`: sends keep-alives to the leader, which records absent members by the rules of
 //!   `absence`.
 //! - `leadership`: decides when this member stands for election, and when it resigns as leader.
@@ -15,3 +16,4 @@ pub(crate) mod leadership;
 pub(crate) mod liveness;
 pub(crate) mod reports;
 pub(crate) mod transitions;
+pub(crate) mod verification;

@@ -269,6 +269,17 @@ pub(crate) fn must_withhold(index: u64, is_voter: bool, committed: u64, latest: 
     !is_voter && index > committed && index >= latest
 }
 
+/// A peer's higher vote, as openraft may adopt it. A leader that was restored from an older copy can be told of a later
+/// term of its own, which it has forgotten. openraft would resume that term without an election, and write other entries
+/// under the same log ids. A vote for the peer in that term makes it step down instead.
+fn adoptable_vote(higher: Vote, me: MemberId, peer: MemberId) -> Vote {
+    if higher.leader_id.node_id == me {
+        Vote::new(higher.leader_id.term, peer)
+    } else {
+        higher
+    }
+}
+
 /// The index after the last entry that a follower has acknowledged; 0 if it acknowledged none.
 fn acknowledged(answer: &AppendEntriesResponse<MemberId>, sent: Option<LogId>) -> u64 {
     let last = match answer {
@@ -318,13 +329,16 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
             // What is left is a heartbeat, and openraft repeats the request as soon as it is answered.
             tokio::time::sleep(self.heartbeat_interval / 4).await;
         }
-        let last = last_log_id(&rpc);
+        let (last, me) = (last_log_id(&rpc), rpc.vote.leader_id.node_id);
         self.limit_announcement(&mut rpc).await?;
         let appends = self.appends.get_mut();
         let appends = appends.unwrap_or_else(PoisonError::into_inner);
         Ok(match appends.append(rpc).await? {
             AppendEntriesResponse::Success if withheld.is_some() => {
                 AppendEntriesResponse::PartialSuccess(last)
+            }
+            AppendEntriesResponse::HigherVote(vote) => {
+                AppendEntriesResponse::HigherVote(adoptable_vote(vote, me, self.target))
             }
             response => response,
         })
@@ -344,9 +358,11 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
             tokio::time::sleep(BACKOFF).await;
         }
         let (vote, sent) = (rpc.vote, Instant::now());
-        let answer: InstallSnapshotResponse<MemberId> = self.call(rpc, &option).await?;
+        let mut answer: InstallSnapshotResponse<MemberId> = self.call(rpc, &option).await?;
         if answer.vote == vote {
             self.client.contacts().record_accepted(self.target, sent);
+        } else {
+            answer.vote = adoptable_vote(answer.vote, vote.leader_id.node_id, self.target);
         }
         if let Some(sending) = &mut self.sending {
             sending.arrived(arrived, &self.node.name);
@@ -506,6 +522,25 @@ mod tests {
 
     fn option() -> RPCOption {
         RPCOption::new(PATIENCE)
+    }
+
+    #[test]
+    fn a_leader_does_not_resume_a_term_that_it_has_forgotten() {
+        run(async {
+            for (leader, expected) in [(1, Vote::new(5, 2)), (3, Vote::new_committed(5, 3))] {
+                let (mut network, _) = network(&DurableIndex::new(9), Duration::ZERO);
+                network.peers = peers(move |_, _| async move {
+                    let vote = Vote::new_committed(5, leader);
+                    Response::Append(Ok(AppendEntriesResponse::HigherVote(vote)))
+                });
+                let mut connection = network.new_client(2, &node(2)).await;
+                let answer = connection.append_entries(committed(7), option()).await;
+                let Ok(AppendEntriesResponse::HigherVote(vote)) = answer else {
+                    panic!("{answer:?}");
+                };
+                assert_eq!(vote, expected);
+            }
+        });
     }
 
     #[test]

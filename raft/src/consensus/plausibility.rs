@@ -47,6 +47,14 @@ pub(crate) enum Implausible {
     },
 }
 
+impl Implausible {
+    /// Whether two different entries are committed at one index, given the last entry that the sender has committed.
+    /// Entries after that one prove nothing: a former leader may have some that were replaced since.
+    pub(crate) fn proves_fork(self, committed: LogId) -> bool {
+        matches!(self, Implausible::Contradiction { index, .. } if index <= committed.index)
+    }
+}
+
 /// Checks the term and the sender of a message from a leader or candidate.
 pub(crate) fn check_vote(vote: &Vote, from: MemberId, ours: u64) -> Result<(), Implausible> {
     let (term, id) = (vote.leader_id.term, vote.leader_id.node_id);
@@ -81,7 +89,11 @@ pub(crate) fn check_entries(
         let agrees = match id.index.cmp(&applied.index) {
             std::cmp::Ordering::Greater => id.leader_id.term >= applied.leader_id.term,
             std::cmp::Ordering::Equal => id == applied,
-            std::cmp::Ordering::Less => at(id.index).is_none_or(|ours| ours == id),
+            std::cmp::Ordering::Less => match at(id.index) {
+                Some(ours) => ours == id,
+                // openraft asserts this order for the entries that it has purged.
+                None => id.leader_id <= applied.leader_id,
+            },
         };
         if !agrees {
             return Err(contradiction(id));
@@ -167,6 +179,10 @@ mod tests {
         assert!(check(Some(id(3, 7)), &[id(4, 8)]), "8 is not applied");
         assert!(check(Some(id(1, 5)), &[id(3, 6), id(3, 7)]), "repeated");
         assert!(check(Some(id(1, 2)), &[id(1, 3), id(1, 4)]), "purged");
+        assert!(
+            !check(Some(id(4, 2)), &[]),
+            "purged, but newer than entry 7"
+        );
         assert!(check(None, &[]));
         assert!(
             !check(Some(id(2, 7)), &[]),
@@ -176,6 +192,13 @@ mod tests {
         assert!(!check(Some(id(3, 6)), &[id(4, 7)]), "a different entry 7");
         assert!(!check(Some(id(2, 9)), &[]), "an older term further on");
         assert!(check_entries(&request(None, &[id(9, 0)]), None, at).is_ok());
+    }
+
+    #[test]
+    fn only_a_contradiction_of_committed_entries_proves_a_fork() {
+        let contradiction = contradiction(id(2, 7));
+        assert!(contradiction.proves_fork(id(2, 7)) && !contradiction.proves_fork(id(2, 6)));
+        assert!(!Implausible::Gap { index: 7 }.proves_fork(id(2, 9)));
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Transfers leadership while this member's disk or memory is almost full, or its disk hangs, and asks
-//! the leader about its own.
+//! Transfers leadership while this member's disk or memory is almost full, its disk hangs, or its registry is
+//! not the cluster's. Also asks the leader about its disk.
 //!
 //! Every write goes through the leader: one full disk would make the whole cluster read-only, and
 //! one hanging disk would make every write time out. A follower that knows that the leader has little
@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::consensus::registry_state::RegistryState;
 use crate::members::handover::Stayed;
 use crate::members::membership::Membership;
 use crate::peer::client::ANSWER;
@@ -26,6 +27,7 @@ const PAUSE: Duration = Duration::from_secs(10);
 /// Watches this member's disk and the leader's.
 pub(crate) struct LowDisk {
     pub(crate) space: Arc<DiskSpace>,
+    pub(crate) state: Arc<RegistryState>,
     pub(crate) membership: Arc<Membership>,
     pub(crate) batcher: Arc<Batcher>,
 }
@@ -50,30 +52,42 @@ impl LowDisk {
                 continue;
             }
             self.space.note_leader(false);
-            let unfit = !self.space.state().takes_writes();
-            if unfit && view.leads() && Instant::now() >= not_before && !self.hand_on().await {
-                not_before = Instant::now() + PAUSE;
+            if let Some(reason) = self.reason_to_step_down()
+                && view.leads()
+                && Instant::now() >= not_before
+            {
+                not_before = Instant::now() + self.hand_on(reason).await;
             }
         }
     }
 
-    /// Transfers leadership to another voter. Returns whether one leads now.
-    async fn hand_on(&self) -> bool {
+    fn reason_to_step_down(&self) -> Option<&'static str> {
+        if !self.space.state().takes_writes() {
+            Some("this member's disk or memory is almost full, or its disk hangs")
+        } else if self.state.is_diverged() {
+            Some("this member's registry is not the cluster's")
+        } else {
+            None
+        }
+    }
+
+    /// Transfers leadership to another voter. Returns the pause before the next attempt.
+    async fn hand_on(&self, reason: &str) -> Duration {
         let _changing = self.membership.changing.lock().await;
         match self.membership.handover.hand_over(None).await {
             Ok(_) => {
-                tracing::info!(
-                    "transferred leadership: this member's disk or memory is almost full, or its disk hangs"
-                );
-                true
+                tracing::info!("transferred leadership: {reason}");
+                Duration::ZERO
             }
+            // The others decline until they have found that they agree with each other.
+            Err(Stayed::NoHeir) if self.state.is_diverged() => Duration::ZERO,
             Err(Stayed::NoHeir) => {
                 tracing::debug!("no other voter can take writes");
-                false
+                PAUSE
             }
             Err(stayed) => {
-                tracing::warn!(%stayed, "this member's disk or memory is almost full, or its disk hangs, and leadership could not be transferred");
-                false
+                tracing::warn!(%stayed, "{reason}, and leadership could not be transferred");
+                PAUSE
             }
         }
     }

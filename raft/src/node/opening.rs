@@ -289,6 +289,14 @@ impl Opened {
             lease,
             attempts: AtomicUsize::default(),
         });
+        let reports = Reports::new(
+            self.hello.name.clone(),
+            self.space.clone(),
+            SettingsReport::new(config.common.clone()),
+            slow_writes(link.clone(), view.clone()),
+            config.files.clone(),
+        );
+        reports.note_tcp_address(own.id, config.tcp_address.clone());
         let elections = Elections {
             core: RaftCore {
                 me: own.id,
@@ -303,6 +311,7 @@ impl Opened {
             speakers: self.speakers.clone(),
             contact: leader_contact.clone(),
             resignation,
+            compared: reports.compared.clone(),
             collecting: Collecting::default(),
         };
         let membership = Membership::new(
@@ -313,14 +322,6 @@ impl Opened {
             rounds,
             self.reachable,
         );
-        let reports = Reports::new(
-            self.hello.name.clone(),
-            self.space.clone(),
-            SettingsReport::new(config.common.clone()),
-            slow_writes(link.clone(), view.clone()),
-            config.files.clone(),
-        );
-        reports.note_tcp_address(own.id, config.tcp_address.clone());
 
         let node = Arc::new(Node {
             config,

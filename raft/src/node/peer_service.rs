@@ -200,6 +200,11 @@ impl PeerService {
                 // Another member must take over.
                 return Err(Declined::Refused("it is stopping".into()));
             }
+            Request::Disk(_) | Request::LeaderLeaves(_) if running.state.is_diverged() => {
+                // It must not take over, even if an operator has named it.
+                let reason = "its registry is not the cluster's";
+                return Err(Declined::Refused(reason.into()));
+            }
             Request::LeaderLeaves(LeaderLeaves { heir }) => {
                 let leader = from;
                 running
@@ -263,9 +268,7 @@ impl PeerService {
     ) -> Reply<Response> {
         let refuse = |implausible| self.refuse(running, from, implausible);
         running.check(from, &request.vote).map_err(refuse)?;
-        if !running.is_outdated(&request.vote) {
-            running.check_entries(&request).map_err(refuse)?;
-        }
+        running.check_entries(from, &request).map_err(refuse)?;
         let full = match request.entries.is_empty() {
             true => None,
             false => running.check_space().err(),
@@ -447,10 +450,28 @@ impl Node {
         vote.leader_id.term < self.view.term()
     }
 
-    fn check_entries(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<(), Implausible> {
-        check_entries(request, self.state.applied_log_id(), |index| {
-            self.log_store.log_id_at(index)
-        })
+    /// Checks a leader's entries against the applied ones, and records a fork of the two histories.
+    fn check_entries(
+        &self,
+        from: MemberId,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) -> Result<(), Implausible> {
+        let at = |index| self.log_store.log_id_at(index);
+        let Err(implausible) = check_entries(request, self.state.applied_log_id(), at) else {
+            return Ok(());
+        };
+        match request.leader_commit {
+            // Also if this member has the higher term: it is no reason to depose the leader of another history.
+            Some(committed) if implausible.proves_fork(committed) => {
+                let has_quorum = committed.leader_id == request.vote.leader_id;
+                let compared = &self.reports.compared;
+                compared.record_fork(from, &self.name(from), has_quorum);
+                compared.fence_if_diverged(&self.state, &self.view);
+                Err(implausible)
+            }
+            _ if self.is_outdated(&request.vote) => Ok(()),
+            _ => Err(implausible),
+        }
     }
 
     async fn snapshot(
@@ -484,6 +505,9 @@ impl Node {
         if self.view.contacts().take_missed(from) {
             // It has probably restarted, and serves nsqds after the next heartbeat.
             let _ = self.raft.trigger().heartbeat().await;
+        }
+        if !self.barrier.is_verified() {
+            return None;
         }
         let enough =
             self.is_quorum_with(from) || self.barrier.next_round(self.view.round()).await.is_ok();

@@ -28,6 +28,7 @@ use crate::watch::elections::LeaderWatch;
 use crate::watch::liveness::Liveness;
 use crate::watch::reports::ReportCollection;
 use crate::watch::transitions::log_transitions;
+use crate::watch::verification::Verification;
 
 /// Deadline for a new Raft to publish the membership that it has loaded.
 const MEMBERSHIP: Duration = Duration::from_secs(5);
@@ -51,6 +52,7 @@ impl Node {
         node.record_loaded_membership().await;
         node.watch(&mut tasks);
         tasks.spawn(watch_forks(Arc::downgrade(&node)));
+        node.verify(&mut tasks);
         node.catch_up(&mut tasks);
         node.config.startup.waits(
             "the leader has not sent all data of the cluster yet. It cannot without a quorum, or while the disk \
@@ -119,14 +121,24 @@ impl Node {
         Ok(())
     }
 
+    /// Starts to compare the registry with those of the others.
+    fn verify(&self, tasks: &mut Tasks) {
+        let (log, barrier) = (self.log_store.clone(), self.barrier.clone());
+        let verification = Verification {
+            collection: self.report_collection(),
+            rounds: self.read_round(),
+            last_index: Box::new(move || log.last().map_or(0, |last| last.index)),
+        };
+        tasks.spawn_finite(async move {
+            verification.run().await;
+            barrier.record_verified();
+        });
+    }
+
     /// Starts to wait for the cluster's data.
     fn catch_up(&self, tasks: &mut Tasks) {
         let catching_up = CatchingUp {
-            rounds: ReadRound::new(
-                self.read_authority.clone(),
-                self.clock.clone(),
-                self.peers.clone(),
-            ),
+            rounds: self.read_round(),
             view: self.view.clone(),
             state: self.state.clone(),
             patience: 3 * self.config.election_timeout.end,
@@ -184,13 +196,7 @@ impl Node {
         tasks.spawn(watch_standing(me, failure.clone()));
         tasks.spawn(keep_speakers(speakers));
         tasks.spawn(self.departures.clone().keep());
-        let collection = ReportCollection {
-            state: self.state.clone(),
-            levels: self.levels.clone(),
-            peers: self.peers.clone(),
-            reports: self.reports.clone(),
-        };
-        tasks.spawn(collection.run());
+        tasks.spawn(self.report_collection().run());
     }
 
     fn watch_disk(&self, tasks: &mut Tasks) {
@@ -218,6 +224,7 @@ impl Node {
         tasks.spawn(watch_store(log, self.failure.clone(), hangs));
         let low_disk = LowDisk {
             space: self.space.clone(),
+            state: self.state.clone(),
             membership: self.membership.clone(),
             batcher: self.batcher.clone(),
         };
@@ -261,6 +268,23 @@ impl Node {
             peers.clone(),
             failure.clone(),
         ));
+    }
+
+    fn read_round(&self) -> ReadRound {
+        ReadRound::new(
+            self.read_authority.clone(),
+            self.clock.clone(),
+            self.peers.clone(),
+        )
+    }
+
+    fn report_collection(&self) -> ReportCollection {
+        ReportCollection {
+            state: self.state.clone(),
+            levels: self.levels.clone(),
+            peers: self.peers.clone(),
+            reports: self.reports.clone(),
+        }
     }
 
     fn liveness(&self) -> Liveness {

@@ -15,14 +15,14 @@
 //!
 //! All of this assumes that this member has applied the leader's entries and no others, with the same result. That is
 //! not so after data paths were restored from older copies and histories have forked, or after a hardware fault. A member
-//! that notices it confirms no reads.
+//! confirms no reads before its registry is [verified](crate::watch::verification), or after it has noticed a difference.
 //!
 //! With `--read-lease`, a round also asks for a lease, under which the next reads need none: see `consensus::read_lease`.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
@@ -73,6 +73,7 @@ pub(crate) struct Barrier {
     /// When this member began to answer reads.
     started: Instant,
     authority: ReadAuthority,
+    is_verified: AtomicBool,
     /// The number of reads under a lease.
     leased: AtomicU64,
     waiting: Mutex<Vec<oneshot::Sender<()>>>,
@@ -99,6 +100,7 @@ impl Barrier {
         let barrier = Arc::new(Barrier {
             started: Instant::now(),
             authority,
+            is_verified: AtomicBool::new(false),
             leased: AtomicU64::new(0),
             waiting: Mutex::default(),
             arrived: Notify::new(),
@@ -109,6 +111,16 @@ impl Barrier {
         });
         tasks.spawn_on(barrier.clone().run(rounds), readers);
         barrier
+    }
+
+    /// Records that the cluster has the registry that this member started with. Until then, every round fails.
+    pub(crate) fn record_verified(&self) {
+        self.is_verified.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether [`record_verified`](Self::record_verified) was called.
+    pub(crate) fn is_verified(&self) -> bool {
+        self.is_verified.load(Ordering::Relaxed)
     }
 
     /// After `Ok`, a read includes everything acknowledged by any member before this call.
@@ -190,6 +202,9 @@ impl Barrier {
     }
 
     async fn round(&self, rounds: &impl Rounds) -> bool {
+        if !self.is_verified() {
+            return false;
+        }
         let Some(index) = rounds.index().await else {
             return false;
         };
@@ -485,6 +500,12 @@ mod tests {
 
     impl Scene {
         fn new() -> Scene {
+            let scene = Scene::unverified();
+            scene.barrier.record_verified();
+            scene
+        }
+
+        fn unverified() -> Scene {
             let (sender, rounds) = mpsc::unbounded_channel();
             let metrics = FakeMetrics::new(&[&[1, 2, 3]], Some(2));
             let (state, applied) = registry();
@@ -595,6 +616,19 @@ mod tests {
             scene.barrier.authority.state.set_diverged(true);
             let refused = scene.call(DEADLINE).await.await.unwrap();
             assert!(matches!(refused, Err(Error::NoQuorum)) && scene.is_idle());
+        });
+    }
+
+    #[test]
+    fn a_read_waits_until_the_registry_is_verified() {
+        run(async {
+            let mut scene = Scene::unverified();
+            let caller = scene.call(DEADLINE).await;
+            tokio::time::sleep(DEADLINE / 2).await;
+            assert!(scene.is_idle() && !caller.is_finished());
+            scene.barrier.record_verified();
+            scene.round().await.send(Some(0)).unwrap();
+            caller.await.unwrap().unwrap();
         });
     }
 

@@ -27,6 +27,7 @@ use crate::watch::leadership::{
     Attempt, Candidacy, ElectionStep, LeaderAction, LeaderCheck, LeaderState, Rules, STANDS_LAST,
     Situation,
 };
+use crate::watch::reports::StateReport;
 use crate::write::proposer::Proposer;
 use crate::write::space::DiskSpace;
 
@@ -113,6 +114,7 @@ pub(crate) struct Elections<C> {
     pub(crate) speakers: Arc<Speakers>,
     pub(crate) contact: Arc<LeaderContact>,
     pub(crate) resignation: Arc<Resignation>,
+    pub(crate) compared: Arc<StateReport>,
     pub(crate) collecting: Collecting,
 }
 
@@ -274,7 +276,7 @@ impl<C: Core> Elections<C> {
                 ask_at = Instant::now() + self.rules.asks_again(&situation);
                 let last_log = situation.last_log;
                 for (id, node) in self.nodes(&attempt.missing()) {
-                    if asked.insert(id) {
+                    if !self.compared.differs(id) && asked.insert(id) {
                         calls.spawn(self.ask(id, node, last_log, deadline));
                     }
                 }
@@ -358,7 +360,8 @@ impl<C: Core> Elections<C> {
     ) -> Option<PreVoteAnswer> {
         let situation = self.core.situation().await?;
         let resigned = self.resignation.is_silent();
-        let agrees = self.rules.agrees(&situation, resigned, asked.last_log);
+        let agrees = self.rules.agrees(&situation, resigned, asked.last_log)
+            && !self.compared.differs(candidate);
         tracing::trace!(candidate, agrees, "answered a pre-vote");
         Some(PreVoteAnswer {
             agrees,
@@ -644,6 +647,7 @@ mod tests {
                 speakers: speakers(),
                 contact: Arc::default(),
                 resignation: Arc::default(),
+                compared: Arc::default(),
                 collecting: Collecting::default(),
             });
             tokio::spawn(elections.clone().run(space.clone()));
@@ -770,6 +774,23 @@ mod tests {
                 *led.core.heard.lock().unwrap() = Instant::now();
             }
             assert!(led.core.elections.lock().unwrap().is_empty());
+        });
+    }
+
+    #[test]
+    fn members_with_different_registries_do_not_elect_each_other() {
+        run(async {
+            let member = Follower::start(3, GOOD).await;
+            for id in [2, 3] {
+                member.elections.compared.record_fork(id, "", false);
+            }
+            assert!(member.elections().await.is_empty());
+            for (candidate, agrees) in [(3, false), (4, true)] {
+                let answer = member
+                    .elections
+                    .answer(candidate, PreVote { last_log: None });
+                assert_eq!(answer.await.unwrap().agrees, agrees);
+            }
         });
     }
 

@@ -50,7 +50,7 @@ pub(crate) struct Reports {
     /// Why scheduled backups fail.
     backups: Mutex<Option<String>>,
     files: UnusableFiles,
-    pub(crate) compared: StateReport,
+    pub(crate) compared: Arc<StateReport>,
     pub(crate) settings: SettingsReport,
     /// Those of members that do not answer are missing.
     others: Mutex<BTreeMap<MemberId, Vec<RaisedAlarm>>>,
@@ -76,7 +76,7 @@ impl Reports {
             writes,
             backups: Mutex::default(),
             files,
-            compared: StateReport::default(),
+            compared: Arc::default(),
             settings,
             others: Mutex::default(),
             returned_by: Mutex::default(),
@@ -269,19 +269,9 @@ impl ReportCollection {
         self.fence_if_diverged();
     }
 
-    fn fence_if_diverged(&self) {
-        let diverged = is_diverged(&self.reports.compared.lock(), &self.levels.view);
-        if !self.state.set_diverged(diverged) {
-            return;
-        }
-        if diverged {
-            tracing::error!(
-                "this member's registry is not the cluster's: it marks its answers as stale and refuses changes. \
-                 Stop it, run raftlookupd recover --set-aside, and start it again"
-            );
-        } else {
-            tracing::info!("this member's registry counts as the cluster's again");
-        }
+    pub(super) fn fence_if_diverged(&self) {
+        let compared = &self.reports.compared;
+        compared.fence_if_diverged(&self.state, &self.levels.view);
     }
 
     async fn note(&self, id: MemberId, node: &PeerNode) {
@@ -303,19 +293,36 @@ impl ReportCollection {
         {
             *self.reports.last_progress() = Some((Instant::now(), progress));
         }
-        // Another version may encode rows differently, and so have another hash.
         if let Some(theirs) = report.state
-            && self.levels.software().get(&id) == Some(&Software::own())
+            && !self.has_other_version(id)
         {
-            // The peer may be ahead. If it stays so, there is nothing to compare.
-            let _ = tokio::time::timeout(CATCH_UP, self.state.wait_applied(theirs.index)).await;
-            judge(
-                &self.state,
-                &self.reports.compared,
-                (id, &node.name),
-                theirs,
-            );
+            self.compare(id, node, theirs, CATCH_UP).await;
         }
+    }
+
+    /// Whether a peer runs another version, which may encode rows differently and so have another hash. The version of
+    /// each peer that has answered is known.
+    pub(super) fn has_other_version(&self, id: MemberId) -> bool {
+        let software = self.levels.software();
+        software.get(&id).is_some_and(|its| *its != Software::own())
+    }
+
+    /// Compares the registry with a peer's, and records the result. Returns whether they are known to be the same.
+    pub(super) async fn compare(
+        &self,
+        id: MemberId,
+        node: &PeerNode,
+        theirs: StatePoint,
+        timeout: Duration,
+    ) -> bool {
+        // The peer may be ahead. If it stays so, there is nothing to compare.
+        let _ = tokio::time::timeout(timeout, self.state.wait_applied(theirs.index)).await;
+        judge(
+            &self.state,
+            &self.reports.compared,
+            (id, &node.name),
+            theirs,
+        )
     }
 }
 
@@ -330,6 +337,8 @@ pub struct StateComparisons {
     pub differing: BTreeMap<MemberId, String>,
     /// The members that had the same registry in their latest comparison.
     agreeing: BTreeSet<MemberId>,
+    /// The last leader that has committed another history. This member may be unable to follow it.
+    forked_leader: Option<MemberId>,
 }
 
 impl StateComparisons {
@@ -359,7 +368,8 @@ fn is_diverged(comparisons: &StateComparisons, view: &View) -> bool {
     }
     let mut same = view.voters();
     same.retain(|id| !differs(id));
-    if view.leader().as_ref().is_some_and(differs) {
+    let leaders = [view.leader(), comparisons.forked_leader];
+    if leaders.iter().flatten().any(differs) {
         same.retain(|id| *id == view.me() || comparisons.agreeing.contains(id));
     }
     !view.is_quorum(&same)
@@ -374,21 +384,62 @@ impl StateReport {
         self.lock().clone()
     }
 
+    /// Whether a peer had another registry in its latest comparison. Two such members do not elect each other: the winner
+    /// would append entries of its own history to the other's log.
+    pub(crate) fn differs(&self, id: MemberId) -> bool {
+        self.lock().differing.contains_key(&id)
+    }
+
+    /// Records that a peer has committed other entries than this member has applied. The hashes of two such members may
+    /// never be comparable. `has_quorum`: a quorum has accepted that peer's log.
+    pub(crate) fn record_fork(&self, id: MemberId, peer: &str, has_quorum: bool) {
+        let mut comparisons = self.lock();
+        if has_quorum {
+            comparisons.forked_leader = Some(id);
+        }
+        let is_new = comparisons.note(id, peer, false);
+        drop(comparisons);
+        if is_new {
+            tracing::error!(
+                peer,
+                "a peer has committed other log entries than this member: their histories have forked, probably \
+                 because data paths were restored from older copies"
+            );
+        }
+    }
+
+    /// Makes this member stop answering as current if the comparisons demand that, or resume.
+    pub(crate) fn fence_if_diverged(&self, state: &RegistryState, view: &View) {
+        let diverged = is_diverged(&self.lock(), view);
+        if !state.set_diverged(diverged) {
+            return;
+        }
+        if diverged {
+            tracing::error!(
+                "this member's registry is not the cluster's: it marks its answers as stale and refuses changes. \
+                 Stop it, run raftlookupd recover --set-aside, and start it again"
+            );
+        } else {
+            tracing::info!("this member's registry counts as the cluster's again");
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, StateComparisons> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Records whether a peer has the same registry, unless the two are too far apart to tell.
+/// Records whether a peer has the same registry, unless the two are too far apart to tell. Returns whether it
+/// is known to have it.
 fn judge(
     state: &RegistryState,
     report: &StateReport,
     (id, peer): (MemberId, &str),
     theirs: StatePoint,
-) {
+) -> bool {
     let StatePoint { index, state_hash } = theirs;
     let Some(agrees) = state.agrees(index, state_hash) else {
-        return;
+        return false;
     };
     let changed = report.lock().note(id, peer, agrees);
     match agrees {
@@ -401,6 +452,7 @@ fn judge(
         true if changed => tracing::info!(peer, index, "a peer has the same registry again"),
         _ => {}
     }
+    agrees
 }
 
 /// The settings of this member, and where others have other values.
@@ -632,6 +684,22 @@ mod tests {
                 "{comparisons:?}, leader {leader}"
             );
         }
+    }
+
+    #[test]
+    fn a_member_is_fenced_by_a_leader_that_it_cannot_follow() {
+        let view = FakeMetrics::new(&[&[1, 2, 3]], None).view();
+        let report = StateReport::default();
+        let is_fenced = || is_diverged(&report.lock(), &view);
+        report.record_fork(2, "m2", false);
+        assert!(
+            report.differs(2) && !is_fenced(),
+            "it has only been elected"
+        );
+        report.record_fork(2, "m2", true);
+        assert!(is_fenced());
+        report.lock().note(3, "m3", true);
+        assert!(!is_fenced(), "a majority has this member's registry");
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use super::must_create;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::wait_until;
+use crate::support::{wait_for, wait_until};
 
 /// The topics, if the member answers as current.
 fn current_topics(member: &Member) -> Option<serde_json::Value> {
@@ -97,4 +97,35 @@ fn a_fork_is_still_recognised_after_all_members_have_restarted() {
     let mut cluster = forked(3);
     kill_all(&mut cluster);
     check_that_the_others_rejoin(cluster);
+}
+
+/// Waits until a member says that it is fenced. It must not answer as current before or after that.
+fn wait_until_fenced(member: &Member, times: usize) {
+    wait_until("it is fenced", || {
+        let said = member.log().matches("recover --set-aside").count();
+        assert_eq!(current_topics(member), None, "{}", member.log());
+        said >= times
+    });
+}
+
+#[test]
+fn a_member_that_remembers_nothing_against_the_others_is_fenced_at_every_start() {
+    let mut cluster = forked(3);
+    let outlier = &mut cluster.members[2];
+    std::fs::remove_file(outlier.data_path.join("peers")).unwrap();
+    outlier.start();
+    wait_until_fenced(outlier, 1);
+    // Its log may be the longest, and still it must not lead.
+    kill_all(&mut cluster);
+    let said = cluster.members[2]
+        .log()
+        .matches("recover --set-aside")
+        .count();
+    cluster.members.iter_mut().rev().for_each(Member::start);
+    wait_until_fenced(&cluster.members[2], said + 1);
+    let expected = serde_json::json!(["common", "restored"]);
+    for member in &cluster.members[..2] {
+        let topics = wait_for("it answers as current", || current_topics(member));
+        assert_eq!(topics, expected, "{}", member.log());
+    }
 }

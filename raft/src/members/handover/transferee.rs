@@ -1,8 +1,8 @@
 //! Chooses the next leader, for every transfer whose target no operator has named.
 //!
-//! All other voters are probed at once. Those that are stopping, lack space, or have a hanging disk are left out. Of the
-//! others, the first to acknowledge a trial entry wins: that takes a round trip and the usual time of its disk sync. So the
-//! choice waits neither for dead members nor for slow ones, unless there is no better one.
+//! All other voters are probed at once. Those that are stopping, are fenced, lack space, or have a hanging disk are left
+//! out. Of the others, the first to acknowledge a trial entry wins: that takes a round trip and the usual time of its disk
+//! sync. So the choice waits neither for dead members nor for slow ones, unless there is no better one.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ pub(super) async fn choose_transferee(
         }
         let peers = peers.clone();
         probes.spawn(async move {
-            // A member that is stopping declines this.
+            // A member that is stopping or fenced declines this.
             let disk = peers.call(id, &node, AskDisk, timeout).await;
             if !disk.is_ok_and(DiskState::takes_writes) {
                 return None;

@@ -12,8 +12,8 @@
 //! | otherwise | both wait: neither side may have a quorum yet |
 //!
 //! A member that rejoins keeps its data in a directory of the data path. If only members meet that remember nothing
-//! against each other, a fork is not noticed here. Then [`Barrier`](crate::read::barrier::Barrier) and the
-//! [comparison of registries](crate::watch::reports) keep one side from answering as current.
+//! against each other, a fork is not noticed here. Then the [verification](crate::watch::verification) after each
+//! start keeps the side without a majority from answering as current, and an operator has to set its data aside.
 
 use std::collections::BTreeSet;
 use std::sync::Weak;

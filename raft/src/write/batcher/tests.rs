@@ -104,6 +104,7 @@ impl Scene {
             state: state.clone(),
         };
         let barrier = Barrier::start(Confirmed, authority, &mut tasks, &runtime);
+        barrier.record_verified();
         let folder = tempfile::tempdir().unwrap();
         let parts = Parts {
             member: 1,
