@@ -9,8 +9,6 @@ spec:
   serviceName: raftlookupd
   # The members of a new cluster wait for each other.
   podManagementPolicy: Parallel
-  # Time for a restarted member to catch up before the next one stops.
-  minReadySeconds: 10
   selector:
     matchLabels:
       app.kubernetes.io/name: raftlookupd
@@ -19,6 +17,8 @@ spec:
       labels:
         app.kubernetes.io/name: raftlookupd
     spec:
+      # The longest time that the preStop hook waits for another member.
+      terminationGracePeriodSeconds: 600
       securityContext:
         runAsNonRoot: true
         runAsUser: 1000
@@ -62,11 +62,61 @@ spec:
               containerPort: 4161
             - name: peer
               containerPort: 4162
+          # These two scripts keep the quorum during rollouts and drains: see docs/kubernetes.md.
+          startupProbe:
+            exec:
+              command:
+                - sh
+                - -c
+                - |
+                  # Succeeds when Kubernetes may count this member as available, and stop the next one.
+                  service=${POD_NAME%-*}-http:4161
+                  begin=$(date +%s)
+                  others_serve() {
+                    raftlookupd health --endpoint="$service" || { sleep 2 && raftlookupd health --endpoint="$service"; }
+                  }
+                  # If no other pod serves lookups, this one is needed at once.
+                  while others_serve >/dev/null 2>&1; do
+                    seconds=$(( $(date +%s) - begin ))
+                    # DNS caches keep the pod's old address for up to 30 s, and other members refuse it meanwhile.
+                    if [ "$seconds" -ge 35 ] && raftlookupd health --probe=sync; then break; fi
+                    # The first member with a new secret has no quorum until the second one follows.
+                    if [ "$seconds" -ge 90 ]; then break; fi
+                    sleep 2
+                  done
+            periodSeconds: 2
+            timeoutSeconds: 120
+          lifecycle:
+            preStop:
+              exec:
+                command:
+                  - sh
+                  - -c
+                  - |
+                    # A rollout does not wait for pods with lower numbers, so this does, until the grace period ends.
+                    name=${POD_NAME%-*}
+                    number=${POD_NAME##*-}
+                    in_sync() { raftlookupd health --probe=sync --endpoint="$name-$1.$name:4161" >/dev/null 2>&1; }
+                    lower_in_sync() { for n in $(seq 0 $(( number - 1 ))); do in_sync "$n" || return 1; done; }
+                    # Time for the service to drop this pod, and for pods that are deleted together to see each other.
+                    pause=3
+                    failures=0
+                    until lower_in_sync; do
+                      # There is no quorum to protect if it is already lost, or if an uninstall has removed this pod's DNS name.
+                      if in_sync "$number"; then failures=0; else failures=$(( failures + 1 )); fi
+                      if [ "$failures" -ge 5 ]; then exit 0; fi
+                      # DNS caches may keep the old address of a member that has just returned.
+                      pause=30
+                      sleep 2
+                    done
+                    sleep "$pause"
           livenessProbe:
             httpGet:
               path: /livez
               port: http
             timeoutSeconds: 5
+            # A member that hangs does not get the pod's long grace period.
+            terminationGracePeriodSeconds: 30
           # Ready without a quorum, too: lookups are then answered from local state.
           readinessProbe:
             httpGet:
@@ -87,6 +137,12 @@ spec:
           volumeMounts:
             - name: data
               mountPath: /data
+            # Profiles are written here.
+            - name: tmp
+              mountPath: /tmp
+      volumes:
+        - name: tmp
+          emptyDir: {}
   volumeClaimTemplates:
     - metadata:
         name: data

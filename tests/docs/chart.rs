@@ -3,7 +3,7 @@
 //! `chart.txt` begins with what the defaults give. After that, each section has flags of `helm template`, and the lines
 //! that they add.
 
-use std::process::Command;
+use std::process::{Command, Output};
 
 use crate::{read, root};
 
@@ -12,8 +12,7 @@ const VERSIONS: [&str; 2] = ["helm.sh/chart:", "app.kubernetes.io/version:"];
 
 #[test]
 fn kubernetes_chart_renders_as_recorded() {
-    if Command::new("helm").arg("version").output().is_err() {
-        eprintln!("SKIPPED: the Helm chart: no helm on PATH");
+    if !has_helm() {
         return;
     }
     let recorded = read("tests/docs/chart.txt");
@@ -37,9 +36,44 @@ fn kubernetes_chart_renders_as_recorded() {
     );
 }
 
-/// The lines of the chart's objects, without comments.
-fn render(flags: &str) -> Vec<String> {
-    let output = Command::new("helm")
+#[test]
+fn chart_and_manifests_have_the_same_quorum_checks() {
+    let checks = |file: &str| {
+        let text = read(file);
+        let (_, rest) = text.split_once("startupProbe:").unwrap();
+        let (checks, _) = rest.split_once("sleep \"$pause\"").unwrap();
+        checks.to_string()
+    };
+    assert_eq!(
+        checks("deploy/helm/raftlookupd/templates/statefulset.yaml"),
+        checks("deploy/kubernetes/statefulset.yaml")
+    );
+}
+
+/// `helm upgrade --reuse-values` lacks the values that the installed chart did not have.
+#[test]
+fn quorum_checks_are_on_unless_turned_off() {
+    if !has_helm() {
+        return;
+    }
+    let missing =
+        "--set=nsqlookupd.quorumChecks=null,nsqlookupd.terminationGracePeriodSeconds=null";
+    assert_eq!(render(missing), render(""));
+    let off = render("--set=nsqlookupd.quorumChecks=false").join("\n");
+    assert!(!off.contains("exec:"), "{off}");
+    assert!(off.contains("minReadySeconds:"), "{off}");
+}
+
+fn has_helm() -> bool {
+    let found = Command::new("helm").arg("version").output().is_ok();
+    if !found {
+        eprintln!("SKIPPED: the Helm chart: no helm on PATH");
+    }
+    found
+}
+
+fn template(flags: &str) -> Output {
+    Command::new("helm")
         .args([
             "template",
             "lookup",
@@ -49,7 +83,12 @@ fn render(flags: &str) -> Vec<String> {
         .args(flags.split_whitespace())
         .arg(root().join("deploy/helm/raftlookupd"))
         .output()
-        .unwrap();
+        .unwrap()
+}
+
+/// The lines of the chart's objects, without comments.
+fn render(flags: &str) -> Vec<String> {
+    let output = template(flags);
     assert!(output.status.success(), "{flags}: {output:?}");
     let text = String::from_utf8(output.stdout).unwrap();
     let is_kept = |line: &&str| {

@@ -51,6 +51,11 @@ nsqlookupd:
     accessModes:
       - ReadWriteOnce
 
+  # A startup probe and a preStop hook that keep the quorum during rollouts and drains. They need `sh` in the image.
+  quorumChecks: true
+  # The longest time that a stopping pod waits for a member that is down.
+  terminationGracePeriodSeconds: 600
+
   podDisruptionBudget:
     enabled: true
 
