@@ -64,6 +64,28 @@ fn quorum_checks_are_on_unless_turned_off() {
     assert!(off.contains("minReadySeconds:"), "{off}");
 }
 
+#[test]
+fn a_numeric_tag_is_printed_in_full() {
+    if !has_helm() {
+        return;
+    }
+    // Like a values file, JSON makes the number a float.
+    let rendered = render("--set-json=image.tag=20261225").join("\n");
+    assert!(rendered.contains("\"raftlookupd:20261225\""), "{rendered}");
+}
+
+#[test]
+fn disabling_the_members_fails_an_installation_but_no_upgrade() {
+    if !has_helm() {
+        return;
+    }
+    let refused = template("--set=nsqlookupd.enabled=false");
+    let error = String::from_utf8_lossy(&refused.stderr);
+    assert!(error.contains("nsqlookupd.enabled is false"), "{refused:?}");
+    let upgraded = render("--is-upgrade --set=nsqlookupd.enabled=false");
+    assert_eq!(upgraded, render(""));
+}
+
 fn has_helm() -> bool {
     let found = Command::new("helm").arg("version").output().is_ok();
     if !found {
@@ -74,12 +96,9 @@ fn has_helm() -> bool {
 
 fn template(flags: &str) -> Output {
     Command::new("helm")
-        .args([
-            "template",
-            "lookup",
-            "--namespace=nsq",
-            "--set=image.tag=TAG",
-        ])
+        .args(["template", "lookup", "--namespace=nsq"])
+        // Helm applies --set after --set-json, whatever their order.
+        .arg("--set-json=image.tag=\"TAG\"")
         .args(flags.split_whitespace())
         .arg(root().join("deploy/helm/raftlookupd"))
         .output()

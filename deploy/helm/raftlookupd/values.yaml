@@ -1,10 +1,10 @@
-# The keys are those of NSQ's chart where it has them. docs/kubernetes.md says what its values file must not have.
+# Where NSQ's chart has the same setting, the key is the same. docs/kubernetes.md lists the keys to remove from its values.
 
 image:
   # Where you have pushed the image.
   repository: raftlookupd
   pullPolicy: IfNotPresent
-  # Default: the chart's appVersion.
+  # Default: the chart's appVersion. Quote a tag such as "1.10", which YAML would read as the number 1.1.
   tag:
 
 imagePullSecrets: []
@@ -19,9 +19,13 @@ nsqlookupd:
   # Flags, such as --log-level=debug or --inactive-producer-timeout=1m.
   extraArgs: []
 
+  # More volumes for the members, for example for scheduled backups. They have the format of a pod's spec.
+  extraVolumes: []
+  extraVolumeMounts: []
+
   # Names of Secrets in the release's namespace: see docs/kubernetes.md. Members use a changed Secret without a restart.
   secrets:
-    # Has the key `secret`, which members prove to each other.
+    # Has the key `secret`, with which members authenticate each other.
     cluster:
     # Has the key `auth.toml`, with the tokens of HTTP clients.
     tokens:
@@ -30,13 +34,14 @@ nsqlookupd:
     # Has `tls.crt` and `tls.key`, for HTTPS, and for nsqds that use TLS.
     tls:
 
-  # Open once secrets.tls is set.
+  # Used only if secrets.tls is set.
   httpsPort: 4163
 
-  # Topics with their channels, which exist before their first message, such as {orders: [billing], audit: []}. What is
-  # removed from here is no longer kept; {} removes all. See docs/kubernetes.md.
+  # Topics and channels to create before their first message, such as {orders: [billing], audit: []}. Names that you remove
+  # from here can expire again, and {} withdraws all of them. To remove names, pass your whole values file and omit
+  # --reuse-values, which merges the old names back in.
   topics:
-  # If there are tokens: a Secret whose key `token` has one with the scopes read and write.
+  # If you use tokens: a Secret whose key `token` holds a token with the scopes read and write.
   topicsTokenSecret:
 
   # With another policy, a new cluster never becomes ready: its members wait for each other.
@@ -45,6 +50,7 @@ nsqlookupd:
   persistence:
     # Without it, a member that is rescheduled gets its data from the others, and a restart of all members loses it.
     enabled: true
+    # Changing this later takes extra steps: see docs/kubernetes.md.
     size: 1Gi
     # "-" for the default class.
     storageClass: "-"

@@ -43,3 +43,19 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 {{- .Values.nsqlookupd.httpsPort | default 4163 | int -}}
 {{- end -}}
 {{- end }}
+
+{{/* Helm reads an unquoted tag such as 20261225 as a float, and would print it with an exponent. */}}
+{{- define "raftlookupd.image" -}}
+{{- $tag := .Values.image.tag | default .Chart.AppVersion -}}
+{{- if and (kindIs "float64" $tag) (eq (float64 $tag) (floor $tag)) -}}
+{{- $tag = int64 $tag -}}
+{{- end -}}
+{{- .Values.image.repository }}:{{ $tag -}}
+{{- end }}
+
+{{/* Not empty if nsqlookupd.enabled is false. NSQ's chart has this value, but this chart cannot honour it. */}}
+{{- define "raftlookupd.disabled" -}}
+{{- if eq (toString .Values.nsqlookupd.enabled) "false" -}}
+nsqlookupd.enabled is false, but this chart always runs the members: remove the value, or uninstall the release
+{{- end -}}
+{{- end }}

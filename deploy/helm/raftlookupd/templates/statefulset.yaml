@@ -7,6 +7,10 @@
 {{- if eq .Values.image.repository "nsqio/nsq" }}
 {{- fail "image.repository is NSQ's image, which has no raftlookupd: set the one that you have pushed" }}
 {{- end }}
+{{- /* An installed release may already have this value, so an upgrade only warns, in NOTES.txt. */}}
+{{- if and .Release.IsInstall (include "raftlookupd.disabled" .) }}
+{{- fail (include "raftlookupd.disabled" .) }}
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -69,7 +73,7 @@ spec:
         {{- end }}
       containers:
         - name: nsqlookupd
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          image: {{ include "raftlookupd.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: [raftlookupd]
           # Members find each other by names, because pods get new addresses.
@@ -197,6 +201,9 @@ spec:
               mountPath: /secrets/{{ kebabcase $use }}
               readOnly: true
             {{- end }}
+            {{- with $lookupd.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - name: tmp
           emptyDir: {}
@@ -208,6 +215,9 @@ spec:
         - name: {{ kebabcase $use }}
           secret:
             secretName: {{ $secret }}
+        {{- end }}
+        {{- with $lookupd.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
         {{- end }}
   {{- if $lookupd.persistence.enabled }}
   volumeClaimTemplates:

@@ -36,7 +36,7 @@ spec:
         {{- toYaml $lookupd.podSecurityContext | nindent 8 }}
       containers:
         - name: apply
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          image: {{ include "raftlookupd.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: [raftlookupd, apply, /topics/topics.json, --prune, --wait=4m]
           env:
