@@ -20,14 +20,26 @@ spec:
   template:
     spec:
       restartPolicy: OnFailure
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 1000
+        runAsGroup: 1000
+        seccompProfile:
+          type: RuntimeDefault
       containers:
         - name: apply
-          # The image of the members.
+          # Use the image of the members. `images` in kustomization.yaml does not apply to this file.
           image: raftlookupd:0.3.0
           command: [raftlookupd, apply, /topics/topics.toml, --prune, --wait]
           env:
             - name: RAFTLOOKUPD_ENDPOINTS
               value: raftlookupd-http:4161
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          terminationMessagePolicy: FallbackToLogsOnError
           volumeMounts:
             - name: topics
               mountPath: /topics
