@@ -10,3 +10,6 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: raftlookupd
+    # Not the pods of a Helm release in the same namespace.
+    matchExpressions:
+      - { key: app.kubernetes.io/managed-by, operator: NotIn, values: [Helm] }

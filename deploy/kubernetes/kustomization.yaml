@@ -8,9 +8,9 @@ resources:
   - services.yaml
   - disruption-budget.yaml
   - network-policy.yaml
-# Needs the Prometheus operator:
 #components:
-#  - monitoring
+#  - monitoring     # needs the Prometheus operator
+#  - beside-chart   # if the Helm chart is installed in the same namespace
 images:
   - name: raftlookupd
     newTag: 0.3.0

@@ -9,6 +9,9 @@ spec:
   podSelector:
     matchLabels:
       app.kubernetes.io/name: raftlookupd
+    # Not the pods of a Helm release in the same namespace.
+    matchExpressions:
+      - { key: app.kubernetes.io/managed-by, operator: NotIn, values: [Helm] }
   policyTypes: [Ingress]
   ingress:
     - ports:
@@ -18,5 +21,7 @@ spec:
         - podSelector:
             matchLabels:
               app.kubernetes.io/name: raftlookupd
+            matchExpressions:
+              - { key: app.kubernetes.io/managed-by, operator: NotIn, values: [Helm] }
       ports:
         - port: peer

@@ -16,6 +16,7 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: raftlookupd
+        app.kubernetes.io/component: member
     spec:
       # The longest time that the preStop hook waits for another member.
       terminationGracePeriodSeconds: 600

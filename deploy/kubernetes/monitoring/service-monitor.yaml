@@ -8,6 +8,9 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: raftlookupd
+    # Not the services of a Helm release in the same namespace.
+    matchExpressions:
+      - { key: app.kubernetes.io/managed-by, operator: NotIn, values: [Helm] }
   endpoints:
     - port: http
       interval: 15s

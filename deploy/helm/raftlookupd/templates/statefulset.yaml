@@ -32,6 +32,8 @@ spec:
     metadata:
       labels:
         {{- include "raftlookupd.selectorLabels" . | nindent 8 }}
+        # The kustomize manifests exclude these pods by this label.
+        app.kubernetes.io/managed-by: Helm
       {{- with $lookupd.podAnnotations }}
       annotations:
         {{- toYaml . | nindent 8 }}
