@@ -101,11 +101,11 @@ spec:
                     lower_in_sync() { for n in $(seq 0 $(( number - 1 ))); do in_sync "$n" || return 1; done; }
                     # Time for the service to drop this pod, and for pods that are deleted together to see each other.
                     pause=3
-                    failures=0
+                    last_in_sync=$(date +%s)
                     until lower_in_sync; do
                       # There is no quorum to protect if it is already lost, or if an uninstall has removed this pod's DNS name.
-                      if in_sync "$number"; then failures=0; else failures=$(( failures + 1 )); fi
-                      if [ "$failures" -ge 5 ]; then exit 0; fi
+                      if in_sync "$number"; then last_in_sync=$(date +%s); fi
+                      if [ $(( $(date +%s) - last_in_sync )) -ge 10 ]; then exit 0; fi
                       # DNS caches may keep the old address of a member that has just returned.
                       pause=30
                       sleep 2
