@@ -1,15 +1,38 @@
-# Alerts for raftlookupd. Each needs the members of one cluster to be scraped as one job, whose name begins
-# with raftlookupd. docs/monitoring.md says what each means and what to do.
+# Alerts for raftlookupd. Scrape each cluster as one job, with a name that begins with raftlookupd.
+# Each alert links to its runbook in docs/monitoring.md.
 groups:
   - name: raftlookupd
     rules:
+      - alert: RaftlookupdAllMembersDown
+        expr: max by (job) (up{job=~"raftlookupd.*"}) == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No member of {{ $labels.job }} responds"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdallmembersdown
+
+      # Service discovery drops targets that do not exist, such as unscheduled pods, so `up` is missing instead of 0.
+      # The first part names the jobs that had targets within a day. The second part fires if no job has any.
+      - alert: RaftlookupdTargetsMissing
+        expr: |
+          (max by (job) (max_over_time(up{job=~"raftlookupd.*"}[1d])) unless on (job) up{job=~"raftlookupd.*"})
+          or on () absent(up{job=~"raftlookupd.*"})
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Prometheus finds no members of {{ or $labels.job `any raftlookupd cluster` }}"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdtargetsmissing
+
       - alert: RaftlookupdMemberDown
         expr: up{job=~"raftlookupd.*"} == 0
         for: 2m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
+          summary: "{{ $labels.instance }} does not respond"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdmemberdown
 
       - alert: RaftlookupdNoLeader
         expr: max by (job) (nsqlookup_raft_has_leader) == 0
@@ -18,6 +41,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.job }} has no leader with a quorum: registrations wait, lookups may be stale"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdnoleader
 
       - alert: RaftlookupdNoFailureTolerance
         expr: |
@@ -27,7 +51,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.job }} loses its quorum with the next member that fails"
+          summary: "{{ $labels.job }} will lose its quorum if one more member fails"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdnofailuretolerance
 
       - alert: RaftlookupdLeaderChanges
         expr: max by (job) (increase(nsqlookup_raft_leader_changes_total[15m])) > 3
@@ -35,6 +60,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.job }} changed its leader {{ $value | humanize }} times in 15 minutes"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdleaderchanges
 
       - alert: RaftlookupdFailedProposals
         expr: sum by (job) (rate(nsqlookup_raft_proposals_total{result!="committed"}[5m])) > 0.1
@@ -42,7 +68,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.job }} fails to commit {{ $value | humanize }} proposals a second"
+          summary: "{{ $labels.job }} fails to commit {{ $value | humanize }} proposals per second"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdfailedproposals
 
       - alert: RaftlookupdSlowDisk
         expr: |
@@ -52,7 +79,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "syncs of the disk of {{ $labels.instance }} take {{ $value | humanizeDuration }}"
+          summary: "Disk syncs at {{ $labels.instance }} take {{ $value | humanizeDuration }}"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdslowdisk
 
       - alert: RaftlookupdSlowCommits
         expr: |
@@ -62,7 +90,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "commits of {{ $labels.job }} take {{ $value | humanizeDuration }}"
+          summary: "Commits in {{ $labels.job }} take {{ $value | humanizeDuration }}"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdslowcommits
 
       - alert: RaftlookupdWritesSlow
         expr: nsqlookup_writes_slow == 1
@@ -70,7 +99,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "registrations at {{ $labels.instance }} are not committed in time"
+          summary: "Registrations at {{ $labels.instance }} are not committed in time"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdwritesslow
 
       - alert: RaftlookupdDiskHangs
         expr: nsqlookup_alarm{type="disk_hangs"} == 1
@@ -78,7 +108,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "a sync of the disk of {{ $labels.instance }} does not finish"
+          summary: "A disk sync at {{ $labels.instance }} does not finish"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupddiskhangs
 
       - alert: RaftlookupdDiskLow
         expr: nsqlookup_disk_free_bytes < 512 * 1024 * 1024
@@ -86,7 +117,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "the disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B free"
+          summary: "The disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B free"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupddisklow
 
       - alert: RaftlookupdReadOnly
         expr: nsqlookup_read_only == 1
@@ -94,21 +126,24 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "the disk of {{ $labels.instance }} is almost full: it refuses registrations"
+          summary: "{{ $labels.instance }} refuses writes because its disk or memory is almost full"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdreadonly
 
       - alert: RaftlookupdDamageFound
         expr: sum by (job, instance) (increase(nsqlookup_scrub_damage_total[1h])) > 0
         labels:
           severity: warning
         annotations:
-          summary: "the disk of {{ $labels.instance }} has damaged files, which were replaced"
+          summary: "The disk of {{ $labels.instance }} had damaged files, which the member has replaced"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupddamagefound
 
       - alert: RaftlookupdDiskErrors
         expr: sum by (job, instance) (increase(nsqlookup_storage_errors_total[15m])) > 0
         labels:
           severity: warning
         annotations:
-          summary: "the disk of {{ $labels.instance }} reports errors"
+          summary: "The disk of {{ $labels.instance }} reports errors"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupddiskerrors
 
       - alert: RaftlookupdStateDiffers
         expr: nsqlookup_alarm{type="state_differs"} == 1
@@ -116,6 +151,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} does not have the same registry as another member"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdstatediffers
 
       - alert: RaftlookupdSettingsDiffer
         expr: nsqlookup_alarm{type="settings_differ"} == 1
@@ -124,6 +160,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} does not have the same settings as another member"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdsettingsdiffer
 
       # Every member reports on all, so this also names a new member that is not scraped yet.
       - alert: RaftlookupdSecuritySettingsDiffer
@@ -133,6 +170,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.member }} does not have the same security settings as the other members"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdsecuritysettingsdiffer
 
       - alert: RaftlookupdMemberBehind
         expr: max by (job, peer) (nsqlookup_peer_lag_entries) > 10000
@@ -140,7 +178,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.peer }} misses {{ $value | humanize }} log entries"
+          summary: "{{ $labels.peer }} is behind by {{ $value | humanize }} log entries"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdmemberbehind
 
       - alert: RaftlookupdSessionsDropped
         expr: |
@@ -151,6 +190,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.job }} has lost more than half of its nsqd connections"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdsessionsdropped
 
       - alert: RaftlookupdBackupsFail
         expr: nsqlookup_alarm{type="backups_fail"} == 1
@@ -159,6 +199,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} cannot write scheduled backups"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdbackupsfail
 
       - alert: RaftlookupdFileUnusable
         expr: nsqlookup_alarm{type="file_unusable"} == 1
@@ -167,6 +208,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} cannot use a changed file, and would not start again"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdfileunusable
 
       - alert: RaftlookupdBackupOld
         expr: |
@@ -175,10 +217,12 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.job }} has not written a scheduled backup for {{ $value | humanizeDuration }}"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdbackupold
 
       - alert: RaftlookupdCertificateExpires
         expr: nsqlookup_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels:
           severity: warning
         annotations:
-          summary: "the certificate in --{{ $labels.file }} of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          summary: "The certificate in --{{ $labels.file }} of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdcertificateexpires

@@ -7,6 +7,97 @@ evaluation_interval: 30s
 
 tests:
   - interval: 30s
+    name: RaftlookupdAllMembersDown
+    input_series:
+      - series: 'up{job="raftlookupd",instance="a:4161"}'
+        values: '0x20'
+      - series: 'up{job="raftlookupd",instance="b:4161"}'
+        values: '1x7 0x12'
+      - series: 'up{job="raftlookupd-other",instance="c:4161"}'
+        values: '1x20'
+      - series: 'up{job="nsqd",instance="d:9117"}'
+        values: '0x20'
+    alert_rule_test:
+      - eval_time: 4m30s
+        alertname: RaftlookupdAllMembersDown
+        exp_alerts: []
+      - eval_time: 5m
+        alertname: RaftlookupdAllMembersDown
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              job: raftlookupd
+            exp_annotations:
+              summary: "No member of raftlookupd responds"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdallmembersdown
+      - eval_time: 5m
+        alertname: RaftlookupdTargetsMissing
+        exp_alerts: []
+
+  - interval: 30s
+    name: RaftlookupdTargetsMissing for one of two clusters
+    input_series:
+      - series: 'up{job="raftlookupd",instance="a:4161"}'
+        values: '1x1 stale'
+      - series: 'up{job="raftlookupd",instance="b:4161"}'
+        values: '1x7 stale'
+      # The cluster returns with a new address.
+      - series: 'up{job="raftlookupd",instance="c:4161"}'
+        values: '_x16 1x4'
+      - series: 'up{job="raftlookupd-other",instance="d:4161"}'
+        values: '1x20'
+    alert_rule_test:
+      - eval_time: 4m30s
+        alertname: RaftlookupdTargetsMissing
+        exp_alerts: []
+      - eval_time: 5m
+        alertname: RaftlookupdTargetsMissing
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              job: raftlookupd
+            exp_annotations:
+              summary: "Prometheus finds no members of raftlookupd"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdtargetsmissing
+      - eval_time: 8m
+        alertname: RaftlookupdTargetsMissing
+        exp_alerts: []
+
+  - interval: 30s
+    name: RaftlookupdTargetsMissing for the only cluster
+    input_series:
+      - series: 'up{job="raftlookupd",instance="a:4161"}'
+        values: '1x7 stale'
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: RaftlookupdTargetsMissing
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              job: raftlookupd
+            exp_annotations:
+              summary: "Prometheus finds no members of raftlookupd"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdtargetsmissing
+
+  - interval: 30s
+    name: RaftlookupdTargetsMissing without any history
+    input_series:
+      - series: 'up{job="nsqd",instance="d:9117"}'
+        values: '1x20'
+    alert_rule_test:
+      - eval_time: 30s
+        alertname: RaftlookupdTargetsMissing
+        exp_alerts: []
+      - eval_time: 1m
+        alertname: RaftlookupdTargetsMissing
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+            exp_annotations:
+              summary: "Prometheus finds no members of any raftlookupd cluster"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdtargetsmissing
+
+  - interval: 30s
     name: RaftlookupdMemberDown
     input_series:
       - series: 'up{job="raftlookupd",instance="a:4161"}'
@@ -25,7 +116,8 @@ tests:
               job: raftlookupd
               instance: b:4161
             exp_annotations:
-              summary: "b:4161 does not answer"
+              summary: "b:4161 does not respond"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdmemberdown
 
   - interval: 30s
     name: RaftlookupdNoLeader
@@ -46,6 +138,7 @@ tests:
               job: raftlookupd
             exp_annotations:
               summary: "raftlookupd has no leader with a quorum: registrations wait, lookups may be stale"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdnoleader
 
   - interval: 30s
     name: RaftlookupdNoFailureTolerance
@@ -69,7 +162,8 @@ tests:
               severity: warning
               job: raftlookupd
             exp_annotations:
-              summary: "raftlookupd loses its quorum with the next member that fails"
+              summary: "raftlookupd will lose its quorum if one more member fails"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdnofailuretolerance
 
   - interval: 30s
     name: RaftlookupdLeaderChanges
@@ -88,6 +182,7 @@ tests:
               job: raftlookupd
             exp_annotations:
               summary: "raftlookupd changed its leader 5 times in 15 minutes"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdleaderchanges
 
   - interval: 30s
     name: RaftlookupdFailedProposals
@@ -107,7 +202,8 @@ tests:
               severity: warning
               job: raftlookupd
             exp_annotations:
-              summary: "raftlookupd fails to commit 1 proposals a second"
+              summary: "raftlookupd fails to commit 1 proposals per second"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdfailedproposals
 
   - interval: 30s
     name: RaftlookupdSlowDisk
@@ -136,7 +232,8 @@ tests:
               job: raftlookupd
               instance: b:4161
             exp_annotations:
-              summary: "syncs of the disk of b:4161 take 990.1ms"
+              summary: "Disk syncs at b:4161 take 990.1ms"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdslowdisk
 
   - interval: 30s
     name: RaftlookupdSlowCommits
@@ -158,7 +255,8 @@ tests:
               severity: warning
               job: raftlookupd
             exp_annotations:
-              summary: "commits of raftlookupd take 497.5ms"
+              summary: "Commits in raftlookupd take 497.5ms"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdslowcommits
 
   - interval: 30s
     name: RaftlookupdWritesSlow
@@ -179,7 +277,8 @@ tests:
               job: raftlookupd
               instance: a:4161
             exp_annotations:
-              summary: "registrations at a:4161 are not committed in time"
+              summary: "Registrations at a:4161 are not committed in time"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdwritesslow
 
   - interval: 30s
     name: RaftlookupdDiskHangs
@@ -199,7 +298,8 @@ tests:
               instance: a:4161
               type: disk_hangs
             exp_annotations:
-              summary: "a sync of the disk of a:4161 does not finish"
+              summary: "A disk sync at a:4161 does not finish"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupddiskhangs
 
   - interval: 30s
     name: RaftlookupdDiskLow
@@ -218,7 +318,8 @@ tests:
               job: raftlookupd
               instance: a:4161
             exp_annotations:
-              summary: "the disk of a:4161 has 256MiB free"
+              summary: "The disk of a:4161 has 256MiB free"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupddisklow
 
   - interval: 30s
     name: RaftlookupdReadOnly
@@ -237,7 +338,8 @@ tests:
               job: raftlookupd
               instance: a:4161
             exp_annotations:
-              summary: "the disk of a:4161 is almost full: it refuses registrations"
+              summary: "a:4161 refuses writes because its disk or memory is almost full"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdreadonly
 
   - interval: 30s
     name: RaftlookupdDamageFound
@@ -258,7 +360,8 @@ tests:
               job: raftlookupd
               instance: a:4161
             exp_annotations:
-              summary: "the disk of a:4161 has damaged files, which were replaced"
+              summary: "The disk of a:4161 had damaged files, which the member has replaced"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupddamagefound
 
   - interval: 30s
     name: RaftlookupdDiskErrors
@@ -279,7 +382,8 @@ tests:
               job: raftlookupd
               instance: a:4161
             exp_annotations:
-              summary: "the disk of a:4161 reports errors"
+              summary: "The disk of a:4161 reports errors"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupddiskerrors
 
   - interval: 30s
     name: RaftlookupdStateDiffers
@@ -302,6 +406,7 @@ tests:
               type: state_differs
             exp_annotations:
               summary: "a:4161 does not have the same registry as another member"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdstatediffers
 
   - interval: 1m
     name: RaftlookupdSettingsDiffer
@@ -322,6 +427,7 @@ tests:
               type: settings_differ
             exp_annotations:
               summary: "a:4161 does not have the same settings as another member"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdsettingsdiffer
 
   - interval: 1m
     name: RaftlookupdSecuritySettingsDiffer
@@ -345,6 +451,7 @@ tests:
               member: d
             exp_annotations:
               summary: "d does not have the same security settings as the other members"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdsecuritysettingsdiffer
 
   - interval: 30s
     name: RaftlookupdMemberBehind
@@ -365,7 +472,8 @@ tests:
               job: raftlookupd
               peer: b
             exp_annotations:
-              summary: "b misses 20k log entries"
+              summary: "b is behind by 20k log entries"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdmemberbehind
 
   - interval: 30s
     name: RaftlookupdSessionsDropped
@@ -386,6 +494,7 @@ tests:
               job: raftlookupd
             exp_annotations:
               summary: "raftlookupd has lost more than half of its nsqd connections"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdsessionsdropped
 
   - interval: 30s
     name: RaftlookupdBackupsFail
@@ -406,6 +515,7 @@ tests:
               type: backups_fail
             exp_annotations:
               summary: "a:4161 cannot write scheduled backups"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdbackupsfail
 
   - interval: 30s
     name: RaftlookupdFileUnusable
@@ -426,6 +536,7 @@ tests:
               type: file_unusable
             exp_annotations:
               summary: "a:4161 cannot use a changed file, and would not start again"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdfileunusable
 
   - interval: 30s
     name: RaftlookupdBackupOld
@@ -446,6 +557,7 @@ tests:
               job: raftlookupd
             exp_annotations:
               summary: "raftlookupd has not written a scheduled backup for 2d 1h 0m 0s"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdbackupold
 
   - interval: 1h
     name: RaftlookupdCertificateExpires
@@ -467,4 +579,5 @@ tests:
               instance: a:4161
               file: tls-cert
             exp_annotations:
-              summary: "the certificate in --tls-cert of a:4161 expires in 13d 12h 0m 0s"
+              summary: "The certificate in --tls-cert of a:4161 expires in 13d 12h 0m 0s"
+              runbook_url: https://github.com/OWNER/raftlookupd/blob/main/docs/monitoring.md#raftlookupdcertificateexpires
