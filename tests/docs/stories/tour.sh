@@ -1,19 +1,31 @@
 skip 'cargo install' 'builds the program, as the tests do'
-skip 'export PATH' 'the program is already there'
-needs nsqd
+needs nsqd nsq_tail
+export TMPDIR=$HOME/tmp
+# A reader is slower than nsqd, which asks for a topic's channels only once it has connected.
+connected() { until grep -sq 'peer info' "$output"; do pause; done; }
+
+# Start a cluster
 background 'raftlookupd dev'
 prints 'ready: '
-run 'E=--endpoints'
+run 'export RAFTLOOKUPD_ENDPOINTS'
+shows 'raftlookupd status' -x 'healthy'
 
-# An nsqd
-background 'nsqd --data-path=/tmp '
-shows 'channel=billing' '"tcp_port":4150'
+# Register an nsqd
+background 'nsqd --data-path'
+connected
+run 'channel=shipping'
+shows ':4361/lookup' '["billing","shipping"],"producers":[{'
+
+# Consume a message
+shows 'order 1' 'OK'
+background 'nsq_tail'
+prints 'order 1'
 
 # Watch a topic
 background 'raftlookupd watch'
-background 'nsqd --data-path=/tmp/nsqd2'
-prints 'HTTP: listening on 127.0.0.1:4251'
-shows ':4251/topic/create' ''
+background '--tcp-address=127.0.0.1:4250'
+connected
+run ':4251/topic/create'
 prints '+ producer 127.0.0.1:4250'
 
 # Kill the leader: its name and process id are what `raftlookupd dev` has printed.
@@ -26,18 +38,21 @@ shows 'raftlookupd status' "$leader does not answer the leader"
 prints "raftlookupd --name=$leader"
 command[$host]=$(grep -rhE "raftlookupd --name=$leader" "$world/output")
 begin
-shows 'raftlookupd status' 'healthy'
+shows 'raftlookupd status' -x 'healthy'
 
-# Why is an nsqd not listed?
+# Find out why an nsqd is not listed
 run 'raftlookupd tombstone'
 shows 'raftlookupd explain' 'tombstoned'
 shows 'raftlookupd events' 'tombstoned'
 
-# It forgets nothing
+# Channels survive a restart
 stop_all
 background 'raftlookupd dev'
-shows 'raftlookupd channels' 'billing'
-background 'nsqd --data-path=/tmp/nsqd3'
-# A reader is slower than nsqd, which asks for a topic's channels only once it has connected.
-until grep -sq 'peer info' "$output"; do pause; done
-shows 'stats?topic=orders' '[billing'
+shows 'raftlookupd channels' 'shipping'
+background 'nsqd --data-path'
+connected
+shows 'order 2' 'OK'
+# nsq_tail would look again only after a minute.
+until curl -s '127.0.0.1:4161/lookup?topic=orders' | grep -F '"tcp_port":4150' >/dev/null; do pause; done
+background '--channel=shipping -n 1'
+until [ "$(grep -scx 'order 2' "$output")" = 2 ]; do pause; done
