@@ -1,22 +1,27 @@
 run 'OLD=http://old1'
 needs nsqlookupd nsqd
+export TMPDIR=$HOME/tmp
 background 'nsqlookupd --broadcast-address'
-background '--data-path=/tmp/nsqd1'
-background '--data-path=/tmp/nsqd2'
+# An nsqd that finds no nsqlookupd tries again only after 15 seconds.
+prints 'TCP: listening on'
+background '--tcp-address=127.0.0.1:4150'
+background '--tcp-address=127.0.0.1:4250'
 run 'OLD=http://127.0.0.1'
-
-# A topic and a channel that an nsqd has, and a topic that only the old nsqlookupd knows.
-post() { until curl -sf -X POST "127.0.0.1:$1" >/dev/null; do pause; done; }
-post '4151/topic/create?topic=orders'
-post '4151/channel/create?topic=orders&channel=billing'
-post '4161/topic/create?topic=archive'
+for port in 4151 4251 4161; do
+  until curl -sf "127.0.0.1:$port/ping" >/dev/null; do pause; done
+done
+run 'topic=invoices'
 
 background 'raftlookupd dev --base-port=5160'
 prints 'ready: '
 run 'raftlookupd status'
 run '"[$OLD_TCP,$NEW_TCP]"'
-shows 'raftlookupd import --from $OLD' '+ topic archive'
-shows 'raftlookupd diff --from $OLD --to $NEW; echo' -x 0
+shows 'raftlookupd nsqds' '127.0.0.1:4250'
+shows 'raftlookupd import --from $OLD' 'imported: '
+shows '--output=declared' 'invoices = ["monthly"]'
+run 'raftlookupd apply'
+until curl -s 127.0.0.1:5161/pinned | grep -F '"monthly"' >/dev/null; do pause; done
+run 'raftlookupd diff'
 run '"[$NEW_TCP]"'
 shows '$url/nodes' '"producers":[]'
 
