@@ -16,17 +16,17 @@ import (
 	"time"
 )
 
-// Something arrives every 30 seconds, so a longer silence means that the member is gone.
+// A member sends a keep-alive every 30 seconds, so a longer silence means a lost connection.
 const silence = 45 * time.Second
 
-type answer struct {
+type lookup struct {
 	Producers []struct {
 		BroadcastAddress string `json:"broadcast_address"`
 		TCPPort          int    `json:"tcp_port"`
 	} `json:"producers"`
 }
 
-// follow prints changes until the stream ends, and returns the index of the last answer. It is the same at every member.
+// follow prints changes until the stream ends, and returns the id of the last event, which is valid on every member.
 func follow(member, topic, last string) (string, error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
@@ -44,7 +44,7 @@ func follow(member, topic, last string) (string, error) {
 	}
 	defer stream.Body.Close()
 	if stream.StatusCode != http.StatusOK {
-		return last, fmt.Errorf("%s", stream.Status) // 503: this member has no quorum.
+		return last, fmt.Errorf("%s", stream.Status) // For example, 503 from a member without a quorum.
 	}
 	lines, id := bufio.NewReader(stream.Body), last
 	for {
@@ -58,27 +58,27 @@ func follow(member, topic, last string) (string, error) {
 		case "id":
 			id = value
 		case "data":
-			var found answer
+			var found lookup
 			if err := json.Unmarshal([]byte(value), &found); err != nil {
 				return last, err
 			}
 			nsqds := []string{}
-			for _, one := range found.Producers {
-				nsqds = append(nsqds, fmt.Sprintf("%s:%d", one.BroadcastAddress, one.TCPPort))
+			for _, producer := range found.Producers {
+				nsqds = append(nsqds, fmt.Sprintf("%s:%d", producer.BroadcastAddress, producer.TCPPort))
 			}
 			sort.Strings(nsqds)
 			fmt.Println(strings.Join(nsqds, " "))
-			last = id // Only now: the stream can break within an event.
+			last = id // Save the id only after its data, because the stream can break mid-event.
 		}
 	}
 }
 
 func main() {
 	topic, members, last := os.Args[1], os.Args[2:], ""
-	for at := 0; ; at = (at + 1) % len(members) {
+	for next := 0; ; next = (next + 1) % len(members) {
 		var err error
-		last, err = follow(members[at], topic, last)
-		fmt.Fprintf(os.Stderr, "%s: %v\n", members[at], err)
+		last, err = follow(members[next], topic, last)
+		fmt.Fprintf(os.Stderr, "%s: %v\n", members[next], err)
 		time.Sleep(time.Second)
 	}
 }

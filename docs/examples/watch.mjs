@@ -3,7 +3,7 @@
 // node watch.mjs TOPIC MEMBER:HTTP_PORT...
 
 const [topic, ...members] = process.argv.slice(2);
-let last = ""; // The index of the answer that is known. It is the same at every member.
+let last = ""; // The id of the last complete event. It is valid on every member.
 let id = "";
 
 function received(line) {
@@ -11,19 +11,19 @@ function received(line) {
   if (field === "id") id = value;
   if (field !== "data") return;
   const { producers = [] } = JSON.parse(value);
-  const nsqds = producers.map((one) => `${one.broadcast_address}:${one.tcp_port}`);
+  const nsqds = producers.map((producer) => `${producer.broadcast_address}:${producer.tcp_port}`);
   console.log(nsqds.sort().join(" "));
-  last = id; // Only now: the stream can break within an event.
+  last = id; // Save the id only after its data, because the stream can break mid-event.
 }
 
 async function follow(member) {
   const silence = new AbortController();
-  // Something arrives every 30 seconds, so a longer silence means that the member is gone.
+  // A member sends a keep-alive every 30 seconds, so a longer silence means a lost connection.
   const timer = setTimeout(() => silence.abort(), 45_000);
   try {
     const url = `http://${member}/watch?topic=${encodeURIComponent(topic)}`;
     const stream = await fetch(url, { headers: { "Last-Event-ID": last }, signal: silence.signal });
-    if (!stream.ok) throw new Error(`answered ${stream.status}`); // 503: this member has no quorum.
+    if (!stream.ok) throw new Error(`status ${stream.status}`); // For example, 503 from a member without a quorum.
     let rest = "";
     for await (const piece of stream.body.pipeThrough(new TextDecoderStream())) {
       timer.refresh();
@@ -36,7 +36,7 @@ async function follow(member) {
   }
 }
 
-for (let at = 0; ; at = (at + 1) % members.length) {
-  await follow(members[at]).catch((error) => console.error(`${members[at]}: ${error.message}`));
+for (let next = 0; ; next = (next + 1) % members.length) {
+  await follow(members[next]).catch((error) => console.error(`${members[next]}: ${error.message}`));
   await new Promise((resolve) => setTimeout(resolve, 1000));
 }

@@ -11,13 +11,13 @@ import urllib.parse
 import urllib.request
 
 topic, members = sys.argv[1], sys.argv[2:]
-last = ""  # The index of the answer that is known. It is the same at every member.
+last = ""  # The id of the last complete event. It is valid on every member.
 
 for member in itertools.cycle(members):
     url = f"http://{member}/watch?topic={urllib.parse.quote(topic, safe='')}"
     request = urllib.request.Request(url, headers={"Last-Event-ID": last})
     try:
-        # Something arrives every 30 seconds, so a longer silence means that the member is gone.
+        # A member sends a keep-alive every 30 seconds, so a longer silence means a lost connection.
         with urllib.request.urlopen(request, timeout=45) as stream:
             for line in stream:
                 field, _, value = line.decode().rstrip("\n").partition(": ")
@@ -25,9 +25,9 @@ for member in itertools.cycle(members):
                     index = value
                 elif field == "data":
                     producers = json.loads(value).get("producers", [])
-                    nsqds = sorted(f"{one['broadcast_address']}:{one['tcp_port']}" for one in producers)
+                    nsqds = sorted(f"{producer['broadcast_address']}:{producer['tcp_port']}" for producer in producers)
                     print(*nsqds, flush=True)
-                    last = index  # Only now: the stream can break within an event.
-    except (OSError, ValueError, http.client.HTTPException) as error:  # Also 503: this member has no quorum.
+                    last = index  # Save the id only after its data, because the stream can break mid-event.
+    except (OSError, ValueError, http.client.HTTPException) as error:  # Includes 503 from a member without a quorum.
         print(f"{member}: {error}", file=sys.stderr)
     time.sleep(1)
