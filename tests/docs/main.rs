@@ -10,6 +10,8 @@ mod chart;
 mod links;
 mod markdown;
 mod names;
+#[path = "../support/skip.rs"]
+mod skip;
 mod stories;
 
 use std::path::Path;

@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use crate::support::cluster::Cluster;
 use crate::support::consumer::{Consumer, find_old_and_new_nsqds};
 use crate::support::real::find;
+use crate::support::skip::skip;
 use crate::support::wait_until;
 
 /// Whether the interpreter can load a library. Otherwise prints that the test is skipped.
@@ -20,7 +21,7 @@ fn runs(interpreter: &str, flag: &str, load: &str) -> bool {
         .status();
     let runs = status.is_ok_and(|status| status.success());
     if !runs {
-        eprintln!("SKIPPED: `{interpreter} {flag} \"{load}\"` fails");
+        skip(&format!("`{interpreter} {flag} \"{load}\"` fails"));
     }
     runs
 }
@@ -124,6 +125,6 @@ fn example_in_go() {
 fn another_client() {
     match std::env::var_os("NSQ_CLIENT") {
         Some(program) => finds_producers(&[program.as_ref()]),
-        None => eprintln!("SKIPPED: NSQ_CLIENT names no program"),
+        None => skip("NSQ_CLIENT names no program"),
     }
 }

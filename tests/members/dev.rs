@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 
+use crate::support::skip::skip;
 use crate::support::{http, signal, wait_for, wait_until};
 
 /// A running `raftlookupd dev`.
@@ -149,7 +150,7 @@ fn the_printed_commands_reach_a_secure_cluster() {
     let status = run("raftlookupd status ", "");
     assert!(status.contains("n3"), "{status}");
     if Command::new("curl").arg("--version").output().is_err() {
-        println!("SKIPPED: no curl on PATH");
+        skip("no curl on PATH");
     } else {
         wait_until("the last member has loaded", || {
             run("curl --cacert ", "--silent --show-error") == r#"{"message":"TOPIC_NOT_FOUND"}"#

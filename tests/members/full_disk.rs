@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::operator::command;
+use crate::support::skip::skip;
 use crate::support::{wait_for, wait_until};
 use tempfile::TempDir;
 
@@ -107,7 +108,7 @@ fn a_member_whose_memory_is_almost_full_only_accepts_deletes() {
 #[test]
 fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
     let Some(disk) = SmallDisk::mount() else {
-        println!("SKIPPED: a small file system cannot be mounted here");
+        skip("a small file system cannot be mounted here");
         return;
     };
     let folder = tempfile::tempdir().unwrap();
@@ -176,7 +177,7 @@ fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
 #[test]
 fn a_leader_whose_disk_fills_hands_leadership_on() {
     let Some(disk) = SmallDisk::mount() else {
-        println!("SKIPPED: a small file system cannot be mounted here");
+        skip("a small file system cannot be mounted here");
         return;
     };
     let mut cluster = Cluster::prepare(3, &["--snapshot-count=50"]);
@@ -228,7 +229,7 @@ fn a_leader_whose_disk_fills_hands_leadership_on() {
 #[test]
 fn a_follower_whose_disk_is_full_goes_on_following() {
     let Some(disk) = SmallDisk::mount() else {
-        println!("SKIPPED: a small file system cannot be mounted here");
+        skip("a small file system cannot be mounted here");
         return;
     };
     // Long enough for a loaded machine; several of them pass below.

@@ -8,6 +8,7 @@ use std::process::{Command, Output, Stdio};
 use crate::support::certificates::Authority;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
+use crate::support::skip::skip;
 use crate::support::{wait_for, wait_until};
 
 /// Whether a file of ours may name it as a metric.
@@ -47,7 +48,7 @@ fn promtool(arguments: &[&str], input: &str) -> Option<Output> {
         .stderr(Stdio::piped())
         .spawn();
     let Ok(mut tool) = started else {
-        eprintln!("SKIPPED: no promtool on PATH");
+        skip("no promtool on PATH");
         return None;
     };
     tool.stdin

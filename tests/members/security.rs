@@ -15,6 +15,7 @@ use crate::support::certificates::{Authority, Issued, connect};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::nsqd::identify_bytes;
+use crate::support::skip::skip;
 use crate::support::{free_port, wait_until};
 
 const OLD: &str = "the first secret of this cluster, which is long enough";
@@ -465,7 +466,7 @@ fn the_documented_certificates_can_be_used() {
         .output();
     let ran = ran.unwrap();
     if String::from_utf8_lossy(&ran.stderr).contains("not found") {
-        eprintln!("SKIPPED: no openssl on PATH");
+        skip("no openssl on PATH");
         return;
     }
     assert!(ran.status.success(), "{ran:?}");

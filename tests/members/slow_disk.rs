@@ -8,6 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
+use crate::support::skip::skip;
 use crate::support::wait_until;
 
 /// Delay of each sync.
@@ -41,7 +42,7 @@ fn can_trace() -> bool {
 #[test]
 fn a_start_drops_cached_data_before_it_reads_a_file() {
     if !can_trace() {
-        eprintln!("SKIPPED: no strace on PATH that may trace");
+        skip("no strace on PATH that may trace");
         return;
     }
     let mut cluster = Cluster::start(1, &[]);
@@ -115,7 +116,7 @@ fn term(cluster: &Cluster) -> u64 {
 #[test]
 fn a_slow_disk_delays_writes_but_does_not_depose_the_leader() {
     if !can_trace() {
-        eprintln!("SKIPPED: no strace on PATH that may trace");
+        skip("no strace on PATH that may trace");
         return;
     }
     let mut cluster = Cluster::prepare(3, &[]);

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
+use crate::support::skip::skip;
 use crate::support::wait_until;
 use tempfile::TempDir;
 
@@ -76,7 +77,7 @@ fn shows(member: &Member, topic: &str) -> Option<bool> {
 #[test]
 fn a_leader_with_a_hanging_disk_gives_no_wrong_answers() {
     let Some(disk) = Disk::mount() else {
-        println!("SKIPPED: a file system cannot be mounted and frozen here");
+        skip("a file system cannot be mounted and frozen here");
         return;
     };
     let seconds = std::env::var("STUCK_SECONDS").map_or(8, |given| given.parse().unwrap());

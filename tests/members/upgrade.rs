@@ -10,6 +10,7 @@ use std::process::Command;
 
 use crate::support::cluster::Cluster;
 use crate::support::member::{Member, copy_folder};
+use crate::support::skip::skip;
 use crate::support::traffic::Traffic;
 use crate::support::{operator, wait_for, wait_until};
 use raftlookupd_raft::storage::feature_level::LEVEL;
@@ -317,7 +318,7 @@ fn restart(cluster: &mut Cluster, traffic: &mut Traffic, at: usize, change: impl
 #[test]
 fn a_cluster_is_upgraded_one_member_after_the_other() {
     let Some(previous) = std::env::var_os("PREVIOUS_RAFTLOOKUPD") else {
-        println!("SKIPPED: PREVIOUS_RAFTLOOKUPD names no earlier version");
+        skip("PREVIOUS_RAFTLOOKUPD names no earlier version");
         return;
     };
     let mut cluster = Cluster::prepare(3, &["--snapshot-count=20"]);

@@ -2,7 +2,6 @@
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
@@ -10,6 +9,7 @@ use std::sync::mpsc::{Receiver, channel};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use super::skip::skip;
 use super::{DEADLINE, wait_until};
 
 /// Starts the browser with its debugging pipe, which is file descriptors 3 and 4.
@@ -32,7 +32,7 @@ impl Browser {
     pub fn start() -> Option<Browser> {
         let found = Command::new("chromium").arg("--version").output();
         if !found.is_ok_and(|found| found.status.success()) {
-            eprintln!("skipped: there is no chromium on PATH");
+            skip("no chromium on PATH");
             return None;
         }
         let folder = tempfile::tempdir().unwrap();
@@ -123,11 +123,9 @@ fn start(profile: &Path, commands: &Path, answers: &Path) -> Child {
         "--disable-component-update",
     ]);
     browser.arg(format!("--user-data-dir={}", profile.display()));
-    let is_root = std::fs::metadata("/proc/self").is_ok_and(|process| process.uid() == 0);
-    if is_root {
-        // Chromium refuses to run as root with one.
-        browser.arg("--no-sandbox");
-    }
+    // The sandbox works neither for root nor without unprivileged user namespaces, which Ubuntu
+    // 24.04 restricts. This browser opens only the pages of the test's own members.
+    browser.arg("--no-sandbox");
     browser.env("COMMANDS", commands).env("ANSWERS", answers);
     let browser = browser.stdin(Stdio::null()).stdout(Stdio::null());
     browser.stderr(Stdio::null()).spawn().unwrap()

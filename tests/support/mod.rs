@@ -24,6 +24,7 @@ pub mod proxy;
 pub mod real;
 pub mod run;
 pub mod scripted;
+pub mod skip;
 pub mod stopped;
 pub mod traffic;
 pub mod watcher;

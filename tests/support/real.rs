@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use super::skip::skip;
 use super::{free_port, http, wait_until};
 
 /// Finds a program, or prints that the test is skipped.
@@ -15,7 +16,7 @@ pub fn find(program: &str) -> Option<PathBuf> {
         .map(|folder| folder.join(program))
         .find(|file| file.is_file());
     if found.is_none() {
-        eprintln!("SKIPPED: no {program} on PATH or in NSQ_BIN_DIR");
+        skip(&format!("no {program} on PATH or in NSQ_BIN_DIR"));
     }
     found
 }
