@@ -1,5 +1,5 @@
-needs nsqd
 background 'cargo dev'
 prints 'ready: '
-background 'nsqd --lookupd-tcp-address'
+until curl -sf 127.0.0.1:4161/ui >/dev/null; do pause; done
+skip 'docker compose' 'needs Docker'
 skip 'cargo test' 'runs the tests'
