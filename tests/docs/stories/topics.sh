@@ -1,0 +1,16 @@
+# A single member is enough, and starts faster than a cluster.
+command[$host]=raftlookupd
+begin
+ready host1
+
+# Declare topics
+enter 'set = "shop"'
+echo "$text" >topics.toml
+run 'raftlookupd apply topics.toml'
+
+# Pin names
+run 'raftlookupd topic pin'
+
+# Retention
+shows 'raftlookupd idle' 'never: declared by shop'
+run 'raftlookupd idle --dry-run'
