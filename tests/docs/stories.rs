@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::markdown::Page;
+use crate::skip::skip;
 use crate::{page, pages, root};
 
 /// Seconds after which a story gives up waiting. The slowest takes twenty on an idle machine.
@@ -52,16 +53,21 @@ macro_rules! stories {
 }
 
 stories! {
+    backup "docs/backup.md"
     doctor "docs/doctor.md"
     installation "docs/installation.md"
     kubernetes "docs/kubernetes.md"
+    membership "docs/membership.md"
     migration "docs/migration.md"
     operations "docs/operations.md"
+    production "docs/production.md"
     readme "README.md"
     reference "docs/reference.md"
     releasing "docs/releasing.md"
     security "docs/security.md"
+    topics "docs/topics.md"
     tour "docs/tour.md"
+    troubleshooting "docs/troubleshooting.md"
     watching "docs/watching.md"
 }
 
@@ -89,18 +95,23 @@ fn run(file: &str) {
         .join("tests/docs/stories")
         .join(name.file_name().unwrap());
     if let Some(shown) = play(file, &page(file), &story) {
-        eprint!("{shown}");
+        for line in shown.lines() {
+            match line.strip_prefix("SKIPPED: ") {
+                Some(reason) => skip(reason),
+                None => eprintln!("{line}"),
+            }
+        }
     }
 }
 
 /// Runs a story and returns its output, or `None` if curl is missing or the ports are taken.
 pub(crate) fn play(file: &str, page: &Page, story: &Path) -> Option<String> {
     if Command::new("curl").arg("--version").output().is_err() {
-        eprintln!("SKIPPED: {file}: no curl on PATH");
+        skip("no curl on PATH");
         return None;
     }
     let Some((_alone, isolation)) = isolation() else {
-        eprintln!("SKIPPED: {file}: no network namespaces, and {PORTS:?} are not all free");
+        skip(&format!("no network namespaces, and {PORTS:?} are in use"));
         return None;
     };
     let folder = tempfile::tempdir().unwrap();
