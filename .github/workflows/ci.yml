@@ -15,13 +15,73 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
+  # Installs everything that a test needs, so that a skipped test is a failure.
   gate:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 60
+    env:
+      FAIL_ON_SKIP: "1"
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # The previous release is built from the history.
+          fetch-depth: 0
+          persist-credentials: false
+      - run: rustup toolchain install stable --profile minimal --component rustfmt,clippy
+      - run: rustup default stable
+
+      - name: Install NSQ
+        env:
+          RELEASE: https://github.com/nsqio/nsq/releases/download/v1.3.0
+          ARCHIVE: nsq-1.3.0.linux-amd64.go1.21.5.tar.gz
+          SHA256: eeeb62e003ca7c514b6cb6ef1bbe9d3754f14657ef276e3ebb54b5d57bd7988a
+        run: |
+          mkdir "$RUNNER_TEMP/nsq"
+          cd "$RUNNER_TEMP/nsq"
+          curl --fail --location --retry 3 --remote-name "$RELEASE/$ARCHIVE"
+          sha256sum --check <<<"$SHA256  $ARCHIVE"
+          tar --extract --strip-components=1 --file "$ARCHIVE"
+          echo "NSQ_BIN_DIR=$PWD/bin" >>"$GITHUB_ENV"
+
+      # The runner already has Chromium, Go, Helm, Node.js and Python.
+      - name: Install promtool and strace
+        run: |
+          sudo apt-get update
+          sudo apt-get install --yes --no-install-recommends prometheus strace
+
+      - name: Install the client libraries
+        run: |
+          clients=$RUNNER_TEMP/clients
+          python3 -m venv "$clients"
+          "$clients/bin/pip" install gnsq==1.0.2 pynsq==0.9.1
+          npm install --prefix "$clients" nsqjs@0.13.0
+          cargo build --manifest-path tests/clients/tokio_nsq_consumer/Cargo.toml --target-dir "$clients/target"
+          echo "$clients/bin" >>"$GITHUB_PATH"
+          echo "NODE_PATH=$clients/node_modules" >>"$GITHUB_ENV"
+          echo "NSQ_CLIENT=$clients/target/debug/tokio_nsq_consumer" >>"$GITHUB_ENV"
+
+      - name: Build the previous release
+        run: |
+          tests/rolling-upgrade --build-only "$RUNNER_TEMP/previous-raftlookupd"
+          echo "PREVIOUS_RAFTLOOKUPD=$RUNNER_TEMP/previous-raftlookupd" >>"$GITHUB_ENV"
+
+      # The commands of the docs run in user namespaces, where even root needs permission to enter the checkout.
+      - name: Allow user namespaces
+        run: |
+          sudo sysctl --write kernel.apparmor_restrict_unprivileged_userns=0
+          chmod o+rx "$HOME"
+
+      # As root, because the tests of full and frozen disks mount file systems.
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run
+
+  # The image is built with the oldest supported Rust, so this job also checks that version.
+  compose:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    env:
+      FAIL_ON_SKIP: "1"
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: rustup toolchain install stable --profile minimal --component rustfmt,clippy
-      - run: rustup default stable
-      - run: .ci/run
+      - run: tests/compose
