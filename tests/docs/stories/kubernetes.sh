@@ -5,8 +5,12 @@ kubectl() {
   "${@:2}"
 }
 
+skip 'kubectl create namespace' 'needs Kubernetes'
 skip 'kubectl apply' 'needs Kubernetes'
 skip 'helm install lookup' 'needs Kubernetes'
+skip 'statefulset/raftlookupd' 'needs Kubernetes'
+skip '-f values.yaml' 'needs Kubernetes'
+skip 'kubectl patch pvc' 'needs Kubernetes'
 skip 'raftlookupd import --from $OLD' 'needs Kubernetes'
 skip '-f members.yaml' 'needs Kubernetes'
 skip 'kubectl logs' 'needs Kubernetes'
