@@ -1,9 +1,9 @@
-//! Declares all commands as one tree, and selects one by the first word of the command line. The default is to run a
-//! member, whose flags follow Go's rules instead of clap's.
+//! Declares all commands in one enum, and selects one by the first argument. The default is to run a member, whose
+//! flags follow Go's rules instead of clap's.
 //!
-//! nsqlookupd ignores words that are not flags, and starts. Here an unknown first word is refused:
-//! a user who types `raftlookupd stats` does not want a new server that listens on every
-//! interface. Called by nsqlookupd's name, as from its service file, the program also ignores them.
+//! nsqlookupd ignores arguments that are not flags, and starts. Here an unknown first argument is rejected: a user who
+//! types `raftlookupd stats` does not want a new server that listens on every interface. When the program is invoked as
+//! `nsqlookupd`, for example from that program's service file, it ignores such arguments too.
 
 mod address;
 mod apply;
@@ -102,10 +102,10 @@ impl ParsedCommand {
     }
 }
 
-/// What a command line asks for.
+/// The action that a command line selects.
 #[derive(Debug)]
 pub enum Chosen {
-    /// Run a member; these are its flags.
+    /// Run a member with these arguments.
     Member(Vec<OsString>),
     /// Run this command.
     Command(ParsedCommand),
@@ -113,10 +113,10 @@ pub enum Chosen {
     Print(String),
 }
 
-/// Selects the command for a program that was called by this name.
+/// Parses the command line of a program that was invoked by this name.
 ///
 /// # Errors
-/// As [`choose`], unless the program is called `nsqlookupd`.
+/// The same as [`choose`], except that a program named `nsqlookupd` ignores unknown commands.
 pub fn choose_as(program: &OsStr, words: impl IntoIterator<Item = OsString>) -> Result<Chosen> {
     let words: Vec<OsString> = words.into_iter().collect();
     let is_nsqlookupd = Path::new(program).file_name() == Some(OsStr::new("nsqlookupd"));
@@ -126,7 +126,7 @@ pub fn choose_as(program: &OsStr, words: impl IntoIterator<Item = OsString>) -> 
     }
 }
 
-/// Selects the command by the first word after the program's name.
+/// Selects the command by the first argument after the program's name.
 ///
 /// # Errors
 /// [`Error::UnknownCommand`] if it is neither a command nor a flag. [`Error::Usage`] if the flags of a command are
@@ -150,7 +150,7 @@ pub fn choose(words: impl IntoIterator<Item = OsString>) -> Result<Chosen> {
     }
 }
 
-/// Parses the words from the name of a command on.
+/// Parses arguments that start with the name of a command.
 fn parse(words: Vec<OsString>) -> Result<Chosen> {
     let error = match Tree::try_parse_from(&words) {
         Ok(command) => {
@@ -183,8 +183,8 @@ fn check(command: &Tree) -> Result<()> {
     }
 }
 
-/// clap's first line describes the error; the rest is advice and usage. Missing flags and valid values are listed
-/// on the lines after it.
+/// Condenses clap's error to one line. Its first line describes the error, and the following lines list missing flags
+/// or valid values. The rest is advice and usage.
 fn one_line(error: &clap::Error) -> String {
     let text = error.to_string();
     let mut lines = text.lines().map(str::trim);
@@ -200,7 +200,7 @@ fn one_line(error: &clap::Error) -> String {
     format!("{line} {listed}").trim_end().to_string()
 }
 
-/// Checks the name of a topic or channel.
+/// Validates the name of a topic or channel.
 fn name(text: &str) -> std::result::Result<String, String> {
     match is_valid_name(text.as_bytes()) {
         true => Ok(text.into()),
@@ -212,8 +212,8 @@ fn name(text: &str) -> std::result::Result<String, String> {
     }
 }
 
-/// A member ignores the words after its flags. If the first of them is a command, starting a member is not what was
-/// meant, unless `--` precedes it.
+/// A member ignores the arguments after its flags. If the first of them is a command, the user did not mean to start a
+/// member, unless `--` precedes it.
 fn refuse_late_command(words: &[OsString]) -> Result<()> {
     match config::first_ignored(words) {
         Some(word) if Tree::has_subcommand(&word) => Err(Error::UnknownCommand(format!(
@@ -238,7 +238,7 @@ fn program() -> clap::Command {
         .subcommands(tree.get_subcommands().cloned())
 }
 
-/// Flags of commands that members do not have. etcdctl's users write them before the command.
+/// Flags that only commands have, not members. Users who know etcdctl write them before the command.
 const LEADING: [&str; 6] = [
     "--endpoints",
     "--token-file",
@@ -248,7 +248,7 @@ const LEADING: [&str; 6] = [
     "--output",
 ];
 
-/// Moves the flags in front of a command behind it.
+/// Moves the flags that precede a command to the end of the arguments.
 fn command_first(mut words: Vec<OsString>) -> Result<Vec<OsString>> {
     let mut flags = 0;
     while let Some(word) = words.get(flags).map(|word| word.to_string_lossy()) {
@@ -291,7 +291,7 @@ fn unknown(word: &str) -> Error {
         Some(command) => format!("did you mean {command:?}?"),
         None => format!("the commands are {}", commands.join(", ")),
     };
-    // Quoted, because the word may contain anything and the message must stay on one line.
+    // Quoted, because the argument may contain anything and the message must stay on one line.
     Error::UnknownCommand(format!("unknown command {word:?}: {hint}"))
 }
 

@@ -1,11 +1,11 @@
 //! Reads a member's configuration: flags, environment, configuration file, defaults.
 //!
-//! Each source becomes a list of settings in the form `--flag=value`. The lists are concatenated
-//! (file, environment, command line) and parsed such that the last setting counts, which gives the
-//! order of precedence.
+//! Each source becomes a list of settings in the form `--flag=value`. The lists are concatenated (file, environment,
+//! command line) and parsed such that the last setting wins, which gives the order of precedence.
 //!
 //! - `flags` declares and parses the settings; `settings` combines and checks them.
 //! - `go_args` (the command line and its help), `environment` and `file` read the sources.
+//! - `addresses`, `initial_cluster` and `announce_allow` parse values that contain addresses. PURE.
 
 mod addresses;
 mod environment;
@@ -44,8 +44,7 @@ pub enum Invocation {
     },
 }
 
-/// Reads the words after the program's name, the environment, and the configuration file that
-/// either names.
+/// Reads the arguments after the program's name, the environment, and the configuration file that either of them names.
 ///
 /// # Errors
 /// One line that names the flag, variable or key, its value, and the expected form.
@@ -92,8 +91,8 @@ pub fn read(
     })
 }
 
-/// The first word after the flags of a member, which ignores it; `None` if they only ask for help or the version,
-/// or if `--` asks for the rest to be ignored.
+/// The first argument after a member's flags, which the member ignores. Returns `None` if the flags only request help
+/// or the version, or if `--` explicitly ends them.
 pub(crate) fn first_ignored(words: &[OsString]) -> Option<String> {
     match go_args::read(words.iter().cloned()) {
         Ok(CommandLine::Member {

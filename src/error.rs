@@ -1,5 +1,5 @@
-//! Defines the two ways in which the program fails, with their exit statuses: an [`Error`] prevents it from starting or
-//! ends a member, and every command that has started fails with [`Failed`].
+//! Defines the program's two error types, with their exit statuses. An [`Error`] prevents the program from starting or
+//! stops a member. A command that has started fails with [`Failed`].
 
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ pub enum Error {
     /// The command line names a flag that does not exist.
     #[error("{0}")]
     UnknownFlag(String),
-    /// The first word of the command line is neither a flag nor a command.
+    /// The first argument is neither a flag nor a command.
     #[error("{0}")]
     UnknownCommand(String),
     /// The configuration file cannot be read, or is not TOML.
@@ -55,8 +55,7 @@ pub enum Error {
         /// The expected form.
         reason: String,
     },
-    /// A file that a flag names cannot be used. It may be complete a moment later, so the member is
-    /// worth a restart.
+    /// A file that a flag names cannot be used. The file may be complete a moment later, so a restart can help.
     #[error("cannot use {file}, the value of --{flag}: {reason}")]
     SettingFile {
         /// The flag, without dashes.
@@ -82,17 +81,16 @@ pub enum Error {
     DataPath {
         /// What failed, with the full path.
         cause: String,
-        /// Why, and what to do.
+        /// The reason, and what to do about it.
         remedy: String,
     },
     /// The running member cannot continue.
     #[error("cannot continue: {0}")]
     Failed(#[source] raft::Error),
-    /// A part of the program has panicked, or ended although it must not.
+    /// A task has panicked or ended unexpectedly.
     #[error("cannot continue: {0}. This is a bug: please report this line, and restart the member")]
     Bug(String),
-    /// The system grants too little for a start. The reason may have passed a moment later, so the member
-    /// is worth a restart.
+    /// A resource limit of the system is too low for a start. The shortage may be temporary, so a restart can help.
     #[error("cannot start: {0}")]
     Limit(String),
     /// A system call failed.
@@ -135,7 +133,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 pub struct Failed {
     /// The kind, which scripts can distinguish.
     pub kind: FailureKind,
-    /// The reason for people, on one line.
+    /// The human-readable reason, on one line.
     pub reason: String,
 }
 
@@ -162,7 +160,7 @@ pub enum FailureKind {
     Denied,
     /// The disk or memory of a member is almost full.
     NoSpace,
-    /// The change may have been made.
+    /// The outcome is unknown: the change may have been made.
     Unknown,
     /// A backup or a data path cannot be read, written or used.
     Storage,
@@ -186,8 +184,8 @@ impl FailureKind {
         }
     }
 
-    /// Whether the same change of the registry may succeed a little later. After a start, it can also be refused
-    /// because a member has not been met yet.
+    /// Whether the same change of the registry may succeed a little later. `Refused` counts, because shortly after a
+    /// start the leader can refuse a change until it has had contact with every member.
     pub(crate) fn is_retryable(self) -> bool {
         matches!(
             self,
@@ -228,12 +226,13 @@ impl Failed {
         Failed::new(FailureKind::Failed, reason)
     }
 
-    /// Puts what was attempted, or where, in front of the reason.
+    /// Prefixes the reason with the attempted action, or with the endpoint.
     pub(crate) fn context(self, context: impl Display) -> Failed {
         Failed::new(self.kind, format!("{context}: {}", self.reason))
     }
 
-    /// For a failure after the command has made a change. Scripts take most exit statuses to mean that nothing happened.
+    /// Wraps a failure that occurred after the command made a change. The kind is dropped, because scripts take most
+    /// exit statuses to mean that nothing happened.
     pub(crate) fn after_change(self, change: impl Display) -> Failed {
         Failed::other(format!(
             "{change}, but the next step failed: {}",

@@ -1,7 +1,7 @@
-//! Escapes text from other people before it is shown in a terminal or written to a log. PURE.
+//! Escapes untrusted text before it is shown in a terminal or written to a log. PURE.
 //!
-//! nsqds choose their host names and versions, and HTTP clients their arguments. Raw, such text could forge a log
-//! line, control the terminal, or make one address look like another.
+//! nsqds choose their host names and versions, and HTTP clients their query parameters. Unescaped, such text could
+//! forge a log line, control the terminal, or make one address look like another.
 
 use std::borrow::Cow;
 

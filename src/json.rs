@@ -36,7 +36,7 @@ pub(crate) fn to_writer<T: Serialize + ?Sized>(writer: impl Write, value: &T) ->
     value.serialize(&mut Serializer::with_formatter(writer, Compact))
 }
 
-/// Escapes those characters in JSON that was written in another way.
+/// Escapes the same characters in JSON that is already serialized.
 pub(crate) fn escaped(json: &str) -> String {
     let mut escaped = Vec::with_capacity(json.len());
     // Writing to a vector cannot fail.
@@ -45,7 +45,7 @@ pub(crate) fn escaped(json: &str) -> String {
 }
 
 fn write_escaped<W: ?Sized + Write>(writer: &mut W, json: &str) -> io::Result<()> {
-    // Nearly all text, and much faster than the search for a character.
+    // The fast path: it covers nearly all text, and is much faster than searching by character.
     if json.is_ascii() && !json.as_bytes().contains(&0x7f) {
         return writer.write_all(json.as_bytes());
     }

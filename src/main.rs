@@ -76,8 +76,8 @@ fn member(words: Vec<OsString>) -> ExitCode {
     }
 }
 
-/// Replaces this process by a new one with the same arguments. It keeps its id, so a service manager sees no
-/// failure. Returns the reason if that is impossible, as after the program was replaced.
+/// Replaces this process by a new one with the same arguments. The process id stays the same, so a service manager sees
+/// no failure. Returns the error if that is impossible, for example after the executable was replaced.
 fn restart() -> std::io::Error {
     let mut words = std::env::args_os();
     let name = words.next().unwrap_or_default();

@@ -1,7 +1,7 @@
 //! Finds the members whose security settings differ from those of the others. PURE.
 //!
-//! Clients can make any change at any member, so the cluster is only as closed as its most open member. A difference
-//! is a warning and leaves the cluster healthy, because settings and tokens are rolled out member by member.
+//! Clients can make any change at any member, so the cluster is only as secure as its least protected member. A
+//! difference is a warning and leaves the cluster healthy, because settings and tokens are rolled out member by member.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use crate::config::Config;
 /// or host name.
 struct Flag {
     name: &'static str,
-    /// The flag and those that belong to it, as a start command needs them.
+    /// The flag and its related flags, as a start command needs them.
     usage: &'static str,
     is_set: fn(&Config) -> bool,
 }
@@ -113,8 +113,8 @@ pub(crate) struct Differences {
     pub(crate) outliers: BTreeSet<String>,
 }
 
-/// Compares the settings that members have reported, by name. A member that has not reported a setting, as those of
-/// 0.2.0 never do, is left out.
+/// Compares the settings that members have reported, by name. A member that has not reported a setting is left out;
+/// members of version 0.2.0 report none.
 pub(crate) fn compare(members: &[(String, Vec<CommonSetting>)]) -> Differences {
     let mut differences = Differences::default();
     for flag in FLAGS

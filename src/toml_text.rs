@@ -1,8 +1,8 @@
-//! Reads TOML files as people and their editors write them, and explains mistakes. PURE.
+//! Decodes TOML files as people and their editors write them, and explains syntax errors. PURE.
 //!
-//! The parser's messages name what it expected, not what is wrong: for a word without quotes, it
-//! expects a number. So the usual mistakes are recognized by the line that the parser rejects. A
-//! wrong hint is worse than none, so the parser's message stays wherever that line allows several readings.
+//! The parser's messages name what it expected, not what is wrong: for a word without quotes, it expects a number. So
+//! common mistakes are recognized from the line that the parser rejects. A wrong hint is worse than none, so the
+//! parser's message is kept wherever that line is ambiguous.
 
 use std::fmt::Write;
 
@@ -11,7 +11,7 @@ const LONGEST_VALUE: usize = 60;
 
 /// Decodes a file.
 pub(crate) fn decode(content: &[u8]) -> Result<&str, String> {
-    // Without its mark, UTF-16 has a zero byte in each ASCII character.
+    // Without a byte order mark, UTF-16 is recognizable by the zero byte in each ASCII character.
     let is_utf16 = matches!(content, [0xff, 0xfe, ..] | [0xfe, 0xff, ..])
         || content.iter().take(4).any(|byte| *byte == 0);
     if is_utf16 {
@@ -122,8 +122,8 @@ fn in_list(text: &str, list_start: usize, line_start: usize, position: usize) ->
     is_word.then(|| "each text in a list must be in quotes".into())
 }
 
-/// Names the first character outside of quotes and comments that only looks right, as in text copied
-/// from a web page or a word processor.
+/// Names the first non-ASCII character outside of quotes and comments. Such characters look right, and come from text
+/// that was copied from a web page or a word processor.
 pub(crate) fn odd_character(line: &str) -> Option<String> {
     let (_, odd) = unquoted(line).find(|(_, c)| !c.is_ascii())?;
     Some(explain_character(odd))
@@ -146,7 +146,7 @@ fn explain_character(c: char) -> String {
     }
 }
 
-/// A text with one quote, or with something after the second one.
+/// Explains a string that lacks its closing quote, or has something after it.
 fn misquoted(value: &str) -> Option<String> {
     let quote = value.chars().next().filter(|c| matches!(c, '"' | '\''))?;
     let text = value.strip_prefix(quote)?;
@@ -166,7 +166,7 @@ fn misquoted(value: &str) -> Option<String> {
     is_short.then(|| format!("remove {rest:?} after its value"))
 }
 
-/// A text without quotes, or another value as other formats write it.
+/// Explains a string without quotes, or a value in the syntax of another format.
 fn without_quotes(key: &str, value: &str) -> Option<String> {
     let value = value.split(" #").next().unwrap_or_default().trim_end();
     let lower = value.to_lowercase();
@@ -194,7 +194,7 @@ fn without_quotes(key: &str, value: &str) -> Option<String> {
     Some(format!("its value must be in quotes: {key} = \"{shown}\""))
 }
 
-/// A line as in other kinds of files.
+/// Explains a line in the syntax of another file format.
 fn other_format(line: &str) -> Option<String> {
     let line = line.trim_start();
     let colon = line.split_once(':');

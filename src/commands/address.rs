@@ -1,4 +1,4 @@
-//! Parses the address of an nsqlookupd's or member's HTTP interface, and formats and parses those of nsqds. PURE.
+//! Parses the HTTP address of an nsqlookupd or member, and the address of an nsqd. PURE.
 
 use std::fmt;
 
@@ -27,7 +27,7 @@ impl Address {
         let host_port = rest.strip_suffix('/').unwrap_or(rest);
         check_host_port(host_port).map_err(|_| right())?;
         let authority: Authority = host_port.parse().map_err(|_| right())?;
-        // It may also name a user.
+        // An authority may also contain a user name.
         match authority.as_str().contains('@') {
             true => Err(right()),
             false => Ok(Address {
@@ -37,7 +37,7 @@ impl Address {
         }
     }
 
-    /// Returns the URL of a request, with escaped arguments.
+    /// Returns the URL of a request, with percent-encoded query parameters.
     pub(super) fn url(&self, path: &str, arguments: &[(&str, &str)]) -> String {
         let url = format!("{self}{path}");
         if arguments.is_empty() {
@@ -72,8 +72,8 @@ pub(super) fn nsqd_address(host: &str, port: impl fmt::Display) -> String {
     crate::config::join_host_port(host, port)
 }
 
-/// Parses the address of an nsqd as it was printed, or without brackets. Returns it without them, which every version of
-/// a member understands.
+/// Parses the address of an nsqd, with or without brackets around an IPv6 host. Returns the form without brackets,
+/// which members of every version understand.
 pub(super) fn parse_nsqd_address(text: &str) -> Result<String, std::convert::Infallible> {
     let bracketed = text
         .strip_prefix('[')

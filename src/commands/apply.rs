@@ -68,11 +68,11 @@ pub(super) struct Apply {
     target: Target,
 }
 
-/// What the cluster must change to have what a file declares.
+/// The changes that make the cluster match a file.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Difference {
     missing: Vec<Listed>,
-    /// What the set still has, but not the file.
+    /// The names that the set still has, but the file no longer declares.
     surplus: Vec<Listed>,
     unchanged: usize,
 }
@@ -101,13 +101,12 @@ fn compare(declared: &BTreeSet<Listed>, pinned: Vec<PinnedName>) -> Difference {
     difference
 }
 
-/// Reads the file, and declares what is missing.
-/// On failure, what was declared until then stays.
+/// Reads the file, and declares the missing names. After a failure, the names that were already declared are kept.
 pub(super) async fn run(apply: Apply) -> Result<(), Failed> {
     let Declaration { set, names } = read(&apply.file)?;
     let client = Rc::new(apply.target.client()?);
     let patience = apply.wait.unwrap_or_default();
-    // A stale answer could claim that nothing is left to do.
+    // A stale response could suggest that nothing is left to do.
     let arguments = [("set", &*set), ("consistency", "linearizable")];
     let read = async || client.read("/pinned", &arguments).await;
     let pinned = match read().await {

@@ -136,7 +136,7 @@ pub(super) struct Take {
     pub(super) stale: bool,
 }
 
-/// What to do with a backup.
+/// The subcommands of `raftlookupd backup`.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
 pub(super) enum Verb {
     /// Shows the origin and contents of a backup
@@ -208,7 +208,7 @@ impl Restore {
     }
 }
 
-/// Interval between progress lines, or between updates on a terminal.
+/// Interval between progress lines, and between updates on a terminal.
 const INTERVAL: Duration = Duration::from_secs(5);
 const TERMINAL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -247,7 +247,7 @@ async fn take(take: Take) -> Result<(), Failed> {
 enum Destination {
     /// Standard output.
     Standard,
-    /// A device or a pipe, which must not be replaced by a file: that of /dev/null would break the system.
+    /// A device or a pipe, which must not be replaced by a file. Replacing /dev/null would break the system.
     Existing(File),
     /// A file that appears when it is complete.
     New(NewFile),
@@ -274,7 +274,7 @@ impl Destination {
             is_shown(&opened)?;
             return Ok(Destination::Existing(opened));
         }
-        // A link stays, and its file is replaced.
+        // Keep a symbolic link, and replace its target.
         let real = std::fs::canonicalize(file).unwrap_or_else(|_| PathBuf::from(file));
         NewFile::create(&real)
             .map(Destination::New)

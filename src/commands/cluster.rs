@@ -1,8 +1,10 @@
 //! Runs `raftlookupd cluster`: shows and changes the members of a cluster.
 //!
-//! It uses the HTTP interface of the first endpoint that responds; that member forwards changes to
-//! the leader. Exit statuses distinguish the kinds of failures, so that scripts need not parse
-//! text. `show` prints the results.
+//! The command uses the HTTP interface of the first endpoint that responds; that member forwards changes to the leader.
+//! Exit statuses distinguish the kinds of failures, so that scripts need not parse text.
+//!
+//! - `show` formats the list of members. PURE.
+//! - `status` reports the health of the cluster.
 
 mod show;
 
@@ -34,7 +36,7 @@ pub(super) struct Cluster {
     pub(super) verb: Verb,
 }
 
-/// What to do.
+/// The subcommands of `raftlookupd cluster`.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
 pub(super) enum Verb {
     /// Checks that the cluster is healthy: it has a leader, and every member responds and keeps up
@@ -117,14 +119,14 @@ fn host_port(text: &str) -> std::result::Result<String, String> {
 /// Interval between checks of a joining member.
 const LOOK: Duration = Duration::from_millis(250);
 
-/// A leader is elected within this time, if there can be one.
+/// If a quorum exists, it elects a leader within this time.
 const ELECTION: Duration = Duration::from_secs(5);
 
 /// An announced member that is not listed for this long was removed. The responding member may lag
 /// behind, in particular the new member itself, which learns of its announcement from the log.
 const GONE: Duration = Duration::from_secs(10);
 
-/// Runs a verb. Results go to standard output, progress to standard error.
+/// Runs a subcommand. Results go to standard output, progress to standard error.
 pub(super) async fn run(cluster: Cluster) -> Result<(), Failed> {
     let client = cluster.target.client()?;
     let output = cluster.target.output;
@@ -207,7 +209,7 @@ async fn announce(
     }
 }
 
-/// The replacement.
+/// The member that replaces another one.
 struct Newcomer<'a> {
     name: &'a str,
     address: &'a str,
@@ -248,7 +250,7 @@ async fn replace(
         && there.peer_address == address
         && there.role != "announced"
     {
-        // It has joined in an earlier attempt, which was interrupted.
+        // The new member joined during an earlier run of this command, which was interrupted.
         Since::Announced(there.id)
     } else {
         let (done, start) = announce(client, name, address).await?;
@@ -287,7 +289,7 @@ async fn replace(
     Ok(())
 }
 
-/// The members, if they have a leader. Without one, none can join.
+/// Waits briefly for a leader, and returns the members. No member can join without a leader.
 async fn led_members(client: &ClusterClient) -> Result<Members, Failed> {
     let begun = Instant::now();
     loop {
@@ -317,7 +319,8 @@ async fn start_command(
     ))
 }
 
-/// Whether a member does not answer. One that has just been stopped still counts as heard for a moment.
+/// Waits for a member to stop responding; `false` if it keeps responding. The leader's last contact with a member that
+/// was just stopped is still recent for a moment.
 async fn falls_silent(client: &ClusterClient, id: u64) -> Result<bool, Failed> {
     let begun = Instant::now();
     loop {
@@ -412,7 +415,7 @@ async fn remove(
     Ok(())
 }
 
-/// Says how nsqds learn of a change, if there are any. Each has its own list of members.
+/// Tells the user how nsqds learn of a membership change, if there are nsqds. Each nsqd has its own list of members.
 async fn point_to_nsqds(client: &ClusterClient, command: &str) {
     if !nsqds(client).await.is_empty() {
         note(&format!(
@@ -421,14 +424,14 @@ async fn point_to_nsqds(client: &ClusterClient, command: &str) {
     }
 }
 
-/// The listed nsqds, for advice; none if the cluster does not say.
+/// The listed nsqds; empty if the request fails, since they are only needed for advice.
 async fn nsqds(client: &ClusterClient) -> Vec<RegisteredNsqd> {
     let answer = client.get("/nsqds").await;
     let known = answer.and_then(|answer| parse::<Nsqds>(&answer));
     known.map_or(Vec::new(), |known| known.nsqds)
 }
 
-/// Names the nsqds that had only this member. The cluster no longer knows them, so nothing else can.
+/// Reports the nsqds that were connected only to this member. The cluster has forgotten them, so no later command can.
 fn report_stranded(before: &[RegisteredNsqd], member: &str) {
     for nsqd in before.iter().filter(|nsqd| nsqd.members == [member]) {
         let address = nsqd_address(&nsqd.producer.broadcast_address, nsqd.producer.tcp_port);

@@ -1,5 +1,5 @@
-//! Declares the flags for `https://` endpoints, and reads the files that they name, and the token that a command sends to
-//! a cluster.
+//! Declares the flags for `https://` endpoints and reads the files that they name. Also reads the token that a command
+//! sends to a cluster.
 
 use std::path::{Path, PathBuf};
 
@@ -50,13 +50,13 @@ fn header(token: &str) -> Option<HeaderValue> {
     Some(value)
 }
 
-/// Where Debian and Alpine, and Fedora keep the authorities that the system trusts.
+/// The system's bundle of trusted CAs: on Debian and Alpine, and on Fedora.
 const SYSTEM: [&str; 2] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
 ];
 
-/// How to verify members that serve HTTPS, and what to show them.
+/// The flags for HTTPS: the CA that verifies members, and the client certificate.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(super) struct Https {
     /// CA of the members' certificates, for https:// addresses [default: the system's]

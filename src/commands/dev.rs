@@ -1,8 +1,11 @@
 //! Runs `raftlookupd dev`: a test cluster on this machine.
 //!
-//! Every member is a separate process, so `kill -9` has the same effect as in production. A
-//! [`TrialCluster`] (pure) determines what to start. `story` observes the members,
-//! and turns the observations into messages for the user.
+//! Every member is a separate process, so `kill -9` has the same effect as in production.
+//!
+//! - `plan` determines what to start, as a [`TrialCluster`]. PURE.
+//! - `setup` checks the plan against this machine, and stores it in the data path.
+//! - `certs` creates the certificates and the token for `--secure`.
+//! - `monitor` polls the members, and turns the observations into messages for the user.
 //!
 //! The members stop when this process ends, even if it is killed: each one reads from a pipe that
 //! only this process holds open. A member that dies is not restarted; instead, the command for it
@@ -115,14 +118,14 @@ pub(super) struct Dev {
     pub(super) member_flags: Vec<String>,
 }
 
-/// How long a member may take to stop.
+/// How long a member may take to stop before it is killed.
 const STOP: Duration = Duration::from_secs(5);
 
 /// A running member.
 struct Process {
     pid: u32,
     child: Child,
-    /// The member stops when this is closed, at the latest by the system when this process ends.
+    /// The member stops when this pipe is closed. The system closes it at the latest when this process ends.
     stdin: Option<ChildStdin>,
 }
 
@@ -156,8 +159,8 @@ fn start(plan: &TrialCluster, place: &Place) -> Result<Process, Failed> {
 }
 
 impl Process {
-    /// Shows the member's output until it ends, or is stopped because `stop` became true; returns how
-    /// it ended.
+    /// Shows the member's output until the member exits, and stops the member when `stop` becomes true. Returns a
+    /// description of how it exited.
     async fn tend(
         mut self,
         index: usize,
@@ -188,7 +191,7 @@ impl Process {
                 }
             }
         };
-        // Print its last lines before the message about its end.
+        // Print the member's last lines before the message about its exit.
         readers.join_all().await;
         (index, describe(ended))
     }
@@ -219,7 +222,7 @@ async fn show_lines(from: impl AsyncRead + Unpin, index: usize, screen: Screen) 
     }
 }
 
-/// Standard output. Cheap to clone.
+/// Prints to standard output. Cheap to clone.
 #[derive(Clone)]
 struct Screen {
     names: Arc<Vec<String>>,

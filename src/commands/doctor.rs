@@ -1,6 +1,6 @@
-//! Runs `raftlookupd doctor`: tries what consumers and new nsqds would do, and says what is wrong.
+//! Runs `raftlookupd doctor`: makes the requests that consumers and new nsqds would make, and reports the problems.
 //!
-//! This file asks the members, and dials the nsqds. `findings` (PURE) judges what was seen.
+//! This file queries the members and probes the nsqds. `findings` (PURE) evaluates the results.
 
 mod findings;
 
@@ -91,10 +91,10 @@ fn checked(seen: &Seen) -> String {
     format!("{members} and {nsqds}")
 }
 
-/// nsqd waits this long for the channels.
+/// The same timeout as nsqd's for its request for channels.
 const ANSWER: Duration = Duration::from_secs(5);
 
-/// Asks all endpoints.
+/// Queries all endpoints.
 async fn survey(target: &Target, topic: Option<&str>) -> Result<Seen, Failed> {
     let operator = target.client()?.with_timeout(ANSWER);
     let mut members = Vec::new();
@@ -252,7 +252,8 @@ fn port(announced: i64) -> u16 {
     announced.try_into().unwrap_or_default()
 }
 
-/// Adds where the nsqds are connected. Each member knows only its own connections, and those of 0.1.0 do not list them.
+/// Records where the nsqds are connected. Each member knows only its own connections, and members of version 0.1.0 do
+/// not list them.
 async fn ask_connections(
     client: &ClusterClient,
     endpoint: &Address,
@@ -289,13 +290,13 @@ async fn ask_connections(
     Ok(())
 }
 
-/// The most nsqds that are dialled at the same time.
+/// How many nsqds are probed at the same time.
 const AT_ONCE: usize = 16;
 
-/// Deadline for all nsqds together. Those that are left are not judged.
+/// Timeout for all probes together. The nsqds that have not been probed by then are not evaluated.
 const ALL: Duration = Duration::from_secs(60);
 
-/// Dials all nsqds, some at a time.
+/// Probes all nsqds, with bounded concurrency.
 async fn visit_all(nsqds: &mut [Nsqd]) {
     let places = Arc::new(Semaphore::new(AT_ONCE));
     let end = Instant::now() + ALL;
@@ -330,7 +331,7 @@ async fn visit(nsqd: &Nsqd) -> Visit {
     let identify = async |address: SocketAddr| {
         match info(SocketAddr::new(address.ip(), nsqd.http_port)).await {
             Ok(info) => Ok(Some(info)),
-            // Only an nsqd responds like this. Which one it is cannot be asked without its certificates.
+            // Only an nsqd responds like this. Its identity cannot be requested without its certificates.
             Err(NsqdError::TlsRequired) => Ok(None),
             Err(NsqdError::Other(reason)) => Err(reason),
         }

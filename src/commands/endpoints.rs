@@ -1,11 +1,11 @@
-//! Sends requests to the endpoints of a cluster, in order, until one responds and has a quorum. Declares the flags that
-//! name them.
+//! Sends requests to the endpoints of a cluster, in order, until one responds and has a quorum. Also declares the flags
+//! that name the endpoints.
 //!
 //! | what happens at an endpoint | a read | a change |
 //! |---|---|---|
 //! | no connection, or it is still loading | next endpoint | next endpoint |
 //! | it has no quorum | next endpoint; the least stale response is kept | next endpoint |
-//! | 429 | repeated there | repeated there |
+//! | 429 | retried there | retried there |
 //! | the response is lost | next endpoint | the outcome is unknown; next endpoint only if it is safe to repeat |
 //!
 //! - `response` interprets what an endpoint has sent. PURE.
@@ -42,25 +42,25 @@ use response::{
 /// Deadline for connecting.
 const CONNECT: Duration = Duration::from_secs(2);
 
-/// Deadline for a member to show that it runs, if there are others to ask.
+/// Timeout of the check that a member is running, if there are other endpoints to try.
 const ALIVE: Duration = Duration::from_secs(2);
 
-/// How long a check of an endpoint holds, since a command can send thousands of requests.
+/// How long the check of an endpoint stays valid. A command can send thousands of requests.
 const SOUND: Duration = Duration::from_secs(1);
 
-/// Deadline for a response that is only worth a short wait.
+/// Timeout for a response that the command can do without.
 const SOON: Duration = Duration::from_millis(500);
 
-/// Deadline for a response: longer than a member takes for a change.
+/// Longer than a member takes for a change.
 const ANSWER: Duration = Duration::from_secs(20);
 
-/// Deadline for the start of a long response: longer than a member takes for a snapshot.
+/// Timeout for the headers of a streamed response: longer than a member takes for a snapshot.
 const BEGINNING: Duration = Duration::from_secs(150);
 
-/// Deadline for each further chunk.
+/// Timeout for each chunk of a streamed response.
 const PIECE: Duration = Duration::from_secs(60);
 
-/// Size limit of a response, in bytes: the names of very many topics.
+/// Large enough for the names of very many topics.
 pub(super) const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 
 /// A client of one cluster, or of one nsqlookupd.
@@ -69,15 +69,15 @@ pub(super) struct ClusterClient {
     endpoints: Vec<Address>,
     response_timeout: Duration,
     throttle: Throttle,
-    /// Those that did not answer. They are asked last.
+    /// Endpoints that have failed. They are tried last.
     silent: RefCell<BTreeSet<String>>,
-    /// When an endpoint has last shown that it is a member and does not hang.
+    /// When each endpoint last passed the check that it is a member and does not hang.
     checked: RefCell<BTreeMap<String, Instant>>,
     /// Whether the user was told that responses are stale. A command can send thousands of requests.
     is_stale: Cell<bool>,
 }
 
-/// What a request does, which decides what may follow if its response is lost.
+/// The kind of a request, which determines whether it can be retried after a lost response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RequestKind {
     Read,
@@ -110,7 +110,7 @@ impl ClusterClient {
         })
     }
 
-    /// Changes how long each response may take.
+    /// Sets the timeout of each response.
     pub(super) fn with_timeout(self, response_timeout: Duration) -> ClusterClient {
         ClusterClient {
             response_timeout,
@@ -118,13 +118,13 @@ impl ClusterClient {
         }
     }
 
-    /// Sends a GET request to the first endpoint that responds and has a quorum. If none has one, returns
-    /// the least stale answer, and says so.
+    /// Sends a GET request to the first endpoint that responds and has a quorum. If none has a quorum, returns the
+    /// least stale response and prints a warning.
     pub(super) async fn get(&self, path: &str) -> Result<Value, Failed> {
         self.read(path, &[]).await
     }
 
-    /// The same with arguments.
+    /// Like [`get`](Self::get), with query parameters.
     pub(super) async fn read(
         &self,
         path: &str,
@@ -133,7 +133,8 @@ impl ClusterClient {
         self.read_as(path, arguments, MAX_RESPONSE_BYTES).await
     }
 
-    /// The same for a response that is not printed as JSON. A type takes a fraction of the memory of a [`Value`].
+    /// Like [`read`](Self::read), for a response that is not printed as JSON. A struct takes a fraction of the memory
+    /// of a [`Value`].
     pub(super) async fn read_as<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -179,7 +180,8 @@ impl ClusterClient {
         self.change(RequestKind::Change, path, arguments).await
     }
 
-    /// The same for a change that is safe to repeat: if its response is lost, the next endpoint is tried.
+    /// Like [`post`](Self::post), for a change that is safe to repeat: if the response is lost, the next endpoint is
+    /// tried.
     pub(super) async fn post_idempotent(
         &self,
         path: &str,
@@ -203,8 +205,8 @@ impl ClusterClient {
         self.first(kind, post).await
     }
 
-    /// Tries the endpoints in order, until one responds and has a quorum. Without a quorum, nothing was
-    /// changed, and another member may have one.
+    /// Tries the endpoints in order, until one responds and has a quorum. A member without a quorum has changed
+    /// nothing, and another member may have a quorum.
     async fn first<T>(
         &self,
         kind: RequestKind,
@@ -267,12 +269,12 @@ impl ClusterClient {
                 "stale: changes of the last {time} may be missing{reason}"
             ));
         } else {
-            // The complaint about a lost quorum says how stale the member is.
+            // The problem that reports a lost quorum already says how stale the member is.
             note(&format!("stale{reason}"));
         }
     }
 
-    /// Adds the reason to a failure that is the cluster's.
+    /// Appends the cluster's health problems to an error that they may have caused.
     async fn explained<T>(
         &self,
         endpoint: &Address,
@@ -296,7 +298,7 @@ impl ClusterClient {
         })
     }
 
-    /// The answer of each endpoint, if there are several. Those that do not answer soon are left out.
+    /// Returns the response of each endpoint, if there are several endpoints. Slow endpoints are left out.
     pub(super) async fn read_each<T: DeserializeOwned + Send + 'static>(
         &self,
         path: &str,
@@ -324,13 +326,13 @@ impl ClusterClient {
         all.into_keys().collect()
     }
 
-    /// What a member knows about the cluster; nothing if it does not say.
+    /// A member's report on the cluster's health; the default value if the request fails.
     async fn health(&self, endpoint: &Address) -> ClusterHealth {
         let health = self.read_at(endpoint, "/cluster/health", &[]).await;
         health.unwrap_or_default()
     }
 
-    /// The endpoints, those that have not answered before last.
+    /// The endpoints, with those that have failed earlier at the end.
     fn in_order(&self) -> Vec<&Address> {
         let silent = self.silent.borrow();
         let mut endpoints: Vec<&Address> = self.endpoints.iter().collect();
@@ -338,8 +340,8 @@ impl ClusterClient {
         endpoints
     }
 
-    /// Checks that the member does not hang, and is not an nsqd: that has the same paths for topics and channels, and
-    /// would delete their messages.
+    /// Checks that the endpoint does not hang and is not an nsqd. An nsqd has the same paths for topics and channels,
+    /// and would delete their messages.
     async fn check(&self, endpoint: &Address) -> Result<(), Failed> {
         let name = endpoint.to_string();
         let checked = self.checked.borrow().get(&name).copied();
@@ -428,7 +430,7 @@ impl AnswerStream {
     }
 }
 
-/// The problems of the cluster, after a colon.
+/// Formats the problems of the cluster as a suffix that starts with a colon; empty if there are none.
 fn reason(health: &ClusterHealth) -> String {
     match health.complaints.is_empty() {
         true => String::new(),
@@ -436,7 +438,7 @@ fn reason(health: &ClusterHealth) -> String {
     }
 }
 
-/// Reads an answer.
+/// Deserializes a response.
 pub(super) fn parse<T: DeserializeOwned>(answer: &Value) -> Result<T, Failed> {
     T::deserialize(answer).map_err(|error| {
         let what = format!("the answer is not understood: {error}");
@@ -468,7 +470,7 @@ pub(super) fn endpoints_from_environment() -> Result<Option<Vec<Address>>, Faile
     endpoints_variable().map(parse).transpose()
 }
 
-/// Whom to ask, and how to print the answer.
+/// The flags that select the endpoints, the credentials and the output format.
 #[derive(Debug, clap::Args)]
 pub(super) struct Target {
     /// HTTP addresses of members; the first one that responds and has a quorum is used. The variable
@@ -487,7 +489,7 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// A client of these endpoints.
+    /// Creates a client of these endpoints.
     pub(super) fn client(&self) -> Result<ClusterClient, Failed> {
         let token = authorization(self.token_file.as_deref())?;
         ClusterClient::new(self.endpoints.clone(), &self.https, token)

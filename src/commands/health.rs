@@ -27,7 +27,7 @@ use crate::escape::escape;
 use crate::security::tls;
 use crate::user_file;
 
-/// Deadline for the whole request. A member answers a probe within 100 ms in every state.
+/// Timeout for the whole request. A member responds to a probe within 100 ms in every state.
 const ANSWER: Duration = Duration::from_secs(2);
 
 /// Size limit of a response, in bytes.
@@ -157,7 +157,7 @@ fn read(file: &Path) -> Result<Vec<u8>, String> {
     user_file::read(file).map_err(|error| format!("cannot read {}: {error}", file.display()))
 }
 
-/// Returns the member that has these flags and this environment.
+/// Finds the member's address from its flags and this process's environment.
 fn member(flags: Vec<OsString>) -> Result<LocalMember, Failed> {
     let unknown = |reason: String| {
         let reason = format!("cannot find the member's address, use --endpoint: {reason}");
@@ -179,9 +179,9 @@ fn member(flags: Vec<OsString>) -> Result<LocalMember, Failed> {
     }
 }
 
-/// Returns the member's flags from a command line of words that end in NUL; `None` if it does not run a member.
+/// Returns the member's flags from a command line of NUL-terminated arguments; `None` if it does not run a member.
 fn flags(command_line: &[u8]) -> Option<Vec<OsString>> {
-    // Empty words are values, as in `--log-prefix ""`.
+    // Empty arguments are values, as in `--log-prefix ""`.
     let terminated = command_line.strip_suffix(b"\0").unwrap_or(command_line);
     let mut words = terminated.split(|byte| *byte == 0).map(OsStr::from_bytes);
     let program = words.find(|word| {

@@ -1,4 +1,4 @@
-//! Sends the requests of commands: hyper's client, with deadlines, size limits, and a bounded number at a time.
+//! Sends the HTTP requests of commands. Wraps hyper's client with timeouts, size limits and bounded concurrency.
 
 use std::error::Error;
 use std::fmt;
@@ -29,8 +29,8 @@ use crate::error::Failed;
 /// Connects to the host of a URL.
 type Dialer = BoxCloneSyncService<Uri, MaybeHttpsStream<TokioIo<TcpStream>>, BoxError>;
 
-/// A client for `http://` and `https://`. Clones share its connections. It follows no redirects, and
-/// uses no proxies: those are for the Internet, not for members.
+/// A client for `http://` and `https://`. Clones share the connection pool. It follows no redirects and ignores proxy
+/// settings, which are meant for the Internet and not for members.
 #[derive(Debug, Clone)]
 pub(super) struct HttpClient {
     hyper: Client<Dialer, Full<Bytes>>,
@@ -41,7 +41,7 @@ pub(super) struct HttpClient {
 /// A response whose body is still arriving.
 pub(super) struct Arriving(Response<Incoming>);
 
-/// A whole response.
+/// A response whose body has been read completely.
 pub(super) struct Answer {
     pub(super) status: StatusCode,
     pub(super) headers: HeaderMap,
@@ -51,20 +51,20 @@ pub(super) struct Answer {
 /// Why a response is missing or incomplete.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum NoAnswer {
-    /// The request was not sent, so it had no effect; with the reason.
+    /// The request was not sent, so it had no effect. Holds the reason.
     NotSent(String),
-    /// The request may have arrived, but its response did not, or not completely; with the reason.
+    /// The request may have arrived, but no complete response did. Holds the reason.
     Lost(String),
-    /// The body of a response with this status exceeds this size limit.
+    /// The body exceeds the size limit. Holds the response's status and the limit in bytes.
     TooLong(StatusCode, usize),
 }
 
 impl HttpClient {
-    /// Creates a client that sends these headers with each request. `connect` is the deadline for
-    /// connecting, from resolving the name to the TLS handshake.
+    /// Creates a client that sends these headers with each request. `connect_timeout` covers name resolution,
+    /// connecting and the TLS handshake.
     pub(super) fn new(tls: ClientConfig, connect: Duration, headers: HeaderMap) -> Self {
         let mut http = HttpConnector::new();
-        // Otherwise it refuses https.
+        // Otherwise the connector rejects `https://` URLs.
         http.enforce_http(false);
         http.set_nodelay(true);
         let connector = HttpsConnectorBuilder::new()
@@ -80,7 +80,7 @@ impl HttpClient {
         }
     }
 
-    /// Sends a request, and reads the response. `longest` is its size limit in bytes. The deadline is for both together.
+    /// Sends a request, and reads a response of up to `max_bytes`. The timeout covers both steps.
     pub(super) async fn ask(
         &self,
         method: &Method,
@@ -119,7 +119,7 @@ impl HttpClient {
         within(deadline, exchange).await
     }
 
-    /// Sends a GET request, and returns the response as soon as it begins.
+    /// Sends a GET request, and returns as soon as the response's headers have arrived.
     pub(super) async fn begin(&self, url: &str, deadline: Duration) -> Result<Arriving, NoAnswer> {
         within(deadline, self.send(&Method::GET, url, Bytes::new())).await
     }
@@ -166,7 +166,7 @@ impl Arriving {
         within(deadline, self.piece()).await
     }
 
-    /// Reads the rest, which may have up to `longest` bytes.
+    /// Reads the rest of the body, up to `max_bytes`.
     pub(super) async fn rest(self, longest: usize, deadline: Duration) -> Result<Answer, NoAnswer> {
         within(deadline, self.whole(longest)).await
     }
@@ -229,7 +229,7 @@ fn reason(error: &(dyn Error + 'static)) -> String {
     advice.map_or_else(|| cause.to_string(), String::from)
 }
 
-/// The TLS error that an I/O error contains, which is not its source. Libraries put one into another.
+/// Finds the TLS error within an I/O error. `source` does not return it, and libraries nest I/O errors.
 fn tls_error<'a>(cause: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
     cause.downcast_ref().or_else(|| {
         let contained = cause.downcast_ref::<std::io::Error>()?.get_ref()?;
@@ -237,7 +237,7 @@ fn tls_error<'a>(cause: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> 
     })
 }
 
-/// Says what to do about the TLS errors that are mistakes of the caller.
+/// Returns advice for the TLS errors that the user's flags can cause.
 fn advice(error: &rustls::Error) -> Option<&'static str> {
     match error {
         rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType) => {
@@ -258,7 +258,7 @@ fn advice(error: &rustls::Error) -> Option<&'static str> {
     }
 }
 
-/// The cause of an error, without the layers of libraries around it.
+/// The innermost source of an error.
 fn cause<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
     while let Some(source) = error.source() {
         error = source;
@@ -283,12 +283,12 @@ impl From<NoAnswer> for String {
     }
 }
 
-/// Requests in flight. A cluster commits what arrives together in one log entry, so this is what
-/// makes an import fast.
+/// The limit of concurrent requests. A cluster commits the requests that arrive together in one log entry, so
+/// concurrency is what makes an import fast.
 const IN_FLIGHT: usize = 32;
 
-/// Works on every item, and passes each result on as it comes.
-/// After an error, nothing is started, but requests in flight are waited for.
+/// Runs `work` for every item concurrently, and passes each result to `on_result` as it arrives. After an error, no new
+/// work is started, but the requests in flight are awaited.
 pub(super) async fn each<I, T, W>(
     items: impl IntoIterator<Item = I>,
     work: impl Fn(I) -> W,

@@ -1,9 +1,9 @@
 //! Runs `raftlookupd import` and `raftlookupd diff`, which help to migrate from nsqlookupd to a
 //! cluster.
 //!
-//! Both `fetch` what the sources and the cluster list, as an `inventory` of each side. `diff` prints how they differ;
-//! `import` creates in the cluster what only the sources have. Everything uses the
-//! public HTTP interface, so each side can be an nsqlookupd or a member.
+//! Both commands `fetch` an `inventory` of the sources and of the cluster, through a `client` of each. `diff` prints
+//! how the inventories differ; `import` creates in the cluster what only the sources have. Everything uses the public
+//! HTTP interface, so each side can be an nsqlookupd or a member.
 //!
 //! # Invariants
 //! - Nothing is ever deleted, on either side, and nothing is written to a source.
@@ -130,7 +130,7 @@ impl Migrate {
     }
 }
 
-/// nsqlookupd's users may write one dash; no value begins with one.
+/// Rewrites `-flag` as `--flag`, because nsqlookupd's users may write one dash. No value starts with a dash.
 pub(in crate::commands) fn two_dashes(word: OsString) -> OsString {
     match word.to_str() {
         Some(text) if text.len() > 2 && text.starts_with('-') && !text.starts_with("--") => {
@@ -140,7 +140,7 @@ pub(in crate::commands) fn two_dashes(word: OsString) -> OsString {
     }
 }
 
-/// The topics and channels that last longer than their nsqds, at these nsqlookupds or else in the cluster.
+/// The non-ephemeral topics and channels of these nsqlookupds, or of the cluster if `from` is empty.
 pub(super) async fn durable_names(
     target: &Target,
     from: &[Address],

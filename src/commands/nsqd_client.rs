@@ -1,7 +1,7 @@
-//! Reaches nsqds at the addresses that they announce.
+//! Sends requests to nsqds at the addresses that they announce.
 //!
-//! Anybody may have registered these addresses, so they get as little as possible: requests without a token, to no
-//! address that serves credentials.
+//! Anybody may have registered these addresses, so they are untrusted: requests carry no token, and are never sent to
+//! an address that serves cloud credentials.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -17,29 +17,29 @@ use crate::api::ErrorMessage;
 use crate::commands::http_client::{Answer, HttpClient};
 use crate::security::tls;
 
-/// Deadline for each step: resolving the name, connecting, the answer. Consumers wait about as long.
+/// Timeout for each step: resolving the name, connecting, and the response. Consumers wait about as long.
 pub(super) const STEP: Duration = Duration::from_secs(2);
 
 /// Size limit of what an nsqd says about itself, in bytes.
 const LONGEST_INFO: usize = 64 * 1024;
 
-/// The most addresses of one name that are tried. Each can take a [`STEP`].
+/// How many addresses of one name are tried. Each can take a [`STEP`].
 const MAX_ADDRESSES: usize = 8;
 
-/// An nsqd's setting that has the TCP port which it announces.
+/// The nsqd setting with the TCP port that the nsqd announces.
 const BROADCAST_TCP_PORT: &str = "/config/broadcast_tcp_port";
 
-/// An nsqd's setting that has its lookupds.
+/// The nsqd setting with the list of lookupds.
 const LOOKUPDS: &str = "/config/nsqlookupd_tcp_addresses";
 
-/// Where clouds serve credentials to their machines, apart from link-local addresses.
+/// The metadata services of clouds, which serve credentials. Link-local ones are rejected separately.
 const METADATA: [IpAddr; 3] = [
     IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
     IpAddr::V4(Ipv4Addr::new(192, 0, 0, 192)),
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
 ];
 
-/// What nsqd says about itself.
+/// The response of nsqd's /info.
 #[derive(Deserialize)]
 pub(super) struct Info {
     pub(super) version: String,
@@ -122,7 +122,7 @@ pub(super) fn is_unusable(ip: IpAddr) -> bool {
     is_local || ip.is_unspecified() || ip.is_multicast() || METADATA.contains(&ip)
 }
 
-/// Asks an nsqd who it is. The address is the one that was checked: its name might resolve differently now.
+/// Requests an nsqd's identity. Takes the address that was checked, since the name might resolve differently now.
 pub(super) async fn info(address: SocketAddr) -> Result<Info, NsqdError> {
     let mut info: Info = get(address, "/info").await?;
     // /info has the port that nsqd listens on. Versions before 1.2.1 cannot announce another one.
@@ -132,13 +132,13 @@ pub(super) async fn info(address: SocketAddr) -> Result<Info, NsqdError> {
     Ok(info)
 }
 
-/// The lookupds of an nsqd that has shown who it is, as `host:port`.
+/// The lookupds of a verified nsqd, as `host:port`.
 pub(super) async fn lookupds(address: SocketAddr) -> Result<Vec<String>, NsqdError> {
     let list: Option<Vec<String>> = get(address, LOOKUPDS).await?;
     Ok(list.unwrap_or_default())
 }
 
-/// Gives an nsqd other lookupds, until it restarts.
+/// Replaces an nsqd's list of lookupds. The change lasts until the nsqd restarts.
 pub(super) async fn set_lookupds(address: SocketAddr, list: &[String]) -> Result<(), NsqdError> {
     let body = serde_json::to_vec(list).map_err(|error| error.to_string())?;
     let url = format!("http://{address}{LOOKUPDS}");

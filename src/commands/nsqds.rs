@@ -1,13 +1,13 @@
 //! Runs `raftlookupd nsqds`: shows which members each nsqd is connected to, and `nsqds update` gives nsqds the members
 //! that they lack, without a restart.
 //!
-//! nsqd takes a new list of lookupds while it runs, and connects at once. An nsqd is changed only if it is the one that
-//! is registered. One after the other gets the new members, in addition to its own, and must register there; otherwise
-//! it gets its old list back. It loses an address only while it is connected to all members that it keeps, and gets
-//! the address back if that was one of those connections after all.
+//! nsqd accepts a new list of lookupds while it runs, and connects immediately. An nsqd is changed only after verifying
+//! that it is the registered one. The nsqds are updated one at a time. Each first gets the new members in addition to
+//! its current list, and must register with them; otherwise its old list is restored. An address is dropped only while
+//! the nsqd is connected to all members that it keeps, and is restored if one of those connections depended on it.
 //!
 //! - `target` decides where the entries of an nsqd's list lead. PURE.
-//! - `plan` decides who gets what. PURE.
+//! - `plan` decides which members each nsqd gets. PURE.
 
 mod plan;
 mod target;
@@ -34,7 +34,8 @@ use crate::escape::escape;
 use plan::{Change, Entry, Members, Nsqd, Wish, plan};
 use target::{EntryTarget, MemberAddresses, entry_target};
 
-/// How long an nsqd may take to register at a new member. It connects at once, but asks its other lookupds first.
+/// How long an nsqd may take to register with a new member. It connects immediately, but queries its other lookupds
+/// first.
 const REGISTRATION: Duration = Duration::from_secs(30);
 
 /// How long the members may take to learn the address of one that has just joined or moved.
@@ -43,7 +44,7 @@ const INTRODUCTION: Duration = Duration::from_secs(10);
 /// How long the members may take to notice that an nsqd has closed a connection.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Interval between two looks at its registrations.
+/// Interval between checks of the members or of an nsqd's registrations.
 const LOOK: Duration = Duration::from_millis(250);
 
 /// Shows which members each nsqd is connected to, and tells nsqds about new members
@@ -122,7 +123,7 @@ fn name(nsqd: &RegisteredNsqd) -> String {
     nsqd_address(&nsqd.producer.broadcast_address, nsqd.producer.tcp_port)
 }
 
-/// An nsqd that was met, with where to change it.
+/// An nsqd whose identity was verified, with the HTTP address at which it can be changed.
 struct Met {
     name: String,
     http: SocketAddr,
@@ -185,7 +186,7 @@ async fn run_update(client: &ClusterClient, output: Output, update: Update) -> R
     Ok(())
 }
 
-/// The nsqds with these names, or all if there are no names; and the others.
+/// Splits the nsqds into the selected ones and the others. Without names, all are selected.
 fn select(
     all: api::Nsqds,
     names: &[String],
@@ -205,7 +206,7 @@ fn select(
     Ok(all.nsqds.into_iter().partition(is_wanted))
 }
 
-/// Meets the nsqds, several at a time. Both lists are in order of their names.
+/// Verifies the nsqds concurrently. Both returned lists are sorted by name.
 async fn meet_all(
     nsqds: Vec<RegisteredNsqd>,
     members: &Members,
@@ -232,7 +233,7 @@ async fn meet_all(
     Ok((met, skipped))
 }
 
-/// What another list cannot mend.
+/// The problems that changing the lists cannot fix.
 fn problems(met: &[Met], skipped: &[Skipped], wish: Wish) -> Vec<String> {
     let mut problems = Vec::new();
     for Skipped { nsqd, reason } in skipped {
@@ -258,7 +259,7 @@ fn problems(met: &[Met], skipped: &[Skipped], wish: Wish) -> Vec<String> {
     problems
 }
 
-/// `nsqd1:4150: + d (host4:4160) - host1:4160`.
+/// Formats a change: `nsqd1:4150: + d (host4:4160) - host1:4160`.
 fn line(nsqd: &str, change: &Change, members: &Members) -> String {
     let added = change.added.iter().map(|name| {
         let address = members.get(name).map_or("", String::as_str);
@@ -269,7 +270,8 @@ fn line(nsqd: &str, change: &Change, members: &Members) -> String {
     format!("{}:{}\n", escape(nsqd), escape(&parts))
 }
 
-/// The members that nsqds can connect to. Before addresses are dropped, all must be known.
+/// The members that nsqds can connect to. With `require_all`, an unusable member is an error, because addresses must
+/// not be dropped unless all members are known.
 async fn members(client: &ClusterClient, all: bool) -> Result<Members, Failed> {
     let begun = Instant::now();
     let answer = loop {
@@ -306,7 +308,7 @@ async fn members(client: &ClusterClient, all: bool) -> Result<Members, Failed> {
     Ok(known)
 }
 
-/// Whether all members answer at the addresses that are known of them.
+/// Whether all members accept connections at their recorded addresses.
 async fn are_settled(members: &[api::Member]) -> bool {
     for member in members {
         let address = member.tcp_address.as_deref().unwrap_or_default();
@@ -342,7 +344,7 @@ async fn resolve_lookupd(address: &str) -> Option<Vec<SocketAddr>> {
     }
 }
 
-/// Finds the nsqd at its announced address, and reads its list of lookupds.
+/// Verifies the nsqd at its announced address, and reads its list of lookupds.
 async fn meet(
     nsqd: RegisteredNsqd,
     members: &Members,
@@ -398,7 +400,7 @@ async fn entry(address: String, target: EntryTarget, members: &Members) -> Entry
     }
 }
 
-/// Changes the list of one nsqd. It must register at all new members before it loses others.
+/// Changes the list of one nsqd. The nsqd must register with all new members before any address is dropped.
 async fn apply(
     client: &ClusterClient,
     nsqd: &Met,
@@ -458,7 +460,7 @@ async fn restore(nsqd: &Met, list: &[String]) -> String {
     }
 }
 
-/// Waits until an nsqd is connected to these members. Returns one that it does not reach.
+/// Waits until an nsqd is connected to these members. After the timeout, returns a member that is still missing.
 async fn registers(client: &ClusterClient, nsqd: &Met, members: &[String]) -> Option<String> {
     let begun = Instant::now();
     loop {

@@ -1,8 +1,8 @@
-//! Formats and prints results for people and for programs.
+//! Formats and prints results, as text or as JSON.
 //!
-//! All results reach standard output through [`write_stdout`]. A result that cannot be written fails the command, since a
-//! script would otherwise continue with a truncated file. A closed pipe is no failure: the reader has seen enough, the
-//! command finishes its changes, and its exit status still tells what it found.
+//! All results reach standard output through [`write_stdout`]. A result that cannot be written fails the command, since
+//! a script would otherwise continue with a truncated file. A closed pipe is not a failure: the reader needs no more
+//! output, the command finishes its changes, and its exit status still reports the result.
 
 use std::fmt::Write as _;
 use std::io::{self, BufWriter, ErrorKind, Write};
@@ -15,7 +15,7 @@ use crate::error::Failed;
 use crate::escape::escape;
 use crate::json;
 
-/// A form of results.
+/// The value of `--output`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Output {
     /// For people
@@ -53,7 +53,7 @@ pub fn print_text(text: &str) -> Result<(), Failed> {
     write_stdout(|out| out.write_all(text.as_bytes())).map(drop)
 }
 
-/// Prints a result to standard output, in the form that was chosen.
+/// Prints a result to standard output, in the selected format.
 pub(super) fn print(output: Output, answer: &Value, text: &str) -> Result<(), Failed> {
     match output {
         Output::Table => print_text(text),
@@ -66,17 +66,17 @@ pub(super) fn pretty_json(value: &Value) -> String {
     json::escaped(&format!("{value:#}\n"))
 }
 
-/// Prints a line to standard error: progress, and what to know about a result.
+/// Prints a line to standard error: progress, or a remark about a result.
 pub(super) fn note(line: &str) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
-/// A number of things: `1 topic`, `2 topics`.
+/// Formats a count with its noun: `1 topic`, `2 topics`.
 pub(super) fn counted(count: usize, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
-/// The size of a registry.
+/// Formats the size of a registry.
 pub(super) fn registry_size(topics: usize, channels: usize, producers: usize) -> String {
     let counts = [
         (topics, "topic"),
@@ -117,7 +117,7 @@ pub(super) fn named_values(rows: &[(&str, String)]) -> String {
     })
 }
 
-/// Quotes a word of a command that is printed for a shell.
+/// Quotes an argument of a command that is printed for a shell.
 pub(super) fn quote(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "_-./:=,@%+".contains(c);
     if !word.is_empty() && word.chars().all(plain) {

@@ -1,5 +1,5 @@
-//! Runs `raftlookupd recover`: shows what data paths hold, makes a new cluster from one of them when the
-//! quorum is lost, and lets a member start over. Works on data paths that no process uses.
+//! Runs `raftlookupd recover`: shows what data paths contain, forms a new cluster from one of them when the quorum is
+//! lost, and lets a member start over. The data paths must not be in use.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -98,17 +98,17 @@ fn set_all_aside(recover: &Recover) -> Result<(), Failed> {
     print(recover.output, &json!({ "data_paths": answers }), &text)
 }
 
-/// Gives files that root has created to the service's user, if that is the owner of the data path. Elsewhere, the
-/// member may run as root, or as a user of the folder's group, as on OpenShift.
+/// Changes the owner of files that root has created to the service's user, if that user owns the data path. Otherwise
+/// the member may run as root, or as a user in the directory's group, as on OpenShift.
 pub(super) fn give_to_owner(data_path: &Path) {
     let owner = |path: &Path| Some(path.metadata().ok()?.uid());
-    // The member's first start has created the file.
+    // The lock file was created by the member's first start.
     if owner(&data_path.join(own_files::LOCK)) == owner(data_path) {
         own_files::give_to_owner(data_path);
     }
 }
 
-/// Sets the data in a data path aside. Returns its new folder; `None` if there is no data.
+/// Sets the data in a data path aside. Returns its new directory; `None` if there is no data.
 fn empty(data_path: &Path) -> raftlookupd_raft::storage::Result<Option<PathBuf>> {
     match own_files::found(data_path)?.is_empty() {
         true => Ok(None),
@@ -282,7 +282,7 @@ mod tests {
 
     use super::*;
 
-    /// Only root can give files away.
+    /// Only root can change the owner of a file.
     #[test]
     fn files_of_a_user_who_is_not_the_owner_stay_his() {
         let folder = tempfile::tempdir().unwrap();

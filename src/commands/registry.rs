@@ -1,11 +1,12 @@
 //! Runs the commands that show and change what the registry holds: `raftlookupd lookup`, `watch`,
 //! `explain`, `topic create` and others, and `status`.
 //!
-//! As for `raftlookupd cluster`, everything goes over the HTTP interface of the first endpoint that
-//! answers, and the exit status says what happened.
+//! As with `raftlookupd cluster`, all requests go to the HTTP interface of the first endpoint that responds, and the
+//! exit status says what happened.
 //!
-//! - `show`: results for people, and the history.
-//! - `watch`: follows the changes of a topic.
+//! - `show` formats results as text. PURE.
+//! - `events` prints and follows the history.
+//! - `watch` follows the changes of a topic.
 
 mod show;
 mod watch;
@@ -35,7 +36,8 @@ pub(super) struct RegistryCommand {
     verb: Verb,
 }
 
-/// Each [`Verb`] is a command of the program, with the flags of [`Target`]. clap's macros cannot say that once for all.
+/// Each [`Verb`] is a top-level command with the flags of [`Target`]. clap's derive macros cannot add flags to all
+/// variants at once.
 impl Subcommand for RegistryCommand {
     fn augment_subcommands(program: Command) -> Command {
         let target = Target::augment_args(Command::new("target"));
@@ -67,7 +69,7 @@ impl FromArgMatches for RegistryCommand {
     }
 }
 
-/// What to do.
+/// The commands about the registry.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
 pub(super) enum Verb {
     /// Shows the members, what is wrong with them, and how much the registry holds
@@ -173,7 +175,7 @@ Examples:
     Channel(ChannelVerb),
 }
 
-/// Rewrites `--output=declared` as `--declared`: the output of `topics` has one form more than the others'.
+/// Rewrites `--output=declared` as `--declared`, because only `topics` has this output format.
 pub(super) fn declared_as_flag(words: Vec<OsString>) -> Vec<OsString> {
     let mut known: Vec<OsString> = Vec::new();
     for word in words {
@@ -222,7 +224,7 @@ pub(super) struct ChannelName {
     pub(super) channel: String,
 }
 
-/// What to do with a topic.
+/// The subcommands of `raftlookupd topic`.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
 pub(super) enum TopicVerb {
     /// Creates a topic that no nsqd has registered yet
@@ -250,7 +252,7 @@ Example:
     Unpin(TopicName),
 }
 
-/// What to do with a channel.
+/// The subcommands of `raftlookupd channel`.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
 pub(super) enum ChannelVerb {
     /// Creates a channel, and its topic
@@ -280,7 +282,7 @@ Example:
     Unpin(ChannelName),
 }
 
-/// Runs a command. Results go to standard output; that they may be stale, to standard error.
+/// Runs a command. Results go to standard output, and warnings about stale results to standard error.
 pub(super) async fn run(registry: RegistryCommand) -> Result<(), Failed> {
     let client = registry.target.client()?;
     let output = registry.target.output;
@@ -370,8 +372,8 @@ async fn explain(client: &ClusterClient, topic: &str, producer: &str) -> Result<
     client.read("/explain", &arguments).await
 }
 
-/// nsqlookupd accepts any node, and says nothing if it hides none. Here the node is looked up first,
-/// so that either of its ports will do and a misspelt one is an error.
+/// nsqlookupd accepts any node, and reports no error if the tombstone hides nothing. Here the node is looked up first,
+/// so that either of its ports is accepted and a misspelt address is an error.
 async fn tombstone(
     client: &ClusterClient,
     output: Output,

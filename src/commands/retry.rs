@@ -1,4 +1,4 @@
-//! Repeats requests that a cluster cannot serve at the moment: during an election or a restart, or because of its rate
+//! Retries requests that a cluster cannot serve at the moment: during an election or a restart, or because of its rate
 //! limit.
 
 use std::time::Duration;
@@ -14,13 +14,13 @@ use crate::error::Failed;
 /// less.
 pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The pause before a retry.
+/// The delay before a retry.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The pause after a 429 that does not ask for a longer one.
+/// The delay after a 429 response that does not ask for a longer one.
 const MIN_RATE_LIMIT_DELAY: Duration = Duration::from_secs(1);
 
-/// Repeats a request while the cluster cannot serve it, for up to `timeout`. The request must be safe to repeat.
+/// Retries a request while the cluster cannot serve it, for up to `timeout`. The request must be idempotent.
 pub(super) async fn retry<T>(
     timeout: Duration,
     request: impl AsyncFn() -> Result<T, Failed>,
@@ -46,8 +46,8 @@ pub(super) fn rate_limit_delay(status: StatusCode, headers: &HeaderMap) -> Optio
     })
 }
 
-/// Slows a client down to a rate limit. Refused requests are repeated one at a time, and new ones queue up behind them.
-/// If each retried on its own, the newer ones would use up the allowance, and some would never get through.
+/// Slows a client down to a rate limit. Rejected requests are retried one at a time, and new requests queue up behind
+/// them. If each request retried on its own, newer requests would use up the allowance and some would starve.
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
     /// Since when every request has been refused. Locked by the request whose turn it is.

@@ -51,7 +51,7 @@ pub(super) fn run(request: &Token) -> std::result::Result<(), Failed> {
     Ok(())
 }
 
-/// Makes a token that allows everything. Returns it, and the lines for the file.
+/// Creates a token with all scopes. Returns the token and its entry for the auth file.
 pub(super) fn for_everything(name: &str) -> (String, String) {
     let token = Token {
         name: name.into(),
@@ -70,7 +70,7 @@ fn new_secret() -> String {
 }
 
 impl Token {
-    /// The lines for the file.
+    /// The entry for the auth file.
     fn lines(&self, secret: &str, now: u64) -> String {
         let scopes = self
             .scope

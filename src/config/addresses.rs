@@ -1,5 +1,4 @@
-//! Parses the addresses in settings: `host:port`, the members of `--initial-cluster`, and which networks may announce
-//! which nsqds. PURE.
+//! Splits, joins and validates addresses of the form `host:port`. PURE.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -36,7 +35,8 @@ pub(crate) fn check_host_port(address: &str) -> Result<(), String> {
     }
 }
 
-/// Warns about a value that is neither a host name nor an IP address. nsqlookupd accepts any, and so must we.
+/// Returns a warning about a value that is neither a host name nor a usable IP address. It is not an error, because
+/// nsqlookupd accepts any value.
 pub(super) fn doubt_host(flag: &str, host: &str) -> Option<String> {
     let is_host = match host.parse::<IpAddr>() {
         Ok(address) => !address.is_unspecified(),
@@ -50,7 +50,8 @@ pub(super) fn doubt_host(flag: &str, host: &str) -> Option<String> {
     })
 }
 
-/// The reverse of [`split_host_port`].
+/// The reverse of [`split_host_port`]: puts brackets around an IPv6 host. The port can have any type, because an nsqd
+/// can announce any number.
 pub(crate) fn join_host_port(host: &str, port: impl std::fmt::Display) -> String {
     if host.contains(':') {
         format!("[{host}]:{port}")
@@ -59,10 +60,10 @@ pub(crate) fn join_host_port(host: &str, port: impl std::fmt::Display) -> String
     }
 }
 
-/// The first members: name and `host:port` of the peer interface.
+/// The initial members: each name with the `host:port` of its peer interface.
 pub type InitialCluster = BTreeMap<String, String>;
 
-/// Parses the list.
+/// Parses the value of `--initial-cluster`.
 pub(crate) fn parse_initial_cluster(text: &str) -> Result<InitialCluster, String> {
     let mut members = InitialCluster::new();
     for entry in text.split(',') {
@@ -82,7 +83,7 @@ pub(crate) fn parse_initial_cluster(text: &str) -> Result<InitialCluster, String
     Ok(members)
 }
 
-/// Parses a member's name, which must be usable in the list.
+/// Parses a member's name, which must be usable in `--initial-cluster`.
 pub(crate) fn parse_name(text: &str) -> Result<String, String> {
     let bad = |c: char| c.is_whitespace() || c.is_control() || matches!(c, ',' | '=');
     if text.is_empty() || text.contains(bad) {
@@ -91,16 +92,16 @@ pub(crate) fn parse_name(text: &str) -> Result<String, String> {
     Ok(text.into())
 }
 
-/// Pairs of a network, and of addresses that nsqds there may announce.
+/// The value of `--announce-allow`: pairs of a network and the addresses that nsqds in that network may announce.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Announcements(Vec<(Networks, Pattern)>);
 
-/// Some broadcast addresses.
+/// A set of broadcast addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Pattern {
     /// All IP addresses in a network.
     Network(Networks),
-    /// All host names that end with this, from a dot on.
+    /// All host names with this suffix, which starts with a dot.
     Suffix(String),
     /// One host name.
     Host(String),
@@ -153,7 +154,7 @@ impl Pattern {
             Pattern::Suffix(suffix) => {
                 let announced = announced.to_ascii_lowercase();
                 let host = announced.strip_suffix(&**suffix);
-                // Others build URLs from it, where `evil.org/.example.com` is evil.org.
+                // Clients build URLs from the address, in which the host of `evil.org/.example.com` is evil.org.
                 host.is_some_and(is_host_name)
             }
             Pattern::Host(host) => announced.eq_ignore_ascii_case(host),

@@ -14,10 +14,10 @@ const PREFIX: &str = "RAFTLOOKUPD_";
 /// container.
 pub(crate) const TOKEN: &str = "RAFTLOOKUPD_TOKEN";
 
-/// The endpoints that commands ask. Members ignore it as well.
+/// The endpoints that commands send requests to. Members ignore it as well.
 pub(crate) const ENDPOINTS: &str = "RAFTLOOKUPD_ENDPOINTS";
 
-/// If it is empty by mistake, the member forms a cluster of one.
+/// If this variable is empty by mistake, the member forms a cluster of one.
 const INITIAL_CLUSTER: &str = "RAFTLOOKUPD_INITIAL_CLUSTER";
 
 /// Settings from the environment.
@@ -63,7 +63,7 @@ pub(super) fn read(
             environment.warnings.push(warning);
             continue;
         }
-        // Switches such as `--version` are not settings.
+        // Boolean flags such as `--version` are not settings.
         if *is_switch {
             continue;
         }

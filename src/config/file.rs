@@ -21,8 +21,8 @@ const LISTS: [&str; 5] = [
     "announce-allow",
 ];
 
-/// The smallest `registration_retention` without a unit, other than 0: a day. Whoever writes a smaller integer means
-/// days or seconds, and reading it as milliseconds would remove every idle name at the start.
+/// The smallest `registration_retention` without a unit, other than 0: a day. A user who writes a smaller integer means
+/// days or seconds, and reading it as milliseconds would remove every idle name at startup.
 const MIN_RETENTION_MILLIS: i64 = 24 * 60 * 60 * 1000;
 
 /// The contents of a configuration file.
@@ -56,7 +56,7 @@ fn read(table: &Table) -> Result<File> {
             .iter()
             .find(|flag| flag.get_long().is_some_and(|name| key(name) == *found));
         match flag {
-            // nsqlookupd ignores switches and `config` in the file.
+            // nsqlookupd ignores boolean flags and `config` in the file.
             Some(flag) if type_name(flag) == "bool" || flag.get_long() == Some("config") => {}
             Some(flag) => {
                 let name = flag.get_long().unwrap_or_default();

@@ -16,10 +16,10 @@ use crate::durations::{parse_duration, parse_long_duration, parse_range, times};
 use crate::error::{Error, Result};
 use crate::logging::{LogFormat, LogLevel};
 
-/// The heading of nsqlookupd's own flags.
+/// The help heading of nsqlookupd's flags.
 pub(super) const UPSTREAM: &str = "nsqlookupd";
 
-/// The heading of raftlookupd's own flags.
+/// The help heading of raftlookupd's own flags.
 pub(super) const OWN: &str = "raftlookupd";
 
 /// The configuration of a member. Settings that depend on others are read through its methods.
@@ -229,7 +229,7 @@ pub(super) fn type_name(flag: &Arg) -> &str {
 
 fn parse_on_off(text: &str) -> std::result::Result<bool, &'static str> {
     match text {
-        // YAML turns the first words into the second.
+        // YAML turns `on` and `off` into `true` and `false`.
         "on" | "true" => Ok(true),
         "off" | "false" => Ok(false),
         _ => Err("must be on or off"),
@@ -281,7 +281,7 @@ fn parse_bytes(text: &str) -> std::result::Result<u64, String> {
         "mib" | "mi" => Some(1 << 20),
         "gib" | "gi" => Some(1 << 30),
         "tib" | "ti" => Some(1 << 40),
-        // Some programs mean the ones, some the others.
+        // A unit such as `M` is ambiguous: it is decimal in some programs and binary in others.
         _ => None,
     };
     let bytes = unit.and_then(|unit| times(number.trim_end(), unit));
@@ -313,7 +313,7 @@ pub(super) fn key(name: &str) -> String {
 }
 
 impl Config {
-    /// Parses settings in the canonical form. The last of repeated settings counts.
+    /// Parses settings in the canonical form. If a setting is repeated, the last value wins.
     pub(super) fn parse_canonical(settings: &[String], source: Source) -> Result<Config> {
         Config::try_parse_from(settings).map_err(|error| explain(&error, source))
     }

@@ -1,7 +1,7 @@
 //! Parses the command line by the rules of Go's flag package, like nsqlookupd, and prints the usage text in its format.
 //!
-//! One dash or two; `-flag=value` or `-flag value`; a switch takes a value only after `=`;
-//! everything from the first word that is not a flag, or after `--`, is ignored.
+//! A flag has one dash or two, and the form `-flag=value` or `-flag value`. A boolean flag takes a value only after
+//! `=`. Everything from the first argument that is not a flag, or after `--`, is ignored.
 
 use std::ffi::OsString;
 
@@ -19,14 +19,14 @@ pub(super) enum CommandLine {
     Member {
         /// The settings, in their canonical form.
         settings: Vec<String>,
-        /// The first word that is ignored, with all that follow it.
+        /// The first ignored argument. All arguments after it are ignored too.
         ignored: Option<String>,
         /// Whether `--` has ended the flags.
         is_terminated: bool,
     },
 }
 
-/// Parses the words after the program's name.
+/// Parses the arguments after the program's name.
 pub(super) fn read(words: impl IntoIterator<Item = OsString>) -> Result<CommandLine> {
     let flags = declared();
     let mut settings = Vec::new();
@@ -210,8 +210,7 @@ mod tests {
             ),
             (&["--verbose=F"], &["--verbose=false"]),
             (&["-version=1"], &["--version=true"]),
-            // A switch does not take the next word, which is therefore the first one that is not a
-            // flag.
+            // A boolean flag does not consume the next argument, which is therefore the first one that is not a flag.
             (&["--verbose", "false", "--bogus"], &["--verbose=true"]),
             (&["--version", "more"], &["--version=true"]),
             (&["--name=a", "stray", "--bogus"], &["--name=a"]),

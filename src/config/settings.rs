@@ -23,7 +23,7 @@ const SHORTEST_BACKUP_INTERVAL: Duration = Duration::from_secs(1);
 /// When and where the leader writes backups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupSchedule {
-    /// The folder, which must exist.
+    /// The directory, which must exist.
     pub folder: PathBuf,
     /// Time between two backups.
     pub interval: Duration,
@@ -38,7 +38,7 @@ pub struct TlsFiles {
     pub certificate: PathBuf,
     /// Its private key.
     pub key: PathBuf,
-    /// The authorities whose certificates the other end needs; `None` if it needs none.
+    /// The CAs that must have issued the other end's certificate; `None` if the other end needs no certificate.
     pub authorities: Option<PathBuf>,
 }
 
@@ -48,7 +48,7 @@ impl Config {
         self.name.as_deref().unwrap_or(&self.hostname)
     }
 
-    /// Sent to nsqds in the answer to IDENTIFY; may be empty, as in nsqlookupd.
+    /// Sent to nsqds in the response to IDENTIFY; may be empty, as in nsqlookupd.
     pub(crate) fn broadcast_address(&self) -> &str {
         self.broadcast_address.as_deref().unwrap_or(&self.hostname)
     }
@@ -83,8 +83,8 @@ impl Config {
         }
     }
 
-    /// The interval between heartbeats and the election timeout. If only one is given, the other keeps the ratio of
-    /// the defaults where it would not fit.
+    /// The heartbeat interval and the election timeout. If only one is given and the other's default would not fit it,
+    /// the other is scaled by the ratio of the defaults.
     pub(crate) fn timing(&self) -> (Duration, Range<Duration>) {
         match (self.heartbeat_interval, self.election_timeout.clone()) {
             (Some(heartbeat), Some(election)) => (heartbeat, election),
@@ -109,7 +109,7 @@ impl Config {
         })
     }
 
-    /// The certificate for connections between members, which always has authorities.
+    /// The certificate for connections between members, which always has a CA file.
     pub(crate) fn peer_tls(&self) -> Option<TlsFiles> {
         Some(TlsFiles {
             certificate: self.peer_tls_cert.clone()?,
@@ -118,7 +118,7 @@ impl Config {
         })
     }
 
-    /// The schedule of backups. Without a folder there are none.
+    /// The schedule of backups; `None` without a backup directory.
     pub(crate) fn backups(&self) -> Option<BackupSchedule> {
         Some(BackupSchedule {
             folder: self.backup_folder.clone()?,

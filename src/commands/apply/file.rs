@@ -1,6 +1,6 @@
 //! Reads the files that declare topics and channels, in TOML or JSON, and writes them. PURE.
 //!
-//! All mistakes are found at once, each with its place.
+//! All errors are reported at once, each with its location.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,7 +15,7 @@ use crate::toml_text;
 /// The keys of a file.
 const KEYS: [&str; 2] = ["set", "topics"];
 
-/// More mistakes are only counted.
+/// Further errors are only counted.
 const MOST_MISTAKES: usize = 20;
 
 /// What a file declares.
@@ -37,7 +37,7 @@ enum Item {
 }
 
 impl Declaration {
-    /// Reads a file, or returns its mistakes.
+    /// Parses a file, or returns its errors.
     pub(super) fn read(content: &[u8]) -> Result<Declaration, Vec<String>> {
         let text = toml_text::decode(content).map_err(|mistake| vec![mistake])?;
         let is_content = |line: &&str| !line.is_empty() && !line.starts_with(['#', '/']);
@@ -59,7 +59,7 @@ impl Declaration {
     }
 }
 
-/// Names the character that the JSON parser has rejected, if it is a usual mistake.
+/// Names the character that the JSON parser has rejected, if it is a common mistake.
 fn explain_json(text: &str, error: &serde_json::Error) -> String {
     let line = text
         .lines()
@@ -274,7 +274,7 @@ impl<'de> Visitor<'de> for AnyItem {
     }
 }
 
-/// Writes a file that declares these topics with their channels.
+/// Formats a file that declares these topics with their channels.
 pub(in crate::commands) fn write(topics: &BTreeMap<String, BTreeSet<String>>) -> String {
     let mut text = String::from(
         "# The name of this set. Each file needs its own.\nset = \"default\"\n\n[topics]\n",

@@ -18,7 +18,7 @@ use crate::escape::escape;
 const PEER_PORT: &str = "4162";
 
 impl Member {
-    /// Whether the leader has heard from it recently.
+    /// Whether the leader has had contact with the member recently.
     pub(in crate::commands) fn is_heard(&self) -> bool {
         self.heard_ms
             .is_some_and(|ago| Duration::from_millis(ago) <= SILENT)
@@ -132,7 +132,7 @@ pub(super) fn level(level: u32) -> String {
     }
 }
 
-/// Prints members, registry, and what is wrong.
+/// Prints the members, the size of the registry, and the problems.
 pub(in crate::commands) async fn status(
     client: &ClusterClient,
     output: Output,
@@ -142,7 +142,7 @@ pub(in crate::commands) async fn status(
     let health: ClusterHealth = parse(&client.get("/cluster/health").await?)?;
     let registry: ClusterStatus = parse(&client.get("/cluster/status").await?)?;
     let mut complaints: Vec<String> = match (health.quorum, health.failure_tolerance) {
-        // A distant leader does not answer within the time of a probe.
+        // A distant leader does not respond within the timeout of a probe.
         (true, None) => {
             let alarms = health.alarms.into_iter().map(|alarm| alarm.summary);
             members.complaints().into_iter().chain(alarms).collect()

@@ -1,4 +1,4 @@
-//! Determines the processes to start and their flags, and describes them to the user.
+//! Determines the processes to start and their flags, and describes them to the user. PURE.
 
 use std::path::{Path, PathBuf};
 

@@ -1,5 +1,4 @@
-//! Protects the members of `raftlookupd dev --secure`: makes a CA, a certificate and a token, and shows
-//! how to use them.
+//! Creates a CA, a certificate and a token for `raftlookupd dev --secure`, and shows how to use them.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
@@ -16,7 +15,7 @@ use crate::commands::output::quote;
 use crate::commands::token;
 use crate::error::Failed;
 
-/// The files of a cluster. All members have the same certificate, because they have the same address.
+/// The credential files of a cluster. All members share one certificate, because they have the same address.
 #[derive(Debug)]
 pub(super) struct Secured {
     folder: PathBuf,
@@ -42,7 +41,7 @@ impl Secured {
         }
     }
 
-    /// Creates the files, unless an earlier start has.
+    /// Creates the files, unless an earlier start created them.
     pub(super) fn prepare(&self) -> Result<(), Failed> {
         if self.auth.exists() {
             return Ok(());
@@ -68,7 +67,7 @@ impl Secured {
         let certificate = params.signed_by(&key, &ca)?;
         let (token, entry) = token::for_everything("dev");
 
-        // Only for this user: it has the key and the token.
+        // Mode 0700: the directory holds the private key and the token.
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
@@ -97,7 +96,7 @@ impl Secured {
         flags
     }
 
-    /// The token for our own requests.
+    /// The `Authorization` header for this command's own requests.
     pub(super) fn authorization(&self) -> Option<hyper::header::HeaderValue> {
         authorization(Some(&self.token)).ok().flatten()
     }
@@ -115,7 +114,7 @@ impl Secured {
     }
 }
 
-/// A certificate with this subject, for these hosts.
+/// The parameters of a certificate with this subject, for these hosts.
 fn named(name: &str, hosts: Vec<String>) -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::new(hosts)?;
     params.distinguished_name.push(DnType::CommonName, name);

@@ -1,6 +1,6 @@
-//! Polls the members for their view of the cluster, and turns what changes into messages for the user.
+//! Polls the members for their view of the cluster, and turns changes into messages for the user.
 //!
-//! That also finds members started by hand, whose output and pid we do not have.
+//! Polling also finds members that were started manually, whose output and pid are not available.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::security::tls;
 /// Rounds without a leader before it is reported; an election takes fewer.
 const LEADERLESS_ROUNDS: u32 = 8;
 
-/// Rounds without a response after which a member started by hand counts as gone.
+/// Rounds without a response after which a manually started member counts as down.
 const SILENT_ROUNDS: u32 = 2;
 
 /// The state of the cluster as last reported.
@@ -60,7 +60,7 @@ impl Story {
         self.ever_ready
     }
 
-    /// Reports the end of a process that we started.
+    /// Reports the exit of a child process.
     pub(super) fn ended(&mut self, index: usize, how: &str) -> Vec<String> {
         let led = self.leader.is_some_and(|(leader, _)| leader == index);
         let Some(member) = self.members.get_mut(index) else {
@@ -178,7 +178,7 @@ fn find_leader(sights: &[Sight]) -> Option<(usize, u64)> {
     (followers.count() > sights.len() / 2).then_some((*index, newest))
 }
 
-/// The target of the requests; its query marks the lines that they cause in the members' logs.
+/// The path and query of the polling requests. The query marks the lines that they cause in the members' logs.
 pub(super) const STATUS_TARGET: &str = "/cluster/status?for=dev";
 
 /// The pause between two rounds.
@@ -190,7 +190,7 @@ const ANSWER: Duration = Duration::from_secs(1);
 /// Size limit of a response, in bytes.
 const LONGEST: usize = 1024 * 1024;
 
-/// What is observed of one member.
+/// The result of polling one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Sight {
     /// It does not respond.
@@ -220,7 +220,7 @@ pub(super) async fn watch(
     };
     let mut headers = HeaderMap::new();
     headers.extend(authorization.map(|value| (AUTHORIZATION, value)));
-    // A new connection each time: a kept one would not show that a member was restarted.
+    // Use a new connection each time: a persistent one would not show that a member was restarted.
     headers.insert(CONNECTION, HeaderValue::from_static("close"));
     let client = HttpClient::new(tls, ANSWER, headers);
     loop {

@@ -1,12 +1,12 @@
-//! Judges what the doctor has seen. PURE.
+//! Evaluates the data that `raftlookupd doctor` has collected. PURE.
 //!
-//! | kind | what was seen |
+//! | kind | observation |
 //! |---|---|
-//! | `member-silent` | an endpoint does not answer |
+//! | `member-silent` | an endpoint does not respond |
 //! | `members-unasked` | the cluster has more members than endpoints were given |
 //! | `members-differ` | endpoints belong to different clusters, or hold different data |
 //! | `lists-differ` | members were started with different `--initial-cluster` |
-//! | `cluster` | a member complains about the cluster |
+//! | `cluster` | a member reports a problem of the cluster |
 //! | `security-differs` | a member has other tokens, allow-lists or TLS settings |
 //! | `channels-refused` | a new nsqd would not get the channels of its topics there |
 //! | `member-address` | nsqds cannot use the address that a member announces |
@@ -14,10 +14,10 @@
 //! | `no-such-topic` | the topic is unknown, or lists no nsqd |
 //! | `names-alike` | topics or nsqds whose names differ only in case |
 //! | `address-unknown` | an nsqd's address cannot be resolved here |
-//! | `address-unusable` | it is one that other machines cannot use |
+//! | `address-unusable` | other machines cannot use an nsqd's address |
 //! | `unreachable` | the address does not accept connections from here |
-//! | `another-nsqd` | another program, or another nsqd, answers there |
-//! | `http-unreachable` | it cannot be told which nsqd it is, since its HTTP port does not answer |
+//! | `another-nsqd` | another program, or another nsqd, responds at the address |
+//! | `http-unreachable` | the nsqd cannot be identified, since its HTTP port does not respond |
 //! | `one-address` | one address is announced from several machines, or over several connections to a member |
 //! | `one-member` | an nsqd is registered at a single member |
 //! | `no-member` | an nsqd is still listed, but connected to no member |
@@ -32,13 +32,13 @@ use crate::config::split_host_port;
 use crate::escape::escape;
 use crate::suggestion::closest;
 
-/// A container's id, which Docker makes its host name.
+/// The length of a container's id, which Docker uses as the container's host name.
 const CONTAINER_ID: usize = 12;
 
-/// The most names in one line.
+/// How many names one line lists.
 const NAMED: usize = 5;
 
-/// Everything that was seen.
+/// All collected data.
 #[derive(Debug, Default)]
 pub(super) struct Seen {
     /// One for each endpoint.
@@ -68,7 +68,7 @@ impl Seen {
 #[derive(Debug)]
 pub(super) struct Member {
     pub(super) endpoint: String,
-    /// Why it does not answer, or what it says.
+    /// The member's report, or the reason why it does not respond.
     pub(super) said: Result<Said, String>,
 }
 
@@ -86,7 +86,7 @@ pub(super) struct Said {
     pub(super) warnings: Vec<String>,
     /// The `host:port` at which nsqds request the channels of a topic.
     pub(super) http_address: String,
-    /// Why they do not get them.
+    /// Why nsqds do not get the channels there.
     pub(super) channels: Option<ChannelsError>,
 }
 
@@ -121,26 +121,26 @@ pub(super) struct Nsqd {
     pub(super) tombstones: BTreeMap<String, bool>,
     /// The members that have a connection from it; `None` if no member reports that.
     pub(super) members: Option<BTreeSet<String>>,
-    /// The members that it does not reach over loopback, so that they probably run on another machine.
+    /// The members that the nsqd does not reach over loopback, and that therefore probably run on another machine.
     pub(super) remote_members: BTreeSet<String>,
     /// Where these connections come from.
     pub(super) origins: BTreeSet<String>,
-    /// `None` if it was not tried.
+    /// `None` if the nsqd was not probed.
     pub(super) visit: Option<Visit>,
 }
 
 /// What was found at an nsqd's address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Visit {
-    /// The nsqd.
+    /// The expected nsqd responds.
     Met,
     /// Its name does not resolve.
     Unknown(String),
-    /// It resolves to this address, which is not dialled.
+    /// Its name resolves to this address, which is never dialled.
     Unusable(String),
     /// It does not accept a connection.
     Unreachable(String),
-    /// Its HTTP port does not say which nsqd it is.
+    /// Its HTTP port does not identify it.
     Silent(String),
     /// Another nsqd, or something else.
     Other(String),
@@ -166,7 +166,7 @@ impl Finding {
         }
     }
 
-    /// For people. What nsqds and members say may contain anything.
+    /// Formats the finding as text. It is escaped, because it may quote nsqds and members.
     pub(super) fn lines(&self) -> String {
         let lines = [
             format!("{}: {}", self.about, self.problem),
@@ -177,7 +177,7 @@ impl Finding {
     }
 }
 
-/// Returns what is wrong, members first.
+/// Returns the findings, those about members first.
 pub(super) fn judge(seen: &Seen) -> Vec<Finding> {
     let mut found = Vec::new();
     for member in &seen.members {
@@ -187,8 +187,8 @@ pub(super) fn judge(seen: &Seen) -> Vec<Finding> {
     judge_security(seen, &mut found);
     judge_names(seen, &mut found);
     judge_tombstones(seen, &mut found);
-    // Loopback addresses are fine if everything runs on one machine. The endpoints do not tell: operators also use
-    // 127.0.0.1 on the machine of a member that serves others.
+    // Loopback addresses are fine if everything runs on one machine. The endpoints are no evidence of that: operators
+    // also use 127.0.0.1 on the machine of a member that serves other machines.
     let mut members = seen.members.iter().flat_map(|member| &member.said);
     let is_trial = members.all(Said::announces_loopback)
         && seen.nsqds.iter().all(|nsqd| nsqd.remote_members.is_empty());
@@ -319,7 +319,7 @@ fn judge_security(seen: &Seen, found: &mut Vec<Finding>) {
     );
 }
 
-/// Each value that members have, with their names.
+/// Groups the members by a value, and formats each value with the names of its members.
 fn grouped<'a>(members: impl Iterator<Item = &'a Said>, value: fn(&Said) -> String) -> Vec<String> {
     let mut groups: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for said in members {
@@ -448,7 +448,7 @@ impl Nsqd {
     }
 }
 
-/// Lists names; not all, if there are many.
+/// Joins names, and truncates a long list.
 fn some(names: &[&str]) -> String {
     let shown = names.iter().take(NAMED).copied().collect::<Vec<_>>();
     let shown = shown.join(", ");
@@ -497,7 +497,7 @@ mod tests {
         }
     }
 
-    /// Changes what was seen, and returns the kinds of the findings.
+    /// Modifies a healthy survey, and returns the kinds of the findings.
     fn found(change: impl FnOnce(&mut Seen)) -> Vec<&'static str> {
         let mut seen = healthy();
         change(&mut seen);

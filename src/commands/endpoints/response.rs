@@ -1,7 +1,7 @@
 //! Interprets the response of an endpoint, or the lack of one. PURE.
 //!
-//! There are two levels of errors. An endpoint that has served the request, if only by refusing it, gives an
-//! [`EndpointResponse`]. Otherwise the result is `Err`, and another endpoint may do better.
+//! There are two levels of errors. An endpoint that has served the request, if only by rejecting it, gives an
+//! [`EndpointResponse`]. Otherwise the result is `Err`, and the caller should try another endpoint.
 
 use std::time::Duration;
 
@@ -26,14 +26,14 @@ pub(super) struct EndpointResponse<T> {
     pub(super) freshness: Freshness,
 }
 
-/// Whether the member that has responded has a quorum. The best comes first.
+/// Whether the responding member has a quorum. The variants are ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Freshness {
-    /// It has one.
+    /// The member has a quorum.
     Current,
-    /// It has none, and may have missed the changes of this time.
+    /// The member has no quorum, and may have missed the changes of this period.
     Stale(Duration),
-    /// It has none, and says so in its answer.
+    /// The member has no quorum, and says so in the body of its response.
     Isolated,
 }
 
@@ -67,7 +67,7 @@ pub(super) fn decode_json<T: DeserializeOwned>(body: &[u8]) -> serde_json::Resul
     serde_json::from_slice(body)
 }
 
-/// Changes of the registry are answered without a body.
+/// Responses to changes of the registry have no body.
 pub(super) fn decode_change(body: &[u8]) -> serde_json::Result<Value> {
     decode_json(if body.is_empty() { b"null" } else { body })
 }
@@ -94,7 +94,7 @@ pub(super) fn refusal<T>(
         "NOT_FOUND" => return Err(Failed::new(FailureKind::WrongServer, text)),
         "UNAUTHORIZED" => Failed::new(FailureKind::Denied, format!("{text}; {ADVICE}")),
         _ => match (status.as_u16(), FailureKind::of(status.as_u16(), &message)) {
-            // Members use these statuses only with messages that have a kind. Some gateways use the same JSON.
+            // Members use these statuses only with error codes that map to a kind. Some gateways use the same JSON.
             (502 | 504, FailureKind::Failed) => {
                 return Err(Failed::new(after_sending(method), text));
             }
@@ -142,8 +142,8 @@ pub(super) fn all_failed(failures: &[Failed]) -> Failed {
     )
 }
 
-/// Once the response to a change was lost, no other endpoint's failure means that nothing was changed. "Not found" is
-/// kept, because it is a fact about the present.
+/// Once the response to a change was lost, a failure at another endpoint does not prove that nothing was changed. "Not
+/// found" is kept, because it describes the current state.
 pub(super) fn unknown_if_lost(failed: Failed, earlier: &[Failed]) -> Failed {
     let lost = earlier.iter().find(|one| one.kind == FailureKind::Unknown);
     match lost {
@@ -180,7 +180,7 @@ fn lacks_leader(body: &[u8]) -> bool {
     serde_json::from_slice(body).is_ok_and(|WithLeader { leader }| leader.is_null())
 }
 
-/// Whether it is what /cluster/health says with 503: the cluster is not healthy, but the request has not failed.
+/// Whether this is the 503 response of /cluster/health: the cluster is unhealthy, but the request has not failed.
 fn is_health_report(response: &Answer) -> bool {
     #[derive(Deserialize)]
     struct Report {
@@ -190,7 +190,7 @@ fn is_health_report(response: &Answer) -> bool {
         && serde_json::from_slice(&response.body).is_ok_and(|Report { healthy }| healthy.is_some())
 }
 
-/// Explains an error message.
+/// Translates an error code into a message for the user.
 fn explained(message: &str) -> &str {
     match message {
         "NO_QUORUM" => "nothing was changed, since there is no quorum",

@@ -36,7 +36,7 @@ pub(super) async fn run(diff: Diff) -> Result<Ended, Failed> {
     Ok(Ended::Different)
 }
 
-/// Names the nsqlookupds that list the item.
+/// Formats a difference, with the nsqlookupds that list the item.
 fn line(Difference { side, item }: &Difference, each: &[(String, Inventory)]) -> String {
     match side {
         Side::Here => format!("only here: {item}"),
@@ -55,7 +55,7 @@ pub(super) struct Difference {
     pub(super) item: Item,
 }
 
-/// Which side lists it.
+/// The side that lists an item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Side {
     /// The nsqlookupds that are compared with a cluster.
@@ -79,7 +79,7 @@ pub(super) enum Item {
     Tombstone {
         topic: String,
         producer: NsqdAddress,
-        /// As the cluster knows it: /topic/tombstone uses it.
+        /// The port that the cluster has recorded, which /topic/tombstone requires.
         http_port: i64,
     },
 }
@@ -151,7 +151,7 @@ fn side(there: bool) -> Side {
 }
 
 impl Inventory {
-    /// Whether it lists this.
+    /// Whether the inventory lists this item.
     pub(super) fn has(&self, item: &Item) -> bool {
         match item {
             Item::Topic(topic) => self.topics.contains_key(topic),
@@ -246,7 +246,7 @@ pub(super) mod tests {
             (&["a: -h:1"], &["a: +h:1"], &["< tombstone a h:1"]),
             (&["a: +h:1"], &["a: -h:1"], &["> tombstone a h:1"]),
             (&["a: -h:1"], &["a:"], &["< producer a h:1"]),
-            // Ephemeral names as such do not count, claims of them do.
+            // Ephemeral names are not compared, but their producers are.
             (&["a#ephemeral: x"], &[], &[]),
             (&["a: x#ephemeral"], &["a: y#ephemeral"], &[]),
             (

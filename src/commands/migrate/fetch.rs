@@ -1,4 +1,4 @@
-//! Reads everything that the two sides of a migration list: an nsqlookupd, or a cluster at any member that answers.
+//! Reads the inventories of both sides of a migration: the nsqlookupds, and the cluster.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -23,18 +23,18 @@ use crate::nsqd::protocol::is_valid_name;
 
 /// The contents of running nsqlookupds and of a cluster.
 pub(super) struct Sides {
-    /// Each nsqlookupd, by its address.
+    /// The inventory of each nsqlookupd, with its address.
     pub(super) each: Vec<(String, Inventory)>,
-    /// The nsqlookupds together.
+    /// The union of the nsqlookupds' inventories.
     pub(super) there: Inventory,
-    /// The cluster.
+    /// The inventory of the cluster.
     pub(super) here: Inventory,
-    /// The cluster, to write to.
+    /// The client for writes to the cluster.
     pub(super) cluster: Lookupd,
 }
 
 impl Sides {
-    /// Reads both.
+    /// Reads both sides.
     pub(super) async fn read(registries: Registries) -> Result<Sides, Failed> {
         let https = &registries.https;
         let token = authorization(registries.token_file.as_deref())?;
@@ -55,7 +55,7 @@ impl Sides {
             ))
         });
         let sources = sources.collect::<Result<Vec<_>, Failed>>()?;
-        // Reading can take long; a wrong address should show at once.
+        // Reading can take a long time, and a wrong address should be reported immediately.
         for registry in sources.iter().map(|(_, source)| source).chain([&cluster]) {
             registry.client.ping().await?;
         }
@@ -74,7 +74,7 @@ impl Sides {
     }
 }
 
-/// Reads these nsqlookupds together, or else the cluster.
+/// Reads the union of these nsqlookupds, or the cluster if `from` is empty.
 pub(super) async fn all(target: &Target, from: &[Address]) -> Result<Inventory, Failed> {
     if from.is_empty() {
         let token = authorization(target.token_file.as_deref())?;
@@ -94,8 +94,8 @@ pub(super) async fn all(target: &Target, from: &[Address]) -> Result<Inventory, 
     Ok(Inventory::union(&each))
 }
 
-/// The cluster in `--to` or in the environment, or the member on this machine. An nsqlookupd that listens there instead is most
-/// likely one of the sources: nothing would differ.
+/// Creates a client of the cluster in `--to` or in the environment, or of the member on this machine. An nsqlookupd at
+/// the default address is rejected: it is most likely one of the sources, so nothing would differ.
 async fn cluster(
     named: Option<Vec<Address>>,
     https: &Https,
@@ -119,10 +119,10 @@ async fn cluster(
     }
 }
 
-/// The longest list of one topic's channels, in bytes: more than 100,000 channels.
+/// Size limit of one topic's list of channels: enough for more than 100,000 channels.
 const LONGEST_CHANNELS: usize = 8 << 20;
 
-/// The most topics and channels of one registry. All of them are held in memory.
+/// The limit of topics and channels in one registry. All of them are held in memory.
 const MOST_NAMES: usize = 5_000_000;
 
 /// How many invalid names are shown, and how much of each, in characters.
@@ -135,7 +135,7 @@ struct Odd {
     shown: Vec<String>,
 }
 
-/// Reads everything that the registry lists; notes call it `name`.
+/// Reads everything that the registry lists. Messages refer to the registry as `name`.
 pub(super) async fn inventory(registry: &Lookupd, name: &str) -> Result<Inventory, Failed> {
     // Producers first: the lists that are read later contain whatever they have registered.
     let nodes: Nodes = registry.get("/nodes", &[], MAX_RESPONSE_BYTES).await?;
@@ -180,7 +180,7 @@ pub(super) async fn inventory(registry: &Lookupd, name: &str) -> Result<Inventor
 }
 
 impl Inventory {
-    /// Adds an nsqd to its topics. A topic that is not listed was deleted in between.
+    /// Adds an nsqd to its topics. A topic that is not listed was deleted between the requests.
     fn list(&mut self, node: ListedNsqd) {
         for (number, name) in node.topics.iter().enumerate() {
             let Some(topic) = self.topics.get_mut(name) else {
@@ -204,7 +204,7 @@ impl Inventory {
 }
 
 impl Odd {
-    /// The valid names; the others are noted.
+    /// Returns the valid names, and records the invalid ones.
     fn without(&mut self, names: Vec<String>) -> Vec<String> {
         let (valid, odd): (Vec<String>, Vec<String>) = names
             .into_iter()
@@ -228,7 +228,7 @@ impl Odd {
     }
 }
 
-/// The time between two lines.
+/// The interval between progress lines.
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// The progress of one task.
@@ -259,23 +259,23 @@ impl Progress {
     }
 }
 
-/// Deadline for one response, its body included. /nodes of a large nsqlookupd takes long.
+/// Timeout for one response, including its body. /nodes of a large nsqlookupd is slow.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The error of a source that has no quorum.
 const STALE_ADVICE: &str =
     "this member has no quorum, so its answers may be stale; --stale takes them";
 
-/// What a registry is to a migration.
+/// The role of a registry in a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
-    /// Only read. `stale` also takes answers that no quorum has confirmed.
+    /// Only read. `stale` also accepts responses that no quorum has confirmed.
     Source { stale: bool },
-    /// The cluster: what is missing there is decided by linearizable reads only.
+    /// The cluster. Only linearizable reads decide what is missing there.
     Target,
 }
 
-/// One side of a migration. Requests are retried, so it should be pinged first: a wrong address then shows at once.
+/// A client of one side of a migration. Requests are retried, so ping it first to report a wrong address immediately.
 #[derive(Clone)]
 pub(super) struct Lookupd {
     role: Role,
@@ -300,14 +300,14 @@ impl Lookupd {
         })
     }
 
-    /// Reads something; linearizable if it is a cluster, unless stale answers are allowed.
+    /// Sends a GET request. A read from a cluster is linearizable, unless stale responses are allowed.
     async fn get<T: DeserializeOwned>(
         &self,
         path: &str,
         arguments: &[(&str, &str)],
         max_bytes: usize,
     ) -> Result<T, Failed> {
-        // nsqlookupd ignores it. Without it, a member without a quorum gives a stale answer.
+        // nsqlookupd ignores this parameter. Without it, a member that has no quorum returns a stale response.
         let consistency = match self.role {
             Role::Source { stale: true } => "stale",
             Role::Source { stale: false } | Role::Target => "linearizable",
@@ -320,7 +320,7 @@ impl Lookupd {
                 (Role::Source { .. }, FailureKind::NoQuorum) => {
                     Failed::other(STALE_ADVICE).context(&self.name)
                 }
-                // These name the endpoint already.
+                // These errors already name the endpoint.
                 (_, FailureKind::Unreachable | FailureKind::WrongServer) => failed,
                 _ => failed.context(&self.name),
             })

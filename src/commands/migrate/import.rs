@@ -10,8 +10,8 @@ use crate::commands::migrate::inventory::Inventory;
 use crate::commands::output::print_text;
 use crate::error::Failed;
 
-/// Reads both sides and creates what is missing, or prints what that would be.
-/// After an error, what was created until then is reported and stays.
+/// Reads both sides and creates what is missing; a dry run only prints it. After an error, the items that were already
+/// created are reported and kept.
 pub(super) async fn run(import: Import) -> Result<(), Failed> {
     let sides = Sides::read(import.registries).await?;
     let plan = Plan::new(&sides.there, &sides.here);
@@ -84,9 +84,9 @@ pub(super) struct Plan {
     /// Topics, channels and tombstones, in the order of their names.
     pub(super) steps: Vec<Item>,
     there_already: Counts,
-    /// They go with their last claim, so there is nothing to import.
+    /// Ephemeral names are removed with their last claim, so they are not imported.
     ephemeral_names: usize,
-    /// Their nsqds have not registered the topic in the cluster, so they would have no effect.
+    /// Tombstones whose nsqds have not registered the topic in the cluster. They would have no effect.
     idle_tombstones: usize,
 }
 
@@ -99,7 +99,7 @@ pub(super) struct Counts {
 }
 
 impl Plan {
-    /// Plans to create what is missing here.
+    /// Plans to create what the cluster lacks.
     pub(super) fn new(there: &Inventory, here: &Inventory) -> Plan {
         let mut plan = Plan {
             ephemeral_names: there.ephemeral_names(),

@@ -20,11 +20,11 @@ pub(super) struct Inventory {
 pub(super) struct TopicContents {
     /// Every name is valid.
     pub(super) channels: BTreeSet<String>,
-    /// The active producers, those with a tombstone included.
+    /// The active producers, including tombstoned ones.
     pub(super) producers: BTreeMap<NsqdAddress, Listing>,
 }
 
-/// An nsqd, the same at every registry.
+/// Identifies an nsqd across registries.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct NsqdAddress {
     pub(super) broadcast_address: String,
@@ -48,7 +48,7 @@ pub(super) struct Totals {
 }
 
 impl Inventory {
-    /// Combines registries: what any of them lists. A tombstone at one is a tombstone.
+    /// Merges inventories. A producer is tombstoned if any inventory has a tombstone for it.
     pub(super) fn union<'a>(all: impl IntoIterator<Item = &'a Inventory>) -> Inventory {
         let mut union = Inventory::default();
         for (name, topic) in all.into_iter().flat_map(|one| &one.topics) {
@@ -66,7 +66,7 @@ impl Inventory {
         self.topics.get(topic)?.producers.get(producer)
     }
 
-    /// The topics with their channels, without those that come and go with their claims.
+    /// The topics with their channels, without ephemeral names.
     pub(super) fn durable_names(self) -> BTreeMap<String, BTreeSet<String>> {
         let topics = self.topics.into_iter();
         let topics = topics.filter(|(name, _)| !is_ephemeral(name));
@@ -77,7 +77,7 @@ impl Inventory {
         durable.collect()
     }
 
-    /// Counts everything except the names that come and go with their claims.
+    /// Counts everything except ephemeral names.
     pub(super) fn durable(&self) -> Totals {
         let mut totals = Totals::default();
         for (name, topic) in &self.topics {
@@ -93,7 +93,7 @@ impl Inventory {
         totals
     }
 
-    /// The ephemeral topics, and the ephemeral channels of other topics.
+    /// Counts the ephemeral topics, and the ephemeral channels of other topics.
     pub(super) fn ephemeral_names(&self) -> usize {
         let each = self.topics.iter().map(|(name, topic)| {
             if is_ephemeral(name) {
@@ -107,7 +107,7 @@ impl Inventory {
 }
 
 impl TopicContents {
-    /// Adds a producer. One that is connected twice is one; a tombstone on either counts.
+    /// Adds a producer. Duplicates are merged, and the result is tombstoned if either of them is.
     pub(super) fn list(&mut self, producer: NsqdAddress, listing: Listing) {
         let known = self.producers.entry(producer).or_insert(listing);
         known.tombstoned |= listing.tombstoned;

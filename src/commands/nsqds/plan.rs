@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A member that nsqds can be given, by its name, with its `host:port` for nsqds.
+/// The members that can be assigned to nsqds: each member's name, and its `host:port` for nsqds.
 pub(super) type Members = BTreeMap<String, String>;
 
-/// What is wished for.
+/// The options of an update.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Wish {
     /// How many members each nsqd should have; `None` for all.
     pub(super) each: Option<usize>,
-    /// Whether addresses at which nothing answers are dropped.
+    /// Whether to drop addresses at which nothing responds.
     pub(super) replace: bool,
 }
 
@@ -19,7 +19,7 @@ pub(super) struct Wish {
 pub(super) struct Nsqd {
     /// The members that it is connected to.
     pub(super) connected: BTreeSet<String>,
-    /// Its own list.
+    /// Its configured list of lookupds.
     pub(super) list: Vec<Entry>,
 }
 
@@ -35,7 +35,7 @@ impl Nsqd {
         list.any(|entry| entry.member.as_deref() == Some(member) && !entry.is_uncertain)
     }
 
-    /// Whether it has a member in its list, but does not reach it.
+    /// Whether the member is in the nsqd's list, but the nsqd is not connected to it.
     fn misses(&self, member: &str) -> bool {
         self.lists(member) && !self.connected.contains(member)
     }
@@ -47,9 +47,9 @@ pub(super) struct Entry {
     pub(super) address: String,
     /// The member at this address, if it is known.
     pub(super) member: Option<String>,
-    /// Whether nothing answers there.
+    /// Whether nothing responds at this address.
     pub(super) is_gone: bool,
-    /// Whether it may lead the nsqd somewhere else than it leads this command. It is then never dropped.
+    /// Whether the address may resolve differently for the nsqd than for this command. Such an entry is never dropped.
     pub(super) is_uncertain: bool,
 }
 
@@ -70,7 +70,8 @@ impl Change {
     }
 }
 
-/// Plans the change of each nsqd, in the same order. `busy` names a member for each connection of other nsqds.
+/// Plans the change of each nsqd, in the same order. `other_connections` has a member's name for each connection of the
+/// nsqds that are not being changed.
 pub(super) fn plan(members: &Members, nsqds: &[Nsqd], busy: &[String], wish: Wish) -> Vec<Change> {
     let count = |name| busy.iter().filter(|other| *other == name).count();
     let mut load: Load<'_> = members.keys().map(|name| (&**name, count(name))).collect();
@@ -92,7 +93,7 @@ pub(super) fn plan(members: &Members, nsqds: &[Nsqd], busy: &[String], wish: Wis
         }
         chosen.push(BTreeSet::from_iter(candidates));
     }
-    // Each move brings two members closer, so this ends.
+    // Each move reduces the difference between the loads of two members, so the loop terminates.
     while chosen
         .iter_mut()
         .zip(nsqds)
@@ -107,7 +108,8 @@ pub(super) fn plan(members: &Members, nsqds: &[Nsqd], busy: &[String], wish: Wis
 /// The number of nsqds of each member.
 type Load<'a> = BTreeMap<&'a str, usize>;
 
-/// Replaces the busiest member of an nsqd with the least busy other one; `None` if that would be no more even.
+/// Replaces the busiest member of an nsqd with the least busy other member; `None` if that would not improve the
+/// balance.
 fn relieve<'a>(nsqd: &Nsqd, chosen: &mut BTreeSet<&'a str>, load: &mut Load<'a>) -> Option<()> {
     let members = || load.iter().map(|(name, nsqds)| (*nsqds, *name));
     // Only a member that is recognized in the list can be dropped from it.
@@ -128,7 +130,7 @@ fn change(chosen: &BTreeSet<&str>, nsqd: &Nsqd, wish: Wish) -> Change {
     let missing = chosen
         .iter()
         .filter(|name| !nsqd.connected.contains(**name) && !nsqd.lists(name));
-    // Otherwise, an address that has no meaning here may be one that works for the nsqd.
+    // Unless every connection matches an entry, an address that is unreachable from here may work for the nsqd.
     let is_understood = nsqd.connected.iter().all(|name| nsqd.lists(name));
     let is_surplus = |entry: &&Entry| match &entry.member {
         _ if entry.is_uncertain || chosen.is_empty() => false,

@@ -16,7 +16,7 @@ use crate::commands::registry::Events;
 use crate::durations::format_duration;
 use crate::error::Failed;
 
-/// Lists names, one a line.
+/// Formats names, one per line.
 pub(super) fn names(names: &[String]) -> String {
     names.iter().map(|name| format!("{name}\n")).collect()
 }
@@ -143,7 +143,7 @@ impl Producer {
 }
 
 impl ExplainedProducer {
-    /// Whether a connection of it has registered the topic.
+    /// Whether a connection of this nsqd has registered the topic.
     pub(super) fn is_registered(&self) -> bool {
         let mut hidden = self.members.iter().map(|member| member.hidden.as_deref());
         hidden.any(|hidden| hidden != Some("not_registered"))
@@ -151,7 +151,7 @@ impl ExplainedProducer {
 }
 
 impl Explained {
-    /// For a topic: a sentence about each of its producers.
+    /// Formats the explanation of a topic, with a sentence about each of its producers.
     pub(super) fn of_topic(&self) -> String {
         let producers = self.producers.iter();
         let producers = producers.map(|producer| format!("  {}\n", producer.summary));
@@ -171,8 +171,8 @@ impl Explained {
         former.collect()
     }
 
-    /// For one producer: the members that it is connected to. Each knows only the PINGs that it receives, so these
-    /// come from the answers of `all` endpoints.
+    /// Formats the explanation of one producer, with the members that it is connected to. Each member knows only the
+    /// PINGs that it receives, so their times come from the responses of `all` endpoints.
     pub(super) fn of_producer(&self, all: &[Explained]) -> String {
         let heard_ms = |member: &ExplainedConnection| {
             let known = all.iter().flat_map(|answer| &answer.producers);
@@ -232,11 +232,10 @@ fn ago(millis: u64) -> String {
     format!("{} ago", format_duration(seconds))
 }
 
-/// Pause before the next request for new events.
+/// Interval between requests for new events.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Prints events, one a line. With `--follow`, it continues while there is any endpoint, and through
-/// times without one.
+/// Prints events, one per line. With `--follow`, it keeps polling, and retries while no endpoint responds.
 pub(super) async fn follow(
     client: &ClusterClient,
     output: Output,
@@ -253,7 +252,7 @@ pub(super) async fn follow(
     Ok(())
 }
 
-/// Prints one answer. Returns where the next one begins, or `None` if nobody reads the output any longer.
+/// Requests and prints one page of events. Returns the cursor of the next page, or `None` if standard output is closed.
 async fn ask(
     client: &ClusterClient,
     output: Output,

@@ -1,4 +1,5 @@
-//! Follows a topic: `raftlookupd watch`. Reads the events of /watch, and words what changes between two of them.
+//! Runs `raftlookupd watch`: reads the events of /watch for a topic, and prints the differences between consecutive
+//! events.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use crate::error::{Failed, FailureKind};
 use crate::escape::escape;
 use crate::json;
 
-/// Pause before the endpoints are tried again.
+/// Delay before the endpoints are tried again.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// What was printed, and where to resume.
@@ -27,14 +28,14 @@ struct Followed {
 
 /// Why a stream is no longer read.
 enum Ended {
-    /// Nobody reads the output, or it cannot be written.
+    /// Standard output is closed, or cannot be written.
     Output(Result<(), Failed>),
-    /// The connection, with the reason.
+    /// The connection ended or failed. Holds the reason.
     Stream(String),
 }
 
-/// Prints what changes, until it is interrupted or its output is closed. Once it has begun, it
-/// continues at any endpoint that responds, without a repetition.
+/// Prints changes until the command is interrupted or its output is closed. After a disconnection, it resumes at any
+/// endpoint that responds, without repeating changes.
 pub(super) async fn watch(
     client: &ClusterClient,
     output: Output,
@@ -100,20 +101,20 @@ fn stamped(lines: &[String]) -> String {
     lines.iter().map(|line| format!("{now} {line}\n")).collect()
 }
 
-/// Limit of one line of a stream, in bytes: a lookup with very many producers.
+/// Size limit of one line of the stream: large enough for a lookup with very many producers.
 const LONGEST: usize = 64 * 1024 * 1024;
 
 /// An event of /watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Event {
-    /// Sent back to resume after it.
+    /// The cursor that resumes the stream after this event.
     pub(super) index: String,
-    /// The answer to the lookup.
+    /// The response to the lookup.
     pub(super) answer: Value,
 }
 
-/// Separates a stream of server-sent events. A member sends `id` and `data`, each once and on one
-/// line; everything else is ignored.
+/// Parses a stream of server-sent events. A member sends `id` and `data`, each once and on one line; everything else is
+/// ignored.
 #[derive(Debug, Default)]
 pub(super) struct Events {
     line: Vec<u8>,
