@@ -1,4 +1,4 @@
-//! Issues certificates for tests, and connects by TLS.
+//! Issues certificates for tests, and opens TLS connections.
 
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
@@ -13,14 +13,14 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-/// An authority, whose certificate is in a file.
+/// A certificate authority, whose certificate is in a file.
 pub struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     folder: PathBuf,
     pub file: PathBuf,
 }
 
-/// The files of a certificate.
+/// The paths of a certificate and its private key.
 #[derive(Debug, Clone)]
 pub struct Issued {
     pub certificate: PathBuf,
@@ -47,7 +47,8 @@ impl Authority {
         self.issue_for(name, "127.0.0.1", 2100)
     }
 
-    /// Issues a certificate for this host, valid until this year. Replaces that of the same name.
+    /// Issues a certificate for this host that expires at the start of this year. Overwrites the files of an earlier
+    /// certificate with the same name.
     pub fn issue_for(&self, name: &str, host: &str, until: i32) -> Issued {
         let mut params = CertificateParams::new(vec![host.to_string()]).unwrap();
         params.not_after = date_time_ymd(until, 1, 1);
@@ -66,15 +67,16 @@ impl Authority {
         issued
     }
 
-    /// The settings of a client that trusts this authority and shows this certificate.
+    /// Returns the configuration of a client that trusts this authority and presents this client certificate.
     pub fn client(&self, identity: Option<&Issued>) -> Arc<ClientConfig> {
         let mut trusted = RootCertStore::empty();
         trusted.add(self.issuer.der().clone()).unwrap();
         #[allow(deprecated)] // see src/security/tls.rs
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let builder = ClientConfig::builder_with_provider(provider);
-        let builder = builder.with_safe_default_protocol_versions().unwrap();
-        let builder = builder.with_root_certificates(trusted);
+        let builder = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(trusted);
         Arc::new(match identity {
             None => builder.with_no_client_auth(),
             Some(issued) => {
@@ -89,7 +91,7 @@ impl Authority {
 }
 
 impl Issued {
-    /// The flags of a member that uses this certificate between members.
+    /// Returns the flags that make a member use this certificate for peer connections.
     pub fn for_peers(&self, ca: &Path) -> [String; 3] {
         [
             format!("--peer-tls-cert={}", self.certificate.display()),
@@ -98,7 +100,7 @@ impl Issued {
         ]
     }
 
-    /// The flags of a member that uses this certificate for its clients.
+    /// Returns the flags that make a member use this certificate for client connections.
     pub fn for_clients(&self) -> [String; 2] {
         [
             format!("--tls-cert={}", self.certificate.display()),

@@ -40,8 +40,8 @@ impl Cluster {
         Cluster { members, folder }
     }
 
-    /// Prepares a further member, whose list includes the others. It is neither started nor
-    /// announced.
+    /// Prepares an additional member whose `--initial-cluster` includes the existing ones. It is neither started nor
+    /// added to the membership.
     pub fn newcomer(&self, name: &str) -> Member {
         let mut newcomer = Member::new(name, self.folder.path());
         let others = self.members.iter();

@@ -16,7 +16,7 @@ pub struct Consumer {
 }
 
 impl Consumer {
-    /// Starts it with a new folder for its output.
+    /// Starts a consumer, and creates this directory for its output.
     pub fn start(command: &mut Command, folder: PathBuf) -> Consumer {
         fs::create_dir(&folder).unwrap();
         let errors = folder.with_extension("errors");
@@ -32,7 +32,7 @@ impl Consumer {
         }
     }
 
-    /// Whether it has printed or written the message as a line.
+    /// Whether the consumer has printed the message, or written it to a file, as a line.
     pub fn has(&self, message: &str) -> bool {
         fs::read_dir(&self.folder).unwrap().any(|file| {
             let text = fs::read_to_string(file.unwrap().path()).unwrap();
@@ -54,7 +54,7 @@ impl Drop for Consumer {
 
 /// The environment that consumers are started in.
 pub struct Setting<'a> {
-    /// The parent of their folders.
+    /// The parent of the consumers' output directories.
     pub folder: &'a Path,
     /// The HTTP ports of all members, one of which will be killed.
     pub members: Vec<u16>,
@@ -62,9 +62,9 @@ pub struct Setting<'a> {
     pub survivor: u16,
 }
 
-/// Consumers of `orders`, each with its own channel, must find an nsqd, and a second one that
-/// starts after a member was killed, and must receive every message. Each nsqd registers at one
-/// member other than `Setting::survivor`.
+/// Runs the discovery scenario. Consumers of `orders`, each with its own channel, must find an nsqd, and a second one
+/// that starts after a member was killed, and must receive every message. Neither nsqd registers at the member
+/// `survivor`.
 pub fn find_old_and_new_nsqds(nsqd: &Path, start: impl FnOnce(&Setting) -> Vec<Consumer>) {
     let mut cluster = Cluster::start(3, &[]);
     let folder = tempfile::tempdir().unwrap();
@@ -100,10 +100,11 @@ pub fn find_old_and_new_nsqds(nsqd: &Path, start: impl FnOnce(&Setting) -> Vec<C
     }
 }
 
-/// Returns the number of consumers that have created their channels, and so miss no message.
+/// Returns the number of channels of `orders`. A consumer that has created its channel misses no message.
 fn channels(nsqd: &Real) -> usize {
-    let stats = http::request(nsqd.http, "GET", "/stats?format=json&topic=orders");
-    let stats = stats.unwrap().json();
+    let stats = http::request(nsqd.http, "GET", "/stats?format=json&topic=orders")
+        .unwrap()
+        .json();
     let channels = stats["topics"][0]["channels"].as_array();
     channels.map_or(0, Vec::len)
 }

@@ -1,5 +1,5 @@
-//! Records the requests and responses of clients, and checks whether one nsqlookupd could have
-//! given them. PURE.
+//! Records the requests and responses of clients, and checks that they are linearizable, which means that a single
+//! nsqlookupd could have given them. PURE.
 //!
 //! An *item* is a producer of a topic, or a topic itself. Each item has one writer, which waits for
 //! each response: the nsqd that registers and unregisters the topic, or the operator who creates
@@ -15,9 +15,8 @@
 //! connection that broke because the member's process ended, which must not unlist anything. A
 //! refused write (503) is not a write, so its effect would be a violation.
 //!
-//! An nsqd with several sessions has one writer as well; [`listing`](super::listing) combines its
-//! sessions. The end of an nsqd is a write that is acknowledged at the latest time at which it must
-//! have taken effect.
+//! An nsqd with several sessions is a single writer as well, because [`listing`](super::listing) combines its sessions.
+//! When an nsqd stops, that counts as a write that is acknowledged at the deadline by which the nsqd must be unlisted.
 //!
 //! Not covered: channels, and whether the producers in one response are consistent with each other.
 
@@ -59,7 +58,7 @@ pub struct Item {
 pub struct History(pub BTreeMap<String, Item>);
 
 impl History {
-    /// Returns the reads that no single nsqlookupd could have answered.
+    /// Returns the reads of all items that violate linearizability.
     pub fn violations(&self) -> Vec<String> {
         let all = self.0.iter();
         all.flat_map(|(name, item)| {
@@ -71,7 +70,7 @@ impl History {
 }
 
 impl Item {
-    /// Returns the reads that no single nsqlookupd could have answered.
+    /// Returns the reads that violate linearizability.
     pub fn violations(&self) -> Vec<String> {
         let mut reads = self.reads.clone();
         reads.sort_by_key(|read| read.began);
@@ -81,7 +80,8 @@ impl Item {
             .filter_map(|(number, write)| Some((write.acknowledged?, number)))
             .collect();
         let mut violations = Vec::new();
-        // Reads that have not ended when the next begins: (ended, the oldest write they can show).
+        // Reads that are still in progress when the next one begins: their end, and the oldest write that they may have
+        // observed.
         let mut open: BinaryHeap<Reverse<(At, usize)>> = BinaryHeap::new();
         let mut seen = 0;
         for read in reads {
@@ -92,15 +92,15 @@ impl Item {
                 seen = seen.max(write);
                 open.pop();
             }
-            let settled = acknowledged.partition_point(|(at, _)| *at <= read.began);
-            let settled = settled
+            let settled = acknowledged
+                .partition_point(|(at, _)| *at <= read.began)
                 .checked_sub(1)
                 .map_or(0, |last| acknowledged[last].1);
             let begun = self
                 .writes
                 .partition_point(|write| write.began <= read.ended);
             let value = |write: usize| write > 0 && self.writes[write - 1].listed;
-            // An acknowledged write settles all unknown ones before it.
+            // An acknowledged write supersedes all earlier writes with an unknown outcome.
             let shows = (settled.max(seen)..=begun).find(|write| value(*write) == read.listed);
             match shows {
                 Some(write) => open.push(Reverse((read.ended, write))),

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use super::DEADLINE;
 
-/// The response.
+/// An HTTP response.
 #[derive(Debug, Clone)]
 pub struct Answer {
     pub status: u16,
     pub head: String,
-    /// As text; `bytes` has binary bodies.
+    /// The body as text. Use `bytes` for binary bodies.
     pub body: String,
     pub bytes: Vec<u8>,
 }
@@ -127,8 +127,8 @@ fn read_answer(stream: &mut BufReader<TcpStream>) -> Option<Answer> {
         body: String::new(),
         bytes: Vec::new(),
     };
-    let length = answer.header("Content-Length");
-    let length: usize = length
+    let length: usize = answer
+        .header("Content-Length")
         .expect("answers are expected with their length")
         .parse()
         .ok()?;

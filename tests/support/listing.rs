@@ -80,7 +80,7 @@ impl Listing {
         writes
     }
 
-    /// Records the end of a session, whose claims are removed at an unknown time.
+    /// Records the end of a session, whose claim is removed at an unknown time.
     pub fn lose(&mut self, session: usize, now: At) -> Vec<Write> {
         match std::mem::replace(&mut self.0[session], Claim::Absent) {
             Claim::Absent => Vec::new(),

@@ -1,5 +1,5 @@
-//! Runs nsqds that connect to all members, live for some seconds, and stop. They must be unlisted
-//! [in time](super::stopped), even by members that were down or isolated when they stopped.
+//! Runs short-lived nsqds, which connect to all members and stop after some seconds. They must be unlisted [in
+//! time](super::stopped), even by members that were down or isolated when they stopped.
 
 use std::time::{Duration, Instant};
 
@@ -20,20 +20,20 @@ const LIFE: std::ops::Range<u64> = 1_000..30_000;
 /// Time until a stopped nsqd is unlisted if all members are healthy.
 const GONE: Duration = Duration::from_secs(5);
 
-/// Time until a topic that an nsqd has unregistered is unlisted in any case, if the nsqd lives on. What a member that
-/// hangs has recorded of it otherwise goes with the nsqd.
+/// The time within which a topic must be unlisted after a running nsqd has unregistered it. If the nsqd stops earlier,
+/// a claim at a member that hangs is only removed together with the nsqd.
 const GIVEN_UP: Duration = Duration::from_secs(15);
 
-/// A stopped nsqd, whose expected listing is determined a little later.
+/// An nsqd that has stopped. The deadline for unlisting it is determined a little later.
 struct Over {
     at: At,
     host: String,
     disturbances: Vec<u64>,
-    /// The members with open sessions, and their [`Run::ends_of`] counts.
+    /// The members at which it had open sessions, each with its [`Run::ends_of`] count.
     sessions: Vec<(usize, u64)>,
-    /// By topic, when it must be unlisted because the nsqd unregistered it.
+    /// For each topic that the nsqd has unregistered, the deadline for unlisting it.
     given_up: Vec<Option<At>>,
-    /// By topic, whether a batch in flight may still record it.
+    /// For each topic, whether a batch in flight may still record it.
     in_doubt: Vec<bool>,
 }
 
@@ -79,8 +79,9 @@ pub fn lives(run: &Run, at: &[Ports], number: u64, seed: u64) -> Ended {
             }
             return nsqd.into_ended();
         }
-        let sessions = (0..at.len()).filter(|path| nsqd.is_alive(*path));
-        let sessions = sessions.map(|path| (at[path].member, run.ends_of(at[path].member)));
+        let sessions = (0..at.len())
+            .filter(|path| nsqd.is_alive(*path))
+            .map(|path| (at[path].member, run.ends_of(at[path].member)));
         over.push(Over {
             sessions: sessions.collect(),
             disturbances: run.disturbances(),
@@ -99,7 +100,7 @@ pub fn lives(run: &Run, at: &[Ports], number: u64, seed: u64) -> Ended {
     unreachable!("lives follow one another without end")
 }
 
-/// Unregisters a topic for good at every lookupd that the nsqd, which lives until then, can reach.
+/// Permanently unregisters a topic at every member that the nsqd can reach. The nsqd stops at the time `until`.
 fn give_up(
     run: &Run,
     nsqd: &mut ManyPaths<'_>,
@@ -113,7 +114,7 @@ fn give_up(
         nsqd.want(path, topic, false);
         heard |= nsqd.give_up(path, topic);
     }
-    // If no member received it, the topic stays listed until a session ends, at an unknown time.
+    // If no member received the command, the topic stays listed until a session ends, at an unknown time.
     let gone = run.now() + GIVEN_UP;
     let acknowledged = heard.then_some(gone);
     let write = Write {

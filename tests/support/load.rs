@@ -14,13 +14,13 @@ use super::http::{self, Answer};
 use super::nsqd::Nsqd;
 use super::run::{Ports, Presence, Run, Stopwatch};
 
-/// Topics of each nsqd.
+/// The number of topics of each nsqd.
 pub const TOPICS: usize = 8;
 
-/// Topics that only one nsqd has. All nsqds share the others.
+/// How many of an nsqd's topics are exclusive to it. The remaining topics are shared by all nsqds.
 const OWN: usize = 5;
 
-/// Topics of each operator.
+/// The number of topics of each operator.
 const CREATED: usize = 4;
 
 /// nsqd gives a lookupd one second for each command.
@@ -57,10 +57,9 @@ pub struct Writer<'a> {
     /// Its topics, which it registers again in each new session.
     has: [bool; TOPICS],
     session: Option<Nsqd>,
-    /// From its first session until it quits, because its registrations may be recorded all that
-    /// time.
+    /// Held from the first session until the nsqd quits, because its registrations may be recorded all that time.
     presence: Option<Presence<'a>>,
-    /// The [`Run::ends`] count at the start of the session.
+    /// The [`Run::ends_of`] count at the start of the session.
     ended: u64,
 }
 
@@ -191,7 +190,8 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Ends its presence as well, even if its registrations are only kept for its return.
+    /// Closes the session and drops the presence guard. The guard may outlive a session, while the member keeps the
+    /// registrations for a reconnect.
     fn quit(&mut self) {
         if let Some(_presence) = self.presence.take() {
             self.gone();
@@ -199,8 +199,8 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Handles a broken connection or a timeout. If the member's process ended, its registrations
-    /// stay. Otherwise the member may have ended the session as well.
+    /// Handles a broken connection or a timeout. If the member's process has exited, the registrations stay. Otherwise
+    /// the member may have ended the session as well.
     fn lose(&mut self, error: &io::Error) {
         let gave_up = [ErrorKind::WouldBlock, ErrorKind::TimedOut].contains(&error.kind());
         let ended = self.run.ends_of(self.at.member);
@@ -227,7 +227,7 @@ impl<'a> Writer<'a> {
 /// The final registrations of an nsqd. Its sessions stay open until this is dropped.
 pub struct Ended {
     pub host: String,
-    /// By topic, whether the nsqd has it.
+    /// For each topic, whether the nsqd has registered it.
     pub has: BTreeMap<String, bool>,
     pub _sessions: Vec<Nsqd>,
 }
@@ -267,7 +267,7 @@ pub fn operate(run: &Run, at: Ports, seed: u64) {
 /// One in this many lookups is for a topic in [`WATCHED`].
 const WATCHES: u32 = 6;
 
-/// The topics whose nsqds come and go during a run.
+/// The topics whose nsqds start and stop during a run.
 pub const WATCHED: [&str; 6] = [
     "paths-0", "paths-1", "paths-2", "lives-0", "lives-1", "lives-2",
 ];

@@ -8,7 +8,7 @@ use super::http::{self, Answer};
 use super::nsqd::Nsqd;
 use super::{free_port, wait_for, wait_until};
 
-/// A member's ports and flags, which outlive its processes.
+/// A member process. Its ports and flags stay the same across restarts.
 pub struct Member {
     pub name: String,
     pub tcp: u16,
@@ -27,7 +27,7 @@ pub struct Member {
 }
 
 impl Member {
-    /// Prepares a member with its data and log in this folder.
+    /// Prepares a member with its data and log in this directory.
     pub fn new(name: &str, folder: &Path) -> Member {
         Member {
             name: name.to_string(),
@@ -48,7 +48,7 @@ impl Member {
         env!("CARGO_BIN_EXE_raftlookupd").into()
     }
 
-    /// Returns its entry in `--initial-cluster`.
+    /// Returns the member's entry in `--initial-cluster`.
     pub fn listed(&self) -> String {
         format!("{}=127.0.0.1:{}", self.name, self.peer)
     }
@@ -167,7 +167,7 @@ impl Member {
         std::fs::remove_dir_all(&self.data_path).unwrap();
     }
 
-    /// Copies the member's data to a new folder next to it.
+    /// Copies the member's data to a sibling directory with this name.
     pub fn copy_data(&self, name: &str) -> PathBuf {
         let copy = self.data_path.with_file_name(name);
         copy_folder(&self.data_path, &copy);
@@ -209,7 +209,7 @@ impl Member {
         (answer.status == 200).then(|| answer.json())
     }
 
-    /// The value of a metric that is a whole number, by its name and labels.
+    /// Returns the value of an integer metric, given its name and labels.
     pub fn metric(&self, name: &str) -> u64 {
         let page = self.get("/metrics").unwrap().body;
         let value = page

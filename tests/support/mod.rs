@@ -2,7 +2,7 @@
 //!
 //! Tests wait for conditions, with one generous deadline, instead of sleeping.
 
-#![allow(dead_code, unreachable_pub)] // each test file is a crate of its own and uses its part
+#![allow(dead_code, unreachable_pub)] // each test binary uses only a part of this module
 
 pub mod browser;
 pub mod certificates;
@@ -32,13 +32,14 @@ pub mod watcher;
 use std::collections::BTreeSet;
 use std::net::TcpListener;
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// Much longer than any condition takes.
 pub const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Sends a signal by its name, such as `HUP`. Small systems have `kill` in the shell only.
+/// Sends a signal by its name, such as `HUP`. Uses the shell, because minimal systems have no `kill` program.
 pub fn signal(name: &str, pid: u32) {
     let pid = pid.to_string();
     let mut shell = Command::new("sh");
@@ -54,7 +55,7 @@ pub fn wait_for<T>(what: &str, mut question: impl FnMut() -> Option<T>) -> T {
             return answer;
         }
         assert!(started.elapsed() < DEADLINE, "timed out waiting: {what}");
-        // A wait of a minute would otherwise keep a processor from the other tests.
+        // Back off, so that a long wait does not take CPU time from other tests.
         std::thread::sleep((started.elapsed() / 100).max(Duration::from_millis(5)));
     }
 }
@@ -64,11 +65,11 @@ pub fn wait_until(what: &str, mut question: impl FnMut() -> bool) {
     wait_for(what, || question().then_some(()));
 }
 
-/// Returns a free port, at most once per test process. It is below the ephemeral range, so that
-/// outgoing connections cannot take the port of a member that is being restarted.
+/// Returns a free port that this test process has not used yet. It is below the ephemeral range, so that outgoing
+/// connections cannot take the port of a member that is being restarted.
 pub fn free_port() -> u16 {
     static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
-    let mut given = GIVEN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut given = GIVEN.lock();
     let mut candidate = 15_000 + (std::process::id() % 1_500) as u16 * 11;
     loop {
         candidate = if candidate >= 31_990 {

@@ -87,7 +87,8 @@ impl Nsqd {
         let mut rest = Vec::new();
         let _ = self.stream.read_to_end(&mut rest);
     }
-    /// Closes the session of a member that may be paused for a while.
+
+    /// Closes the session with a long timeout, because the member may be paused.
     pub fn leave_patiently(self) {
         let _ = self.set_patience(Duration::from_secs(10));
         self.leave();

@@ -1,4 +1,4 @@
-//! Runs the commands of operators and captures their output.
+//! Runs the subcommands of `raftlookupd`, and captures their output.
 
 use std::process::{Child, Command, Stdio};
 
@@ -28,7 +28,7 @@ pub fn command(ports: &[u16], words: &[&str]) -> Done {
     finish(begin(ports, words))
 }
 
-/// Runs another command about a running cluster, such as `lookup`.
+/// Runs any subcommand, such as `lookup`, with the members at these ports as endpoints.
 pub fn raftlookupd(ports: &[u16], words: &[&str]) -> Done {
     finish(start(ports, words))
 }
@@ -38,10 +38,12 @@ pub fn begin(ports: &[u16], words: &[&str]) -> Child {
     start(ports, &[&["cluster"], words].concat())
 }
 
-/// Starts another command without waiting for it.
+/// Starts any subcommand without waiting for it.
 pub fn start(ports: &[u16], words: &[&str]) -> Child {
-    let endpoints = ports.iter().map(|port| format!("127.0.0.1:{port}"));
-    let endpoints: Vec<String> = endpoints.collect();
+    let endpoints: Vec<String> = ports
+        .iter()
+        .map(|port| format!("127.0.0.1:{port}"))
+        .collect();
     Command::new(env!("CARGO_BIN_EXE_raftlookupd"))
         .args(words)
         .arg(format!("--endpoints={}", endpoints.join(",")))

@@ -18,15 +18,14 @@ use super::run::{Ports, Presence, Run};
 struct Path<'a> {
     at: Ports,
     session: Option<Nsqd>,
-    /// From the first session until it quits, because its registrations may be recorded all that
-    /// time.
+    /// Held from the first session until the nsqd quits, because its registrations may be recorded all that time.
     presence: Option<Presence<'a>>,
     /// The [`Run::ends_of`] count at the start of the session.
     ends: u64,
     has: Vec<bool>,
 }
 
-/// One nsqd: its `broadcast_address` and port are the same on all connections.
+/// An nsqd with several connections. Its `broadcast_address` and port are the same on all of them.
 pub struct ManyPaths<'a> {
     run: &'a Run,
     pub host: String,
@@ -69,7 +68,7 @@ impl<'a> ManyPaths<'a> {
         path.session.is_some() && self.run.ends_of(path.at.member) == path.ends
     }
 
-    /// Whether it is certainly listed.
+    /// Whether the nsqd is certainly listed for the topic.
     pub fn is_held(&self, topic: usize) -> bool {
         self.listings[topic].is_held()
     }
@@ -79,7 +78,7 @@ impl<'a> ManyPaths<'a> {
         self.listings[topic].is_in_doubt()
     }
 
-    /// Records the last write of the topic's listing that depends on sessions.
+    /// Records the final write of the topic's listing. Later changes of sessions no longer affect the topic's history.
     pub fn settle(&mut self, topic: usize, write: Write) {
         self.note(topic, vec![write]);
         self.settled[topic] = true;
@@ -161,9 +160,10 @@ impl<'a> ManyPaths<'a> {
         let done = matches!(&answer, Ok(answer) if answer == "OK");
         let acknowledged = done.then(|| self.run.now());
         let listing = &mut self.listings[topic];
-        let writes = match listed {
-            true => listing.register(path, began, acknowledged),
-            false => listing.unregister(path, began, acknowledged),
+        let writes = if listed {
+            listing.register(path, began, acknowledged)
+        } else {
+            listing.unregister(path, began, acknowledged)
         };
         self.note(topic, writes);
         if let Err(error) = answer {
@@ -199,7 +199,8 @@ impl<'a> ManyPaths<'a> {
         }
     }
 
-    /// Ends its presence as well, even if its registrations are only kept for its return.
+    /// Closes the session and drops the presence guard. The guard may outlive a session, while the member keeps the
+    /// registrations for a reconnect.
     pub fn quit(&mut self, path: usize) {
         if let Some(_presence) = self.paths[path].presence.take() {
             self.lose_claims(path);
@@ -231,20 +232,20 @@ impl<'a> ManyPaths<'a> {
         }
     }
 
-    /// Ends the nsqd's process, which closes all connections at the same time.
+    /// Simulates the exit of the nsqd's process, which closes all connections at the same time.
     pub fn end(&mut self) {
         for path in &mut self.paths {
             path.session = None;
         }
     }
 
-    /// Handles a broken connection or a timeout. If the member's process ended, its registrations
-    /// stay.
+    /// Handles a broken connection or a timeout. If the member's process has exited, the registrations stay.
     fn lose(&mut self, path: usize, error: &io::Error) {
         let gave_up = [ErrorKind::WouldBlock, ErrorKind::TimedOut].contains(&error.kind());
-        match gave_up || self.is_alive(path) {
-            true => self.leave(path),
-            false => self.paths[path].session = None,
+        if gave_up || self.is_alive(path) {
+            self.leave(path)
+        } else {
+            self.paths[path].session = None
         }
     }
 

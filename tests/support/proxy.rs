@@ -37,7 +37,7 @@ struct Weather {
     /// Members whose process has ended. Their address refuses connections, as it would without a
     /// proxy.
     down: BTreeSet<usize>,
-    /// Abandoned ports.
+    /// Proxy ports that are no longer in use, and refuse connections.
     left: BTreeSet<u16>,
     /// The members by their names in the handshake.
     names: BTreeMap<String, usize>,
@@ -75,7 +75,7 @@ impl Links {
         }
     }
 
-    /// Adds a name for the member.
+    /// Adds another name by which the member is recognized in handshakes.
     pub fn call(&self, member: usize, name: &str) {
         self.weather.send_modify(|weather| {
             weather.names.insert(name.into(), member);
@@ -92,7 +92,7 @@ impl Links {
         self.weather.send_modify(|weather| weather.links.clear());
     }
 
-    /// Sets the state of a member's links: those to it, and those on which it dials.
+    /// Sets the state of all inbound and outbound links of a member.
     pub fn around(&self, member: usize, inwards: Link, outwards: Link) {
         self.weather.send_modify(|weather| {
             for other in (0..self.members).filter(|other| *other != member) {
@@ -102,21 +102,21 @@ impl Links {
         });
     }
 
-    /// Notes that the member's process has started.
+    /// Records that the member's process has started.
     pub fn up(&self, member: usize) {
         self.weather.send_modify(|weather| {
             weather.down.remove(&member);
         });
     }
 
-    /// Notes that the member's process has ended.
+    /// Records that the member's process has exited.
     pub fn down(&self, member: usize) {
         self.weather.send_modify(|weather| {
             weather.down.insert(member);
         });
     }
 
-    /// Abandons this port.
+    /// Closes this proxy port permanently.
     pub fn leave(&self, proxy_port: u16) {
         self.weather.send_modify(|weather| {
             weather.left.insert(proxy_port);
@@ -205,7 +205,7 @@ impl Front {
         }
     }
 
-    /// Copies until one side ends.
+    /// Copies data in one direction until either side closes.
     async fn pump(
         mut self,
         mut source: OwnedReadHalf,

@@ -3,8 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::history::{At, History, Read, Write};
 use super::stopped::UnlistDelays;
@@ -13,7 +14,7 @@ use super::wait_until;
 /// How long consumers keep checking for an nsqd after it must be unlisted.
 const LOOKED_FOR: Duration = Duration::from_secs(30);
 
-/// The longest time without a success, by fault.
+/// The longest times without a successful write and without a successful lookup.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Gaps {
     pub write: Duration,
@@ -45,22 +46,23 @@ pub struct Run {
     pub nsqds: usize,
     history: Mutex<History>,
     delays: Mutex<UnlistDelays>,
-    /// The writes that are due when a stopped nsqd must be unlisted: item, position, and the time of the stop.
+    /// The writes whose deadline is that for unlisting a stopped nsqd: the item, the position of the write, and the
+    /// time at which the nsqd stopped.
     unlistings: Mutex<Vec<(String, usize, At)>>,
     trouble: Mutex<Trouble>,
     gaps: Mutex<BTreeMap<&'static str, Gaps>>,
-    /// Counts the start and end of each fault of a member itself. While it is odd, gaps at that
-    /// member do not count.
+    /// For each member, a counter that increases at the start and at the end of each of its own faults. While the
+    /// counter is odd, gaps at that member do not count.
     disturbed: Vec<AtomicU64>,
-    /// The `broadcast_address` of each nsqd that is connected only to this member.
+    /// For each member, the `broadcast_address` of the nsqds that are connected only to it.
     residents: Vec<Mutex<BTreeSet<String>>>,
-    /// By topic, the nsqds to look for in lookups, and when they have stopped.
+    /// For each topic, the nsqds to look for in lookups, and when they stopped.
     watched: Mutex<BTreeMap<String, BTreeMap<String, Option<At>>>>,
-    /// Counts the ends of a member's process that left its data intact.
+    /// For each member, how often its process has exited with its data intact.
     ended: Vec<AtomicU64>,
-    /// While set, the member's nsqds wait.
+    /// For each member, whether its nsqds must stay disconnected.
     held: Vec<AtomicBool>,
-    /// The number of their sessions.
+    /// For each member, the number of sessions of nsqds.
     present: Vec<AtomicUsize>,
     pub writes: AtomicUsize,
     /// Number of writes with an unknown outcome.
@@ -70,9 +72,9 @@ pub struct Run {
     pub reads: AtomicUsize,
     /// Number of reads marked stale.
     pub stale: AtomicUsize,
-    /// Number of reads without an answer, because the member was down or refused them.
+    /// Number of reads without a valid response, because the member was down or refused them.
     pub unanswered: AtomicUsize,
-    /// Number of unanswered reads at members without a fault.
+    /// Number of failed reads at members without a fault.
     pub unexcused: AtomicUsize,
 }
 
@@ -129,19 +131,20 @@ impl Run {
         self.stop.store(true, Ordering::Relaxed);
     }
 
-    /// Notes that the nsqd is connected only to this member.
+    /// Records that the nsqd is connected only to this member.
     pub fn settle(&self, member: usize, host: &str) {
-        lock(&self.residents[member]).insert(host.into());
+        self.residents[member].lock().insert(host.into());
     }
 
     /// Returns the `broadcast_address` of the nsqds that are connected only to this member.
     pub fn hosts_at(&self, member: usize) -> Vec<String> {
-        lock(&self.residents[member]).iter().cloned().collect()
+        self.residents[member].lock().iter().cloned().collect()
     }
 
-    /// Makes lookups of the topic record whether they list the nsqd; only for a while if it has stopped.
+    /// Makes lookups of the topic record whether they list the nsqd. For an nsqd that has stopped, they do so only for
+    /// a limited time.
     pub fn watch(&self, topic: &str, host: &str, stopped: Option<At>) {
-        let mut watched = lock(&self.watched);
+        let mut watched = self.watched.lock();
         let hosts = watched.entry(topic.into()).or_default();
         hosts.insert(host.into(), stopped);
     }
@@ -149,16 +152,16 @@ impl Run {
     /// Returns the nsqds to look for in this topic now.
     pub fn watched(&self, topic: &str) -> Vec<String> {
         let now = self.now();
-        let mut watched = lock(&self.watched);
+        let mut watched = self.watched.lock();
         let hosts = watched.entry(topic.into()).or_default();
-        let delays = lock(&self.delays);
+        let delays = self.delays.lock();
         hosts.retain(|_, stopped| {
             stopped.is_none_or(|at| now < delays.unlisted_by(at) + LOOKED_FOR)
         });
         hosts.keys().cloned().collect()
     }
 
-    /// Returns how often the member's process has ended.
+    /// Returns how often the member's process has exited.
     pub fn ends_of(&self, member: usize) -> u64 {
         self.ended[member].load(Ordering::SeqCst)
     }
@@ -176,9 +179,9 @@ impl Run {
         self.held[member].load(Ordering::SeqCst)
     }
 
-    /// Must be called before an nsqd starts a session at a member. `None` if it has to wait.
+    /// Must be called before an nsqd starts a session at a member. Returns `None` if sessions are blocked there.
     pub fn enter(&self, member: usize) -> Option<Presence<'_>> {
-        // Counted first, so that either `hold` sees this session, or the session sees the hold.
+        // Incremented first, so that either `block_sessions` sees this session, or the session sees the block.
         let present = &self.present[member];
         present.fetch_add(1, Ordering::SeqCst);
         let presence = Presence(present);
@@ -190,7 +193,7 @@ impl Run {
     }
 
     pub fn begin_fault(&self, fault: &'static str) {
-        let mut trouble = lock(&self.trouble);
+        let mut trouble = self.trouble.lock();
         *trouble = Trouble {
             number: trouble.number + 1,
             latest: fault,
@@ -198,22 +201,22 @@ impl Run {
         };
     }
 
-    /// Notes that the fault is healed, and all members respond again.
+    /// Records that the fault is healed, and all members respond again.
     pub fn end_fault(&self) {
-        lock(&self.trouble).over = true;
+        self.trouble.lock().over = true;
     }
 
-    /// Notes the start or end of a fault of the member itself.
+    /// Records the start or the end of a fault of this member.
     pub fn disturb(&self, member: usize) {
         self.disturbed[member].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Notes that the member's process is about to end. Its nsqds' registrations stay.
+    /// Records that the member's process is about to exit. The registrations of its nsqds stay.
     pub fn ends(&self, member: usize) {
         self.ended[member].fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Makes the nsqds of a member disconnect and wait. None has a session there when this returns.
+    /// Makes the nsqds of a member disconnect and wait. When this returns, no nsqd has a session at the member.
     pub fn hold(&self, member: usize) {
         self.held[member].store(true, Ordering::SeqCst);
         wait_until("all nsqds have left", || {
@@ -221,15 +224,15 @@ impl Run {
         });
     }
 
-    /// Lets them reconnect.
+    /// Lets the nsqds of a member reconnect.
     pub fn release(&self, member: usize) {
         self.held[member].store(false, Ordering::SeqCst);
     }
 
     pub fn violations(&self) -> Vec<String> {
-        let mut history = lock(&self.history);
-        for (item, position, stopped) in lock(&self.unlistings).iter() {
-            let deadline = lock(&self.delays).unlisted_by(*stopped);
+        let mut history = self.history.lock();
+        for (item, position, stopped) in self.unlistings.lock().iter() {
+            let deadline = self.delays.lock().unlisted_by(*stopped);
             // Later writes of the item cannot be due earlier.
             for write in &mut history.0.get_mut(item).unwrap().writes[*position..] {
                 write.acknowledged = write.acknowledged.map(|at| at.max(deadline));
@@ -238,25 +241,27 @@ impl Run {
         history.violations()
     }
 
-    /// Postpones the last write of an item until an nsqd that stops at this time must be unlisted. That time is only
-    /// known at the end of the run.
+    /// Extends the deadline of an item's last write to the deadline for unlisting an nsqd that stops at this time. That
+    /// deadline is only known at the end of the run.
     pub fn postpone_until_unlisted(&self, item: &str, stopped: At) {
-        let position = lock(&self.history).0[item].writes.len() - 1;
-        lock(&self.unlistings).push((item.into(), position, stopped));
+        let position = self.history.lock().0[item].writes.len() - 1;
+        self.unlistings
+            .lock()
+            .push((item.into(), position, stopped));
     }
 
     /// Records that a member has started.
     pub fn record_start(&self) {
-        lock(&self.delays).record_start(self.now());
+        self.delays.lock().record_start(self.now());
     }
 
     /// Records that a member has acknowledged a registration.
     pub fn record_commit(&self) {
-        lock(&self.delays).record_commit(self.now());
+        self.delays.lock().record_commit(self.now());
     }
 
     pub fn gaps(&self) -> BTreeMap<&'static str, Gaps> {
-        lock(&self.gaps).clone()
+        self.gaps.lock().clone()
     }
 
     pub fn is_over(&self) -> bool {
@@ -272,21 +277,17 @@ impl Run {
         if write.acknowledged.is_none() {
             self.unknown.fetch_add(1, Ordering::Relaxed);
         }
-        let mut history = lock(&self.history);
+        let mut history = self.history.lock();
         history.0.entry(item.into()).or_default().writes.push(write);
     }
 
     pub fn note_read(&self, item: &str, read: Read) {
-        let mut history = lock(&self.history);
+        let mut history = self.history.lock();
         history.0.entry(item.into()).or_default().reads.push(read);
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Measures the time between two successes at one member, unless it had a fault in between.
+/// Measures the gaps between successful requests at one member. Ignores gaps in which that member had a fault.
 pub struct Stopwatch<'a> {
     run: &'a Run,
     member: usize,
@@ -302,16 +303,16 @@ impl<'a> Stopwatch<'a> {
             member,
             last: Instant::now(),
             disturbed: u64::MAX, // the first success has no gap before it
-            trouble: *lock(&run.trouble),
+            trouble: *run.trouble.lock(),
         }
     }
 
     pub fn success(&mut self, gap_of: impl FnOnce(&mut Gaps) -> &mut Duration) {
         let gap = self.last.elapsed();
         let disturbed = self.run.disturbed[self.member].load(Ordering::Relaxed);
-        let trouble = *lock(&self.run.trouble);
+        let trouble = *self.run.trouble.lock();
         if disturbed == self.disturbed && disturbed.is_multiple_of(2) {
-            let mut gaps = lock(&self.run.gaps);
+            let mut gaps = self.run.gaps.lock();
             let blamed = self.trouble.between(trouble);
             let longest = gap_of(gaps.entry(blamed).or_default());
             *longest = gap.max(*longest);

@@ -1,8 +1,8 @@
 //! Computes when an nsqd that has stopped must be unlisted, even if members are down. PURE.
 //!
 //! A member that is down is away after 3 s, and the claims that only it holds are removed 45 s after the nsqd's last
-//! session ended elsewhere. So the nsqd is unlisted within a minute. The minute begins anew when a member starts, since the
-//! nsqd may be about to reconnect to it, and time without a quorum does not count.
+//! session ended elsewhere. So the nsqd is unlisted within a minute. That timeout restarts when a member starts, since
+//! the nsqd may be about to reconnect to it, and it pauses while there is no quorum.
 
 use std::ops::Range;
 use std::time::Duration;

@@ -1,14 +1,15 @@
 //! Sends continuous lookups and writes to the serving members, and reports failures.
 //!
-//! One nsqd is connected to all of them and has `orders`, and writers keep creating topics.
-//! Whatever an operator does to the membership, no acknowledged write may be lost, and no default
-//! lookup may fail or be stale.
+//! One nsqd is connected to all serving members and has the topic `orders`, and writers keep creating topics. Whatever
+//! an operator does to the membership, no acknowledged write may be lost, and no default lookup may fail or be stale.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::http;
 use super::member::Member;
@@ -75,15 +76,18 @@ impl Traffic {
         nsqd.registered("orders", "billing");
         nsqd.command("PING").unwrap();
         self.sessions.insert(member.tcp, nsqd);
-        lock(&self.shared.serving).insert(member.http, Arc::default());
+        self.shared
+            .serving
+            .lock()
+            .insert(member.http, Arc::default());
     }
 
     /// Withdraws a member that is about to stop: clients no longer send it requests. The nsqd stays
     /// connected.
     pub fn withdraw(&mut self, member: &Member) {
-        let busy = lock(&self.shared.serving).remove(&member.http);
+        let busy = self.shared.serving.lock().remove(&member.http);
         if let Some(busy) = busy {
-            drop(lock(&busy));
+            drop(busy.lock());
         }
     }
 
@@ -92,19 +96,21 @@ impl Traffic {
     #[track_caller]
     pub fn end(mut self, members: &[Member]) -> (usize, usize) {
         wait_until("enough traffic", || {
-            lock(&self.shared.acknowledged).len() > 10
+            self.shared.acknowledged.lock().len() > 10
                 && self.shared.lookups.load(Ordering::Relaxed) > 50
         });
         self.stop();
-        let violations = lock(&self.shared.violations).clone();
+        let violations = self.shared.violations.lock().clone();
         assert!(violations.is_empty(), "{}", violations.join("\n"));
-        let acknowledged = lock(&self.shared.acknowledged).clone();
+        let acknowledged = self.shared.acknowledged.lock().clone();
         for member in members {
             let answer = member.get("/topics?consistency=linearizable").unwrap();
             let listed = answer.json()["topics"].clone();
             let listed: Vec<String> = serde_json::from_value(listed).unwrap();
-            let lost = acknowledged.iter().filter(|topic| !listed.contains(topic));
-            let lost: Vec<&String> = lost.collect();
+            let lost: Vec<&String> = acknowledged
+                .iter()
+                .filter(|topic| !listed.contains(topic))
+                .collect();
             assert!(lost.is_empty(), "lost at {}: {lost:?}", member.name);
         }
         let lookups = self.shared.lookups.load(Ordering::Relaxed);
@@ -133,7 +139,7 @@ impl Shared {
 
     /// Chooses a serving member, with its lock.
     fn pick(&self, turn: usize) -> Option<(u16, Arc<Mutex<()>>)> {
-        let serving = lock(&self.serving);
+        let serving = self.serving.lock();
         let number = turn.checked_rem(serving.len())?;
         let (port, busy) = serving.iter().nth(number)?;
         Some((*port, busy.clone()))
@@ -141,9 +147,9 @@ impl Shared {
 
     fn exchange(&self, turn: usize, method: &str, target: &str) -> Option<(u16, http::Answer)> {
         let (port, busy) = self.pick(turn)?;
-        let _busy = lock(&busy);
-        // It may just have been withdrawn.
-        if !lock(&self.serving).contains_key(&port) {
+        let _busy = busy.lock();
+        // The member may just have been withdrawn.
+        if !self.serving.lock().contains_key(&port) {
             return None;
         }
         let began = Instant::now();
@@ -167,7 +173,7 @@ impl Shared {
             let target = format!("/topic/create?topic={topic}");
             let answered = self.exchange(number, "POST", &target);
             if answered.is_some_and(|(_, answer)| answer.status == 200) {
-                lock(&self.acknowledged).push(topic);
+                self.acknowledged.lock().push(topic);
             }
         }
     }
@@ -176,7 +182,7 @@ impl Shared {
         let mut turn = client;
         while !self.is_over() {
             turn += 1;
-            let newest = lock(&self.acknowledged).last().cloned();
+            let newest = self.acknowledged.lock().last().cloned();
             let topic = newest.filter(|_| turn.is_multiple_of(2));
             let is_created = topic.is_some();
             let topic = topic.unwrap_or_else(|| "orders".into());
@@ -201,23 +207,22 @@ impl Shared {
         while !self.is_over() {
             let now = Instant::now();
             if now - before > STANDSTILL {
-                *lock(&self.stood_still) = Some(now);
+                *self.stood_still.lock() = Some(now);
             }
             before = now;
         }
     }
 
-    /// Another thread that stalled at the same time may not have recorded it yet.
+    /// Whether the machine has stalled since this time. Waits first, because the thread that detects stalls may not
+    /// have recorded it yet.
     fn stood_still_since(&self, began: Instant) -> bool {
         std::thread::sleep(2 * PAUSE);
-        lock(&self.stood_still).is_some_and(|at| at + STANDSTILL > began)
+        self.stood_still
+            .lock()
+            .is_some_and(|at| at + STANDSTILL > began)
     }
 
     fn violation(&self, what: String) {
-        lock(&self.violations).push(what);
+        self.violations.lock().push(what);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

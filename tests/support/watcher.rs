@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::DEADLINE;
 
-/// One event.
+/// A server-sent event.
 #[derive(Debug, Clone)]
 pub struct Event {
     pub id: String,
@@ -24,8 +24,7 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// Watches a topic; the client already has the answer with this index. Panics unless the member
-    /// accepts.
+    /// Watches a topic, with this index as `Last-Event-ID`. Panics unless the member responds with 200.
     pub fn start(port: u16, topic: &str, seen: &str) -> Watcher {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
         // In HTTP/1.0, a stream has no chunks.
@@ -61,7 +60,7 @@ impl Watcher {
         }
     }
 
-    /// Waits for the next event, which must not repeat the last one; `None` at the end.
+    /// Waits for the next event, which must differ from the last one. Returns `None` at the end of the stream.
     pub fn next(&mut self) -> Option<Event> {
         let event = match self.events.recv_timeout(DEADLINE) {
             Ok(event) => event,
@@ -77,8 +76,7 @@ impl Watcher {
     pub fn until(&mut self, hosts: &[&str]) -> usize {
         for count in 1.. {
             let event = self.next().expect("the stream has ended");
-            let producers = event.lookup["producers"].as_array();
-            let producers = producers.into_iter().flatten();
+            let producers = event.lookup["producers"].as_array().into_iter().flatten();
             let found: Vec<&Value> = producers.map(|one| &one["broadcast_address"]).collect();
             if found == hosts {
                 return count;
@@ -87,7 +85,7 @@ impl Watcher {
         unreachable!()
     }
 
-    /// Whether nothing has arrived.
+    /// Whether the stream is open and has no unread event.
     pub fn is_silent(&self) -> bool {
         matches!(self.events.try_recv(), Err(TryRecvError::Empty))
     }
