@@ -51,7 +51,7 @@ fn an_nsqd_that_stops_while_a_member_is_down_is_unlisted_within_a_minute() {
     let all =
         |member: &Member, hosts: &[&str]| hosts.iter().all(|host| lists(member, "orders", host));
     cluster.members[down].kill();
-    // Like a host that dies with its member and its nsqd, before the absence is noticed.
+    // Simulates a host that dies with its member and its nsqd, before the member is recorded as away.
     ends_at_once.leave();
     let up_member = &cluster.members[up];
     assert!(all(up_member, &["at-once", "later", "returns", "lives"]));
@@ -84,12 +84,8 @@ fn an_nsqd_that_stops_while_a_member_is_down_is_unlisted_within_a_minute() {
     let mut nsqd = cluster.members[down].nsqd("lives");
     nsqd.registered("orders", "billing");
     assert_eq!(nsqd.command("PING").unwrap(), "OK");
-    let hosts = up_member_lookup(&cluster, up);
+    let hosts = cluster.members[up].lookup("orders").unwrap();
     assert_eq!(hosts, ["lives", "returns"]);
-}
-
-fn up_member_lookup(cluster: &Cluster, up: usize) -> Vec<String> {
-    cluster.members[up].lookup("orders").unwrap()
 }
 
 #[test]
@@ -146,7 +142,7 @@ fn an_end_that_could_not_be_recorded_survives_a_restart() {
         member.start();
     }
     cluster.wait_ready();
-    // Otherwise the nsqd would have 45 seconds to return.
+    // Without the record on disk, the nsqd would have 45 seconds to reconnect.
     within(Duration::from_secs(20), "it is unlisted", || {
         !lists(&cluster.members[1], "orders", "gone")
     });

@@ -1,4 +1,4 @@
-//! Tests who may do what at a member's ports.
+//! Tests access control: tokens, allowlists, rate limits and the audit log.
 
 use std::fs;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
@@ -54,7 +54,7 @@ fn tokens_decide_who_may_write() {
     let said = "the token reader does not have the scope write";
     assert!(stolen.err.contains(said), "{stolen:?}");
     with_token(member, &writer, &create).expect(0);
-    // A form of another site cannot send the header, whatever it has in its body.
+    // A cross-site form cannot send the header, whatever its body contains.
     let form = format!("Authorization=Bearer+{writer}");
     let posted = http::send(member.http, "POST", "/topic/delete?topic=orders", &form).unwrap();
     assert_eq!(posted.status, 401, "{posted:?}");
@@ -63,7 +63,8 @@ fn tokens_decide_who_may_write() {
         "orders\n"
     );
 
-    // A broken file changes nothing, a corrected one takes effect, also for tokens that are gone.
+    // An invalid file changes nothing. A corrected file takes effect, and also revokes the tokens that it no longer
+    // has.
     let text = fs::read_to_string(&file).unwrap();
     fs::write(&file, "anonymous = \"all\"").unwrap();
     let said = "cannot use the changed files, keeping the previous ones: correct them";
@@ -152,7 +153,7 @@ fn an_unusable_auth_file_prevents_the_start() {
     assert!(log.contains("--auth-file: line 1: missing field"), "{log}");
 }
 
-/// The answer to an IDENTIFY; `None` if the connection was closed instead.
+/// Sends an IDENTIFY, and returns the response; `None` if the connection was closed instead.
 fn identified(member: &Member, host: &str) -> Option<String> {
     Nsqd::connect(member.tcp).ok()?.identify(host).ok()
 }
@@ -217,7 +218,7 @@ fn all_members_remember_who_changed_what() {
         let answer = member.get("/events?limit=1000&consistency=linearizable")?;
         (answer.status == 200).then(|| answer.json()["events"].as_array().unwrap().clone())
     };
-    // It begins when the leader knows that all members can read it.
+    // The history starts when the leader knows that all members support it.
     wait_until("the history has begun", || {
         with_token(member, &token, &["topic", "create", "first"]).expect(0);
         with_token(member, &token, &["topic", "delete", "first"]).expect(0);

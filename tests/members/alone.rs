@@ -1,4 +1,4 @@
-//! Tests clusters of one.
+//! Tests clusters with a single member.
 
 use crate::support::member::Member;
 use crate::support::operator::{self, command};
@@ -36,7 +36,7 @@ fn clusters_of_one_share_a_host() {
     wait_until("the topic is there", || first.lookup("orders").is_some());
 }
 
-/// Prepares a member without `--data-path` that is started in the folder.
+/// Prepares a member without `--data-path` that has this working directory.
 fn started_in(folder: &std::path::Path, name: &str) -> Member {
     let mut member = alone(name, folder);
     member.data_path = "".into();
@@ -90,7 +90,7 @@ fn members_started_in_one_folder_keep_their_data_apart() {
         for member in &mut members {
             member.terminate();
         }
-        // The next start is in another order.
+        // Start them in the opposite order next time.
         members.reverse();
     }
 }
@@ -108,7 +108,7 @@ fn a_hangup_does_not_stop_a_member() {
     assert!(member.is_running());
 }
 
-/// It keeps its registry. The error message explains how to make it reachable first.
+/// The cluster keeps its registry. The error message explains how to make its member reachable first.
 #[test]
 fn a_cluster_of_one_grows() {
     let folder = tempfile::tempdir().unwrap();
@@ -135,7 +135,7 @@ fn a_cluster_of_one_grows() {
         topics["topics"] == serde_json::json!(["kept"])
     });
 
-    // With its old flags, the others could not reach it, and it them.
+    // With its old flags, the first member and its peers could not reach each other.
     first.terminate();
     first.peer = 0;
     for _ in 0..5 {

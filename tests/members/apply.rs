@@ -1,5 +1,5 @@
-//! `raftlookupd apply` declares the topics and channels of a file: they exist before their first message, and are kept
-//! for as long as a set declares them.
+//! Tests `raftlookupd apply`, which declares the topics and channels of a file. They exist before their first message,
+//! and are kept for as long as a set declares them.
 
 use std::path::{Path, PathBuf};
 
@@ -75,7 +75,7 @@ fn names_are_kept_for_as_long_as_a_set_declares_them() {
         || channels(&cluster.members[0], "orders") == r#"{"channels":["billing","mail"]}"#,
     );
 
-    // What an operator has deleted is declared again.
+    // A name that an operator has deleted is declared again.
     raftlookupd(&ports, &["topic", "delete", "orders"]).expect(0);
     assert_eq!(
         apply(&mail, "--prune"),
@@ -129,8 +129,9 @@ fn the_first_message_reaches_every_declared_channel() {
             .contains("127.0.0.1")
     });
     publish(&nsqd, "orders", "first");
-    let stats = http::request(nsqd.http, "GET", "/stats?format=json&topic=orders");
-    let stats = stats.unwrap().json();
+    let stats = http::request(nsqd.http, "GET", "/stats?format=json&topic=orders")
+        .unwrap()
+        .json();
     let channels = stats["topics"][0]["channels"].as_array().unwrap();
     let mut waiting: Vec<(&str, u64)> = channels
         .iter()

@@ -33,7 +33,8 @@ fn run(words: &[&str], input: &[u8]) -> (Done, Vec<u8>) {
 }
 
 fn raftlookupd(words: &[&str]) -> Done {
-    run(words, b"").0
+    let (done, _) = run(words, b"");
+    done
 }
 
 /// Takes a backup from a member.
@@ -55,7 +56,7 @@ fn restore(member: &Member, file: &str) -> Done {
     raftlookupd(&words)
 }
 
-/// Returns the path of a file in a folder.
+/// Returns the path of a file in a directory.
 fn path(folder: &Path, name: &str) -> String {
     folder.join(name).display().to_string()
 }
@@ -75,7 +76,7 @@ fn cluster_id(member: &Member) -> String {
     status["cluster_id"].as_str().unwrap().to_string()
 }
 
-/// Creates topics until it is dropped.
+/// A workload that creates topics until it is stopped.
 struct Load {
     stop: AtomicBool,
     created: AtomicUsize,
@@ -94,7 +95,7 @@ impl Load {
     }
 }
 
-/// Ends the load, even if an assertion fails.
+/// Stops the workload when dropped, even if an assertion fails.
 struct Ending<'a>(&'a Load);
 
 impl Drop for Ending<'_> {
@@ -199,7 +200,7 @@ fn a_cluster_of_one_is_restored_under_another_name() {
     solo.start();
     solo.wait_ready();
     assert_eq!(topics(&solo), ["orders"]);
-    // It was connected to a member that is not part of the new cluster, so it may not be running.
+    // The nsqd was connected to a member that is not part of the new cluster, so it may not be running.
     wait_until("the nsqd is unlisted", || {
         solo.lookup("orders") == Some(Vec::new())
     });
@@ -297,7 +298,8 @@ fn damaged_and_newer_backups_are_refused_with_one_line() {
     let endpoints = format!("--endpoints=127.0.0.1:{}", cluster.members[0].http);
     let (done, whole) = run(&["backup", "-", &endpoints], b"");
     done.expect(0);
-    run(&["backup", "verify", "-"], &whole).0.expect(0);
+    let (verified, _) = run(&["backup", "verify", "-"], &whole);
+    verified.expect(0);
     let mut flipped = whole.clone();
     flipped[whole.len() / 2] ^= 1;
     let mut newer = whole.clone();
@@ -358,10 +360,10 @@ fn an_interrupted_download_keeps_the_old_file() {
     raftlookupd(&["backup", &file, &endpoints]).expect(3);
 }
 
-/// Returns the backups in a folder, oldest first.
+/// Returns the backups in a directory, oldest first.
 fn backups(folder: &Path) -> Vec<PathBuf> {
-    let files = std::fs::read_dir(folder).unwrap();
-    let mut files: Vec<PathBuf> = files
+    let mut files: Vec<PathBuf> = std::fs::read_dir(folder)
+        .unwrap()
         .filter_map(|file| Some(file.ok()?.path()))
         .filter(|path| path.extension().is_some_and(|kind| kind == "backup"))
         .collect();

@@ -8,7 +8,7 @@ use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::wait_until;
 
-/// Asserts that the member exits with this status, and a line that contains this text.
+/// Asserts that the member exits with this status, and logs exactly one line that contains this text.
 #[track_caller]
 fn refuses(member: &mut Member, code: i32, text: &str) {
     let (exit, log) = member.run_to_its_end();
@@ -102,8 +102,7 @@ fn different_member_lists_are_refused() {
     *cluster.members[1].args.last_mut().unwrap() = shorter;
     cluster.members[1].start();
     cluster.members[0].start();
-    // The first one to contact the other exits; the other waits for it to return with a matching
-    // list.
+    // The member that contacts the other first exits. The other waits for it to return with a matching list.
     wait_until("one of the two ends and says why", || {
         cluster.members[..2].iter_mut().any(|member| {
             !member.is_running() && member.log().contains("was started with a different list")
@@ -174,7 +173,7 @@ fn with_topics(snapshot_count: &str) -> Cluster {
 fn a_damaged_log_is_refused_if_no_snapshot_covers_it() {
     let mut cluster = with_topics("--snapshot-count=10000");
     let member = &mut cluster.members[0];
-    // Not killed: the durable mark may not cover the last second before a crash.
+    // Stop gracefully, because the hard state may not cover the last second before a crash.
     assert_eq!(member.terminate(), Some(0));
     let files = files_below(&member.data_path);
     damage(&member.data_path.join("log"));
@@ -189,7 +188,7 @@ fn a_damaged_log_is_refused_if_no_snapshot_covers_it() {
 fn damaged_tables_are_rebuilt() {
     let mut cluster = with_topics("--snapshot-count=50");
     let member = &mut cluster.members[0];
-    // Until then, the tables are almost empty.
+    // Before the first snapshot, the tables are almost empty.
     wait_until("a snapshot", || member.log().contains("snapshot taken"));
     assert_eq!(member.terminate(), Some(0));
     damage(&member.data_path.join("sled"));

@@ -76,14 +76,16 @@ fn example(name: &str) -> PathBuf {
         .join(name)
 }
 
-/// Runs an example of docs/watching.md. The first member that it is told dies.
+/// Runs an example of docs/watching.md, and kills the first member in its list of endpoints.
 fn example_follows_a_topic(command: &mut Command) {
     let mut cluster = Cluster::start(3, &[]);
     let mut h1 = cluster.members[1].nsqd("h1");
     h1.registered("orders", "");
     let folder = tempfile::tempdir().unwrap();
-    let members = cluster.members.iter();
-    let members = members.map(|member| format!("127.0.0.1:{}", member.http));
+    let members = cluster
+        .members
+        .iter()
+        .map(|member| format!("127.0.0.1:{}", member.http));
     let command = command.arg("orders").args(members);
     let follower = Consumer::start(command, folder.path().join("follower"));
     wait_until("the example prints the nsqd", || follower.has("h1:4150"));

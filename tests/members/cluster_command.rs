@@ -18,7 +18,7 @@ fn done(ports: &[u16], words: &[&str]) -> String {
     command(ports, words).expect(0).out
 }
 
-/// As when members were first started without a list.
+/// This happens when members are first started without `--initial-cluster`.
 #[test]
 fn separate_clusters_are_not_healthy() {
     let folder = tempfile::tempdir().unwrap();
@@ -124,7 +124,7 @@ fn an_unannounced_member_is_refused_and_logs_it_once() {
     wait_until("it says why", || waits() > 0);
     let hint = "raftlookupd cluster add staging 127.0.0.1:";
     assert!(stranger.log().contains(hint), "{}", stranger.log());
-    // The member has sent ten more requests.
+    // Wait for ten more requests of the new member.
     let before = cluster.members[0].status().unwrap();
     thread::sleep(std::time::Duration::from_secs(1));
     assert_eq!(waits(), 1, "{}", stranger.log());

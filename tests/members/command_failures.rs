@@ -1,4 +1,5 @@
-//! Commands report what has happened when responses are lost, requests are limited, or output cannot be written.
+//! Tests that commands report what has happened when responses are lost, requests are rate-limited, or output cannot be
+//! written.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -25,8 +26,8 @@ fn run(command: &mut Command) -> Done {
     finish(command.spawn().unwrap())
 }
 
-/// Starts a proxy that passes every request on to a member, and replaces the responses to changes with 502. Returns its
-/// port, and counts the changes.
+/// Starts a proxy that forwards every request to a member, and replaces the responses to POST requests with 502.
+/// Returns its port, and counts those requests.
 fn lossy_proxy(member: u16, changes: &Arc<AtomicUsize>) -> u16 {
     let changes = Arc::clone(changes);
     scripted::serve(move |method, target| {

@@ -20,7 +20,7 @@ fn nobody() -> Option<Vec<String>> {
     Some(vec![])
 }
 
-/// Asserts that every member lists this for a topic.
+/// Asserts that every member lists these producers for a topic.
 #[track_caller]
 fn all_list(cluster: &Cluster, topic: &str, expected: &Option<Vec<String>>) {
     for member in &cluster.members {
@@ -65,16 +65,17 @@ fn a_closed_connection_removes_only_names_that_no_other_has() {
         for nsqd in [&mut older, &mut newer] {
             assert_eq!(nsqd.command("PING").unwrap(), "OK");
         }
-        let (ends, mut stays) = match newer_ends {
-            true => (newer, older),
-            false => (older, newer),
+        let (ends, mut stays) = if newer_ends {
+            (newer, older)
+        } else {
+            (older, newer)
         };
         ends.leave();
         let kept = |is_kept: bool| if is_kept { h1() } else { nobody() };
         all_list(&cluster, "orders", &h1());
         all_list(&cluster, "of-older", &kept(newer_ends));
         all_list(&cluster, "of-newer", &kept(!newer_ends));
-        // The remaining connection still works, and its `OK` is true.
+        // The remaining connection still works, and what it registers is listed.
         stays.registered("after", "");
         all_list(&cluster, "after", &h1());
         assert_eq!(stays.command("UNREGISTER orders").unwrap(), "OK");
@@ -160,7 +161,7 @@ fn a_silent_connection_is_closed_if_another_one_is_active() {
     assert_eq!(member.metric("nsqlookup_nsqd_sessions_surplus"), 0);
 }
 
-/// Returns a cluster of three without a quorum, and the running member.
+/// Returns a cluster of three without a quorum, and the index of its running member.
 fn without_a_quorum() -> (Cluster, usize) {
     let mut cluster = Cluster::start(3, &[]);
     let left = cluster.leader();
@@ -228,7 +229,7 @@ fn identify_succeeds_before_the_cluster_has_formed() {
     });
     assert!(answer.starts_with("E_UNAVAILABLE"), "{answer}");
     assert_eq!(in_time("PING", &mut || nsqd.command("PING").unwrap()), "OK");
-    // nsqd requests the channels, and would believe an empty response.
+    // nsqd requests the channels, and would trust an empty response.
     let channels = cluster.members[0].get("/channels?topic=orders").unwrap();
     assert_eq!(channels.status, 503, "{}", channels.body);
 
@@ -285,7 +286,7 @@ fn a_client_with_endless_registrations_is_closed_without_affecting_others() {
     nsqd.registered("after", "");
     let topics = cluster.members[other].get("/topics").unwrap().json();
     let topics = topics["topics"].as_array().unwrap().len();
-    // Only registrations that were in a batch when the connection ended.
+    // Only the registrations that were in a batch when the connection ended are recorded.
     assert!(topics < 5_000, "{topics} topics of {sent}");
 }
 

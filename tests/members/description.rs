@@ -1,4 +1,4 @@
-//! Compares answers in every state of a member with the description that it serves.
+//! Checks that a member's responses match its OpenAPI document in every state.
 
 use std::thread;
 
@@ -11,7 +11,7 @@ use crate::support::member::Member;
 use crate::support::wait_until;
 use crate::support::watcher::Watcher;
 
-/// Headers of every answer.
+/// Headers that any response may have without being documented.
 const TRANSPORT: [&str; 6] = [
     "connection",
     "content-length",
@@ -21,10 +21,10 @@ const TRANSPORT: [&str; 6] = [
     "transfer-encoding",
 ];
 
-/// The description of the HTTP interface.
+/// The OpenAPI document.
 struct Interface(Value);
 
-/// One operation of it.
+/// An operation of the OpenAPI document.
 struct Operation<'a> {
     method: String,
     path: &'a str,
@@ -56,7 +56,7 @@ impl Interface {
         }
     }
 
-    /// Panics unless the operation has this answer.
+    /// Panics unless the operation documents this response.
     fn check(&self, operation: &Operation<'_>, answer: &Answer) {
         let case = format!("{} {}: {answer:?}", operation.method, operation.path);
         let response = self.resolve(&operation.content["responses"][answer.status.to_string()]);
@@ -82,8 +82,10 @@ impl Interface {
                 "a body is missing: {case}"
             );
         };
-        let found = content.get(media_type).or_else(|| content.get("*/*"));
-        let found = found.unwrap_or_else(|| panic!("{media_type} is not described: {case}"));
+        let found = content
+            .get(media_type)
+            .or_else(|| content.get("*/*"))
+            .unwrap_or_else(|| panic!("{media_type} is not described: {case}"));
         if media_type == "application/json" {
             let body = answer.json();
             assert_eq!(self.mismatch(&found["schema"], &body), None, "{case}");
@@ -97,7 +99,7 @@ impl Interface {
         }
     }
 
-    /// Why a value does not have this type. Fields that are not described are errors, too.
+    /// Returns why a value does not match this schema. Undocumented fields are errors, too.
     fn mismatch(&self, schema: &Value, value: &Value) -> Option<String> {
         let schema = self.resolve(schema);
         if let Some(any) = schema["anyOf"].as_array() {
@@ -126,10 +128,14 @@ impl Interface {
                 .iter()
                 .find_map(|item| self.mismatch(&schema["items"], item)),
             Value::Object(fields) => {
-                let required = schema["required"].as_array().into_iter().flatten();
-                let mut required = required.filter_map(Value::as_str);
-                let missing = required.find(|name| !fields.contains_key(*name));
-                let missing = missing.map(|name| format!("{name} is missing"));
+                let mut required = schema["required"]
+                    .as_array()
+                    .into_iter()
+                    .flatten()
+                    .filter_map(Value::as_str);
+                let missing = required
+                    .find(|name| !fields.contains_key(*name))
+                    .map(|name| format!("{name} is missing"));
                 missing.or_else(|| {
                     fields.iter().find_map(|(name, value)| {
                         match (&schema["properties"][name], &schema["additionalProperties"]) {
@@ -147,20 +153,26 @@ impl Interface {
 }
 
 impl Operation<'_> {
-    /// The request with the example of each argument, and this consistency if it has one.
+    /// Returns a request target with the example of each parameter, and with this consistency if the operation accepts
+    /// one.
     fn target(&self, consistency: &str) -> String {
-        let arguments = self.content["parameters"].as_array().into_iter().flatten();
-        let arguments = arguments.filter_map(|argument| {
-            let (name, example) = (argument["name"].as_str()?, &argument["example"]);
-            let example = example
-                .as_str()
-                .map_or_else(|| example.to_string(), String::from);
-            match name {
-                "consistency" => (!consistency.is_empty()).then(|| format!("{name}={consistency}")),
-                name => Some(format!("{name}={example}")),
-            }
-        });
-        let arguments: Vec<String> = arguments.collect();
+        let arguments: Vec<String> = self.content["parameters"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|argument| {
+                let (name, example) = (argument["name"].as_str()?, &argument["example"]);
+                let example = example
+                    .as_str()
+                    .map_or_else(|| example.to_string(), String::from);
+                match name {
+                    "consistency" => {
+                        (!consistency.is_empty()).then(|| format!("{name}={consistency}"))
+                    }
+                    name => Some(format!("{name}={example}")),
+                }
+            })
+            .collect();
         format!(
             "{}?{}",
             self.path.replace("{file}", "page.js"),
@@ -179,12 +191,12 @@ impl Operation<'_> {
     }
 }
 
-/// Compares all answers of a member, with this consistency. Returns their statuses.
+/// Checks a member's responses to all operations, with this consistency. Returns their statuses.
 fn compare(interface: &Interface, member: &Member, consistency: &str) -> Vec<(String, u16)> {
-    // Some take as long as an election may last.
+    // In parallel, because some requests take as long as an election.
     thread::scope(|scope| {
         let operations = interface.operations();
-        // A profile takes seconds and does not depend on the state, nor do changes on the consistency.
+        // A profile takes seconds and does not depend on the member's state. Writes do not depend on the consistency.
         let asked: Vec<_> = operations
             .filter(|operation| operation.path != "/debug/pprof/profile")
             .filter(|operation| operation.method == "GET" || consistency.is_empty())
@@ -227,7 +239,7 @@ fn answers_match_their_description() {
         assert_eq!(member.post(target).unwrap().status, 200, "{target}");
     }
 
-    // Reads first: the changes delete what these return.
+    // Reads come first, because the writes delete what the reads return.
     let operations = || {
         interface
             .operations()
@@ -269,7 +281,7 @@ fn refusals_match_their_description() {
     new_token(&file, "nobody", "nsqd");
     cluster.members[1].args = vec![format!("--auth-file={}", file.display())];
     for (member, status) in [(0, 503), (1, 401)] {
-        // Alone, it does not load.
+        // Without its peer, the member does not finish loading.
         let member = &mut cluster.members[member];
         member.start();
         wait_until("it answers", || member.get("/ping").is_some());

@@ -69,7 +69,7 @@ impl Drop for Dev {
     }
 }
 
-/// Below the ports of other tests. Each call uses different ports within every hundred.
+/// Returns a base port below the ports of other tests. Each call uses different ports within every hundred.
 fn free_base_port() -> u16 {
     static CALLS: AtomicU16 = AtomicU16::new(0);
     let free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();

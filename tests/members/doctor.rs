@@ -1,4 +1,4 @@
-//! `raftlookupd doctor` with nsqds that announce right and wrong addresses.
+//! Tests `raftlookupd doctor` with nsqds that announce correct and incorrect addresses.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Shutdown, TcpListener};
@@ -28,7 +28,7 @@ fn announce(members: &[Member], tcp_port: u16, http_port: u16) -> Vec<Nsqd> {
     sessions.collect()
 }
 
-/// Answers each request with what nsqd says about itself. Returns the port.
+/// Starts a server that responds to every request like nsqd's /info. Returns its port.
 fn serve_info(tcp_port: u16) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -80,7 +80,7 @@ fn the_doctor_dials_what_nsqds_announce() {
         kinds(&raftlookupd(&ports, &["doctor", "--output=json"])).is_empty()
     });
 
-    // Another nsqd has got its HTTP port, and nobody listens on its TCP port.
+    // Another nsqd has taken over the HTTP port, and nothing listens on the TCP port.
     let other = announce(&cluster.members[..1], free_port(), http_port);
     let done = raftlookupd(&ports, &["doctor", "--output=json"]).expect(1);
     assert_eq!(kinds(&done), ["unreachable", "one-member"], "{done:?}");

@@ -1,4 +1,4 @@
-//! GET /events at three members: the same at all of them, through kills, restarts and a snapshot.
+//! Tests that GET /events is the same at all three members, across kills, restarts and a snapshot.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -13,7 +13,7 @@ use crate::support::member::Member;
 use crate::support::operator::raftlookupd;
 use crate::support::{DEADLINE, wait_for, wait_until};
 
-/// All events that a member knows, confirmed by a quorum.
+/// Returns a member's events, with a linearizable read.
 fn events(member: &Member) -> Value {
     wait_for("the events", || {
         let answer = member.get("/events?limit=1000&consistency=linearizable")?;
@@ -50,8 +50,7 @@ fn all_members_remember_who_deleted_a_topic() {
     post(&cluster.members[2], "/topic/delete?topic=orders");
     assert_same_events(&cluster);
 
-    let ports = cluster.members.iter().map(|member| member.http);
-    let ports: Vec<u16> = ports.collect();
+    let ports: Vec<u16> = cluster.members.iter().map(|member| member.http).collect();
     let shown = raftlookupd(&ports, &["events", "--topic=orders"]).expect(0);
     let lines: Vec<&str> = shown.out.lines().collect();
     assert!(lines.len() >= 2, "{shown:?}");
@@ -64,7 +63,7 @@ fn all_members_remember_who_deleted_a_topic() {
     let explained = raftlookupd(&ports, &["explain", "orders"]).expect(5);
     assert!(explained.err.contains(deleted.trim()), "{explained:?}");
 
-    // One member loses its memory, one its disk.
+    // One member restarts, and another one loses its disk.
     cluster.members[0].kill();
     cluster.members[0].start();
     cluster.members[0].wait_ready();
@@ -82,14 +81,14 @@ fn all_members_remember_who_deleted_a_topic() {
     follow(&cluster);
 }
 
-/// `raftlookupd events --follow` prints what happens after its start.
+/// Checks that `raftlookupd events --follow` prints what happens after its start.
 fn follow(cluster: &Cluster) {
     let endpoint = format!("--endpoints=127.0.0.1:{}", cluster.members[0].http);
-    let follower = Command::new(Member::this_version())
+    let mut follower = Command::new(Member::this_version())
         .args(["events", "--follow", "--limit=1", &endpoint])
         .stdout(Stdio::piped())
-        .spawn();
-    let mut follower = follower.unwrap();
+        .spawn()
+        .unwrap();
     let lines = BufReader::new(follower.stdout.take().unwrap()).lines();
     let (printed, line) = mpsc::channel();
     thread::spawn(move || {
@@ -101,7 +100,7 @@ fn follow(cluster: &Cluster) {
     let begun = Instant::now();
     let mut attempts = (0..).take_while(|_| first.is_ok() && begun.elapsed() < DEADLINE);
     let followed = attempts.find_map(|number| {
-        // Not all names of a busy second are remembered.
+        // The history does not record every name if many change within a second.
         let target = format!("/topic/create?topic=followed-{number}");
         post(&cluster.members[2], &target);
         let printed = line.recv_timeout(Duration::from_secs(2)).ok();

@@ -1,4 +1,4 @@
-//! GET /explain at three members: what only one of them knows, and a member that is gone.
+//! Tests GET /explain at three members, with facts that only one member knows, and with a member that is down.
 
 use serde_json::Value;
 
@@ -25,7 +25,7 @@ fn a_producer_whose_member_is_gone() {
         assert_eq!(producer["listed"], true, "{explained}");
         let summary = "h1:4150 is listed for orders: it is connected to a";
         assert_eq!(explained["summary"], summary);
-        // Only the member that hears the PINGs knows when the last one came.
+        // Only the member that receives the PINGs knows when the last one arrived.
         let heard = &producer["members"][0]["heard_ms"];
         assert_eq!(heard.is_u64(), at == 0, "{explained}");
     }

@@ -9,7 +9,7 @@ use crate::support::member::Member;
 use crate::support::nsqd::Nsqd;
 use crate::support::{wait_for, wait_until};
 
-/// Where floods come from. Everything else in these tests comes from 127.0.0.1.
+/// The source address of floods. All other connections in these tests come from 127.0.0.1.
 const ELSEWHERE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 9);
 
 fn connect_from(address: Ipv4Addr, port: u16) -> TcpStream {
@@ -26,7 +26,7 @@ fn metric(member: &Member, name: &str) -> u64 {
     value.map_or(0, |value| value.trim().parse().unwrap())
 }
 
-/// How many connections were displaced or refused.
+/// Returns how many connections were displaced or refused.
 fn denied(member: &Member, interface: &str) -> u64 {
     let hows = ["displaced", "refused"].into_iter();
     let count = |how| {
@@ -68,7 +68,7 @@ fn a_flood_from_one_address_leaves_others_served() {
     }
     assert_eq!(member.lookup("orders").unwrap().len(), 21);
     assert_eq!(early.command("PING").unwrap(), "OK");
-    // Members still reach it, also after a restart.
+    // Peers still reach the flooded member, also after a restart.
     cluster.members[other].kill();
     cluster.members[other].start();
     cluster.members[other].wait_ready();
@@ -96,7 +96,7 @@ fn silent_connections_from_many_addresses_leave_others_served() {
     let connect = |address| [member.http, member.tcp].map(|port| connect_from(address, port));
     let flood: Vec<_> = addresses.map(connect).collect();
     for number in 0..20 {
-        // A client that has a connection gets only those that have been silent for a while.
+        // A client that already has a connection only displaces connections that have been idle for a while.
         let mut nsqd = wait_for("an nsqd is served", || {
             Nsqd::identified(member.tcp, &format!("h{number}")).ok()
         });

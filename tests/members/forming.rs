@@ -1,12 +1,12 @@
-//! Counts the elections that a fresh cluster needs.
+//! Tests how members bootstrap a cluster, and that misconfigured members cannot join one.
 
 use crate::support::cluster::Cluster;
 
-/// On a loaded machine, an election may miss its deadline and be repeated. A founder that stands for
-/// election before the others can vote needs a second one practically always.
+/// On a busy machine, an election may time out and be repeated. But if the bootstrapping member campaigns before its
+/// peers can vote, it almost always needs a second election.
 const ATTEMPTS: usize = 10;
 
-/// The term of a fresh cluster once all members answer.
+/// Returns the term of a new cluster once all members are ready.
 fn first_term() -> u64 {
     let cluster = Cluster::start(3, &[]);
     let status = cluster.members[0].status().unwrap();

@@ -1,6 +1,6 @@
-//! Tests full disks: the member becomes read-only in time, and loses nothing in restarts.
+//! Tests full disks and memory: the member becomes read-only in time, and loses nothing in restarts.
 //!
-//! Skipped without the permission to mount a small file system.
+//! Tests that mount a small file system are skipped without the permission to do so.
 
 use std::fs::File;
 use std::io::Write;
@@ -15,7 +15,7 @@ use crate::support::skip::skip;
 use crate::support::{wait_for, wait_until};
 use tempfile::TempDir;
 
-/// By default, a twentieth of it is reserved.
+/// By default, a member reserves a twentieth of the disk.
 const DISK_BYTES: u64 = 60 << 20;
 
 /// A file system in memory, which is unmounted when dropped.
@@ -33,8 +33,8 @@ impl SmallDisk {
         let mounted = Command::new("mount")
             .args(["-t", "tmpfs", "-o", &format!("size={DISK_BYTES}"), "tmpfs"])
             .arg(&folder)
-            .output();
-        let mounted = mounted.is_ok_and(|output| output.status.success());
+            .output()
+            .is_ok_and(|output| output.status.success());
         mounted.then_some(SmallDisk {
             folder,
             _parent: parent,
@@ -80,7 +80,7 @@ fn topics(member: &Member) -> Option<usize> {
     (answer.status == 200).then(|| answer.json()["topics"].as_array().map_or(0, Vec::len))
 }
 
-/// Otherwise clients that register very many names could stop a member for good: it would need as much
+/// Otherwise, clients that register very many names could stop a member permanently, because it would need as much
 /// memory again after each start.
 #[test]
 fn a_member_whose_memory_is_almost_full_only_accepts_deletes() {
@@ -232,7 +232,7 @@ fn a_follower_whose_disk_is_full_goes_on_following() {
         skip("a small file system cannot be mounted here");
         return;
     };
-    // Long enough for a loaded machine; several of them pass below.
+    // The timeout is long enough for a busy machine, and the loop below lasts for several timeouts.
     let mut cluster = Cluster::prepare(3, &["--election-timeout=1s..2s"]);
     cluster.members[2].data_path = disk.folder.join("data");
     for member in &mut cluster.members {

@@ -53,15 +53,18 @@ fn wait_statuses(member: &Member, expected: [u16; 5]) {
 #[test]
 fn probes_from_loading_to_a_lost_quorum() {
     let mut cluster = Cluster::prepare(3, &[]);
-    // A single member cannot load.
+    // Without its peers, the member cannot finish loading.
     cluster.members[0].start();
     wait_for("it answers", || cluster.members[0].get("/livez"));
     assert_eq!(statuses(&cluster.members[0]), [200, 503, 503, 503, 503]);
-    let missing = cluster.members[1..].iter().map(|member| {
-        let (name, port) = (&member.name, member.peer);
-        format!("{name} at 127.0.0.1:{port}: connection refused")
-    });
-    let missing = missing.collect::<Vec<_>>().join(", ");
+    let missing = cluster.members[1..]
+        .iter()
+        .map(|member| {
+            let (name, port) = (&member.name, member.peer);
+            format!("{name} at 127.0.0.1:{port}: connection refused")
+        })
+        .collect::<Vec<_>>()
+        .join(", ");
     wait_for("it says whom it waits for", || {
         let loading = probe(&cluster.members[0], "/readyz").body;
         let named = loading.starts_with("[-]loaded failed: ") && loading.contains(&missing);
@@ -93,8 +96,8 @@ fn probes_from_loading_to_a_lost_quorum() {
     without_the_leader(&mut cluster);
 }
 
-/// The survivors continue and report the missing member. Then only one is left, which must not
-/// report a leader.
+/// Kills the leader: the survivors must continue, and report the missing member. Then kills another member: the last
+/// one must not report a leader.
 fn without_the_leader(cluster: &mut Cluster) {
     let killed = cluster.leader();
     cluster.members[killed].kill();

@@ -77,7 +77,7 @@ fn an_unknown_write_that_was_read_stays_visible() {
     let writes = [write(true, 10, Some(20)), write(false, 30, None)];
     check(&writes, &[read(true, 40, 41), read(false, 42, 43)], 0);
     check(&writes, &[read(false, 40, 41), read(true, 42, 43)], 1);
-    // Nor is it visible before it was requested.
+    // Nor is the write visible before it was requested.
     check(&writes, &[read(false, 25, 29)], 1);
 }
 
@@ -127,7 +127,7 @@ fn a_long_history_is_checked_quickly() {
     assert_eq!(item.violations().len(), 1);
 }
 
-/// Formats a history: what is listed, and `?` if that is unknown.
+/// Formats writes as `yes` or `no` for whether they list the item, with `?` if their outcome is unknown.
 fn told(writes: &[Write]) -> String {
     let one = |write: &Write| match (write.listed, write.acknowledged) {
         (true, Some(_)) => "yes ",

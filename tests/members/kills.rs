@@ -19,7 +19,7 @@ const KILLS_PER_START: usize = 9;
 /// nsqds that write at the same time.
 const WRITERS: usize = 3;
 
-/// The longest time that they write before the member is killed.
+/// The longest time that the nsqds write before the member is killed.
 const LONGEST_LOAD: Duration = Duration::from_millis(300);
 
 /// Topics that are kept. Older ones are deleted, so that the registry does not grow.
@@ -51,20 +51,20 @@ impl Victim {
         }
     }
 
-    /// Starts the member, and checks that it has everything. Returns how long the start took.
+    /// Starts the member, and checks that it has all acknowledged registrations. Returns how long the start took.
     fn start(&mut self) -> Duration {
         let started = Instant::now();
         self.member.start();
         self.member.wait_ready();
         let took = started.elapsed();
         let topics = self.list("/topics", "topics");
-        // Without an acknowledged channel, a topic may be there or not.
+        // A topic without an acknowledged channel may or may not exist.
         self.acknowledged
             .retain(|topic, acknowledged| *acknowledged > 0 || topics.contains(topic));
         assert!(topics.iter().eq(self.acknowledged.keys()), "{topics:?}");
         for (topic, acknowledged) in &self.acknowledged {
             let found = self.list(&format!("/channels?topic={topic}"), "channels");
-            // The response to the last one may have been lost.
+            // The response to the last REGISTER may have been lost.
             let at_most = acknowledged + 1;
             assert!(
                 (*acknowledged..=at_most).contains(&found.len()),
@@ -87,7 +87,7 @@ impl Victim {
         names
     }
 
-    /// Kills the member after a random time, at most this one. It must not have exited before.
+    /// Kills the member after a random delay up to this limit. The member must not have exited before.
     fn kill_within(&mut self, longest: Duration) {
         thread::sleep(longest.mul_f64(self.random.random()));
         assert!(self.member.is_running(), "the start was refused");

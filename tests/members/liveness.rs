@@ -214,7 +214,7 @@ fn without_a_quorum_reads_are_stale_and_nsqds_stay_connected() {
         started.elapsed()
     );
     assert_eq!(nsqd.command("PING").unwrap(), "OK");
-    // It is recorded as soon as there is a quorum, without a new connection.
+    // The registration is recorded as soon as there is a quorum, without a new connection.
     cluster.members[others[0]].start();
     wait_until("the registration arrives", || {
         cluster.members[others[0]].lookup("later") == listed()

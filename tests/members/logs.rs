@@ -10,7 +10,7 @@ use crate::support::http;
 use crate::support::member::Member;
 use crate::support::wait_until;
 
-/// Covers the start, elections, protocol errors and the end.
+/// Covers startup, elections, protocol errors and shutdown.
 #[test]
 fn with_log_format_json_every_line_is_an_object() {
     let mut cluster = Cluster::start(3, &["--log-format=json", "--log-level=debug"]);
@@ -48,8 +48,8 @@ fn with_log_format_json_every_line_is_an_object() {
     let said = log
         .lines()
         .map(parsed)
-        .find(|line| !line["remote"].is_null() && line["level"] == "error");
-    let said = said.expect("a line about the bad command");
+        .find(|line| !line["remote"].is_null() && line["level"] == "error")
+        .expect("a line about the bad command");
     let error = said["error"].as_str().unwrap();
     assert!(
         error.starts_with("E_INVALID invalid command ESC\u{1b}[2J\u{9b}\u{7}"),
@@ -73,8 +73,9 @@ fn shared_log_lines_have_nsqlookupds_wording() {
     let log = member.log();
     let port = |line: &str| {
         let (_, port) = line.split_once("127.0.0.1:").unwrap();
-        let end = port.find(|c: char| !c.is_ascii_digit());
-        let end = end.unwrap_or(port.len());
+        let end = port
+            .find(|c: char| !c.is_ascii_digit())
+            .unwrap_or(port.len());
         format!("127.0.0.1:{}", &port[..end])
     };
     for expected in [
@@ -120,7 +121,7 @@ fn parsed(line: &str) -> Value {
     object
 }
 
-/// Sends bytes that end the connection.
+/// Sends invalid bytes, to which the member responds with an error before it closes the connection.
 fn insult(port: u16, bytes: &[u8]) {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     stream.write_all(bytes).unwrap();

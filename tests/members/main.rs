@@ -1,7 +1,7 @@
 //! Tests members as processes, with real sockets, disks and signals.
 //!
 //! All of these tests are one program, so that their shared code is compiled and linked only once.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test says what it expects
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
 
 mod absences;
 mod access;

@@ -53,16 +53,25 @@ fn ends_as_removed(member: &mut Member) {
     assert_eq!(lines, 1, "{}", member.log());
 }
 
-/// Returns the names of all members, and of the leader.
-fn names(cluster: &Cluster) -> (Vec<String>, String) {
-    let listed = command(&ports(cluster), &["members", "--output=json"]).expect(0);
-    let listed = listed.json();
+struct MemberNames {
+    all: Vec<String>,
+    /// Empty if there is no leader.
+    leader: String,
+}
+
+fn names(cluster: &Cluster) -> MemberNames {
+    let listed = command(&ports(cluster), &["members", "--output=json"])
+        .expect(0)
+        .json();
     let listed = listed["members"].as_array().unwrap();
     let name = |member: &serde_json::Value| member["name"].as_str().unwrap().to_string();
     let leader = listed.iter().find(|member| member["leader"] == true);
     let mut names: Vec<String> = listed.iter().map(name).collect();
     names.sort();
-    (names, leader.map(name).unwrap_or_default())
+    MemberNames {
+        all: names,
+        leader: leader.map(name).unwrap_or_default(),
+    }
 }
 
 fn wait_healthy(cluster: &Cluster) {
@@ -87,13 +96,13 @@ fn from_one_to_three_to_five_to_three() {
     for name in ["b", "c", "d", "e"] {
         add(&mut cluster, &mut traffic, name);
     }
-    assert_eq!(names(&cluster).0, ["a", "b", "c", "d", "e"]);
+    assert_eq!(names(&cluster).all, ["a", "b", "c", "d", "e"]);
     wait_healthy(&cluster);
     for _ in 0..2 {
-        let (_, leader) = names(&cluster);
+        let leader = names(&cluster).leader;
         remove(&mut cluster, &mut traffic, &leader);
     }
-    assert_eq!(names(&cluster).0.len(), 3);
+    assert_eq!(names(&cluster).all.len(), 3);
     traffic.end(&cluster.members);
     wait_healthy(&cluster);
 }
@@ -116,12 +125,12 @@ fn all_machines_are_replaced_one_after_the_other() {
         traffic.serve(&member);
         cluster.members.push(member);
     }
-    assert_eq!(names(&cluster).0, ["x", "y", "z"]);
+    assert_eq!(names(&cluster).all, ["x", "y", "z"]);
     traffic.end(&cluster.members);
     wait_healthy(&cluster);
 }
 
-/// As if the terminal was closed when the new member had joined.
+/// Simulates a terminal that was closed after the new member had joined.
 #[test]
 fn an_interrupted_replacement_is_completed_when_it_is_repeated() {
     let mut cluster = Cluster::start(3, &[]);
@@ -187,7 +196,7 @@ fn one_member_moves() {
     wait_healthy(&cluster);
 }
 
-/// Recorded in advance, for a member that cannot reach the others by itself.
+/// The new address is recorded in advance, for a member that cannot reach its peers by itself.
 #[test]
 fn a_stopped_member_is_moved() {
     let mut cluster = Cluster::start(3, &[]);
@@ -254,7 +263,7 @@ fn a_dead_machine_is_replaced_under_its_name() {
     traffic.serve(&again);
     cluster.members.push(again);
     wait_healthy(&cluster);
-    assert_eq!(names(&cluster).0, ["a", "b", "c"]);
+    assert_eq!(names(&cluster).all, ["a", "b", "c"]);
     traffic.end(&cluster.members);
 }
 
@@ -267,7 +276,7 @@ fn a_dead_machine_is_replaced_under_another_name() {
     dead.kill();
     add(&mut cluster, &mut traffic, "d");
     command(&ports(&cluster), &["remove", &dead.name]).expect(0);
-    assert!(!names(&cluster).0.contains(&dead.name));
+    assert!(!names(&cluster).all.contains(&dead.name));
     wait_healthy(&cluster);
     traffic.end(&cluster.members);
     // The lost disk comes back.
@@ -275,8 +284,8 @@ fn a_dead_machine_is_replaced_under_another_name() {
     ends_as_removed(&mut dead);
 }
 
-/// A follower hangs, so the change of voters is begun but not committed; then the leader dies. The next one
-/// completes the change, or never had it: in both cases there is one set of voters.
+/// A follower hangs, so the membership change is started but not committed. Then the leader dies. The next leader
+/// either completes the change or has never received it, so no joint configuration remains.
 #[test]
 fn an_interrupted_removal_leaves_one_set_of_voters() {
     let mut cluster = Cluster::start(3, &[]);
@@ -312,11 +321,11 @@ fn leadership_is_transferred() {
     let cluster = Cluster::start(3, &[]);
     let traffic = Traffic::start(&cluster.members);
     for _ in 0..3 {
-        let (all, leader) = names(&cluster);
+        let MemberNames { all, leader } = names(&cluster);
         let to = all.iter().find(|name| **name != leader).unwrap();
         let done = command(&ports(&cluster), &["transfer-leader", "--to", to]).expect(0);
         assert!(done.out.contains(to), "{done:?}");
-        wait_until("the others follow it", || names(&cluster).1 == *to);
+        wait_until("the others follow it", || names(&cluster).leader == *to);
     }
     traffic.end(&cluster.members);
 }

@@ -1,4 +1,4 @@
-//! What operators see of running members: their metrics, and the alerts and dashboards that go by them.
+//! Tests the metrics of running members, and the alerts and dashboards that use them.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -11,12 +11,12 @@ use crate::support::member::Member;
 use crate::support::skip::skip;
 use crate::support::{wait_for, wait_until};
 
-/// Whether a file of ours may name it as a metric.
+/// Whether a word in an alert or dashboard is the name of a metric.
 fn is_metric(word: &str) -> bool {
     word.starts_with("nsqlookup_") || word.starts_with("process_")
 }
 
-/// The metrics that a text names.
+/// Returns the metrics that a text mentions.
 fn named(text: &str) -> BTreeSet<String> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     words
@@ -39,7 +39,7 @@ fn deploy(file: &str) -> PathBuf {
         .join(file)
 }
 
-/// Runs promtool with this input; `None` if there is none.
+/// Runs promtool with this input; `None` if it is not installed.
 fn promtool(arguments: &[&str], input: &str) -> Option<Output> {
     let mut command = Command::new("promtool");
     let command = command.args(arguments).stdin(Stdio::piped());
@@ -74,7 +74,7 @@ fn alerts_and_dashboards_name_metrics_that_exist() {
     let mut there = BTreeSet::new();
     for member in &cluster.members {
         member.get("/lookup?topic=orders").unwrap();
-        // The first request for metrics is counted when it has been answered.
+        // The first request for metrics is only counted after its response.
         exposed(member);
         wait_until("heartbeats and keep-alives are timed", || {
             exposed(member).contains("nsqlookup_peer_round_trip_seconds_bucket")
@@ -100,7 +100,7 @@ fn alerts_and_dashboards_name_metrics_that_exist() {
     }
 }
 
-/// The exporters beside nsqds are found without a list.
+/// Service discovery finds the exporters that run next to nsqds, without a static list.
 #[test]
 fn prometheus_finds_the_nsqds() {
     let cluster = Cluster::start(1, &[]);
@@ -142,10 +142,10 @@ fn each_alert_fires_when_it_should() {
     let tests = std::fs::read_to_string(tests).unwrap();
     let guide = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/monitoring.md");
     let guide = std::fs::read_to_string(guide).unwrap();
-    let names = alerts
+    let names: Vec<&str> = alerts
         .lines()
-        .filter_map(|line| line.trim().strip_prefix("- alert: "));
-    let names: Vec<&str> = names.collect();
+        .filter_map(|line| line.trim().strip_prefix("- alert: "))
+        .collect();
     assert!(names.len() > 10, "{names:?}");
     for name in names {
         assert!(

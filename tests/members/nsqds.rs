@@ -1,4 +1,4 @@
-//! `raftlookupd nsqds update` tells running nsqds about new members. Needs a real nsqd.
+//! Tests `raftlookupd nsqds update`, which configures running nsqds with new members. Needs a real nsqd.
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;

@@ -1,7 +1,7 @@
-//! Tests that consumers receive every message of a new nsqd in the outages that nsqlookupd survives, and in those that
-//! it does not. The nsqd takes 20 messages for a topic with two known channels, and both channels are consumed.
+//! Tests that consumers receive every message of a new nsqd, both in outages that nsqlookupd survives and in outages
+//! that it does not. The nsqd receives 20 messages for a topic with two known channels, and both channels are consumed.
 //!
-//! Uses the real nsqd and nsq_tail if they are installed, and otherwise imitates them.
+//! Uses the real nsqd and nsq_tail if they are installed, and otherwise simulates them.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -54,8 +54,8 @@ fn consume_with_nsq(all: &[Member], running: &[&Member], nsqd: &Path, nsq_tail: 
             .iter()
             .all(|member| member.metric("nsqlookup_nsqd_sessions") == 1)
     });
-    // nsqd knows where to ask for channels only when it has finished connecting. It may register the first topic while
-    // it does that, but not the second.
+    // nsqd can only query a lookupd for channels when it has finished connecting. It may register the first topic while
+    // it connects, but not the second.
     for probe in ["first", "second"] {
         nsqd.post(&format!("/topic/create?topic={probe}"));
         wait_until("the nsqd registers a topic", || {
@@ -86,7 +86,8 @@ fn consume_with_nsq(all: &[Member], running: &[&Member], nsqd: &Path, nsq_tail: 
     });
 }
 
-/// An nsqd copies its first messages to the channels that its lookupds name, and consumers get them if they find it.
+/// An nsqd copies its first messages to the channels that its lookupds return, and consumers receive the messages if
+/// they find the nsqd.
 fn consume_without_nsq(running: &[&Member]) {
     let mut sessions: Vec<_> = running.iter().map(|member| member.nsqd("new")).collect();
     let mut channels = BTreeSet::new();

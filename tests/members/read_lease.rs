@@ -1,5 +1,5 @@
-//! Tests that `--read-lease` spares rounds. What waits for a lease is tested in the crate `raft`, in virtual time:
-//! unoptimized members need longer than a lease for a write and a lookup.
+//! Tests that `--read-lease` saves ReadIndex rounds. Waiting for a lease to expire is tested in the crate `raft`, in
+//! virtual time, because unoptimized members need longer than a lease for a write and a lookup.
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
@@ -7,7 +7,7 @@ use crate::support::wait_until;
 
 const LEASED: &str = "nsqlookup_raft_leased_reads_total";
 
-/// Repeats a REGISTER, which is a read, until a lease has proved it.
+/// Repeats a REGISTER, which only needs a read, until the member has served one under a lease.
 fn read_under_a_lease(member: &Member) {
     let mut nsqd = member.nsqd(&member.name);
     wait_until(&format!("{} holds a lease", member.name), || {

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 /// Performs an operator's actions, and checks their effect on the nsqd.
 fn operate(nsqadmin: &Real, nsqd: &Real) {
     let ask = |method: &str, target: &str, body: Value| {
-        let answer = http::send(nsqadmin.http, method, target, &body.to_string());
-        let answer = answer.expect("nsqadmin answers");
+        let answer =
+            http::send(nsqadmin.http, method, target, &body.to_string()).expect("nsqadmin answers");
         assert_eq!(answer.status, 200, "{method} {target}: {}", answer.body);
     };
     let names = |topic: &str, channel: &str| json!({"topic": topic, "channel": channel});
@@ -57,8 +57,12 @@ fn operate(nsqadmin: &Real, nsqd: &Real) {
 fn lists_what_is_left(lookupd_http: u16) -> bool {
     let get = |target: &str| http::request(lookupd_http, "GET", target).unwrap().json();
     let sorted = |list: &Value| {
-        let names = list.as_array().unwrap().iter();
-        let mut names: Vec<String> = names.map(ToString::to_string).collect();
+        let mut names: Vec<String> = list
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         names.sort();
         names.join(" ")
     };

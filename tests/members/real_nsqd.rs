@@ -33,8 +33,8 @@ fn a_real_nsqd_stays_listed_while_its_member_is_killed_and_restarted() {
     nsqd.post("/topic/delete?topic=dropped");
     cluster.members[0].start();
     cluster.members[0].wait_ready();
-    // It reconnects at one of its next two PINGs, and stays listed until then. The PING after its
-    // registrations shows that they are complete.
+    // nsqd reconnects at one of its next two PINGs, and stays listed until then. The PING after its registrations shows
+    // that they are complete.
     wait_until("nsqd has come back, without the topic", || {
         assert!(lists_one(&cluster.members[0], "orders"));
         assert!(lists_one(&cluster.members[2], "orders"));
@@ -103,7 +103,7 @@ fn the_same_message_is_lost_with_nsqlookupd() {
     };
     let lookupd = Real::start(&nsqlookupd, []);
     let ports = (lookupd.tcp, lookupd.http);
-    create_channels(ports.1);
+    create_channels(lookupd.http);
     drop(lookupd);
     let lookupd = Real::start_at(&nsqlookupd, ports, []);
     let folder = tempfile::tempdir().unwrap();

@@ -16,11 +16,19 @@ const WINDOW: usize = 25;
 /// Pause before unacknowledged registrations are repeated.
 const BREATH: std::time::Duration = std::time::Duration::from_millis(500);
 
-/// Returns Raft's term, and the last log index.
-fn log_position(cluster: &Cluster, member: usize) -> (u64, u64) {
+/// Raft's term, and the last log index.
+#[derive(Debug)]
+struct LogPosition {
+    term: u64,
+    index: u64,
+}
+
+fn log_position(cluster: &Cluster, member: usize) -> LogPosition {
     let status = cluster.members[member].status().unwrap();
-    let number = |name: &str| status[name].as_u64().unwrap();
-    (number("term"), number("last_log_index"))
+    LogPosition {
+        term: status["term"].as_u64().unwrap(),
+        index: status["last_log_index"].as_u64().unwrap(),
+    }
 }
 
 /// Runs the nsqds concurrently. Claims of an nsqd that stays silent for too long after IDENTIFY
@@ -95,25 +103,25 @@ fn repeated_claims_add_no_log_entries() {
     let back = log_position(&cluster, present);
     let mut again = connect(cluster.members[restarted].tcp);
     identify(&mut again);
-    // The last attachment is committed when its nsqd is answered.
+    // The last attachment is committed before its nsqd gets the response.
     let attached = log_position(&cluster, present);
     let started = std::time::Instant::now();
     let repetitions = register(&mut again, topics);
     let took = started.elapsed();
     let repeated = log_position(&cluster, present);
     println!(
-        "{NSQDS} nsqds with {topics} registrations: (term, log index) was {empty:?}, {filled:?} \
+        "{NSQDS} nsqds with {topics} registrations: the log was at {empty:?}, {filled:?} \
          when registered, {back:?} after the restart, {attached:?} when attached again, \
          {repeated:?} when all was repeated, which took {took:?} with {repetitions} repetitions"
     );
     assert!(
-        attached.1 - back.1 <= NSQDS as u64,
+        attached.index - back.index <= NSQDS as u64,
         "more than the sessions was logged"
     );
     // On a busy machine, an election may add an entry, and a claim whose barrier timed out is
     // recorded again.
-    let elections = repeated.0 - attached.0;
-    let entries = repeated.1 - attached.1;
+    let elections = repeated.term - attached.term;
+    let entries = repeated.index - attached.index;
     assert!(
         entries <= elections + repetitions,
         "claims were logged: {entries} entries, {repetitions} repetitions"

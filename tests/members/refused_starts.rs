@@ -1,5 +1,5 @@
-//! Tests that a start that fails leaves the data path as it was: an operator who returns to the version that
-//! wrote the data must be able to use it.
+//! Tests starts that fail. The member reports the reason in one line, and leaves the data path unchanged, because an
+//! operator who returns to the version that wrote the data must be able to use it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -7,14 +7,15 @@ use std::path::{Path, PathBuf};
 use crate::support::member::Member;
 use raftlookupd_raft::storage::store::Store;
 
-/// All files of a data path, with their contents.
+/// Returns all files below a directory, with their contents.
 fn files(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
     for entry in std::fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
-        match path.is_dir() {
-            true => files.extend(self::files(&path)),
-            false => drop(files.insert(path.clone(), std::fs::read(path).unwrap())),
+        if path.is_dir() {
+            files.extend(self::files(&path));
+        } else {
+            files.insert(path.clone(), std::fs::read(path).unwrap());
         }
     }
     files

@@ -1,4 +1,4 @@
-//! Runs the commands that show and change what a cluster of three members holds.
+//! Tests the subcommands that show and change the registry of a cluster.
 
 use crate::support::cluster::Cluster;
 use crate::support::faults::Faulty;
@@ -30,7 +30,7 @@ fn show_and_change_the_registry() {
     let listed = "h1:4150 is listed for orders: it is connected to b\n";
     assert!(explained.starts_with(listed), "{explained}");
 
-    // Either port of an nsqd will do.
+    // Either port of an nsqd identifies it.
     let hidden = prints("tombstone orders h1:4150");
     let expected = "h1:4150 is not listed for orders: it is tombstoned for another ";
     assert!(hidden.starts_with(expected), "{hidden}");

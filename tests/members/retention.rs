@@ -1,5 +1,5 @@
-//! Topics and channels without nsqds are removed after `--registration-retention`, but not because the
-//! cluster was off for that long.
+//! Tests that topics and channels without nsqds are removed after `--registration-retention`, and that downtime of the
+//! cluster does not count towards it.
 
 use std::thread;
 use std::time::Duration;
@@ -22,7 +22,7 @@ fn names(member: &Member, target: &str) -> Vec<String> {
     serde_json::from_value(names.unwrap()).unwrap()
 }
 
-/// Where the answer to /idle lists this topic.
+/// Returns the entry for this topic in the response to /idle.
 fn idle_topic(member: &Member, topic: &str) -> Option<Value> {
     let answer = member.get("/idle")?.json();
     let mut idle = answer["idle"].as_array()?.iter();
@@ -38,7 +38,8 @@ fn names_without_nsqds_are_removed_after_the_retention() {
     let run = |line: &str| raftlookupd(&ports, &line.split(' ').collect::<Vec<_>>());
     let mut h1 = cluster.members[1].nsqd("h1");
     h1.registered("orders", "billing");
-    // Pins need all members, and each has to meet the others first. Until then, the topic may expire.
+    // Pins need the support of all members, which must first have contacted each other. Until then, the topic may
+    // expire.
     wait_until("the topic is pinned", || {
         run("topic create kept").expect(0);
         run("topic pin kept").code == Some(0)
@@ -60,7 +61,7 @@ fn names_without_nsqds_are_removed_after_the_retention() {
     for member in &mut cluster.members {
         member.kill();
     }
-    // The condition is the passage of time itself.
+    // There is no condition to wait for: time itself must pass.
     thread::sleep(OFF);
     for member in &mut cluster.members {
         member.start();
@@ -76,14 +77,15 @@ fn names_without_nsqds_are_removed_after_the_retention() {
     let mut events = events["events"].as_array().unwrap().iter();
     let expired = events.find(|event| event["event"] == "expired").unwrap();
     let lived = expired["at_ms"].as_u64().unwrap() - gone["since_ms"].as_u64().unwrap();
-    // Up to two tenths of the retention may count.
+    // Up to a fifth of the retention may count although the cluster was down.
     let least = OFF + RETENTION - RETENTION / 5;
     assert!(u128::from(lived) >= least.as_millis(), "{lived} ms");
     let explained = run("explain gone").expect(5).err;
     assert!(explained.contains("had no nsqd"), "{explained}");
 }
 
-/// The member cannot commit the registration that would keep the topic, and the leader has no other way to know of it.
+/// A read-only member cannot commit the registration that would keep the topic, and the leader has no other way to
+/// learn of it.
 #[test]
 fn no_name_is_removed_while_any_member_is_read_only() {
     let retention = format!("--registration-retention={}s", RETENTION.as_secs());
@@ -105,7 +107,7 @@ fn no_name_is_removed_while_any_member_is_read_only() {
         thread::sleep(RETENTION / 5);
         idle_topic(healthy, "monthly").is_some()
     });
-    // The condition is the passage of time itself.
+    // There is no condition to wait for: time itself must pass.
     thread::sleep(OFF);
     assert_eq!(names(healthy, "/topics"), ["monthly"]);
 

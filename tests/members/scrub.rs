@@ -9,8 +9,10 @@ use crate::support::member::Member;
 use crate::support::wait_until;
 
 fn files(folder: &Path) -> Vec<PathBuf> {
-    let files = std::fs::read_dir(folder).unwrap();
-    let mut files: Vec<PathBuf> = files.map(|file| file.unwrap().path()).collect();
+    let mut files: Vec<PathBuf> = std::fs::read_dir(folder)
+        .unwrap()
+        .map(|file| file.unwrap().path())
+        .collect();
     files.retain(|path| path.extension().is_none_or(|extension| extension != "tmp"));
     files.sort();
     files

@@ -1,5 +1,5 @@
-//! Tests members that protect their connections: who gets in, who does not, and changes of secrets
-//! and certificates while they run.
+//! Tests cluster secrets and TLS: which peers and clients are accepted, and how secrets and certificates are rotated
+//! while members run.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -31,13 +31,13 @@ fn secret_flag(file: &Path) -> String {
     format!("--cluster-secret-file={}", file.display())
 }
 
-/// Waits until the log has this text so often.
+/// Waits until the log contains this text at least this many times.
 fn wait_logged(member: &Member, text: &str, times: usize) {
     let what = format!("{} logs {text:?}", member.name);
     wait_until(&what, || member.log().matches(text).count() >= times);
 }
 
-/// Announces a member. Repeated while there is no quorum, which is not a failure on a busy machine.
+/// Adds a member to the membership. Retries while there is no quorum, which is not a failure on a busy machine.
 fn announce(cluster: &Cluster, member: &Member) {
     let (name, port) = (&member.name, member.peer);
     let add = format!("/cluster/add?name={name}&address=127.0.0.1:{port}");
@@ -47,7 +47,7 @@ fn announce(cluster: &Cluster, member: &Member) {
     });
 }
 
-/// Starts a member that the cluster expects, and waits until both ends say why it is kept out.
+/// Starts a member that the cluster expects, and waits until both sides log why it is rejected.
 fn assert_kept_out(cluster: &Cluster, name: &str, flags: &[String], ours: &str, theirs: &str) {
     let mut stranger = cluster.newcomer(name);
     announce(cluster, &stranger);
@@ -127,7 +127,7 @@ fn only_processes_with_a_certificate_of_the_ca_become_members() {
     let (code, log) = useless.run_to_its_end();
     assert_eq!(code, Some(1), "{log}");
     assert!(log.contains("the other members would refuse it"), "{log}");
-    // It trusts both authorities, the members only theirs.
+    // The new member trusts both authorities, but the existing members trust only their own.
     let both = folder.path().join("both.pem");
     let authorities = [&ca.file, &foreign.file].map(|file| std::fs::read_to_string(file).unwrap());
     std::fs::write(&both, authorities.concat()).unwrap();
@@ -149,7 +149,7 @@ fn only_processes_with_a_certificate_of_the_ca_become_members() {
         "which has expired",
         "certificate has expired: renew it",
     );
-    // Members dial it back, and find a certificate that is not for its address.
+    // The members dial back to verify the new member, and find a certificate that is not valid for its address.
     let elsewhere = ca
         .issue_for("elsewhere", "h9.example", 2100)
         .for_peers(&ca.file);
@@ -185,7 +185,7 @@ fn identify(port: u16, config: &Arc<ClientConfig>) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&body).into_owned())
 }
 
-/// A member with a certificate of this authority, and its HTTPS port.
+/// Prepares a member with a certificate of this authority, and returns it with its HTTPS port.
 fn with_https(folder: &Path, ca: &Authority) -> (Member, u16) {
     let mut member = Member::new("a", folder);
     let port = free_port();
@@ -219,7 +219,7 @@ fn https_and_v1_over_tls() {
     assert_eq!(other_topic.unwrap(), "HTTP/1.1 404 Not Found");
     let other = Authority::new(folder.path(), "other").client(None);
     assert!(https(port, &other, "/ping").is_err());
-    // A plain request on the HTTPS port, and silence, end.
+    // A plain HTTP request on the HTTPS port gets no response.
     assert!(crate::support::http::request(port, "GET", "/ping").is_none());
     let metric = "nsqlookup_certificate_expiry_timestamp_seconds{file=\"tls-cert\"} 4102444800";
     assert!(member.get("/metrics").unwrap().body.contains(metric));
@@ -257,7 +257,7 @@ fn clients_may_need_a_certificate() {
     }
 }
 
-/// Sends lookups to each member until dropped, and counts those that fail.
+/// Sends lookups to each member until it is stopped, and counts the failures.
 struct Lookups {
     stop: Arc<AtomicBool>,
     failed: Arc<AtomicUsize>,
@@ -276,10 +276,11 @@ impl Lookups {
                 while !stop.load(Ordering::Relaxed) {
                     let target = "/lookup?topic=orders";
                     let answer = crate::support::http::request(http, "GET", target);
-                    match answer.is_some_and(|answer| answer.body.contains("h1")) {
-                        true => done.fetch_add(1, Ordering::Relaxed),
-                        false => failed.fetch_add(1, Ordering::Relaxed),
-                    };
+                    if answer.is_some_and(|answer| answer.body.contains("h1")) {
+                        done.fetch_add(1, Ordering::Relaxed);
+                    } else {
+                        failed.fetch_add(1, Ordering::Relaxed);
+                    }
                     std::thread::sleep(std::time::Duration::from_millis(5));
                 }
             })
@@ -305,7 +306,7 @@ impl Lookups {
     }
 }
 
-/// Three members that protect everything, each with its own files.
+/// Three members with a cluster secret, peer TLS and HTTPS, each with its own files.
 struct Protected {
     cluster: Cluster,
     folder: TempDir,
@@ -364,7 +365,7 @@ fn secrets_and_certificates_change_without_a_failed_lookup() {
         }
     }
     for member in &protected.cluster.members {
-        // The member reads the files of both interfaces anew.
+        // The member reloads the files for both peers and clients.
         protected.ca.issue(&member.name);
         member.signal("HUP");
         wait_logged(member, used, changes + 2);
@@ -398,13 +399,14 @@ fn commands_reach_a_protected_cluster() {
     let endpoints = protected
         .https
         .iter()
-        .map(|port| format!("https://127.0.0.1:{port}"));
-    let endpoints = endpoints.collect::<Vec<_>>().join(",");
+        .map(|port| format!("https://127.0.0.1:{port}"))
+        .collect::<Vec<_>>()
+        .join(",");
     let run = |words: &[&str]| {
         let output = Command::new(env!("CARGO_BIN_EXE_raftlookupd"))
             .args(words)
-            .output();
-        let output = output.unwrap();
+            .output()
+            .unwrap();
         let text = [output.stdout, output.stderr].concat();
         (output.status.code(), String::from_utf8(text).unwrap())
     };
@@ -428,8 +430,8 @@ fn commands_reach_a_protected_cluster() {
         )
         .env("RAFTLOOKUPD_TLS_CERT", &certificate)
         .env("RAFTLOOKUPD_TLS_KEY", certificate.with_extension("key"))
-        .output();
-    let found = found.unwrap();
+        .output()
+        .unwrap();
     assert!(found.status.success(), "{found:?}");
     let other = Authority::new(protected.folder.path(), "other");
     let wrong = format!("--ca-file={}", other.file.display());
@@ -448,23 +450,27 @@ fn commands_reach_a_protected_cluster() {
     assert!(text.contains("+ topic moved"), "{text}");
 }
 
-/// Runs the commands of docs/security.md, for this machine.
+/// Runs the commands of docs/security.md, with 127.0.0.1 as the host.
 #[test]
 fn the_documented_certificates_can_be_used() {
     let guide = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/security.md");
     let guide = fs::read_to_string(guide).unwrap();
-    let blocks = guide.split("```sh\n").skip(1);
-    let mut blocks = blocks.filter_map(|block| block.split("```").next());
-    let recipe = blocks.find(|block| block.contains("openssl x509")).unwrap();
-    let recipe = recipe.replace("host1 host2 host3", "127.0.0.1");
+    let mut blocks = guide
+        .split("```sh\n")
+        .skip(1)
+        .filter_map(|block| block.split("```").next());
+    let recipe = blocks
+        .find(|block| block.contains("openssl x509"))
+        .unwrap()
+        .replace("host1 host2 host3", "127.0.0.1");
     let recipe = format!("set -e\n{}", recipe.replace("DNS:", "IP:"));
     let folder = TempDir::new().unwrap();
     let mut shell = Command::new("sh");
     let ran = shell
         .args(["-c", &recipe])
         .current_dir(folder.path())
-        .output();
-    let ran = ran.unwrap();
+        .output()
+        .unwrap();
     if String::from_utf8_lossy(&ran.stderr).contains("not found") {
         skip("no openssl on PATH");
         return;

@@ -1,4 +1,5 @@
-//! Tests that `OK` is true even if commands follow each other closely or at a bad time.
+//! Tests that an `OK` means that the change is recorded, even if commands follow each other closely or arrive at a bad
+//! time.
 
 use std::time::{Duration, Instant};
 
@@ -44,7 +45,7 @@ fn a_name_registered_again_after_a_pending_release_is_listed() {
         assert!(released.starts_with("E_UNAVAILABLE"), "{released}");
         std::thread::scope(|threads| {
             threads.spawn(|| {
-                // Send it while the REGISTER waits, if it does.
+                // Resume the followers while the REGISTER may be waiting.
                 std::thread::sleep(Duration::from_millis(40 * round));
                 for other in others() {
                     cluster.members[other].resume();
@@ -57,7 +58,7 @@ fn a_name_registered_again_after_a_pending_release_is_listed() {
             let status = cluster.members[leader].status();
             status.is_some_and(|status| status["pending_events"] == 0)
         });
-        // Another event after it, which is answered when it is committed.
+        // A later event is only acknowledged when everything before it is committed.
         wait_until("the session commits again", || {
             nsqd.register(&format!("{topic}-after"), "").unwrap() == "OK"
         });
@@ -162,7 +163,7 @@ fn requests_for_impossible_names_do_not_enter_the_log() {
     const REPETITIONS: u64 = 20;
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
-    // After the first batch of the member.
+    // Wait for the member's first batch.
     let mut other = member.nsqd("h1");
     other.registered("mails", "");
     let last_index = || member.status().unwrap()["last_log_index"].as_u64().unwrap();
@@ -181,7 +182,7 @@ fn requests_for_impossible_names_do_not_enter_the_log() {
     let mut nsqd = crate::support::nsqd::Nsqd::connect(member.tcp).unwrap();
     let answer = nsqd.identify(&long[..20_000]).unwrap();
     assert!(answer.starts_with("E_BAD_BODY"), "{answer}");
-    // The leader records its time now and then.
+    // The leader records its time in the log periodically.
     let entries = last_index() - before;
     assert!(entries < REPETITIONS, "{entries} entries");
 }

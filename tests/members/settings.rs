@@ -8,7 +8,7 @@ use crate::support::member::Member;
 use crate::support::operator::raftlookupd;
 use crate::support::wait_until;
 
-/// What a member shows as wrong with the cluster.
+/// Returns the problems that a member reports for the cluster.
 fn complaints(member: &Member) -> String {
     let health = member.get("/cluster/health");
     health.map_or(String::new(), |health| {
@@ -27,7 +27,7 @@ fn another_value_is_shown_by_every_member_until_it_is_corrected() {
     }
     cluster.wait_ready();
     for member in &cluster.members {
-        // Each begins with its own value.
+        // Each member names its own value first.
         let expected = match &*member.name {
             "b" => "--tombstone-lifetime is 1m0s at b, but 45s at a, c".into(),
             name => format!("--tombstone-lifetime is 45s at {name}, but 1m0s at b"),

@@ -8,8 +8,8 @@ use crate::support::member::Member;
 use crate::support::wait_until;
 
 fn snapshots(data_path: &Path) -> Vec<PathBuf> {
-    let files = std::fs::read_dir(data_path.join("snapshots")).unwrap();
-    let mut files: Vec<PathBuf> = files
+    let mut files: Vec<PathBuf> = std::fs::read_dir(data_path.join("snapshots"))
+        .unwrap()
         .filter_map(|file| Some(file.ok()?.path()))
         .filter(|path| {
             path.extension()
@@ -48,7 +48,7 @@ fn a_damaged_newest_file_is_replaced() {
 
     member.start();
     member.wait_ready();
-    // It may have the same index, if no entry has been applied since.
+    // The new snapshot may have the same index, if no entry has been applied since.
     wait_until("another snapshot is there", || {
         let newer = snapshots(&member.data_path).pop();
         newer.is_some_and(|newer| {

@@ -105,13 +105,13 @@ fn a_leader_with_a_hanging_disk_gives_no_wrong_answers() {
         }
         let topic = format!("meanwhile-{number}");
         assert!(create(&others[number % 2], &topic), "{topic}");
-        // It may answer, but not wrongly.
+        // The stuck member may respond, but not with stale data.
         assert_ne!(
             shows(stuck, &topic),
             Some(false),
             "it does not know {topic}"
         );
-        // The others must have everything that it acknowledges.
+        // The other members must have every write that the stuck one acknowledges.
         let topic = format!("at-the-stuck-one-{number}");
         if create(stuck, &topic) {
             assert_eq!(shows(&others[0], &topic), Some(true), "{topic}");

@@ -1,4 +1,4 @@
-//! Opens the page for operators in a browser, and kills the leader meanwhile.
+//! Tests the web UI in a browser, including while the leader is killed.
 
 use std::path::Path;
 
@@ -72,7 +72,7 @@ fn the_page_shows_who_changed_what() {
         "topic archive was pinned by the HTTP client 127.0.0.1",
         "topic reports was created by the HTTP client 127.0.0.1",
     ]);
-    // An event that arrives while the page is open is the first one.
+    // An event that arrives while the page is open is shown first.
     member.post("/topic/delete?topic=reports").unwrap();
     wait_until("the deletion is the first event", || {
         let first = browser.evaluate("document.querySelector('tbody tr').innerText");

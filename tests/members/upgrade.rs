@@ -125,7 +125,7 @@ fn write_fixture() {
     std::fs::write(fixture.join("contents.json"), text + "\n").unwrap();
 }
 
-/// Starts a member on a copy of a fixture's data path, without these files. Compares the contents.
+/// Starts a member on a copy of a fixture's data path, without these directories, and checks the registry's contents.
 fn open_fixture(name: &str, without: &[&str]) -> (TempDir, Member) {
     let fixture = fixtures().join(name);
     let folder = tempfile::tempdir().unwrap();
@@ -148,7 +148,7 @@ fn open_fixture(name: &str, without: &[&str]) -> (TempDir, Member) {
 fn data_of_every_earlier_format_opens() {
     for format in 5..=FORMAT {
         let name = format!("format-{format}");
-        // The release writes it.
+        // The fixture of the current format is written for its release.
         if format == FORMAT && !fixtures().join(&name).exists() {
             continue;
         }
@@ -158,28 +158,30 @@ fn data_of_every_earlier_format_opens() {
             false,
             "{name}"
         );
-        // Only from the snapshot file and the log.
+        // Without the tables, the registry is rebuilt from the snapshot file and the log.
         let (_folder, member) = open_fixture(&name, &["sled"]);
         assert_eq!(member.status().unwrap()["registry_rebuilt"], true, "{name}");
     }
 }
 
-/// All files below a folder, with their contents.
+/// Returns all files below a directory, with their contents.
 fn files(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
     for entry in std::fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
-        match path.is_dir() {
-            true => found.extend(files(&path)),
-            false => drop(found.insert(path.clone(), std::fs::read(&path).unwrap())),
+        if path.is_dir() {
+            found.extend(files(&path));
+        } else {
+            found.insert(path.clone(), std::fs::read(&path).unwrap());
         }
     }
     found
 }
 
 fn relative(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let files = files(folder).into_iter();
-    let files = files.map(|(path, bytes)| (path.strip_prefix(folder).unwrap().into(), bytes));
+    let files = files(folder)
+        .into_iter()
+        .map(|(path, bytes)| (path.strip_prefix(folder).unwrap().into(), bytes));
     files
         .filter(|(path, _): &(PathBuf, _)| path.as_os_str() != "LOCK")
         .collect()
@@ -205,7 +207,7 @@ fn damaged_data_of_format_3_is_refused() {
     let folder = tempfile::tempdir().unwrap();
     let mut member = small(folder.path());
     copy_folder(&fixtures().join("format-3/data"), &member.data_path);
-    // sled opens what is left, as if it was everything.
+    // sled opens a truncated file as if it were complete.
     let tables = member.data_path.join("sled/db");
     let bytes = std::fs::read(&tables).unwrap();
     std::fs::write(&tables, &bytes[..bytes.len() / 2]).unwrap();
@@ -216,7 +218,7 @@ fn damaged_data_of_format_3_is_refused() {
     assert!(relative(&member.data_path) == before);
 }
 
-/// The data path is that of one of three members.
+/// The fixture is the data path of one of three members.
 #[test]
 fn a_cluster_of_format_3_is_converted_on_request() {
     let fixture = fixtures().join("format-3-of-three");
@@ -333,7 +335,7 @@ fn a_cluster_is_upgraded_one_member_after_the_other() {
         let upgrade = |member: &mut Member| member.program = Member::this_version();
         restart(&mut cluster, &mut traffic, at, upgrade);
         all_write(&cluster, &format!("upgraded-{}", at + 1));
-        // The new version leads older members, and sends one of them everything.
+        // The new version leads older members, and replicates all data to one of them after a wipe.
         let name = cluster.members[at].name.clone();
         transfer_to(&cluster, &name);
         all_write(&cluster, &format!("led-{}", at + 1));
@@ -353,8 +355,9 @@ fn a_cluster_is_upgraded_one_member_after_the_other() {
     let hashes = cluster.state_hashes();
     assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]));
     let logs = cluster.members.iter().map(Member::log);
-    let alarms = logs.map(|log| log.matches("differs from this member's").count());
-    let alarms: usize = alarms.sum();
+    let alarms: usize = logs
+        .map(|log| log.matches("differs from this member's").count())
+        .sum();
     let (lookups, writes) = traffic.end(&cluster.members);
     println!("of {lookups} lookups 0 without a registered nsqd");
     println!("of {writes} acknowledged writes 0 missing");

@@ -1,5 +1,4 @@
-//! Follows topics at three members, by /watch, by long polls and on the command line, while the
-//! leader is killed.
+//! Tests following a topic with /watch, long polls and `raftlookupd watch`, including while the leader is killed.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -85,7 +84,7 @@ fn wait_for_watchers(member: &Member, count: usize) {
     });
 }
 
-/// Follows a topic, and reads the first event.
+/// Opens a /watch stream, and reads its first event.
 fn page(port: u16) -> TcpStream {
     let mut page = TcpStream::connect(("127.0.0.1", port)).unwrap();
     page.write_all(b"GET /watch?topic=orders HTTP/1.0\r\n\r\n")
@@ -95,7 +94,8 @@ fn page(port: u16) -> TcpStream {
     page
 }
 
-/// The next answer is due, but waits, because the last one was long. Then it is built for nobody.
+/// The next event is due, but is delayed because the last one was large. By the time it is built, the client has
+/// disconnected.
 #[test]
 fn a_stream_ends_if_its_client_breaks_off_before_a_long_answer() {
     let cluster = Cluster::start(1, &[]);
@@ -104,7 +104,7 @@ fn a_stream_ends_if_its_client_breaks_off_before_a_long_answer() {
     for number in 0..1100 {
         nsqd.registered("orders", &format!("{number:060}"));
     }
-    // Several, because a stream may not have noticed the change yet.
+    // Use several streams, because a stream may not have noticed the change yet.
     let pages: Vec<TcpStream> = (0..5).map(|_| page(member.http)).collect();
     wait_for_watchers(member, pages.len());
     nsqd.registered("orders", "another");
