@@ -1,5 +1,5 @@
-//! Simulates the leader's own events: absent members and expired claims. Follows the rules in
-//! `raft/src/watch/`, in virtual time.
+//! Simulates the events that the leader proposes itself, for absent members and expired claims. Follows the rules of
+//! the failure detector and of expiry in the crate `raft`, in virtual time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,8 +54,12 @@ impl Leading {
     ) -> Vec<Event> {
         let mut events = Vec::new();
         for member in membership.iter().copied().filter(|member| *member != me) {
-            let heard = self.heard.get(&member).copied().max(self.led_before);
-            let heard = heard.unwrap_or(self.since);
+            let heard = self
+                .heard
+                .get(&member)
+                .copied()
+                .max(self.led_before)
+                .unwrap_or(self.since);
             let quiet = now - heard.max(self.since) > AWAY_AFTER;
             let recorded = self.recorded.get(&member);
             let again = recorded.is_some_and(|at| now - at < AGAIN);
@@ -77,8 +81,7 @@ impl Leading {
     }
 }
 
-/// Returns the events for expired claims: names, and producers whose last session ended up to
-/// this time.
+/// Returns the events that expire claims: for names, and for producers whose last session ended at or before this time.
 pub fn expired(db: &RegistrationDb, until: UnixMillis) -> Vec<Event> {
     if !db.has_absent_attachments() {
         return Vec::new();

@@ -33,9 +33,8 @@ fn identify(owner: &mut Owner, now: Now) -> SessionId {
         tcp_port: 4150,
     };
     let remote = format!("10.0.0.1:{}", now.clock);
-    owner
-        .identify(now, nsqd, PeerInfo::default(), remote, true)
-        .0
+    let (session, _) = owner.identify(now, nsqd, PeerInfo::default(), remote, true);
+    session
 }
 
 #[test]
@@ -83,7 +82,7 @@ fn a_large_producer_is_audited_a_little_at_a_time() {
     member.woken = true;
     settle(&mut member);
 
-    // Nothing should ever do this.
+    // Remove a claim without the owner's knowledge, which should never happen.
     let lost = Event::Release {
         producer: ProducerId {
             broadcast_address: "h1".into(),

@@ -14,7 +14,7 @@ pub struct Log {
 }
 
 impl Log {
-    /// A log whose first entry starts the history, as that of a cluster of current members does.
+    /// Creates a log whose first entry starts the history, as in a cluster whose members all run this version.
     pub fn new() -> Self {
         let mut log = Log {
             entries: Vec::new(),
@@ -66,7 +66,7 @@ impl Log {
     }
 }
 
-/// The registry that a restart or a snapshot makes of this one.
+/// Returns the registry as it is after a restart, or after being installed from a snapshot.
 pub fn reloaded(db: &RegistrationDb) -> RegistrationDb {
     db.reloaded().expect("a registry can be loaded")
 }

@@ -1,7 +1,7 @@
-//! Tests the owner of sessions together with the registry, without sockets or sleeps: with readable
-//! stories (`script`), and with a seeded simulation (`simulation`).
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test says what it expects
-#![allow(unreachable_pub)] // the modules are a test's, nobody else sees them
+//! Tests the owner of sessions together with the registry, without sockets or sleeps: with readable scenarios
+//! (`script`), and with a seeded simulation (`simulation`).
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
+#![allow(unreachable_pub)] // the modules are private to this test binary
 
 mod leader;
 mod limits;

@@ -14,9 +14,9 @@ pub struct Request(pub u32);
 /// The batcher's progress in its incarnation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
-    /// Waiting for a barrier, because the fence carries the cluster's time.
+    /// Waiting for a barrier, because the first batch carries the cluster's time.
     Late,
-    /// Committing the empty first batch.
+    /// Committing the empty first batch, which fences off the batches of earlier incarnations.
     Fence,
     /// Waiting for a barrier, to see the changes of earlier incarnations.
     Behind,
@@ -50,7 +50,7 @@ pub struct Member {
     pub flight: Option<Flight>,
     /// Whether the batcher was notified.
     pub woken: bool,
-    /// Whether to propose a batch even if it is empty.
+    /// Whether to propose a batch even if it is empty, which ends the member's absence.
     pub present: bool,
     sequence: u64,
     requests: Vec<(Request, Event)>,
@@ -111,7 +111,7 @@ impl Member {
         self.applied += 1;
     }
 
-    /// Continues after a barrier.
+    /// Advances to the next stage after a barrier.
     pub fn has_caught_up(&mut self) {
         self.stage = match self.stage {
             Stage::Late => Stage::Fence,
@@ -193,8 +193,11 @@ impl Member {
             let found = refused.iter().find(|(at, _)| *at as usize == position);
             found.map(|(_, refusal)| *refusal)
         };
-        let requests = flight.requests.iter().zip(0..);
-        let requests = requests.map(|(request, position)| (*request, refusal(position)));
+        let requests = flight
+            .requests
+            .iter()
+            .zip(0..)
+            .map(|(request, position)| (*request, refusal(position)));
         Some(Decided {
             requests: requests.collect(),
         })
@@ -208,7 +211,7 @@ impl Member {
             && !self.owner.has_work()
     }
 
-    /// What a response of this member adds to its registry, which has loaded.
+    /// Returns the pending registrations that this member adds to a response. The registry must have loaded.
     pub fn pending(&self, scope: Scope, lifetimes: Lifetimes) -> Pending {
         let db = self.db.as_ref().expect("the registry has loaded");
         let mut scan = PendingScan::new(scope, lifetimes);

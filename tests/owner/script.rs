@@ -1,7 +1,6 @@
-//! Runs readable stories about sessions: `scripts/*.txt`.
+//! Runs readable scenarios about sessions: `scripts/*.txt`.
 //!
-//! `## ` starts a story with three running members, an empty registry and a quorum. `# ` starts a
-//! comment.
+//! `## ` starts a scenario with three running members, an empty registry and a quorum. `# ` starts a comment.
 //!
 //! | line | |
 //! |---|---|
@@ -61,10 +60,10 @@ const ROOM: Room = Room {
 /// The member that receives HTTP requests.
 const OPERATOR: MemberId = 9;
 
-/// The cluster's time at the start of a story.
+/// The cluster's time at the start of a scenario.
 const BEGIN: u64 = 1_000_000;
 
-/// Limit of rounds until a story settles.
+/// The number of rounds within which a scenario must settle.
 const ROUNDS: usize = 200;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,7 +100,7 @@ struct Story {
     mark: usize,
 }
 
-/// Plays all stories of a file.
+/// Runs all scenarios of a file.
 pub fn play(file: &str, stories: &str) {
     for story in stories.split("\n## ").skip(1) {
         let (title, lines) = story.split_once('\n').expect("a story has lines");
@@ -203,8 +202,13 @@ impl Story {
                 );
             }
             [topic, "has", channels @ ..] => {
-                let found = self.log.registry.channels(topic);
-                let found: Vec<&str> = found.into_iter().flatten().collect();
+                let found: Vec<&str> = self
+                    .log
+                    .registry
+                    .channels(topic)
+                    .into_iter()
+                    .flatten()
+                    .collect();
                 return same(&or_nothing(&found), &channels.join(" "));
             }
             [client, "is", "closed:", reason] => {
@@ -320,7 +324,7 @@ impl Story {
         }
     }
 
-    /// Carries out the owner's effects.
+    /// Applies the owner's effects.
     fn heed(&mut self, at: MemberId) {
         let Some(member) = self.members.get_mut(&at) else {
             return;
@@ -347,8 +351,12 @@ impl Story {
     }
 
     fn settle(&mut self) {
-        let ids = self.members.keys().copied();
-        let ids: Vec<MemberId> = ids.filter(|id| !self.cut.contains(id)).collect();
+        let ids: Vec<MemberId> = self
+            .members
+            .keys()
+            .copied()
+            .filter(|id| !self.cut.contains(id))
+            .collect();
         for _ in 0..ROUNDS {
             let before = self.log.len();
             for id in &ids {
@@ -402,9 +410,10 @@ impl Story {
             .map(|batch| batch.events.iter().map(text::event).collect())
             .unwrap_or_default();
         self.heed(id);
-        match events.is_empty() {
-            true => "nothing".into(),
-            false => events.join(", "),
+        if events.is_empty() {
+            "nothing".into()
+        } else {
+            events.join(", ")
         }
     }
 
@@ -569,9 +578,10 @@ impl Story {
         let hosts: Vec<&str> = found
             .map(|view| view.id.broadcast_address.as_str())
             .collect();
-        match hosts.is_empty() {
-            true => "nobody".into(),
-            false => hosts.join(" "),
+        if hosts.is_empty() {
+            "nobody".into()
+        } else {
+            hosts.join(" ")
         }
     }
 }
@@ -601,16 +611,18 @@ fn number(member: &str) -> MemberId {
 
 fn or_nothing<T: AsRef<str>>(names: &[T]) -> String {
     let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
-    match names.is_empty() {
-        true => "nothing".into(),
-        false => names.join(" "),
+    if names.is_empty() {
+        "nothing".into()
+    } else {
+        names.join(" ")
     }
 }
 
 fn same(found: &str, expected: &str) -> Result<(), String> {
-    match found == expected {
-        true => Ok(()),
-        false => Err(format!("found {found:?}")),
+    if found == expected {
+        Ok(())
+    } else {
+        Err(format!("found {found:?}"))
     }
 }
 

@@ -1,9 +1,9 @@
 //! Simulates three owners with their registries, a log, nsqds and faults, in one thread and in
 //! virtual time.
 //!
-//! A seed determines everything: [`actions`] draws the actions and their times, and [`world`] runs
-//! them for some minutes, heals all faults, and waits until nothing changes. [`checks`] verifies
-//! these properties against an oracle ([`words`]) that only sees the external behaviour:
+//! A seed determines everything: [`actions`] generates the actions and their times, and [`world`] runs them for some
+//! minutes, heals all faults, and waits until nothing changes. [`checks`] verifies these properties against an oracle
+//! ([`words`]) that only sees the external behaviour:
 //!
 //! - An acknowledged REGISTER stays in the registry while its session is open and its member is
 //!   present, unless the name is unregistered or deleted.
@@ -73,7 +73,7 @@ fn failure_of(weather: Weather, actions: &[Timed]) -> Option<Failure> {
     })
 }
 
-/// Returns the message of a panic, without printing it.
+/// Catches a panic and returns its message, without printing it.
 fn quietly<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
@@ -88,8 +88,10 @@ fn quietly<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     let result = panic::catch_unwind(AssertUnwindSafe(run));
     EXPECTS_PANIC.set(false);
     result.map_err(|panic| {
-        let text = panic.downcast_ref::<String>().cloned();
-        let text = text.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string));
+        let text = panic
+            .downcast_ref::<String>()
+            .cloned()
+            .or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string));
         text.unwrap_or_default()
     })
 }

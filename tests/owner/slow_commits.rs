@@ -17,6 +17,13 @@ const ROOM: Room = Room {
     removals_only: false,
 };
 
+/// The result of a series of registrations.
+struct Outcome {
+    millis: u64,
+    /// The number of `OK` responses.
+    confirmed: usize,
+}
+
 /// A member with one session, in a cluster whose commits and barriers take a fixed time.
 struct Cluster {
     member: Member,
@@ -87,8 +94,8 @@ impl Cluster {
         (0..millis).for_each(|_| self.step());
     }
 
-    /// Registers this many channels one after the other. Returns the milliseconds that it took, and the number of `OK`s.
-    fn register(&mut self, prefix: &str, count: usize) -> (u64, usize) {
+    /// Registers this many channels one after the other.
+    fn register(&mut self, prefix: &str, count: usize) -> Outcome {
         let started = self.millis;
         let mut confirmed = 0;
         for number in 0..count {
@@ -98,7 +105,10 @@ impl Cluster {
             confirmed += usize::from(self.wait(reply) == Verdict::Done);
             self.step();
         }
-        (self.millis - started, confirmed)
+        Outcome {
+            millis: self.millis - started,
+            confirmed,
+        }
     }
 
     fn wait(&mut self, reply: CommandReply) -> Verdict {
@@ -146,16 +156,17 @@ impl Cluster {
 fn a_fast_cluster_confirms_every_name() {
     let mut cluster = Cluster::new();
     cluster.commit_millis = 19;
-    assert_eq!(cluster.register("c", 1_000).1, 1_000);
+    assert_eq!(cluster.register("c", 1_000).confirmed, 1_000);
 }
 
-/// A third of ten seconds, because nsqd registers at three members in turn. Each command itself takes a millisecond.
+/// The limit is a third of ten seconds, because nsqd registers at three members in turn. Each command itself takes a
+/// millisecond.
 #[test]
 fn slow_commits_delay_an_nsqd_by_seconds_and_lose_no_name() {
     for commit_millis in [200, 400, 600, 5_000] {
         let mut cluster = Cluster::new();
         cluster.commit_millis = commit_millis;
-        let (took, _) = cluster.register("c", 1_000);
+        let took = cluster.register("c", 1_000).millis;
         assert!(took < 3_300, "{took} ms at {commit_millis} ms a commit");
         cluster.run_for(3 * commit_millis);
         assert_eq!(cluster.recorded_channels(), 1_000);
@@ -167,7 +178,7 @@ fn slow_barriers_do_not_delay_an_nsqd_whose_names_are_recorded() {
     let mut cluster = Cluster::new();
     cluster.register("c", 1_000);
     (cluster.commit_millis, cluster.barrier_millis) = (560, 280);
-    let (took, _) = cluster.register("c", 1_000);
+    let took = cluster.register("c", 1_000).millis;
     assert!(took < 3_300, "{took} ms");
 }
 
@@ -175,11 +186,11 @@ fn slow_barriers_do_not_delay_an_nsqd_whose_names_are_recorded() {
 fn a_session_that_never_pings_is_confirmed_again_when_commits_are_fast() {
     let mut cluster = Cluster::new();
     cluster.commit_millis = 400;
-    assert!(cluster.register("slow", 100).1 < 10);
+    assert!(cluster.register("slow", 100).confirmed < 10);
     cluster.commit_millis = 2;
     cluster.run_for(10);
     cluster.register("first", 5);
-    assert_eq!(cluster.register("fast", 1_000).1, 1_000);
+    assert_eq!(cluster.register("fast", 1_000).confirmed, 1_000);
 }
 
 #[test]
@@ -187,7 +198,7 @@ fn occasional_names_are_confirmed_by_a_slow_cluster() {
     let mut cluster = Cluster::new();
     cluster.commit_millis = 400;
     for round in 0..20 {
-        assert_eq!(cluster.register(&format!("r{round}-"), 1).1, 1);
+        assert_eq!(cluster.register(&format!("r{round}-"), 1).confirmed, 1);
         cluster.run_for(5_000);
     }
 }
@@ -197,6 +208,6 @@ fn a_client_that_retries_at_once_is_confirmed_eventually() {
     let mut cluster = Cluster::new();
     (cluster.commit_millis, cluster.barrier_millis) = (200, 100);
     cluster.register("c", 100);
-    let confirmed = (0..5_000).any(|_| cluster.register("again", 1).1 == 1);
+    let confirmed = (0..5_000).any(|_| cluster.register("again", 1).confirmed == 1);
     assert!(confirmed);
 }

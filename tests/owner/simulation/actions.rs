@@ -1,5 +1,4 @@
-//! Draws the actions and their times from the seed before the world runs, so that a failing list
-//! can be reduced.
+//! Generates the actions and their times from the seed before the world runs, so that a failing list can be shrunk.
 
 use std::fmt;
 use std::time::Duration;
@@ -13,17 +12,16 @@ use super::random::Random;
 pub const MEMBERS: usize = 3;
 /// Number of nsqds.
 pub const NSQDS: usize = 4;
-/// Number of clients that do not behave like nsqd.
+/// Number of rogue clients, which do not behave like nsqd.
 pub const STRANGERS: usize = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
     /// Kills the process, and restarts it after this time.
     Crash(usize, u64),
-    /// Stops the process in an orderly way, and restarts it after this time. Its batch in flight may
-    /// still be committed.
+    /// Stops the process gracefully, and restarts it after this time. Its batch in flight may still be committed.
     Terminate(usize, u64),
-    /// Loses the member's batches for this time, but not its keep-alives.
+    /// Drops the member's batches for this time, but not its keep-alives.
     Stick(usize, u64),
     /// Makes the member read-only for this time.
     Fill(usize, u64),
@@ -43,7 +41,7 @@ pub enum Action {
     Break(usize, usize),
     /// Breaks the connection for the nsqd. The member notices after this time, if at all.
     HalfOpen(usize, usize, Option<u64>),
-    /// Leaves the nsqd only its connection to this lookupd, for this time.
+    /// Blocks all of the nsqd's connections except that to this lookupd, for this time.
     Alone(usize, usize, u64),
     /// Delays the nsqd's next command on the connection.
     Slow(usize, usize, u64),
@@ -54,12 +52,12 @@ pub enum Action {
     /// Stops the nsqd, with or without closing its connections, and restarts it after this time.
     Stop(usize, bool, Option<u64>),
     Http(usize, Http, Name),
-    /// Opens a stranger's session at a member.
+    /// Opens a rogue client's session at a member.
     Open(usize, usize),
     Say(usize, Word),
     /// Registers a name twice, pipelined, optionally followed by UNREGISTER or a close.
     Burst(usize, Name, bool, bool),
-    /// Closes the stranger's connection. The member notices after this time.
+    /// Closes the rogue client's connection. The member notices after this time.
     End(usize, u64),
 }
 
@@ -72,7 +70,7 @@ pub enum Http {
     Tombstone(usize),
 }
 
-/// A stranger's command.
+/// A rogue client's command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Word {
     Register(Name),
@@ -91,13 +89,14 @@ pub type Timed = (u64, Action);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Weather {
     pub seed: u64,
-    /// Whether two nsqds identify with one address, and strangers with the addresses of nsqds.
+    /// Whether two nsqds identify with one address, and rogue clients with the addresses of nsqds.
     pub twins: bool,
     /// Whether messages between members are lost, repeated and delayed.
     pub losses: bool,
     /// Whether some commands of nsqds are slow.
     pub slow_links: bool,
-    /// `--inactive-producer-timeout`. It may hide what the grace period of nsqds should do, or not.
+    /// `--inactive-producer-timeout`. Seeds use a value below or above the grace period, because a short timeout can
+    /// mask errors of the grace period.
     pub timeout: u64,
 }
 
@@ -126,7 +125,7 @@ impl Weather {
     }
 }
 
-/// Draws the actions of a seed.
+/// Generates the actions of a seed.
 pub fn draw(seed: u64) -> Vec<Timed> {
     let mut random = Random::new(seed, 1);
     let mut actions = Vec::new();
@@ -134,32 +133,35 @@ pub fn draw(seed: u64) -> Vec<Timed> {
     // The frequency of actions differs between seeds.
     let pause = random.pick(&[1_000, 2_500, 5_000]);
     while at < Weather::of(seed).healed() {
-        match random.percent(15) {
-            true => draw_restarts(&mut random, at, &mut actions),
-            false => actions.push((at, draw_one(&mut random))),
+        if random.percent(15) {
+            draw_restarts(&mut random, at, &mut actions)
+        } else {
+            actions.push((at, draw_one(&mut random)))
         }
-        at += match random.percent(25) {
-            true => random.between(0, 30),
-            false => random.between(1, 2 * pause),
+        at += if random.percent(25) {
+            random.between(0, 30)
+        } else {
+            random.between(1, 2 * pause)
         };
     }
     actions.sort_by_key(|(at, _)| *at);
     actions
 }
 
-/// Draws restarts after which a member no longer knows what its nsqds have told it.
+/// Generates restarts after which a member no longer knows what its nsqds have sent to it.
 fn draw_restarts(random: &mut Random, at: u64, actions: &mut Vec<Timed>) {
     let member = random.index(MEMBERS);
     let nsqd = random.index(NSQDS);
     let restart = |member, random: &mut Random| {
         let down = random.pick(&[300, 1_000, 5_000, 40_000]);
-        match random.percent(50) {
-            true => Action::Crash(member, down),
-            false => Action::Terminate(member, down),
+        if random.percent(50) {
+            Action::Crash(member, down)
+        } else {
+            Action::Terminate(member, down)
         }
     };
     match random.below(4) {
-        // It hears of the nsqd's end, but cannot commit it before it restarts.
+        // The member sees the nsqd disconnect, but cannot commit that before it restarts.
         0 | 1 => {
             let lasts = random.between(2_000, 12_000);
             let longer = random.pick(&[0, 0, 5_000]);

@@ -25,7 +25,7 @@ impl World {
         self.membership.contains(&self.nodes[place].member.id)
     }
 
-    /// Returns how long there has been a leader.
+    /// Returns the total time during which there has been a leader.
     pub fn led_for(&self) -> Time {
         let now = self
             .leading
@@ -126,11 +126,13 @@ impl World {
             return;
         };
         for (place, node) in self.nodes.iter_mut().enumerate() {
-            let heard = match node.is_reachable() {
-                true => self.now - node.luck.below(1_000).min(self.now),
-                // It may have died since the last check.
-                false if !node.up => node.died - node.luck.below(1_000).min(node.died),
-                false => continue,
+            let heard = if node.is_reachable() {
+                self.now - node.luck.below(1_000).min(self.now)
+            } else if node.up {
+                continue;
+            } else {
+                // The member may have died since the last check.
+                node.died - node.luck.below(1_000).min(node.died)
             };
             if place != led.by && heard + LOOK > self.now {
                 led.leading.hears(node.member.id, heard);
@@ -206,7 +208,7 @@ impl World {
         }
     }
 
-    /// The absences that ended with these batches, and that no leader could record.
+    /// Returns the events for absences that end with these batches, and that no leader could record.
     fn missed_absences(&self, by: usize, batches: &[MemberBatch]) -> Vec<Event> {
         let at = NOON + self.now - self.nodes[by].late;
         let missed = batches.iter().filter_map(|batch| {
@@ -214,7 +216,7 @@ impl World {
             let node = nodes.find(|node| node.member.id == batch.member)?;
             let known = self.log.registry.member(batch.member)?;
             let restarted = batch.sequence == 1 && known.incarnation < batch.incarnation;
-            // The leader must have been there.
+            // The leader must have been running at that time.
             let noticed = node.died + AWAY_AFTER < self.now && self.nodes[by].died < node.died;
             (restarted && noticed && known.away.is_none()).then(|| Event::Away {
                 member: batch.member,
@@ -250,9 +252,10 @@ impl World {
             if !self.nodes[place].is_reachable() {
                 continue;
             }
-            let way = match self.nodes[place].lags_until > self.now {
-                true => self.luck.between(500, 3_000),
-                false => self.luck.between(1, 12),
+            let way = if self.nodes[place].lags_until > self.now {
+                self.luck.between(500, 3_000)
+            } else {
+                self.luck.between(1, 12)
             };
             let process = self.process(place);
             self.after(way, What::Apply(process, self.log.len()));
@@ -260,7 +263,7 @@ impl World {
         results
     }
 
-    // A member's batch.
+    // The batches of members.
 
     pub fn deliver(&mut self, place: usize) {
         let process = self.process(place);
@@ -303,7 +306,7 @@ impl World {
 
     pub fn request(&mut self, place: usize, http: Http, name: Name) {
         if !self.reaches_leader(place) || self.nodes[place].member.stage != Stage::Live {
-            // 503, nothing done.
+            // The member responds with 503, and changes nothing.
             return;
         }
         let topic = name.topic_text().to_string();

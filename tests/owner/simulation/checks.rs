@@ -25,7 +25,7 @@ const NAME_GONE: Time = 15_000;
 /// Time within which an nsqd that has stopped must be unlisted.
 const GONE: Time = 60_000;
 
-/// Limit of events in ten seconds.
+/// The limit of events in ten seconds.
 const FLOOD: usize = 1_000;
 
 /// The state of the checks.
@@ -37,15 +37,16 @@ pub struct Watched {
     ended: [[Time; PRODUCERS]; MEMBERS],
     /// When a session last ended because its member died.
     died: [[Time; PRODUCERS]; MEMBERS],
-    /// When a session last started, and the incarnation of the member that received its PING.
+    /// When a session last started.
     opened: [[Time; PRODUCERS]; MEMBERS],
+    /// The incarnation of the member that last received a PING of the producer.
     pinged: [[u64; PRODUCERS]; MEMBERS],
     /// When the end of the last session at a present member was committed, unless another one has
     /// started.
     detached: [Option<Time>; PRODUCERS],
     /// When a name was released at a present member, unless it was claimed again.
     released: BTreeMap<(usize, Name), Time>,
-    /// First batches of incarnations.
+    /// For each member, its incarnations and when their first batches were committed.
     begun: BTreeMap<MemberId, Vec<(u64, Time)>>,
     /// Ephemeral names with claims.
     claimed: [bool; COUNT],
@@ -55,11 +56,11 @@ pub struct Watched {
     given_up: Vec<usize>,
     /// When each producer last had a client or a session, counting only time with a leader.
     attended: [Time; PRODUCERS],
-    /// The same for when each member last could not commit.
+    /// When each member last could not commit, counting only time with a leader.
     unable: [Time; MEMBERS],
     /// Names that an entry may remove although the listed nsqd has not unregistered them.
     risked: Vec<(usize, Name)>,
-    /// Names that were released because only an older session without them was left.
+    /// Names that were released because only an older session, which had not registered them, was left.
     old_words: BTreeSet<(usize, Name)>,
     events: usize,
     counted_until: Time,
@@ -79,17 +80,17 @@ impl Watched {
         self.pinged[connection.place][connection.producer] = incarnation;
     }
 
-    /// Notes that a member's process died with the producer's sessions.
+    /// Records that a member's process died with the producer's sessions.
     pub fn died(&mut self, place: usize, producer: usize, now: Time) {
         self.died[place][producer] = now;
     }
 
-    /// Notes that an incarnation begins, which inherits what is recorded.
+    /// Records the start of an incarnation, which inherits the recorded claims.
     pub fn begins(&mut self, place: usize, led_for: Time) {
         self.unable[place] = led_for;
     }
 
-    /// Notes that a new member replaces this one.
+    /// Records that a new member replaces this one.
     pub fn replaced(&mut self, place: usize) {
         self.pinged[place] = [0; PRODUCERS];
         self.opened[place] = [0; PRODUCERS];
@@ -121,8 +122,10 @@ impl World {
     /// Whether only one client identifies with this address.
     fn is_unique(&self, producer: usize) -> bool {
         let nsqds = self.nsqds.iter().filter(|nsqd| nsqd.producer == producer);
-        let strangers = self.strangers.iter();
-        let strangers = strangers.filter(|stranger| stranger.producer == producer);
+        let strangers = self
+            .strangers
+            .iter()
+            .filter(|stranger| stranger.producer == producer);
         nsqds.count() + strangers.count() == 1
     }
 
@@ -148,7 +151,7 @@ impl World {
         })
     }
 
-    // Around an entry.
+    // Checks before and after each entry.
 
     pub fn before_commit(&mut self, entry: &Proposal) {
         for batch in &entry.batches {
@@ -201,15 +204,16 @@ impl World {
                 let name = Name::find(topic, channel.as_deref());
                 self.others_word(place, producer);
                 // The remaining older session may not have registered the newer ones' names.
-                let left = place.map(|place| self.sessions_at(place, producer));
-                let left = left.unwrap_or_default();
+                let left = place
+                    .map(|place| self.sessions_at(place, producer))
+                    .unwrap_or_default();
                 let is_old = |id: &ConnectionId| !self.connections[*id].at_client;
-                match left.iter().any(is_old) {
-                    true => self
-                        .watched
+                if left.iter().any(is_old) {
+                    self.watched
                         .old_words
-                        .extend(name.below().map(|name| (producer, Name(name)))),
-                    false => self.risk(producer, name),
+                        .extend(name.below().map(|name| (producer, Name(name))))
+                } else {
+                    self.risk(producer, name)
                 }
                 if place.is_some_and(|place| self.is_present(place, producer)) {
                     for below in name.below().map(Name) {
@@ -219,9 +223,10 @@ impl World {
             }
             Event::Detach { producer, at } => {
                 let producer = number_of(producer);
-                match place.is_some_and(|place| self.is_present(place, producer)) {
-                    true => self.watched.detached[producer] = Some(at.saturating_sub(NOON)),
-                    false => self.watched.given_up.push(producer),
+                if place.is_some_and(|place| self.is_present(place, producer)) {
+                    self.watched.detached[producer] = Some(at.saturating_sub(NOON))
+                } else {
+                    self.watched.given_up.push(producer)
                 }
             }
             Event::Vacate { producer, at } => {
@@ -259,11 +264,12 @@ impl World {
             Event::Expire { producer, ended } => {
                 let number = number_of(producer);
                 self.others_word(None, number);
-                let at = (0..MEMBERS).filter(|place| {
-                    let member = self.nodes[*place].member.id;
-                    self.log.registry.recorded(member, producer).is_some()
-                });
-                let at = at.collect();
+                let at = (0..MEMBERS)
+                    .filter(|place| {
+                        let member = self.nodes[*place].member.id;
+                        self.log.registry.recorded(member, producer).is_some()
+                    })
+                    .collect();
                 self.watched.expiring.push((number, ended - NOON, at));
             }
             Event::ExpireName {
@@ -283,7 +289,7 @@ impl World {
         }
     }
 
-    /// Notes that an event of a member or of the leader also affects attachments at absent members.
+    /// Records that an event of a member or of the leader also affects attachments at absent members.
     fn others_word(&mut self, place: Option<usize>, producer: usize) {
         for other in 0..MEMBERS {
             if Some(other) != place && !self.is_present(other, producer) {
@@ -292,8 +298,8 @@ impl World {
         }
     }
 
-    /// Notes a name that must not be removed, because the nsqd has had it for long and has not
-    /// unregistered it.
+    /// Records that the entry must not remove a name, if the nsqd has had it for longer than the grace period and has
+    /// not unregistered it.
     fn risk(&mut self, producer: usize, name: Name) {
         if !self.is_unique(producer) {
             return;
@@ -460,26 +466,24 @@ impl World {
     /// while the member was not away.
     fn outlived(&self, place: usize, producer: usize, ended: Time) -> bool {
         let node = &self.nodes[place];
-        let last_open = match node.up {
-            false if self.watched.died[place][producer] == node.died => {
-                node.died.min(node.last_contact)
+        let predates_last_contact =
+            |id: ConnectionId| self.connections[id].opened + 2_000 < node.last_contact;
+        let last_open = if node.up {
+            let mut sessions = self.sessions_at(place, producer).into_iter();
+            if sessions.any(predates_last_contact) {
+                node.last_contact
+            } else {
+                0
             }
-            false => 0,
-            true => {
-                let mut sessions = self.sessions_at(place, producer).into_iter();
-                let before =
-                    |id: ConnectionId| self.connections[id].opened + 2_000 < node.last_contact;
-                if sessions.any(before) {
-                    node.last_contact
-                } else {
-                    0
-                }
-            }
+        } else if self.watched.died[place][producer] == node.died {
+            node.died.min(node.last_contact)
+        } else {
+            0
         };
         ended + 2_000 < last_open
     }
 
-    /// Checks that a member only gives up what it has inherited once the nsqd has had time to return.
+    /// Checks that a member only releases inherited attachments once the nsqd has had time to reconnect.
     fn check_given_up(&mut self) {
         for producer in std::mem::take(&mut self.watched.given_up) {
             let mut recorded = (0..MEMBERS).map(|place| {
@@ -535,7 +539,7 @@ impl World {
         })
     }
 
-    // Once a second.
+    // Checks that run once a second.
 
     pub fn check(&mut self) {
         if self.now >= self.watched.counted_until {
@@ -572,8 +576,11 @@ impl World {
         let healthy = node
             .healthy_since
             .is_some_and(|since| since + SETTLED <= self.now);
-        let begun = self.watched.begun.get(&node.member.id);
-        let begun = begun.and_then(|begun| begun.last());
+        let begun = self
+            .watched
+            .begun
+            .get(&node.member.id)
+            .and_then(|begun| begun.last());
         let live = begun.is_some_and(|(incarnation, at)| {
             *incarnation == node.member.incarnation && at + SETTLED <= self.now
         });
@@ -593,10 +600,16 @@ impl World {
     fn check_recorded(&mut self, place: usize, producer: usize, settled: Time) {
         let node = &self.nodes[place];
         let (member, incarnation) = (node.member.id, node.member.incarnation);
-        let sessions = self.sessions_at(place, producer);
-        let sessions: Vec<&Connection> = sessions.iter().map(|id| &self.connections[*id]).collect();
-        let changed = sessions.iter().map(|session| session.changed).max();
-        let changed = changed.max(Some(self.watched.ended[place][producer]));
+        let sessions: Vec<&Connection> = self
+            .sessions_at(place, producer)
+            .iter()
+            .map(|id| &self.connections[*id])
+            .collect();
+        let changed = sessions
+            .iter()
+            .map(|session| session.changed)
+            .max()
+            .max(Some(self.watched.ended[place][producer]));
         if changed.is_some_and(|at| at + settled > self.now) {
             return;
         }
@@ -653,8 +666,9 @@ impl World {
             let says = sessions.iter().map(|session| session.words.of(name).said);
             let said = says.max().unwrap_or_default();
             let recorded = self.is_recorded(place, producer, name);
-            let speakers = sessions.iter();
-            let speakers = speakers.filter(|session| session.words.of(name).said == Said::Yes);
+            let speakers = sessions
+                .iter()
+                .filter(|session| session.words.of(name).said == Said::Yes);
             let heard = speakers.map(|session| session.heard).max();
             match (said, recorded) {
                 (Said::Yes, false) if !excused(heard) => wrong = Some(("missing", name)),
@@ -667,7 +681,7 @@ impl World {
         }
     }
 
-    /// Notes which producers have a client or a session, and which members cannot commit.
+    /// Records which producers have a client or a session, and which members cannot commit.
     fn note_attendance(&mut self) {
         let led_for = self.led_for();
         for place in 0..MEMBERS {
@@ -692,7 +706,7 @@ impl World {
         }
     }
 
-    /// Checks that what has stopped is unlisted within a minute, as far as its members are not away.
+    /// Checks that an nsqd that has stopped is unlisted within a minute, except at members that are away.
     fn check_unattended(&mut self, producer: usize) {
         let is_held = |place: &usize| {
             let member = self.nodes[*place].member.id;
@@ -792,7 +806,7 @@ impl World {
         }
     }
 
-    // At rest.
+    // Checks at the end, when nothing changes any more.
 
     pub fn check_rest(&mut self) {
         for place in 0..MEMBERS {
@@ -818,11 +832,14 @@ impl World {
                 self.violate("restless", format!("{name}: {counts:?}"));
                 return;
             }
-            let open = self.open.iter().filter(|id| {
-                let connection = &self.connections[**id];
-                connection.place == place && connection.session.is_some()
-            });
-            let open = open.count();
+            let open = self
+                .open
+                .iter()
+                .filter(|id| {
+                    let connection = &self.connections[**id];
+                    connection.place == place && connection.session.is_some()
+                })
+                .count();
             if open != counts.sessions {
                 self.violate("restless", format!("{name}: {counts:?}, {open} are open"));
                 return;
@@ -857,10 +874,13 @@ impl World {
                     .iter()
                     .map(|id| self.connections[*id].words.of(name).said);
                 let said = says.max().unwrap_or_default();
-                let listed = self.log.registry.producers(name.topic_text(), lifetimes);
-                let listed = listed.is_some_and(|mut listed| {
-                    listed.any(|view| *view.id == *self.producers[producer])
-                });
+                let listed = self
+                    .log
+                    .registry
+                    .producers(name.topic_text(), lifetimes)
+                    .is_some_and(|mut listed| {
+                        listed.any(|view| *view.id == *self.producers[producer])
+                    });
                 if said != Said::Maybe && listed != (said == Said::Yes) {
                     let text = format!("h{producer} {name}: said {said:?}, listed {listed}");
                     self.violate("listed", text);

@@ -40,9 +40,10 @@ impl Name {
 
     /// Returns the name, and its channels if it is a topic.
     pub fn below(self) -> Range<usize> {
-        match self.is_topic() {
-            true => self.0..self.0 + SPAN,
-            false => self.0..self.0 + 1,
+        if self.is_topic() {
+            self.0..self.0 + SPAN
+        } else {
+            self.0..self.0 + 1
         }
     }
 

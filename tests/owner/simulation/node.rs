@@ -1,4 +1,4 @@
-//! Simulates the members: their processes, and the keepers of their sessions.
+//! Simulates the members: their processes, and the shells around their owners.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -41,7 +41,7 @@ pub struct Node {
     pub restarts_at: Option<(Time, Time)>,
     /// How far its clock is behind.
     pub late: Time,
-    /// A session that ended up to this time has ended for good, as this member has last told the others.
+    /// A session that ended at or before this time is past its grace period, according to this member's last report.
     pub returned_by: u64,
     grace: GracePeriod,
     /// Events to process after a pause.
@@ -50,7 +50,7 @@ pub struct Node {
     pub tickets: BTreeMap<Ticket, Held>,
     /// Commands that wait until this log index is applied.
     pub barriers: Vec<(usize, Ticket)>,
-    /// Since when it has reached a leader and applied entries without delay; `None` if it does not.
+    /// Since when the member has reached a leader and applied entries without delay; `None` if it does not.
     pub healthy_since: Option<Time>,
     pub last_contact: Time,
     /// The end of its last pause.
@@ -60,7 +60,7 @@ pub struct Node {
     pub luck: Random,
     pub excuses: Excuses,
     disk: (RegistrationDb, usize),
-    /// The ends that are on disk, because they were not recorded.
+    /// The disconnects that are stored on disk, because they are not committed yet.
     departed: Departed,
     incarnation: u64,
     proposes: bool,
@@ -108,7 +108,7 @@ impl Node {
         }
     }
 
-    /// Until when it may fail to commit a registration although it reaches the leader.
+    /// Returns until when the member may fail to commit a registration although it reaches the leader.
     pub fn impaired_until(&self) -> Time {
         self.stuck_until.max(self.read_only_until)
     }
@@ -123,7 +123,7 @@ impl World {
         (place, self.nodes[place].start)
     }
 
-    // Its life.
+    // Starts, stops and faults.
 
     pub fn start(&mut self, place: usize) {
         let node = &mut self.nodes[place];
@@ -197,7 +197,7 @@ impl World {
         self.watch_leader();
     }
 
-    /// Stops the process in an orderly way. Nothing is detached.
+    /// Stops the process gracefully. Nothing is detached.
     pub fn terminate(&mut self, place: usize, again: Time) {
         let stuck = self.nodes[place].stuck_until > self.now;
         if self.nodes[place].up
@@ -274,7 +274,7 @@ impl World {
         self.after(time, What::Start(place));
     }
 
-    // What it does by itself.
+    // Background tasks.
 
     pub fn tick(&mut self, place: usize) {
         let now = self.time_at(place);
@@ -421,7 +421,7 @@ impl World {
         self.after(1, What::CaughtUp(process));
     }
 
-    // The keeper of its sessions.
+    // The shell around the owner.
 
     /// Whether a command may be committed.
     pub fn can_commit(&self, place: usize) -> bool {
@@ -431,7 +431,7 @@ impl World {
             || self.now - node.last_contact < UNNOTICED
     }
 
-    /// Carries out the owner's effects, and wakes the batcher.
+    /// Applies the owner's effects, and wakes the batcher.
     pub fn carry_out(&mut self, place: usize) {
         let effects = self.nodes[place].member.owner.take_effects();
         for effect in effects {
@@ -536,9 +536,10 @@ impl World {
             return;
         }
         let index = self.log.len();
-        match self.nodes[place].member.applied >= index {
-            true => self.confirm(place, ticket),
-            false => self.nodes[place].barriers.push((index, ticket)),
+        if self.nodes[place].member.applied >= index {
+            self.confirm(place, ticket)
+        } else {
+            self.nodes[place].barriers.push((index, ticket))
         }
     }
 

@@ -19,8 +19,8 @@ pub struct Nsqd {
     pub alive: bool,
     /// Its topics and channels.
     pub names: BTreeSet<Name>,
-    /// By name, since when it has had it, counting only time with a leader. Reset when the name is
-    /// deleted at its lookupds.
+    /// For each name, since when the nsqd has had it, counting only time with a leader. Reset when the name is deleted
+    /// at its lookupds.
     pub had_since: BTreeMap<Name, Time>,
     /// Its lookupds. One may appear twice, for two paths to the same member.
     pub lookupds: Vec<usize>,
@@ -28,16 +28,16 @@ pub struct Nsqd {
     /// When a fault last affected it.
     pub disturbed: Time,
     pub since: Time,
-    /// The same, counting only time with a leader.
+    /// When it started, counting only time with a leader.
     pub since_led: Time,
     pub luck: Random,
     start: u32,
     jobs: VecDeque<Job>,
-    /// The remaining commands of the current job, next one first.
+    /// The job in progress, with its remaining commands.
     now_for: Option<Now>,
     slow: Vec<Time>,
     breaks: Vec<Option<Time>>,
-    /// Until when it does not reach each lookupd.
+    /// For each lookupd, until when the nsqd cannot reach it.
     blocked: Vec<Time>,
 }
 
@@ -124,9 +124,10 @@ impl World {
             .filter_map(Option::take)
             .collect();
         for connection in connections {
-            let noticed = match clean {
-                true => Some(1),
-                false => self.late_end(number),
+            let noticed = if clean {
+                Some(1)
+            } else {
+                self.late_end(number)
             };
             self.hang_up(connection, noticed);
         }
@@ -193,7 +194,7 @@ impl World {
         }
     }
 
-    /// Leaves the nsqd only one of its lookupds.
+    /// Blocks all of the nsqd's connections except that to one lookupd.
     pub fn leave_alone(&mut self, number: usize, peer: usize, time: Time) {
         let peers = self.nsqds[number].lookupds.len();
         for other in (0..peers).filter(|other| *other != peer % peers) {
@@ -268,9 +269,10 @@ impl World {
             let lookupd = now.lookupd;
             let Some(command) = now.script.pop_front() else {
                 now.lookupd += 1;
-                match now.lookupd < nsqd.lookupds.len() {
-                    true => self.begin_lookupd(number),
-                    false => nsqd.now_for = None,
+                if now.lookupd < nsqd.lookupds.len() {
+                    self.begin_lookupd(number)
+                } else {
+                    nsqd.now_for = None
                 }
                 continue;
             };
@@ -382,9 +384,10 @@ impl World {
         );
         self.nsqds[number].disturbed = self.now;
         let half_open = self.weather.slow_links && self.nsqds[number].luck.percent(30);
-        let noticed = match half_open {
-            true => self.late_end(number),
-            false => Some(1),
+        let noticed = if half_open {
+            self.late_end(number)
+        } else {
+            Some(1)
         };
         self.hang_up(connection, noticed);
         self.nsqd_answered(number, peer, connection, message, false);

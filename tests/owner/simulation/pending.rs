@@ -12,22 +12,22 @@ use super::wire::Connection;
 use super::words::Said;
 use super::world::{TOMBSTONE, Time, World};
 
-/// Time within which a member notices, without a refused command, that it cannot commit. The owner has to look at the
+/// Time within which a member notices, without a refused command, that it cannot commit. The owner has to check the
 /// producer twice, and does so at every second tick.
 const DETECTION_TIME: Time = 5_000;
 
-/// When a member last applied the events that excuse a missing name.
+/// When a member last applied the events that justify a missing name.
 #[derive(Default)]
 pub struct Excuses {
     deleted: [Time; COUNT],
-    /// Another member's event may have removed claims. They return when their session is next heard.
+    /// Another member's event may have removed claims. They are recorded again at their session's next PING.
     taken: Time,
     /// The member learned that it was away, possibly for so long that its nsqds are hidden at once.
     away: Time,
 }
 
 impl World {
-    /// Notes the excuses in an entry that a member has applied.
+    /// Records the events of an applied entry that justify a missing name.
     pub fn note_excuses(&mut self, place: usize, entry: &Proposal) {
         let node = &mut self.nodes[place];
         let batches = entry.batches.iter();
@@ -59,8 +59,10 @@ impl World {
             if !node.up || node.paused || node.member.db.is_none() {
                 continue;
             }
-            let sessions = self.open.iter().map(|id| &self.connections[*id]);
-            let sessions: Vec<&Connection> = sessions
+            let sessions: Vec<&Connection> = self
+                .open
+                .iter()
+                .map(|id| &self.connections[*id])
                 .filter(|open| open.place == place && open.session.is_some())
                 .collect();
             let missing = sessions

@@ -1,4 +1,4 @@
-//! Reduces a failing list of actions and its conditions while the failure stays the same.
+//! Shrinks a failing list of actions and its conditions while the failure stays the same.
 
 use super::actions::{Timed, Weather};
 use super::failure_of;

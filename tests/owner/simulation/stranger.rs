@@ -1,5 +1,5 @@
-//! Simulates clients that do not behave like nsqd: they register without PING, pipeline commands,
-//! fall silent, and reconnect before their old connection has ended.
+//! Simulates rogue clients, which do not behave like nsqd: they register without PING, pipeline commands, fall silent,
+//! and reconnect before their old connection has ended.
 
 use super::actions::{NSQDS, Weather, Word};
 use super::names::Name;
@@ -36,7 +36,7 @@ impl Stranger {
 impl World {
     pub fn open_stranger(&mut self, number: usize, place: usize) {
         if let Some(old) = self.strangers[number].connection.take() {
-            // The member never notices its end.
+            // The member never notices that the old connection has ended.
             self.hang_up(old, None);
         }
         let producer = self.strangers[number].producer;

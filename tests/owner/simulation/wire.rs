@@ -60,9 +60,9 @@ pub struct Connection {
     pub opened: Time,
     pub heard: Time,
     pub pinged: bool,
-    /// The commands of the session so far.
+    /// The expected effects of the session's commands so far.
     pub words: Words,
-    /// When they last changed.
+    /// When the session's expected state last changed.
     pub changed: Time,
     pub sent: u32,
     arrived: Time,
@@ -75,7 +75,7 @@ pub struct Connection {
 const LATEST: Time = 1_050;
 
 impl World {
-    /// Connects a client. Returns whether there is a process.
+    /// Connects a client. Returns `None` if the member is down.
     pub fn connect(
         &mut self,
         client: Client,
@@ -313,8 +313,10 @@ impl World {
         match message.command {
             Command::Register(name) if verdict == Verdict::Done => {
                 // A later command takes precedence.
-                let later = self.connections[connection].waiting.iter();
-                let mut later = later.filter(|(other, _)| other.number > number);
+                let mut later = self.connections[connection]
+                    .waiting
+                    .iter()
+                    .filter(|(other, _)| other.number > number);
                 let again = later.any(
                     |(other, _)| matches!(other.command, Command::Register(same) if same == name),
                 );

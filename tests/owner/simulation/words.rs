@@ -57,7 +57,7 @@ impl Words {
     pub fn unregister(&mut self, name: Name) {
         let word = self.of(name);
         if !name.is_topic() && word.said == Said::Yes && !word.confirmed {
-            // The topic that it implied stays, and is not confirmed either.
+            // The implied topic stays, and is unconfirmed as well.
             let topic = &mut self.0[name.topic().0];
             topic.confirmed = false;
             topic.implied = true;

@@ -106,7 +106,7 @@ pub struct World {
     pub trace: Option<Vec<String>>,
     pub luck: Random,
     pub room: Room,
-    /// The first available log entry. A member that needs earlier ones gets a snapshot.
+    /// How many entries a member may lag behind before it gets a snapshot instead.
     pub purged: usize,
     pub last_request: u32,
     queue: BinaryHeap<Reverse<Item>>,
@@ -228,9 +228,9 @@ impl World {
         for number in 0..NSQDS {
             world.after(500, What::Restart(number, 0));
         }
-        for place in 0..world.actions.len() {
-            let at = world.actions[place].0;
-            world.after(at, What::Do(place));
+        for number in 0..world.actions.len() {
+            let (at, _) = world.actions[number];
+            world.after(at, What::Do(number));
         }
         world.after(weather.healed(), What::Heal);
         world.after(1_000, What::Check);
@@ -239,8 +239,8 @@ impl World {
 
     fn run(&mut self) {
         let mut events = 0;
-        // When nothing may change any more: half-open connections are detected, their producers have
-        // timed out, and the grace period has passed.
+        // After this time nothing may change: half-open connections are detected, their producers have timed out, and
+        // the grace period has passed.
         let rested = self.weather.healed() + self.weather.timeout + 70_000;
         while let Some(Reverse(Item { at, what, .. })) = self.queue.pop() {
             if self.violation.is_some() || at > rested + QUIET {
@@ -297,7 +297,10 @@ impl World {
             }
         }
         match what {
-            What::Do(number) => self.act(self.actions[number].1),
+            What::Do(number) => {
+                let (_, action) = self.actions[number];
+                self.act(action);
+            }
             What::Heal => self.heal(),
             What::Check => {
                 self.check();
