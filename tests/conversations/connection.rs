@@ -59,7 +59,7 @@ impl Connection {
         address.map_or_else(|error| error.to_string(), |address| address.to_string())
     }
 
-    /// Sends bytes. If the server has closed the connection, reading the next answer reports it.
+    /// Sends bytes. If the server has closed the connection, reading the next response reports it.
     pub fn send(&mut self, bytes: &[u8]) {
         self.head_only = bytes.starts_with(b"HEAD ");
         let _ = self.stream.write_all(bytes);
@@ -190,8 +190,10 @@ impl Connection {
 
 fn parse_head(head: &str) -> Result<Received, String> {
     let mut lines = head.split("\r\n");
-    let status = lines.next().and_then(|line| line.split(' ').nth(1));
-    let status = status.and_then(|status| status.parse().ok());
+    let status = lines
+        .next()
+        .and_then(|line| line.split(' ').nth(1))
+        .and_then(|status| status.parse().ok());
     let headers = lines.map(|line| {
         let (name, value) = line.split_once(':').unwrap_or((line, ""));
         (name.to_ascii_lowercase(), value.trim().to_string())

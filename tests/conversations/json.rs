@@ -73,9 +73,12 @@ impl Object {
     fn matches(&self, got: &Object, remotes: &Remotes) -> bool {
         let (wanted, got) = (self.paired(), got.paired());
         let mut rest = got.iter();
-        let mut found = |key: &str| match self.open {
-            true => rest.find(|(name, _)| name == key),
-            false => rest.next().filter(|(name, _)| name == key),
+        let mut found = |key: &str| {
+            if self.open {
+                rest.find(|(name, _)| name == key)
+            } else {
+                rest.next().filter(|(name, _)| name == key)
+            }
         };
         let all = wanted
             .iter()
@@ -96,8 +99,10 @@ impl Object {
         if let (Some(left), Some(right)) = (list("tombstones"), list("topics"))
             && left.len() == right.len()
         {
-            let pairs = left.iter().zip(right);
-            let pairs = pairs.map(|(left, right)| Json::List(vec![left.clone(), right.clone()]));
+            let pairs = left
+                .iter()
+                .zip(right)
+                .map(|(left, right)| Json::List(vec![left.clone(), right.clone()]));
             let pairs = Json::List(pairs.collect());
             for (_, value) in fields
                 .iter_mut()
@@ -218,9 +223,10 @@ impl<'a> Parser<'a> {
     }
 
     fn expect(&mut self, token: &str) -> Result<(), String> {
-        match self.takes(token) {
-            true => Ok(()),
-            false => Err(format!("{token} is expected before {:?}", self.rest)),
+        if self.takes(token) {
+            Ok(())
+        } else {
+            Err(format!("{token} is expected before {:?}", self.rest))
         }
     }
 }

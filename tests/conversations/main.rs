@@ -1,11 +1,10 @@
-//! Tests nsqlookupd's behaviour with readable conversations: the `*.txt` files in this folder.
+//! Tests nsqlookupd's behaviour with readable conversations: the `*.txt` files in this directory.
 //!
-//! Every conversation runs against a single member, against a cluster of three, and against the
-//! real nsqlookupd if it is on `PATH` or in `NSQ_BIN_DIR`. Conversations marked `(differs)`, in
-//! which raftlookupd deliberately behaves differently, skip the latter. With three members, the
-//! nsqds of a conversation connect to one of them and each HTTP request goes to the next, so the
-//! cluster must answer like one nsqlookupd without delay. `CONVERSATIONS=v1-` selects the files
-//! whose names contain this.
+//! Every conversation runs against a single member, against a cluster of three, and against the real nsqlookupd if it
+//! is on `PATH` or in `NSQ_BIN_DIR`. Conversations marked `(differs)`, in which raftlookupd deliberately behaves
+//! differently, skip nsqlookupd. With three members, the nsqds of a conversation connect to one member and each HTTP
+//! request goes to the next, so the cluster must respond like one nsqlookupd without delay. `CONVERSATIONS=v1-` selects
+//! the files whose names contain this text.
 //!
 //! # The notation
 //!
@@ -54,8 +53,8 @@
 //! compact and have its keys in this order; the order of lists is ignored. In JSON, placeholders
 //! stand for whole values, including `<text>` (not empty) and `<negative>`, and `...` allows
 //! further keys. Header names are case-insensitive, and `X-Raftlookupd-` headers are ignored.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test says what it expects
-#![allow(unreachable_pub)] // the modules are a test's, nobody else sees them
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
+#![allow(unreachable_pub)] // the modules are private to this test binary
 
 #[path = "../support/mod.rs"]
 mod support;
@@ -92,7 +91,7 @@ fn nsqlookupd() {
     }
 }
 
-/// Runs all scripts. Those with the same flags share their servers.
+/// Runs all scripts. Scripts with the same flags share their servers.
 fn hold_all(kind: &Kind) {
     let mut by_flags: BTreeMap<Vec<String>, Vec<(String, Script)>> = BTreeMap::new();
     for (name, script) in scripts() {
@@ -100,16 +99,18 @@ fn hold_all(kind: &Kind) {
         scripts.push((name, script));
     }
     let failures: Vec<String> = std::thread::scope(|scope| {
-        let threads = by_flags.iter().map(|(flags, scripts)| {
-            scope.spawn(move || {
-                let servers = Servers::start(kind, flags);
-                let held = scripts
-                    .iter()
-                    .flat_map(|(name, script)| hold(kind, &servers, name, script));
-                held.collect::<Vec<String>>()
+        let threads: Vec<_> = by_flags
+            .iter()
+            .map(|(flags, scripts)| {
+                scope.spawn(move || {
+                    let servers = Servers::start(kind, flags);
+                    let held = scripts
+                        .iter()
+                        .flat_map(|(name, script)| hold(kind, &servers, name, script));
+                    held.collect::<Vec<String>>()
+                })
             })
-        });
-        let threads: Vec<_> = threads.collect();
+            .collect();
         let ended = threads.into_iter().map(|thread| thread.join());
         ended.flat_map(Result::unwrap).collect()
     });

@@ -174,8 +174,9 @@ impl<'a> Player<'a> {
         let started = Instant::now();
         loop {
             let connection = self.connection(who)?;
-            let answer = connection.answer()?;
-            let answer = answer.ok_or("the connection is closed instead")?;
+            let answer = connection
+                .answer()?
+                .ok_or("the connection is closed instead")?;
             // Not a failure on a busy machine.
             if answer.starts_with(b"E_UNAVAILABLE")
                 && started.elapsed() < DEADLINE
@@ -184,9 +185,10 @@ impl<'a> Player<'a> {
                 connection.send(&command);
                 continue;
             }
-            return match self.fits(wanted, &answer) {
-                true => Ok(()),
-                false => Err(format!("answered \"{}\"", answer.escape_ascii())),
+            return if self.fits(wanted, &answer) {
+                Ok(())
+            } else {
+                Err(format!("answered \"{}\"", answer.escape_ascii()))
             };
         }
     }

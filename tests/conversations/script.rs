@@ -135,8 +135,9 @@ impl Script {
         }
         let mut conversations = Vec::new();
         while let Some((number, line)) = lines.next() {
-            let title = line.strip_prefix("## ");
-            let title = title.ok_or(format!("line {number}: a title is expected"))?;
+            let title = line
+                .strip_prefix("## ")
+                .ok_or(format!("line {number}: a title is expected"))?;
             let plain = title.strip_suffix(" (differs)");
             conversations.push(Conversation {
                 title: plain.unwrap_or(title).into(),
@@ -298,8 +299,11 @@ fn ask(request: &str, when: When, details: &[String]) -> Result<Step, String> {
         headers: Vec::new(),
         body: Vec::new(),
     };
-    let with = details.iter().take_while(|line| line.starts_with("with "));
-    let with: Vec<&str> = with.map(|line| &line["with ".len()..]).collect();
+    let with: Vec<&str> = details
+        .iter()
+        .take_while(|line| line.starts_with("with "))
+        .map(|line| &line["with ".len()..])
+        .collect();
     for line in &with {
         match line.strip_prefix("body ") {
             Some(body) => request.body = unescape(body)?,
@@ -339,12 +343,14 @@ fn response(details: &[String]) -> Result<Response, String> {
 fn start(flags: &str, stays: bool, details: &[String]) -> Result<Step, String> {
     let mut file = String::new();
     for line in details {
-        let line = line.strip_prefix("with file ");
-        let line = line.ok_or("a line of the file is expected")?;
+        let line = line
+            .strip_prefix("with file ")
+            .ok_or("a line of the file is expected")?;
         file.push_str(&format!("{line}\n"));
     }
-    let flags = words(flags).map(|word| unescape(&word));
-    let flags = flags.map(|flag| String::from_utf8(flag?).map_err(|error| error.to_string()));
+    let flags = words(flags)
+        .map(|word| unescape(&word))
+        .map(|flag| String::from_utf8(flag?).map_err(|error| error.to_string()));
     Ok(Step::Program(Program::Start {
         flags: flags.collect::<Result<_, _>>()?,
         file,

@@ -46,8 +46,9 @@ impl Servers {
             let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
             return Servers::Three(Cluster::start(3, &flags));
         }
-        let addresses = ["--tcp-address=<tcp>", "--http-address=<http>"];
-        let addresses = addresses.iter().map(ToString::to_string);
+        let addresses = ["--tcp-address=<tcp>", "--http-address=<http>"]
+            .iter()
+            .map(ToString::to_string);
         let flags: Vec<String> = addresses.chain(flags.iter().cloned()).collect();
         let process = Process::start(kind, &flags, "");
         process.wait_ready();
@@ -69,7 +70,7 @@ impl Servers {
     }
 }
 
-/// A process with its own folder, which is killed when dropped.
+/// A process with its own temporary directory. It is killed when dropped.
 pub struct Process {
     pub ports: Ports,
     command: Command,
@@ -105,7 +106,7 @@ impl Process {
         }
     }
 
-    /// Restarts the process after its end.
+    /// Waits for the process to exit, and restarts it.
     pub fn start_again(&mut self) {
         self.wait_for_exit();
         self.process = self.command.spawn().unwrap();
@@ -153,7 +154,7 @@ fn program(kind: &Kind, folder: &Path) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_raftlookupd"));
     let peer = format!("127.0.0.1:{}", free_port());
     command
-        // As variables instead of flags, because the conversation's first word must come first.
+        // These are variables instead of flags, because the conversation's first argument must come first.
         .env("RAFTLOOKUPD_DATA_PATH", folder.join("data"))
         .env("RAFTLOOKUPD_PEER_ADDRESS", &peer)
         .env("RAFTLOOKUPD_PEER_BROADCAST_ADDRESS", &peer);

@@ -1,10 +1,10 @@
-//! Checks the documentation: runs its commands, and looks up what it names and links to.
+//! Checks the documentation: runs its commands, and verifies that what it names and links to exists.
 //!
 //! - `markdown` (PURE) finds commands, code and links in a page.
 //! - `stories` runs the commands of each page, as its script in `stories/` says.
 //! - `names` checks flags, variables, endpoints and files. `links` checks links.
 //! - `chart` renders the Helm chart.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test says what it expects
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
 
 mod chart;
 mod links;
@@ -18,7 +18,7 @@ use std::path::Path;
 
 use markdown::Page;
 
-/// The repository.
+/// Returns the root directory of the repository.
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
@@ -34,12 +34,14 @@ fn page(file: &str) -> Page {
 /// All pages, relative to the repository.
 fn pages() -> Vec<String> {
     let folders = ["", "docs/"].into_iter();
-    let pages = folders.flat_map(|folder| {
-        let entries = std::fs::read_dir(root().join(folder)).unwrap();
-        let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-        names.map(move |name| format!("{folder}{name}"))
-    });
-    let mut pages: Vec<String> = pages.filter(|page| page.ends_with(".md")).collect();
+    let mut pages: Vec<String> = folders
+        .flat_map(|folder| {
+            let entries = std::fs::read_dir(root().join(folder)).unwrap();
+            let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+            names.map(move |name| format!("{folder}{name}"))
+        })
+        .filter(|page| page.ends_with(".md"))
+        .collect();
     pages.sort();
     pages
 }

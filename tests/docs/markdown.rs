@@ -1,4 +1,4 @@
-//! Reads what the tests check from a Markdown page. PURE.
+//! Extracts code blocks, inline code, links and anchors from a Markdown page. PURE.
 
 use std::collections::BTreeMap;
 
@@ -6,12 +6,19 @@ use std::collections::BTreeMap;
 #[derive(Debug, Default)]
 pub(crate) struct Page {
     pub(crate) blocks: Vec<(usize, Block)>,
-    /// Code within the text.
+    /// Inline code.
     pub(crate) spans: Vec<(usize, String)>,
-    /// The targets of all links and pictures.
+    /// The targets of all links and images.
     pub(crate) links: Vec<(usize, String)>,
     /// The anchors of all headings, as GitHub makes them.
     pub(crate) anchors: Vec<String>,
+}
+
+/// The paragraph that is being read.
+#[derive(Default)]
+struct Paragraph {
+    first_line: usize,
+    text: String,
 }
 
 /// A code block.
@@ -22,7 +29,7 @@ pub(crate) struct Block {
 }
 
 impl Block {
-    /// What a reader enters, if this is a block of commands.
+    /// Returns the commands that a reader enters, if this block has any.
     pub(crate) fn commands(&self) -> Option<String> {
         match self.language.as_str() {
             "sh" => Some(self.text.clone()),
@@ -36,12 +43,13 @@ impl Block {
     }
 }
 
-/// The commands of a recorded terminal, without their output.
+/// Returns the commands of a terminal transcript, without their output.
 fn entered(text: &str) -> String {
     let mut continues = false;
     let lines = text.lines().filter_map(|line| {
-        let command = line.strip_prefix("$ ");
-        let command = command.or_else(|| continues.then_some(line))?;
+        let command = line
+            .strip_prefix("$ ")
+            .or_else(|| continues.then_some(line))?;
         continues = command.ends_with('\\');
         Some(format!("{command}\n"))
     });
@@ -53,7 +61,7 @@ impl Page {
         let mut page = Page::default();
         let mut lines = (1..).zip(text.lines());
         // Code and links may continue on the next line, but not in the next paragraph.
-        let mut paragraph = (0, String::new());
+        let mut paragraph = Paragraph::default();
         let mut anchors = BTreeMap::new();
         while let Some((number, line)) = lines.next() {
             let trimmed = line.trim();
@@ -68,46 +76,48 @@ impl Page {
             } else if trimmed.is_empty() {
                 page.end_paragraph(&mut paragraph);
             } else {
-                if paragraph.1.is_empty() {
-                    paragraph.0 = number;
+                if paragraph.text.is_empty() {
+                    paragraph.first_line = number;
                 }
                 if let Some(heading) = line.trim_start_matches('#').strip_prefix(' ')
                     && line.starts_with('#')
                 {
                     page.anchors.push(unique(anchor(heading), &mut anchors));
                 }
-                paragraph.1 += line;
-                paragraph.1 += "\n";
+                paragraph.text += line;
+                paragraph.text += "\n";
             }
         }
         page.end_paragraph(&mut paragraph);
         page
     }
 
-    /// Notes its code and links, and clears it.
-    fn end_paragraph(&mut self, (begin, text): &mut (usize, String)) {
-        let mut line = *begin;
-        for (index, part) in text.split('`').enumerate() {
+    /// Records the inline code and links of a paragraph, and clears the paragraph.
+    fn end_paragraph(&mut self, paragraph: &mut Paragraph) {
+        let mut line = paragraph.first_line;
+        for (index, part) in paragraph.text.split('`').enumerate() {
             if index % 2 == 1 {
-                // A table's cells end at bars, even in code.
+                // Bars are escaped in tables, because they end a cell even in code.
                 let code = part.replace("\\|", "|").replace('\n', " ");
                 self.spans.push((line, code));
             } else {
                 let links = part.split("](").skip(1);
-                let targets = links.filter_map(|rest| rest.split_once(')'));
-                let targets = targets.map(|(target, _)| (line, target.to_string()));
+                let targets = links
+                    .filter_map(|rest| rest.split_once(')'))
+                    .map(|(target, _)| (line, target.to_string()));
                 self.links.extend(targets);
             }
             line += part.matches('\n').count();
         }
-        text.clear();
+        paragraph.text.clear();
     }
 }
 
 /// The lines of a block up to its end.
 fn unindented<'a>(lines: impl Iterator<Item = &'a str>, indent: usize) -> String {
-    let lines = lines.take_while(|line| line.trim() != "```");
-    let lines = lines.map(|line| format!("{}\n", line.get(indent..).unwrap_or_default()));
+    let lines = lines
+        .take_while(|line| line.trim() != "```")
+        .map(|line| format!("{}\n", line.get(indent..).unwrap_or_default()));
     lines.collect()
 }
 
@@ -133,8 +143,9 @@ fn blocks() {
     let page = Page::parse(
         "Text\n\n```sh\na\n  b\n```\n\n1. Item\n\n   ```console\n   $ c \\\n     d\n   e\n   ```\n\n```toml\nf\n```\n",
     );
-    let blocks = page.blocks.iter();
-    let blocks: Vec<_> = blocks
+    let blocks: Vec<_> = page
+        .blocks
+        .iter()
         .map(|(line, block)| (*line, block.text(), block.commands()))
         .collect();
     assert_eq!(

@@ -1,4 +1,4 @@
-//! Checks that the commands, flags, variables, endpoints and files exist that the docs name.
+//! Checks that the commands, flags, variables, endpoints and files that the docs mention exist.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -29,7 +29,7 @@ const FOREIGN: [&str; 12] = [
     "--tcp",
 ];
 
-/// Folders on machines, not endpoints.
+/// File system paths, which look like endpoints.
 const FOLDERS: [&str; 9] = [
     "/data",
     "/dev",
@@ -42,7 +42,7 @@ const FOLDERS: [&str; 9] = [
     "/var",
 ];
 
-/// Prints the endpoints and metrics that members do not have.
+/// A script that prints the endpoints and metrics that members do not have.
 const UNKNOWN: &str = r#"
 cluster
 metrics=$(curl -s 127.0.0.1:4161/metrics)
@@ -54,7 +54,7 @@ for name in $names; do
 done
 "#;
 
-/// Collects `FILE:LINE: WHAT` of everything that a check refuses.
+/// Returns `FILE:LINE: REASON` for everything that fails a check.
 fn refused<T>(
     find: impl Fn(&Page) -> Vec<(usize, T)>,
     check: impl Fn(&T) -> std::result::Result<(), String>,
@@ -89,21 +89,25 @@ fn commands_and_their_flags_exist() {
     assert!(refused.is_empty(), "{refused:#?}");
 }
 
-/// All code of a page: in the text, and commands in blocks.
+/// Returns the inline code of a page, and the commands in its blocks.
 fn code(page: &Page) -> Vec<(usize, String)> {
-    let blocks = page.blocks.iter();
-    let blocks = blocks.filter_map(|(line, block)| Some((*line, block.commands()?)));
+    let blocks = page
+        .blocks
+        .iter()
+        .filter_map(|(line, block)| Some((*line, block.commands()?)));
     page.spans.iter().cloned().chain(blocks).collect()
 }
 
-/// The words after each `raftlookupd` that is a command. `rl` is its short form on Kubernetes.
+/// Returns the arguments of each invocation of `raftlookupd`, or of `rl`, its short form on Kubernetes.
 fn commands(code: &str) -> Vec<Vec<String>> {
     let joined = code.replace("\\\n", " ");
     let without_notes = joined.lines().filter_map(|line| line.split(" #").next());
     let parts = without_notes.flat_map(|line| line.split([';', '|', '&', '(', ')', '<', '>']));
     let commands = parts.filter_map(|part| {
-        let part = part.trim().trim_start_matches("$ ");
-        let part = part.trim_start_matches("runuser -u raftlookupd -- ");
+        let part = part
+            .trim()
+            .trim_start_matches("$ ")
+            .trim_start_matches("runuser -u raftlookupd -- ");
         let mut words = part
             .split_whitespace()
             .skip_while(|word| ["do", "then"].contains(word));
@@ -116,7 +120,7 @@ fn commands(code: &str) -> Vec<Vec<String>> {
     commands.collect()
 }
 
-/// Leaves out what a reader replaces, such as `TOPIC` or `$E`. Values of flags become an address.
+/// Removes placeholders such as `TOPIC` or `$E`. A variable that is the value of a flag becomes an address.
 fn without_placeholders<'a>(words: impl Iterator<Item = &'a str>) -> Vec<String> {
     let is_name = |part: &str| {
         let is_upper = |c: char| c.is_ascii_uppercase() || c.is_ascii_digit();
@@ -137,10 +141,10 @@ fn without_placeholders<'a>(words: impl Iterator<Item = &'a str>) -> Vec<String>
     kept
 }
 
-/// Reads a command line like the program does.
+/// Parses a command line like the program does.
 fn parse(words: &[String]) -> Result<()> {
     let words = || words.iter().map(OsString::from);
-    // Commands need not be complete: this ends the line before their arguments are counted.
+    // Commands need not be complete, because `--help` ends parsing before required arguments are checked.
     match choose(words().chain(["--help".into()]))? {
         Chosen::Member(_) => config::read(words(), [], "host1").map(drop),
         Chosen::Command(_) | Chosen::Print(_) => Ok(()),
@@ -172,9 +176,10 @@ fn flags_and_variables_exist() {
         let is_flag = flag.starts_with("--") && flag.len() > 2;
         let is_known = !is_flag || flags.contains(flag) || FOREIGN.contains(&flag);
         let unknown: Vec<&str> = unknown.chain((!is_known).then_some(flag)).collect();
-        match unknown.is_empty() {
-            true => Ok(()),
-            false => Err(unknown.join(" ")),
+        if unknown.is_empty() {
+            Ok(())
+        } else {
+            Err(unknown.join(" "))
         }
     });
     assert!(refused.is_empty(), "{refused:#?}");
@@ -183,8 +188,8 @@ fn flags_and_variables_exist() {
 #[test]
 fn the_reference_has_every_setting() {
     let usage = config::usage();
-    let flags = usage.split_once("with one dash or two:").unwrap().1;
-    let flags = flags.split_once("\nEach flag can also").unwrap().0;
+    let (_, after_heading) = usage.split_once("with one dash or two:").unwrap();
+    let (flags, _) = after_heading.split_once("\nEach flag can also").unwrap();
     let rows = flags.split("\n  -").skip(1).map(setting);
     let table: String = rows.collect();
     assert!(
@@ -193,10 +198,11 @@ fn the_reference_has_every_setting() {
     );
 }
 
-/// Makes a row of the table from a flag of the usage text, without its first dash.
+/// Formats a table row from a flag's entry in the usage text, which is given without its first dash.
 fn setting(usage: &str) -> String {
     let usage = usage.split("\n\n").next().unwrap();
-    // raftlookupd's own flags are in columns. nsqlookupd's have their help on the next line, and switches no type.
+    // raftlookupd's own flags are in columns. nsqlookupd's flags have their help on the next line, and no type if they
+    // are switches.
     let (flag, has_value, help) = match usage.strip_prefix('-') {
         Some(own) => {
             let mut words = own.splitn(3, ' ');
@@ -214,12 +220,13 @@ fn setting(usage: &str) -> String {
     let default = default.trim_start_matches([':', ' ']);
     let default = default.strip_suffix(')').unwrap_or(default);
     let default = default.strip_prefix("to ").unwrap_or(default);
-    let meaning = meaning.trim_end_matches(',');
-    let meaning = meaning.replace("<addr>:<port>", "`<addr>:<port>`");
+    let meaning = meaning
+        .trim_end_matches(',')
+        .replace("<addr>:<port>", "`<addr>:<port>`");
     let key = flag.replace('-', "_");
     let names = match (has_value, flag) {
         (false, _) => String::new(),
-        // The file cannot name another one.
+        // A configuration file cannot name another configuration file.
         (true, "config") => "`RAFTLOOKUPD_CONFIG`".into(),
         (true, _) => format!("`RAFTLOOKUPD_{}`, `{key}`", key.to_uppercase()),
     };
@@ -230,7 +237,7 @@ fn setting(usage: &str) -> String {
 #[test]
 fn endpoints_and_metrics_exist() {
     let mut names = BTreeSet::new();
-    // The changelog also has names that are gone.
+    // The changelog also mentions names that were removed.
     for file in pages().iter().filter(|file| *file != "CHANGELOG.md") {
         for (_, code) in page(file).spans {
             names.extend(endpoint(&code).or_else(|| metric(&code)));
@@ -289,9 +296,10 @@ fn source_files_exist() {
                     .iter()
                     .any(|file| file.ends_with(name.trim_start_matches('/')))
             };
-            match !is_file || code.contains(' ') || is_known() {
-                true => Ok(()),
-                false => Err(code.clone()),
+            if !is_file || code.contains(' ') || is_known() {
+                Ok(())
+            } else {
+                Err(code.clone())
             }
         },
     );
@@ -301,9 +309,10 @@ fn source_files_exist() {
 fn find(folder: &Path, files: &mut Vec<String>) {
     for entry in std::fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
-        match path.is_dir() {
-            true => find(&path, files),
-            false => files.push(path.display().to_string()),
+        if path.is_dir() {
+            find(&path, files);
+        } else {
+            files.push(path.display().to_string());
         }
     }
 }

@@ -1,23 +1,24 @@
-//! Runs the commands of the docs against real members. Each page with commands has a story in `stories/`: a script that
-//! enters them in the order of the page. `shell.sh` has what the stories are made of.
+//! Runs the commands of the docs against real members. Each page with commands has a story in `stories/`, which is a
+//! script that runs the commands in the order of the page. `shell.sh` defines the functions that stories use.
 
 use std::ffi::OsString;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::markdown::Page;
 use crate::skip::skip;
 use crate::{page, pages, root};
 
-/// Seconds after which a story gives up waiting. The slowest takes twenty on an idle machine.
+/// Seconds after which a story stops waiting. The slowest story takes twenty on an idle machine.
 const DEADLINE: &str = "240";
 
-/// Kills everything that a story has started, also what hangs.
+/// Seconds after which everything that a story has started is killed, even if it hangs.
 const LIMIT: &str = "270";
 
-/// Gives a story its own ports and process ids. When it ends, so does everything that it has started.
+/// Runs a story in its own network and PID namespaces, so that everything that it has started ends with it.
 const ISOLATED: [&str; 9] = [
     "unshare",
     "--map-root-user",
@@ -141,7 +142,8 @@ pub(crate) fn play(file: &str, page: &Page, story: &Path) -> Option<String> {
     Some(shown.into())
 }
 
-/// Writes each block to a file that is named after its line, and ends with `.sh` if it must be used.
+/// Writes each block to a file that is named after its line number. Blocks with commands, which the story must run, get
+/// the extension `.sh`.
 fn write_blocks(page: &Page, folder: &Path) {
     let blocks = folder.join("blocks");
     std::fs::create_dir(&blocks).unwrap();
@@ -154,7 +156,8 @@ fn write_blocks(page: &Page, folder: &Path) {
     }
 }
 
-/// How to isolate a story. Without namespaces, stories run one after the other, on the real ports.
+/// Returns the command prefix that isolates a story. Without namespaces, returns a lock instead, so that stories run
+/// one after the other on the real ports.
 fn isolation() -> Option<(Option<MutexGuard<'static, ()>>, &'static [&'static str])> {
     static ALONE: Mutex<()> = Mutex::new(());
     let [program, flags @ ..] = ISOLATED;
@@ -162,12 +165,12 @@ fn isolation() -> Option<(Option<MutexGuard<'static, ()>>, &'static [&'static st
     if tried.is_ok_and(|tried| tried.status.success()) {
         return Some((None, &ISOLATED));
     }
-    let alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let alone = ALONE.lock();
     let free = |port: &u16| TcpListener::bind(("0.0.0.0", *port)).is_ok();
     PORTS.iter().all(free).then_some((Some(alone), &[]))
 }
 
-/// The folders of raftlookupd and of NSQ's programs, before all others.
+/// Returns a `PATH` that begins with the directories of raftlookupd and of NSQ's programs.
 fn programs() -> OsString {
     let ours = Path::new(env!("CARGO_BIN_EXE_raftlookupd")).parent();
     let nsq = std::env::var_os("NSQ_BIN_DIR").map(PathBuf::from);

@@ -1,11 +1,11 @@
-//! Checks that there are no import cycles within a crate, between the modules of a folder with
-//! their submodules.
+//! Checks that there are no import cycles within a crate, between the modules of a directory together with their
+//! submodules.
 //!
 //! An import is a path that starts with `crate`, `self`, `super` or a child module and refers to
 //! another file. A module and its submodules may import each other. Test code is ignored. Cargo
 //! prevents cycles between crates.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test says what it expects
-#![allow(unreachable_pub)] // the modules are a test's, nothing else sees them
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
+#![allow(unreachable_pub)] // the modules are private to this test binary
 
 mod graph;
 mod paths;
@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 use graph::{Graph, cycles};
 
-/// The source folders of the crates.
+/// The source directories of the crates.
 const CRATES: [&str; 3] = ["storage/src", "raft/src", "src"];
 
 #[test]
@@ -35,10 +35,10 @@ fn no_folder_has_a_cycle() {
 
 fn shown(folder: &str, cycles: Vec<Vec<String>>) -> String {
     let shown = cycles.iter().map(|cycle| {
-        let names = cycle
+        let names: Vec<&str> = cycle
             .iter()
-            .map(|name| if name.is_empty() { "lib" } else { name });
-        let names: Vec<&str> = names.collect();
+            .map(|name| if name.is_empty() { "lib" } else { name })
+            .collect();
         format!("\nin {folder}: {}", names.join(" -> "))
     });
     shown.collect()
@@ -89,14 +89,17 @@ fn module_of(file: &Path) -> Option<String> {
     Some(parts.join("::"))
 }
 
-/// Groups the imports by folder, and counts submodules as part of their module.
+/// Groups the imports by directory, and counts submodules as part of their module.
 fn by_folder(files: &Graph) -> BTreeMap<String, Graph> {
     let mut folders: BTreeMap<String, Graph> = BTreeMap::new();
     for (from, imports) in files {
         for to in imports {
             let (from, to): (Vec<&str>, Vec<&str>) = (split(from), split(to));
-            let shared = from.iter().zip(&to).take_while(|(one, other)| one == other);
-            let shared = shared.count();
+            let shared = from
+                .iter()
+                .zip(&to)
+                .take_while(|(one, other)| one == other)
+                .count();
             // One module contains the other.
             let (Some(one), Some(other)) = (from.get(shared), to.get(shared)) else {
                 continue;

@@ -137,8 +137,9 @@ fn resolve(path: &[&str], here: &[&str], known: &BTreeSet<String>) -> Option<Str
 
 #[test]
 fn what_a_module_imports() {
-    let known = ["", "a", "a::b", "a::b::c", "d", "d::e"];
-    let known: BTreeSet<String> = known.map(String::from).into();
+    let known: BTreeSet<String> = ["", "a", "a::b", "a::b::c", "d", "d::e"]
+        .map(String::from)
+        .into();
     for (code, expected) in [
         ("use crate::d::e::X;", &["d::e"][..]),
         ("use crate::d::{self, e::{X, Y}, Z};", &["d", "d::e"]),

@@ -67,9 +67,10 @@ pub fn without_tests(code: &str) -> String {
         kept.push_str(&rest[..at]);
         rest = &rest[at + MARK.len()..];
         let end = rest.find([';', '{']).unwrap_or(rest.len());
-        rest = match rest[end..].starts_with('{') {
-            true => &rest[end + block(&rest[end..])..],
-            false => &rest[rest.len().min(end + 1)..],
+        rest = if rest[end..].starts_with('{') {
+            &rest[end + block(&rest[end..])..]
+        } else {
+            &rest[rest.len().min(end + 1)..]
         };
     }
     kept + rest
