@@ -1,4 +1,4 @@
-//! Checks that any bytes from a client of the V1 port are answered as the protocol says.
+//! Checks that any bytes from a client of the V1 port get the response that the protocol requires.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a check says what it expects
 
 use crate::nsqd::protocol::identify::{self, LONGEST_TEXTS};
@@ -45,7 +45,7 @@ pub fn v1_connection(input: &[u8]) {
     }
 }
 
-/// The actions of a connection whose bytes arrive in pieces of this size.
+/// The actions of a connection whose bytes arrive in chunks of this size.
 fn serve(input: &[u8], piece: usize) -> Vec<Instruction> {
     let mut session = Session::new();
     let mut actions = Vec::new();

@@ -30,7 +30,7 @@ pub fn log_segment(input: &[u8]) {
     }
 }
 
-/// Writes a head, and then a record for every two bytes: its kind and its index.
+/// Writes a header, and then a record for every two bytes of input: its kind and its index.
 fn segment(input: &[u8]) -> Vec<u8> {
     let mut stored = Vec::new();
     Record::Head { number: SEGMENT }.write(end_of(&stored), &mut stored);

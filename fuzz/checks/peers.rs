@@ -60,7 +60,7 @@ async fn messages<T: Serialize + DeserializeOwned>(input: &[u8], class: Class, c
     }
 }
 
-/// Compares a message from a leader or candidate with this member's log.
+/// Validates a request from a leader or candidate against this member's log.
 fn judge(request: &Request) {
     let applied = Some(LogId::new(LeaderId::new(3, 1), 7));
     let _ = match request {

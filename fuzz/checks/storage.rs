@@ -14,8 +14,7 @@ use crate::registry::event::Proposal;
 use crate::registry::rows::Row;
 use crate::snapshots::format::{self, Decoded, SnapshotWriter};
 
-/// Decodes a row of the registry, and the log's mark with the vote. The first byte is the length of the
-/// row's key.
+/// Decodes a row of the registry, and the hard state. The first byte is the length of the row's key.
 pub fn stored_value(input: &[u8]) {
     if let Ok(mark) = decode::<Mark>("a mark", input) {
         let again = encode("a mark", &mark).unwrap();
@@ -51,7 +50,7 @@ pub fn proposals(input: &[u8]) {
     assert!(write_snapshot(&restored, b"mark") == written);
 }
 
-/// Numbers the batches as their members do. Each has at most one.
+/// Numbers the batches as their members do, and keeps at most one batch per member.
 fn number_batches(db: &RegistrationDb, proposal: &mut Proposal) {
     let mut members = BTreeSet::new();
     proposal
@@ -110,7 +109,7 @@ fn with_trailer(snapshot: &[u8]) -> Option<Vec<u8>> {
         let length = snapshot.get(at..)?.first_chunk::<4>()?;
         Some(at + 4 + u32::from_be_bytes(*length) as usize)
     };
-    // After magic, version, state hash and mark.
+    // After magic, version, state hash and applied state.
     let mut at = after_value(8 + 1 + 16)?;
     let mut count: u64 = 0;
     while *snapshot.get(at)? != b'e' {

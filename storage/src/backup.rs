@@ -1,4 +1,4 @@
-//! Reads and writes backups: a snapshot behind a header that describes its origin.
+//! Reads and writes backups. A backup is a header that describes its origin, followed by a snapshot.
 //!
 //! | bytes | contents |
 //! |---|---|
@@ -33,7 +33,7 @@ const _: () = assert!(
     "a new version of snapshots needs a new version of backups"
 );
 
-/// The most bytes that an encoded [`Origin`] may take. Its names have at most 255 bytes.
+/// The maximum size of an encoded [`Origin`]. Its names have at most 255 bytes.
 const LONGEST_ORIGIN: u32 = 4096;
 
 /// Length of the magic, the version, and the length of the software's name.
@@ -192,7 +192,7 @@ impl<R: Read> Backup<R> {
         }
     }
 
-    /// Adds the position at which reading stopped.
+    /// Adds the byte offset at which reading stopped to an encoding error.
     fn located(&self, error: Error) -> Error {
         match error {
             Error::Encoding { reason, .. } => {
@@ -204,7 +204,7 @@ impl<R: Read> Backup<R> {
     }
 }
 
-/// A header while it is read.
+/// Reads the fields of a header.
 struct Header<'a, R> {
     input: Counted<R>,
     path: &'a Path,

@@ -187,7 +187,7 @@ fn position<K: Borrow<Q>, V, Q: Ord + ?Sized>(entries: &[(K, V)], key: &Q) -> Re
 }
 
 impl<K: Ord, V> FromIterator<(K, V)> for CompactMap<K, V> {
-    /// Of equal keys, the last one counts.
+    /// If a key is repeated, its last value wins.
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
         let mut few: Vec<(K, V)> = entries.into_iter().collect();
         if few.len() <= FEW && few.is_sorted_by(|(one, _), (next, _)| one < next) {
@@ -214,9 +214,9 @@ impl<'a, K: Ord, V> IntoIterator for &'a CompactMap<K, V> {
 /// The entries of a [`CompactMap`], in order.
 #[derive(Debug)]
 pub enum Iter<'a, K, V> {
-    /// Of a small map.
+    /// Iterates over a small map.
     Few(slice::Iter<'a, (K, V)>),
-    /// Of a large one.
+    /// Iterates over a large map.
     Many(btree_map::Iter<'a, K, V>),
 }
 
@@ -256,8 +256,7 @@ mod tests {
     use rand::rngs::SmallRng;
     use rand::{Rng, SeedableRng};
 
-    /// Compares with the standard library's map after each of many random changes, on both sides of
-    /// the limit.
+    /// Compares the map with a `BTreeMap` after each of many random changes, below and above the size limit.
     #[test]
     fn behaves_as_a_tree_at_every_size() {
         for seed in 0..50 {

@@ -1,10 +1,10 @@
-//! Provides the crash-safe files and folders that everything in a data path is built on.
+//! Provides the crash-safe files and directories that everything in a data path is built on.
 //!
 //! - [`record_file`]: one small value, replaced atomically.
-//! - `slot_file`: the same, with one sync per change.
+//! - `slot_file`: one small value, replaced with a single sync.
 //! - `write_gate`: the exclusive right to write to a data path, revoked by the first failure.
 //! - [`pace`]: rate-limited background reads.
-//! - [`fs`]: durable folders, free space, and files that get their names only when they are complete.
+//! - [`fs`]: durable directories, free space, and files that are renamed into place when they are complete.
 
 pub mod fs;
 pub mod pace;

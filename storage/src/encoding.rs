@@ -1,4 +1,4 @@
-//! Encodes everything that is stored or sent, behind a version byte. No other file uses bincode.
+//! Encodes everything that is stored or sent, prefixed with a version byte. No other file uses bincode.
 //!
 //! A value with an unknown version is refused, never guessed at.
 
@@ -9,17 +9,17 @@ use crate::error::{Error, Result};
 /// The version written by [`encode`].
 const VERSION: u8 = 2;
 
-/// The most memory that one encoded byte may stand for: a `u128` may take a single byte.
+/// The maximum memory that one encoded byte can expand to: a `u128` may be encoded in a single byte.
 const MOST_PER_BYTE: usize = 16;
 
-/// Values up to this length are *usual*. All messages are, except for pieces of a very large topic.
+/// Values up to this length are *small*. All messages are, except for chunks of a very large topic.
 const USUAL_LENGTH: usize = 4 << 20;
 
 /// Values up to this length are *large*: topics with millions of channel claims. Nothing else is longer.
 const LARGE_LENGTH: usize = 64 << 20;
 
-/// The most memory that decoding a value may reserve, by its length. A length inside a value may be
-/// forged, and the memory for a string is reserved before it is read. A real value always fits.
+/// The memory limits for decoding a value, by its encoded length. A length inside a value may be forged, and the memory
+/// for a string is reserved before it is read. A valid value always fits.
 const USUAL_MEMORY: usize = USUAL_LENGTH * MOST_PER_BYTE;
 const LARGE_MEMORY: usize = LARGE_LENGTH * MOST_PER_BYTE;
 const MOST_MEMORY: usize = LARGE_MEMORY.saturating_mul(64);
@@ -88,7 +88,7 @@ fn decode_within<const MEMORY: usize, T: DeserializeOwned>(
     bincode::serde::decode_from_slice(body, config)
 }
 
-/// Converts a value of version 1, which data format 3 has. Only the version byte differs.
+/// Converts a value of encoding version 1, which data format 3 used. Only the version byte differs.
 ///
 /// # Errors
 /// [`Error::Encoding`] for another version.

@@ -15,7 +15,7 @@ pub enum Error {
     Io {
         /// The attempted action, as a verb: `open`, `write`, `sync`.
         action: &'static str,
-        /// The file or folder.
+        /// The file or directory.
         path: PathBuf,
         /// The reason given by the system.
         source: std::io::Error,
@@ -109,7 +109,7 @@ pub enum Error {
         /// The oldest format known here.
         supported: u32,
     },
-    /// The data must be converted, and another member may have newer data.
+    /// The data must be converted from an older format, but another member of its cluster may have newer data.
     #[error(
         "{} has data of format {found}, and its member belongs to a cluster. Stop all members, and \
          give all their data paths to `raftlookupd recover`: it names the newest one. Convert that \
@@ -122,8 +122,8 @@ pub enum Error {
         /// The format on disk.
         found: u32,
     },
-    /// The program has violated one of its own rules. The member must stop: its memory can no
-    /// longer be trusted, and a restart rebuilds it from disk.
+    /// An internal invariant is violated. The member must stop: its memory can no longer be trusted, and a restart
+    /// rebuilds it from disk.
     #[error(
         "invariant violated: {what}. This is a bug: please report this line. Restart this member; if \
          it stops again, keep its data path for the report, and start it with an empty --data-path, \
@@ -249,11 +249,11 @@ pub type Result<T> = std::result::Result<T, Error>;
 /// The number of failed file operations since the process started, by kind.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct IoErrors {
-    /// Files and folders that could not be opened or read.
+    /// Files and directories that could not be opened or read.
     pub read: u64,
     /// Files that could not be created, written, renamed or removed.
     pub write: u64,
-    /// Files and folders that could not be synced.
+    /// Files and directories that could not be synced.
     pub sync: u64,
 }
 
@@ -262,7 +262,7 @@ static WRITE: AtomicU64 = AtomicU64::new(0);
 static SYNC: AtomicU64 = AtomicU64::new(0);
 
 impl IoErrors {
-    /// The errors so far.
+    /// The current counts.
     pub fn so_far() -> IoErrors {
         IoErrors {
             read: READ.load(Ordering::Relaxed),

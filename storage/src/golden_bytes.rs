@@ -196,7 +196,7 @@ fn rows() {
     check(&[Line("the hash of a row".into(), row_hash(b"key", b"value").to_be_bytes().into(), b"\x11{X\xc9\xb33F]t\xb3UT\x89\x95\x9b\x92")]);
 }
 
-/// A registry with a topic that has every kind of fact.
+/// A registry with a topic that has every kind of row.
 fn registry() -> RegistrationDb {
     let mut db = RegistrationDb::new();
     let claim = |channel| Event::Claim { producer: nsqd(), topic: t(), channel };
@@ -275,7 +275,7 @@ fn files() {
     ]);
 }
 
-/// Up to format 8, entries did not say what was durable.
+/// Up to format 8, entries had no synced offset.
 #[test]
 fn a_log_of_format_8_is_read() {
     let folder = tempfile::tempdir().unwrap();

@@ -1,7 +1,7 @@
-//! Keeps entries in order, and finds them by their hashes. PURE.
+//! A hash map that also iterates in key order. PURE.
 //!
-//! A REGISTER looks up its topic and its producer about thirty times, at all members together. In a tree, each search
-//! compares dozens of names, which are scattered in memory. Here only adding and removing an entry does.
+//! A REGISTER looks up its topic and its producer about thirty times, summed over all members. In a B-tree, each search
+//! compares dozens of names, which are scattered in memory. Here only insertions and removals do that.
 //!
 //! Clients choose the names, so the hashes are seeded at random. No result depends on them.
 
@@ -14,8 +14,8 @@ use std::ops::RangeBounds;
 use foldhash::HashMap;
 use foldhash::quality::RandomState;
 
-/// A table that grows moves all its entries at once. With this many tables, that takes less than a millisecond in a map
-/// of a million entries.
+/// A hash table that grows moves all its entries at once. With this many shards, that takes less than a millisecond in
+/// a map of a million entries.
 const TABLES: usize = 64;
 
 /// A map with the speed of a hash table and the order of a tree. It holds each key twice.
@@ -23,7 +23,7 @@ pub struct HashedMap<K, V> {
     order: BTreeSet<K>,
     /// The values are boxed, because up to half of a table is unused.
     tables: Box<[HashMap<K, Box<V>>; TABLES]>,
-    /// Chooses the table of a key.
+    /// Chooses the shard of a key.
     hasher: RandomState,
 }
 

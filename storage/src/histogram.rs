@@ -25,7 +25,7 @@ pub struct Histogram {
 pub struct Counts {
     /// The upper bounds of all buckets but the last, in ascending order.
     pub bounds: &'static [u64],
-    /// The number of values in each bucket, not cumulated.
+    /// The number of values in each bucket, not cumulative.
     pub buckets: Vec<u64>,
     /// The sum of all values.
     pub sum: u64,

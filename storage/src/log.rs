@@ -1,28 +1,26 @@
-//! Stores the Raft log, the vote and the purge point, as bytes in files.
+//! Implements the write-ahead log (WAL): Raft's entries, the vote and the purge point, stored as opaque bytes. This is
+//! the persistent state of the Raft thesis, 3.8.
 //!
-//! The log is a sequence of files, its segments (`segments`), to which records are appended
-//! (`record`): entries, but also truncations and purges, so nothing that was written is ever
-//! changed. Memory holds only the position of each entry (`state`). The vote is stored in the
-//! durable mark (`durable_mark`).
+//! The log is a sequence of segment files (`segments`), to which records are appended (`record`). Truncations and
+//! purges are records too, so written data is never modified. Memory holds only the location of each entry (`state`).
+//! The vote is stored in a separate file (`hard_state`).
 //!
-//! A change takes effect in memory when the call returns. A thread (`sync_thread`) writes all changes in
-//! the same order (`shared`), syncs once for all appends that have accumulated, and then calls their
-//! callbacks: the appends are durable. The same thread removes segments that hold only purged entries, and
-//! advances the durable mark.
+//! A change takes effect in memory when the call returns. A background thread (`sync_thread`) writes all changes in the
+//! same order (`writer`), issues one fsync for all appends that have accumulated (group commit), and then calls their
+//! callbacks. The same thread removes segments that hold only purged entries, and advances the durable index in the
+//! hard state.
 //!
-//! Opening the log replays all segments (`recovery`, `replay`), and continues after damage if nothing is
-//! lost with it. Every sync is timed (`sync_estimate`), and all segments are read again now and then
-//! ([`RaftLog::scrub`]).
+//! Opening the log replays all segments (`recovery`, `replay`), and repairs damage if no data was lost. Every sync is
+//! timed (`sync_timer`, `sync_estimate`), and [`RaftLog::scrub`] periodically verifies all segments.
 //!
 //! # Invariants
 //! - Entries above the purge point are contiguous. On disk this holds at every instant: an
 //!   interrupted truncation leaves a longer log, not a hole.
 //! - Entries at or below the purge point are never read, whether deleted yet or not.
-//! - Whatever a record or a note says was durable, was: only damage can remove it.
-//! - The durable mark never promises more than was synced, and is lowered, durably, before a
-//!   truncation.
-//! - A segment with a successor is complete and durable. Facts from removed segments that the log
-//!   still needs are repeated at the start of the next one.
+//! - If a record says that data was durable, then it was, and only damage can remove that data.
+//! - The durable index in the hard state never exceeds what was synced. It is lowered, durably, before a truncation.
+//! - A segment with a successor is complete and durable. Each segment begins with the purge point and the committed
+//!   position, so that they survive the removal of earlier segments.
 //! - After a failed write or sync, nothing is appended and no vote is saved until a restart.
 
 pub(crate) mod durable_mark;

@@ -1,10 +1,10 @@
-//! Measures the memory of this process, and how much there is for it.
+//! Measures the memory that this process uses, and the memory that is available to it.
 
 use std::fs::read_to_string;
 use std::path::Path;
 
-/// Where limits are found in the two versions of control groups: what precedes the group in
-/// `/proc/self/cgroup`, the folder of all groups, and the file with a group's limit.
+/// The layouts of cgroup v2 and v1: the text before the group in `/proc/self/cgroup`, the root directory of all groups,
+/// and the file with a group's limit.
 const GROUPS: [(&str, &str, &str); 2] = [
     ("0::/", "/sys/fs/cgroup", "memory.max"),
     (
@@ -14,19 +14,19 @@ const GROUPS: [(&str, &str, &str); 2] = [
     ),
 ];
 
-/// The memory that this process uses, in bytes, without the files that are mapped into it. `None` if
-/// the system cannot tell.
+/// The anonymous resident memory of this process in bytes, which excludes mapped files. `None` if the system does not
+/// report it.
 pub fn used() -> Option<u64> {
     bytes_of("RssAnon:", &read_to_string("/proc/self/status").ok()?)
 }
 
-/// The memory of the machine, or what its service or container may use if that is less, in bytes.
+/// The memory of the machine in bytes, or the cgroup limit of the service or container if that is lower.
 pub fn total() -> Option<u64> {
     let machine = bytes_of("MemTotal:", &read_to_string("/proc/meminfo").ok()?)?;
     Some(group_limit().map_or(machine, |limit| limit.min(machine)))
 }
 
-/// The lowest limit of this process's control group and those around it.
+/// The lowest memory limit of this process's cgroup and its ancestors.
 fn group_limit() -> Option<u64> {
     let own = read_to_string("/proc/self/cgroup").ok()?;
     let limits = GROUPS.into_iter().filter_map(|(before, all, file)| {
@@ -43,7 +43,7 @@ fn group_limit() -> Option<u64> {
     limits.min()
 }
 
-/// Finds a size in the text of a file in `/proc`, which has kilobytes, in bytes.
+/// Finds a field in the text of a `/proc` file, and converts its value from kilobytes to bytes.
 pub fn bytes_of(field: &str, text: &str) -> Option<u64> {
     let value = text.lines().find_map(|line| line.strip_prefix(field))?;
     let kilobytes: u64 = value.trim().strip_suffix("kB")?.trim().parse().ok()?;

@@ -3,13 +3,13 @@
 //!
 //! Nothing here uses clocks, sockets, threads or disks. In reading order:
 //!
-//! - [`values`]: what a registration consists of, in nsqlookupd's words.
+//! - [`values`]: what a registration consists of, in nsqlookupd's terms.
 //! - [`event`]: the replicated format: what a log entry carries.
 //! - [`feature_level`]: which members can read which events.
 //! - [`history`]: what is remembered of past changes.
 //! - [`db`]: the [`RegistrationDb`](db::RegistrationDb), which applies events and answers queries.
-//! - [`rows`]: the registry as ordered keys and small values; their hashes make up the state hash.
-//! - [`format_3`]: the same of an earlier version, only to be read.
+//! - [`rows`]: the registry as ordered keys and small values, whose hashes add up to the state hash.
+//! - [`format_3`]: the rows and events of a legacy format, which is only read.
 
 pub mod db;
 pub mod event;

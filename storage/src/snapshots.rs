@@ -1,14 +1,15 @@
-//! Keeps whole registries in checksummed files: the source of truth, together with the log after
-//! them.
+//! Stores snapshots of the registry in checksummed files (Raft thesis, 5.1). A snapshot and the log after it are the
+//! source of truth.
 //!
 //! The tables in sled can be rebuilt from the newest file and the log, so a member can afford to
 //! lose them. In return, the log is purged only up to the last entry in a file.
 //!
-//! `format` has the bytes of a snapshot, written and read as a stream. Peers send each other the same bytes.
+//! `format` defines the bytes of a snapshot, which are written and read as a stream. Peers send each other the same
+//! bytes.
 //!
-//! A file is named after the index of its last entry, and only when it is complete and durable. So
-//! a named file is intact unless the disk has damaged it since. The last two are kept, so that the
-//! registry survives one damaged file if the log reaches back to the other.
+//! A file is named after the index of its last entry, and is renamed into place only when it is complete and durable.
+//! So it is intact unless the disk has damaged it since. The last two files are kept, so that the registry survives one
+//! damaged file if the log reaches back to the other.
 
 pub(crate) mod format;
 
@@ -31,7 +32,7 @@ use crate::histogram::{Counts, Histogram};
 use format::SnapshotWriter;
 pub use format::{Decoded, Head};
 
-/// Name of the files' folder in the data path.
+/// The name of the snapshot directory in the data path.
 pub(crate) const FOLDER: &str = "snapshots";
 
 const EXTENSION: &str = "snapshot";
@@ -42,7 +43,8 @@ const WRITTEN: &str = "written.tmp";
 /// Name of the file that is being received from another member.
 const RECEIVED: &str = "received.tmp";
 
-/// Name of the copy of a received file that has lost its name. A snapshot may be written meanwhile.
+/// Name of the copy of a received file that a later transfer has unlinked. It is a separate name because a snapshot may
+/// be written at the same time.
 const COPIED: &str = "copied.tmp";
 
 /// Name of the file that last turned out to be damaged.
@@ -58,7 +60,7 @@ pub struct SnapshotFiles(Arc<Inner>);
 struct Inner {
     gate: WriteGate,
     folder: PathBuf,
-    /// The index of each file. Locked while files are named or removed.
+    /// The index of each file. Locked while files are renamed or removed.
     indexes: Mutex<BTreeSet<u64>>,
     counters: Counters,
 }
@@ -94,7 +96,7 @@ struct Counters {
 }
 
 impl SnapshotFiles {
-    /// Lists the files in the gate's data path, and changes nothing. They will be read from the disk: see
+    /// Lists the files in the gate's data path, without modifying them. Evicts them from the page cache: see
     /// [`read_stored`](crate::disk::fs::read_stored).
     pub(crate) fn list(gate: &WriteGate) -> Result<SnapshotFiles> {
         let folder = gate.data_path().join(FOLDER);
@@ -102,7 +104,7 @@ impl SnapshotFiles {
         let indexes = names.iter().filter_map(|name| number_in(name, EXTENSION));
         let indexes: BTreeSet<u64> = indexes.collect();
         for index in &indexes {
-            // One that cannot be opened is found when it is needed.
+            // A failure to open the file is reported when the file is needed.
             if let Ok(file) = File::open(folder.join(numbered(*index, EXTENSION))) {
                 forget_cached(&file);
             }
@@ -119,8 +121,8 @@ impl SnapshotFiles {
         })))
     }
 
-    /// Creates the folder, removes unfinished files, and makes the names durable: the log is purged behind
-    /// these files. Comes before anything is written.
+    /// Creates the directory, removes temporary files, and syncs the directory, since purging the log relies on these
+    /// files. Must be called before anything is written.
     pub(crate) fn prepare(&self) -> Result<()> {
         create_private_folder(&self.0.folder)?;
         for unfinished in [WRITTEN, RECEIVED, COPIED] {
@@ -149,9 +151,8 @@ impl SnapshotFiles {
         self.indexes().iter().rev().copied().collect()
     }
 
-    /// Writes a snapshot of the registry up to the entry at `index`. It becomes durable under its
-    /// name, or does not exist. Returns its length.
-    /// After an error, the unfinished file is removed.
+    /// Writes a snapshot of the registry up to the entry at `index`, atomically and durably. Returns its length. After
+    /// an error, the temporary file is removed.
     pub(crate) fn write(
         &self,
         index: u64,
@@ -219,7 +220,7 @@ impl SnapshotFiles {
             .map_err(Error::io("create", &path))
     }
 
-    /// Reads and syncs the received file. It is not used before [`adopt`](Self::adopt).
+    /// Syncs and decodes the received file. The file is not used before [`adopt`](Self::adopt).
     ///
     /// # Errors
     /// [`Error::Encoding`] if it is not a complete snapshot, [`Error::Io`] if it cannot be written
@@ -247,7 +248,7 @@ impl SnapshotFiles {
         Ok(())
     }
 
-    /// Adopts a received file that has lost its name.
+    /// Installs a copy of a received file that was unlinked.
     fn adopt_copy(&self, file: &mut File, index: u64) -> Result<()> {
         let path = self.0.folder.join(COPIED);
         let copy = File::create(&path).and_then(|mut copy| {
@@ -258,7 +259,7 @@ impl SnapshotFiles {
         self.name(&path, &copy.map_err(Error::io("write", &path))?, index)
     }
 
-    /// Opens a file after checking that it is intact. Also returns its head.
+    /// Opens a file after verifying its checksum. Also returns its header.
     ///
     /// # Errors
     /// [`Error::Encoding`] if it is damaged, [`Error::Io`] if it cannot be read.
@@ -273,8 +274,7 @@ impl SnapshotFiles {
         Ok((file, head))
     }
 
-    /// The newest intact file that has the entries up to `upto`: the index of its last entry, and its
-    /// beginning.
+    /// The index and header of the newest intact file that covers the entries up to `up_to`.
     pub(crate) fn newest_intact(&self, upto: u64) -> Result<Option<(u64, Head)>> {
         let indexes = self.newest_first().into_iter();
         first_intact(indexes.take_while(|index| *index >= upto), |index| {
@@ -282,7 +282,7 @@ impl SnapshotFiles {
         })
     }
 
-    /// Checks that a file is intact, reading at this pace.
+    /// Verifies a file's checksum, at the rate that the throttle allows.
     ///
     /// # Errors
     /// [`Error::Encoding`] if it is damaged, [`Error::Io`] if it cannot be read or reading was
@@ -329,7 +329,7 @@ impl SnapshotFiles {
         Ok(measured.map_err(Error::io("measure", &path))?.len())
     }
 
-    /// Syncs an unfinished file, names it, and removes the oldest files beyond the limit.
+    /// Syncs a temporary file, renames it into place, and removes the oldest files beyond the limit.
     fn name(&self, unfinished: &Path, file: &File, index: u64) -> Result<()> {
         file.sync_all().map_err(Error::io("sync", unfinished))?;
         let mut indexes = self.indexes();
@@ -387,7 +387,7 @@ fn from_beginning<'a>(file: &'a mut File, path: &Path) -> Result<(BufReader<&'a 
     Ok((BufReader::with_capacity(256 << 10, file), length))
 }
 
-/// Whether this module wrote the file with this name in its folder.
+/// Whether this is the name of a file that this module writes.
 pub(crate) fn is_own(name: &str) -> bool {
     [WRITTEN, RECEIVED, COPIED, DAMAGED].contains(&name) || number_in(name, EXTENSION).is_some()
 }
@@ -422,7 +422,7 @@ mod tests {
         files.prepare().unwrap();
         let mut received = files.receive().unwrap();
         received.write_all(b"received").unwrap();
-        // Another transfer has taken its name.
+        // Another transfer replaces the temporary file.
         let _other = files.receive().unwrap();
         let write = files.write(9, 0, b"mark", |_| files.adopt(&mut received, 5));
         write.unwrap();

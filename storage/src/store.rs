@@ -6,12 +6,12 @@
 //! |---|---|
 //! | `LOCK` | locked while a process uses the path |
 //! | `format` | the format version of everything below, see [`FORMAT`] |
-//! | `mark` | the vote, and the index up to which log entries were durable |
+//! | `mark` | the hard state: the vote, and the index up to which log entries were durable |
 //! | `log/` | the Raft log, in numbered segments |
 //! | `snapshots/` | the last two snapshots of the registry |
-//! | `sled/` | the registry, expendable: snapshot and log are the truth |
+//! | `sled/` | the *tables*: a checkpoint of the registry, which can be rebuilt from snapshot and log |
 //! | `sled.damaged/` | the tables that were set aside last |
-//! | `set-aside-1/` | the member's data before it began anew, or before a [`conversion`] |
+//! | `set-aside-1/` | the member's data before it started over, or before a [`conversion`] |
 //! | `raftlookupd-conversion-1/` | an unfinished conversion |
 //!
 //! Other crates store their own records beside these: [`own_files`] lists everything.
@@ -41,15 +41,15 @@ use registration_store::expendable::{self, set_aside as set_tables_aside};
 /// The format version of the data path that this code writes.
 pub const FORMAT: u32 = 9;
 
-// A version takes its own format as proof that it can read all events in the log.
+// A release assumes that it can decode all events in a data path of its own format.
 const _: () = assert!(
     FORMAT >= LEVEL + 6,
     "a new feature level needs a new format"
 );
 
-/// The oldest format version that this code reads. Format 5 had the mark in a file that was replaced as a
-/// whole. Format 6 had no history. Up to format 7, every topic was a value of its own in the tables. Up to
-/// format 8, the log's records did not say what was durable.
+/// The oldest format version that this code reads. Format 5 stored the hard state in a file that was replaced as a
+/// whole. Format 6 had no history. Up to format 7, every topic was a separate value in the tables. Up to format 8, the
+/// log's records had no synced offset.
 pub const OLDEST_FORMAT: u32 = 5;
 
 /// The size of the files of a data path, in bytes.
@@ -89,7 +89,7 @@ pub struct Store {
     data_path: PathBuf,
     gate: WriteGate,
     log: RaftLog,
-    /// The log was damaged.
+    /// Whether the log was damaged when it was opened.
     log_mended: bool,
     snapshots: SnapshotFiles,
     registrations: RegistrationStore,
@@ -115,12 +115,12 @@ impl Store {
         Store::open_mending(data_path, |_| Ok(None))
     }
 
-    /// As [`open`](Self::open), but also opens a damaged log if an intact snapshot has everything that
-    /// may be missing. The log then begins after that snapshot. `point_of` converts the snapshot's mark to
-    /// the log's [purge point](RaftLog::purge); `None` if the mark has none.
+    /// As [`open`](Self::open), but also opens a damaged log if an intact snapshot covers everything that may be
+    /// missing. The log then begins after that snapshot. `purge_point_of` converts the snapshot's applied state to the
+    /// log's [purge point](RaftLog::purge), or returns `None` if nothing was applied.
     ///
     /// # Errors
-    /// As [`open`](Self::open), and those of `point_of`.
+    /// As [`open`](Self::open), and those of `purge_point_of`.
     pub fn open_mending(
         data_path: &Path,
         point_of: impl Fn(&[u8]) -> Result<Option<Vec<u8>>>,
@@ -128,9 +128,9 @@ impl Store {
         Store::open_checked(data_path, point_of, |_| Ok(()))
     }
 
-    /// As [`open_mending`](Self::open_mending), but first passes the values in the log to `check`: all of them if
-    /// the data path has an earlier format, else the newest. Until they have passed, nothing is written: a data path
-    /// that this version cannot use stays as it is, for the version that wrote it.
+    /// As [`open_mending`](Self::open_mending), but first passes the values in the log to `check`: all of them if the
+    /// data path has an earlier format, otherwise only the newest. Nothing is written until they have passed, so a data
+    /// path that this version cannot use remains unchanged for the version that wrote it.
     ///
     /// # Errors
     /// As [`open_mending`](Self::open_mending), and those of `check`.
@@ -213,7 +213,7 @@ impl Store {
         self.log_mended
     }
 
-    /// The registry's tables. Call [`load_registry`](Self::load_registry) first.
+    /// The registry's checkpoint. Call [`load_registry`](Self::load_registry) first.
     pub fn registrations(&self) -> RegistrationStore {
         self.registrations.clone()
     }
@@ -228,8 +228,8 @@ impl Store {
         &self.data_path
     }
 
-    /// Makes everything durable and ends the threads. Other handles on log and registry can still
-    /// read, but no longer write. The lock is released with the last of them.
+    /// Makes everything durable and stops the threads. Other handles to the log and the checkpoint can still read, but
+    /// no longer write. The lock is released when the last handle is dropped.
     ///
     /// # Errors
     /// [`Error::Io`] if something could not be made durable, now or before.

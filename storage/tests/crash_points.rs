@@ -1,11 +1,9 @@
 //! Tests with random crashes that snapshot and log always have everything acknowledged, whatever
 //! happens to the tables.
 //!
-//! A story appends, applies, takes snapshots, purges up to them, and installs snapshots of a member
-//! that is ahead. In between, the data path is copied in states that a crash may leave; the copies
-//! are opened, and the log is replayed. Some copies have a damaged log: it is either refused, or
-//! nothing is missing.
-// Tests unwrap what they expect; clippy's exemption for tests does not cover helpers.
+//! A scenario appends, applies, takes snapshots, purges up to them, and installs snapshots of a member that is ahead.
+//! In between, the data path is copied in states that a crash may leave; the copies are opened, and the log is
+//! replayed. Some copies have a damaged log, which must either be refused or lack nothing.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -28,7 +26,7 @@ const STEPS_PER_CRASH: u64 = 6;
 /// The number of damaged logs at each crash.
 const DAMAGES: u64 = 3;
 
-/// The seeds of the stories. Raise the number for a longer search.
+/// The seeds of the scenarios. Raise the number for a longer search.
 fn seeds() -> std::ops::Range<u64> {
     let count = std::env::var("CRASH_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
     0..count
@@ -46,7 +44,7 @@ struct Story {
     /// The tables at an earlier crash, which a power failure may bring back.
     older_tables: Option<PathBuf>,
     crashes: u64,
-    /// Damaged logs that were opened behind a snapshot, and those that were refused.
+    /// The numbers of damaged logs that were repaired from a snapshot, and of those that were refused.
     mended: u64,
     refused: u64,
 }
@@ -188,7 +186,7 @@ impl Story {
         copy_folder(&as_is.join("sled"), &older);
         self.older_tables = Some(older);
         self.check("as-is", &as_is);
-        // It was closed: the durable mark is up to date.
+        // The copy was closed, so its hard state is up to date.
         self.damage_log(&as_is, &copies.join("damaged-log"));
         fs::remove_dir_all(copies).unwrap();
         self.crashes += 1;

@@ -3,7 +3,6 @@
 //!
 //! sled alone opens most damaged files without an error and with missing rows, and in the log,
 //! damage at the end looks like an interrupted write.
-// Tests unwrap what they expect; clippy's exemption for tests does not cover helpers.
 
 use std::path::{Path, PathBuf};
 
@@ -91,8 +90,8 @@ fn count_refused(name: &str, damage: impl Fn(&Path, &mut Random)) -> usize {
     let folder = tempfile::tempdir().unwrap();
     let good = folder.path().join("good");
     let state_hash = write_good(&good);
-    // On a copy: opening a store writes a summary that sled trusts. Without one, sled mistakes the
-    // first damage for the end of an interrupted log.
+    // Uses a copy, because opening a store makes sled write a snapshot of its own, which it then trusts. Without one,
+    // sled mistakes the first damage for the end of an interrupted log.
     let other = folder.path().join("other");
     copy_folder(&good, &other);
     read_all(&other, state_hash).unwrap();
@@ -140,7 +139,7 @@ fn change_file(path: &Path, random: &mut Random, change: impl FnOnce(&mut Vec<u8
     std::fs::write(file, bytes).unwrap();
 }
 
-/// The non-empty files in a folder, in order.
+/// The non-empty files in a directory, in order.
 fn files(folder: &Path) -> Vec<PathBuf> {
     let files = std::fs::read_dir(folder).unwrap();
     let mut files: Vec<_> = files

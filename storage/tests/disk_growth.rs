@@ -2,7 +2,6 @@
 //! rows is reused.
 //!
 //! Two well-known projects dropped sled over disk growth.
-// Tests unwrap what they expect; clippy's exemption for tests does not cover helpers.
 
 use crate::support::{Feed, append, attach, claim, entry, release};
 use raftlookupd_storage::store::{DiskBytes, Store};
@@ -16,8 +15,8 @@ const BATCHES_PER_ROUND: u64 = 150;
 const WARM_UP_ROUNDS: u64 = 4;
 const ROUNDS: u64 = 20;
 
-/// The most bytes in the log's files: the kept entries, those before them in the same segment,
-/// those after them in the next, and a segment that is just being removed.
+/// The maximum size of the log's files: the retained entries, those before them in the same segment, those after them
+/// in the next, and a segment that is just being removed.
 const LOG_BYTES: u64 = 3 * (4 << 20) + KEPT * 6000;
 
 #[test]

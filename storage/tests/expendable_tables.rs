@@ -1,5 +1,4 @@
 //! Tests that damage to sled's files loses nothing: the tables are rebuilt from snapshot and log.
-// Tests unwrap what they expect; clippy's exemption for tests does not cover helpers.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -87,7 +86,7 @@ fn snapshot(path: &Path, batch: u64) -> PathBuf {
     path.join(format!("snapshots/{:016}.snapshot", batch - 1))
 }
 
-/// A name, and the damage done to sled's folder.
+/// A name, and the damage done to sled's directory.
 type Case<'a> = (&'a str, &'a dyn Fn(&Path));
 
 /// Flips one bit in the middle.

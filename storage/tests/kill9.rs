@@ -72,7 +72,7 @@ fn nothing_acknowledged_is_lost() {
     assert!(!first.exists());
 }
 
-/// The first word of the child's lines.
+/// The kind of a line that the child prints.
 #[derive(PartialEq)]
 enum Word {
     /// Other output, of the child's test harness.

@@ -1,6 +1,5 @@
 //! Tests the log's files: remains of crashes are accepted, damage is refused, segments are added
 //! and removed.
-// Tests unwrap what they expect; clippy's exemption for tests does not cover helpers.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -59,7 +58,7 @@ fn refusal(path: &Path) -> String {
     text
 }
 
-/// The length of the record of a segment's head.
+/// The length of a segment's header record.
 const HEAD: usize = 17;
 
 /// The length of the record of a small entry.
@@ -77,7 +76,7 @@ fn killed_after(path: &Path, entries: &[(u64, Vec<u8>)]) -> Vec<usize> {
     let ends: Vec<usize> = (0..=entries.len())
         .map(|number| HEAD + number * SMALL)
         .collect();
-    // The note that says that they are durable is not there yet.
+    // The `Synced` record is not written yet.
     change(path, 1, |stored| stored[ends[entries.len()]..].fill(0));
     ends
 }
@@ -152,7 +151,7 @@ fn a_torn_end_that_was_durable_is_refused_and_not_changed() {
     store.close().unwrap();
     drop(log);
     let end = end_of_records(&path);
-    // With the note that says that it was durable.
+    // Also overwrites the `Synced` record.
     change(&path, 1, |stored| {
         stored[HEAD + 3 * SMALL - 1..end].fill(0xA5);
     });
@@ -165,7 +164,7 @@ fn a_torn_end_that_was_durable_is_refused_and_not_changed() {
     }
 }
 
-/// The durable mark lags, but later records know what was durable.
+/// The durable index in the hard state lags, but later records show what was durable.
 #[test]
 fn damage_just_before_a_kill_is_refused_and_not_changed() {
     let folder = tempfile::tempdir().unwrap();

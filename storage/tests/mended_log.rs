@@ -1,5 +1,4 @@
-//! Tests that a damaged log is opened exactly if a whole snapshot has everything that may be missing.
-// Tests unwrap what they expect; clippy's exemption for tests does not cover helpers.
+//! Tests that a damaged log is opened if and only if an intact snapshot covers everything that may be missing.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,4 @@
 //! Tests the log through its public interface, across restarts.
-// Tests unwrap what they expect; clippy's exemption for tests does not cover helpers.
 
 use std::path::Path;
 use std::sync::mpsc;

@@ -1,4 +1,4 @@
-//! Tests the registry's rules, each as a short story.
+//! Tests the registry's rules, each with a short scenario.
 
 use std::collections::BTreeMap;
 

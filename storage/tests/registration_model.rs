@@ -54,7 +54,7 @@ fn listed(model: &Model) -> BTreeSet<Listed> {
         .collect()
 }
 
-/// What the history should remember of the names that a step has created or deleted.
+/// The entry that the history should have for the names that a step has created or deleted.
 fn expected_entry(
     step: &Step,
     before: &BTreeSet<Listed>,
@@ -71,7 +71,7 @@ fn expected_entry(
     Some((Action::Created, last.clone()))
 }
 
-/// The registry must equal the one that a restart makes of it, whose hash is computed anew.
+/// The registry must equal the one that a restart loads, whose hash is recomputed.
 fn assert_reloads(db: &RegistrationDb) {
     let loaded = db.reloaded().unwrap();
     assert_eq!(loaded.state_hash(), db.state_hash());

@@ -1,9 +1,9 @@
 //! Replays recorded proposals, and compares the registry's state hash after each.
 //!
-//! Members of different versions apply the same log, so the effect of an event may never change:
-//! not its rules, and not the limits that decide where it stops. `fixtures/proposals/` has one file
-//! per subject. If this test fails, restore the old behaviour. A new effect needs a new kind of
-//! event, and that its own file: add a subject, and record it with
+//! Members of different versions apply the same log, so the effect of an event may never change: neither its rules, nor
+//! the limits that decide where it stops. `fixtures/proposals/` has one file per scenario. If this test fails, restore
+//! the old behaviour. A new effect needs a new kind of event, and that needs its own file: add a scenario, and record
+//! it with
 //!
 //! ```sh
 //! cargo test -p raftlookupd-storage --test all registration_replay -- --ignored
@@ -20,7 +20,7 @@ use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::{MemberId, PeerInfo, ProducerId, Requester};
 use raftlookupd_storage::rows::Row;
 
-/// A name, and what makes the proposals.
+/// A name, and the function that makes the proposals.
 type Subject = (&'static str, fn(&mut Recording));
 
 const SUBJECTS: [Subject; 8] = [
@@ -253,7 +253,7 @@ fn record_restarts(recording: &mut Recording) {
         recording.batch(1, vec![attach(restart, recording.now)]);
         recording.restart(1);
     }
-    // Members may be heard a little later than a session ends elsewhere, because of their clocks.
+    // Because of clock skew, a member may be known to be alive slightly after a session has ended elsewhere.
     for (number, later) in (1_000..).zip([0, 499, 500, 501, 1_000]) {
         for member in [2, 3] {
             let events = vec![attach(number, recording.now), claim(number, "t", None)];
@@ -314,7 +314,7 @@ fn record_retention(recording: &mut Recording) {
     }
 }
 
-/// Fills the share of each kind of the history, and omits what happens too often.
+/// Fills the history's quota of each kind, and exceeds its rate limit.
 fn record_history(recording: &mut Recording) {
     let many = |count: usize, event: &dyn Fn(usize, u64) -> Event, recording: &mut Recording| {
         for part in 0..count.div_ceil(16) {
@@ -347,7 +347,7 @@ fn record_history(recording: &mut Recording) {
     recording.batch(1, same_second.collect());
 }
 
-/// Omits what happens too often, at times that do not fall on full seconds.
+/// Exceeds the history's rate limit, at times that do not fall on full seconds.
 fn record_seconds(recording: &mut Recording) {
     for step in 0..60 {
         recording.now += 137;

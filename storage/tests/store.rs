@@ -1,5 +1,4 @@
 //! Tests opening a data path: what is refused, and with which message.
-// Tests unwrap what they expect; clippy's exemption for tests does not cover helpers.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -100,7 +99,7 @@ fn other_formats_are_refused() {
     Store::open(folder.path()).unwrap();
 }
 
-/// All files below a folder, with their contents.
+/// All files below a directory, with their contents.
 fn files(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
     for entry in std::fs::read_dir(folder).unwrap() {

@@ -1,4 +1,4 @@
-//! Creates files and folders durably, and reads them: names, sizes, free space, and what the disk has of a file.
+//! Creates files and directories durably, lists and measures them, and reads files past the page cache.
 
 use std::ffi::OsString;
 use std::fs::{DirBuilder, File};
@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use crate::error::{Error, Result};
 
-/// Reads a file from the disk, not from the page cache. After a failed sync, the cache still has what the
-/// disk has not, and later syncs succeed: a restart would trust data that a power failure removes.
+/// Reads a file from the disk, not from the page cache. After a failed sync, the cache holds data that never reached
+/// the disk, and later syncs succeed. So a restart would trust data that a power failure removes.
 pub(crate) fn read_stored(path: &Path) -> std::io::Result<Vec<u8>> {
     let mut file = File::open(path)?;
     forget_cached(&file);
@@ -24,15 +24,15 @@ pub(crate) fn forget_cached(file: &File) {
     let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
 }
 
-/// Makes created, renamed and removed names in a folder durable.
+/// Syncs a directory, which makes the creation, renaming and removal of its files durable.
 pub(crate) fn sync_folder(folder: &Path) -> Result<()> {
     File::open(folder)
         .and_then(|folder| folder.sync_all())
         .map_err(Error::io("sync", folder))
 }
 
-/// Creates a folder and its missing parents, durably. Only its owner gets access: write access to a
-/// data path is enough to redirect every consumer.
+/// Creates a directory and its missing parents, durably, with mode 0700: write access to a data path is enough to
+/// redirect every consumer.
 pub(crate) fn create_private_folder(folder: &Path) -> Result<()> {
     if folder.is_dir() {
         return Ok(());
@@ -54,7 +54,7 @@ pub(crate) fn create_private_folder(folder: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The folder that contains this path; the current one for a bare name.
+/// The directory that contains this path; the current directory for a bare name.
 pub(crate) fn parent_of(path: &Path) -> &Path {
     match path.parent() {
         Some(parent) if parent != Path::new("") => parent,
@@ -62,7 +62,7 @@ pub(crate) fn parent_of(path: &Path) -> &Path {
     }
 }
 
-/// The names in a folder; none if it does not exist. A name that is not UTF-8 contains `\u{FFFD}`.
+/// The file names in a directory; empty if it does not exist. A name that is not UTF-8 contains `\u{FFFD}`.
 pub(crate) fn names_in(folder: &Path) -> Result<Vec<String>> {
     let entries = match std::fs::read_dir(folder) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
@@ -84,23 +84,22 @@ pub(crate) fn number_in(name: &str, extension: &str) -> Option<u64> {
     (name == numbered(number, extension)).then_some(number)
 }
 
-/// Suffix of the name of an unfinished file, which is replaced and removed without asking. So no other program
-/// may use it: an operator's `orders.tmp` must survive a backup to `orders`.
+/// The suffix of a temporary file. Such files are replaced and removed without confirmation, so no other program may
+/// use the suffix: an operator's `orders.tmp` must survive a backup to `orders`.
 pub const UNFINISHED: &str = ".raftlookupd.tmp";
 
-/// A file that is written next to its final path. Dropping it before [`finish`](Self::finish)
-/// removes it.
+/// A file that is written under a temporary name, and renamed into place by [`finish`](Self::finish). Dropping it
+/// before that removes it.
 #[derive(Debug)]
 pub struct NewFile {
     path: PathBuf,
     unfinished: PathBuf,
-    /// `None` once the file has its name.
+    /// `None` once the file has been renamed.
     file: Option<File>,
 }
 
 impl NewFile {
-    /// Creates the unfinished file, readable only by its owner. Replaces one that an earlier
-    /// attempt has left.
+    /// Creates the temporary file, readable only by its owner. Replaces one left by an earlier attempt.
     ///
     /// # Errors
     /// [`Error::Io`] if it cannot be created.
@@ -125,12 +124,12 @@ impl NewFile {
         })
     }
 
-    /// The path of the file while it is unfinished.
+    /// The path of the temporary file.
     pub fn unfinished(&self) -> &Path {
         &self.unfinished
     }
 
-    /// Makes the contents durable. The file gets its name only in [`finish`](Self::finish).
+    /// Makes the contents durable, without renaming the file.
     ///
     /// # Errors
     /// [`Error::Io`] if that fails.
@@ -139,10 +138,10 @@ impl NewFile {
         synced.map_err(Error::io("sync", &self.unfinished))
     }
 
-    /// Makes the file durable and gives it its name, replacing an existing file.
+    /// Makes the file durable and renames it into place, replacing an existing file.
     ///
     /// # Errors
-    /// [`Error::Io`]: it is then unknown whether the old or the new file has the name.
+    /// [`Error::Io`]: it is then unknown whether the path leads to the old or the new file.
     pub fn finish(mut self) -> Result<()> {
         self.sync()?;
         std::fs::rename(&self.unfinished, &self.path).map_err(Error::io("create", &self.path))?;
@@ -182,10 +181,10 @@ pub struct Space {
     pub total: u64,
 }
 
-/// Measures the disk that contains this folder.
+/// Measures the file system that contains this directory.
 ///
 /// # Errors
-/// [`Error::Io`] if the system cannot tell.
+/// [`Error::Io`] if `statvfs` fails.
 pub fn measure(folder: &Path) -> Result<Space> {
     let stat =
         rustix::fs::statvfs(folder).map_err(|error| Error::io("measure", folder)(error.into()))?;
@@ -195,7 +194,7 @@ pub fn measure(folder: &Path) -> Result<Space> {
     })
 }
 
-/// The size of all files in a folder and below it, from which files may be removed meanwhile.
+/// The total size of all files below a directory. Files may be removed concurrently.
 pub(crate) fn folder_bytes(folder: &Path) -> Result<u64> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(folder).map_err(Error::io("read", folder))? {

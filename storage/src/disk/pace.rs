@@ -4,7 +4,7 @@ use std::io::{Error as IoError, Read, Result as IoResult};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// The most bytes read at once.
+/// The maximum size of one read.
 pub(crate) const STEP: usize = 128 << 10;
 
 /// Limits the rate of reading, and counts the bytes.
@@ -16,7 +16,7 @@ pub struct Pace<'a> {
 }
 
 impl<'a> Pace<'a> {
-    /// Allows this many bytes per second. Reading fails once `stopped` returns true.
+    /// Allows this many bytes per second. Reading fails once `is_cancelled` returns true.
     pub fn new(bytes_per_second: u64, stopped: &'a dyn Fn() -> bool) -> Self {
         Pace {
             bytes_per_second: bytes_per_second.max(1),

@@ -1,7 +1,7 @@
 //! Stores one small value in a file, replaced atomically: version, CRC32, bytes.
 //!
-//! For values that must be reliable even if the tables are damaged: a damaged database may open
-//! without an error, but these few bytes either pass their checksum or do not.
+//! This is for values that must be reliable even if the tables are damaged. A damaged database may open without an
+//! error, whereas damage to these few bytes always fails their checksum.
 
 use std::fs::File;
 use std::io::{ErrorKind, Write};
@@ -117,8 +117,8 @@ pub(crate) enum Damage {
     Checksum,
 }
 
-/// Prepends version and checksum. The checksum also covers `place`, so that a value found in the
-/// wrong place is rejected.
+/// Prepends version and checksum. The checksum also covers `context`, such as the value's key, so that a misplaced
+/// value is rejected.
 pub(crate) fn seal(place: &[u8], bytes: &[u8]) -> Vec<u8> {
     let mut sealed = Vec::with_capacity(HEADER_BYTES + bytes.len());
     sealed.push(VERSION);

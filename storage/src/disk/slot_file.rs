@@ -1,5 +1,4 @@
-//! Stores one small value in a file with two slots, written in turn, so that a change costs one
-//! sync.
+//! Stores one small value in a file with two slots, written alternately, so that a change costs one sync.
 //!
 //! A slot is overwritten only while the other one durably holds the previous value, so an
 //! interruption leaves the old or the new value. Afterwards the new value is also written to the
@@ -17,7 +16,7 @@ use crate::error::{Error, Result};
 /// The length of a slot. Each slot has a sector of its own.
 const SLOT: usize = 4096;
 
-/// Length of the sealed bytes and number of the change, which precede them.
+/// The size of a slot's header: the length of the sealed bytes, and the sequence number.
 const HEADER: usize = 2 + 8;
 
 /// A file that holds one value.
@@ -25,7 +24,7 @@ const HEADER: usize = 2 + 8;
 pub(crate) struct SlotFile {
     path: PathBuf,
     file: File,
-    /// The number of the last change.
+    /// The sequence number of the last change.
     number: u64,
     /// The slot that the next change is written to first.
     next: usize,
@@ -122,11 +121,11 @@ fn slot(number: u64, value: &[u8]) -> Result<Vec<u8>> {
     Ok(slot)
 }
 
-/// The last change of a file.
+/// The newest value in a file.
 struct Newest {
     number: u64,
     value: Vec<u8>,
-    /// The slot that has the value; `None` if both have.
+    /// The only slot that has the value; `None` if both have it.
     only_in: Option<usize>,
 }
 
@@ -165,7 +164,7 @@ fn newest(path: &Path) -> Result<Option<Newest>> {
     }))
 }
 
-/// The number of the change, and the value.
+/// Returns the slot's sequence number and value.
 fn read_slot(slot: &[u8]) -> std::result::Result<(u64, Vec<u8>), Damage> {
     let (length, rest) = slot.split_first_chunk::<2>().ok_or(Damage::Short)?;
     let (number, rest) = rest.split_first_chunk::<8>().ok_or(Damage::Short)?;

@@ -60,7 +60,7 @@ impl WriteGate {
 
     /// Refuses all further writes, with this reason.
     pub(crate) fn close(&self, reason: &str) {
-        // Only the first reason counts: later failures follow from it.
+        // Keeps only the first reason, since later failures are its consequences.
         let _ = self.0.closed.set(reason.to_string());
     }
 }

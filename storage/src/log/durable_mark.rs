@@ -1,11 +1,10 @@
-//! Stores the vote, and the index up to which entries were durable.
+//! Stores the hard state: the vote, and the index up to which entries were durable.
 //!
-//! The mark has a file of its own because damage at the end of the log looks like an interrupted
-//! write, which is cut off. A member that continued from there would break promises that it made to
-//! others.
+//! The hard state has a file of its own because damage at the end of the log looks like a torn write, which recovery
+//! truncates. A member that continued from there would lose votes and entries that it has acknowledged.
 //!
-//! A log that ends before the mark is refused, even if a snapshot reaches the mark: the mark lags by about a second, so
-//! acknowledged entries after the snapshot may be missing, too.
+//! A log that ends before the stored durable index is refused, even if a snapshot reaches that index. The stored index
+//! lags by about a second, so acknowledged entries after the snapshot may be missing, too.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,13 +21,13 @@ use crate::error::{Error, Result};
 /// The file's name in the data path.
 pub(crate) const FILE: &str = "mark";
 
-/// The file used up to format 5: a record file, whose replacement took two syncs. A vote must be
-/// written twice before an election times out: by the candidate, and by the member that grants it.
+/// The file used up to format 5. It was a record file, whose replacement took two syncs. That was too slow, because a
+/// vote must be written twice before an election times out: by the candidate, and by the member that grants it.
 pub(crate) const OLD_FILE: &str = "durable-mark";
 
-/// A vote: the promise to support a leader, or the claim to be one.
+/// Raft's `currentTerm` and `votedFor`, in openraft's form: a committed vote identifies an elected leader.
 ///
-/// Ordered as in Raft: a member's vote only grows.
+/// The order is Raft's, and a member's vote only increases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct StoredVote {
     /// The term.
@@ -39,12 +38,12 @@ pub struct StoredVote {
     pub committed: bool,
 }
 
-/// The contents of the record.
+/// The contents of the hard state file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Mark {
     /// The last vote.
     pub(crate) vote: Option<StoredVote>,
-    /// Entries up to this index were durable. There may be more by now, never fewer.
+    /// Entries up to this index were durable. The log may be longer by now, but never shorter.
     pub(crate) last: Option<u64>,
 }
 
@@ -55,10 +54,10 @@ struct Written {
     uncertain: bool,
 }
 
-/// The file and its contents.
+/// The open hard state file, with a cached copy of its contents.
 pub(crate) struct DurableMark {
     written: Mutex<Written>,
-    /// A copy of `written.mark.last`, to be read while the record is being written.
+    /// A copy of the stored durable index that can be read while the file is being written.
     last: AtomicIndex,
 }
 
@@ -74,7 +73,7 @@ impl DurableMark {
         mark.transpose()
     }
 
-    /// Opens the file, and replaces that of an older format; `None` if there is none.
+    /// Opens the file, and migrates the file of an older format. Returns `None` if there is neither.
     pub(crate) fn load(data_path: &Path) -> Result<Option<DurableMark>> {
         take_over_old(data_path)?;
         let Some((file, bytes)) = SlotFile::load(&data_path.join(FILE))? else {
@@ -86,7 +85,7 @@ impl DurableMark {
         )))
     }
 
-    /// Writes a file that promises nothing yet.
+    /// Creates a file without a vote and without a durable index.
     pub(crate) fn create(data_path: &Path) -> Result<DurableMark> {
         let mark = Mark::default();
         let bytes = encode("the durable mark", &mark)?;
@@ -111,12 +110,12 @@ impl DurableMark {
         self.written.lock().unwrap().file.fails = fails;
     }
 
-    /// Whether the record lags behind this durable index.
+    /// Whether the stored durable index is lower than `durable`.
     pub(crate) fn is_behind(&self, durable: Option<u64>) -> bool {
         self.last.get() < durable
     }
 
-    /// The contents of the record.
+    /// The current hard state.
     pub(crate) fn get(&self) -> Mark {
         let written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
         written.mark
@@ -135,7 +134,7 @@ impl DurableMark {
         })
     }
 
-    /// Raises the last index to `durable`.
+    /// Raises the stored durable index to `durable`.
     pub(crate) fn raise(&self, durable: Option<u64>) -> Result<()> {
         self.update(|mark| {
             let grows = durable > mark.last;
@@ -144,12 +143,12 @@ impl DurableMark {
         })
     }
 
-    /// Writes and syncs the record, even if it has not changed.
+    /// Writes and syncs the file, even if the hard state has not changed.
     pub(crate) fn rewrite(&self) -> Result<()> {
         self.update(|_| true)
     }
 
-    /// Lowers the last index, before entries from `from` on are removed.
+    /// Lowers the stored durable index, before the entries from `from` on are removed.
     pub(crate) fn lower(&self, from: u64) -> Result<()> {
         self.update(|mark| {
             let shrinks = mark.last.is_some_and(|last| last >= from);
@@ -176,7 +175,7 @@ impl DurableMark {
     }
 }
 
-/// Replaces the file of format 5. Nothing is written to the new file before the old one is removed.
+/// Migrates the file of format 5. The new file is not updated before the old one is removed.
 fn take_over_old(data_path: &Path) -> Result<()> {
     let old = RecordFile::new(data_path.join(OLD_FILE));
     let Some(bytes) = old.load()? else {
@@ -187,7 +186,7 @@ fn take_over_old(data_path: &Path) -> Result<()> {
     sync_folder(data_path)
 }
 
-/// The index of an entry, or none: one more than the index, and zero.
+/// An atomic `Option<u64>`, stored as the index plus one, or as zero for `None`.
 struct AtomicIndex(AtomicU64);
 
 impl AtomicIndex {
@@ -253,7 +252,7 @@ mod tests {
         mark.raise(Some(4)).unwrap();
         mark.fail(true);
         mark.lower(6).unwrap();
-        // The file may already say 9.
+        // The file may already contain 9.
         mark.raise(Some(9)).unwrap_err();
         assert_eq!(mark.get().last, Some(4));
         mark.lower(6).unwrap_err();

@@ -1,7 +1,7 @@
 //! Implements the log's operations: append, read, truncate, purge, scrub; and saving the vote.
 //!
-//! Changes take effect in memory, and the log's thread writes them in the same order. So only saving
-//! the vote waits for the disk.
+//! Changes take effect in memory, and the sync thread writes them in the same order. So only saving the vote waits for
+//! the disk.
 
 use std::fs::File;
 use std::io::Result as IoResult;
@@ -30,7 +30,7 @@ pub struct RaftLog {
     pub(super) shared: Arc<Shared>,
 }
 
-/// Keeps the changes made after it in memory. If it is dropped without a release, they are never
+/// Keeps all later changes of the log from being written. If the hold is dropped without being released, they are never
 /// written.
 pub struct Hold {
     shared: Arc<Shared>,
@@ -51,7 +51,7 @@ impl Hold {
 }
 
 impl RaftLog {
-    /// Reads the log. Changes nothing.
+    /// Reads and validates the log without modifying any file.
     pub(crate) fn read_all(
         data_path: &Path,
         mark: Mark,
@@ -60,7 +60,7 @@ impl RaftLog {
         recovery::read_all(data_path, mark, covering)
     }
 
-    /// Opens a log that was read. Damage that a snapshot covers is purged. Returns the log, and whether
+    /// Opens a log that was scanned, and purges damaged parts that a snapshot covers. Returns the log, and whether
     /// there was such damage.
     pub(crate) fn open(
         gate: &WriteGate,
@@ -97,12 +97,12 @@ impl RaftLog {
         sync_thread::start(self.shared.clone())
     }
 
-    /// Appends entries with ascending indexes. They are readable when this returns. `done` is
-    /// called on another thread, when they are durable or could not be made durable.
+    /// Appends entries with ascending indexes. They are readable when this returns. `callback` is called on another
+    /// thread, when they are durable or could not be made durable.
     ///
     /// # Errors
-    /// [`Io`](crate::Error::Io) if the entries do not continue the log, or an earlier write or sync failed.
-    /// `done` is not called then.
+    /// [`Io`](crate::Error::Io) if the entries do not continue the log, or an earlier write or sync failed. `callback`
+    /// is not called then.
     pub fn append(
         &self,
         entries: Vec<(u64, Vec<u8>)>,
@@ -124,8 +124,8 @@ impl RaftLog {
         Ok(())
     }
 
-    /// Reads entries from `start` to before `end`: as many as fit into `max_bytes`, but at least
-    /// one if there is any. Purged entries at the front are skipped.
+    /// Reads the entries in `start..end`: as many as fit into `max_bytes`, but at least one if there is any. Purged
+    /// entries at the front are skipped.
     ///
     /// # Errors
     /// [`Corrupt`](crate::Error::Corrupt) if an entry is missing or fails its checksum,
@@ -180,10 +180,10 @@ impl RaftLog {
         Ok(self.shared.state().purged.clone())
     }
 
-    /// Removes the entries from `from` on. That is durable before any later append is.
+    /// Removes the entries from `from` on. The truncation becomes durable before any later append does.
     ///
     /// # Errors
-    /// [`Io`](crate::Error::Io) if an earlier write or sync failed. If writing this one fails, the member must
+    /// [`Io`](crate::Error::Io) if an earlier write or sync failed. If writing the truncation fails, the member must
     /// stop, since the entries may still be on disk.
     pub fn truncate(&self, from: u64) -> Result<()> {
         let shared = &*self.shared;
@@ -199,9 +199,9 @@ impl RaftLog {
     /// Purges the log up to `upto` and stores `point`. `upto` may be beyond the last entry, as
     /// after installing a snapshot: the log then continues after it.
     ///
-    /// When this is written, a durable snapshot file must include the effects of these entries, since
-    /// the record of the purge may survive without a sync: see [`hold`](Self::hold). The purge is
-    /// durable before the thread removes any segment.
+    /// By the time that the purge record is written, a durable snapshot file must include these entries, because the
+    /// record may reach the disk without a sync: see [`hold`](Self::hold). The purge is durable before the sync thread
+    /// removes any segment.
     ///
     /// # Errors
     /// [`Io`](crate::Error::Io) if an earlier write or sync failed.
@@ -218,7 +218,7 @@ impl RaftLog {
         Ok(())
     }
 
-    /// Holds back all later changes from the disk, until the returned value is released.
+    /// Keeps all later changes from being written until the returned hold is released.
     pub fn hold(&self) -> Hold {
         let released = Arc::new(AtomicBool::new(false));
         let shared = &*self.shared;
@@ -295,7 +295,7 @@ impl RaftLog {
         self.shared.times.counts()
     }
 
-    /// How long a sync usually takes: see [`SyncEstimate`](super::SyncEstimate).
+    /// The expected duration of the next sync: see [`SyncEstimate`](super::SyncEstimate).
     pub fn usual_sync_time(&self) -> Duration {
         self.shared.times.estimate().get()
     }
@@ -305,7 +305,7 @@ impl RaftLog {
         self.shared.times.running_for()
     }
 
-    /// Makes the thread write and sync pending changes, write the mark and end.
+    /// Tells the sync thread to write and sync pending changes, save the hard state, and exit.
     pub(crate) fn shut_down(&self) {
         self.shared.state().closing = true;
         self.shared.wake.notify_one();
@@ -313,12 +313,12 @@ impl RaftLog {
 }
 
 impl RaftLog {
-    /// Checks all segments at this pace. Returns a description of the first damage.
+    /// Verifies all segments, at the rate that the throttle allows. Returns a description of the first damage.
     ///
     /// # Errors
     /// [`Error::Io`] if a segment cannot be read, or reading was stopped.
     pub fn scrub(&self, pace: &mut Pace<'_>) -> Result<Option<String>> {
-        // After a failed write, less is in the files than the writer knows.
+        // After a failed write, the files end before the writer's offset.
         self.shared.gate.check()?;
         let (last, end) = {
             let writer = self.shared.writer();
@@ -326,7 +326,7 @@ impl RaftLog {
         };
         for (number, file) in self.shared.segments.all() {
             let end = (number == last).then_some(end);
-            // Created since the check began.
+            // This segment was created after the scrub began.
             if number > last {
                 break;
             }
@@ -342,8 +342,8 @@ impl RaftLog {
         Ok(None)
     }
 
-    /// Begins a new segment, so that earlier ones can be removed as soon as they are purged.
-    /// Returns the index up to which that takes a purge; `None` if the log has always been empty.
+    /// Starts a new segment, so that earlier ones can be removed as soon as they are purged. Returns the index up to
+    /// which the log must be purged for that; `None` if the log has always been empty.
     ///
     /// # Errors
     /// [`Error::Io`] if the segment cannot be created.
@@ -373,8 +373,8 @@ fn read(file: &Arc<File>, end: Option<u64>, pace: &mut Pace<'_>) -> std::io::Res
     Ok(stored)
 }
 
-/// The damage in a segment, if any. Zeros may follow the last record, unless the segment was read
-/// only up to that.
+/// Describes the damage in a segment, if any. Zeros may follow the last record, except in the last segment, which was
+/// read only up to the end of its records.
 fn damage_in(number: u64, stored: &[u8], is_last: bool) -> Option<String> {
     let mut end = 0;
     loop {

@@ -7,13 +7,13 @@
 //! | 1 | kind |
 //! | | contents: a number of 8 bytes where the kind has one, then bytes |
 //!
-//! A segment ends where zeros take the place of length and checksum, or at the end of the file.
+//! A segment ends where length and checksum are zero, or at the end of the file.
 //!
 //! The checksum covers the position (segment and offset), so that a record found elsewhere is
 //! rejected.
 //!
-//! Entries, and the records that follow each sync, say how much of their segment was durable when
-//! they were written. So an intact record proves that damage before it is not an interrupted write.
+//! Entries, and the record that follows each sync, contain the offset up to which their segment was durable when they
+//! were written. So an intact record can prove that damage before it is not a torn write.
 
 /// The size of length and checksum.
 const PREFIX_BYTES: usize = 8;
@@ -21,11 +21,11 @@ const PREFIX_BYTES: usize = 8;
 /// The size of a number.
 const NUMBER_BYTES: usize = 8;
 
-/// The largest size of kind and contents.
+/// The maximum size of kind and contents.
 const LONGEST: usize = u32::MAX as usize;
 
 const HEAD: u8 = 1;
-/// An entry up to format 8, which says nothing about what was durable.
+/// An entry of format 8 or earlier, which has no synced offset.
 const OLD_ENTRY: u8 = 2;
 const TRUNCATED: u8 = 3;
 const PURGED: u8 = 4;
@@ -39,7 +39,7 @@ pub(super) const SYNCED_LENGTH: usize = PREFIX_BYTES + 1 + NUMBER_BYTES;
 /// A record. Later records override earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Record<'a> {
-    /// The first record of a segment, and only that.
+    /// The first record of every segment. It occurs nowhere else.
     Head {
         /// The segment's number.
         number: u64,
@@ -86,14 +86,13 @@ pub(super) struct Position {
 /// The reason why bytes are not a valid record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Damage {
-    /// It is longer than the remaining bytes.
+    /// The record is longer than the remaining bytes.
     #[error("is truncated")]
     Short,
-    /// It is damaged.
+    /// The record does not match its checksum.
     #[error("fails its checksum")]
     Checksum,
-    /// Its checksum matches, but this code never writes such a record, so it is not the result of
-    /// an interrupted write.
+    /// The checksum matches, so this is not a torn write, but this version never writes such a record.
     #[error("is of an unknown kind")]
     Unknown,
 }
@@ -131,7 +130,7 @@ impl<'a> Record<'a> {
         buffer[begin..begin + 4].copy_from_slice(&checksum.to_be_bytes());
     }
 
-    /// Whether a record may begin here, as far as a few bytes tell. A segment's head does not count.
+    /// A cheap test of whether a record may start here. It does not accept a segment header.
     pub(super) fn may_begin(stored: &[u8]) -> bool {
         let Some((length, behind)) = stored.split_first_chunk::<4>() else {
             return false;
@@ -141,8 +140,8 @@ impl<'a> Record<'a> {
         length <= stored.len() && kind.is_some_and(|kind| (OLD_ENTRY..=SYNCED).contains(kind))
     }
 
-    /// Decodes the record at the start of `stored`, which is at this position. Returns it with its
-    /// length, or `None` if the segment ends here.
+    /// Decodes the record at the start of `data`, which was read from `position`. Returns the record and its length, or
+    /// `None` if the segment ends here.
     pub(super) fn read(
         position: Position,
         stored: &'a [u8],

@@ -1,11 +1,12 @@
-//! Opens a log: replays its segments and checks that they fit together.
+//! Opens a log: replays its segments and checks that they are consistent.
 //!
-//! No segment may be missing, the entries must be contiguous, and they must reach the durable mark.
-//! Only the end of the last segment may be torn, by a crash in the middle of a write. It is cut
-//! off, but only after everything else was found correct, unless a record after it says that it was durable,
-//! and if the caller can read its values: a log that this version cannot use stays as it is, for the
-//! version that wrote it. A log with other damage is refused, unless an intact snapshot has everything that
-//! may be missing: see `replay`.
+//! No segment may be missing, and the entries must be contiguous and reach the durable index in the hard state. Only
+//! the tail of the last segment may be torn, by a crash in the middle of a write, and only if no later record says that
+//! the tail was durable.
+//!
+//! A torn tail is truncated last, after all other checks have passed and the caller has decoded the log's values. So a
+//! log that this version cannot use remains unchanged for the version that wrote it. A log with other damage is
+//! refused, unless an intact snapshot covers everything that may be missing: see `replay`.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -28,18 +29,18 @@ use crate::log::shared::{Tail, Writer};
 /// entry, and the matching purge point.
 pub(super) type Covering<'a> = &'a dyn Fn(u64) -> Result<Option<(u64, Vec<u8>)>>;
 
-/// A log that was read. Nothing has been written.
+/// A log that was read and validated, without modifying any file.
 pub(crate) struct ReadLog {
     pub(super) state: State,
     /// The numbers of all segments.
     segments: Vec<u64>,
     /// The end of the last segment, which may be torn.
     end: Replayed,
-    /// The damage, if there was any. Nothing was lost with it.
+    /// A description of the damage, if there was any. No data was lost.
     damage: Option<String>,
 }
 
-/// A value in the log. Only the caller knows what it means.
+/// A value in the log, which is opaque to this crate.
 #[derive(Debug, Clone, Copy)]
 pub enum Value<'a> {
     /// An entry.
@@ -55,12 +56,12 @@ pub(super) struct Recovered {
     pub(super) state: State,
     pub(super) segments: Segments,
     pub(super) writer: Writer,
-    /// The damage, if there was any. Nothing was lost with it.
+    /// A description of the damage, if there was any. No data was lost.
     pub(super) damage: Option<String>,
 }
 
-/// Reads and checks all segments, one at a time, and changes nothing. A damaged log is accepted only
-/// if a snapshot has everything that may be missing.
+/// Reads and checks all segments, one at a time, without modifying them. A damaged log is accepted only if a snapshot
+/// covers everything that may be missing.
 pub(super) fn read_all(data_path: &Path, mark: Mark, covering: Covering<'_>) -> Result<ReadLog> {
     let folder = segments::folder_in(data_path);
     let segments = segments::numbers(&folder)?;
@@ -88,8 +89,8 @@ impl ReadLog {
         self.state.purged_index()
     }
 
-    /// Passes the values that the log still has to `check`: with `is_own_format`, only the entries of the segment
-    /// that was written last. Decoding a long log would take a third of a restart.
+    /// Passes the log's live values to `check`. If `is_current_format`, only the entries of the newest segment are
+    /// passed, because decoding a long log would take a third of a restart.
     pub(crate) fn check(
         &self,
         data_path: &Path,
@@ -113,7 +114,7 @@ impl ReadLog {
                     break;
                 }
                 let path = segments::path(&folder, at.segment);
-                // The page cache has what the disk had a moment ago.
+                // The page cache is trustworthy here: the file was just read from the disk.
                 let stored = std::fs::read(&path).map_err(Error::io("read", &path))?;
                 segment = (at.segment, stored);
             }
@@ -128,7 +129,7 @@ impl ReadLog {
     }
 }
 
-/// Opens the segments of a log that was read, and cuts off the torn end of the last one.
+/// Opens the segments of a scanned log, and truncates the torn tail of the last one.
 pub(super) fn open(gate: &WriteGate, log: ReadLog) -> Result<Recovered> {
     let data_path = gate.data_path();
     let folder = segments::folder_in(data_path);
@@ -188,7 +189,7 @@ fn replay_all(data_path: &Path, numbers: &[u64], mark: Mark) -> Result<(State, R
     Ok((state, last))
 }
 
-/// Replays a damaged log after the newest intact snapshot; `None` if something may be lost.
+/// Replays a damaged log from the newest intact snapshot on. Returns `None` if data may have been lost.
 fn mend(
     folder: &Path,
     numbers: &[u64],
@@ -205,7 +206,7 @@ fn mend(
             mending.forget();
         }
         let is_last = Some(number) == numbers.last();
-        // A segment that cannot be read counts as one without intact records.
+        // A segment that cannot be read is treated as having no intact records.
         let stored = read(folder, *number)?.unwrap_or_default();
         let Ok(replayed) = mending.replay(*number, &stored, is_last) else {
             return Ok(None);
@@ -215,8 +216,8 @@ fn mend(
     let (Some((_, last)), Some((mut state, first))) = (last, mending.finish()) else {
         return Ok(None);
     };
-    // Before the purge: the mark lags, so a log that lost its end may also have lost entries that the
-    // snapshot does not have.
+    // Checked before the purge: the stored durable index lags, so a log that lost its tail may also have lost entries
+    // that the snapshot does not have.
     if check_end(state.end(), mark).is_err() {
         return Ok(None);
     }
@@ -238,11 +239,11 @@ fn read(folder: &Path, number: u64) -> Result<Option<Vec<u8>>> {
     }
 }
 
-/// Cuts the last segment off after its last record, and syncs it: data written by a killed process
-/// may be in the page cache only.
+/// Truncates the last segment after its last record, and syncs it: data written by a killed process may be in the page
+/// cache only.
 ///
-/// It is cut even if only zeros follow: after a lost record there may be others that were not lost,
-/// and they must never be read after the records written in its place.
+/// The file is truncated even if zeros follow. After a lost record there may be intact ones, which must never be
+/// replayed after the records that are written in its place.
 fn cut(folder: &Path, number: u64, file: Arc<File>, replayed: Replayed) -> Result<Tail> {
     let path = segments::path(folder, number);
     let Replayed { end, left_over, .. } = replayed;

@@ -1,9 +1,10 @@
-//! Replays a segment's records into the log's state, and finds the index from which on a damaged log is complete. PURE.
+//! Replays a segment's records into the log's state, and finds the first index from which a damaged log is complete.
+//! PURE.
 //!
-//! A damaged part may have contained entries, truncations and purges. The records after it limit what
-//! they can have been: entries are numbered without gaps, so the lowest index in these records follows the
-//! last entry that the log had at that point. If a snapshot contains everything below that index, nothing
-//! is lost, and everything written before the damage can be ignored.
+//! A damaged region may have contained entries, truncations and purges. The records after it limit what was lost:
+//! entries are numbered without gaps, so the lowest index in those records follows the last entry that the log had at
+//! that point. If a snapshot covers everything below that index, nothing is lost, and everything written before the
+//! damage can be ignored.
 
 use crate::log::record::{Damage, Position, Record};
 use crate::log::state::{Place, State, Stored};
@@ -13,20 +14,19 @@ use crate::log::state::{Place, State, Stored};
 pub(super) struct Replayed {
     /// The end of the last complete record, in bytes.
     pub(super) end: u64,
-    /// The problem with the bytes after it; `None` if there are only zeros, or nothing.
+    /// Why the bytes after `end` are not a record; `None` if there are none, or only zeros.
     pub(super) behind: Option<Damage>,
     /// The number of bytes after the last record, without trailing zeros.
     pub(super) left_over: u64,
     /// The lowest index in an entry or a truncation.
     pub(super) lowest: Option<u64>,
-    /// The segment was durable up to this offset, as its intact records say. Those after damage count,
-    /// too.
+    /// The offset up to which the segment was durable, according to its intact records, including those after damage.
     pub(super) synced: u64,
 }
 
 impl Replayed {
-    /// Whether something durable is missing, which an interrupted write does not explain. After a power
-    /// failure, later parts of unsynced writes may be there without earlier ones.
+    /// Whether durable data is missing, which a torn write cannot explain. Intact records after a gap are no proof by
+    /// themselves: a power failure can preserve later parts of unsynced writes and lose earlier ones.
     pub(super) fn lacks_durable(&self) -> bool {
         self.synced > self.end
     }
@@ -37,7 +37,7 @@ impl Replayed {
 pub(super) fn replay(state: &mut State, number: u64, stored: &[u8]) -> Result<Replayed, String> {
     let replayed = replay_from(state, number, stored, 0)?;
     match replayed.end {
-        // The head was durable before the file got its name.
+        // The header was durable before the file was renamed into place.
         0 => Err("its head is missing".into()),
         _ => Ok(replayed),
     }
@@ -117,7 +117,7 @@ fn synced_of(record: &Record<'_>, offset: usize) -> u64 {
         Record::Synced { upto } => *upto,
         _ => 0,
     };
-    // The first entry of a segment may say what was durable of the one before: some builds wrote that.
+    // Some builds stored the previous segment's synced offset in the first entry of a segment.
     if synced > offset as u64 { 0 } else { synced }
 }
 
@@ -179,8 +179,8 @@ impl Mending {
         }
     }
 
-    /// Drops the entries so far, because the records after them are lost. The purge point and the commit
-    /// point only grow, so the old ones remain valid.
+    /// Drops the entries replayed so far, because the records after them are lost. The purge point and the commit point
+    /// only increase, so the old values remain valid.
     pub(super) fn forget(&mut self) {
         self.state = State {
             purged: self.state.purged.take(),
@@ -205,7 +205,7 @@ impl Mending {
                 (Some(before), Some(now)) => Some(before.min(now)),
                 (before, now) => before.or(now),
             };
-            // As in an undamaged log: an interrupted write, of which nothing was acknowledged.
+            // As in an undamaged log, a torn write is tolerated: none of it was acknowledged.
             let torn = is_last && self.state.end() >= self.durable && !replayed.lacks_durable();
             if replayed.end > 0 && (replayed.behind.is_none() || torn) {
                 return Ok(replayed);
@@ -218,7 +218,7 @@ impl Mending {
         }
     }
 
-    /// Returns the log, and the index from which on it is complete; `None` if that is unknown.
+    /// Returns the log, and the first index from which it is complete; `None` if that index is unknown.
     pub(super) fn finish(self) -> Option<(State, u64)> {
         let entries = &self.state.entries;
         let follows_gap = |index: &u64| {
@@ -262,7 +262,7 @@ mod tests {
 
     const HEAD: Record<'_> = Record::Head { number: 1 };
 
-    /// Otherwise a torn end would be taken for the loss of something durable.
+    /// Otherwise a torn tail would be mistaken for the loss of durable data.
     #[test]
     fn no_record_tells_how_much_is_durable_behind_it() {
         let first = Record::Entry {
@@ -388,7 +388,7 @@ mod mending_tests {
         written.collect()
     }
 
-    /// From where on the log is complete, and its entries from there on.
+    /// Returns the first index from which the log is complete, and the indexes from there on.
     fn mend(durable: u64, records: &[&[(Record<'static>, bool)]]) -> Option<(u64, Vec<u64>)> {
         let mut mending = Mending::new(Some(durable));
         for (number, stored) in (1..).zip(segments(records)) {
@@ -415,12 +415,12 @@ mod mending_tests {
             mend(2, &[&first, &[ok(HEAD), ok(entry(2)), ok(entry(3))]]),
             Some((2, vec![2, 3]))
         );
-        // A head is all that is damaged.
+        // Only the header is damaged.
         assert_eq!(
             mend(2, &[&[bad(HEAD), ok(entry(0)), ok(entry(1)), ok(entry(2))]]),
             Some((0, vec![0, 1, 2]))
         );
-        // What was truncated behind the damage is not taken for the log's beginning.
+        // An entry that was truncated after the damage is not mistaken for the start of the log.
         assert_eq!(
             mend(
                 4,
@@ -431,7 +431,7 @@ mod mending_tests {
             ),
             Some((3, vec![3]))
         );
-        // A truncation that is lost brings nothing back: entry 2 was replaced.
+        // A lost truncation does not resurrect entry 2, which was replaced.
         let replaced = [
             ok(HEAD),
             ok(entry(1)),
@@ -441,7 +441,7 @@ mod mending_tests {
             ok(entry(3)),
         ];
         assert_eq!(mend(3, &[&replaced]), Some((3, vec![3])));
-        // All that followed was purged.
+        // Everything after the damage was purged.
         assert_eq!(
             mend(2, &[&first, &[ok(HEAD), ok(entry(2)), ok(purged(2))]]),
             Some((2, vec![]))
@@ -454,7 +454,7 @@ mod mending_tests {
         assert_eq!(mend(1, &[&first]), None);
         let second = [(HEAD, false), (purged(0), false)];
         assert_eq!(mend(1, &[&first, &second]), None);
-        // The end of the last segment may be torn where nothing was durable yet.
+        // The tail of the last segment may be torn if it was not durable yet.
         assert_eq!(mend(0, &[&first]), Some((0, vec![0])));
     }
 }

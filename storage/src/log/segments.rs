@@ -1,6 +1,6 @@
 //! Creates, lists and removes the log's files, and keeps those of an open log open for reading.
 //!
-//! A file is named when its start is durable, so every file with a segment's name has a head.
+//! A segment is renamed into place once its first records are durable, so every segment file has a header.
 
 use std::collections::BTreeMap;
 use std::fs::{DirBuilder, File};
@@ -14,7 +14,7 @@ use crate::disk::write_gate::WriteGate;
 use crate::error::{Error, Result};
 use crate::log::record::{Position, Record};
 
-/// All segments.
+/// The segments of an open log.
 pub(super) struct Segments {
     gate: WriteGate,
     folder: PathBuf,
@@ -70,12 +70,12 @@ impl Segments {
         files.last = number;
     }
 
-    /// The folder of the segments.
+    /// The directory of the segments.
     pub(super) fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// Reads this many bytes.
+    /// Reads this many bytes at `position`.
     pub(super) fn read(&self, position: Position, bytes: usize) -> Result<Vec<u8>> {
         let path = self.path(position.segment);
         let file = self.files().get(position.segment).cloned();
@@ -124,7 +124,7 @@ impl Segments {
     }
 }
 
-/// The log's folder in the data path.
+/// The log's directory in the data path.
 pub(crate) const FOLDER: &str = "log";
 
 const EXTENSION: &str = "log";
@@ -135,18 +135,18 @@ const UNFINISHED: &str = "tmp";
 /// The number of a log's first segment.
 const FIRST: u64 = 1;
 
-/// A segment of this size is not extended, except by a single write that is longer.
+/// A segment is rotated before it exceeds this size. Only a single larger write makes a larger segment.
 pub(super) const SEGMENT_BYTES: u64 = 4 << 20;
 
-/// Files grow by this much, in zeros that are written ahead: while writes stay within them, a sync
-/// changes no metadata. (Reserved but unwritten space would have to be marked as written, each
-/// time.)
+/// Files grow by this many bytes, which are preallocated by writing zeros. While writes stay within them, a sync
+/// changes no metadata. (With `fallocate`, each write would have to mark its extent as written.)
 const STEP_BYTES: u64 = 1 << 20;
 
-/// A step is written in pieces: the allocator would keep a buffer of its size for as long as the member is idle.
+/// Zeros are written in small chunks, because the allocator would keep a large buffer for as long as the member is
+/// idle.
 static ZEROS: [u8; 16 << 10] = [0; _];
 
-/// The log's folder in this data path.
+/// The log's directory in this data path.
 pub(crate) fn folder_in(data_path: &Path) -> PathBuf {
     data_path.join(FOLDER)
 }
@@ -156,13 +156,13 @@ pub(super) fn path(folder: &Path, number: u64) -> PathBuf {
     folder.join(numbered(number, EXTENSION))
 }
 
-/// Whether this log wrote the file with this name in its folder.
+/// Whether this is the name of a segment, or of a segment's temporary file.
 pub(crate) fn is_own(name: &str) -> bool {
     let number = [EXTENSION, UNFINISHED].map(|extension| number_in(name, extension));
     number.iter().any(Option::is_some)
 }
 
-/// Creates the folder and an empty log in it, durably, unless there is one.
+/// Creates the directory and an empty log in it, durably, unless a log exists.
 pub(crate) fn create_log(data_path: &Path) -> Result<()> {
     let folder = folder_in(data_path);
     let created = DirBuilder::new().mode(0o700).create(&folder);
@@ -178,7 +178,7 @@ pub(crate) fn create_log(data_path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The numbers of all segments in a folder, ascending; none if there is no folder.
+/// The numbers of all segments in a directory, ascending; empty if the directory does not exist.
 pub(super) fn numbers(folder: &Path) -> Result<Vec<u64>> {
     let names = names_in(folder)?;
     let numbers = names.iter().filter_map(|name| number_in(name, EXTENSION));
@@ -187,8 +187,7 @@ pub(super) fn numbers(folder: &Path) -> Result<Vec<u64>> {
     Ok(numbers)
 }
 
-/// Creates a segment with its head and these records, durably. Returns the file and the length of
-/// its contents.
+/// Creates a segment with its header and these records, durably. Returns the file and the length of its records.
 pub(super) fn create(folder: &Path, number: u64, records: &[Record<'_>]) -> Result<(File, u64)> {
     let mut beginning = Vec::new();
     for record in [Record::Head { number }].iter().chain(records) {
@@ -217,7 +216,7 @@ pub(super) fn create(folder: &Path, number: u64, records: &[Record<'_>]) -> Resu
     Ok((file, end))
 }
 
-/// Writes at `offset`. If that extends the file, appends zeros.
+/// Writes at `offset`. If that extends the file, preallocates zeros after the new end.
 pub(super) fn write_padded(
     file: &File,
     bytes: &[u8],

@@ -1,8 +1,4 @@
-//! Holds the parts shared by the log's handles and its thread, among them the writer, which appends changes to the last
-//! segment in order, and syncs them.
-//!
-//! Only the log's thread uses the writer, except that the scrubber begins a segment. Nothing is written after
-//! a failed write or sync: see [`WriteGate`](crate::disk::write_gate::WriteGate).
+//! Holds the state that the log's handles share with the sync thread, and the locks that protect it.
 
 use std::fs::File;
 use std::io::{Error as IoError, ErrorKind};
@@ -23,7 +19,7 @@ use crate::log::segments::{SEGMENT_BYTES, Segments};
 use crate::log::state::{Change, Place, State, Stored};
 use crate::log::sync_estimate::SyncEstimate;
 
-/// Capacity that is kept for the next records.
+/// The buffer capacity that is kept between writes.
 const LARGEST_BUFFER: usize = 64 << 10;
 
 /// The parts of an open log, each behind its lock.
@@ -36,7 +32,7 @@ pub(super) struct Shared {
     writer: Mutex<Writer>,
     /// Never locked during I/O.
     state: Mutex<State>,
-    /// Wakes the thread.
+    /// Wakes the sync thread.
     pub(super) wake: Condvar,
     /// Copies of counters in `state`, for metrics.
     live_bytes: AtomicU64,
@@ -74,7 +70,7 @@ impl Shared {
         self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Hands a change to the thread. It is visible in `state` already.
+    /// Passes a change to the sync thread. The change must already be applied to `state`.
     pub(super) fn queue(&self, mut state: MutexGuard<'_, State>, change: Change) {
         self.count(&state);
         let waits = state.lingers && matches!(change, Change::Commit(_));
@@ -86,9 +82,9 @@ impl Shared {
         }
     }
 
-    /// Makes the thread look for work.
+    /// Makes the sync thread check for work.
     pub(super) fn wake_thread(&self) {
-        // Locked, so that the thread cannot miss it between its check and its sleep.
+        // Taking the lock prevents a lost wakeup between the thread's check and its wait.
         drop(self.state());
         self.wake.notify_one();
     }
@@ -165,11 +161,11 @@ impl Shared {
     }
 }
 
-/// The last segment.
+/// The last segment, to which records are appended.
 pub(in crate::log) struct Tail {
     /// Its number.
     pub(in crate::log) number: u64,
-    /// The offset of the next record, behind those that are not written yet.
+    /// The offset of the next record, after those that are still buffered.
     pub(in crate::log) end: u64,
     /// The segment is durable up to this offset.
     pub(in crate::log) synced: u64,
@@ -179,7 +175,7 @@ pub(in crate::log) struct Tail {
     pub(in crate::log) file: Arc<File>,
 }
 
-/// The log as far as it is written, apart from a few records. The changes that wait in memory are ahead of it.
+/// Appends records to the active segment. Its fields describe the log without the changes that are still queued.
 pub(in crate::log) struct Writer {
     pub(in crate::log) tail: Tail,
     unwritten: Unwritten,
@@ -187,18 +183,17 @@ pub(in crate::log) struct Writer {
     /// not lost with earlier segments.
     purged: Option<(u64, Vec<u8>)>,
     committed: Option<Vec<u8>>,
-    /// The last entry, or the purge point if there is none after it.
+    /// The index of the last entry, or of the purge point if there is no entry after it.
     end: Option<u64>,
     /// The durable index: entries up to here survive a crash.
     durable: Option<u64>,
 }
 
-/// Records that belong at the end of the last segment. They are written together: there are often several
-/// for one sync.
+/// Records for the end of the active segment. They are buffered because one sync often covers several.
 #[derive(Default)]
 struct Unwritten {
     bytes: Vec<u8>,
-    /// The entries among them: index, contents, place.
+    /// The index, contents and location of each entry in the buffer.
     entries: Vec<(u64, Arc<Vec<u8>>, Stored)>,
 }
 
@@ -224,7 +219,7 @@ impl Writer {
         self.durable
     }
 
-    /// Adds a change. Only a truncation is written when this returns, and durable.
+    /// Buffers a change. Only a truncation is written and durable when this returns.
     pub(in crate::log) fn add(&mut self, log: &Shared, change: &Change) -> Result<()> {
         match change {
             Change::Append { entries, .. } => {
@@ -234,7 +229,7 @@ impl Writer {
                     bytes,
                 };
                 let lengths = entries.iter().map(|(_, bytes)| entry(0, 0, bytes).length());
-                // This may begin a segment, of which less is durable.
+                // This may rotate the segment, which changes the synced offset.
                 self.make_room(log, lengths.sum())?;
                 for (index, bytes) in entries {
                     let record = entry(*index, self.tail.synced, bytes);
@@ -252,8 +247,8 @@ impl Writer {
                 log.gate.close_if_failed(log.mark.lower(*from))?;
                 self.add_record(log, &Record::Truncated { from: *from })?;
                 self.end = self.end.min(from.checked_sub(1));
-                // Damage at the end of the last segment can look like an interrupted write. If it hid the
-                // truncation, the removed entries would return. In an earlier segment it is noticed.
+                // Damage at the end of the last segment can look like a torn write. If it hid the truncation, the
+                // removed entries would reappear. Damage in an earlier segment is always detected.
                 self.begin_segment(log)?;
             }
             Change::Purge { upto, point } => {
@@ -270,24 +265,24 @@ impl Writer {
         Ok(())
     }
 
-    /// Adds a record at the end.
+    /// Buffers a record.
     pub(in crate::log) fn add_record(&mut self, log: &Shared, record: &Record<'_>) -> Result<()> {
         self.make_room(log, record.length())?;
         self.put(record);
         Ok(())
     }
 
-    /// Begins a segment if this many bytes do not fit into the last one.
+    /// Starts a new segment if this many bytes do not fit into the active one.
     fn make_room(&mut self, log: &Shared, bytes: usize) -> Result<()> {
         log.gate.check()?;
-        // There must be room to note the sync.
+        // Leaves room for the `Synced` record.
         match self.tail.end + (bytes + SYNCED_LENGTH) as u64 > SEGMENT_BYTES {
             true => self.begin_segment(log),
             false => Ok(()),
         }
     }
 
-    /// Adds a record for which there is room. Returns its position.
+    /// Buffers a record that fits into the active segment. Returns its position.
     fn put(&mut self, record: &Record<'_>) -> Position {
         let position = Position {
             segment: self.tail.number,
@@ -298,7 +293,7 @@ impl Writer {
         position
     }
 
-    /// Writes the added records. They survive the process then.
+    /// Writes the buffered records without a sync. They then survive a crash of the process.
     pub(in crate::log) fn write(&mut self, log: &Shared) -> Result<()> {
         log.gate.check()?;
         let (tail, unwritten) = (&mut self.tail, &mut self.unwritten);
@@ -307,7 +302,7 @@ impl Writer {
         }
         let offset = tail.end - unwritten.bytes.len() as u64;
         debug_assert!(offset <= tail.length, "the log ends beyond its file");
-        // Up to one step of zeros may be appended.
+        // This may extend the file by preallocated zeros.
         let written =
             segments::write_padded(&tail.file, &unwritten.bytes, offset, &mut tail.length);
         let failed = |error| Error::io("write", &log.segments.path(tail.number))(error);
@@ -333,18 +328,18 @@ impl Writer {
         Ok(())
     }
 
-    /// Notes in the log how much of it is durable. The note is not synced: it survives if the process is
-    /// killed, and later if anything else is synced.
+    /// Appends a record with the synced offset. The record itself is not synced: it survives if the process is killed,
+    /// and becomes durable with the next sync.
     pub(in crate::log) fn note_synced(&mut self, log: &Shared) -> Result<()> {
         let upto = self.tail.synced;
-        // A note alone is no reason to extend the file, or to begin another one.
+        // This record alone is not worth extending the file or rotating the segment.
         if self.tail.end + SYNCED_LENGTH as u64 <= self.tail.length.min(SEGMENT_BYTES) {
             self.put(&Record::Synced { upto });
         }
         self.write(log)
     }
 
-    /// Starts a new segment. Everything before it is durable then.
+    /// Starts a new segment, and makes everything before it durable.
     pub(in crate::log) fn begin_segment(&mut self, log: &Shared) -> Result<()> {
         let outcome = self.create_segment(log);
         log.gate.close_if_failed(outcome)
@@ -377,10 +372,10 @@ impl Writer {
     }
 }
 
-/// Fails if the file was deleted. It can still be synced, but nothing in it survives the process.
+/// Fails if the file was deleted. Syncing such a file succeeds, but its data is lost when the process exits.
 fn check_exists(file: &File) -> std::result::Result<(), IoError> {
-    // Only the number of links: once a file's times have been read, Linux updates its inode at the next write,
-    // which doubles the work of the log's thread.
+    // Requests only the link count. Once a file's timestamps have been read, Linux updates its inode at the next write,
+    // which doubles the work of the sync thread.
     let links = match statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::NLINK) {
         Ok(found) => u64::from(found.stx_nlink),
         // Some containers do not permit this call.
@@ -415,10 +410,10 @@ fn check_length(bytes: &[u8]) -> std::result::Result<(), IoError> {
 /// A sync that takes longer is logged.
 const SLOW: Duration = Duration::from_secs(1);
 
-/// Counts the syncs of segments, of which only one runs at a time. The estimate includes those of the mark.
+/// Times the syncs of segments, of which only one runs at a time. The estimate also includes syncs of the hard state.
 pub(super) struct SyncTimes {
     base: Instant,
-    /// Microseconds from `base` to the start of the running sync, plus one; 0 if none is running.
+    /// Microseconds from `created_at` to the start of the running sync, plus one; 0 if none is running.
     running: AtomicU64,
     durations: Histogram,
     estimate: Mutex<SyncEstimate>,
@@ -434,7 +429,7 @@ impl SyncTimes {
         }
     }
 
-    /// Runs a sync and counts it.
+    /// Runs a sync and records its duration.
     pub(super) fn measure<T>(&self, sync: impl FnOnce() -> T) -> T {
         let started = Instant::now();
         let since = micros(started.duration_since(self.base)).saturating_add(1);
@@ -445,7 +440,7 @@ impl SyncTimes {
         outcome
     }
 
-    /// Runs a write of the mark, which takes one sync, and adds it to the estimate.
+    /// Runs a write of the hard state, which takes one sync, and adds its duration to the estimate.
     pub(super) fn measure_mark<T>(&self, write: impl FnOnce() -> T) -> T {
         let started = Instant::now();
         let outcome = write();
@@ -457,14 +452,14 @@ impl SyncTimes {
         self.estimate.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// For how long the running sync has been running.
+    /// The time since the running sync started; `None` if none is running.
     pub(super) fn running_for(&self) -> Option<Duration> {
         let since = self.running.load(Ordering::Relaxed).checked_sub(1)?;
         let since = Duration::from_micros(since);
         Some(self.base.elapsed().saturating_sub(since))
     }
 
-    /// How many syncs took how long, in microseconds.
+    /// The distribution of sync durations, in microseconds.
     pub(super) fn counts(&self) -> Counts {
         self.durations.counts()
     }

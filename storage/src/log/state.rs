@@ -1,4 +1,4 @@
-//! Tracks the log's entries, where they are, and which changes still wait for the disk. PURE.
+//! Tracks the location of each log entry, and the changes that are not written yet. PURE.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::Result as IoResult;
@@ -13,9 +13,9 @@ pub(super) type Done = Box<dyn FnOnce(IoResult<()>) + Send>;
 /// The location of an entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Place {
-    /// It is not written yet.
+    /// The entry is not written yet.
     Memory(Arc<Vec<u8>>),
-    /// It is in a segment.
+    /// The entry is in a segment.
     Segment(Stored),
 }
 
@@ -54,11 +54,11 @@ pub(super) enum Change {
         point: Vec<u8>,
     },
     Commit(Vec<u8>),
-    /// The changes after this one must not be written before it is released.
+    /// The changes after this one must not be written before the flag is set.
     Hold(Arc<AtomicBool>),
 }
 
-/// The entries of the log, and the pending work of its thread.
+/// The entries of the log, and the pending work of the sync thread.
 #[derive(Default)]
 pub(super) struct State {
     /// The live entries: those above the purge point.
@@ -69,14 +69,14 @@ pub(super) struct State {
     pub(super) purged: Option<(u64, Vec<u8>)>,
     /// The committed position, as last saved.
     pub(super) committed: Option<Vec<u8>>,
-    /// Number of truncations: facts learned before one do not hold after it.
+    /// The number of truncations so far. Entry locations that were read before a truncation are invalid after it.
     pub(super) epoch: u64,
     /// The changes that the thread has yet to write, in order.
     pub(super) queue: VecDeque<Change>,
-    /// Whether the thread looks at the queue within milliseconds, even if nothing wakes it. Until then,
-    /// committed positions wait for the next other change.
+    /// Whether the sync thread will check the queue within milliseconds without being woken. Until then, a committed
+    /// position waits for a change of another kind.
     pub(super) lingers: bool,
-    /// Whether the thread should end.
+    /// Whether the sync thread should exit.
     pub(super) closing: bool,
 }
 
@@ -111,7 +111,7 @@ impl State {
         self.entries.last_key_value().map(|(index, _)| *index)
     }
 
-    /// The last entry, or the purge point if there is none above it.
+    /// The index of the last entry, or of the purge point if there is no entry after it.
     pub(super) fn end(&self) -> Option<u64> {
         self.last_entry().or(self.purged_index())
     }
@@ -120,8 +120,8 @@ impl State {
         self.entries.contains_key(&index)
     }
 
-    /// The first segment that is still needed, given the last one: that of the first live entry.
-    /// `None` if no segment may be removed now.
+    /// The segment of the first live entry, or else the segment `last`. Returns `None` if no segment may be removed
+    /// now.
     pub(super) fn first_needed(&self, last: u64) -> Option<u64> {
         if !self.queue.is_empty() {
             // A truncation or a purge may not be on disk yet: removing a segment now could leave a hole.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// An estimate above this delays elections, so it must not outlive the slowness that caused it.
+/// An estimate above this delays elections, so an idle log probes the disk until the estimate drops again.
 const SLOW_ESTIMATE: Duration = Duration::from_millis(100);
 
 /// The durations of the last two syncs.
@@ -16,7 +16,7 @@ impl SyncEstimate {
         self.0 = [last, took];
     }
 
-    /// The usual duration of a sync. A single slow sync does not count.
+    /// The shorter of the last two syncs, so that a single slow sync is ignored.
     pub fn get(&self) -> Duration {
         let [before, last] = self.0;
         before.min(last)

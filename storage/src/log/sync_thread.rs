@@ -1,4 +1,4 @@
-//! Runs the log's thread: writes and syncs changes, advances the durable mark, removes purged segments.
+//! Runs the sync thread, which writes and syncs changes, saves the hard state, and removes purged segments.
 
 use std::io::Error as IoError;
 use std::sync::{Arc, PoisonError};
@@ -9,20 +9,20 @@ use super::shared::Shared;
 use super::state::{Change, State};
 use crate::error::{Error, Result};
 
-/// How far the durable mark may lag behind new entries. Also the interval between probes of a slow disk.
+/// How long the stored durable index may lag behind new entries. Also the interval between probes of a slow disk.
 const MARK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a committed position may wait for the next append. Written alone, it would wake the thread a
-/// second time for each entry.
+/// How long a committed position may wait to be written with the next append. Writing it at once would wake the thread
+/// a second time for each entry.
 const LINGER: Duration = Duration::from_millis(10);
 
-/// Starts the thread. It ends, with everything synced, after `closing` was set.
+/// Starts the thread. It syncs everything and exits once `is_closing` is set.
 pub(super) fn start(shared: Arc<Shared>) -> Result<JoinHandle<Result<()>>> {
     let data_path = shared.gate.data_path().to_path_buf();
     Builder::new()
         .name("log-sync".into())
         .spawn(move || {
-            // Runs however the thread ends, even by a panic: without it, nothing becomes durable.
+            // Also runs after a panic. Without this thread nothing becomes durable, so waiting appends must fail.
             let _stop = StopOnDrop(shared.clone());
             Worker::new(shared).run()
         })
@@ -53,7 +53,7 @@ impl Drop for StopOnDrop {
 enum Job {
     Write(Vec<Change>),
     Mark,
-    /// Remove the oldest segment. Those before `before` are not needed.
+    /// Remove the oldest segment. All segments before `first_needed` are obsolete.
     Sweep {
         before: u64,
     },
@@ -63,11 +63,11 @@ enum Job {
 struct Worker {
     shared: Arc<Shared>,
     mark_due: Instant,
-    /// Until then, committed positions alone are not written.
+    /// Until this time, a committed position is written only together with another change.
     lingers_until: Instant,
-    /// The durable index.
+    /// The index up to which entries are synced.
     durable: Option<u64>,
-    /// The segments before this one are unneeded, and the records that make them so are durable.
+    /// The segments before this one are obsolete, and the purge or truncation that made them so is durable.
     sweep_before: u64,
 }
 
@@ -88,8 +88,8 @@ impl Worker {
             let outcome = match self.next_job() {
                 Job::Write(changes) => self.write(changes),
                 Job::Mark => {
-                    // The log itself is as durable as before; only damage might go undetected.
-                    // Retried when the mark is due again.
+                    // The log is still durable; only damage to its tail might go undetected. The write is retried after
+                    // the next interval.
                     if let Err(error) = self.mark() {
                         tracing::warn!(%error, "could not advance the durable mark; retrying");
                     }
@@ -112,7 +112,7 @@ impl Worker {
             let now = Instant::now();
             let healthy = self.shared.gate.check().is_ok();
             let mark = (healthy && self.needs_mark()).then_some(self.mark_due);
-            // Changes go first, except when they arrive without a pause.
+            // Changes have priority, unless they have starved the hard state for a whole interval.
             if mark.is_some_and(|due| now >= due + MARK_INTERVAL) {
                 return Job::Mark;
             }
@@ -143,13 +143,13 @@ impl Worker {
         }
     }
 
-    /// Whether the mark must be written: because it lags, or to measure a disk that was slow. Without that probe, an
+    /// Whether the hard state must be written: because it lags, or to probe a disk that was slow. Without the probe, an
     /// idle member would delay the next election although its disk has recovered.
     fn needs_mark(&self) -> bool {
         self.shared.mark.is_behind(self.durable) || self.shared.times.estimate().needs_probe()
     }
 
-    /// The first segment that is needed, if there are any before it.
+    /// The first segment that is still needed; `None` if no earlier segment can be removed.
     fn unneeded(&self, state: &State) -> Option<u64> {
         let (oldest, last) = self.shared.segments.range();
         state.first_needed(last).filter(|needed| oldest < *needed)
@@ -185,7 +185,7 @@ impl Worker {
                 Err(error) => Err(IoError::other(error.to_string())),
             });
         }
-        // Afterwards, since nobody waits for the note.
+        // Written after the callbacks, since nobody waits for this record.
         match has_synced {
             true => outcome.and_then(|()| self.shared.writer().note_synced(&self.shared)),
             false => outcome,
@@ -209,15 +209,14 @@ impl Worker {
 
     fn sweep(&mut self, before: u64) -> Result<()> {
         if before > self.sweep_before {
-            // The purge point must be durable before the segments are removed. The snapshot already
-            // is.
+            // The purge point must be durable before the segments are removed. The snapshot is durable already.
             self.shared.writer().sync(&self.shared)?;
             self.sweep_before = before;
         }
         self.shared.segments.remove_oldest()
     }
 
-    /// Syncs all written records, then the mark.
+    /// Syncs all written records, then the hard state.
     fn end(&mut self) -> Result<()> {
         let mut writer = self.shared.writer();
         writer.sync(&self.shared)?;

@@ -140,19 +140,18 @@ pub enum Event {
         /// The client.
         client: Requester,
     },
-    /// The leader's time, which it proposes regularly. With the first one, the registry begins to
-    /// keep a [history](crate::registry::history). Removes topics and channels that have had no
-    /// producer for too long.
+    /// The leader's time, which it proposes regularly. The first tick starts the [history](crate::registry::history).
+    /// Removes topics and channels that have had no producer for too long.
     Time {
         /// The time.
         at: UnixMillis,
-        /// The most time that may have passed since the last one, in milliseconds. What is beyond
-        /// it does not count: the cluster had no leader.
+        /// The maximum time since the last tick that counts, in milliseconds. Any excess is ignored, because the
+        /// cluster had no leader then.
         longest: u64,
-        /// How long names without producers are kept, in milliseconds; 0 is indefinitely.
+        /// How long names without producers are kept, in milliseconds; 0 keeps them indefinitely.
         retention: u64,
     },
-    /// Names that the leader has found without producers, or no longer so. Applying it checks each.
+    /// Names that the leader has found to be idle, or no longer idle. Applying the event checks each name again.
     Idle {
         /// Topics and channels.
         names: Vec<Listed>,
@@ -175,7 +174,7 @@ pub enum Event {
         /// When its last session ended.
         at: UnixMillis,
     },
-    /// An operator has changed something that is not in the registry. Only for the
+    /// An operator has changed something that is not in the registry. The event only adds an entry to the
     /// [history](crate::registry::history).
     Administered {
         /// The change, as its command.
@@ -251,8 +250,8 @@ pub struct MemberBatch {
 pub struct Proposal {
     /// At most one batch per member.
     pub batches: Vec<MemberBatch>,
-    /// The leader's [own events](Event::is_leaders_own). They are not retried: a retry could be
-    /// committed by the next leader, after the member has returned.
+    /// The [leader-only events](Event::is_leaders_own). They are not retried: a retry could be committed by the next
+    /// leader, after the member has returned.
     pub own: Vec<Event>,
 }
 

@@ -25,7 +25,7 @@ pub const SETS: Level = 3;
 /// The level of a member that does not report one, or was not reached yet.
 pub const UNKNOWN: Level = 0;
 
-/// An event that not all members can read.
+/// The error for an event that not all members can read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "it needs feature level {needed}, and member {member} is at level {found}: upgrade that member, \

@@ -4,7 +4,7 @@
 //! events of this version, and applied to an empty registry. Names without producers are pinned: that
 //! version kept them indefinitely.
 //!
-//! The types exist only to be read. Their order is that of the stored bytes.
+//! The types are only decoded. The order of their fields and variants is that of the stored bytes.
 
 use std::collections::BTreeMap;
 
@@ -51,7 +51,7 @@ enum Event3 {
     Sweep,
 }
 
-/// A session of a member: its incarnation, and a number. The greater one of a producer is the newer.
+/// A session of a member: its incarnation, and a number. Of two sessions of a producer, the greater is the newer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 struct Session3(u64, u64);
 
@@ -143,7 +143,7 @@ impl Registry3 {
         (self.now > 0).then_some(self.now)
     }
 
-    /// The registry, with the names pinned that have no producer.
+    /// Pins the names that have no producer, and returns the registry.
     ///
     /// # Errors
     /// As [`RegistrationDb::apply`].
@@ -202,7 +202,7 @@ impl Registry3 {
         Ok(())
     }
 
-    /// The event of this version; `None` if it has no effect.
+    /// Translates an event to the current version; `None` if it has no effect.
     fn translate(&mut self, member: MemberId, event: Event3) -> Option<Event> {
         let producer = |session| self.sessions.get(&(member, session)).cloned();
         Some(match event {
@@ -314,11 +314,11 @@ impl Rows3 {
         Ok(read)
     }
 
-    /// The events that lead to these rows: those of each member, and the rest.
+    /// The events that reproduce these rows: the batches of the members, and the leader's events.
     fn into_events(mut self) -> Result<(Batches3, Vec<Event3>)> {
         let mut batches = Batches3::new();
         let mut own = Vec::new();
-        // Also of members without attachments: node ids are never used again.
+        // Includes members without attachments, because node ids are never reused.
         for (id, row) in &self.members {
             match row.incarnation {
                 REMOVED => own.push(Event3::RemoveMember(*id)),

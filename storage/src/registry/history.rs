@@ -37,7 +37,7 @@ pub enum Action {
     Deleted,
     /// An nsqd was hidden from lookups of a topic.
     Tombstoned,
-    /// An nsqd gave up a topic or channel.
+    /// An nsqd unregistered a topic or channel.
     Unregistered,
     /// An nsqd connected to a member that it was not connected to.
     Connected,
@@ -51,9 +51,9 @@ pub enum Action {
     Joined,
     /// A member started again.
     Restarted,
-    /// A member stopped answering the leader.
+    /// A member stopped responding to the leader.
     Away,
-    /// A member that was away answers again.
+    /// A member that was away responds again.
     Returned,
     /// A member was removed from the cluster.
     Removed,
@@ -63,19 +63,19 @@ pub enum Action {
     Pinned,
     /// A topic or channel is no longer pinned.
     Unpinned,
-    /// An operator has changed the members or the settings of one, or made a backup.
+    /// An operator has changed the membership or a member's settings, or made a backup.
     Administered,
     /// Further changes of this kind within the same second are not remembered.
     Omitted(Kind),
 }
 
-/// A kind of entry. Each has its own share of the history, so that a mass reconnect of nsqds does
-/// not displace the deletions.
+/// A category of entries. Each has its own quota in the history, so that a mass reconnect of nsqds does not displace
+/// the deletions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Kind {
     /// Deletions, tombstones and pins that somebody requested.
     Request,
-    /// New topics and channels, and those that nsqds gave up.
+    /// New topics and channels, and those that nsqds unregistered.
     Name,
     /// Connections of nsqds.
     Nsqd,
@@ -101,7 +101,7 @@ pub enum Cause {
 }
 
 impl HistoryEntry {
-    /// An entry about nothing in particular.
+    /// An entry without a topic, channel, producer or member.
     pub(super) fn new(at: UnixMillis, action: Action, cause: Cause) -> HistoryEntry {
         HistoryEntry {
             at,
@@ -117,7 +117,7 @@ impl HistoryEntry {
 }
 
 impl Action {
-    /// The kind whose share of the history this action uses.
+    /// The kind whose quota this action uses.
     pub fn kind(self) -> Kind {
         match self {
             Action::Deleted | Action::Tombstoned | Action::Pinned | Action::Unpinned => {
@@ -140,7 +140,7 @@ impl Action {
 }
 
 impl Kind {
-    /// The most entries that are remembered.
+    /// The maximum number of entries of this kind in the history.
     pub fn most(self) -> usize {
         match self {
             Kind::Request | Kind::Name => 3_000,
@@ -149,9 +149,8 @@ impl Kind {
         }
     }
 
-    /// The most entries remembered of one second; `None` if there is no such limit. A thousand
-    /// nsqds that connect at once would otherwise displace everything older, and slow down their
-    /// own registrations.
+    /// The maximum number of entries of this kind per second; `None` if there is no such limit. A thousand nsqds that
+    /// connect at once would otherwise displace everything older, and slow down their own registrations.
     pub fn most_of_a_second(self) -> Option<usize> {
         match self {
             Kind::Name | Kind::Nsqd | Kind::Admin => Some(16),

@@ -1,10 +1,10 @@
-//! Encodes the facts of the registry: ordered keys, small values. PURE.
+//! Encodes the registry as rows with ordered keys and small values. PURE.
 //!
 //! A key starts with a letter for its kind. Names end with a zero byte (no valid name contains one) and numbers are
-//! big-endian, so that keys sort as the values do. The sum of the hashes of all facts is the state hash.
+//! big-endian, so that keys sort as the values do. The sum of the hashes of all rows is the state hash.
 //!
-//! On disk and in snapshots, a [`Row`] is one fact. Everything that belongs to a topic is stored together there, and
-//! hashed one fact at a time, without copying names.
+//! On disk and in snapshots, each [`Row`] is a separate value. The rows of a topic are stored together as one value,
+//! but are hashed individually, without copying names.
 
 use serde::{Deserialize, Serialize};
 
@@ -24,7 +24,7 @@ pub struct RowChange {
     pub value: Option<Vec<u8>>,
 }
 
-/// One fact of the registry that belongs to no topic.
+/// A row of the registry that belongs to no topic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Row {
     /// `m member`: the state of a member.
@@ -57,7 +57,7 @@ pub struct MemberRow {
     pub incarnation: u64,
     /// The last batch of that incarnation that was applied.
     pub sequence: u64,
-    /// The refusals of that batch, to answer a repeated one.
+    /// The refusals of that batch, which are returned again if the batch is repeated.
     pub refused: Vec<(u32, Refusal)>,
     /// Set while the leader receives no keep-alives from the member.
     pub away: Option<Away>,
@@ -68,7 +68,7 @@ pub struct MemberRow {
 /// The absence of a member that the leader receives no keep-alives from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Away {
-    /// When the leader noticed. The member's attachments are hidden if this is too long ago.
+    /// When the leader noticed the absence. The member's attachments are hidden if this is too long ago.
     pub since: UnixMillis,
     /// When it was last known to be alive.
     pub last_heard: UnixMillis,
@@ -128,9 +128,9 @@ pub struct DeletedRow {
 pub struct ClockRow {
     /// The time.
     pub at: UnixMillis,
-    /// For how long the cluster has had a leader, in milliseconds. Never decreases.
+    /// The total time for which the cluster has had a leader, in milliseconds. Never decreases.
     pub reading: u64,
-    /// How long names without producers are kept, in milliseconds; 0 is indefinitely.
+    /// How long names without producers are kept, in milliseconds; 0 keeps them indefinitely.
     pub retention: u64,
 }
 
@@ -148,9 +148,9 @@ pub struct Pin {
 /// A topic or channel without producers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdleRow {
-    /// When the leader noticed.
+    /// When the leader noticed that the name is idle.
     pub since: UnixMillis,
-    /// The clock's [reading](ClockRow::reading) at that time.
+    /// The cluster's [uptime](ClockRow::reading) at that time.
     pub clock: u64,
 }
 
@@ -178,7 +178,7 @@ impl Row {
         }
     }
 
-    /// The row's value; empty if the key says it all.
+    /// The row's value; empty if the key holds all the information.
     ///
     /// # Errors
     /// [`Error::Encoding`] if the value cannot be represented.
@@ -345,7 +345,7 @@ fn bad_key(key: &[u8]) -> Error {
     }
 }
 
-/// One fact of a topic. Borrows its names, since there can be millions of facts.
+/// A row that belongs to a topic. Borrows its names, since there can be millions of rows.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum TopicFact<'a> {
     /// `t topic`: the topic is listed.
@@ -364,7 +364,7 @@ pub(crate) enum TopicFact<'a> {
 }
 
 impl TopicFact<'_> {
-    /// Writes the fact's key to `key`, replacing its contents.
+    /// Writes the row's key to `key`, replacing its contents.
     fn write_key(self, topic: &str, key: &mut Vec<u8>) {
         let buffer = std::mem::take(key);
         let of = |kind| KeyWriter::reusing(buffer, kind).name(topic);
@@ -380,7 +380,7 @@ impl TopicFact<'_> {
         *key = writer.done();
     }
 
-    /// The [`row_hash`] of the fact's row. Overwrites `scratch`.
+    /// The [`row_hash`] of this row. Overwrites `scratch`.
     pub(crate) fn hash(self, topic: &str, scratch: &mut Vec<u8>) -> u128 {
         self.write_key(topic, scratch);
         match self {
@@ -396,8 +396,8 @@ impl TopicFact<'_> {
     }
 }
 
-/// Rows up to this length are hashed in one piece, which takes a fraction of the time. Nearly all
-/// names are far shorter.
+/// Rows up to this length are hashed in one call, which is several times faster than streaming. Nearly all names are
+/// far shorter.
 const SHORT: usize = 192;
 
 /// The contribution of one row to the state hash.
@@ -416,7 +416,7 @@ pub fn row_hash(key: &[u8], value: &[u8]) -> u128 {
     hasher.digest128()
 }
 
-/// The parts one after the other, if there is room for them.
+/// Concatenates the parts in `buffer`; `None` if they do not fit.
 fn concatenate<'a>(room: &'a mut [u8], parts: &[&[u8]]) -> Option<&'a [u8]> {
     let mut end = 0;
     for part in parts {

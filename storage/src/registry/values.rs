@@ -1,4 +1,4 @@
-//! Defines what a registration consists of, in nsqlookupd's words. PURE.
+//! Defines what a registration consists of, in nsqlookupd's terms. PURE.
 //!
 //! nsqlookupd keys everything by (category, key, subkey). Here the categories are types: a
 //! *client* is a [`ProducerId`] with at least one attachment; a *topic* and a *channel* are names.
@@ -20,7 +20,7 @@ pub type ProducerNumber = u32;
 /// claims of the old one are still being removed.
 pub type AttachmentNumber = u32;
 
-/// A topic, or a channel of it.
+/// A topic, and optionally one of its channels: nsqlookupd's key and subkey.
 pub type Listed = (String, Option<String>);
 
 /// The suffix that marks a topic or channel as ephemeral, as in nsqd and nsqlookupd.

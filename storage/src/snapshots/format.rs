@@ -5,15 +5,14 @@
 //! | 8 | magic |
 //! | 1 | version |
 //! | 16 | state hash |
-//! mark: how far the log is applied
+//! | 4 + n | the applied state: how far the log is applied |
 //! | | records |
 //! | 1 | `e`, the end of the records |
 //! | 8 | the number of records |
 //! | 4 | CRC32 of everything before it |
 //!
-//! A record is a letter and two values: `r`, then key and value of a row that belongs to no topic;
-//! or `t`, then name and encoding of a topic. Numbers are big-endian; mark and values are prefixed
-//! with their length.
+//! A record is a tag and two values: `r`, then key and value of a row that belongs to no topic; or `t`, then name and
+//! encoding of a topic. Numbers are big-endian. The applied state and the values are prefixed with their length.
 
 use std::io::{ErrorKind, Read, Write};
 use std::path::Path;
@@ -38,7 +37,7 @@ const CHECKSUM_BYTES: u64 = 4;
 pub struct Decoded {
     /// The registry.
     pub db: RegistrationDb,
-    /// The mark passed to `SnapshotWriter::begin`.
+    /// The applied state passed to `SnapshotWriter::begin`.
     pub mark: Vec<u8>,
 }
 
@@ -142,11 +141,11 @@ pub(crate) fn read(input: impl Read, length: u64, path: &Path) -> Result<Decoded
 pub struct Head {
     /// The registry's state hash.
     pub state_hash: u128,
-    /// The mark passed to `SnapshotWriter::begin`.
+    /// The applied state passed to `SnapshotWriter::begin`.
     pub mark: Vec<u8>,
 }
 
-/// Reads the head of a snapshot.
+/// Reads the header of a snapshot.
 pub(crate) fn read_head(input: impl Read, length: u64, path: &Path) -> Result<Head> {
     let Reader {
         state_hash, mark, ..
@@ -230,7 +229,7 @@ impl<'a, R: Read> Reader<'a, R> {
         }
     }
 
-    /// Checks the trailer. Returns the state hash and the mark.
+    /// Checks the trailer. Returns the state hash and the applied state.
     fn finish(mut self) -> Result<(u128, Vec<u8>)> {
         let count = u64::from_be_bytes(self.array()?);
         if count != self.count || self.left != 0 {

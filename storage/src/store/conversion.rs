@@ -1,14 +1,15 @@
 //! Replaces the contents of a data path of format 3, which commit 2cfbf0c wrote. Only a copy of them is
 //! opened, and nothing is deleted.
 //!
-//! | step | the marked folder | `format` in the data path | after an interruption |
+//! | step | the work directory | `format` in the data path | after an interruption |
 //! |--:|---|---|---|
-//! | 1 | gets a copy of the old files, then the new ones | is the old one | begins again; the old program can be used |
-//! | 2 | gets the old files, `format` first | is missing | goes on |
-//! | 3 | its new files move to the data path, `format` last | is missing | goes on |
-//! | 4 | is renamed to `set-aside-N` | is the new one | goes on |
+//! | 1 | receives a copy of the old files, then the new files | is the old one | starts over; the old program can be used |
+//! | 2 | receives the old files, `format` first | is missing | resumes |
+//! | 3 | its new files move to the data path, `format` last | is missing | resumes |
+//! | 4 | is renamed to `set-aside-N` | is the new one | resumes |
 //!
-//! The folder has a name that was unused, and gets a marker file first. One without it is not ours.
+//! The work directory gets an unused name, and a marker file before anything else. A directory without the marker is
+//! never touched.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -36,10 +37,10 @@ const FILES: [&str; 5] = [FORMAT, IDENTITY, MARK, LOG, TABLES];
 
 const TABLES: &str = registration_store::FOLDER;
 
-/// An operator may also have a folder whose name says that it is about a conversion.
+/// Distinguishes the work directory from an operator's directory with a similar name.
 const MARKER: &str = "written-by-raftlookupd";
 
-/// A data path that waits for its new contents. Locked; dropping it leaves the data path as it was.
+/// A conversion in progress. It locks the data path; dropping it leaves the data path unchanged.
 pub struct Conversion {
     data_path: PathBuf,
     folder: PathBuf,
@@ -47,7 +48,7 @@ pub struct Conversion {
     _gate: WriteGate,
 }
 
-/// The old contents. This version can decode all values.
+/// The old contents, with all values converted to the current encoding version.
 pub struct Contents3 {
     /// The record of the member's identity.
     pub identity: Vec<u8>,
@@ -55,11 +56,11 @@ pub struct Contents3 {
     pub vote: Option<StoredVote>,
     /// The registry.
     pub registry: Registry3,
-    /// The position of the registry in the log; `None` if nothing was applied.
+    /// The registry's position in the log; `None` if nothing was applied.
     pub mark: Option<Vec<u8>>,
     /// The index of the last entry that the log no longer has.
     pub purged: Option<u64>,
-    /// The log's entries after it. The registry may have applied some of them.
+    /// The log's entries after the purge point. The registry may have applied some of them.
     pub entries: Vec<Vec<u8>>,
 }
 
@@ -135,15 +136,15 @@ impl Conversion {
         })
     }
 
-    /// The folder for the new contents: a data path of its own.
+    /// The directory for the new contents, which is a data path of its own.
     pub fn new_path(&self) -> PathBuf {
         self.folder.join("new")
     }
 
-    /// Puts the new contents in the place of the old ones. Returns the folder that has these.
+    /// Replaces the old contents with the new ones. Returns the directory that now holds the old contents.
     ///
     /// # Errors
-    /// [`Error::Io`] if files cannot be moved. The next [`begin`](Self::begin) goes on.
+    /// [`Error::Io`] if files cannot be moved. The next [`begin`](Self::begin) resumes the conversion.
     pub fn complete(self) -> Result<PathBuf> {
         remove_folder(&self.folder.join("old"))?;
         sync_folder(&self.folder)?;
@@ -161,16 +162,16 @@ impl Drop for Conversion {
     }
 }
 
-/// Whether the data path has that format.
+/// Whether the data path has the legacy format.
 ///
 /// # Errors
-/// [`Error::Corrupt`] or [`Error::Io`] if that cannot be told.
+/// [`Error::Corrupt`] or [`Error::Io`] if the format file cannot be read.
 pub fn is_needed(data_path: &Path) -> Result<bool> {
     let format = RecordFile::new(data_path.join(FORMAT)).load()?;
     Ok(format.as_deref() == Some(&CONVERTED.to_be_bytes()))
 }
 
-/// The folder of a conversion that was interrupted.
+/// The work directory of a conversion that was interrupted.
 fn begun_in(data_path: &Path) -> Result<Option<PathBuf>> {
     let mut names = names_in(data_path)?;
     names.retain(|name| name.starts_with(CONVERSION));
@@ -178,7 +179,7 @@ fn begun_in(data_path: &Path) -> Result<Option<PathBuf>> {
     Ok(folders.find(|folder| folder.join(MARKER).is_file()))
 }
 
-/// Creates the folder of a conversion.
+/// Creates the work directory and its marker file.
 fn create_marked(data_path: &Path) -> Result<PathBuf> {
     let taken = names_in(data_path)?;
     let mut names = (1..).map(|number: u32| format!("{CONVERSION}-{number}"));
@@ -189,8 +190,8 @@ fn create_marked(data_path: &Path) -> Result<PathBuf> {
     Ok(folder)
 }
 
-/// Removes the folder of a conversion that has not moved anything. The marker goes last, so that the next start
-/// can continue.
+/// Removes the work directory of a conversion that has not moved anything. The marker is removed last, so that the next
+/// start can finish the removal.
 fn discard(folder: &Path) -> Result<()> {
     remove_folder(&folder.join("old"))?;
     remove_folder(&folder.join("new"))?;
@@ -210,12 +211,12 @@ fn remove_folder(folder: &Path) -> Result<()> {
     }
 }
 
-/// Whether the folder has the old contents, or some of them.
+/// Whether the work directory has the old contents, or some of them.
 fn has_old_files(folder: &Path) -> bool {
     folder.join(FORMAT).exists()
 }
 
-/// Takes steps 2 to 4, or what is left of them. `rename` moves a file or folder.
+/// Performs steps 2 to 4, or those that remain. `rename` moves a file or directory.
 fn exchange(
     data_path: &Path,
     folder: &Path,
@@ -229,7 +230,7 @@ fn exchange(
             sync_folder(data_path)?;
         }
     }
-    // The old files are here now, so the new ones are either still beside them or in their place.
+    // The old files have been moved, so each new file is either still in `new` or already in the data path.
     if new.exists() {
         let mut names = names_in(&new)?;
         names.retain(|name| name != layout::LOCK_FILE);
@@ -243,7 +244,7 @@ fn exchange(
     let aside = data_path.join(unused_name(data_path));
     rename(folder, &aside)?;
     sync_folder(data_path)?;
-    // It does no harm there.
+    // A leftover marker is harmless.
     let _ = fs::remove_file(aside.join(MARKER));
     Ok(aside)
 }
@@ -310,7 +311,7 @@ mod tests {
             let is_complete = exchange(path, &conversion.folder, rename).is_ok();
             drop(conversion);
             if moves == 0 {
-                // Nothing has happened: the old program can go on.
+                // Nothing has changed, so the old program can still run.
                 assert_eq!(names_in(path).unwrap().len(), FILES.len() + 1);
                 continue;
             }

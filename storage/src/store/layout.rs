@@ -1,5 +1,5 @@
-//! Checks that a data path is complete, creates a new one, and sets a member's data aside so that it can start over
-//! without deleting anything. Files of others stay where they are.
+//! Checks that a data path is complete, creates a new one, and sets a member's data aside so that the member can start
+//! over without deleting anything. Foreign files are never moved.
 
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ pub(super) const LOCK_FILE: &str = own_files::LOCK;
 /// Name of the file with the format version.
 pub const FORMAT_FILE: &str = own_files::FORMAT;
 
-/// A locked data path. The lock ends with the last clone of the file, or with the process.
+/// The lock of a data path. It is released when the last clone of the file is closed, or the process exits.
 pub(super) struct Lock<'a> {
     data_path: &'a Path,
     file: File,
@@ -38,7 +38,7 @@ pub(super) fn lock(data_path: &Path) -> Result<Lock<'_>> {
             .open(&path)
             .map_err(Error::io("open", &path))?;
         match file.try_lock() {
-            // Otherwise another process has withdrawn the file in between.
+            // Otherwise another process has removed the file in the meantime.
             Ok(()) if is_file_at(&file, &path) => {
                 return Ok(Lock {
                     data_path,
@@ -65,7 +65,7 @@ impl Lock<'_> {
         Ok(WriteGate::new(self.data_path, file))
     }
 
-    /// Removes the file if this lock has created it: a start that fails leaves no traces.
+    /// Removes the lock file if this lock created it, so that a failed start leaves nothing behind.
     pub(super) fn withdraw(self) {
         if self.is_new {
             // An empty file does no harm.
@@ -92,7 +92,7 @@ pub(super) struct Found {
 /// Checks that a data path is new or complete. Changes nothing.
 pub(super) fn check(data_path: &Path) -> Result<Found> {
     let format = RecordFile::new(data_path.join(FORMAT_FILE)).load()?;
-    // Checked before anything else is read: a newer format may have a different mark.
+    // Checked before anything else is read: a newer format may store the hard state differently.
     let format = format.map(|format| checked_format(data_path, &format));
     let format = format.transpose()?;
     let missing = |name| Err(Error::corrupt(data_path, format!("`{name}` is missing")));
@@ -101,7 +101,7 @@ pub(super) fn check(data_path: &Path) -> Result<Found> {
     let found = own_files::found(data_path)?;
     let has = |name| found.contains(&name);
     match (format, mark) {
-        // The mark is created first.
+        // The hard state is created first.
         (None, _) if used || found.iter().any(|name| *name != MARK_FILE) => {
             return missing(FORMAT_FILE);
         }
@@ -118,8 +118,8 @@ pub(super) fn check(data_path: &Path) -> Result<Found> {
     })
 }
 
-/// Creates the files of a new data path, in this order: mark, format, log. So a file that is missing while
-/// a later one exists was lost. Existing files stay as they are.
+/// Creates the files of a new data path, in this order: hard state, format, log. So if a file is missing while a later
+/// one exists, it was lost. Existing files are left unchanged.
 pub(super) fn create_missing(data_path: &Path, found: &Found) -> Result<()> {
     if found.format.is_none() {
         DurableMark::create(data_path)?;
@@ -128,7 +128,7 @@ pub(super) fn create_missing(data_path: &Path, found: &Found) -> Result<()> {
     create_log(data_path)
 }
 
-/// Opens the mark of a data path that was checked.
+/// Opens the hard state of a data path that was checked.
 pub(super) fn open_mark(data_path: &Path) -> Result<DurableMark> {
     let mark = DurableMark::load(data_path)?;
     mark.ok_or_else(|| Error::corrupt(data_path, format!("`{MARK_FILE}` is missing")))
@@ -161,13 +161,13 @@ fn checked_format(data_path: &Path, found: &[u8]) -> Result<u32> {
     Ok(found)
 }
 
-/// Prefix of the folder's name, followed by a number.
+/// The prefix of a set-aside directory's name. A number follows.
 const PREFIX: &str = "set-aside-";
 
-/// Suffix of the folder's name while it is being filled.
+/// The suffix of that name while the directory is being filled.
 const UNFINISHED: &str = ".unfinished";
 
-/// Sets the member's data aside. No process may be using it. Returns the folder.
+/// Moves the member's data into a new subdirectory, and returns it. No process may be using the data path.
 ///
 /// # Errors
 /// [`Error::Locked`] if a process uses the data path, [`Error::Io`] if files cannot be moved.
@@ -180,7 +180,7 @@ pub fn set_aside(data_path: &Path) -> Result<PathBuf> {
     Ok(data_path.join(name))
 }
 
-/// The name for the next folder.
+/// The first unused name for a set-aside directory.
 pub(super) fn unused_name(data_path: &Path) -> String {
     let mut names = (1..).map(|number: u32| format!("{PREFIX}{number}"));
     let is_unused = |name: &String| {

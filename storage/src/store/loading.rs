@@ -1,9 +1,8 @@
-//! Finds the registry at startup: in the tables, or else in a snapshot file, from which the tables
-//! are rebuilt.
+//! Recovers the registry at startup: from the tables, or else from a snapshot file, from which the tables are rebuilt.
 //!
-//! The log then continues the registry, wherever it was found, so there must be no gap between
-//! them. If there is one, or the tables are damaged, the newest intact snapshot file that reaches
-//! the log replaces the tables. A log that was never purged continues the empty registry.
+//! The log is then replayed on top of the registry, so there must be no gap between them. If there is a gap, or the
+//! tables are damaged, the newest intact snapshot file that reaches the log replaces the tables. A log that was never
+//! purged is replayed on top of the empty registry.
 
 use std::path::{Path, PathBuf};
 use std::sync::{MutexGuard, PoisonError};
@@ -19,8 +18,8 @@ use crate::snapshots::SnapshotFiles;
 /// Tables up to this size are never rebuilt because of their size.
 const SMALL_TABLES: u64 = 64 << 20;
 
-/// Tables are rebuilt if they are this many times as large as their contents. Up to two thirds of the
-/// parcels are garbage, and sled takes up to twice their size.
+/// Tables are rebuilt if they are this many times as large as their contents. Up to two thirds of the topic blocks are
+/// garbage, and sled takes up to twice their size.
 const MOST_TIMES_CONTENTS: u64 = 8;
 
 /// Since this format, topics that are written together share values. Earlier tables are replaced.
@@ -35,7 +34,7 @@ const EARLIER: &str = "they have an earlier format";
 pub struct LoadedRegistry {
     /// The registry.
     pub db: RegistrationDb,
-    /// The mark that was stored with it; `None` if nothing was ever applied.
+    /// The applied state that was stored with the registry; `None` if nothing was ever applied.
     pub mark: Option<Vec<u8>>,
     /// The reason why the tables had to be rebuilt, if they were.
     pub rebuilt: Option<String>,
@@ -44,7 +43,7 @@ pub struct LoadedRegistry {
 /// The reason why the tables cannot be used.
 struct Damaged(String);
 
-/// A registry, and what must be written before the log may continue it.
+/// A registry, and what must be written before the log may be replayed on top of it.
 struct FoundRegistry {
     registry: LoadedRegistry,
     tables: Tables,
@@ -52,22 +51,22 @@ struct FoundRegistry {
     damaged: Vec<u64>,
 }
 
-/// What happens to the tables once the registry was found.
+/// What to do with the tables once the registry is loaded.
 enum Tables {
-    /// They have it, in this many bytes.
+    /// The tables hold the registry, in this many bytes.
     Kept(u64),
-    /// They are empty, since there were none, or these were set aside.
+    /// The tables are empty, because they were missing or have been set aside.
     Filled,
-    /// They have an earlier format, and are replaced.
+    /// The tables have an earlier format, and are replaced.
     Replaced,
-    /// They are damaged, and set aside.
+    /// The tables are damaged, and are set aside.
     SetAside,
 }
 
 impl Store {
-    /// Converts a data path of an earlier format: loads its registry, and raises the format number. Comes before
-    /// anything is written in the form of this version, so a version that cannot load the data leaves it usable
-    /// for the earlier one.
+    /// Upgrades a data path of an earlier format: loads its registry, and raises the format version. Must be called
+    /// before anything is written in the current format, so that a data path which this release cannot load remains
+    /// usable for the earlier release.
     ///
     /// # Errors
     /// As [`load_registry`](Self::load_registry), which then returns the registry without loading it again.
@@ -83,11 +82,10 @@ impl Store {
         self.loaded.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Finds the registry, rebuilds the tables if necessary, and ensures that a snapshot file
-    /// includes every entry that the log no longer has. `index_of` returns the index of the last
-    /// applied entry for a mark.
+    /// Loads the registry, rebuilds the tables if necessary, and ensures that a snapshot file includes every entry that
+    /// the log no longer has. `index_of` extracts the index of the last applied entry from an applied state.
     ///
-    /// Nothing is written before the registry was found, and the format number is raised last.
+    /// Nothing is written before the registry is loaded, and the format version is raised last.
     ///
     /// # Errors
     /// [`Error::Corrupt`] if neither the tables nor a snapshot file include the purged entries,
@@ -100,7 +98,7 @@ impl Store {
             return Ok(loaded);
         }
         let found = self.find(&index_of)?;
-        // They must not count as the newest: the new tables may end before them.
+        // A damaged snapshot must not count as the newest, since the new tables may end before it.
         for index in &found.damaged {
             self.snapshots.set_aside(*index);
         }
@@ -113,7 +111,7 @@ impl Store {
         Ok(found.registry)
     }
 
-    /// Finds the registry without changing the data path, so that the version that wrote it can still use it.
+    /// Loads the registry without modifying the data path, so that the version that wrote it can still use it.
     ///
     /// # Errors
     /// As [`load_registry`](Self::load_registry).
@@ -172,7 +170,7 @@ impl Store {
         Ok(Ok((registry, bytes)))
     }
 
-    /// Evidence that a registry that ends at this index is incomplete, if there is any.
+    /// Describes why a registry that ends at this index is incomplete; `None` if it is complete.
     fn missing_behind(&self, index: Option<u64>) -> Result<Option<String>> {
         if let Some(purged) = purged_index(&self.log)?.filter(|purged| index < Some(*purged)) {
             return Ok(Some(format!("the log begins after entry {purged}")));
@@ -181,8 +179,8 @@ impl Store {
         Ok(newer.map(|newer| format!("the newest snapshot at entry {newer}")))
     }
 
-    /// Finds the registry without the tables: in the newest intact snapshot that reaches the log. It is empty
-    /// if the log needs none.
+    /// Loads the registry from the newest intact snapshot that reaches the log, ignoring the tables. The registry is
+    /// empty if there is no snapshot and the log was never purged.
     fn rebuilt(&self, reason: String, tables: Tables) -> Result<FoundRegistry> {
         check_rebuildable(&self.data_path, &self.log, &self.snapshots, &reason)?;
         let purged = purged_index(&self.log)?;
@@ -215,7 +213,7 @@ impl Store {
         Ok(found)
     }
 
-    /// Writes the registry to new tables, unless they have it.
+    /// Writes the registry to new tables, unless the existing tables hold it.
     fn write_tables(&self, found: &FoundRegistry, index: Option<u64>) -> Result<()> {
         let registry = &found.registry;
         let reason = registry.rebuilt.as_deref().unwrap_or_default();
@@ -232,7 +230,7 @@ impl Store {
                 log_set_aside(aside, reason);
             }
         }
-        // Without a mark, the log has everything.
+        // Without an applied state, the log has everything.
         if let Some(mark) = &registry.mark {
             self.registrations.fill(&registry.db, mark)?;
         }
@@ -313,8 +311,8 @@ fn index_in(
     Ok(index.flatten())
 }
 
-/// Fails if a snapshot must replace the tables, and there is no intact one that reaches the log. Changes
-/// nothing. Tables that turn out to be damaged are noticed later.
+/// Fails if a snapshot must replace the tables, and no intact snapshot reaches the log. Modifies nothing. Damage inside
+/// the tables is detected later.
 pub(super) fn check_replaceable(
     data_path: &Path,
     found: &layout::Found,

@@ -1,8 +1,8 @@
 //! Lists the files that raftlookupd writes into a data path, and moves or removes them.
 //!
-//! nsqd may use the same folder, and operators keep backups and secrets there. So only the files listed here
-//! are ever moved, replaced or deleted, and only they say whether the folder holds a member's data. Other
-//! crates take the names of their records from here.
+//! nsqd may use the same directory, and operators keep backups and secrets there. So only the files listed here are
+//! ever moved, replaced or deleted, and only they determine whether the directory holds a member's data. Other crates
+//! take the names of their record files from here.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, lchown};
@@ -23,16 +23,16 @@ pub const FORMAT: &str = "format";
 /// The record with the member's identity.
 pub const IDENTITY: &str = "identity";
 
-/// The record with the starts of the member.
+/// The record with the member's boot history.
 pub const STARTS: &str = "starts";
 
 /// The record with what the member knows of its peers.
 pub const PEERS: &str = "peers";
 
-/// The record with the nsqds whose end could not be recorded in the log.
+/// The record with the nsqds whose disconnects could not be recorded in the log.
 pub const DEPARTED: &str = "departed";
 
-/// How the name of the folder of an unfinished conversion begins. Only one that raftlookupd has marked is its own.
+/// The prefix of a conversion's work directory. Only a directory with a marker file belongs to raftlookupd.
 pub(super) const CONVERSION: &str = "raftlookupd-conversion";
 
 /// Files with one record each.
@@ -74,7 +74,7 @@ pub(super) const DAMAGED_TABLES: OwnFolder = OwnFolder {
     owns: is_of_sled,
 };
 
-/// A folder in the data path that may also contain files of others.
+/// A directory in the data path that may also contain foreign files.
 pub(super) struct OwnFolder {
     pub(super) name: &'static str,
     /// Whether raftlookupd wrote the file with this name.
@@ -85,11 +85,11 @@ fn is_of_sled(name: &str) -> bool {
     ["conf", "db", "blobs"].contains(&name) || name.starts_with("snap.")
 }
 
-/// The names of the files and folders in a data path that hold a member's data; none if it is new, whatever
-/// else the folder contains. What was set aside does not count.
+/// The names of the files and directories in a data path that hold a member's data. The list is empty for a new member,
+/// whatever else the directory contains. Data that was set aside does not count.
 ///
 /// # Errors
-/// [`Error::Io`] if the folder cannot be read.
+/// [`Error::Io`] if the directory cannot be read.
 pub fn found(data_path: &Path) -> Result<Vec<&'static str>> {
     let names = names_in(data_path)?;
     let records = RECORDS.into_iter();
@@ -104,7 +104,7 @@ pub fn found(data_path: &Path) -> Result<Vec<&'static str>> {
     Ok(found)
 }
 
-/// Moves a member's data into another folder of the same disk. Can be repeated after an interruption.
+/// Moves a member's data into another directory on the same file system. Can be repeated after an interruption.
 pub(super) fn move_all(data_path: &Path, to: &Path) -> Result<()> {
     for record in RECORDS {
         for suffix in [""].into_iter().chain(UNFINISHED) {
@@ -114,7 +114,7 @@ pub(super) fn move_all(data_path: &Path, to: &Path) -> Result<()> {
                 rename(&from, &to.join(&name))?;
             }
         }
-        // The identity goes first, durably: it is never left without the rest, which would look like damage.
+        // The identity is moved first, durably: an identity without the other files would look like damage.
         if record == IDENTITY {
             sync_folder(data_path)?;
         }
@@ -126,8 +126,8 @@ pub(super) fn move_all(data_path: &Path, to: &Path) -> Result<()> {
     sync_folder(data_path)
 }
 
-/// Gives raftlookupd's files to the owner of the data path. A command that root runs would otherwise leave files
-/// that the service's user cannot read. Other users cannot give files away, and need not.
+/// Changes the owner of raftlookupd's files to the owner of the data path. A command that root runs would otherwise
+/// leave files that the service's user cannot read. Other users cannot change owners, and need not.
 pub fn give_to_owner(data_path: &Path) {
     let Ok(owner) = std::fs::metadata(data_path) else {
         return;
@@ -135,7 +135,7 @@ pub fn give_to_owner(data_path: &Path) {
     let give = |path: &Path| {
         let found = std::fs::symlink_metadata(path);
         if found.is_ok_and(|found| found.uid() != owner.uid()) {
-            // If that fails, the service says whose file it is.
+            // If this fails, the service later reports who owns the file.
             let _ = lchown(path, Some(owner.uid()), Some(owner.gid()));
         }
     };
@@ -150,7 +150,7 @@ pub fn give_to_owner(data_path: &Path) {
         give(&path);
         for path in names.iter().map(|name| path.join(name)) {
             give(&path);
-            // sled's large values.
+            // sled's `blobs` directory.
             let inner = names_in(&path).unwrap_or_default();
             inner.iter().for_each(|name| give(&path.join(name)));
         }
@@ -174,14 +174,14 @@ impl OwnFolder {
         Ok(names)
     }
 
-    /// Moves the folder, or only raftlookupd's files if it has others.
+    /// Moves the directory, or only raftlookupd's files if it also has foreign ones.
     pub(super) fn move_to(&self, data_path: &Path, to: &Path) -> Result<()> {
         let from = data_path.join(self.name);
         if !from.is_dir() {
             return Ok(());
         }
         let own = self.own_names(data_path)?;
-        // As a whole if possible: it may be a link to another disk.
+        // Moves the whole directory if possible: it may be a symlink to another disk.
         if own.len() == names_in(&from)?.len() && !to.exists() {
             return rename(&from, to);
         }
@@ -193,7 +193,7 @@ impl OwnFolder {
         sync_folder(&from)
     }
 
-    /// Removes the folder, or only raftlookupd's files if it has others.
+    /// Removes the directory, or only raftlookupd's files if it also has foreign ones.
     pub(super) fn remove(&self, data_path: &Path) -> Result<()> {
         let folder = data_path.join(self.name);
         for name in self.own_names(data_path)? {
@@ -211,7 +211,7 @@ impl OwnFolder {
     }
 }
 
-/// Whether a folder was not removed because it is none, or has files of others.
+/// Whether `rmdir` failed only because there is no such directory, or because it has foreign files.
 fn is_kept(error: ErrorKind) -> bool {
     matches!(
         error,
@@ -231,7 +231,7 @@ mod tests {
     use crate::store::Store;
     use crate::store::registration_store::expendable;
 
-    /// Files that nsqd and an operator keep in the same folder, some under names that raftlookupd uses, too.
+    /// Files that nsqd and an operator keep in the same directory, some under names that raftlookupd uses, too.
     const FOREIGN: [&str; 12] = [
         "nsqd.dat",
         "orders.diskqueue.meta.dat",
@@ -263,7 +263,7 @@ mod tests {
         }
     }
 
-    /// Only root can give files away.
+    /// Only root can change the owner of a file.
     #[test]
     fn the_owner_of_the_data_path_gets_its_files() {
         let folder = tempfile::tempdir().unwrap();

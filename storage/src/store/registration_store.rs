@@ -1,13 +1,13 @@
-//! Stores the registry on disk, in one table that is written in the background.
+//! Stores a checkpoint of the registry in one sled table, which is written in the background. Logs and metrics call the
+//! checkpoint *the tables*.
 //!
-//! Topics, each with everything that belongs to it, are stored together in *parcels* (`parcels`); the other rows are
-//! values of their own. Changes are not written at once: they are collected (`table`) and later written in one
-//! batch, together with the head row, which contains the log position and the resulting state hash.
+//! Topics, each with everything that belongs to it, are stored together in *blocks* (`topic_blocks`); every other row
+//! is a separate value. Changes are collected (`table`) and later written in one batch, together with the head row,
+//! which contains the applied state and the resulting state hash.
 //!
-//! Writes are not synced unless a function says so, and sled's files are expendable: whatever a crash
-//! loses or damages is rebuilt from a snapshot file and the log. So an installed snapshot replaces them. To take a
-//! snapshot, the table is *frozen*: it stays unchanged while it is copied into a file, and changes are collected
-//! meanwhile.
+//! Writes are not synced unless a function says so, and sled's files are expendable: whatever a crash loses or damages
+//! is rebuilt from a snapshot file and the log. So installing a snapshot simply replaces the files. To take a snapshot,
+//! the table is *frozen*: it stays unchanged while it is copied into a file, and changes are collected in the meantime.
 
 pub(crate) mod expendable;
 pub(super) mod format_3;
@@ -28,13 +28,13 @@ use expendable::close_if_failed;
 use sled_engine::{Engine, PairChange, Table, guarded};
 use table::{Contents, Record, RegistryTable, Unwritten};
 
-/// The tables' folder in the data path.
+/// The directory of the tables in the data path.
 pub(crate) const FOLDER: &str = expendable::FOLDER;
 
 /// The name of the registry's table.
 const TABLE: &str = "registrations";
 
-/// The key of the number that the table of an earlier format has in its name.
+/// Earlier formats put a number into the table's name, and stored that number under this key.
 const NUMBER_KEY: &[u8] = b"generation";
 
 const ROWS_DIFFER: &str = "registry rows are missing or changed";
@@ -47,7 +47,7 @@ struct Inner {
     gate: WriteGate,
     /// Locked while changes are collected or written.
     current: Mutex<Current>,
-    /// Notified when taken changes have been written.
+    /// Notified when a pending write has finished.
     written: Condvar,
     /// Whether a snapshot that is being written should be abandoned.
     stopping: AtomicBool,
@@ -59,7 +59,7 @@ struct Current {
     unwritten: Unwritten,
     /// Whether the table is frozen: nothing is written.
     frozen: bool,
-    /// Whether changes were taken that are not in the table yet.
+    /// Whether a pending write holds changes that are not in the table yet.
     writing: bool,
 }
 
@@ -68,7 +68,7 @@ struct Current {
 pub struct Loaded {
     /// The registry.
     pub db: RegistrationDb,
-    /// The mark that was written with it: see [`note`](RegistrationStore::note) and
+    /// The applied state that was written with the registry: see [`note`](RegistrationStore::note) and
     /// [`install`](RegistrationStore::install).
     pub mark: Vec<u8>,
     /// The length of all keys and values.
@@ -102,8 +102,7 @@ impl RegistrationStore {
         })))
     }
 
-    /// Calls `removed` to remove the tables' folder, and starts with empty tables. Collected
-    /// changes are dropped.
+    /// Calls `remove_dir` to remove the tables' directory, and starts with empty tables. Collected changes are dropped.
     pub(crate) fn start_over(&self, removed: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
         let gate = &self.0.gate;
         let mut current = self.0.settled();
@@ -114,7 +113,7 @@ impl RegistrationStore {
         Ok(())
     }
 
-    /// Loads the registry and its mark; `None` if nothing was ever written.
+    /// Loads the registry and its applied state; `None` if nothing was ever written.
     ///
     /// # Errors
     /// [`Error::Corrupt`] if rows are missing or changed, [`Error::Io`] if reading fails.
@@ -149,8 +148,8 @@ impl RegistrationStore {
         })
     }
 
-    /// Collects the changes of this registry, which has applied the log up to `mark`. Returns
-    /// whether there are enough to [write](Self::begin_write).
+    /// Collects the changes of this registry, which has applied the log up to `applied_state`. Returns whether there
+    /// are enough to [write](Self::begin_write).
     #[must_use]
     pub fn note(&self, db: &RegistrationDb, changes: Vec<RegistryChange>, mark: &[u8]) -> bool {
         let mut current = self.0.current();
@@ -158,15 +157,14 @@ impl RegistrationStore {
         !current.frozen && current.unwritten.is_due(db)
     }
 
-    /// Takes the collected changes, together with the last mark, for [writing](Writing), during
-    /// which further changes may be collected. `db` is the registry last passed to
-    /// [`note`](Self::note), unchanged since. `None` if there is nothing to write, or the tables
-    /// are frozen. Waits for changes that are being written.
+    /// Takes the collected changes and the last applied state for a [write](Writing), during which further changes may
+    /// be collected. `db` is the registry last passed to [`note`](Self::note), unchanged since. Returns `None` if there
+    /// is nothing to write, or the tables are frozen. Waits for the previous write to finish.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] if the tables are damaged. The changes are lost to them, so the caller must
-    /// [replace](Self::replace_damaged) them. [`Error::Io`] if they cannot be read or written; the
-    /// member must stop then.
+    /// [`Error::Corrupt`] if the tables are damaged. The changes will never reach the tables, so the caller must
+    /// [replace](Self::replace_damaged) the tables. [`Error::Io`] if they cannot be read or written; the member must
+    /// stop then.
     pub fn begin_write(&self, db: &RegistrationDb) -> Result<Option<Writing>> {
         let mut current = self.0.settled();
         if current.frozen {
@@ -181,9 +179,8 @@ impl RegistrationStore {
         Ok(Some(Writing::new(self, current.table.rows.clone(), batch)))
     }
 
-    /// Writes the collected changes, and freezes the tables for a snapshot; `None` if they are
-    /// already frozen. `db` is as for [`begin_write`](Self::begin_write), and has applied the log
-    /// up to `mark`.
+    /// Writes the collected changes, and freezes the tables for a snapshot; `None` if they are already frozen. `db` is
+    /// as for [`begin_write`](Self::begin_write), and has applied the log up to `applied_state`.
     ///
     /// # Errors
     /// As [`begin_write`](Self::begin_write).
@@ -212,8 +209,8 @@ impl RegistrationStore {
         self.0.current().frozen
     }
 
-    /// Replaces the whole registry, durably. The table must not be frozen. After a crash in between, the registry is
-    /// rebuilt, so a snapshot file or the log must have it.
+    /// Replaces the whole registry, durably. The table must not be frozen. After a crash during this call, the registry
+    /// is rebuilt, so a snapshot file or the log must contain it.
     ///
     /// # Errors
     /// [`Error::Io`] if it cannot be written.
@@ -229,9 +226,9 @@ impl RegistrationStore {
         current.engine.sync()
     }
 
-    /// Sets damaged tables aside while the member runs, and writes the registry to new ones,
-    /// durably. `db` is as for [`begin_write`](Self::begin_write), and has applied the log up to
-    /// `mark`. The tables must not be frozen.
+    /// Sets damaged tables aside while the member runs, and writes the registry to new ones, durably. `db` is as for
+    /// [`begin_write`](Self::begin_write), and has applied the log up to `applied_state`. The tables must not be
+    /// frozen.
     ///
     /// # Errors
     /// [`Error::Io`] if the new tables cannot be written. The next start rebuilds them.
@@ -251,7 +248,7 @@ impl RegistrationStore {
         self.0.current().engine.size_on_disk()
     }
 
-    /// Stops writing a snapshot.
+    /// Cancels the snapshot that is being written, if any.
     pub(crate) fn shut_down(&self) {
         self.0.stopping.store(true, Ordering::Relaxed);
     }
@@ -266,7 +263,7 @@ impl Inner {
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The tables, once all taken changes are written.
+    /// Waits until no write is pending, and returns the locked state.
     fn settled(&self) -> MutexGuard<'_, Current> {
         let settled = self
             .written
@@ -285,7 +282,7 @@ impl Inner {
         close_if_failed(&self.gate, outcome)
     }
 
-    /// Takes the collected changes.
+    /// Takes the collected changes, and encodes them as a batch.
     fn take(&self, current: &mut Current, db: &RegistrationDb) -> Result<Option<Vec<PairChange>>> {
         let Some(taken) = current.unwritten.take() else {
             return Ok(None);
@@ -320,8 +317,8 @@ fn read_sealed(data_path: &Path, table: &Table, key: &[u8]) -> Result<Option<Vec
     }
 }
 
-/// Changes taken from the store, with the mark that they lead to. They are written when this is
-/// dropped, at the latest: no later changes may be written before them.
+/// A batch of changes, including the applied state that they lead to. It is written on drop at the latest, because no
+/// later changes may be written before it.
 pub struct Writing {
     store: RegistrationStore,
     rows: Table,
@@ -400,8 +397,8 @@ impl Frozen {
     /// [`Error::Corrupt`] if the tables are damaged, [`Error::Io`] if the file cannot be written or
     /// the store is being closed.
     pub fn write_to(self, files: &SnapshotFiles, index: u64) -> Result<u64> {
-        // The tables first: after a power failure, tables that end before the newest file are
-        // rebuilt.
+        // The tables are synced first, because tables that end before the newest snapshot are rebuilt after a power
+        // failure.
         self.engine.sync()?;
         let data_path = self.store.0.data_path();
         let stopping = &self.store.0.stopping;

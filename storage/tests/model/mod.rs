@@ -105,10 +105,10 @@ struct Member {
     sequence: u64,
     /// The newest incarnation that has proposed.
     recorded: u64,
-    /// When it was last heard, if it is away.
+    /// When the member was last known to be alive, if it is away.
     away: Option<u64>,
     removed: bool,
-    /// The incarnations, each with the time when its predecessor was last heard.
+    /// The incarnations, each with the time when its predecessor was last known to be alive.
     starts: Vec<(u64, u64)>,
 }
 

@@ -54,7 +54,7 @@ impl Random {
     }
 }
 
-/// A registry and its next events, for one member and one nsqd.
+/// Drives a registry with the batches of one member and one nsqd.
 #[derive(Default)]
 pub struct Feed {
     pub db: RegistrationDb,
@@ -68,7 +68,7 @@ impl Feed {
         Feed { db, applied }
     }
 
-    /// Applies events as the next batch, in memory and on disk. The mark is the batch's number.
+    /// Applies events as the next batch, in memory and on disk. The applied state is the batch's number.
     pub fn apply(&mut self, store: &RegistrationStore, events: Vec<Event>) {
         self.applied += 1;
         let proposal = Proposal {
@@ -109,7 +109,7 @@ impl Feed {
     }
 }
 
-/// Opens a store whose log may be damaged where a snapshot has what is missing.
+/// Opens a store, and repairs its log if a snapshot covers the damage.
 pub fn open_mending(path: &Path) -> Result<Store> {
     Store::open_mending(path, |_| Ok(Some(POINT.to_vec())))
 }
@@ -158,7 +158,7 @@ pub fn release(topic: &str) -> Event {
     }
 }
 
-/// Copies a folder and its contents.
+/// Copies a directory and its contents.
 pub fn copy_folder(from: &Path, to: &Path) {
     try_copy_folder(from, to).unwrap();
 }

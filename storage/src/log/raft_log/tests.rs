@@ -173,7 +173,7 @@ fn a_mark_that_cannot_be_advanced_delays_no_append() {
     log.shared.mark.fail(true);
     let started = Instant::now();
     let mut last = 0;
-    // Long enough for the mark to be overdue more than once.
+    // Long enough for the hard state to be overdue more than once.
     while started.elapsed() < Duration::from_millis(2500) {
         append(&log, last).unwrap();
         last += 1;
@@ -208,8 +208,7 @@ fn a_truncation_lowers_the_mark_first() {
     assert_eq!(log.shared.writer().durable(), Some(2));
 }
 
-/// Copies the files of a running store, as a killed process would leave them.
-/// A power failure can leave the last write incomplete. That is no damage, also if an append began the segment.
+/// A power failure can leave the last write incomplete. That is not damage, even if an append started the segment.
 #[test]
 fn a_torn_end_of_a_segment_that_an_append_began_is_cut_off() {
     let folder = tempfile::tempdir().unwrap();
@@ -231,6 +230,7 @@ fn a_torn_end_of_a_segment_that_an_append_began_is_cut_off() {
     assert_eq!(log.last().unwrap().unwrap().0, 1);
 }
 
+/// Copies the files of a running store, as a killed process would leave them.
 fn copy_files(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {

@@ -1,9 +1,9 @@
-//! Tracks which attachments are absent, and expires what they hold of producers that have stopped since, and of names
-//! that were released at a present member.
+//! Tracks which attachments are absent, and expires their claims if the producer has stopped since, or has released the
+//! name at a present member.
 //!
-//! An attachment is *vacant* if the nsqd has disconnected from a member before it had registered again what an
-//! earlier incarnation of that member recorded, so its claims are kept for its return. The registry remembers when
-//! the session ended, because the member may stop before it decides. A vacant attachment counts as absent.
+//! An attachment is *vacant* if the nsqd disconnected from a member before it had re-registered everything that an
+//! earlier incarnation of that member recorded. Its claims are kept in case it returns. The registry stores when the
+//! session ended, because the member may stop before it decides. A vacant attachment counts as absent.
 //!
 //! An nsqd sends UNREGISTER to all its lookupds, so the other claims are normally released within
 //! moments. If a member died just then and was not yet recorded as away, its claim must not keep
@@ -25,16 +25,15 @@ use crate::registry::values::{MemberId, ProducerId, UnixMillis};
 /// clocks are behind by the network delay.
 const CLOCKS_DIFFER: UnixMillis = 500;
 
-/// An nsqd needs 30 s at most to return to a member that has restarted: this much less than the grace
-/// period after its last session, in milliseconds.
+/// An nsqd needs at most 30 s to reconnect to a member that has restarted. That is this many milliseconds less than the
+/// grace period after its last session.
 const RETURNS_EARLIER: UnixMillis = 15_000;
 
 impl RegistrationDb {
-    /// Finds producers of which [`Event::Expire`](crate::registry::event::Event::Expire) would
-    /// remove an attachment, each with the end of its last session, for ends up to `until`: a grace
-    /// period ago. Leaves out those that may still return to a member that has restarted.
-    /// Examines up to `most` producers after `behind`. The second value is the last one examined,
-    /// if there are more.
+    /// Finds the producers for which [`Event::Expire`](crate::registry::event::Event::Expire) would remove an
+    /// attachment, each with the end of its last session. That end must be no later than `until`, which is one grace
+    /// period ago. Skips producers that may still reconnect to a member that has restarted. Examines up to `limit`
+    /// producers after `cursor`, and returns the next cursor if there are more.
     pub fn expirable(
         &self,
         until: UnixMillis,
@@ -108,8 +107,8 @@ impl RegistrationDb {
         self.change_member(member, log, |row| row.away = away)
     }
 
-    /// Removes a producer's absent attachments whose members were last heard before the producer's
-    /// last session elsewhere ended.
+    /// Removes a producer's absent attachments whose members were last known to be alive before the producer's last
+    /// session at another member ended.
     pub(super) fn expire(
         &mut self,
         source: Source,
@@ -167,7 +166,7 @@ impl RegistrationDb {
         member.start_after(row.incarnation).map(|start| start.at)
     }
 
-    /// Whether the member of an absent attachment was last heard before this time.
+    /// Whether the member of an absent attachment was last known to be alive before this time.
     fn ended_after_last_heard(&self, number: AttachmentNumber, at: UnixMillis) -> bool {
         let heard = self.last_heard(number);
         heard.is_some_and(|heard| at.saturating_add(CLOCKS_DIFFER) >= heard)
@@ -207,7 +206,7 @@ impl RegistrationDb {
         self.note_end(producer, at, log)
     }
 
-    /// Changes since when an attachment is vacant.
+    /// Sets or clears the time since which an attachment is vacant.
     pub(super) fn set_vacant(
         &mut self,
         number: AttachmentNumber,
@@ -249,8 +248,8 @@ pub struct ExpirableName {
 }
 
 impl RegistrationDb {
-    /// Finds released names that only absent attachments still claim. Looks at `most` names after
-    /// the cursor. The second value is the position to continue from, if there are more.
+    /// Finds released names that only absent attachments still claim. Examines up to `limit` names after `cursor`, and
+    /// returns the next cursor if there are more.
     pub fn expirable_names(
         &self,
         behind: Option<&ReleasedCursor>,
@@ -325,8 +324,8 @@ impl RegistrationDb {
         Ok(())
     }
 
-    /// The attachments that claim a name although their producer released it after their member was
-    /// last heard; none while a present attachment claims it.
+    /// The attachments that claim a name although their producer released it after their member was last known to be
+    /// alive; none while a present attachment claims it.
     fn given_up_by(
         &self,
         topic: &Topic,
@@ -352,7 +351,7 @@ impl RegistrationDb {
         found
     }
 
-    /// After a release: remembers it if another attachment of the producer still claims the name.
+    /// Records a release if another attachment of the producer still claims the name.
     pub(super) fn remember_release(
         &mut self,
         at: UnixMillis,
@@ -383,8 +382,7 @@ impl RegistrationDb {
         Ok(())
     }
 
-    /// After a channel was released: forgets the release if no attachment of the producer claims
-    /// the channel any longer.
+    /// Drops the recorded release of a channel if no attachment of the producer claims the channel any longer.
     pub(super) fn forget_release(
         &mut self,
         name: &Arc<str>,
@@ -401,8 +399,7 @@ impl RegistrationDb {
         self.forget(name, &[(number, Some(channel.into()))], log)
     }
 
-    /// After a topic was released: forgets the releases of names that no attachment of the producer
-    /// claims any longer.
+    /// Drops the recorded releases, in one topic, of names that no attachment of the producer claims any longer.
     pub(super) fn forget_releases(
         &mut self,
         name: &Arc<str>,
@@ -414,7 +411,7 @@ impl RegistrationDb {
         self.forget(name, &gone, log)
     }
 
-    /// After a channel was removed: forgets its releases.
+    /// Drops the recorded releases of a channel that was removed.
     pub(super) fn forget_channel(
         &mut self,
         name: &Arc<str>,

@@ -31,7 +31,7 @@ pub struct Step {
     pub changes: Vec<Change>,
     /// Changes that may affect many topics.
     pub broad: Broad,
-    /// Notes for the member that collects them.
+    /// Notifications for the observing member.
     pub notes: Vec<Note>,
     /// Memory to be freed outside of locks.
     pub discarded: Discarded,
@@ -75,7 +75,7 @@ impl RegistrationDb {
 }
 
 impl<'a> Applying<'a> {
-    /// Prepares to apply a proposal, collecting notes for the member `noted`.
+    /// Prepares to apply a proposal, collecting notifications for the member `observer`.
     pub fn new(proposal: &'a Proposal, noted: Option<MemberId>) -> Self {
         Applying {
             proposal,
@@ -157,7 +157,7 @@ impl<'a> Applying<'a> {
             noted: self.noted,
         };
         self.log.begin_event();
-        // A refusal needs no answer: the leader re-reads the registry.
+        // A refusal needs no response: the leader re-reads the registry.
         let _ = db.apply_recorded(source, event, &mut self.log)?;
         Ok(true)
     }
@@ -219,7 +219,7 @@ impl<'a> Applying<'a> {
     }
 }
 
-/// Applies a change in a total.
+/// Adds `delta` to a total, and resets `delta`.
 fn count(total: &mut usize, change: &mut isize, what: &str) -> Result<()> {
     let changed = total.checked_add_signed(std::mem::take(change));
     *total = changed.ok_or_else(|| {
@@ -324,7 +324,7 @@ impl RegistrationDb {
                 };
                 self.pin(pin, *declared, log)?;
             }
-            // Only recorded in the history; the first one with the event that follows.
+            // These only affect the history. `RequestedBy` is recorded with the event that follows it.
             Event::RequestedBy { .. } | Event::Administered { .. } => {}
         }
         Ok(Ok(()))

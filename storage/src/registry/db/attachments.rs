@@ -106,7 +106,7 @@ impl RegistrationDb {
         }
     }
 
-    /// Remembers the end of a producer's last session at a member, unless a later one is known.
+    /// Records the end of a producer's last session at a member, unless a later end is known.
     pub(super) fn note_end(
         &mut self,
         producer: ProducerNumber,
@@ -242,7 +242,7 @@ impl RegistrationDb {
         Ok(())
     }
 
-    /// Changes an attachment's row, and updates the index by incarnation.
+    /// Changes an attachment's row. Returns its previous incarnation, with which the caller updates the index.
     pub(super) fn change_attachment(
         &mut self,
         number: AttachmentNumber,
@@ -266,18 +266,18 @@ impl RegistrationDb {
     }
 }
 
-/// The free numbers: everything from `next` on, and some below it. Takes time and memory for the numbers
-/// that are taken, not for the largest one: a forged snapshot may have a large one.
+/// Allocates the smallest free number. Its time and memory depend on how many numbers are allocated, not on the largest
+/// one, which may be huge in a forged snapshot.
 #[derive(Debug, Default)]
 pub(super) struct NumberPool {
-    /// Free ranges below `next`: the first number of each, and the first taken one after it. No two
-    /// touch each other or `next`, so the state depends only on which numbers are taken.
+    /// The free ranges below `next`, as start and exclusive end. No two touch each other or `next`, so the state
+    /// depends only on which numbers are allocated.
     free: BTreeMap<u32, u32>,
     next: u32,
 }
 
 impl NumberPool {
-    /// A pool in which these numbers, given in ascending order, are taken.
+    /// A pool in which these numbers, given in ascending order, are allocated.
     pub(super) fn with_taken(taken: impl Iterator<Item = u32>) -> Self {
         let mut pool = NumberPool::default();
         for number in taken {
@@ -342,7 +342,7 @@ mod tests {
     #[test]
     fn the_state_depends_only_on_which_numbers_are_taken() {
         const LARGEST: u32 = 5;
-        // Every set of taken numbers, reached by giving back the others in two orders.
+        // Every set of allocated numbers, reached by releasing the others in two orders.
         for taken in 0..1 << (LARGEST + 1) {
             let is_taken = |number: &u32| taken & (1 << number) != 0;
             let loaded = NumberPool::with_taken((0..=LARGEST).filter(is_taken));

@@ -1,34 +1,34 @@
 //! Holds the channels of a topic, and which of them an attachment claims.
 //!
-//! Nearly all topics have a few channels, and all of their nsqds claim them. The first channels of a
-//! topic therefore have a *place* each, and a claim of them is one bit. Claims of further channels
-//! are sets of names. Members with the same registry may have assigned places differently, so no
-//! answer, hash or amount of work may depend on them.
+//! Nearly all topics have a few channels, and all of their nsqds claim them. The first channels of a topic therefore
+//! have a *slot* each, and a claim of them is one bit. Claims of further channels overflow into sets of names. Members
+//! with the same registry may have assigned slots differently, so no query result, hash or amount of work may depend on
+//! slots.
 
 use std::sync::Arc;
 
 use crate::compact_map::CompactMap;
 use crate::registry::values::is_ephemeral;
 
-/// The number of places, which are the bits of [`Claimed::placed`].
+/// The number of slots, which are the bits of [`Claimed::placed`].
 const PLACES: u8 = 64;
 
 /// The channels of a topic.
 #[derive(Debug, Default)]
 pub(super) struct Channels {
     all: CompactMap<Arc<str>, Channel>,
-    /// The channel at each place that was ever taken.
+    /// The channel in each slot that was ever used.
     placed: Vec<Option<Arc<str>>>,
 }
 
 #[derive(Debug)]
 struct Channel {
     place: Option<u8>,
-    /// The number of claims if it is ephemeral; for others it is not tracked and stays 0.
+    /// The number of claims of an ephemeral channel. For other channels it stays 0.
     claims: u32,
 }
 
-/// A channel that exists.
+/// A reference to a channel that exists.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Found<'a> {
     pub(super) name: &'a Arc<str>,
@@ -64,7 +64,7 @@ impl Channels {
         self.all.iter().map(found)
     }
 
-    /// Whether each place and its channel agree.
+    /// Whether the slots and the channels refer to each other.
     pub(super) fn are_placed(&self) -> bool {
         let at = |place: u8| self.placed.get(usize::from(place))?.as_ref();
         let mut all = self.iter();
@@ -143,7 +143,7 @@ impl FromIterator<Arc<str>> for Channels {
 /// The position of each channel of a topic in the order of their names.
 pub(super) struct Positions<'a> {
     pub(super) names: Vec<&'a str>,
-    /// By place.
+    /// The position of the channel in each slot.
     placed: Vec<Option<u32>>,
 }
 
@@ -155,17 +155,17 @@ fn position(names: &[&str], name: &str) -> Option<u32> {
 /// The channels of one topic that an attachment claims.
 #[derive(Debug, Default)]
 pub(super) struct Claimed {
-    /// One bit for each place.
+    /// One bit for each slot.
     placed: u64,
     others: Option<Box<Others>>,
 }
 
-/// Claimed channels without a place.
+/// Claimed channels without a slot.
 #[derive(Debug, Default)]
 struct Others {
     lasting: CompactMap<Arc<str>, ()>,
-    /// The sum of the hashes of the rows of `lasting`, so that all of them can be subtracted from the
-    /// state hash without visiting each one.
+    /// The sum of the row hashes of the persistent channels, so that all of them can be subtracted from the state hash
+    /// without visiting each one.
     sum: u128,
     ephemeral: CompactMap<Arc<str>, ()>,
 }
@@ -197,7 +197,7 @@ impl Claimed {
         self.placed.count_ones() as usize + others
     }
 
-    /// The number of rows that removing all of it counts as: at least as many as [`Self::sum`]
+    /// The number of rows that removing all these claims is charged as. It is at least the number that [`Self::sum`]
     /// visits, and the same at all members.
     pub(super) fn rows_to_visit(&self) -> usize {
         self.len().min(usize::from(PLACES))
@@ -240,7 +240,7 @@ impl Claimed {
         }
     }
 
-    /// The claimed channels, in no particular order. `all` are the topic's.
+    /// The claimed channels, in no particular order. `all` holds the topic's channels.
     pub(super) fn names<'a>(&'a self, all: &'a Channels) -> impl Iterator<Item = &'a Arc<str>> {
         let others = self.others.iter().flat_map(|others| others.names());
         self.placed_names(all).chain(others)
@@ -258,7 +258,7 @@ impl Claimed {
         all
     }
 
-    /// At most `most` of the claimed channels after this one, in order.
+    /// At most `limit` of the claimed channels after `name`, in order.
     pub(super) fn after(&self, all: &Channels, name: Option<&str>, most: usize) -> Vec<Arc<str>> {
         let placed = self.placed_names(all);
         let placed = placed.filter(|known| name.is_none_or(|name| &***known > name));
@@ -329,8 +329,8 @@ mod tests {
         }
     }
 
-    /// Two attachments claim channels of a topic that has more of them than there are places, while
-    /// channels come and go.
+    /// Two attachments claim channels of a topic that has more channels than slots, while channels are created and
+    /// removed.
     #[test]
     fn claims_are_the_same_with_and_without_a_place() {
         for seed in 0..50 {
@@ -402,7 +402,7 @@ mod tests {
         assert_eq!(first, ephemeral.next().copied());
     }
 
-    /// The hashes of all lasting channels are known without visiting those that have no place.
+    /// The hashes of all persistent channels are known without visiting those that have no slot.
     #[test]
     fn the_sum_of_hashes_covers_every_lasting_channel() {
         let names = (0..100).map(|number| Arc::from(format!("c{number:03}")));

@@ -13,7 +13,7 @@ use crate::registry::db::topic::Topic;
 use crate::registry::rows::row_hash;
 use crate::registry::values::is_ephemeral;
 
-/// The most facts that a registry may have to be checked.
+/// Only registries with at most this many rows are checked.
 const SMALL: usize = 64;
 
 /// One in this many states is checked: enough for tests, without slowing them down.
@@ -248,7 +248,7 @@ mod tests {
         db.apply(&proposal).map(drop)
     }
 
-    /// One producer that claims a lasting and an ephemeral channel.
+    /// One producer that claims a persistent and an ephemeral channel.
     fn registry() -> RegistrationDb {
         let mut db = RegistrationDb::new();
         let attach = Event::Attach {

@@ -182,7 +182,7 @@ impl RegistrationDb {
     }
 }
 
-/// What a missing entry of [`Topic::claims`] is called.
+/// Describes a missing entry of [`Topic::claims`] in error messages.
 const CLAIM: &str = "claim of a topic by attachment";
 
 impl Topic {

@@ -1,8 +1,8 @@
 //! Explains why a topic lists a producer, or does not, who deleted what, and which producers had a topic, as far as the
 //! history shows.
 //!
-//! The history names the producers that created a topic or one of its channels, and those that
-//! unregistered one. A producer that only joined others is missing after it has disconnected.
+//! The history names the producers that created a topic or one of its channels, and those that unregistered one. A
+//! producer that only registered existing names is unknown once it has disconnected.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::registry::history::{Action, Cause, HistoryEntry, Kind};
 use crate::registry::rows::{AttachmentNumber, ProducerNumber};
 use crate::registry::values::{MemberId, ProducerId, UnixMillis};
 
-/// The most producers of one host that are searched for an HTTP port.
+/// The maximum number of producers of one host that are searched for an HTTP port.
 const MOST_OF_A_HOST: usize = 256;
 
 /// The reason why a topic lists a producer, or does not.
@@ -71,12 +71,12 @@ pub struct ExplainedAttachment {
     pub hidden: Option<Hidden>,
 }
 
-/// What there is to say about a topic besides its producers.
+/// The explanation of a topic, apart from its current producers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopicExplanation {
-    /// The producers that had it, the last one first.
+    /// The producers that had the topic, most recent first.
     pub former_producers: Vec<(ProducerId, Loss)>,
-    /// Whether it will be removed.
+    /// Whether the topic will be removed.
     pub keeping: Keeping,
     /// Its deleted channels that are not listed again, in order.
     pub deleted_channels: Vec<ChannelDeletion>,
@@ -105,7 +105,7 @@ impl RegistrationDb {
         let known = self.numbers.get(producer);
         let known = known.and_then(|number| self.explain_known(found, *number, lifetimes));
         let explanation = known.unwrap_or_else(|| Explanation::unknown(producer));
-        // One that has reconnected is not disconnected.
+        // A producer that has reconnected is not reported as disconnected.
         let is_over = |loss: &Loss| {
             matches!(loss, Loss::Disconnected(_)) && !explanation.attachments.is_empty()
         };
@@ -228,7 +228,7 @@ impl RegistrationDb {
             http_port: self.view(producer).map(|view| view.info.http_port),
             tombstone_left,
             ended: producer.row.ended,
-            // Those that are registered have not lost it.
+            // A registered producer has not lost the topic.
             loss: None,
             attachments,
         })
@@ -257,7 +257,7 @@ impl RegistrationDb {
     }
 }
 
-/// The most producers that are returned for a topic.
+/// The maximum number of former producers that are returned for a topic.
 const MOST: usize = 100;
 
 /// How a producer lost a topic, and when.
@@ -278,7 +278,7 @@ impl Loss {
 }
 
 impl RegistrationDb {
-    /// The producers that had this topic and no longer do, the last one first.
+    /// The producers that had this topic and no longer do, most recent first.
     pub fn former_producers(&self, topic: &str) -> Vec<(ProducerId, Loss)> {
         let mut had: BTreeMap<&ProducerId, (UnixMillis, bool)> = BTreeMap::new();
         for (_, entry) in self.history.of_kind(Kind::Name) {
@@ -326,7 +326,7 @@ impl RegistrationDb {
         number.is_some_and(|number| self.is_name_claimed(topic, *number, None))
     }
 
-    /// When a connection of each producer ended last.
+    /// The time of each producer's last disconnection.
     fn disconnections(&self) -> BTreeMap<&ProducerId, UnixMillis> {
         let entries = self.history.of_kind(Kind::Nsqd).map(|(_, entry)| entry);
         let ended = entries.filter(|entry| entry.action == Action::Disconnected);

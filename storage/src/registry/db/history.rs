@@ -1,5 +1,5 @@
-//! Decides what the history remembers of each event, and keeps a bounded number of entries of each kind, as rows like all
-//! others.
+//! Decides what the history records for each event, and keeps a bounded number of entries of each kind as ordinary
+//! rows.
 //!
 //! `#ephemeral` names are remembered only if a client deletes them: consumers create and remove them all the time.
 
@@ -63,15 +63,14 @@ impl History {
         self.last = self.last.max(number);
     }
 
-    /// Whether an entry of this kind would not be remembered, because there are too many of the same
-    /// second.
+    /// Whether an entry of this kind would be omitted, because the same second already has too many.
     pub(super) fn omits(&self, kind: Kind, at: UnixMillis) -> bool {
         let most = kind.most_of_a_second();
         most.is_some_and(|most| self.has_of_second(kind, at, most))
     }
 
-    /// Adds an entry. The oldest one of its kind makes room. The last one of a busy second says that
-    /// further ones are omitted.
+    /// Adds an entry, and evicts the oldest one of its kind if the quota is full. The last entry of a busy second says
+    /// that further ones are omitted.
     pub(super) fn record(&mut self, entry: HistoryEntry, log: &mut RowLog) -> Result<()> {
         let (kind, at) = (entry.action.kind(), entry.at);
         if self.omits(kind, at) {
@@ -94,7 +93,7 @@ impl History {
         Ok(())
     }
 
-    /// Whether the last entries of a kind, this many, are of the same second.
+    /// Whether the last `count` entries of a kind are in the same second as `at`.
     fn has_of_second(&self, kind: Kind, at: UnixMillis, many: usize) -> bool {
         let entries = self.kinds.get(&kind);
         let first = entries.and_then(|entries| entries.get(entries.len().checked_sub(many)?));
@@ -112,9 +111,8 @@ impl History {
 }
 
 impl RegistrationDb {
-    /// The selected entries of the history with their numbers, in order: the first ones if the
-    /// filter names an entry to continue after, otherwise the last ones. Also returns the number to
-    /// continue after.
+    /// The selected entries of the history with their numbers, in order: the first ones if the filter has a cursor in
+    /// `after`, otherwise the last ones. Also returns the next cursor.
     pub fn history(&self, filter: &HistoryFilter, most: usize) -> (Vec<(u64, HistoryEntry)>, u64) {
         let entries = self.history.entries();
         let mut found: Vec<&(u64, HistoryEntry)> = entries
@@ -146,7 +144,7 @@ impl RegistrationDb {
 
     /// The feature level of the events that the registry has applied.
     pub fn used_level(&self) -> Level {
-        // A pin may precede the first record of the time.
+        // A pin may precede the first clock tick.
         match self.keeps_history() || self.retention.len() > 0 {
             true if self.retention.has_sets() => SETS,
             true => HISTORY,
@@ -155,7 +153,7 @@ impl RegistrationDb {
     }
 }
 
-/// What shows, after an event, what it has changed.
+/// The state before an event, which is compared afterwards to find out what the event changed.
 pub(super) struct Before {
     state_hash: u128,
     topics: usize,
@@ -167,7 +165,7 @@ pub(super) struct Before {
 }
 
 impl RegistrationDb {
-    /// Notes what [`record_event`](Self::record_event) compares.
+    /// Captures the state that [`record_event`](Self::record_event) compares.
     pub(super) fn before(&self, source: Source, event: &Event, log: &RowLog) -> Before {
         Before {
             state_hash: log.state_hash,
@@ -206,7 +204,7 @@ impl RegistrationDb {
         Ok(())
     }
 
-    /// Records what the start of a batch says about its member.
+    /// Records that a member has joined, restarted or returned.
     pub(super) fn record_member(
         &mut self,
         action: Action,
@@ -222,7 +220,7 @@ impl RegistrationDb {
         self.history.record(entry, log)
     }
 
-    /// What an event that changed something has done; `None` if it is not worth an entry.
+    /// The action to record for an event that changed something; `None` if it is not worth an entry.
     fn action_of(&self, event: &Event, before: &Before, log: &RowLog) -> Option<Action> {
         let (topic, channel) = name_of(event);
         let lasts = |name: Option<&str>| name.is_none_or(|name| !is_ephemeral(name));
@@ -311,8 +309,7 @@ impl RegistrationDb {
         }
     }
 
-    /// When an event happened: when its batch was made. For the leader's own events, the time that
-    /// it has recorded last.
+    /// The time of an event, which is when its batch was made. For leader-only events, it is the last clock tick.
     fn time_of(&self, source: Source, event: &Event) -> UnixMillis {
         match (event, source.origin) {
             (Event::Away { at, .. }, _) => *at,

@@ -22,7 +22,7 @@ use crate::registry::values::{MemberId, UnixMillis, is_ephemeral};
 const LARGEST_NUMBER: u32 = 1 << 26;
 
 impl RegistrationDb {
-    /// Encodes the registry and builds it anew, as a restart and a snapshot do.
+    /// Encodes the registry and loads it again, as a restart and a snapshot do.
     ///
     /// # Errors
     /// [`Error::Encoding`] if a part cannot be encoded, or refers to something missing.
@@ -38,7 +38,7 @@ impl RegistrationDb {
     }
 }
 
-/// Builds a registry. Facts that refer to others are added at the end.
+/// Builds a registry. Rows that refer to others are resolved at the end.
 #[derive(Default)]
 pub(crate) struct Loader {
     db: RegistrationDb,
@@ -245,14 +245,14 @@ impl PackedTopic {
             && released.is_sorted_by(|one, next| one < next)
     }
 
-    /// The sum of the hashes of its rows. Overwrites `scratch`. A duplicate fact counts twice, so
-    /// the sum cannot match that of a valid registry.
+    /// The sum of the hashes of its rows. Overwrites `scratch`. A duplicate row counts twice, so the sum cannot match
+    /// that of a valid registry.
     fn hash(&self, name: &str, scratch: &mut Vec<u8>) -> Result<u128> {
         let released = self.released.iter();
         let released = released.filter_map(|(_, channel, _)| channel.as_ref());
         let mut names = self.channels.iter().chain(released).map(String::as_str);
         if name.contains('\0') || names.any(|name| name.contains('\0')) {
-            // Keys could not be told apart.
+            // Row keys would be ambiguous.
             return Err(refuse("a name has a zero byte".into()));
         }
         let mut sum = TopicFact::Topic.hash(name, scratch);
@@ -312,7 +312,7 @@ pub(super) struct PackedClaim {
 }
 
 impl RegistrationDb {
-    /// The facts that belong to no topic.
+    /// The rows that belong to no topic.
     pub fn rows(&self) -> impl Iterator<Item = Row> {
         let members = self.members.iter().flat_map(|(id, member)| {
             let known = (member.row != MemberRow::default()).then(|| member.row.clone());

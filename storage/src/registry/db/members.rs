@@ -11,12 +11,12 @@ use crate::registry::history::Action;
 use crate::registry::rows::{AttachmentNumber, MemberRow, Row, Start};
 use crate::registry::values::{MemberId, UnixMillis};
 
-/// A member that restarts within this time is not recorded as away, so the time when it was last
-/// heard is an estimate. In milliseconds; slightly longer than the leader's timeout.
+/// A member that restarts within this time is not recorded as away, so the time when it was last alive must be
+/// estimated. Slightly longer than the leader's timeout.
 const UNNOTICED: UnixMillis = 4_000;
 
-/// The most starts remembered for one member. A member that keeps crashing, and gets attachments in
-/// each incarnation, accumulates one per incarnation until those attachments time out.
+/// The maximum number of starts stored for one member. A member that keeps crashing, and gets attachments in each
+/// incarnation, accumulates one per incarnation until those attachments time out.
 const MOST_STARTS: usize = 256;
 
 #[derive(Debug, Default)]

@@ -7,7 +7,7 @@ use super::RegistrationDb;
 use crate::registry::rows::AttachmentNumber;
 use crate::registry::values::{MemberId, ProducerId, UnixMillis, is_ephemeral};
 
-/// A topic, or a channel of it.
+/// A topic, and optionally one of its channels, with strings that are shared with the registry.
 pub type Name = (Arc<str>, Option<Arc<str>>);
 
 /// A producer's attachment at one member.
@@ -23,7 +23,7 @@ pub struct Recorded {
     pub vacant: bool,
 }
 
-/// The position of a scan of [`RegistrationDb::unattended`]: an attachment, after its incarnation.
+/// The position of a scan of [`RegistrationDb::unattended`]: an incarnation, and an attachment that it recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Inherited(u64, AttachmentNumber);
 
@@ -64,8 +64,8 @@ impl RegistrationDb {
         Some((name.clone(), channel))
     }
 
-    /// A producer's recorded claims at a member after this one, in order, a topic before its
-    /// channels. Returns at most `most`, and fewer only if there are no others.
+    /// A producer's recorded claims at a member that follow `after`, in order, a topic before its channels. Returns at
+    /// most `limit`, and fewer only if there are no others.
     pub fn recorded_after(
         &self,
         member: MemberId,
@@ -109,8 +109,7 @@ impl RegistrationDb {
         topic.is_some_and(|topic| topic.is_claimed_by(number, None))
     }
 
-    /// Adds the channels after `behind` that an attachment claims in a topic, until there are
-    /// `most` names.
+    /// Adds the channels after `cursor` that an attachment claims in a topic, until there are `limit` names.
     fn add_channels(
         &self,
         name: &Arc<str>,
@@ -153,9 +152,8 @@ impl RegistrationDb {
         }
     }
 
-    /// Producers whose attachments at a member date from before this incarnation and have had time
-    /// to reconnect: the first start after the attachment was at `started_until` or earlier.
-    /// Returns at most `most`.
+    /// Producers whose attachments at a member date from before this incarnation and have had time to reconnect: the
+    /// first start after the attachment was at `started_until` or earlier. Returns at most `limit`.
     pub fn abandoned(
         &self,
         member: MemberId,
@@ -179,9 +177,9 @@ impl RegistrationDb {
             .collect()
     }
 
-    /// Producers of which a member has inherited an attachment, although no present member has a
-    /// session of them, for last sessions that ended up to `ended_until`. Examines up to `most`
-    /// attachments after `behind`. The second value is the last one examined, if there are more.
+    /// Producers that have an inherited attachment at a member, but no session at any present member. A last session
+    /// must have ended no later than `ended_until`. Examines up to `limit` attachments after `cursor`, and returns the
+    /// next cursor if there are more.
     pub fn unattended(
         &self,
         member: MemberId,

@@ -1,13 +1,12 @@
-//! Removes topics and channels that have had no producer for too long, and keeps the clock that
-//! decides.
+//! Removes topics and channels that have had no producer for too long, and keeps the clock that measures this.
 //!
-//! The leader looks for [idle](RegistrationDb::idle_after) names and proposes to mark them; a mark
-//! ends when the name is created or claimed again. The leader also records its time, regularly.
-//! Marks age only by the time between two such records, up to a limit. So the time of a cluster that
-//! was off, or had no quorum, does not count, and neither does a clock that jumps.
+//! The leader scans for [idle](RegistrationDb::idle_after) names and proposes to mark them. A mark is removed when the
+//! name is created or claimed again. The leader also proposes regular clock ticks. Marks age only by the time between
+//! two ticks, up to a limit. So the time during which a cluster was down or had no quorum does not count, and neither
+//! does a jump of the clock.
 //!
-//! A marked name is removed by the same event that makes it too old, so no query ever returns one
-//! that has expired. If there are too many for one event, the clock stops at the first that is left.
+//! A marked name is removed by the same tick that makes it too old, so no query ever returns an expired name. If there
+//! are too many for one event, the clock stops just before the first remaining name would expire.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -20,18 +19,18 @@ use crate::registry::history::{Action, Cause, HistoryEntry};
 use crate::registry::rows::{ClockRow, IdleRow, Pin, Row};
 use crate::registry::values::{Listed, UnixMillis};
 
-/// The most names that one event removes.
+/// The maximum number of names that one event removes.
 const REMOVED_AT_ONCE: usize = 64;
 
-/// A marked name, after the clock's reading when it was marked.
+/// The cluster's uptime when a name was marked, and the name.
 pub type IdleMark = (u64, Listed);
 
-/// The names without producers, and those that are kept all the same.
+/// The idle names, and the pinned names, which are kept even without producers.
 #[derive(Debug, Default)]
 pub(super) struct Retention {
     /// By topic, so that a claim finds out quickly that its topic has none.
     idle: BTreeMap<String, BTreeMap<Option<String>, IdleRow>>,
-    /// The same by the clock's reading when they were marked.
+    /// The same marks, ordered by the uptime at which they were set.
     by_age: BTreeSet<IdleMark>,
     /// By topic and channel: the sets that declare the name, and `None` if an operator has pinned it.
     pinned: BTreeMap<String, BTreeMap<Option<String>, BTreeSet<Option<String>>>>,
@@ -44,22 +43,22 @@ pub(super) struct Retention {
 pub struct Idle {
     /// Its name.
     pub name: Listed,
-    /// When the leader noticed.
+    /// When the leader noticed that the name is idle.
     pub since: UnixMillis,
-    /// For how long, in milliseconds, as far as that counts.
+    /// How long the name has been idle, in milliseconds of the cluster's uptime.
     pub counted: u64,
 }
 
-/// What becomes of a topic.
+/// Whether retention will remove a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Keeping {
     /// A producer has registered it, or the leader has not noticed yet that none has.
     Used,
-    /// It is pinned, or one of its channels.
+    /// The topic or one of its channels is pinned.
     Pinned,
     /// No producer has registered it.
     Idle {
-        /// For how long, in milliseconds, as far as that counts.
+        /// How long the topic has been idle, in milliseconds of the cluster's uptime.
         counted: u64,
         /// After how many more milliseconds it is removed; `None` if it is kept indefinitely.
         left: Option<u64>,
@@ -164,13 +163,13 @@ impl Retention {
 }
 
 impl RegistrationDb {
-    /// The last time that a leader has recorded; at most a minute before the last change.
+    /// The time of the last clock tick, which is at most a minute before the last change.
     pub fn time(&self) -> Option<UnixMillis> {
         self.clock.map(|clock| clock.at)
     }
 
-    /// Advances the clock by the time since the leader's last record, at most by `longest`, and
-    /// removes what has become too old. 0 keeps names indefinitely.
+    /// Advances the clock by the time since the last tick, but at most by `max_elapsed_ms`, and removes the names that
+    /// have expired. A retention of 0 keeps names indefinitely.
     pub(super) fn pass_time(
         &mut self,
         at: UnixMillis,
@@ -243,8 +242,8 @@ impl RegistrationDb {
         }
     }
 
-    /// Keeps a name although it may be idle, or no longer does. A pinned channel keeps its topic. A topic keeps its
-    /// channels if an operator has pinned it: a set names the channels that it wants.
+    /// Pins or unpins a name. A pinned channel keeps its topic. A topic keeps its channels only if an operator has
+    /// pinned it, because a set declares each channel that it wants.
     pub(super) fn pin(&mut self, pin: Pin, pinned: bool, log: &mut RowLog) -> Result<()> {
         match (self.retention.has_pin(&pin), pinned) {
             (true, false) => {
@@ -284,8 +283,8 @@ impl RegistrationDb {
         self.history.record(entry, log)
     }
 
-    /// Whether a name is listed, no nsqd has registered it, and nothing pins it. The channels of an
-    /// idle topic go with it, so they need no mark of their own.
+    /// Whether a name is listed, no nsqd has registered it, and nothing pins it. The channels of an idle topic are
+    /// removed with it, so they need no mark of their own.
     fn is_idle(&self, topic: &str, channel: Option<&str>) -> bool {
         let Some(found) = self.topics.get(topic) else {
             return false;
@@ -304,8 +303,8 @@ impl RegistrationDb {
             && found.claims_of(Some(channel)).next().is_none()
     }
 
-    /// Finds idle names that are not marked yet. Examines a bounded number of names after `behind`.
-    /// The second value is the last one examined, if there are more.
+    /// Finds idle names that are not marked yet. Examines a bounded number of names after `cursor`, and returns the
+    /// next cursor if there are more.
     pub fn idle_after(
         &self,
         behind: Option<&Listed>,
@@ -345,9 +344,9 @@ impl RegistrationDb {
         (found, None)
     }
 
-    /// Finds marks of names that were deleted or pinned since: nothing else removes them if names are
-    /// kept indefinitely. Examines a bounded number of marks after `behind`. The second value is the
-    /// last one examined, if there are more.
+    /// Finds the marks of names that have since been deleted or pinned. Nothing else removes such marks if names are
+    /// kept indefinitely. Examines a bounded number of marks after `cursor`, and returns the next cursor if there are
+    /// more.
     pub fn outdated_after(
         &self,
         behind: Option<&IdleMark>,
@@ -404,8 +403,8 @@ impl RegistrationDb {
         })
     }
 
-    /// Why names are kept without producers, in the order of the names: up to `most` pins behind this one, each with
-    /// whether its name is listed. Pins outlive their names.
+    /// Up to `limit` pins after `cursor`, in the order of their names, each with whether its name is listed. Pins
+    /// outlive their names.
     pub fn pinned_after(&self, behind: Option<&Pin>, most: usize) -> Vec<(Pin, bool)> {
         let name = behind.map(|pin| (pin.topic.as_str(), &pin.channel));
         let pins = self.retention.pins_from(name);
@@ -433,8 +432,8 @@ impl RegistrationDb {
         Some(expires.saturating_sub(clock.reading))
     }
 
-    /// How long names without producers are kept, in milliseconds; 0 is indefinitely. As the leader
-    /// has said last.
+    /// How long names without producers are kept, in milliseconds, according to the last clock tick. 0 keeps them
+    /// indefinitely.
     pub fn retention(&self) -> u64 {
         self.clock.map_or(0, |clock| clock.retention)
     }

@@ -64,8 +64,7 @@ impl Topic {
         claims.map(|(number, claim)| (*number, claim))
     }
 
-    /// At most `most` claims after this attachment, in order, and the attachment to continue after, if
-    /// there are more.
+    /// At most `limit` claims after `cursor`, in order, and the next cursor if there are more.
     pub(super) fn claims_after(
         &self,
         behind: Option<&AttachmentNumber>,
@@ -80,7 +79,7 @@ impl Topic {
         (claims, next)
     }
 
-    /// Tells whether a claim includes a channel; every claim includes `None`.
+    /// Returns a predicate for claims that include this channel. Every claim includes `None`.
     pub(super) fn includes(&self, channel: Option<&str>) -> impl Fn(&TopicClaim) -> bool {
         let found = channel.map(|channel| self.channels.find(channel));
         move |claim| match found {

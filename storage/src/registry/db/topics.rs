@@ -130,7 +130,7 @@ impl RegistrationDb {
         Ok(Ok(()))
     }
 
-    /// The producers that claim a name at the member that collects notes.
+    /// The producers that claim a name at the observing member.
     fn holders(
         &self,
         source: Source,
@@ -200,10 +200,10 @@ impl RegistrationDb {
 /// seconds.
 const REMEMBERED: UnixMillis = 15_000;
 
-/// The most channels remembered; the oldest are forgotten first.
+/// The maximum number of deleted channels that are remembered. The oldest are evicted first.
 const MOST: usize = 4096;
 
-/// The most expired entries removed whenever one is added.
+/// The maximum number of expired entries that are evicted whenever one is added.
 const FORGOTTEN_AT_ONCE: usize = 16;
 
 type Channel = (String, String);
@@ -226,7 +226,7 @@ impl DeletedChannels {
         })
     }
 
-    /// The deleted channels of a topic, in order, each with when that was.
+    /// The deleted channels of a topic, in order, each with the time of its deletion.
     pub(super) fn of_topic<'a>(
         &'a self,
         topic: &'a str,
@@ -267,8 +267,8 @@ impl DeletedChannels {
         Ok(())
     }
 
-    /// Whether another member has just deleted this channel, and this is the first request for it
-    /// at the batch's member.
+    /// Accepts a deletion if another member has just deleted this channel, and this is the first request for it at the
+    /// batch's member. Records that member, and returns whether the deletion was accepted.
     fn deleted_elsewhere(
         &mut self,
         origin: Origin,

@@ -1,5 +1,4 @@
-//! Treats sled's files as expendable: removes leftovers that sled cannot handle, and sets a damaged
-//! folder aside.
+//! Treats sled's files as expendable: removes leftovers that sled cannot handle, and sets a damaged directory aside.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -9,10 +8,10 @@ use crate::disk::write_gate::WriteGate;
 use crate::error::{Error, Result};
 use crate::store::own_files::{DAMAGED_TABLES, TABLES};
 
-/// Name of sled's folder in the data path.
+/// The name of sled's directory in the data path.
 pub(crate) const FOLDER: &str = TABLES.name;
 
-/// Sets the tables aside, replacing earlier ones. Returns their new folder; `None` if there are no tables.
+/// Sets the tables aside, replacing earlier ones. Returns their new directory; `None` if there are no tables.
 pub(crate) fn set_aside(data_path: &Path) -> Result<Option<PathBuf>> {
     let folder = data_path.join(FOLDER);
     let is_file = folder.is_file();
@@ -44,9 +43,8 @@ pub(super) fn close_if_failed<T>(gate: &WriteGate, outcome: Result<T>) -> Result
     }
 }
 
-/// Removes leftovers of an interruption that sled cannot handle, although they contain nothing of
-/// value: unfinished summaries (`snap.*.generating`) and truncated settings (`conf`). sled
-/// recreates both.
+/// Removes worthless leftovers of a crash that sled cannot handle: its own unfinished snapshots (`snap.*.generating`),
+/// and a truncated configuration (`conf`). sled recreates both.
 pub(super) fn remove_leftovers(folder: &Path) -> Result<()> {
     let entries = match std::fs::read_dir(folder) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
@@ -64,7 +62,7 @@ pub(super) fn remove_leftovers(folder: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Whether sled's settings end with their checksum.
+/// Whether sled's configuration file ends with its checksum.
 fn is_whole(settings: &Path) -> Result<bool> {
     let stored = std::fs::read(settings).map_err(Error::io("read", settings))?;
     let whole = stored

@@ -10,7 +10,7 @@ const HEAD_KEY: &[u8] = b"h";
 
 /// A registry as it was stored.
 pub(in crate::store) struct Rows3 {
-    /// The position in the log.
+    /// The registry's position in the log.
     pub(in crate::store) mark: Vec<u8>,
     pub(in crate::store) state_hash: u128,
     /// All rows, in the order of their keys.

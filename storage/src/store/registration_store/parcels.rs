@@ -1,14 +1,14 @@
-//! Encodes the topics of one write together, as a *parcel*, and knows which parcel has the current value of each topic.
+//! Encodes the topics of one write together as a *block*, and tracks which block has the current value of each topic.
 //! PURE.
 //!
-//! Most topics take less than a hundred bytes, and for the engine, a value costs much more than its
-//! bytes. So the topics that are written together share values: a parcel is split into pieces that are
-//! as large as the engine permits. It also names the topics that were removed.
+//! Most topics take less than a hundred bytes, and sled's overhead for each value is much larger than that. So the
+//! topics that are written together share values: a block is split into chunks that are as large as the engine permits.
+//! A block also names the topics that were removed.
 //!
-//! Parcels are numbered, and never change. The newest one that names a topic counts. A topic that changes is written
-//! to a new parcel, which turns its earlier value into garbage. If more than half is garbage, the oldest parcel is
-//! removed, and what is current in it is written again. It is always the oldest one, so the removal of a topic can be
-//! forgotten together with its parcel: no earlier parcel names the topic.
+//! This is a small log-structured store. Blocks are numbered and immutable, and the newest block that names a topic
+//! wins. A topic that changes is written to a new block, which turns its earlier value into garbage. If more than half
+//! is garbage, the oldest block is removed, and its live topics are written again. Since it is always the oldest block,
+//! the removal markers in it can be dropped: no earlier block names those topics.
 
 use std::collections::{HashSet, VecDeque};
 use std::ops::Range;
@@ -19,17 +19,17 @@ use foldhash::HashMap;
 use crate::error::{Error, Result};
 use crate::store::registration_store::sled_engine::{LARGEST_SMALL_VALUE, PairChange};
 
-/// The first byte of a piece's key, followed by the numbers of the parcel and of the piece. No other
-/// row's key starts with it.
+/// The first byte of a chunk's key, followed by the numbers of the block and of the chunk. No other row's key starts
+/// with it.
 const KIND: u8 = b'z';
 
-/// Comes before the keys of all pieces, and after those of all other rows.
+/// Sorts before the keys of all chunks, and after those of all other rows.
 pub(super) const FIRST_KEY: &[u8] = &[KIND];
 
-/// Stands for the length of a topic that was removed.
+/// The value length that marks a topic as removed.
 const REMOVED: u32 = u32::MAX;
 
-/// A parcel in the making.
+/// A block that is being built.
 #[derive(Default)]
 pub(super) struct Parcel(Vec<u8>);
 
@@ -54,7 +54,7 @@ impl Parcel {
         self.0.len()
     }
 
-    /// The rows that store it under this number.
+    /// The rows that store the block under this number.
     pub(super) fn rows(&self, number: u64) -> impl Iterator<Item = PairChange> {
         let pieces = self.0.chunks(LARGEST_SMALL_VALUE);
         let keys = (0..).map(move |piece| key(number, piece));
@@ -62,18 +62,18 @@ impl Parcel {
     }
 }
 
-/// The number of bytes that a topic takes in a parcel.
+/// The number of bytes that a topic takes in a block.
 fn length_of(topic: &str, packed: &[u8]) -> usize {
     2 * size_of::<u32>() + topic.len() + packed.len()
 }
 
-/// The changes that delete a parcel of this length.
+/// The changes that delete a block of this length.
 pub(super) fn removal(number: u64, length: usize) -> impl Iterator<Item = PairChange> {
     let pieces = length.div_ceil(LARGEST_SMALL_VALUE) as u64;
     (0..pieces).map(move |piece| (key(number, piece), None))
 }
 
-/// The keys that the pieces of a parcel have.
+/// The range of the keys of a block's chunks.
 pub(super) fn keys(number: u64) -> Range<Vec<u8>> {
     key(number, 0)..key(number.saturating_add(1), 0)
 }
@@ -85,10 +85,10 @@ fn key(number: u64, piece: u64) -> Vec<u8> {
     key
 }
 
-/// A topic in a parcel: its name, and its value unless it was removed.
+/// A topic in a block: its name, and its value unless it was removed.
 pub(super) type Packed<'a> = (&'a str, Option<&'a [u8]>);
 
-/// Reads a parcel from its joined pieces.
+/// Decodes a block from its concatenated chunks.
 fn topics_in(joined: &[u8]) -> impl Iterator<Item = Result<Packed<'_>>> {
     let mut rest = joined;
     std::iter::from_fn(move || {
@@ -132,29 +132,29 @@ fn refuse(reason: String) -> Error {
 /// Garbage that is always tolerated, in bytes.
 const TOLERATED: usize = 1024 * 1024;
 
-/// A write continues with another parcel after this many bytes, so that removing one is quick. Only a topic
-/// that is longer makes a longer parcel.
+/// A write starts another block after this many bytes, so that collecting one is quick. Only a larger topic makes a
+/// larger block.
 const LARGEST_PARCEL: usize = 256 * 1024;
 
-/// A write removes old parcels until it has copied this many times the bytes that it began with. More than
-/// once, so that garbage disappears faster than it arises.
+/// A write collects old blocks until it has copied this many times the bytes of its own topics. The factor exceeds one,
+/// so that garbage is collected faster than it is produced.
 const COPIED_PER_WRITTEN: usize = 2;
 
-/// The place of each topic.
+/// The location of each topic, and the sizes that garbage collection needs.
 #[derive(Debug, Clone, Default)]
 pub(super) struct StoredTopics {
     places: HashMap<Arc<str>, Place>,
-    /// The number of the oldest parcel.
+    /// The number of the oldest block.
     oldest: u64,
-    /// The length of each parcel, oldest first.
+    /// The length of each block, oldest first.
     lengths: VecDeque<usize>,
-    /// The length of all parcels.
+    /// The length of all blocks.
     total: usize,
-    /// The part of it that is current.
+    /// The part of that length which is not garbage.
     current: usize,
 }
 
-/// The parcel with the current value of a topic, and the length of the value there.
+/// The block with the current value of a topic, and the length of the topic's entry there.
 #[derive(Debug, Clone, Copy)]
 struct Place {
     parcel: u64,
@@ -162,7 +162,7 @@ struct Place {
 }
 
 impl StoredTopics {
-    /// Reads all topics from these parcels with `read`, and passes each to `take`.
+    /// Reads all topics from these blocks with `read`, and passes each to `visit`.
     pub(super) fn load(
         parcels: Range<u64>,
         read: impl Fn(u64) -> Result<Vec<u8>>,
@@ -195,7 +195,7 @@ impl StoredTopics {
         Ok(stored)
     }
 
-    /// Passes each topic to `take`, as [`load`](Self::load) does.
+    /// Passes each topic to `visit`, as [`load`](Self::load) does.
     pub(super) fn for_each(
         &self,
         read: impl Fn(u64) -> Result<Vec<u8>>,
@@ -214,9 +214,9 @@ impl StoredTopics {
         Ok(())
     }
 
-    /// Writes topics, each with its new value unless it was removed, to a new parcel. Removes old
-    /// parcels, which `read` reads, if there is too much garbage. Returns the changes to make.
-    /// After an error, it is unknown what is stored.
+    /// Writes topics, each with its new value unless it was removed, to a new block. If there is too much garbage, also
+    /// collects old blocks, which it reads with `read`. Returns the changes to apply to the table. After an error, the
+    /// index no longer matches the table.
     pub(super) fn write(
         &mut self,
         topics: impl Iterator<Item = Result<(Arc<str>, Option<Vec<u8>>)>>,
@@ -270,7 +270,7 @@ impl StoredTopics {
         }
     }
 
-    /// Writes a parcel, if there is anything in it, and begins another one.
+    /// Adds a block to the changes unless it is empty, and starts another one.
     fn close(&mut self, parcel: &mut Parcel, changes: &mut Vec<PairChange>) {
         let parcel = std::mem::take(parcel);
         if parcel.len() > 0 {
@@ -280,12 +280,12 @@ impl StoredTopics {
         }
     }
 
-    /// The numbers of the parcels.
+    /// The numbers of the blocks.
     pub(super) fn parcels(&self) -> Range<u64> {
         self.oldest..self.oldest + self.lengths.len() as u64
     }
 
-    /// Records that a parcel has the current value of a topic, which takes this many bytes there.
+    /// Records that a block has the current value of a topic, which takes this many bytes there.
     fn put(&mut self, topic: &Arc<str>, parcel: u64, length: usize) {
         let replaced = self.places.insert(topic.clone(), Place { parcel, length });
         self.current += length;
@@ -299,14 +299,14 @@ impl StoredTopics {
         removed.is_some()
     }
 
-    /// The number and the length of the oldest parcel, if it should be removed.
+    /// The number and the length of the oldest block, if there is enough garbage to collect it.
     fn obsolete(&self) -> Option<(u64, usize)> {
         let is_mostly_garbage = self.total > 2 * self.current + TOLERATED;
         let oldest = self.lengths.front().filter(|_| is_mostly_garbage);
         oldest.map(|length| (self.oldest, *length))
     }
 
-    /// Forgets the oldest parcel.
+    /// Removes the oldest block from the index.
     fn remove_oldest(&mut self) {
         if let Some(length) = self.lengths.pop_front() {
             self.oldest += 1;
@@ -325,7 +325,7 @@ mod tests {
 
     use super::*;
 
-    /// The parcel's rows, in the order of their keys.
+    /// The block's rows, in the order of their keys.
     fn stored(parcel: &Parcel, number: u64) -> BTreeMap<Vec<u8>, Vec<u8>> {
         let rows = parcel.rows(number);
         rows.map(|(key, value)| (key, value.unwrap())).collect()
@@ -377,7 +377,7 @@ mod tests {
 
     type Contents = BTreeMap<String, Vec<u8>>;
 
-    /// The rows that an engine would hold, without one.
+    /// An in-memory stand-in for the engine.
     #[derive(Default)]
     struct Rows(RefCell<BTreeMap<Vec<u8>, Vec<u8>>>);
 

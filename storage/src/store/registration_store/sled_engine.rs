@@ -1,6 +1,6 @@
-//! Wraps sled: ordered tables of bytes, atomic batches, one `sync`. Only the registry's store uses it.
+//! Wraps sled: ordered tables of bytes, atomic batches, and one `sync`. Only the checkpoint uses it.
 //!
-//! Replacing sled means rewriting this file. The registry store relies on these guarantees:
+//! Replacing sled means rewriting this file. The checkpoint relies on these guarantees:
 //!
 //! - A write is visible to every handle at once. Writes reach the disk in the order in which they
 //!   were made, so a crash loses a suffix of them.
@@ -17,16 +17,15 @@
 //!   up to 17 values, so values of up to [`LARGEST_SMALL_VALUE`] bytes never get there: callers
 //!   keep to that limit. Once a larger value was written, [`Engine::sync`] looks for such files
 //!   and syncs them.
-//! - When a write fails, sled may never wake the thread that waits in `flush()`, but another call
-//!   of `flush()` does. So a watcher thread makes one when a call takes long.
+//! - When a write fails, sled may never wake the thread that waits in `flush()`, but another call of `flush()` does. So
+//!   a watchdog thread makes that call when a flush takes long.
 //! - It panics on some damaged files: see [`guarded`].
-//! - Its recovery silently cuts off whatever it cannot read. So damage is detected one layer up, by
-//!   what is missing.
+//! - Its recovery silently truncates whatever it cannot read. So the layer above detects damage, by comparing the state
+//!   hash.
 
 #[cfg(test)]
 mod tests {
-    //! Tests the guarantees that the registry store relies on: batches, failed syncs, blob
-    //! files, panics.
+    //! Tests the guarantees that the checkpoint relies on: batches, failed syncs, blob files, panics.
 
     use std::path::Path;
 
@@ -140,7 +139,7 @@ use crate::disk::write_gate::WriteGate;
 use crate::error::{Error, Result};
 use crate::store::registration_store::expendable::{FOLDER, close_if_failed, remove_leftovers};
 
-/// Values of up to this many bytes stay in the synced file, whatever their neighbours are.
+/// Values of up to this many bytes are never moved to a blob file, whatever their neighbours are.
 pub(super) const LARGEST_SMALL_VALUE: usize = 4096;
 
 /// sled's own default is 1 GB.
@@ -154,7 +153,7 @@ const REOPEN_PATIENCE: Duration = Duration::from_secs(5);
 pub(super) struct Engine(Arc<Inner>);
 
 struct Inner {
-    // First: fields are dropped in order, and the gate, which holds the data path's lock, must go
+    // Declared first: fields are dropped in order, and the gate, which holds the data path's lock, must be dropped
     // last.
     db: sled::Db,
     syncer: Syncer,
@@ -162,7 +161,7 @@ struct Inner {
 }
 
 impl Engine {
-    /// Opens or creates the tables in a folder of the gate's data path.
+    /// Opens or creates the tables in a subdirectory of the gate's data path.
     pub(super) fn open(gate: &WriteGate) -> Result<Engine> {
         let data_path = gate.data_path();
         let folder = data_path.join(FOLDER);
@@ -204,7 +203,7 @@ impl Engine {
         close_if_failed(&self.0.gate, written)
     }
 
-    /// Performs a read or write, which may need damaged pages.
+    /// Performs a read or write, which may hit damaged pages.
     fn attempt<T>(
         &self,
         action: &'static str,
@@ -292,7 +291,7 @@ pub(super) struct Syncer {
     syncing: Mutex<Syncing>,
     /// Counts starts and ends of flushes, so it is odd while one is running.
     flushes: AtomicU64,
-    /// Whether values were written that may be in separate files.
+    /// Whether values were written that may be in blob files.
     large_values: AtomicBool,
 }
 
@@ -305,7 +304,7 @@ struct Syncing {
 }
 
 impl Syncer {
-    /// Creates the state for the files in sled's folder.
+    /// Creates the state for the files in sled's directory.
     pub(super) fn new(folder: PathBuf) -> Result<Syncer> {
         let file_path = folder.join("db");
         let file = File::options()
@@ -348,15 +347,15 @@ impl Syncer {
             .map_err(Error::io("sync", &self.folder))
     }
 
-    /// Records that a value may end up in a separate file. Listing a folder takes as long as
-    /// syncing a small write, so it is done only after that.
+    /// Records whether a value may end up in a blob file. Listing the blob directory takes as long as syncing a small
+    /// write, so it is skipped until such a value was written.
     fn note_value(&self, value: &[u8]) {
         if value.len() > LARGEST_SMALL_VALUE {
             self.large_values.store(true, Ordering::Release);
         }
     }
 
-    /// Records that all values in separate files are synced.
+    /// Records that all blob files are synced.
     fn large_values_are_synced(&self) {
         self.large_values.store(false, Ordering::Release);
     }
@@ -384,7 +383,7 @@ impl Syncer {
         Ok(())
     }
 
-    /// Syncs the files' names, and the settings, which sled writes once but never syncs.
+    /// Syncs the directories, and the configuration file, which sled writes once but never syncs.
     fn sync_names(&self) -> Result<()> {
         let settings = self.folder.join("conf");
         File::open(&settings)
@@ -395,15 +394,15 @@ impl Syncer {
     }
 }
 
-/// Starts a thread that ends with the engine.
+/// Starts the watchdog thread, which exits when the engine is dropped.
 fn watch_flushes(engine: &Arc<Inner>) -> std::io::Result<()> {
     let engine = Arc::downgrade(engine);
     let thread = thread::Builder::new().name("flush-watch".into());
     thread.spawn(move || watch(&engine)).map(drop)
 }
 
-/// Unblocks a flush that waits for a failed write, by calling another flush: after one second, two,
-/// four, and so on, since a slow disk delays that one as well.
+/// Unblocks a flush that waits for a failed write, by starting another flush. Backs off exponentially from one second,
+/// since a slow disk delays the additional flush as well.
 fn watch(engine: &Weak<Inner>) {
     let (mut seen, mut looks, mut next) = (0, 0u64, 1);
     loop {
@@ -436,7 +435,7 @@ impl Syncer {
     }
 }
 
-/// One step of the collector frees the leftovers of this many changes, with a margin.
+/// One flush of crossbeam-epoch's collector frees the garbage of this many changes, with a margin.
 const FREED_AT_ONCE: usize = 64;
 
 /// A key and its value.

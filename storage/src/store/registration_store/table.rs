@@ -21,12 +21,12 @@ use crate::store::registration_store::{NUMBER_KEY, TABLE, parcels, read_sealed};
 /// this key.
 pub(super) const HEAD_KEY: &[u8] = b"h";
 
-/// A batch blocks all other writers, so a whole registry is written in small ones: this many values that
-/// belong to no topic, or topics with this many rows.
+/// A batch blocks all other writers, so a whole registry is written in small batches: of this many values that belong
+/// to no topic, or of topics with this many rows.
 const BATCH_VALUES: usize = 256;
 const BATCH_ROWS: usize = 8 * 1024;
 
-/// The end of the rows that belong to no topic. The parcels come after them.
+/// The end of the rows that belong to no topic. The topic blocks come after them.
 const ROWS_END: &[u8] = parcels::FIRST_KEY;
 
 /// The table that holds the registry.
@@ -36,13 +36,13 @@ pub(super) struct RegistryTable {
     topics: Option<Arc<StoredTopics>>,
 }
 
-/// The row that says up to where the registry has applied the log.
+/// The row that says how far the registry has applied the log.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Head {
     /// The log position.
     pub(super) mark: Vec<u8>,
     pub(super) state_hash: u128,
-    /// The numbers of the parcels that hold the topics.
+    /// The numbers of the blocks that hold the topics.
     parcels: Range<u64>,
 }
 
@@ -89,8 +89,8 @@ impl RegistryTable {
         Ok(())
     }
 
-    /// The changes that write what has changed in this registry. They must all be made, in this order
-    /// with those of other calls.
+    /// Builds the batch that writes these changes of the registry. Every batch must be applied, in the order of the
+    /// calls.
     pub(super) fn changes(
         &mut self,
         data_path: &Path,
@@ -131,7 +131,7 @@ impl RegistryTable {
         self.rows.batch(last)
     }
 
-    /// The contents at this moment, to be read before anything else is written.
+    /// A view of the current contents. It must be read before anything else is written.
     pub(super) fn contents(&mut self, data_path: &Path) -> Result<Contents> {
         self.find_topics(data_path)?;
         Ok(Contents {
@@ -140,7 +140,7 @@ impl RegistryTable {
         })
     }
 
-    /// Reads where the topics are, if that is not known yet.
+    /// Loads the topic index, unless it is loaded already.
     fn find_topics(&mut self, data_path: &Path) -> Result<()> {
         if self.topics.is_some() {
             return Ok(());
@@ -194,7 +194,7 @@ pub(super) struct Contents {
 }
 
 impl Contents {
-    /// Allows the next write to change what is known about the topics, instead of copying it.
+    /// Drops the reference to the topic index, so that the next write need not clone it.
     pub(super) fn release(&mut self) {
         self.topics = Arc::default();
     }
@@ -231,11 +231,11 @@ fn read_parcel(rows: &Table, number: u64) -> Result<Vec<u8>> {
 /// since the log replays them, and a topic that changes often is written only once.
 const ENOUGH: usize = 4 * 1024;
 
-/// A topic is written as a whole. Writing is postponed until at most this many rows are written again
-/// per change.
+/// A topic is always rewritten as a whole. To bound write amplification, a write is postponed until it rewrites at most
+/// this many rows per change.
 const ROWS_PER_CHANGE: usize = 8;
 
-/// The most changes that are collected, however large the topics are.
+/// The maximum number of changes that are collected, however large the topics are.
 const MOST: usize = 256 * 1024;
 
 /// The topics and other rows that have changed.
@@ -245,7 +245,7 @@ pub(super) struct Unwritten {
     mark: Option<Vec<u8>>,
     topics: HashSet<Arc<str>>,
     rows: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
-    /// Those of the topics that are not new.
+    /// The changed topics that existed before.
     rewritten: Vec<Arc<str>>,
     changes: usize,
     /// The number of changes at which a write is due, as last computed.

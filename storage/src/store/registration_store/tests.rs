@@ -1,4 +1,4 @@
-//! Tests the registry's table from the inside: installations, interruptions, earlier names, damage.
+//! Tests the checkpoint through its internals: installations, interruptions, legacy table names, and damage.
 
 use std::os::unix::fs::FileExt;
 

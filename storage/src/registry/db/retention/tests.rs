@@ -1,4 +1,4 @@
-//! Tests when names without producers are removed: some stories, and a model under random events.
+//! Tests when names without producers are removed, with examples and with a model under random events.
 
 use proptest::prelude::*;
 
@@ -8,7 +8,7 @@ use crate::registry::values::{MemberId, PeerInfo, ProducerId, is_ephemeral};
 
 const RETENTION: u64 = 10_000;
 
-/// The longest time between two records that counts.
+/// The maximum time between two clock ticks that counts.
 const LONGEST: u64 = 2_000;
 
 const MEMBERS: [MemberId; 2] = [1, 2];
@@ -56,7 +56,7 @@ impl Story {
         }
     }
 
-    /// What the leader does after this time: it records the time, and marks what is idle.
+    /// Advances the time as the leader does: proposes a clock tick, and marks the idle names.
     fn pass(&mut self, time: u64) {
         self.now += time;
         self.own(Event::Time {
@@ -287,9 +287,9 @@ enum Step {
     Tombstone(String),
     /// The nsqd disconnects from a member, and connects again without registering anything.
     Reconnect(MemberId),
-    /// A member stops answering, until its next event.
+    /// A member stops responding, until its next event.
     Away(MemberId),
-    /// The leader's search was slow: what it found may no longer be so.
+    /// The leader's scan was slow, so its result may be outdated.
     Late(Listed),
     Restart,
     Pass(u64),
@@ -385,7 +385,7 @@ impl Model {
             }
             Step::Release(member, name) => {
                 self.away.remove(member);
-                // What only members that are away hold of the name goes as well.
+                // Claims of the name that only away members hold are removed as well.
                 let holds = |other| self.claims.contains(&(other, name.clone()));
                 let others = MEMBERS.into_iter().filter(|other| other != member);
                 let held = others.filter(|other| self.away.contains(other) && holds(*other));
@@ -447,7 +447,7 @@ impl Model {
         }
         let names: Vec<Listed> = self.names.keys().cloned().collect();
         for name in names {
-            // The channels of an idle topic go with it.
+            // The channels of an idle topic are removed with it.
             let covered = name.1.is_some() && self.is_idle(&(name.0.clone(), None));
             if !covered || !self.is_idle(&name) {
                 self.examine(&name);
