@@ -134,9 +134,9 @@ pub fn draw(seed: u64) -> Vec<Timed> {
     let pause = random.pick(&[1_000, 2_500, 5_000]);
     while at < Weather::of(seed).healed() {
         if random.percent(15) {
-            draw_restarts(&mut random, at, &mut actions)
+            draw_restarts(&mut random, at, &mut actions);
         } else {
-            actions.push((at, draw_one(&mut random)))
+            actions.push((at, draw_one(&mut random)));
         }
         at += if random.percent(25) {
             random.between(0, 30)

@@ -211,9 +211,9 @@ impl World {
                 if left.iter().any(is_old) {
                     self.watched
                         .old_words
-                        .extend(name.below().map(|name| (producer, Name(name))))
+                        .extend(name.below().map(|name| (producer, Name(name))));
                 } else {
-                    self.risk(producer, name)
+                    self.risk(producer, name);
                 }
                 if place.is_some_and(|place| self.is_present(place, producer)) {
                     for below in name.below().map(Name) {
@@ -224,9 +224,9 @@ impl World {
             Event::Detach { producer, at } => {
                 let producer = number_of(producer);
                 if place.is_some_and(|place| self.is_present(place, producer)) {
-                    self.watched.detached[producer] = Some(at.saturating_sub(NOON))
+                    self.watched.detached[producer] = Some(at.saturating_sub(NOON));
                 } else {
-                    self.watched.given_up.push(producer)
+                    self.watched.given_up.push(producer);
                 }
             }
             Event::Vacate { producer, at } => {

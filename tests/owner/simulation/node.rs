@@ -537,9 +537,9 @@ impl World {
         }
         let index = self.log.len();
         if self.nodes[place].member.applied >= index {
-            self.confirm(place, ticket)
+            self.confirm(place, ticket);
         } else {
-            self.nodes[place].barriers.push((index, ticket))
+            self.nodes[place].barriers.push((index, ticket));
         }
     }
 

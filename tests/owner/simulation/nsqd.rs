@@ -270,9 +270,9 @@ impl World {
             let Some(command) = now.script.pop_front() else {
                 now.lookupd += 1;
                 if now.lookupd < nsqd.lookupds.len() {
-                    self.begin_lookupd(number)
+                    self.begin_lookupd(number);
                 } else {
-                    nsqd.now_for = None
+                    nsqd.now_for = None;
                 }
                 continue;
             };
