@@ -109,3 +109,33 @@ fn silent_connections_from_many_addresses_leave_others_served() {
     }
     drop(flood);
 }
+
+#[test]
+fn connections_above_the_limit_are_refused_to_the_client_with_the_most() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut member = Member::new("a", folder.path());
+    member.prelude = "ulimit -n 80".into();
+    member.start();
+    member.wait_ready();
+    let most = member.metric("nsqlookup_connections_limit{interface=\"tcp\"}");
+    assert!((1..80).contains(&most), "{most}");
+    let connect = || TcpStream::connect(("127.0.0.1", member.tcp)).unwrap();
+    let crowd: Vec<TcpStream> = (0..100).map(|_| connect()).collect();
+    wait_until("all connections are taken", || {
+        member.metric("nsqlookup_connections{interface=\"tcp\"}") == most
+    });
+    assert_eq!(member.get("/topics").unwrap().status, 200);
+
+    drop(crowd);
+    wait_until("the connections have ended", || {
+        member.metric("nsqlookup_connections{interface=\"tcp\"}") == 0
+    });
+    let mut nsqd = member.nsqd("h1");
+    nsqd.registered("orders", "");
+    assert_eq!(member.lookup("orders").unwrap(), ["h1"]);
+    let log = member.log();
+    let said = log
+        .matches("WARNING: TCP: connection limit reached")
+        .count();
+    assert_eq!(said, 1, "{log}");
+}

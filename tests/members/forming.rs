@@ -1,6 +1,9 @@
 //! Tests how members bootstrap a cluster, and that misconfigured members cannot join one.
 
+use crate::refused_starts::refuses;
 use crate::support::cluster::Cluster;
+use crate::support::member::Member;
+use crate::support::wait_until;
 
 /// On a busy machine, an election may time out and be repeated. But if the bootstrapping member campaigns before its
 /// peers can vote, it almost always needs a second election.
@@ -17,4 +20,96 @@ fn first_term() -> u64 {
 fn a_fresh_cluster_needs_one_election() {
     let needs_one = (0..ATTEMPTS).any(|_| first_term() == 1);
     assert!(needs_one, "none of {ATTEMPTS} clusters was led in term 1");
+}
+
+#[test]
+fn missing_members_are_named_with_the_reason() {
+    let mut cluster = Cluster::prepare(3, &[]);
+    cluster.members[0].start();
+    let (b, c) = (cluster.members[1].peer, cluster.members[2].peer);
+    let said = format!(
+        "missing=\"b at 127.0.0.1:{b}: connection refused, c at 127.0.0.1:{c}: connection refused\""
+    );
+    wait_until("it says who is missing", || {
+        cluster.members[0].log().contains(&said)
+    });
+}
+
+#[test]
+fn members_of_two_clusters_refuse_each_other() {
+    let mut one = Cluster::start(3, &[]);
+    let mut other = Cluster::start(3, &[]);
+    // A member of the other cluster takes over the address of a member.
+    one.members[2].kill();
+    other.members[2].kill();
+    other.members[2].peer = one.members[2].peer;
+    other.members[2].start();
+    wait_until("somebody says so", || {
+        let said = "different clusters";
+        one.members[..2]
+            .iter()
+            .any(|member| member.log().contains(said))
+            && other.members[2].log().contains(said)
+    });
+    let mut nsqd = one.members[0].nsqd("h1");
+    nsqd.registered("orders", "");
+    assert_eq!(one.members[1].lookup("orders").unwrap(), ["h1"]);
+}
+
+#[test]
+fn different_member_lists_are_refused() {
+    let mut cluster = Cluster::prepare(3, &[]);
+    let shorter = format!(
+        "--initial-cluster=a=127.0.0.1:{},b=127.0.0.1:{}",
+        cluster.members[0].peer, cluster.members[1].peer
+    );
+    *cluster.members[1].args.last_mut().unwrap() = shorter;
+    cluster.members[1].start();
+    cluster.members[0].start();
+    // The member that contacts the other first exits. The other waits for it to return with a matching list.
+    wait_until("one of the two ends and says why", || {
+        cluster.members[..2].iter_mut().any(|member| {
+            !member.is_running() && member.log().contains("was started with a different list")
+        })
+    });
+}
+
+#[test]
+fn a_running_member_is_not_replaced_by_one_with_its_name() {
+    let cluster = Cluster::start(3, &[]);
+    let mut nsqd = cluster.members[1].nsqd("h1");
+    nsqd.registered("orders", "");
+    let folder = tempfile::tempdir().unwrap();
+    let mut double = Member::new("b", folder.path());
+    double.args.clone_from(&cluster.members[1].args);
+    refuses(&mut double, 1, "a member called b is running");
+    assert_eq!(cluster.members[0].lookup("orders").unwrap(), ["h1"]);
+}
+
+#[test]
+fn one_wrong_address_does_not_lead_into_another_cluster() {
+    let cluster = Cluster::start(3, &[]);
+    let folder = tempfile::tempdir().unwrap();
+    let mut stranger = Member::new("c", folder.path());
+    let other = Member::new("a", folder.path());
+    let prod = &cluster.members;
+    for (list, said) in [
+        (
+            format!("a=127.0.0.1:{},b=127.0.0.1:{}", other.peer, prod[0].peer),
+            "the address of b leads to a member called a",
+        ),
+        (
+            format!("a=127.0.0.1:{},b=127.0.0.1:{}", other.peer, prod[1].peer),
+            "a is listed at",
+        ),
+    ] {
+        stranger.args = vec![format!(
+            "--initial-cluster={list},c=127.0.0.1:{}",
+            stranger.peer
+        )];
+        refuses(&mut stranger, 1, said);
+    }
+    let status = prod[0].status().unwrap();
+    assert_eq!(status["members"].as_array().unwrap().len(), 3, "{status}");
+    assert_eq!(status["members"][2]["id"], 3, "{status}");
 }

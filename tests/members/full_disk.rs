@@ -267,3 +267,34 @@ fn a_follower_whose_disk_is_full_goes_on_following() {
     cluster.state_hashes();
     assert_eq!(term(), led, "{}", full.log());
 }
+
+#[test]
+fn a_full_disk_ends_the_member_with_one_plain_line() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut member = Member::new("a", folder.path());
+    // Limits the size of files. SIGXFSZ is ignored, because a full disk does not send it.
+    member.prelude = "trap '' XFSZ; ulimit -f 4096".into();
+    member.start();
+    member.wait_ready();
+    let mut nsqd = member.nsqd("h1");
+    for round in 0..5_000 {
+        let line = |number| format!("REGISTER t{round}-{number:050}\n");
+        let lines: String = (0..200).map(line).collect();
+        if nsqd.send(lines.as_bytes()).is_err() || (0..200).any(|_| nsqd.answer().is_err()) {
+            break;
+        }
+    }
+    assert_eq!(member.wait_for_exit(), Some(74), "{}", member.log());
+    let log = member.log();
+    let last: Vec<&str> = log
+        .lines()
+        .filter(|line| line.contains(" FATAL: "))
+        .collect();
+    assert_eq!(last.len(), 1, "{log}");
+    let (_, text) = last[0].split_once(" FATAL: ").unwrap();
+    assert!(
+        text.starts_with("cannot continue: the store failed: cannot "),
+        "{text}"
+    );
+    assert!(text.contains("File too large"), "{text}");
+}

@@ -1,4 +1,4 @@
-//! Tests the log's format, wording and level.
+//! Tests the log's format, wording and level, and that a blocked or closed log does not stop a member.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -204,4 +204,36 @@ fn level(member: &Member) -> String {
 
 fn put(member: &Member, body: &str) -> http::Answer {
     http::send(member.http, "PUT", "/config/log_level", body).unwrap()
+}
+
+#[test]
+fn a_closed_log_does_not_stop_a_member() {
+    let folder = tempfile::tempdir().unwrap();
+    for prelude in ["exec 2>&-", "exec 2>/dev/full"] {
+        let mut member = Member::new("a", folder.path());
+        member.prelude = prelude.into();
+        member.start();
+        member.wait_ready();
+        member.nsqd("h1").registered("orders", "");
+        assert_eq!(member.terminate(), Some(0), "{prelude}");
+    }
+}
+
+#[test]
+fn an_unread_log_does_not_block_a_member() {
+    let mut cluster = Cluster::start(1, &[]);
+    let member = &mut cluster.members[0];
+    assert_eq!(member.terminate(), Some(0));
+    // The shell holds both ends of the pipe.
+    let pipe = member.data_path.with_extension("pipe");
+    member.prelude = format!("mkfifo {0}; exec 9<>{0} 2>&9", pipe.display());
+    member.start();
+    member.wait_ready();
+    // Each request logs a line, and a pipe holds 64 KiB.
+    for _ in 0..1000 {
+        member.get("/lookup?topic=unknown").unwrap();
+    }
+    member.nsqd("h1").registered("orders", "");
+    assert_eq!(member.metric("nsqlookup_log_lines_lost_total"), 0);
+    assert_eq!(member.terminate(), Some(0));
 }

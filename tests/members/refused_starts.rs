@@ -2,8 +2,10 @@
 //! operator who returns to the version that wrote the data must be able to use it.
 
 use std::collections::BTreeMap;
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
+use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use raftlookupd_raft::storage::store::Store;
 
@@ -64,4 +66,107 @@ fn a_start_that_fails_changes_nothing() {
     synced.recv().unwrap().unwrap();
     store.close().unwrap();
     refused(&mut member, "has a log that this version cannot read");
+}
+
+/// Asserts that the member exits with this status, and logs exactly one line that contains this text.
+#[track_caller]
+pub(crate) fn refuses(member: &mut Member, code: i32, text: &str) {
+    let (exit, log) = member.run_to_its_end();
+    assert_eq!(exit, Some(code), "{log}");
+    let lines: Vec<&str> = log.lines().filter(|line| line.contains(text)).collect();
+    assert_eq!(lines.len(), 1, "{text:?} in:\n{log}");
+}
+
+#[test]
+fn a_taken_port_is_named() {
+    let folder = tempfile::tempdir().unwrap();
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = taken.local_addr().unwrap().port();
+    for which in ["tcp", "http", "peer"] {
+        let mut member = Member::new(which, folder.path());
+        match which {
+            "tcp" => member.tcp = port,
+            "http" => member.http = port,
+            _ => member.peer = port,
+        }
+        refuses(&mut member, 1, &format!("listen (127.0.0.1:{port}) failed"));
+        assert!(
+            !member.data_path.exists(),
+            "nothing is touched on disk before"
+        );
+    }
+}
+
+#[test]
+fn an_unusable_data_path_is_named() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut member = Member::new("a", folder.path());
+    std::fs::write(folder.path().join("file"), b"").unwrap();
+    member.data_path = folder.path().join("file").join("data");
+    let path = member.data_path.display().to_string();
+    refuses(&mut member, 74, &path);
+}
+
+#[test]
+fn a_data_path_in_use_is_refused() {
+    let cluster = Cluster::start(1, &[]);
+    let folder = tempfile::tempdir().unwrap();
+    let mut second = Member::new("a", folder.path());
+    second.data_path.clone_from(&cluster.members[0].data_path);
+    refuses(&mut second, 74, "is in use by another process");
+    cluster.members[0].wait_ready();
+}
+
+#[test]
+fn data_of_another_member_is_refused() {
+    let mut cluster = Cluster::start(3, &[]);
+    cluster.members[0].kill();
+    cluster.members[1].kill();
+    let path = cluster.members[1].data_path.clone();
+    cluster.members[0].data_path = path;
+    refuses(
+        &mut cluster.members[0],
+        1,
+        r#"holds the data of member "b""#,
+    );
+}
+
+#[test]
+fn a_log_without_its_identity_is_refused() {
+    let mut cluster = Cluster::start(1, &[]);
+    let member = &mut cluster.members[0];
+    assert_eq!(member.terminate(), Some(0));
+    std::fs::remove_file(member.data_path.join("identity")).unwrap();
+    refuses(member, 74, "its identity is missing");
+}
+
+#[test]
+fn inconsistent_settings_are_reported_like_invalid_values() {
+    let folder = tempfile::tempdir().unwrap();
+    for (flags, text) in [
+        (
+            &["--heartbeat-interval=0"][..],
+            "invalid value \"0s\" for heartbeat-interval: must be at least 1ms",
+        ),
+        (
+            &["--heartbeat-interval=1s", "--election-timeout=250ms..400ms"],
+            "shorter than the shortest election-timeout, 250ms",
+        ),
+        (
+            &["--heartbeat-interval=soon"],
+            "invalid value \"soon\" for flag -heartbeat-interval: parse error",
+        ),
+        (
+            &["--election-timeout=600ms..300ms"],
+            "invalid value \"600ms..300ms\" for flag -election-timeout: the first must be",
+        ),
+        (
+            &["--initial-cluster=x=h:1"],
+            "invalid value \"a\" for name: must be a name that initial-cluster lists: x",
+        ),
+    ] {
+        let mut member = Member::new("a", folder.path());
+        member.args = flags.iter().map(ToString::to_string).collect();
+        refuses(&mut member, 2, text);
+    }
 }
