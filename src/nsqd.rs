@@ -1,11 +1,11 @@
-//! Serves nsqds: V1 over TCP, and what their sessions register.
+//! Serves nsqds: the V1 protocol over TCP, and the registrations of their sessions.
 //!
-//! - `connection` accepts connections, and moves bytes between each socket and a protocol session. `TcpInterface` holds what
-//!   all connections share.
-//! - [`protocol`] is that session: bytes in, actions out. PURE.
-//! - `keeper` shares the owner between the connections and the registry, and waits for verdicts.
-//! - [`owner`] knows what all sessions of this member want registered, compares it with what the
-//!   registry records, and proposes the difference. PURE.
+//! - `connection` accepts connections, and moves bytes between each socket and its decoder. `TcpState` holds what all
+//!   connections share.
+//! - [`protocol`] is the decoder: bytes in, actions out. PURE.
+//! - `handle` shares the owner between the connections and the Raft node, and waits for verdicts.
+//! - [`owner`] tracks what the sessions of this member have registered, compares that with what the registry records,
+//!   and proposes the difference. PURE.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ pub(crate) mod keeper;
 pub mod owner;
 pub mod protocol;
 
-/// The V1 interface of a member.
+/// The state that all V1 connections of a member share.
 #[derive(Debug)]
 pub(crate) struct TcpInterface {
     /// Limits connections.
@@ -30,11 +30,11 @@ pub(crate) struct TcpInterface {
     pub(crate) announce_allow: Option<Announcements>,
     /// Counts session events.
     pub(crate) metrics: Arc<Metrics>,
-    /// Keeps the sessions.
+    /// The owner of the sessions.
     pub(crate) keeper: Keeper,
-    /// Sent in the answer to IDENTIFY.
+    /// Sent in response to IDENTIFY.
     pub(crate) identity: IdentifyAnswer,
-    /// For clients that use TLS; `None` if they cannot.
+    /// `None` if TLS is not configured.
     pub(crate) tls: Option<Clients>,
 }
 
@@ -52,7 +52,7 @@ pub(crate) struct IdentifyAnswer {
 }
 
 impl IdentifyAnswer {
-    /// The answer to IDENTIFY. nsqd only logs the version, but others parse it.
+    /// The JSON body. nsqd only logs the version, but other clients parse it.
     pub(crate) fn body(&self) -> Vec<u8> {
         let identity = serde_json::json!({
             "tcp_port": self.tcp_port,

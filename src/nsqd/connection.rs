@@ -1,4 +1,4 @@
-//! Accepts V1 connections. For each, moves bytes between the socket and its protocol session, and commands to the keeper.
+//! Accepts V1 connections, decodes their commands, passes them to the owner, and writes the responses.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -22,36 +22,34 @@ use crate::nsqd::protocol::{Instruction, OK, ProtocolError, Session, Verb, frame
 use crate::security::socket::Socket;
 use crate::upstream_log;
 
-/// Limit of unanswered commands per client; at the limit, no more input is read.
+/// Once this many commands of a client await a response, no more input is read.
 const WINDOW: usize = 256;
 
-/// Size of the read buffer. Most commands are shorter than a hundred bytes.
+/// Most commands are shorter than a hundred bytes.
 const INPUT: usize = 4 * 1024;
 
-/// Deadline for an unidentified client to finish a command; the first is timed from accept. Between
-/// commands it may stay silent indefinitely, as in nsqlookupd. TCP keep-alive detects dead
-/// machines.
+/// How long an unidentified client may take to send a command; the first command is timed from accept. Between commands
+/// the client may stay silent indefinitely, as in nsqlookupd. TCP keep-alive detects dead machines.
 const COMMAND_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Deadline for a client to read an answer.
+/// How long a client may take to read a response.
 const WRITE_DEADLINE: Duration = Duration::from_secs(10);
 
 type Answer = Pin<Box<dyn Future<Output = Verdict> + Send>>;
 
-/// A pending answer. Answers are sent in the order of the commands.
+/// A response that is not sent yet. Responses are sent in the order of the commands.
 enum Waiting {
     Body(Vec<u8>),
     Verdict(Asked, Answer),
 }
 
-/// The command as counted by the metrics, and the time of its receipt.
+/// The kind of a command and the time of its receipt, for the metrics.
 #[derive(Clone, Copy)]
 struct Asked(CommandKind, Instant);
 
 /// Why the loop woke up.
 enum Woken {
     Stop,
-    /// Answers to write.
     Answered,
     Read(std::io::Result<usize>),
     Overdue,
@@ -102,8 +100,8 @@ pub(crate) async fn serve(
             interface.keeper.close(session).await;
         }
         if let Some(mut stream) = stream {
-            // Both sides are done; an error changes nothing. With TLS, a client that reads nothing
-            // would hold this up, and with it the slot.
+            // Both sides are done, so errors are ignored. With TLS, a client that reads nothing could block the
+            // shutdown and keep its slot.
             tokio::select! {
                 _ = tokio::time::timeout(WRITE_DEADLINE, stream.shutdown()) => {}
                 () = connection.admission.displaced() => {}
@@ -112,8 +110,8 @@ pub(crate) async fn serve(
     }
 }
 
-/// Performs the TLS handshake if the client begins one, and this member has a certificate. `None` if
-/// the connection ended.
+/// Performs the TLS handshake if the client begins one and this member has a certificate. Returns `None` if the
+/// connection ended.
 async fn secured(
     stream: TcpStream,
     remote: SocketAddr,
@@ -143,16 +141,16 @@ struct Connection {
     stream: Socket,
     remote: SocketAddr,
     admission: Admission,
-    /// Whether it ends because another client needs its slot.
+    /// Whether the connection ends because another client needs its slot.
     is_displaced: bool,
     interface: Arc<TcpInterface>,
     session: Session,
     /// Set once the client has identified itself.
     opened: Option<OpenSession>,
     waiting: VecDeque<Waiting>,
-    /// A command that must wait until the earlier ones are answered.
+    /// A command that must wait for the responses to earlier commands.
     held_back: Option<Instruction>,
-    /// Whether the next command must wait until all earlier ones are answered.
+    /// Whether the next command must wait for the responses to all earlier commands.
     is_exclusive: bool,
     /// Deadline for an unidentified client's next command.
     owed_until: Option<Instant>,
@@ -212,10 +210,10 @@ impl Connection {
         }
     }
 
-    /// Carries out the received commands. Returns whether to read more input now.
+    /// Executes the received commands. Returns whether to read more input now.
     async fn perform(&mut self, open: &mut bool) -> bool {
         while self.waiting.len() < WINDOW {
-            // Otherwise a client that sends one after the other would hold up all others.
+            // Yield, or a client that pipelines many commands would starve other tasks.
             consume_budget().await;
             if self.is_exclusive && !self.waiting.is_empty() {
                 return false;
@@ -225,8 +223,8 @@ impl Connection {
                 return true;
             };
             self.owed_until = None;
-            // In nsqlookupd, a name that was registered and then unregistered stays listed. Here
-            // the two would cancel out while the REGISTER is undecided, so its answer comes first.
+            // In nsqlookupd, a name that was registered and then unregistered stays listed. Here the two commands would
+            // cancel out while the REGISTER is undecided, so the UNREGISTER waits for the REGISTER's response.
             if matches!(action, Instruction::Release(..)) && !self.waiting.is_empty() {
                 self.held_back = Some(action);
                 return false;
@@ -242,7 +240,7 @@ impl Connection {
         false
     }
 
-    /// Makes an IDENTIFY with an address that this client may not announce fail.
+    /// Turns an IDENTIFY into an error if this client may not announce its broadcast address.
     fn allowed(&self, action: Instruction) -> Instruction {
         let (Instruction::Attach(producer, _), Some(allowed)) =
             (&action, &self.interface.announce_allow)
@@ -261,7 +259,7 @@ impl Connection {
         Instruction::Fail(ProtocolError::AddressNotAllowed)
     }
 
-    /// Carries out one command, and returns its answer, if any.
+    /// Executes one command, and returns its response, if any.
     async fn act(&mut self, action: Instruction, open: &mut bool) -> Option<Waiting> {
         let keeper = &self.interface.keeper;
         let session = self.opened.as_ref().map(|opened| opened.session);
@@ -366,8 +364,8 @@ impl Connection {
     }
 }
 
-/// Moves the answers that are ready, up to the first that is not, to the output. The answers to
-/// pipelined commands become ready together, and one write for all of them is much cheaper.
+/// Moves the responses that are ready, up to the first that is not, to the output. The responses to pipelined commands
+/// become ready together, and one write for all of them is much cheaper.
 fn ready_answers(
     waiting: &mut VecDeque<Waiting>,
     interface: &TcpInterface,
@@ -386,9 +384,10 @@ fn ready_answers(
         }
         waiting.pop_front();
     }
-    match output.is_empty() {
-        true => Poll::Pending,
-        false => Poll::Ready(()),
+    if output.is_empty() {
+        Poll::Pending
+    } else {
+        Poll::Ready(())
     }
 }
 
@@ -407,7 +406,7 @@ fn answer(metrics: &Metrics, Asked(command, begun): Asked, verdict: Verdict) -> 
 async fn closed(closed: &mut oneshot::Receiver<CloseReason>) -> CloseReason {
     match closed.await {
         Ok(reason) => reason,
-        // The keeper is gone; the connection ends by itself.
+        // The owner has been dropped; the connection ends by itself.
         Err(_) => std::future::pending().await,
     }
 }
@@ -439,7 +438,7 @@ fn log_close(remote: SocketAddr, reason: CloseReason) {
     }
 }
 
-/// Serves V1 until `stop` becomes true and all connections are closed.
+/// Serves V1 until `stop` is cancelled and all connections are closed.
 pub(crate) async fn accept_nsqds(
     listener: TcpListener,
     interface: Arc<TcpInterface>,
@@ -490,7 +489,7 @@ mod tests {
         })
     }
 
-    /// The runtime has one thread, so this client can read only when the connection lets others run.
+    /// The runtime has one thread, so this client can read only when the connection's task yields.
     #[tokio::test]
     async fn a_client_with_many_commands_lets_others_run() {
         const COMMANDS: usize = 10_000;

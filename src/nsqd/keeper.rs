@@ -1,7 +1,7 @@
-//! Shares the owner of this member's sessions between all connections and the registry, delivers
-//! answers to waiting commands, and makes barriers.
+//! Shares the owner of this member's sessions between all connections and the Raft node, delivers verdicts to waiting
+//! commands, and runs their barriers.
 //!
-//! Lock order: the owner, then the registry. The state machine follows it as well.
+//! Lock order: the owner, then the registry. The state machine uses the same order.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,15 +26,14 @@ use crate::nsqd::owner::{
 /// late.
 const TICKS_PER_TIMEOUT: u32 = 80;
 
-/// Limits of the tick interval.
+/// Bounds of the tick interval.
 const LONGEST_TICK: Duration = Duration::from_millis(125);
 const SHORTEST_TICK: Duration = Duration::from_millis(10);
 
-/// The owner decides what is over only while its registry is at most this stale: three missed
-/// keep-alives.
+/// The owner lets grace periods run only while its registry is at most this stale: three missed keep-alives.
 const CURRENT: Duration = Duration::from_secs(3);
 
-/// Keeps the sessions of one member. Clones share them.
+/// A handle to the owner of this member's sessions. Clones share the owner.
 #[derive(Clone)]
 pub(crate) struct Keeper {
     shared: Arc<Mutex<Shared>>,
@@ -46,7 +45,7 @@ pub(crate) struct Keeper {
 /// What readers can learn about pending registrations without locking the owner.
 #[derive(Default)]
 struct PendingSignals {
-    /// Whether there may be any.
+    /// Whether any registration may be pending.
     may_exist: AtomicBool,
     /// Notified at most once a tick, because a change wakes every watcher.
     changed: watch::Sender<()>,
@@ -58,7 +57,7 @@ impl std::fmt::Debug for Keeper {
     }
 }
 
-/// An open session, for its connection.
+/// An open session, as its connection holds it.
 pub(crate) struct OpenSession {
     pub(crate) session: SessionId,
     /// Resolves when this member ends the session.
@@ -66,7 +65,7 @@ pub(crate) struct OpenSession {
 }
 
 impl Keeper {
-    /// Creates a keeper without sessions. The registry loads later.
+    /// Creates an owner without sessions. The registry loads later.
     pub(crate) fn new(
         settings: Settings,
         registry: watch::Receiver<Option<Registry>>,
@@ -81,7 +80,7 @@ impl Keeper {
         }
     }
 
-    /// Returns the owner for the registry to call.
+    /// Returns the handle through which the Raft node calls the owner.
     pub(crate) fn for_registry(&self) -> SharedOwner {
         SharedOwner::new(self.shared.clone(), self.waker.clone())
     }
@@ -158,8 +157,7 @@ impl Keeper {
         )
     }
 
-    /// Handles UNREGISTER. The future resolves with its verdict. Earlier commands must have been
-    /// answered.
+    /// Handles UNREGISTER. The future resolves with its verdict. All earlier commands must have their responses.
     pub(crate) fn unregister(
         &self,
         session: SessionId,
@@ -194,7 +192,7 @@ impl Keeper {
         Some(shared.now().moment.saturating_sub(heard))
     }
 
-    /// Where a producer's connections to this member come from.
+    /// The remote addresses of a producer's connections to this member.
     pub(crate) fn remote_addresses(&self, producer: &ProducerId) -> Vec<String> {
         self.lock().owner.remote_addresses(producer)
     }
@@ -260,8 +258,8 @@ impl Keeper {
         async move { keeper.wait(awaited).await }
     }
 
-    /// Prepares to wait for a reply, until the given time if any, and then unlocks the owner, so the
-    /// reply cannot be missed.
+    /// Registers the waiter for a reply before it unlocks the owner, so the reply cannot be missed. Without a given
+    /// deadline, the reply's own timeout applies.
     fn follow(
         &self,
         mut shared: MutexGuard<'_, Shared>,
@@ -315,7 +313,7 @@ impl Keeper {
         }
     }
 
-    /// Makes a barrier, then has the owner confirm the command.
+    /// Waits for a barrier, then has the owner confirm the command.
     async fn confirm(&self, mut ticket: Held, until: Instant) -> Result<Awaited, Verdict> {
         let Some(registry) = self.registry() else {
             return Err(ticket.expire());
@@ -328,7 +326,7 @@ impl Keeper {
         let mut shared = self.lock();
         let now = shared.now();
         let reply = registry.read(|db| shared.owner.confirm(now, ticket.ticket, db));
-        // The deadline covers the whole command: nsqd waits for a second.
+        // The deadline covers the whole command, because nsqd waits for only one second.
         Ok(self.follow(shared, reply, Some(until)))
     }
 
@@ -363,6 +361,7 @@ impl Keeper {
         self.registry.borrow().clone()
     }
 
+    /// Ignores poisoning. The tick task detects it, and stops the member.
     fn lock(&self) -> MutexGuard<'_, Shared> {
         self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -382,7 +381,7 @@ enum Awaited {
     },
 }
 
-/// A ticket that expires if the task that waits for it is dropped.
+/// Expires its ticket if the waiting task is dropped.
 struct Held {
     keeper: Keeper,
     ticket: Ticket,
@@ -422,11 +421,10 @@ fn can_commit(registry: Option<&Registry>, change: Change) -> bool {
     })
 }
 
-/// Limit of log lines per tick about nsqds with two connections: a mass reconnect must not flood
-/// the log.
+/// Limits the warnings about nsqds with two connections, so that a mass reconnect does not flood the log.
 const SHARED_LINES: usize = 5;
 
-/// The owner, with its connections to tasks and clocks.
+/// The owner, together with the channels to waiting tasks and the clocks that it cannot hold itself.
 struct Shared {
     owner: Owner,
     /// Commands that wait for a verdict.
@@ -474,14 +472,14 @@ impl Shared {
         }
     }
 
-    /// Starts a tick, which allows further log lines.
+    /// Resets the limit of warnings per tick.
     fn begin_tick(&mut self) {
         self.shared_lines = 0;
     }
 
-    /// Carries out the owner's effects: answers, closes, logs, counts.
+    /// Applies the owner's effects: delivers verdicts, closes connections, logs, and updates metrics.
     fn carry_out(&mut self) {
-        // Before any answer, so that a lookup that follows the answer finds the name.
+        // Set before any verdict is sent, so that a lookup that follows the response finds the name.
         self.pending
             .may_exist
             .store(self.owner.has_overdue(), Ordering::Release);
@@ -552,7 +550,7 @@ impl Shared {
     }
 }
 
-/// How the log names a producer: by the address that consumers dial.
+/// Formats a producer for the log, as the address that consumers dial.
 fn shown(producer: &ProducerId) -> String {
     format!("{}:{}", producer.broadcast_address, producer.tcp_port)
 }

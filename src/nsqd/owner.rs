@@ -1,9 +1,9 @@
-//! Owns this member's sessions: tracks what they have registered, and has it recorded. PURE.
+//! Owns this member's sessions: tracks what they have registered, and gets it recorded in the registry. PURE.
 //!
-//! For each producer, the names that its open sessions have registered are *wanted*, and the names
-//! that the registry holds for (producer, this member) are *recorded*. The reconciler compares the
-//! two and proposes the difference whenever a batch has room. There is no queue of events, so a
-//! name that is no longer wanted when the batch is made is not proposed.
+//! For each producer, the names that its open sessions have registered are *wanted*, and the names that the registry
+//! holds for (producer, this member) are *recorded*. The reconciler compares the two and proposes the difference
+//! whenever a batch has room. There is no queue of events, so a name that is no longer wanted when the batch is built
+//! is not proposed. A change is *undecided* until this member has applied it.
 //!
 //! # The reconciler's cases
 //!
@@ -11,23 +11,23 @@
 //!
 //! | session | attachment | next change |
 //! |---|---|---|
-//! | any | a change of it is undecided | none |
-//! | open | recorded by this incarnation | `SetActive`, if it has fallen silent or sends PINGs again; then the names |
+//! | any | has an undecided change | none |
+//! | open | recorded by this incarnation | `SetActive`, if the nsqd has stopped or resumed its PINGs; then the names |
 //! | open | removed by an event of another member | none before the next command or PING |
 //! | open | none, vacant, or recorded by an earlier incarnation | `Attach` |
 //! | none | recorded, and its claims are not kept | `Detach` |
 //! | none | recorded, its claims are kept, but the end of the session is not recorded | `Vacate` |
-//! | none | the same, with its end | only names that were unregistered |
+//! | none | recorded with the end of the session, and its claims are kept | only names that were unregistered |
 //! | none | none | none; the producer is forgotten |
 //!
 //! For a name that was registered or withdrawn since it was last compared:
 //!
 //! | wanted | recorded | next change |
 //! |---|---|---|
-//! | any | a change of it is undecided | none before that is applied |
+//! | any | has an undecided change | none until that change is applied |
 //! | yes | no | `Claim` |
-//! | yes | yes | none; a barrier must prove it before REGISTER is answered |
-//! | no | yes | `Release`, unless it is kept and was not unregistered |
+//! | yes | yes | none; the response to REGISTER waits for a barrier, which proves that the record is current |
+//! | no | yes | `Release`, unless the claim is kept and was not unregistered |
 //! | no | no | none; for an UNREGISTER, `Release` if it has an effect elsewhere |
 //!
 //! # Rules
@@ -37,25 +37,25 @@
 //! - Names recorded by an earlier incarnation are *inherited*: not wanted, but kept until the
 //!   nsqd's first PING here, or until the timeout. If no member has a session of the nsqd, they are
 //!   kept for its [grace period](raftlookupd_raft::owner::GracePeriod).
-//! - A command is answered `OK` once its change is committed, or once a barrier has proven that it
-//!   is recorded already. Otherwise it is answered `E_UNAVAILABLE`, and the name stays wanted.
-//! - If a session ends before a newer one of its producer has sent its first PING, its names are kept until then, for
-//!   at most 20 seconds: the nsqd has reconnected, and may not have registered everything again.
-//! - Deleting a name over HTTP removes it from the sessions whose own REGISTER was confirmed. One that still waits
-//!   counts as later than the deletion.
-//! - If the end of the last session cannot be committed, it is remembered over a restart, and the names are removed
+//! - A command gets `OK` once its change is committed, or once a barrier has proven that the change is recorded
+//!   already. Otherwise the command gets `E_UNAVAILABLE`, and the name stays wanted.
+//! - If a session ends before a newer session of its producer has sent its first PING, its names are kept until that
+//!   PING, for at most 20 seconds: the nsqd has reconnected, and may not have registered everything again.
+//! - Deleting a name over HTTP removes it from the sessions whose own REGISTER was confirmed. An unconfirmed REGISTER
+//!   is ordered after the deletion.
+//! - If the end of the last session cannot be committed, it is remembered across a restart, and the names are removed
 //!   as soon as there is a quorum.
 //! - A snapshot that replaces the registry of a running member has the effect of a restart: it does not show whether a
 //!   name was deleted or never recorded.
-//! - The first batch of an incarnation may be empty: it fences earlier ones, and carries the time.
+//! - The first batch of an incarnation may be empty: it fences earlier incarnations, and carries the time.
 //!
 //! # Why sessions are not replicated
 //! If a newer session superseded an older one in the log, a late IDENTIFY of an abandoned connection, a second path to
 //! the same member, or a second nsqd with the same address would take the names over, and remove them when it closes,
-//! while the older connection is still answered `OK`.
+//! while the older connection still gets `OK`.
 //!
 //! # Invariants
-//! - At most one change of a fact is undecided.
+//! - Each attachment, activity flag and claim has at most one undecided change.
 //! - Undecided changes are bounded, per session and in total (24 and 64 MiB), and so are the sessions of one producer
 //!   (64). At a limit, the session with the most changes, or the one that has been silent longest, is closed.
 //! - The caller passes the time and the current registry. [`Owner::applied`] has been called for
@@ -63,10 +63,9 @@
 //!
 //! # Reading order
 //! - `session` and `producer`: the state, which [`Owner`] holds.
-//! - `commands` of clients, and their `answers`; the `budget` limits how long they wait.
-//! - `reconcile` finds the differences of one producer; `batches` proposes them, and handles what was
-//!   applied.
-//! - `ticking`: what happens with time.
+//! - `commands` handles the commands of clients, `replies` completes them, and `budget` limits how long they wait.
+//! - `reconcile` finds the differences of one producer; `batches` proposes them, and handles applied entries.
+//! - `tick`: timeouts and periodic checks.
 //! - `pending`: what responses add to the registry while the member cannot commit.
 
 mod answers;
@@ -94,7 +93,7 @@ pub use pending::{Pending, PendingNsqd, PendingScan, Scope};
 use producer::{Fact, Producer, Want};
 use session::{Channels, Session};
 
-/// Limit of batches that are not applied here yet. A member at the limit is lagging behind.
+/// Limit of batches that are proposed but not applied here yet. A member at the limit is lagging.
 const MOST_FLIGHTS: usize = 64;
 
 /// Owns the sessions of one member.
@@ -106,8 +105,8 @@ pub struct Owner {
     now: Now,
     sessions: BTreeMap<SessionId, Session>,
     producers: HashedMap<Arc<ProducerId>, Producer>,
-    /// Nsqds that ended in an earlier incarnation, which could not record it. Otherwise, they would have time to
-    /// return.
+    /// Disconnects that an earlier incarnation could not commit. If they were forgotten, these nsqds would get a new
+    /// grace period.
     departed: Departed,
     /// Queue of producers with names to compare.
     ready: VecDeque<Arc<ProducerId>>,
@@ -118,13 +117,13 @@ pub struct Owner {
     overdue: Overdue,
     last_session: u64,
     last_ticket: u64,
-    /// The number of REGISTERs so far.
+    /// The number of the last REGISTER. REGISTERs are numbered in order of arrival.
     registers: u64,
     commit_latency: Latency,
     barrier_latency: Latency,
     undecided_bytes: usize,
     grace: GracePeriod,
-    /// An nsqd whose last session ended up to this time has had its time to reconnect.
+    /// The grace period has expired for nsqds whose last session ended at or before this time.
     returned_by: UnixMillis,
     /// The last inherited attachment that was checked for a session at any member.
     attended: Option<Inherited>,
@@ -151,16 +150,16 @@ struct Me {
 #[derive(Debug)]
 struct Flight {
     sequence: u64,
-    /// The position in the batch of the first fact.
+    /// The position of the first change in the batch.
     first: usize,
     facts: Vec<Fact>,
     /// The last REGISTER before the batch was made. A delete acknowledged before that REGISTER is
     /// applied before this batch.
     registers: u64,
-    /// Recorded names whose REGISTERs are confirmed with it.
+    /// Already recorded names whose REGISTERs this batch confirms.
     unconfirmed: Vec<(Arc<ProducerId>, Name)>,
     started: Started,
-    /// When it became known to be committed, and the commands that wait for it were answered.
+    /// When the batch became known to be committed, and the waiting commands got their replies.
     committed_at: Option<Moment>,
     /// Whether its names are served as pending, because it is committed but still not applied here.
     is_overdue: bool,
@@ -171,10 +170,10 @@ struct Waiting {
     session: SessionId,
     producer: Arc<ProducerId>,
     want: Want,
-    /// The last REGISTER before it.
+    /// The last REGISTER before this command.
     registers: u64,
     since: Moment,
-    /// Set if it waits only for a barrier.
+    /// Set if the command waits only for a barrier.
     barrier: Option<Started>,
 }
 
@@ -219,7 +218,7 @@ impl Owner {
         std::mem::take(&mut self.effects)
     }
 
-    /// Returns memory that takes long to free. The caller drops it outside of locks.
+    /// Returns discarded data that is slow to free. The caller drops it outside of locks.
     pub fn take_discarded(&mut self) -> impl Sized + Send + use<> {
         std::mem::take(&mut self.discarded)
     }
@@ -272,9 +271,11 @@ impl Owner {
         if replaced {
             self.departed = self.departed();
             let sessions = std::mem::take(&mut self.sessions);
-            let closed = sessions.keys();
-            let closed = closed.map(|session| Effect::Close(*session, CloseReason::Replaced));
-            self.effects.extend(closed);
+            self.effects.extend(
+                sessions
+                    .keys()
+                    .map(|session| Effect::Close(*session, CloseReason::Replaced)),
+            );
             self.producers = HashedMap::default();
             self.ready.clear();
             self.tickets.clear();
@@ -330,11 +331,11 @@ pub struct Now {
     pub clock: UnixMillis,
 }
 
-/// An open session.
+/// Identifies an open session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionId(pub u64);
 
-/// A command that waits for its answer.
+/// Identifies a command that waits for its verdict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
@@ -349,21 +350,21 @@ pub enum Verdict {
     Confirm,
 }
 
-/// How to answer a command.
+/// How to respond to a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CommandReply {
-    /// Answer this.
+    /// Respond with this verdict at once.
     Now(Verdict),
     /// Wait for an [`Effect::Answer`] for at most this long, then expire the ticket.
     Wait(Ticket, Duration),
-    /// Make a barrier, for at most this long, then confirm the ticket, or expire it.
+    /// Wait for a barrier for at most this long, then confirm the ticket, or expire it.
     Confirm(Ticket, Duration),
 }
 
-/// A side effect that the caller must carry out.
+/// A side effect that the caller must apply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
-    /// Answer a command that waits.
+    /// Deliver the verdict to a waiting command.
     Answer(Ticket, Verdict),
     /// Close the connection of a session, which the owner has already forgotten.
     Close(SessionId, CloseReason),
@@ -384,13 +385,13 @@ pub enum Effect {
 /// Why this member closes a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CloseReason {
-    /// It has too many undecided changes.
+    /// The session has too many undecided changes.
     TooMuchUndecided,
-    /// All sessions together have too many undecided changes, and it has the most.
+    /// All sessions together have too many undecided changes, and this session has the most.
     MostUndecided,
-    /// It is silent, but another session of its producer is not.
+    /// The session is silent, but another session of its producer is not.
     PresumedDead,
-    /// Its producer has too many sessions, and it has been silent longest.
+    /// The producer has too many sessions, and this one has been silent longest.
     TooManySessions,
     /// A snapshot has replaced the registry.
     Replaced,
@@ -414,10 +415,12 @@ pub struct OwnerCounts {
 }
 
 impl Owner {
-    /// Counts everything, and attachments if the registry has loaded.
+    /// Counts the owner's state. Inherited and pending registrations are counted only if the registry has loaded.
     pub fn counts(&self, db: Option<&RegistrationDb>) -> OwnerCounts {
-        let with_sessions = self.producers.values();
-        let with_sessions = with_sessions.filter(|producer| !producer.sessions.is_empty());
+        let with_sessions = self
+            .producers
+            .values()
+            .filter(|producer| !producer.sessions.is_empty());
         let inherited = self.me.zip(db);
         OwnerCounts {
             sessions: self.sessions.len(),

@@ -1,4 +1,5 @@
-//! Runs nsqd's V1 protocol for one connection, by nsqlookupd's rules and with its error texts: bytes in, actions out. PURE.
+//! Decodes nsqd's V1 protocol for one connection, with nsqlookupd's rules and error messages: bytes in, actions out.
+//! PURE.
 //!
 //! The caller passes received bytes to [`Session::receive`] and takes actions from [`Session::next_action`] until there
 //! are none. [`Instruction::Fail`] and [`Instruction::Close`] are final: commands pipelined after an error are not run.
@@ -14,34 +15,34 @@ use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 /// The first bytes of every connection.
 pub(crate) const MAGIC: &[u8; 4] = b"  V1";
 
-/// The longest line, in bytes. Two names of 64 bytes and a command need 150.
+/// A command with two names of 64 bytes needs 150 bytes.
 pub(crate) const LONGEST_LINE: usize = 16 * 1024;
 
-/// The longest IDENTIFY body, in bytes. nsqd's has a few hundred. Strangers can send incomplete ones on
-/// 16,384 connections, which must fit into memory.
+/// Limit of an IDENTIFY body; nsqd's has a few hundred bytes. Untrusted clients can send incomplete bodies on 16,384
+/// connections, and all of them must fit into memory.
 pub(crate) const LONGEST_BODY: usize = 32 * 1024;
 
-/// Size of the input buffer that a connection keeps.
+/// The capacity to which the input buffer shrinks between commands.
 const KEPT_INPUT: usize = 4 * 1024;
 
 /// What the caller must do about a command.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Instruction {
-    /// Answer `OK`, and note that the nsqd is alive.
+    /// Record that the nsqd is alive, and respond with `OK`.
     Ping,
-    /// Attach the nsqd, then answer with this member's identity.
+    /// Attach the nsqd, then respond with this member's identity.
     Attach(ProducerId, PeerInfo),
-    /// Make the claim, then answer.
+    /// Make the claim, then respond.
     Claim(String, Option<String>),
-    /// Release the claim, then answer.
+    /// Release the claim, then respond.
     Release(String, Option<String>),
-    /// Answer the error, then close.
+    /// Respond with the error, then close.
     Fail(ProtocolError),
-    /// Close without an answer.
+    /// Close without a response.
     Close,
 }
 
-/// What is expected next.
+/// What the decoder expects next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Expect {
     Magic,
@@ -51,13 +52,12 @@ enum Expect {
     Nothing,
 }
 
-/// The protocol state of one connection, from its first byte. The owner has a session of its own
-/// for the same connection, which starts with IDENTIFY.
+/// The protocol state of one connection, from its first byte. The owner's session for the same connection starts later,
+/// with IDENTIFY.
 #[derive(Debug)]
 pub struct Session {
     expect: Expect,
     identified: bool,
-    /// Whether a command has been completed.
     commanded: bool,
     ended: bool,
     input: Vec<u8>,
@@ -98,7 +98,7 @@ impl Session {
         self.input.extend_from_slice(bytes);
     }
 
-    /// The client has closed its side.
+    /// Records that the client has closed its side of the connection.
     pub(crate) fn end_of_input(&mut self) {
         self.ended = true;
     }
@@ -332,12 +332,12 @@ impl fmt::Display for Verb {
     }
 }
 
-/// The answer to commands that succeed.
+/// The response to a successful command.
 pub(crate) const OK: &[u8] = b"OK";
 
-/// Appends an answer: its length in four bytes, big-endian, then its body.
+/// Appends a response: its length in four bytes, big-endian, then its body.
 pub(crate) fn frame(body: &[u8], out: &mut Vec<u8>) {
-    // Cannot overflow: the longest answer echoes a line, whose length is limited.
+    // Cannot overflow: the longest response echoes a line, whose length is limited.
     let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
     out.extend_from_slice(&length.to_be_bytes());
     out.extend_from_slice(body);
@@ -380,7 +380,7 @@ pub enum ProtocolError {
     Unavailable,
 }
 
-/// How much of a name or word an error repeats.
+/// How much of an invalid name or command an error message echoes.
 const REPEATED: usize = 1024;
 
 fn shortened(sent: &[u8]) -> Cow<'_, [u8]> {
@@ -391,7 +391,7 @@ fn shortened(sent: &[u8]) -> Cow<'_, [u8]> {
 }
 
 impl ProtocolError {
-    /// The body of the answer.
+    /// The body of the response.
     pub(crate) fn text(&self) -> Vec<u8> {
         let quoted = |before: String, name: &[u8]| {
             [
@@ -482,7 +482,7 @@ mod tests {
         [b"IDENTIFY\n".as_slice(), &length, body.as_bytes()].concat()
     }
 
-    /// Returns the actions as short words, with the input in pieces of this size.
+    /// Feeds the input in chunks of the given size, and returns a short description of each action.
     fn converse(bytes: &[u8], piece: usize) -> Vec<String> {
         let mut session = Session::new();
         let mut said = Vec::new();

@@ -1,5 +1,5 @@
-//! Answers the commands that wait: when their change is decided, when a barrier has proven that it is
-//! recorded already, or when they are overdue.
+//! Replies to waiting commands: when their change is decided, when a barrier has proven that the change is recorded
+//! already, or when they time out.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use super::{CloseReason, CommandReply, Effect, Now, SessionId, Ticket, Verdict};
 use super::{Owner, Waiting};
 
 impl Owner {
-    /// Makes a command wait for its change, for at most `timeout`. Answers it at once if that is zero.
+    /// Makes a command wait for its change, for at most `timeout`. Replies at once if the timeout is zero.
     pub(super) fn wait_for(
         &mut self,
         session: SessionId,
@@ -32,7 +32,8 @@ impl Owner {
         CommandReply::Wait(ticket, timeout)
     }
 
-    /// Makes a command wait for a barrier, which proves that it changes nothing. `None` if it may not wait.
+    /// Makes a command wait for a barrier, which proves that the command changes nothing. Returns `None` if the
+    /// session's wait budget is exhausted.
     pub(super) fn wait_for_barrier(
         &mut self,
         session: SessionId,
@@ -107,7 +108,7 @@ impl Owner {
         }
     }
 
-    /// Expires a command that was not decided in time. Returns its answer.
+    /// Expires a command that was not decided in time. Returns its verdict.
     pub fn expire(&mut self, now: Now, ticket: Ticket) -> Verdict {
         self.now = now;
         let Some(waiting) = self.tickets.remove(&ticket) else {
@@ -147,7 +148,7 @@ impl Owner {
         self.effects.push(Effect::Answer(ticket, verdict));
     }
 
-    /// Answers the commands that wait for a committed change, except REGISTERs after this number.
+    /// Replies to the commands that wait for a committed change, except REGISTERs after this number.
     pub(super) fn answer_decided(&mut self, fact: &Fact, registers: u64) {
         let Some(producer) = self.producers.get_mut(fact.producer()) else {
             return;
@@ -165,9 +166,10 @@ impl Owner {
         for ticket in tickets.into_iter().flatten() {
             let waiting = self.tickets.get(&ticket);
             let is_claim = matches!(fact, Fact::Claimed(..));
-            match waiting.is_some_and(|waiting| is_claim && waiting.registers > registers) {
-                true => later.push(ticket),
-                false => self.answer(ticket, Verdict::Done),
+            if waiting.is_some_and(|waiting| is_claim && waiting.registers > registers) {
+                later.push(ticket);
+            } else {
+                self.answer(ticket, Verdict::Done);
             }
         }
         if let Fact::Claimed(id, name) = fact
@@ -179,7 +181,7 @@ impl Owner {
         }
     }
 
-    /// Answers closing sessions once their claims are removed.
+    /// Replies to closing sessions once their claims are removed.
     pub(super) fn resolve_ended(&mut self, id: &Arc<ProducerId>) {
         let Some(producer) = self.producers.get_mut(id) else {
             return;
@@ -188,7 +190,7 @@ impl Owner {
             return;
         }
         if producer.sessions.is_empty() && producer.inherits_until.is_none() {
-            // The detach will answer it.
+            // The commit of the `Detach` completes the wait.
             return;
         }
         let waiting = producer.waiters.remove(&Want::Ended);
@@ -235,14 +237,13 @@ impl Owner {
                 let timeout = self.commit_timeout(session, true);
                 self.wait_for(session, &id, Want::Claim(name), timeout)
             }
-            Want::Release(name) => match self.needs_release(&id, &name, db) {
-                true => {
-                    let withdrawn = Withdrawn::spoken(&name);
-                    self.release(session, &id, name, withdrawn, true)
-                }
-                false => CommandReply::Now(Verdict::Done),
-            },
-            Want::Attached | Want::Active | Want::Ended => CommandReply::Now(Verdict::Done),
+            Want::Release(name) if self.needs_release(&id, &name, db) => {
+                let withdrawn = Withdrawn::spoken(&name);
+                self.release(session, &id, name, withdrawn, true)
+            }
+            Want::Release(_) | Want::Attached | Want::Active | Want::Ended => {
+                CommandReply::Now(Verdict::Done)
+            }
         }
     }
 
@@ -260,8 +261,9 @@ impl Owner {
             let attached = db.recorded(me.member, id);
             attached.is_some_and(|known| known.incarnation == me.incarnation && !known.vacant)
         };
+        let (topic, channel) = name;
         !producer.undecided.attachment
-            && db.is_recorded(me.member, id, &name.0, name.1.as_deref())
+            && db.is_recorded(me.member, id, topic, channel.as_deref())
             && !producer.undecided.has(name)
             && is_current()
     }
@@ -273,20 +275,22 @@ impl Owner {
         name: &Name,
         db: &RegistrationDb,
     ) -> bool {
-        let (topic, channel) = (&name.0, name.1.as_deref());
+        let (topic, channel) = name;
+        let channel = channel.as_deref();
         let (Some(producer), Some(me)) = (self.producers.get(id), self.me) else {
             return true;
         };
         let is_wanted = producer.sessions.iter().any(|session| {
-            let session = self.sessions.get(session);
-            session.is_some_and(|session| session.claims.contains(topic, channel))
+            self.sessions
+                .get(session)
+                .is_some_and(|session| session.claims.contains(topic, channel))
         });
-        let is_open = match &name.1 {
-            // An undecided claim of a channel includes the topic.
-            None => producer.undecided.has_below(&name.0),
-            Some(_) => producer.undecided.has(name),
-        };
-        let is_open = is_open || producer.undecided.attachment;
+        let is_open = producer.undecided.attachment
+            || match channel {
+                // An undecided claim of a channel includes the topic.
+                None => producer.undecided.has_below(topic),
+                Some(_) => producer.undecided.has(name),
+            };
         !is_wanted
             && (is_open
                 || db.is_recorded(me.member, id, topic, channel)
@@ -330,11 +334,11 @@ impl Owner {
         let Some(producer) = self.producers.get_mut(id) else {
             return;
         };
-        let mut sessions = producer.sessions.iter();
-        let is_unconfirmed = sessions.any(|session| {
-            let session = self.sessions.get(session);
-            session.is_some_and(|session| session.is_unconfirmed(&name))
-        });
+        let is_unconfirmed = producer
+            .sessions
+            .iter()
+            .filter_map(|session| self.sessions.get(session))
+            .any(|session| session.is_unconfirmed(&name));
         if is_unconfirmed {
             producer.registered.insert(name);
             self.wake(id);

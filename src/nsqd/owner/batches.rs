@@ -1,5 +1,5 @@
-//! Builds the next batch from the differences between wanted and recorded names, and handles what was
-//! applied: the batch's outcome, and changes by others.
+//! Builds the next batch from the differences between wanted and recorded names, and handles applied entries: the
+//! outcome of this member's batches, and changes by other members.
 
 use std::iter::Peekable;
 use std::sync::Arc;
@@ -16,19 +16,17 @@ use super::reconcile::{Found, Reconciler};
 use super::{Effect, Now, Ticket, Verdict};
 use super::{Flight, MOST_FLIGHTS, Me, Owner};
 
-/// Limit of changes that one producer adds to a batch before the others have their turn.
+/// Limit of changes that one producer adds to a batch before other producers have their turn.
 const TURN: usize = 64;
 
-/// Limit of names compared for one batch.
 const LOOKS: usize = 1024;
 
 /// The size of an event without its names.
 const EVENT_BYTES: usize = 64;
 
-/// Pause before a refused change is retried.
+/// Delay before a rejected change is retried.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// A batch in the making.
 struct Draft<'a> {
     db: &'a RegistrationDb,
     room: Room,
@@ -160,9 +158,10 @@ impl Owner {
                 Found::Pause => break,
             }
         }
-        match more {
-            true => self.wake(id),
-            false => self.forget_if_idle(id),
+        if more {
+            self.wake(id);
+        } else {
+            self.forget_if_idle(id);
         }
     }
 
@@ -175,10 +174,11 @@ impl Owner {
             return;
         };
         producer.undecided.names.insert(name.clone());
+        let (topic, channel) = name;
         draft.events.push(Event::Claim {
             producer: (**id).clone(),
-            topic: name.0.to_string(),
-            channel: name.1.as_deref().map(String::from),
+            topic: topic.to_string(),
+            channel: channel.as_deref().map(String::from),
         });
         draft.facts.push(Fact::Claimed(id.clone(), name.clone()));
     }
@@ -225,11 +225,14 @@ fn size_of(event: &Event) -> usize {
 }
 
 impl Owner {
-    /// Answers the commands of a committed batch.
+    /// Replies to the commands that wait for a batch that is now committed.
     pub fn committed(&mut self, now: Now, sequence: u64, refused: &[(u32, Refusal)]) {
         self.now = now;
-        let mut flights = self.flights.iter_mut();
-        let Some(flight) = flights.find(|flight| flight.sequence == sequence) else {
+        let Some(flight) = self
+            .flights
+            .iter_mut()
+            .find(|flight| flight.sequence == sequence)
+        else {
             return;
         };
         if flight.committed_at.is_some() {
@@ -244,14 +247,16 @@ impl Owner {
                 self.answer_decided(fact, registers);
             }
         }
-        let mut flights = self.flights.iter_mut();
-        if let Some(flight) = flights.find(|flight| flight.sequence == sequence) {
+        if let Some(flight) = self
+            .flights
+            .iter_mut()
+            .find(|flight| flight.sequence == sequence)
+        {
             flight.facts = facts;
         }
     }
 
-    /// Handles applied log entries. `notes` is their effect on this member, `db` the registry after
-    /// them.
+    /// Handles applied log entries, given their effects on this member and the registry after them.
     pub fn applied(&mut self, now: Now, notes: Vec<Note>, db: &RegistrationDb) {
         self.now = now;
         for note in notes {
@@ -315,8 +320,8 @@ impl Owner {
         }
     }
 
-    /// Confirms REGISTERs up to this number if the name, which was already recorded when the
-    /// applied batch was made, still is.
+    /// Confirms the REGISTERs of a name up to this number, if the name is still recorded. It was already recorded when
+    /// the applied batch was built.
     fn recorded_already(
         &mut self,
         id: &Arc<ProducerId>,
@@ -327,11 +332,13 @@ impl Owner {
         let (Some(me), Some(producer)) = (self.me, self.producers.get(id)) else {
             return;
         };
-        let (topic, channel) = (&name.0, name.1.as_deref());
-        let is_recorded = db.is_recorded(me.member, id, topic, channel);
-        match is_recorded && !producer.undecided.has(&name) {
-            true => self.proven(id, name, registers),
-            false => self.register_unconfirmed(id, name),
+        let (topic, channel) = &name;
+        if db.is_recorded(me.member, id, topic, channel.as_deref())
+            && !producer.undecided.has(&name)
+        {
+            self.proven(id, name, registers);
+        } else {
+            self.register_unconfirmed(id, name);
         }
     }
 
@@ -377,13 +384,12 @@ impl Owner {
             }
             Fact::Claimed(_, name) => {
                 producer.undecided.names.remove(&name);
-                match is_refused {
-                    true => {
-                        disagrees = true;
-                        producer.registered.insert(name);
-                        producer.start_review();
-                    }
-                    false => self.claimed(&id, name, registers, db),
+                if is_refused {
+                    disagrees = true;
+                    producer.registered.insert(name);
+                    producer.start_review();
+                } else {
+                    self.claimed(&id, name, registers, db);
                 }
             }
             Fact::Released(_, (topic, None)) => {
@@ -400,7 +406,9 @@ impl Owner {
     }
 
     fn claimed(&mut self, id: &Arc<ProducerId>, name: Name, registers: u64, db: &RegistrationDb) {
-        let name = db.shared_name(&name.0, name.1.as_deref()).unwrap_or(name);
+        let (topic, channel) = &name;
+        let name = db.shared_name(topic, channel.as_deref()).unwrap_or(name);
+        let (topic, channel) = &name;
         let Some(producer) = self.producers.get_mut(id) else {
             return;
         };
@@ -410,7 +418,7 @@ impl Owner {
             let wants = self
                 .sessions
                 .get(&session)
-                .is_some_and(|session| session.claims.contains(&name.0, name.1.as_deref()));
+                .is_some_and(|session| session.claims.contains(topic, channel.as_deref()));
             if wants {
                 is_wanted = true;
                 self.account(session, |session| session.confirm(&name, registers));
@@ -421,26 +429,28 @@ impl Owner {
             return;
         };
         if !is_wanted {
-            // Its session has ended.
+            // The session that registered the name has ended.
             producer.withdrawn.push_back(Withdrawn {
                 spoken: false,
                 ..Withdrawn::spoken(&name)
             });
-        } else if !db.is_recorded(me.member, id, &name.0, name.1.as_deref()) {
+        } else if !db.is_recorded(me.member, id, topic, channel.as_deref()) {
             // Deleted right after the claim.
             producer.registered.insert(name);
         }
     }
 }
 
-/// The positions of refused events from this one on. They are in order.
+/// The positions of the rejected events from `first` on, in ascending order.
 fn positions_from(
     first: usize,
     refused: &[(u32, Refusal)],
 ) -> Peekable<impl Iterator<Item = usize>> {
-    let positions = refused.iter();
-    let positions = positions.filter_map(|(position, _)| usize::try_from(*position).ok());
-    positions.skip_while(move |at| *at < first).peekable()
+    refused
+        .iter()
+        .filter_map(|(position, _)| usize::try_from(*position).ok())
+        .skip_while(move |at| *at < first)
+        .peekable()
 }
 
 impl Owner {
@@ -459,7 +469,7 @@ impl Owner {
                     .map(|(id, _)| id.clone()),
             );
         }
-        // Other producers have no claim on it, but may have an undecided one.
+        // Other producers have no recorded claim on the name, but may have an undecided one.
         let unsettled = self.producers.iter().filter(|(_, producer)| {
             producer.all_taken
                 || !producer.taken.is_empty()
@@ -483,7 +493,7 @@ impl Owner {
                     None => self.discarded.extend(session.topic_deleted(topic)),
                     Some(channel) => session.channel_deleted(topic, channel),
                 }
-                // Unconfirmed REGISTERs count as later than the delete, so they must still be recorded.
+                // Unconfirmed REGISTERs are ordered after the delete, so they must still be recorded.
                 let waiting = session.unconfirmed_of(topic);
                 producer.registered.extend(waiting);
             }
@@ -502,7 +512,7 @@ impl Owner {
             }
         }
         match name {
-            // Without a session, nothing wants to be recorded again.
+            // Without a session, there is nothing to record again.
             None => producer.all_taken = !producer.sessions.is_empty(),
             Some(name) => {
                 producer.taken.insert(name);

@@ -12,16 +12,17 @@ use super::Moment;
 const SLOW_THRESHOLD: Duration = Duration::from_millis(20);
 
 /// The extra time that a commit may take for each event that was applied meanwhile. A busy cluster is not slow:
-/// refusing commands would not relieve it.
+/// rejecting commands would not relieve it.
 const TIME_PER_EVENT: Duration = Duration::from_micros(200);
 
-/// The number of consecutive slow samples after which commands may be refused. Fewer can be one stalled sync.
+/// The number of consecutive slow samples after which commands may be rejected. Fewer samples can be due to one stalled
+/// fsync.
 const MIN_SLOW_SAMPLES: u32 = 3;
 
 /// The budget of a new session, and the most that a session can save up.
 const MAX_BUDGET: Duration = Duration::from_secs(1);
 
-/// A session regains one part in this many of the time that passes.
+/// The budget refills by the elapsed time divided by this number.
 const REFILL_DIVISOR: u32 = 10;
 
 /// The start of a commit or barrier.
@@ -83,7 +84,7 @@ impl WaitBudget {
         }
     }
 
-    /// Returns how long a command may wait, given its usual timeout. Zero means that it is refused at once.
+    /// Returns how long a command may wait, given its default timeout. Zero means that it is rejected at once.
     pub(super) fn timeout(&self, now: Moment, usual: Duration, latency: &Latency) -> Duration {
         if latency.slow_samples < MIN_SLOW_SAMPLES {
             return usual;

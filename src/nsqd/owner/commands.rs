@@ -15,23 +15,22 @@ use super::{CloseReason, CommandReply, Effect, Now, SessionId, Verdict};
 /// How long a closing session waits for the release of its claims before the connection is closed.
 const FAREWELL: Duration = Duration::from_secs(1);
 
-/// The first PING of an inactive producer is answered once the producer is listed, or after this time.
+/// How long the response to the first PING of an inactive producer waits for the producer to be listed again.
 const REACTIVATED: Duration = Duration::from_millis(250);
 
 /// How long the registrations of an old connection are kept while the new one has not sent its
 /// first PING. nsqd sends one every 15 seconds.
 const RECONNECTS: Duration = Duration::from_secs(20);
 
-/// Limit of sessions per producer. Two paths to a member and some half-open connections add up to a
-/// handful.
+/// Two paths to a member and some half-open connections add up to only a handful of sessions.
 const MOST_SESSIONS: usize = 64;
 
-/// Minimum time between two log lines about the same producer.
+/// Minimum time between two warnings about duplicate sessions of the same producer.
 const SHARED_AGAIN: Duration = Duration::from_secs(60);
 
 impl Owner {
-    /// Handles IDENTIFY, which starts a session. The answer does not depend on the outcome, but
-    /// waiting gives the attachment time to be recorded first.
+    /// Handles IDENTIFY, which starts a session. The response does not depend on the outcome, but waiting gives the
+    /// attachment time to be recorded first.
     pub fn identify(
         &mut self,
         now: Now,
@@ -90,7 +89,7 @@ impl Owner {
         let Some(producer) = self.producers.get_mut(&id) else {
             return CommandReply::Now(Verdict::Unavailable);
         };
-        let is_back = producer.taken.remove(&name) && name.1.is_none();
+        let is_back = producer.taken.remove(&name) && channel.is_none();
         if std::mem::take(&mut producer.all_taken) || is_back {
             producer.start_review();
         }
@@ -114,7 +113,7 @@ impl Owner {
         self.wait_for(session, &id, Want::Claim(name), timeout)
     }
 
-    /// Handles UNREGISTER. Earlier commands of the session have been answered.
+    /// Handles UNREGISTER. All earlier commands of the session have their responses.
     pub fn unregister(
         &mut self,
         now: Now,
@@ -130,13 +129,13 @@ impl Owner {
         };
         self.overdue.touch(&id);
         let mut channels = None;
-        self.account(session, |session| match &name.1 {
-            None => channels = session.unregister_topic(&name.0),
-            Some(channel) => session.unregister_channel(&name.0, channel),
+        self.account(session, |session| match &name {
+            (topic, None) => channels = session.unregister_topic(topic),
+            (topic, Some(channel)) => session.unregister_channel(topic, channel),
         });
         self.dequeue_unwanted(&id, &name);
         let mut withdrawn = Withdrawn::spoken(&name);
-        if name.1.is_none() {
+        if channel.is_none() {
             withdrawn.channels = channels.unwrap_or_default();
         }
         if let Some(producer) = self.producers.get_mut(&id)
@@ -170,22 +169,23 @@ impl Owner {
             changed = true;
         }
         if !producer.taken.is_empty() {
-            let claims = &heard.claims;
-            let taken = producer.taken.iter();
-            let wanted =
-                taken.filter(|(topic, channel)| claims.contains(topic, channel.as_deref()));
-            let wanted: Vec<Name> = wanted.cloned().collect();
+            let wanted: Vec<Name> = producer
+                .taken
+                .iter()
+                .filter(|(topic, channel)| heard.claims.contains(topic, channel.as_deref()))
+                .cloned()
+                .collect();
             for name in wanted {
                 producer.taken.remove(&name);
-                if name.1.is_none() {
-                    // With its channels.
+                if let (_, None) = name {
+                    // The topic's channels were removed with it.
                     producer.start_review();
                 }
                 producer.registered.insert(name);
                 changed = true;
             }
             if producer.sessions.len() == 1 {
-                // Nothing wants the others.
+                // No other session can want the remaining names.
                 producer.taken.clear();
             }
         }
@@ -225,16 +225,19 @@ impl Owner {
         Some((id, name))
     }
 
-    /// Takes an unregistered name, with its channels, out of the queue for comparison unless another session wants it.
-    /// A read-only member does not drain that queue, which would otherwise grow with every short-lived name.
+    /// Removes an unregistered name, with its channels, from the comparison queue unless another session wants it. A
+    /// read-only member does not drain that queue, which would otherwise grow with every short-lived name.
     fn dequeue_unwanted(&mut self, id: &Arc<ProducerId>, name: &Name) {
         let Some(producer) = self.producers.get(id) else {
             return;
         };
+        let (topic, channel) = name;
         let unwanted: Vec<Name> = producer
             .registered
             .range(name.clone()..)
-            .take_while(|queued| queued.0 == name.0 && (name.1.is_none() || queued.1 == name.1))
+            .take_while(|(queued_topic, queued_channel)| {
+                queued_topic == topic && (channel.is_none() || queued_channel == channel)
+            })
             .filter(|(topic, channel)| {
                 !self
                     .sessions_of(id)
@@ -259,11 +262,12 @@ impl Owner {
         can_commit: bool,
     ) -> CommandReply {
         let open = self.sessions.get(&session);
-        let topic = (name.0.clone(), None);
-        if open.is_some_and(|open| open.is_unconfirmed(&topic))
+        let (topic, _) = &name;
+        let topic_name = (topic.clone(), None);
+        if open.is_some_and(|open| open.is_unconfirmed(&topic_name))
             && let Some(producer) = self.producers.get_mut(id)
         {
-            producer.registered.insert(topic);
+            producer.registered.insert(topic_name);
             self.wake(id);
         }
         // Another session may want the topic, but not all of its channels.
@@ -321,7 +325,7 @@ impl Owner {
         Some(id)
     }
 
-    /// Closes a session if there are too many undecided changes. Returns whether it was this one.
+    /// Closes a session if there are too many undecided changes. Returns whether the given session was closed.
     fn bound(&mut self, session: SessionId) -> bool {
         let bytes = self.sessions.get(&session).map(Session::undecided_bytes);
         if bytes.is_some_and(|bytes| bytes > self.settings.most_undecided) {
@@ -331,17 +335,19 @@ impl Owner {
         if self.undecided_bytes <= self.settings.most_undecided_in_total {
             return false;
         }
-        let sessions = self.sessions.iter();
-        let most = sessions.max_by_key(|(_, session)| session.undecided_bytes());
-        let Some(most) = most.map(|(id, _)| *id) else {
+        let Some((&most, _)) = self
+            .sessions
+            .iter()
+            .max_by_key(|(_, session)| session.undecided_bytes())
+        else {
             return false;
         };
         self.end(most, CloseReason::MostUndecided);
         most == session
     }
 
-    /// Closes a producer's longest silent session if it has too many: each name is compared with
-    /// all of them.
+    /// Closes the longest silent session of a producer that has too many. The limit bounds the cost of comparing each
+    /// name with all sessions.
     fn bound_sessions(&mut self, id: &Arc<ProducerId>) {
         let Some(producer) = self.producers.get(id) else {
             return;

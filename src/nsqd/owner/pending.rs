@@ -10,10 +10,10 @@
 //!
 //! | a live session of an overdue producer wants a name | pending, unless the registry shows it |
 //! |---|---|
-//! | its REGISTER still waits for an answer | no |
-//! | its REGISTER was answered, but is not applied here | yes, until the name is deleted over HTTP |
+//! | its REGISTER still waits for a response | no |
+//! | its REGISTER got a response, but is not applied here | yes, until the name is deleted over HTTP |
 //! | it is recorded, but the attachment is inactive or hidden | yes |
-//! | another member's event removed it | only once the session is heard again, because it may be half-open |
+//! | another member's event removed it | only after the session's next PING or command, because the connection may be half-open |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -33,7 +33,7 @@ const MAX_SCAN_STEP: usize = 512;
 #[derive(Debug, Default)]
 pub(super) struct Overdue {
     producers: BTreeSet<Arc<ProducerId>>,
-    /// Whether their pending registrations may have changed since watchers were last told.
+    /// Whether their pending registrations may have changed since watchers were last notified.
     changed: bool,
 }
 
@@ -50,13 +50,13 @@ impl Overdue {
         self.changed |= !std::mem::take(&mut self.producers).is_empty();
     }
 
-    /// Records that the sessions of a producer want something else than before.
+    /// Records that the wanted names of a producer have changed.
     pub(super) fn touch(&mut self, id: &ProducerId) {
         self.changed |= self.producers.contains(id);
     }
 }
 
-/// The response for which pending registrations are collected.
+/// The kind of response for which pending registrations are collected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Scope {
     /// The channels and nsqds of a topic.
@@ -92,7 +92,7 @@ pub struct PendingNsqd {
 }
 
 impl Pending {
-    /// Whether the response is the same as without it.
+    /// Whether there is nothing to add.
     pub fn is_empty(&self) -> bool {
         self.topics.is_empty() && self.channels.is_empty() && self.nsqds.is_empty()
     }
@@ -119,9 +119,9 @@ pub struct PendingScan {
     scope: Scope,
     lifetimes: Lifetimes,
     found: Pending,
-    /// The producer that the last step examined last.
+    /// The last producer that the previous step examined.
     producer: Option<Arc<ProducerId>>,
-    /// The last of its topics or channels that was examined, if there may be more.
+    /// The last topic or channel of that producer that was examined, if there may be more.
     name: Option<Arc<str>>,
 }
 
@@ -234,7 +234,8 @@ struct Wanted<'a> {
 impl Wanted<'_> {
     /// Whether responses must contain the name: the table at the top of this file.
     fn is_served(&self, name: &Name) -> bool {
-        let (topic, channel) = (&name.0, name.1.as_deref());
+        let (topic, channel) = name;
+        let channel = channel.as_deref();
         self.sessions.iter().any(|session| {
             session.overdue.contains(topic, channel)
                 || session.claims.contains(topic, channel)
@@ -290,8 +291,9 @@ impl Owner {
 
     /// The number of attachments, topics and channels that could not be committed in time.
     pub(super) fn count_pending(&self, db: &RegistrationDb) -> usize {
-        let producers = self.overdue.producers.iter();
-        producers
+        self.overdue
+            .producers
+            .iter()
             .filter_map(|id| self.wanted(id, db))
             .map(|wanted| {
                 let names: usize = wanted
@@ -304,7 +306,7 @@ impl Owner {
             .sum()
     }
 
-    /// Records that a command is answered although the registry may not show its change.
+    /// Records that a command gets its response although the registry may not show its change.
     pub(super) fn mark_overdue(&mut self, session: SessionId, want: &Want) {
         let Some(session) = self.sessions.get_mut(&session) else {
             return;
@@ -328,8 +330,8 @@ impl Owner {
         }
     }
 
-    /// Marks the names that were answered `OK` a while ago, but that this member has not applied: the leader may have
-    /// failed before it announced the commit.
+    /// Marks as overdue the names that got `OK` a while ago, but that this member has not applied: the leader may have
+    /// failed before it sent the new commit index.
     pub(super) fn mark_unapplied(&mut self) {
         let deadline = self.now.moment.saturating_sub(self.settings.patience);
         let mut claims = Vec::new();
@@ -355,8 +357,8 @@ impl Owner {
         }
     }
 
-    /// Decides whether a producer is overdue. It also becomes so without a command, as when this member is recorded as
-    /// away and cannot commit its return.
+    /// Decides whether a producer is overdue. A producer can also become overdue without a command, for example when
+    /// this member is recorded as away and cannot commit its return.
     pub(super) fn check_overdue(&mut self, id: &Arc<ProducerId>, db: &RegistrationDb) {
         let has_names = self.skip_recorded(id, db);
         let wanted = self.wanted(id, db);
@@ -387,9 +389,10 @@ impl Owner {
             return false;
         };
         let stays_recorded = |name: &Name| {
+            let (topic, channel) = name;
             !producer.undecided.attachment
                 && !producer.undecided.has(name)
-                && db.is_recorded(me.member, id, &name.0, name.1.as_deref())
+                && db.is_recorded(me.member, id, topic, channel.as_deref())
         };
         let mut is_any_left = false;
         for session in &producer.sessions {
@@ -414,7 +417,8 @@ impl Owner {
         is_any_left
     }
 
-    /// `None` if the producer has no live session, or another member has removed its attachment and it was not heard since.
+    /// Returns `None` if the producer has no live session, or if another member has removed its attachment and the nsqd
+    /// has sent nothing since.
     fn wanted<'a>(&'a self, id: &'a ProducerId, db: &'a RegistrationDb) -> Option<Wanted<'a>> {
         let producer = self
             .producers

@@ -1,5 +1,5 @@
-//! Holds the owner's state for one producer: its sessions, and the names to compare or waiting for
-//! a decision.
+//! Holds the owner's state for one producer: its sessions, the names to compare with the registry, and its undecided
+//! changes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 use super::session::{Channels, Claims};
 use super::{Moment, SessionId, Ticket, Verdict};
 
-/// Limit of names queued for comparison. Beyond it, all names are compared.
+/// Limit of names queued for comparison. Beyond it, a full scan replaces the queue.
 pub(super) const MOST_LISTED: usize = 50_000;
 
 /// The owner's state for one producer.
@@ -40,21 +40,21 @@ pub(super) struct Producer {
     pub(super) registered: BTreeSet<Name>,
     /// Withdrawn names to compare with the registry.
     pub(super) withdrawn: VecDeque<Withdrawn>,
-    /// Names of both kinds that wait for an undecided change.
+    /// Registered and withdrawn names that wait for an undecided change.
     pub(super) blocked: Blocked,
     /// The comparison of all names, if one is in progress.
     pub(super) review: Option<Review>,
     pub(super) undecided: Undecided,
     pub(super) waiters: BTreeMap<Want, Vec<Ticket>>,
-    /// Whether it is queued for the next batch.
+    /// Whether the producer is queued for the next batch.
     pub(super) is_ready: bool,
-    /// When to retry after a change was refused.
+    /// When to retry after a change was rejected.
     pub(super) not_before: Option<Moment>,
-    /// Whether it is recorded as active, as far as this member knows.
+    /// Whether the producer is recorded as active, as far as this member knows.
     pub(super) is_active: bool,
-    /// Whether the last log line about it reported it as silent.
+    /// Whether the last log line about the producer reported it as silent.
     pub(super) logged_inactive: bool,
-    /// When the log last reported that several connections identify as it.
+    /// When the log last reported that several connections identify as this producer.
     pub(super) shared_logged: Option<Moment>,
 }
 
@@ -62,10 +62,10 @@ pub(super) struct Producer {
 #[derive(Debug)]
 pub(super) struct Withdrawn {
     pub(super) topic: Arc<str>,
-    /// Whether the topic itself was withdrawn, with everything below it.
+    /// Whether the topic itself was withdrawn, with all its channels.
     pub(super) whole: bool,
     pub(super) channels: Channels,
-    /// Whether it was an UNREGISTER, which also applies to inherited claims.
+    /// Whether it was an UNREGISTER, which also releases inherited claims.
     pub(super) spoken: bool,
 }
 
@@ -83,7 +83,7 @@ impl Withdrawn {
         }
     }
 
-    /// A topic with its channels whose session ended.
+    /// A topic and its channels, withdrawn because their session ended.
     pub(super) fn ended(topic: Arc<str>, channels: Channels) -> Self {
         Withdrawn {
             topic,
@@ -107,7 +107,7 @@ pub(super) struct Review {
     pub(super) page: VecDeque<Name>,
     /// The last name of the page.
     pub(super) after: Option<Name>,
-    /// `None` while recorded names are reviewed; then the session whose names are.
+    /// The session whose wanted names are being scanned; `None` while the recorded names are.
     pub(super) session: Option<SessionId>,
     /// Whether it is a periodic check, which should find nothing.
     pub(super) is_audit: bool,
@@ -131,10 +131,11 @@ impl Undecided {
 
     /// Whether a change of the name is undecided.
     pub(super) fn has(&self, name: &Name) -> bool {
-        self.topics.contains(&name.0) || self.names.contains(name)
+        let (topic, _) = name;
+        self.topics.contains(topic) || self.names.contains(name)
     }
 
-    /// Whether a change of the topic or of anything below it is undecided.
+    /// Whether a change of the topic or of any of its channels is undecided.
     pub(super) fn has_below(&self, topic: &Arc<str>) -> bool {
         let mut names = self.names.range((topic.clone(), None)..);
         self.topics.contains(topic) || names.next().is_some_and(|(name, _)| name == topic)
@@ -153,7 +154,7 @@ pub(super) enum Want {
 }
 
 impl Want {
-    /// The answer to a command whose change was not committed in time.
+    /// The verdict for a command whose change was not committed in time.
     pub(super) fn verdict_if_uncommitted(&self) -> Verdict {
         match self {
             Want::Claim(_) | Want::Release(_) => Verdict::Unavailable,
@@ -174,28 +175,33 @@ impl Producer {
     }
 
     pub(super) fn withdraw_all(&mut self, claims: Claims) {
-        let topics = claims.into_topics();
-        let withdrawn = topics.map(|(topic, channels)| Withdrawn::ended(topic, channels));
-        self.withdrawn.extend(withdrawn);
+        self.withdrawn.extend(
+            claims
+                .into_topics()
+                .map(|(topic, channels)| Withdrawn::ended(topic, channels)),
+        );
     }
 
     /// Whether another member's event removed the name, or its topic.
     pub(super) fn is_taken(&self, name: &Name) -> bool {
+        let (topic, _) = name;
         !self.taken.is_empty()
-            && (self.taken.contains(name) || self.taken.contains(&(name.0.clone(), None)))
+            && (self.taken.contains(name) || self.taken.contains(&(topic.clone(), None)))
     }
 
-    /// Forgets all names queued for comparison. Returns the channels among them, for dropping
-    /// elsewhere.
+    /// Clears the names queued for comparison. Returns their channel sets, so that the caller can free them outside of
+    /// locks.
     pub(super) fn forget_names(&mut self) -> Vec<Channels> {
         self.registered.clear();
         self.blocked.registered.clear();
         self.review = None;
         self.taken.clear();
         self.all_taken = false;
-        let withdrawn = self.withdrawn.drain(..);
-        let withdrawn = withdrawn.chain(self.blocked.withdrawn.drain(..));
-        withdrawn.map(|withdrawn| withdrawn.channels).collect()
+        self.withdrawn
+            .drain(..)
+            .chain(self.blocked.withdrawn.drain(..))
+            .map(|withdrawn| withdrawn.channels)
+            .collect()
     }
 
     /// Whether there are too many names to compare one by one.
@@ -206,7 +212,7 @@ impl Producer {
         registered + names.sum::<usize>() > MOST_LISTED
     }
 
-    /// Replaces the queued names, except unregistered ones, with a comparison of everything.
+    /// Replaces the queued names, except unregistered ones, with a full scan.
     pub(super) fn compare_all(&mut self) {
         self.registered.clear();
         self.blocked.registered.clear();
@@ -215,7 +221,6 @@ impl Producer {
         self.start_review();
     }
 
-    /// Starts a comparison of everything.
     pub(super) fn start_review(&mut self) {
         self.review = Some(Review::default());
     }
@@ -242,7 +247,7 @@ impl Producer {
     }
 }
 
-/// A proposed change.
+/// A change in a batch that this member has proposed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Fact {
     Attached(Arc<ProducerId>),

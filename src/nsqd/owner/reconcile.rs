@@ -1,8 +1,8 @@
 //! Compares the names that one producer's open sessions want with those recorded for it at this
 //! member, and returns the next missing change. PURE.
 //!
-//! At most one change per fact is undecided; further ones wait until it is applied here. Claims
-//! wait for their attachment.
+//! Each attachment, activity flag and claim has at most one undecided change; further changes wait until that one is
+//! applied here. Claims wait for their attachment.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::producer::{Fact, Producer, Review, Want, Withdrawn};
 use super::session::Session;
 use super::{Moment, SessionId, Ticket};
 
-/// Number of names fetched at once.
+/// Number of names that a full scan fetches at once.
 const PAGE: usize = 128;
 
 /// The result of a step of the reconciler.
@@ -43,8 +43,9 @@ pub(super) struct Reconciler<'a> {
     pub(super) removals_only: bool,
     /// How many more names may be compared for this batch.
     pub(super) looks: &'a mut usize,
-    /// Commands whose change turned out to be recorded already, or that need a barrier.
+    /// Commands whose change turned out to be recorded already.
     pub(super) done: &'a mut Vec<Ticket>,
+    /// Commands that need a barrier.
     pub(super) unproven: &'a mut Vec<Ticket>,
     /// Recorded names with unconfirmed REGISTERs for which no command waits.
     pub(super) unconfirmed: &'a mut Vec<(Arc<ProducerId>, Name)>,
@@ -61,8 +62,11 @@ impl Reconciler<'_> {
             return Found::Nothing;
         }
         let recorded = self.db.recorded(self.member, self.id);
-        let newest = self.producer.sessions.last();
-        let newest = newest.and_then(|newest| self.sessions.get(newest));
+        let newest = self
+            .producer
+            .sessions
+            .last()
+            .and_then(|newest| self.sessions.get(newest));
         let is_kept = self.is_inherited();
         // The table of cases in `owner.rs`, in its order.
         match (newest, recorded) {
@@ -85,8 +89,8 @@ impl Reconciler<'_> {
         }
     }
 
-    /// Whether the claims are kept although the last session has ended, and the registry does not
-    /// know of its end yet. Not before all members can read that.
+    /// Whether the claims are kept although the last session has ended, and the registry does not record that end yet.
+    /// Always false until all members can read the event that records it.
     fn has_unrecorded_end(&self, known: Recorded) -> bool {
         self.producer.ended > 0 && !known.vacant && self.db.keeps_history()
     }
@@ -152,10 +156,11 @@ impl Reconciler<'_> {
             return None;
         }
         self.producer.undecided.names.insert(name.clone());
+        let (topic, channel) = &name;
         let event = Event::Claim {
             producer: (**self.id).clone(),
-            topic: name.0.to_string(),
-            channel: name.1.as_deref().map(String::from),
+            topic: topic.to_string(),
+            channel: channel.as_deref().map(String::from),
         };
         Some((event, Fact::Claimed(self.id.clone(), name)))
     }
@@ -201,24 +206,24 @@ impl Reconciler<'_> {
         if !spoken && self.is_inherited() {
             return None;
         }
+        let (topic, channel) = &name;
         let matters_elsewhere = || {
-            let (topic, channel) = (&name.0, name.1.as_deref());
             self.db
-                .release_matters(self.member, self.id, topic, channel)
+                .release_matters(self.member, self.id, topic, channel.as_deref())
         };
         let matters = self.is_recorded(&name) || (spoken && matters_elsewhere());
         if !matters {
             self.resolve_release(&name);
             return None;
         }
-        match &name.1 {
-            None => self.producer.undecided.topics.insert(name.0.clone()),
+        match channel {
+            None => self.producer.undecided.topics.insert(topic.clone()),
             Some(_) => self.producer.undecided.names.insert(name.clone()),
         };
         let event = Event::Release {
             producer: (**self.id).clone(),
-            topic: name.0.to_string(),
-            channel: name.1.as_deref().map(String::from),
+            topic: topic.to_string(),
+            channel: channel.as_deref().map(String::from),
         };
         Some((event, Fact::Released(self.id.clone(), name)))
     }
@@ -301,21 +306,26 @@ impl Reconciler<'_> {
 
     /// Whether an open session has registered the name.
     pub(super) fn is_wanted(&self, (topic, channel): &Name) -> bool {
-        let sessions = self.producer.sessions.iter();
-        let mut sessions = sessions.filter_map(|session| self.sessions.get(session));
-        sessions.any(|session| session.claims.contains(topic, channel.as_deref()))
+        self.open_sessions()
+            .any(|session| session.claims.contains(topic, channel.as_deref()))
     }
 
     /// Whether an open session's REGISTER of the name is unconfirmed.
     fn is_unconfirmed(&self, name: &Name) -> bool {
-        let sessions = self.producer.sessions.iter();
-        let mut sessions = sessions.filter_map(|session| self.sessions.get(session));
-        sessions.any(|session| session.is_unconfirmed(name))
+        self.open_sessions()
+            .any(|session| session.is_unconfirmed(name))
+    }
+
+    fn open_sessions(&self) -> impl Iterator<Item = &Session> {
+        self.producer
+            .sessions
+            .iter()
+            .filter_map(|session| self.sessions.get(session))
     }
 
     pub(super) fn is_recorded(&self, (topic, channel): &Name) -> bool {
-        let (topic, channel) = (topic, channel.as_deref());
-        self.db.is_recorded(self.member, self.id, topic, channel)
+        self.db
+            .is_recorded(self.member, self.id, topic, channel.as_deref())
     }
 
     /// Whether recorded but unwanted claims are kept, because the nsqd may still register them.
@@ -324,12 +334,11 @@ impl Reconciler<'_> {
     }
 
     fn is_heard(&self) -> bool {
-        let sessions = self.producer.sessions.iter();
-        let mut sessions = sessions.filter_map(|session| self.sessions.get(session));
-        sessions.any(|session| self.now.saturating_sub(session.heard) <= self.timeout)
+        self.open_sessions()
+            .any(|session| self.now.saturating_sub(session.heard) <= self.timeout)
     }
 
-    /// Reviews one name of the page, or fetches the next page.
+    /// Compares one name of the scan's page, or fetches the next page.
     pub(super) fn review(&mut self, mut review: Review) {
         if let Some(name) = review.page.pop_front() {
             match review.session {
@@ -355,8 +364,13 @@ impl Reconciler<'_> {
             Some(last) => review.after = Some(last.clone()),
             None => {
                 // Sessions are ordered by start; any of them may have ended meanwhile.
-                let sessions = self.producer.sessions.iter().copied();
-                let next = sessions.filter(|id| Some(*id) > review.session).min();
+                let next = self
+                    .producer
+                    .sessions
+                    .iter()
+                    .copied()
+                    .filter(|id| Some(*id) > review.session)
+                    .min();
                 if next.is_none() {
                     return;
                 }
@@ -391,11 +405,14 @@ impl Reconciler<'_> {
 
     /// Whether this is a topic that will be recorded with the claim of a channel.
     fn comes_with_channel(&self, (topic, channel): &Name) -> bool {
-        let sessions = self.producer.sessions.iter();
-        let mut channels = sessions.filter_map(|session| {
-            let claims = &self.sessions.get(session)?.claims;
-            Some((topic.clone(), Some(claims.first_channel(topic)?.clone())))
-        });
-        channel.is_none() && channels.any(|name| !self.producer.is_taken(&name))
+        channel.is_none()
+            && self
+                .open_sessions()
+                .filter_map(|session| session.claims.first_channel(topic))
+                .any(|first| {
+                    !self
+                        .producer
+                        .is_taken(&(topic.clone(), Some(first.clone())))
+                })
     }
 }

@@ -90,8 +90,8 @@ impl Claims {
         self.0.remove(topic)
     }
 
-    /// Keeps only these channels of a topic, and the topic only if there are any. Returns its
-    /// previous channels.
+    /// Keeps only these channels of a topic. If there are none, the topic is removed unless `keep_topic` is set.
+    /// Returns its previous channels.
     fn keep_only(
         &mut self,
         topic: &str,
@@ -106,7 +106,7 @@ impl Claims {
         Some(removed)
     }
 
-    /// Returns at most `most` names after this one, each topic before its channels.
+    /// Returns at most `limit` names after this one, each topic before its channels.
     pub(super) fn after(&self, after: Option<&Name>, most: usize) -> Vec<Name> {
         let mut names = Vec::new();
         let mut from = Unbounded;
@@ -140,18 +140,18 @@ pub(super) struct Session {
     pub(super) producer: Arc<ProducerId>,
     pub(super) remote_address: String,
     pub(super) info: PeerInfo,
-    /// When it sent IDENTIFY, on the cluster's clock.
+    /// On the cluster's clock.
     pub(super) at: UnixMillis,
     /// The time of the last PING, or of IDENTIFY.
     pub(super) heard: Moment,
-    /// Whether it has sent a PING: nsqd registers everything before its first.
+    /// nsqd registers all its names before its first PING.
     pub(super) pinged: bool,
     pub(super) claims: Claims,
-    /// Names whose REGISTER is not confirmed yet, with its number. A delete that is applied in the
-    /// meantime counts as earlier.
+    /// Names whose REGISTER is not confirmed yet, with the number of that REGISTER. A delete that is applied in the
+    /// meantime is ordered before the REGISTER.
     unconfirmed: BTreeMap<Name, u64>,
     unconfirmed_bytes: usize,
-    /// The unconfirmed names whose REGISTERs were answered, and that were not deleted since.
+    /// The unconfirmed names whose REGISTERs already got a response, and that were not deleted since.
     pub(super) overdue: Claims,
     /// The registry is known to have the overdue names up to this one.
     pub(super) recorded_until: Option<Name>,
@@ -248,10 +248,13 @@ impl Session {
         self.unconfirmed.contains_key(name)
     }
 
-    /// Whether no REGISTER that would create this name is unconfirmed. That of a channel also creates its topic.
+    /// Whether every REGISTER that would create this name is confirmed. Registering a channel also creates its topic.
     pub(super) fn is_confirmed(&self, name: &Name) -> bool {
+        let (topic, channel) = name;
         let next = self.unconfirmed.range(name.clone()..).next();
-        next.is_none_or(|(next, _)| next.0 != name.0 || name.1.is_some() && next.1 != name.1)
+        next.is_none_or(|((next_topic, next_channel), _)| {
+            next_topic != topic || channel.is_some() && next_channel != channel
+        })
     }
 
     /// The size of this session's undecided changes, in bytes.
@@ -261,10 +264,12 @@ impl Session {
 
     /// Names of the topic whose REGISTERs are not confirmed.
     pub(super) fn unconfirmed_of(&self, topic: &Arc<str>) -> Vec<Name> {
-        let of_topic = self.unconfirmed.range((topic.clone(), None)..);
-        let of_topic = of_topic.map(|(name, _)| name);
-        let of_topic = of_topic.take_while(|(name, _)| name == topic);
-        of_topic.cloned().collect()
+        self.unconfirmed
+            .range((topic.clone(), None)..)
+            .map(|(name, _)| name)
+            .take_while(|(name, _)| name == topic)
+            .cloned()
+            .collect()
     }
 }
 

@@ -1,5 +1,5 @@
-//! Checks all producers in turn for silent and abandoned sessions, and for ends that are not recorded yet. Audits one
-//! per tick.
+//! Checks all producers in turn for silent and abandoned sessions, and for disconnects that are not recorded yet.
+//! Audits one producer per tick.
 
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
@@ -29,16 +29,19 @@ impl Owner {
     pub fn tick(&mut self, now: Now, db: Option<&RegistrationDb>, has_quorum: bool) {
         self.now = now;
         let grace = self.grace.check(now.moment, has_quorum);
-        let returned_by = grace.and_then(|grace| now.clock.checked_sub(millis(grace)));
-        self.returned_by = returned_by.unwrap_or(0);
-        let some = LOOKED_AT_ONCE.max(self.producers.len() / 8 + 1);
+        self.returned_by = grace
+            .and_then(|grace| now.clock.checked_sub(millis(grace)))
+            .unwrap_or(0);
+        let limit = LOOKED_AT_ONCE.max(self.producers.len() / 8 + 1);
         let from = self.looked_at.clone().map_or(Unbounded, Excluded);
-        let producers = self
+        let ids: Vec<Arc<ProducerId>> = self
             .producers
-            .range::<Arc<ProducerId>, _>((from, Unbounded));
-        let some: Vec<Arc<ProducerId>> = producers.take(some).map(|(id, _)| id.clone()).collect();
-        self.looked_at = some.last().cloned();
-        for id in some {
+            .range::<Arc<ProducerId>, _>((from, Unbounded))
+            .take(limit)
+            .map(|(id, _)| id.clone())
+            .collect();
+        self.looked_at = ids.last().cloned();
+        for id in ids {
             self.forget_in_vain(&id, db);
             self.look_at(&id);
             if let Some(db) = db {
@@ -60,18 +63,19 @@ impl Owner {
             .max()
     }
 
-    /// Where the sessions of a producer come from.
+    /// The remote addresses of a producer's sessions.
     pub fn remote_addresses(&self, producer: &ProducerId) -> Vec<String> {
-        let sessions = self.sessions_of(producer);
-        sessions
+        self.sessions_of(producer)
             .map(|session| session.remote_address.clone())
             .collect()
     }
 
     pub(super) fn sessions_of(&self, producer: &ProducerId) -> impl Iterator<Item = &Session> {
-        let known = self.producers.get(producer).into_iter();
-        let sessions = known.flat_map(|known| &known.sessions);
-        sessions.filter_map(|session| self.sessions.get(session))
+        self.producers
+            .get(producer)
+            .into_iter()
+            .flat_map(|known| &known.sessions)
+            .filter_map(|session| self.sessions.get(session))
     }
 
     fn look_at(&mut self, id: &Arc<ProducerId>) {
@@ -100,9 +104,10 @@ impl Owner {
             }
             wakes = true;
         }
-        match wakes {
-            true => self.wake(id),
-            false => self.forget_if_idle(id),
+        if wakes {
+            self.wake(id);
+        } else {
+            self.forget_if_idle(id);
         }
     }
 
@@ -144,8 +149,11 @@ impl Owner {
         if !alive {
             return;
         }
-        let silent = sessions.iter().filter(|(_, session)| is_silent(session));
-        let silent: Vec<SessionId> = silent.map(|(id, _)| *id).collect();
+        let silent: Vec<SessionId> = sessions
+            .iter()
+            .filter(|(_, session)| is_silent(session))
+            .map(|(id, _)| *id)
+            .collect();
         for session in silent {
             self.end(session, CloseReason::PresumedDead);
         }
@@ -174,7 +182,8 @@ impl Owner {
         }
     }
 
-    /// Releases what is recorded for an nsqd without a session. Returns whether that is new.
+    /// Queues the release of what is recorded for an nsqd without a session. Returns whether the nsqd was not queued
+    /// before.
     fn give_up(&mut self, id: &Arc<ProducerId>, ended: UnixMillis) -> bool {
         let producer = self.producers.get_or_insert_with(id.clone(), || Producer {
             is_active: true,
@@ -190,8 +199,7 @@ impl Owner {
         is_new
     }
 
-    /// Finds inherited attachments whose nsqds have had their time to reconnect, and have not done
-    /// so at any member.
+    /// Finds inherited attachments whose nsqds have not reconnected to any member within their grace period.
     fn find_unattended(&mut self, me: Me, db: &RegistrationDb) -> Vec<ProducerId> {
         let age = millis(self.now.moment.saturating_sub(me.since));
         if self.now.clock.saturating_sub(age) > self.returned_by {
@@ -201,7 +209,7 @@ impl Owner {
         let (mut found, next) =
             db.unattended(me.member, me.incarnation, until, behind, ATTENDED_AT_ONCE);
         self.attended = next;
-        // It may have been here without being recorded.
+        // The nsqd may have reconnected here without that being recorded.
         found.retain(|id| {
             let known = self.producers.get(id);
             known.is_none_or(|known| known.ended <= self.returned_by)
@@ -209,8 +217,8 @@ impl Owner {
         found
     }
 
-    /// Continues to compare all names of a producer, although nothing should differ, or begins with the
-    /// next one.
+    /// Continues the audit of the current producer, or starts that of the next. An audit is a full scan that should
+    /// find no difference.
     fn audit(&mut self) {
         self.audits = AUDITED_AT_ONCE;
         if let Some(id) = self.audited.clone()
@@ -248,11 +256,12 @@ impl Owner {
     }
 }
 
-/// How many ends of earlier incarnations are looked at per tick.
+/// Limit of disconnects of earlier incarnations that are checked per tick.
 const AT_ONCE: usize = 512;
 
 impl Owner {
-    /// The nsqds whose last session has ended without a record of it. Some may never have been recorded.
+    /// The nsqds whose last session has ended, but whose disconnect is not recorded. Some of them may never have been
+    /// recorded at all.
     pub fn departed(&self) -> Departed {
         let mut departed = self.departed.clone();
         // Whatever is unrecorded waits for a batch.
@@ -266,7 +275,7 @@ impl Owner {
         departed
     }
 
-    /// Continues with what an earlier process knew, except of nsqds that have already returned.
+    /// Restores the pending disconnects of an earlier process, except those of nsqds that have already reconnected.
     pub fn remember(&mut self, departed: Departed) {
         let earlier = departed
             .into_iter()
@@ -274,24 +283,28 @@ impl Owner {
         self.departed.extend(earlier);
     }
 
-    /// The ends of earlier incarnations that must still be recorded. Forgets the others.
+    /// Returns the disconnects of earlier incarnations that must still be recorded, and forgets the other ones.
     fn find_departed(&mut self, me: Me, db: &RegistrationDb) -> Vec<(Arc<ProducerId>, UnixMillis)> {
-        let some = self.departed.iter().take(AT_ONCE);
-        let mut some: Vec<_> = some.map(|(id, ended)| (id.clone(), *ended)).collect();
-        some.retain(|(id, ended)| {
+        let mut disconnects: Vec<_> = self
+            .departed
+            .iter()
+            .take(AT_ONCE)
+            .map(|(id, ended)| (id.clone(), *ended))
+            .collect();
+        disconnects.retain(|(id, ended)| {
             let recorded = db.recorded(me.member, id);
-            // Otherwise, the nsqd has returned since, or the end is recorded.
+            // Otherwise, the nsqd has reconnected since, or its disconnect is recorded.
             let is_missing = recorded.is_some_and(|recorded| recorded.at <= *ended);
             if !is_missing {
                 self.departed.remove(id);
             }
             is_missing && !self.producers.contains_key(id)
         });
-        some
+        disconnects
     }
 }
 
-/// Whether the last session has ended, and its names are not kept for a return.
+/// Whether the last session has ended, and its names are not kept for a reconnect.
 fn has_departed(producer: &Producer) -> bool {
     producer.sessions.is_empty() && producer.inherits_until.is_none() && producer.ended > 0
 }

@@ -63,8 +63,8 @@ struct Fields {
     topology_region: String,
 }
 
-/// Reads the object key by key. serde's derived code would refuse duplicate keys, and keys in
-/// another case.
+/// Reads the object key by key. serde's derived code would reject duplicate keys, and would match keys
+/// case-sensitively.
 impl<'de> Deserialize<'de> for Fields {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_map(FieldsVisitor)
