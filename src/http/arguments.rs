@@ -1,4 +1,4 @@
-//! Parses the arguments of a request by the rules of Go's `url.ParseQuery`.
+//! Parses the query of a request by the rules of Go's `url.ParseQuery`.
 
 use std::borrow::Cow;
 
@@ -8,8 +8,8 @@ use axum::http::request::Parts;
 use crate::http::error::HttpError;
 use crate::nsqd::protocol::is_valid_name;
 
-/// nsqlookupd's paths with arguments. As there, a value that is not UTF-8 is a name that nothing has, and unknown
-/// arguments may have any value. All other paths refuse such a value.
+/// nsqlookupd's paths with parameters. As in nsqlookupd, a value that is not UTF-8 matches no name, and unknown
+/// parameters may have any value. All other paths reject values that are not UTF-8.
 const NSQLOOKUPD_PATHS: [&str; 8] = [
     "/lookup",
     "/topics",
@@ -21,7 +21,7 @@ const NSQLOOKUPD_PATHS: [&str; 8] = [
     "/channel/delete",
 ];
 
-/// The query of a request, with valid escapes. The first of repeated arguments counts.
+/// The query of a request, with valid escapes. If a parameter is repeated, its first value counts.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Arguments(String);
 
@@ -42,7 +42,7 @@ impl Arguments {
         Ok(arguments)
     }
 
-    /// Returns the argument's value, with U+FFFD for bytes that are not UTF-8; `None` if it is absent.
+    /// Returns the parameter's value, with U+FFFD for bytes that are not UTF-8; `None` if it is absent.
     pub(super) fn get(&self, name: &str) -> Option<Cow<'_, str>> {
         Some(match self.find(name)? {
             Cow::Borrowed(value) => String::from_utf8_lossy(value),
@@ -69,7 +69,7 @@ impl Arguments {
         Ok(value)
     }
 
-    /// Returns a name; `None` if the argument is absent.
+    /// Returns a valid topic, channel or set name; `None` if the parameter is absent.
     pub(super) fn name(
         &self,
         name: &str,
@@ -82,10 +82,12 @@ impl Arguments {
     }
 
     fn find(&self, name: &str) -> Option<Cow<'_, [u8]>> {
-        let pairs = self.0.split('&').filter(|pair| !pair.is_empty());
-        let mut pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-        let found = pairs.find(|(key, _)| *unescape(key, b' ') == *name.as_bytes());
-        found.map(|(_, value)| unescape(value, b' '))
+        self.0
+            .split('&')
+            .filter(|pair| !pair.is_empty())
+            .map(|pair| pair.split_once('=').unwrap_or((pair, "")))
+            .find(|(key, _)| *unescape(key, b' ') == *name.as_bytes())
+            .map(|(_, value)| unescape(value, b' '))
     }
 }
 
@@ -109,8 +111,7 @@ pub(super) fn unescape_path(path: &str) -> Result<Cow<'_, str>, HttpError> {
 }
 
 fn has_good_escapes(text: &str) -> bool {
-    let mut escapes = text.split('%').skip(1);
-    escapes.all(|after| {
+    text.split('%').skip(1).all(|after| {
         let digits = after.as_bytes().get(..2);
         digits.is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
     })

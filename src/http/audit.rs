@@ -1,5 +1,5 @@
-//! Records administrative changes: one line in the log for each, with who requested it and the
-//! result. The history of the registry also has all that succeeded.
+//! Audits administrative changes: logs one line for each, with its requester and result. Successful changes also appear
+//! in the registry's history.
 
 use std::fmt;
 use std::time::Duration;
@@ -14,10 +14,10 @@ use crate::access::Principal;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
 
-/// How long a change waits until it is in the history, if it cannot be recorded afterwards.
+/// How long a change waits for its history entry, if the entry cannot be written afterwards.
 const RECORDING: Duration = Duration::from_secs(1);
 
-/// Who has sent a request: the address and, if there was one, the token.
+/// The sender of a request: its address and, if there was one, its token.
 #[derive(Debug, Clone)]
 pub(super) struct Requester {
     address: String,
@@ -38,7 +38,7 @@ impl<S: Sync> FromRequestParts<S> for Requester {
 }
 
 impl Requester {
-    /// The same for the history.
+    /// The requester as the history stores it.
     pub(super) fn recorded(&self) -> values::Requester {
         values::Requester {
             address: self.address.clone(),
@@ -50,14 +50,17 @@ impl Requester {
     pub(super) fn log<T>(&self, change: impl fmt::Display, result: &Result<T, HttpError>) {
         let result = match result {
             Ok(_) => "ok".into(),
-            Err(error) => error.status_and_message().1,
+            Err(error) => {
+                let (_, message) = error.status_and_message();
+                message
+            }
         };
         let (by, remote) = (&self.principal, &self.address);
         tracing::info!(%change, %by, remote, result, "change requested over HTTP");
     }
 
-    /// Adds a change to the history that the registry does not record by itself. It has happened
-    /// already, so nobody waits for the entry.
+    /// Adds a change to the history that the registry does not record by itself. The change has happened already, so
+    /// nobody waits for the entry.
     pub(super) fn record(&self, registry: &Registry, change: impl fmt::Display) {
         let change = change.to_string();
         if let Err(error) = registry.record(Event::Administered { change }, Some(self.recorded())) {
@@ -65,7 +68,7 @@ impl Requester {
         }
     }
 
-    /// The same for a change that has not happened yet, after which this member may not be able to.
+    /// Adds a change to the history before it happens, because this member may be unable to write afterwards.
     pub(super) async fn record_before(&self, registry: &Registry, change: impl fmt::Display) {
         let change = change.to_string();
         let written = registry.write(

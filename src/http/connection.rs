@@ -1,4 +1,5 @@
-//! Serves one HTTP connection with hyper, with a deadline for writes, and closes it so that the last answer arrives.
+//! Serves one HTTP connection with hyper. Adds a write timeout, and a lingering close so that the last response
+//! arrives.
 
 pub(super) mod client;
 mod targets;
@@ -31,26 +32,25 @@ use crate::security::socket::Clients;
 use client::ClientSocket;
 use targets::{Escaped, Unread};
 
-/// Deadline for a request's head. Idle connections are closed after the same time.
+/// How long a client may take to send a request's head. Idle connections are closed after the same time.
 const HEAD_DEADLINE: Duration = Duration::from_secs(120);
 
-/// Longer heads are refused. nsqlookupd allows a megabyte, but no client sends as much. Strangers can send
-/// incomplete ones on 16,384 connections, which must fit into memory.
+/// Longer heads are rejected. nsqlookupd allows a megabyte, but no client sends that much. Untrusted clients can send
+/// incomplete heads on 16,384 connections, and all of them must fit into memory.
 const LONGEST_HEAD: usize = 32 * 1024;
 
-/// A connection with a longer head ends with its answer. hyper keeps the memory of the longest head for as
+/// After a longer head, the connection is closed with the response. hyper keeps the memory of the longest head for as
 /// long as a connection lasts, also while it is idle.
 const LONGEST_KEPT_HEAD: usize = 8 * 1024;
 
 /// Time for requests in progress to finish when the member stops.
 const STOPPING: Duration = Duration::from_millis(500);
 
-/// Time for a request in progress to finish when another client needs the slot, and waits for it.
-/// Most requests take much less.
+/// Time for a request in progress to finish while another client waits for its slot. Most requests take much less.
 const DISPLACED: Duration = Duration::from_millis(10);
 
-/// Serves a connection until either side ends it, another client needs its slot, or `stop` becomes
-/// true. With `tls`, it begins with a handshake.
+/// Serves a connection until either side ends it, another client needs its slot, or `stop` is cancelled. With `tls`, it
+/// begins with a handshake.
 pub(super) async fn serve(
     socket: TcpStream,
     remote: SocketAddr,
@@ -72,7 +72,7 @@ pub(super) async fn serve(
         let answer = interface.clone().answer(request, client.clone());
         async move {
             let mut answer = answer.await;
-            // After a body that was not read, the next request could not be recognized.
+            // After a body that was not read, the start of the next request is unknown.
             if is_long || !unread.is_empty() {
                 let close = HeaderValue::from_static("close");
                 answer.headers_mut().insert(CONNECTION, close);
@@ -115,7 +115,7 @@ fn note_end(remote: SocketAddr, error: &hyper::Error, metrics: &Metrics) {
     }
 }
 
-/// Serves a connection, and returns how it ended; `None` if it had to and did not in time.
+/// Serves a connection, and returns how it ended; `None` if it was cut off by an eviction or a shutdown.
 async fn serve_stream<I, S, B>(
     stream: I,
     service: S,
@@ -133,7 +133,7 @@ where
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_DEADLINE)
         .max_buf_size(LONGEST_HEAD)
-        // As in Go, a client that has closed its sending side may still wait for the answer.
+        // As in Go, a client that has closed its sending side may still wait for the response.
         .half_close(true)
         // Header names in Go's spelling, for clients that compare them case-sensitively.
         .title_case_headers(true)
@@ -143,10 +143,12 @@ where
     let left = tokio::select! {
         ended = connection.as_mut() => return Some(ended),
         () = stopped => STOPPING,
-        () = admission.displaced() => match admission.is_used() {
-            true => DISPLACED,
-            false => return None,
-        },
+        () = admission.displaced() => {
+            if !admission.is_used() {
+                return None;
+            }
+            DISPLACED
+        }
     };
     connection.as_mut().graceful_shutdown();
     tokio::time::timeout(left, connection).await.ok()
@@ -169,7 +171,6 @@ fn is_long<B>(request: &Request<B>) -> bool {
     line + fields.sum::<usize>() > LONGEST_KEPT_HEAD
 }
 
-/// Whether the deadline for writing has ended the connection.
 fn is_stalled(error: &hyper::Error) -> bool {
     let source = error.source().and_then(|source| source.downcast_ref());
     source.is_some_and(|source: &std::io::Error| source.kind() == ErrorKind::TimedOut)
@@ -292,9 +293,8 @@ impl AsyncWrite for Stream {
         Poll::Ready(Ok(()))
     }
 
-    /// Closes our side, then reads until the client closes its own. Closing a socket with unread
-    /// bytes, such as the rest of a refused body, resets the connection, and the client may lose
-    /// its answer.
+    /// Closes our side, then reads until the client closes its own. Closing a socket with unread bytes, such as the
+    /// rest of a rejected body, resets the connection, and the client may lose the response.
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let stream = self.get_mut();
         if stream.closing.is_none() {

@@ -1,8 +1,7 @@
-//! Describes the HTTP interface: for programs in `openapi.json`, which members serve, and for people in
-//! `docs/http.md`.
+//! Generates the documentation of the HTTP interface: `openapi.json`, which members serve, and `docs/http.md`.
 //!
-//! Both files are made from the types in [`api`](crate::api), the router, which knows methods and scopes, and the
-//! `table` of operations. Only tests need this module: they compare the files with the source, and renew them on
+//! Both files are generated from the types in [`api`](crate::api), the router, which knows methods and scopes, and the
+//! `table` of operations. Only tests need this module: they compare the files with the source, and regenerate them on
 //! request.
 
 mod page;
@@ -25,10 +24,10 @@ use table::{
     meaning, operations,
 };
 
-/// Routes that answer the same with 503 if something is wrong.
+/// Routes that return their usual body with status 503 if something is wrong.
 const CHECKS: [&str; 2] = ["GET /cluster/health", "GET /readyz"];
 
-/// Errors of all routes. Probes are not limited, and only scopes need a token.
+/// The errors that are common to all routes. Probes have no rate limit, and only routes with a scope need a token.
 fn common(route: &str, scope: Option<&str>) -> Vec<HttpError> {
     let mut errors = vec![
         HttpError::InvalidRequest,
@@ -79,7 +78,7 @@ impl Operation {
         errors
     }
 
-    /// The answer if nothing goes wrong.
+    /// The response if nothing goes wrong.
     fn success(&self, schemas: &mut SchemaGenerator) -> Value {
         let (mut headers, content) = match &self.content {
             Content::Empty => (vec![NSQ], None),
@@ -117,10 +116,8 @@ impl Operation {
         let mut responses = json!({ "200": self.success(schemas) });
         let mut by_status: BTreeMap<u16, Vec<HttpError>> = BTreeMap::new();
         for error in self.errors().into_iter().chain(common(self.route, scope)) {
-            by_status
-                .entry(error.status_and_message().0)
-                .or_default()
-                .push(error);
+            let (status, _) = error.status_and_message();
+            by_status.entry(status).or_default().push(error);
         }
         for (status, errors) in by_status {
             let name = errors.iter().map(name).collect::<Vec<_>>().join("-or-");
@@ -154,19 +151,20 @@ impl Operation {
     }
 }
 
-/// A name for programs: `getClusterStatus`.
+/// An identifier such as `getClusterStatus`.
 fn operation_id(route: &str) -> String {
-    let words = route
+    route
         .split(|c: char| !c.is_ascii_alphanumeric())
-        .filter(|word| !word.is_empty());
-    let words = words.enumerate().map(|(number, word)| match number {
-        0 => word.to_lowercase(),
-        _ => word[..1].to_uppercase() + &word[1..],
-    });
-    words.collect()
+        .filter(|word| !word.is_empty())
+        .enumerate()
+        .map(|(number, word)| match number {
+            0 => word.to_lowercase(),
+            _ => word[..1].to_uppercase() + &word[1..],
+        })
+        .collect()
 }
 
-/// The name of an error within the description.
+/// The name of an error within the OpenAPI document.
 fn name(error: &HttpError) -> String {
     match error {
         HttpError::Profile(_) => "NO_PROFILE".into(),
@@ -219,15 +217,15 @@ fn response(
     headers: &[&str],
     content: impl IntoIterator<Item = (&'static str, Value)>,
 ) -> Value {
-    let headers = headers.iter();
-    let headers = headers.map(|name| {
+    let headers = headers.iter().map(|name| {
         (
             *name,
             json!({ "$ref": format!("#/components/headers/{name}") }),
         )
     });
-    let content = content.into_iter();
-    let content = content.map(|(media_type, schema)| (media_type, json!({ "schema": schema })));
+    let content = content
+        .into_iter()
+        .map(|(media_type, schema)| (media_type, json!({ "schema": schema })));
     json!({
         "description": description,
         "headers": headers.collect::<BTreeMap<_, _>>(),
@@ -245,7 +243,7 @@ async fn routes() -> BTreeMap<String, Option<String>> {
         let scope = challenge
             .split_once("scope=\"")
             .and_then(|(_, rest)| rest.split('"').next());
-        // The files of the page have one description.
+        // The files of the web UI share one description.
         let path = if path.starts_with("/ui/") {
             "/ui/{file}"
         } else {
@@ -256,12 +254,12 @@ async fn routes() -> BTreeMap<String, Option<String>> {
     routes
 }
 
-/// Makes the description from the source.
+/// Generates the OpenAPI document from the source.
 async fn describe() -> Value {
-    let settings = SchemaSettings::draft2020_12().for_serialize();
-    let settings =
-        settings.with(|settings| settings.definitions_path = "/components/schemas".into());
-    let mut schemas = settings.into_generator();
+    let mut schemas = SchemaSettings::draft2020_12()
+        .for_serialize()
+        .with(|settings| settings.definitions_path = "/components/schemas".into())
+        .into_generator();
     let (mut paths, mut responses) = (json!({}), json!({}));
     let mut scopes = routes().await;
     for operation in operations() {
@@ -306,7 +304,7 @@ async fn describe() -> Value {
         },
     });
     simplify(&mut all);
-    // The type of texts is a detail of the source.
+    // The string type is a detail of the source.
     let text = all.to_string().replace("_for_string", "");
     serde_json::from_str(&text).unwrap()
 }
@@ -317,7 +315,7 @@ const INTRODUCTION: &str = "Every member answers the same. Fields, arguments and
 const TOKENS: &str =
     "Only members with `--auth-file` want a token, with the scope that is named here.";
 
-/// Removes details of the source: sizes of integers, defaults for earlier versions, and ends of lines.
+/// Removes details of the source: sizes of integers, defaults for earlier versions, and line breaks.
 fn simplify(value: &mut Value) {
     match value {
         Value::Object(fields) => {
@@ -366,8 +364,8 @@ fn stable(description: &Value) -> Vec<String> {
     pointers
 }
 
-/// Compares with the committed description, which says what earlier releases had: that must stay. What is new is
-/// marked with this version.
+/// Checks that everything released, according to the committed document, is still there with the same type. Marks what
+/// is new with this version.
 fn keep_released(before: &Value, now: &mut Value) {
     let version = env!("CARGO_PKG_VERSION");
     for pointer in stable(before) {
@@ -426,7 +424,7 @@ async fn enums_and_ranges_are_those_that_the_member_accepts() {
     let member = TestMember::new().await;
     for operation in operations() {
         let (method, path) = operation.route.split_once(' ').unwrap();
-        // Others accept any value, or take long with a valid one.
+        // The other arguments accept any value, or take long with a valid one.
         for argument in operation
             .arguments
             .iter()
@@ -458,7 +456,7 @@ async fn enums_and_ranges_are_those_that_the_member_accepts() {
     }
 }
 
-/// The member has not loaded, so whatever passes these checks is refused later.
+/// The member has not loaded, so a request that passes these checks is rejected later.
 #[tokio::test(start_paused = true)]
 async fn arguments_are_checked_as_described() {
     let member = TestMember::new().await;

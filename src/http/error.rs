@@ -18,13 +18,13 @@ pub(crate) enum HttpError {
     InvalidArg(&'static str),
     /// The topic is not listed.
     TopicNotFound,
-    /// The topic is not listed, because it was deleted; with who did it.
+    /// The topic is not listed because it was deleted. The text says by whom.
     TopicDeleted(String),
     /// The channel is not listed.
     ChannelNotFound,
     /// The request needs a valid token, or its token does not allow it.
     Denied(Denied),
-    /// A page of another origin has made a browser request a change.
+    /// A web page of another origin has made a browser request a change.
     CrossOrigin,
     /// No such path.
     NotFound,
@@ -38,27 +38,27 @@ pub(crate) enum HttpError {
     Profile(ProfileError),
     /// The body exceeds the size limit.
     BodyTooLarge,
-    /// The body did not arrive within its deadline.
+    /// The body did not arrive in time.
     BodyTooSlow,
-    /// The member is starting, or not in a cluster yet; with what it waits for, if known.
+    /// The member is starting, or not in a cluster yet. The text says what it waits for, if known.
     Loading(Option<String>),
     /// There is no quorum; nothing was changed.
     NoQuorum,
     /// The disk or memory is almost full; nothing was changed.
     DiskFull,
-    /// The cluster has no such member; with an explanation.
+    /// The cluster has no such member. The text is an explanation.
     UnknownMember(String),
-    /// An unsafe change of the membership; with an explanation of what to do.
+    /// The membership change is unsafe. The text says what to do.
     ChangeRefused(String),
     /// The deadline passed after submission: the change may still be committed.
     OutcomeUnknown,
-    /// Too many long answers are being built or sent.
+    /// Too many large responses are being built or sent.
     Busy,
     /// Too many clients wait for changes.
     TooManyWatchers,
     /// The client has sent too many requests within a second.
     TooManyRequests,
-    /// The answer does not fit into the memory for long answers.
+    /// The response does not fit into the memory for large responses.
     AnswerTooLarge,
     /// An internal failure of this member.
     Internal,
@@ -86,7 +86,7 @@ pub(crate) enum ProfileError {
 }
 
 impl HttpError {
-    /// Returns an explanation for people, if the message needs one.
+    /// Returns a human-readable explanation, if the message needs one.
     pub(crate) fn reason(&self) -> Option<Cow<'_, str>> {
         match self {
             HttpError::TopicDeleted(reason)
@@ -103,7 +103,7 @@ impl HttpError {
         }
     }
 
-    /// Status and message.
+    /// The HTTP status and the machine-readable message.
     pub(crate) fn status_and_message(&self) -> (u16, String) {
         match self {
             HttpError::InvalidRequest => (400, "INVALID_REQUEST".into()),

@@ -1,5 +1,4 @@
-//! Puts explanations of the registry, and entries of its history, into JSON for programs and a sentence for people.
-//! PURE.
+//! Converts the registry's explanations and history entries into JSON types with human-readable summaries. PURE.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,27 +22,29 @@ use crate::escape::escape;
 /// What an explanation needs to know besides the registry.
 #[derive(Debug, Clone)]
 pub(super) struct Around {
-    /// The member that answers.
+    /// The member that builds the response.
     pub(super) here: MemberId,
     /// All members' names.
     pub(super) names: BTreeMap<MemberId, String>,
     /// The cluster's time.
     pub(super) now: UnixMillis,
-    /// Whether the member that answers has too little disk space or memory to commit registrations.
+    /// Whether this member has too little disk space or memory to commit registrations.
     pub(super) is_read_only: bool,
 }
 
 impl Around {
     pub(super) fn name(&self, member: MemberId) -> String {
-        let name = self.names.get(&member).cloned();
-        name.unwrap_or_else(|| format!("member {member}"))
+        self.names
+            .get(&member)
+            .cloned()
+            .unwrap_or_else(|| format!("member {member}"))
     }
 
     fn since(&self, at: UnixMillis) -> u64 {
         self.now.saturating_sub(at)
     }
 
-    /// Since a producer unregistered the topic, or else since it disconnected.
+    /// The milliseconds since a producer unregistered the topic, and since it disconnected. At most one is set.
     fn since_loss(&self, loss: Option<Loss>) -> (Option<u64>, Option<u64>) {
         match loss {
             Some(Loss::Unregistered(at)) => (Some(self.since(at)), None),
@@ -63,14 +64,18 @@ impl ExplainedTopic {
             Keeping::Idle { counted, left } => (Some(counted), left),
             Keeping::Used | Keeping::Pinned => (None, None),
         };
-        let former = explanation.former_producers.into_iter();
-        let former = former.map(|(producer, loss)| FormerProducer::new(&producer, loss, around));
-        let deleted = explanation.deleted_channels.into_iter();
-        let deleted = deleted.map(|deleted| DeletedChannel {
-            name: deleted.name,
-            deleted_ms: around.since(deleted.at),
-            deleted_by: deleted.cause.map(|cause| by(&cause, None)),
-        });
+        let former = explanation
+            .former_producers
+            .into_iter()
+            .map(|(producer, loss)| FormerProducer::new(&producer, loss, around));
+        let deleted = explanation
+            .deleted_channels
+            .into_iter()
+            .map(|deleted| DeletedChannel {
+                name: deleted.name,
+                deleted_ms: around.since(deleted.at),
+                deleted_by: deleted.cause.map(|cause| by(&cause, None)),
+            });
         ExplainedTopic {
             name: name.into(),
             ephemeral: is_ephemeral(name),
@@ -95,7 +100,7 @@ impl FormerProducer {
 }
 
 impl ExplainedProducer {
-    /// `heard`: since the last PING here.
+    /// `since_last_ping` refers to the producer's sessions at this member.
     pub(super) fn new(
         topic: &str,
         explanation: Explanation,
@@ -217,15 +222,16 @@ pub(in crate::http) fn of_topic(
 /// `h1:4150 is listed for orders: it is connected to a and b`.
 pub(super) fn of_producer(topic: &str, explanation: &Explanation, around: &Around) -> String {
     let address = address_of(&explanation.producer);
-    let verdict = match explanation.listed {
-        true => "is listed",
-        false => "is not listed",
+    let verdict = if explanation.listed {
+        "is listed"
+    } else {
+        "is not listed"
     };
     let clauses = clauses(explanation, around).join("; it ");
     format!("{address} {verdict} for {topic}: it {clauses}")
 }
 
-/// What decides; what makes no difference is left out.
+/// The reasons why the producer is listed or hidden. Facts that make no difference are left out.
 fn clauses(explanation: &Explanation, around: &Around) -> Vec<String> {
     let mut clauses = Vec::new();
     if let Some(left) = explanation.tombstone_left {
@@ -272,7 +278,7 @@ fn clauses(explanation: &Explanation, around: &Around) -> Vec<String> {
     clauses
 }
 
-/// Where it is connected, and then where it was as far as the cluster knows.
+/// Where the producer is connected, followed by where it was connected as far as the cluster knows.
 fn connected(attachments: &[ExplainedAttachment], around: &Around) -> Vec<String> {
     let listing = || attachments.iter().filter(|one| one.hidden.is_none());
     let is_here = |one: &&ExplainedAttachment| {
@@ -309,9 +315,10 @@ fn names<'a>(
 ) -> Option<String> {
     let mut names: Vec<String> = attachments.map(|one| around.name(one.member)).collect();
     let last = names.pop()?;
-    Some(match names.is_empty() {
-        true => last,
-        false => format!("{} and {last}", names.join(", ")),
+    Some(if names.is_empty() {
+        last
+    } else {
+        format!("{} and {last}", names.join(", "))
     })
 }
 
@@ -449,7 +456,7 @@ pub(super) fn by(cause: &Cause, producer: Option<&ProducerId>) -> String {
     }
 }
 
-/// Escaped, since it may be printed on a terminal and an nsqd can give any text as its address.
+/// The address is escaped, since it may be printed on a terminal, and an nsqd can announce any text.
 pub(super) fn address_of(producer: &ProducerId) -> String {
     join_host_port(&escape(&producer.broadcast_address), producer.tcp_port)
 }
@@ -545,7 +552,7 @@ mod tests {
     fn listed() {
         let expected = "is listed for orders: it is connected to a";
         check(vec![at(1, None)], None, None, expected);
-        // That b has nothing of it makes no difference.
+        // It makes no difference that the topic is not registered at b.
         let others = vec![at(1, None), at(2, Some(Hidden::NotRegistered))];
         check(others, None, None, expected);
         check(

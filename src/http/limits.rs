@@ -1,33 +1,26 @@
-//! Limits what clients can ask for.
+//! Limits the size and duration of request bodies. `rate_limit` limits the requests per second of each client.
 //!
-//! The body of each request is read before its handler runs, within a size limit and a deadline. nsqlookupd ignores bodies.
-//! They still have to be read completely, so that the connection can carry the next request, and so that an incomplete
-//! request has no effect.
-//!
-//! Requests of clients that send too many a second are refused (`--max-request-rate-per-client`). Each client has an
-//! allowance of one second's requests, which refills at the same rate. All that has to be stored is when it will be complete
-//! again; a client whose allowance is complete is forgotten.
+//! The body of each request is read before its handler runs. nsqlookupd ignores bodies, but they still have to be read
+//! completely, so that the connection can carry the next request, and so that an incomplete request has no effect.
 
 use std::collections::HashMap;
 use std::error::Error;
 use std::net::IpAddr;
 use std::pin::pin;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
 use axum::http;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
+use parking_lot::Mutex;
 use raftlookupd_raft::RateLimit;
 
 use crate::accept::client_of;
 use crate::http::error::HttpError;
 
-/// Size limit of a body, in bytes.
 const LONGEST_BODY: usize = 1024 * 1024;
 
-/// Deadline for receiving a body.
 const BODY_DEADLINE: Duration = Duration::from_secs(10);
 
 /// How much of a body is kept for its handler: enough to see that it is longer than any valid
@@ -75,7 +68,7 @@ where
     Ok(kept)
 }
 
-/// The limit of all clients.
+/// Applies the rate limit to the requests of all connections, and logs rejections.
 #[derive(Debug)]
 pub(crate) struct RequestLimit {
     rate: Mutex<Rate>,
@@ -94,11 +87,9 @@ impl RequestLimit {
     /// Counts a request from this address.
     pub(super) fn check(&self, address: IpAddr) -> Result<(), HttpError> {
         let (client, now) = (client_of(address), Instant::now());
-        let mut rate = self.rate.lock().unwrap_or_else(PoisonError::into_inner);
-        if rate.allows(client, now) {
+        if self.rate.lock().allows(client, now) {
             return Ok(());
         }
-        drop(rate);
         if self.lines.allows(&client.to_string(), now) {
             tracing::warn!(%client, "HTTP: refusing requests beyond --max-request-rate-per-client");
         }
@@ -106,21 +97,21 @@ impl RequestLimit {
     }
 }
 
-/// What a client may send at once, as the time that it takes to refill.
+/// The capacity of a client's bucket, as the time that it takes to refill.
 const ALLOWANCE: Duration = Duration::from_secs(1);
 
-/// The most clients remembered. Further ones are not limited: so many addresses can send as much as they
-/// like in any case, and must not make the member refuse others.
+/// Further clients are not limited: a sender with this many addresses can send as much as it likes anyway, and must not
+/// make the member reject other clients.
 const MOST_CLIENTS: usize = 16_384;
 
-/// The requests of all clients.
+/// The token buckets of all clients.
 #[derive(Debug)]
 pub(super) struct Rate {
-    /// The time in which a client's allowance grows by one request.
+    /// The time in which a bucket refills by one request.
     interval: Duration,
-    /// When each client's allowance is complete.
+    /// When each client's bucket is full again.
     complete: HashMap<IpAddr, Instant>,
-    /// When to look for forgotten clients again, which takes a while.
+    /// When to remove full buckets again, which is slow.
     sweep_at: Instant,
 }
 
@@ -140,8 +131,7 @@ impl Rate {
             self.complete.retain(|_, complete| *complete > now);
             self.sweep_at = now + ALLOWANCE;
         }
-        let complete = self.complete.get(&client).copied();
-        let complete = complete.unwrap_or(now).max(now) + self.interval;
+        let complete = self.complete.get(&client).copied().unwrap_or(now).max(now) + self.interval;
         if complete > now + ALLOWANCE {
             return false;
         }
@@ -162,8 +152,7 @@ mod tests {
 
     /// How many of a hundred requests at this time are allowed.
     fn allowed(rate: &mut Rate, client: u32, now: Instant) -> usize {
-        let requests = (0..100).filter(|_| rate.allows(ip(client), now));
-        requests.count()
+        (0..100).filter(|_| rate.allows(ip(client), now)).count()
     }
 
     #[test]

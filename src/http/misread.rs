@@ -1,12 +1,12 @@
-//! Changes answers that some clients would misread.
+//! Adapts responses that some clients would misinterpret.
 //!
-//! | client | answer | what it would do | what it receives |
+//! | client | response | what it would do | what it receives |
 //! |---|---|---|---|
 //! | `EventSource` in a browser | 429, 503 of `/watch` | give up until the page is loaded again | a stream that ends, so that it reconnects |
 //! | nsqadmin and other programs of NSQ | 403 | repeat the request over HTTPS, and show that this failed | 401 with the same body, which they show |
-//! | a browser that opens `/` | 404 | show JSON | a redirect to the page for operators |
+//! | a browser that opens `/` | 404 | show JSON | a redirect to the web UI |
 //!
-//! They are recognized by `Accept`. The log and the metrics have the status of the answer.
+//! These clients are recognized by `Accept`. The log and the metrics have the original status.
 
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
@@ -14,15 +14,16 @@ use axum::response::{IntoResponse, Response};
 use crate::http::answer::Answer;
 use crate::http::watching::RECONNECT;
 
-/// Returns what the client receives instead of this answer, which is nearly always the answer.
+/// Returns the response that the client receives, which is nearly always the original one.
 pub(super) fn adapted(
     (method, uri): (&Method, &Uri),
     accept: Option<&HeaderValue>,
     mut answer: Response,
 ) -> Response {
     let accepts = |media_type: &str| {
-        let accept = accept.and_then(|accept| accept.to_str().ok());
-        accept.is_some_and(|accept| accept.contains(media_type))
+        accept
+            .and_then(|accept| accept.to_str().ok())
+            .is_some_and(|accept| accept.contains(media_type))
     };
     match answer.status() {
         StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE

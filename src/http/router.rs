@@ -1,5 +1,5 @@
-//! Maps paths and methods to handlers, with the scope that each needs, and answers all others as
-//! nsqlookupd does.
+//! Maps paths and methods to handlers, with the scope that each requires. Responds to all other requests as nsqlookupd
+//! does.
 
 mod cross_origin;
 
@@ -34,8 +34,8 @@ const GET_PUT: &str = "GET, OPTIONS, PUT";
 /// For `*`, which stands for the whole server.
 const ALL: &str = "GET, OPTIONS, POST";
 
-/// What a request needs if there are tokens. Probes need nothing, nor does the page for operators,
-/// which asks for a token.
+/// The scope that a request requires if tokens are configured. Probes require none, nor does the web UI, which prompts
+/// for a token.
 const OPEN: Option<Scope> = None;
 const READ: Option<Scope> = Some(Scope::Read);
 const NSQD: Option<Scope> = Some(Scope::Nsqd);
@@ -58,11 +58,7 @@ struct Routes {
 
 /// All endpoints of a member, and their paths.
 pub(super) fn router(context: Shared) -> (Router, Arc<Paths>) {
-    let routes = Routes {
-        auth: context.auth.clone(),
-        ..Routes::default()
-    };
-    let routes = routes
+    let routes = Routes::new(context.auth.clone())
         .get("/ping", OPEN, status::ping)
         .get("/info", READ, status::info)
         .get("/lookup", READ, lists::lookup)
@@ -120,12 +116,19 @@ pub(super) fn router(context: Shared) -> (Router, Arc<Paths>) {
 }
 
 impl Routes {
+    fn new(auth: Option<Arc<AuthFile>>) -> Self {
+        Routes {
+            auth,
+            ..Routes::default()
+        }
+    }
+
     fn get<H, T>(self, path: &'static str, scope: Option<Scope>, handler: H) -> Self
     where
         H: Handler<T, Shared>,
         T: 'static,
     {
-        self.route((path, GET), scope, routing::get(handler))
+        self.route(path, GET, scope, routing::get(handler))
     }
 
     fn post<H, T>(self, path: &'static str, scope: Option<Scope>, handler: H) -> Self
@@ -134,10 +137,10 @@ impl Routes {
         T: 'static,
     {
         let methods = routing::post(handler).layer(middleware::from_fn(finish));
-        self.route((path, POST), scope, methods)
+        self.route(path, POST, scope, methods)
     }
 
-    /// A change of the registry, for which `requested` reads the arguments.
+    /// Adds a route that changes the registry. `parse` turns the query into an event.
     fn change(
         self,
         path: &'static str,
@@ -151,7 +154,7 @@ impl Routes {
         self.post(path, WRITE, change)
     }
 
-    /// The same for a change of the members.
+    /// Adds a route that changes the membership.
     fn change_members(
         self,
         path: &'static str,
@@ -172,25 +175,26 @@ impl Routes {
         T: 'static,
         U: 'static,
     {
-        self.route((path, GET_PUT), scope, routing::get(get).put(put))
+        self.route(path, GET_PUT, scope, routing::get(get).put(put))
     }
 
     fn route(
         mut self,
-        (path, allow): (&'static str, &'static str),
+        path: &'static str,
+        allow: &'static str,
         scope: Option<Scope>,
         mut methods: MethodRouter<Shared>,
     ) -> Self {
         if allow != GET {
             methods = methods.layer(middleware::from_fn(cross_origin::refuse_changes));
         }
-        // Without tokens, requests take no detour.
+        // Without tokens, requests skip this layer.
         if let (Some(auth), Some(scope)) = (&self.auth, scope) {
             let needed = Needed(auth.clone(), scope);
             methods = methods.layer(middleware::from_fn_with_state(needed, authorize));
         }
         let refused = move || ready(HttpError::MethodNotAllowed(allow));
-        // axum would run GET's handler for HEAD, which nsqlookupd refuses.
+        // axum would run GET's handler for HEAD, which nsqlookupd rejects.
         let methods = methods
             .head(refused)
             .options(move || ready(Answer::options(allow)))
@@ -217,8 +221,10 @@ async fn authorize(
     mut request: Request,
     next: Next,
 ) -> Result<Response, HttpError> {
-    let header = request.headers().get(AUTHORIZATION);
-    let header = header.map(HeaderValue::as_bytes);
+    let header = request
+        .headers()
+        .get(AUTHORIZATION)
+        .map(HeaderValue::as_bytes);
     let principal = auth.authorize(header, scope)?;
     let grant = Grant {
         authorization: header.map(Into::into),
@@ -249,8 +255,8 @@ impl Paths {
     }
 }
 
-/// Answers a request whose path does not match an endpoint literally. Escapes are decoded; a
-/// trailing slash, `//`, `..` and upper case lead to a redirect.
+/// Handles a request whose path does not match an endpoint literally. Escapes are decoded; a trailing slash, `//`, `..`
+/// and upper case lead to a redirect.
 async fn elsewhere(
     endpoints: Router,
     paths: Arc<Paths>,

@@ -403,8 +403,10 @@ async fn the_page_has_all_its_files() {
         assert_eq!(reply.status, 200, "{path}");
         let policy = reply.header("content-security-policy");
         assert!(policy.starts_with("default-src 'none';"), "{path}");
-        let quoted = reply.body.split('"');
-        let files = quoted.filter_map(|text| text.strip_prefix("ui/").or(text.strip_prefix("./")));
+        let files = reply
+            .body
+            .split('"')
+            .filter_map(|text| text.strip_prefix("ui/").or(text.strip_prefix("./")));
         for file in files.map(|file| format!("/ui/{file}")) {
             if !paths.contains(&file) {
                 paths.push(file);
@@ -434,9 +436,11 @@ async fn requests_are_counted_by_endpoint() {
 #[tokio::test]
 async fn metrics_are_compressed_for_clients_that_accept_it() {
     let member = TestMember::new().await;
-    let request = Request::builder().uri("/metrics");
-    let request = request.header("accept-encoding", "gzip");
-    let request = request.body(Body::empty()).unwrap();
+    let request = Request::builder()
+        .uri("/metrics")
+        .header("accept-encoding", "gzip")
+        .body(Body::empty())
+        .unwrap();
     let interface = member.interface.clone();
     let answer = interface.answer(request, member.client.clone()).await;
     assert_eq!(answer.headers()["content-encoding"], "gzip");
@@ -446,7 +450,7 @@ async fn metrics_are_compressed_for_clients_that_accept_it() {
     assert!(text.contains("\nnsqlookup_build_info{"), "{text}");
 }
 
-/// A body that arrives in pieces, and that may never end.
+/// A body that arrives in chunks, and that may never end.
 struct Pieces {
     left: usize,
     ends: bool,
@@ -461,9 +465,10 @@ impl HttpBody for Pieces {
         _: &mut TaskContext<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         if self.left == 0 {
-            return match self.ends {
-                true => Poll::Ready(None),
-                false => Poll::Pending,
+            return if self.ends {
+                Poll::Ready(None)
+            } else {
+                Poll::Pending
             };
         }
         let some = self.left.min(1000);
@@ -531,8 +536,8 @@ pub(super) async fn guarded(anonymous: &str) -> TestMember {
 
 const SCOPES: [&str; 4] = ["read", "write", "cluster", "debug"];
 
-/// One request for each class of endpoints, by the scope that it needs. The member has not loaded,
-/// so most are refused later.
+/// One request for each class of endpoints, by the scope that it needs. The member has not loaded, so most are rejected
+/// later.
 const CLASSES: [(&str, &str, &str); 8] = [
     ("read", "GET", "/lookup?topic=a"),
     ("read", "GET", "/metrics"),

@@ -1,7 +1,7 @@
-//! Watches the client of a request while its answer is being made.
+//! Watches the client of a request while the response is being built.
 //!
-//! hyper does not read from the connection during that time, because a client may close its sending
-//! side after the request and still read the answer.
+//! hyper does not read from the connection during that time, because a client may close its sending side after the
+//! request and still read the response.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
@@ -16,15 +16,14 @@ use tokio::sync::watch;
 use crate::access::Grant;
 use crate::http::error::HttpError;
 
-/// Pause before the next check if the socket became ready for another reason, such as the next
-/// request.
+/// Delay before the next check if the socket became ready for another reason, such as the next request.
 const INTERVAL: Duration = Duration::from_millis(250);
 
 /// The connection of a request. Each request carries it as an extension.
 #[derive(Debug, Clone)]
 pub(in crate::http) struct ClientSocket {
     connection: Arc<Connection>,
-    /// What has allowed the request; `None` if it needed nothing.
+    /// The authorization of the request; `None` if it needed none.
     pub(in crate::http) grant: Option<Grant>,
 }
 
@@ -33,7 +32,7 @@ pub(in crate::http) struct ClientSocket {
 struct Connection {
     stream: Weak<TcpStream>,
     remote: SocketAddr,
-    /// Whether the member stops.
+    /// Cancelled when the member stops.
     stop: watch::Receiver<bool>,
 }
 
@@ -58,19 +57,19 @@ impl ClientSocket {
         self.connection.remote
     }
 
-    /// Resolves when the client has closed its sending side. Most such clients are gone, but some
-    /// still wait for the answer.
+    /// Resolves when the client has closed its sending side. Most such clients are gone, but some still wait for the
+    /// response.
     pub(in crate::http) async fn closed(&self) {
         self.until(Interest::READABLE, Ready::is_read_closed).await;
     }
 
-    /// Resolves when the connection is broken, and no answer can reach the client.
+    /// Resolves when the connection is broken, and no response can reach the client.
     pub(in crate::http) async fn gone(&self) {
         self.until(Interest::WRITABLE, Ready::is_write_closed).await;
     }
 
-    /// Resolves when the client has closed its sending side, its token is no longer valid, or the member
-    /// stops. A client that waits for changes should then be answered.
+    /// Resolves when the client has closed its sending side, its token is no longer valid, or the member stops. A
+    /// client that waits for changes should then get its response.
     pub(in crate::http) async fn left(&self) {
         let mut stop = self.connection.stop.clone();
         let withdrawn = async {
@@ -97,7 +96,7 @@ impl ClientSocket {
         }
     }
 
-    /// A client on the other end of a connection.
+    /// Returns a client, with the server's and the client's end of its connection.
     #[cfg(test)]
     pub(in crate::http) async fn connected() -> (ClientSocket, Arc<TcpStream>, TcpStream) {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -1,10 +1,10 @@
 //! Escapes what Go accepts in a request target and hyper does not, such as `#`.
 //!
-//! hyper drops a `#` and everything after it, so `POST /topic/delete?topic=orders#ephemeral` would
-//! delete `orders`. nsqlookupd takes it as data, and many HTTP clients send it as it is.
+//! hyper drops a `#` and everything after it, so `POST /topic/delete?topic=orders#ephemeral` would delete `orders`.
+//! nsqlookupd treats `#` as data, and many HTTP clients send it unescaped.
 //!
-//! Only hyper knows where a body ends and the next request begins. It therefore receives at most one
-//! head at a time, and [`Unread`] has what hyper found in it: the length of the body that follows.
+//! Only hyper knows where a body ends and the next request begins. So hyper receives at most one head at a time, and
+//! [`Unread`] holds what hyper found in that head: the length of the body that follows.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -16,10 +16,10 @@ use axum::body::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A length that only the end of the body tells.
+/// Stands for the length of a chunked body, which is known only at its end.
 const CHUNKED: u64 = u64::MAX;
 
-/// What hyper requires after a target. It refuses any other request.
+/// What hyper requires after a target. It rejects any other request.
 const VERSION: &[u8] = b"HTTP/1.";
 
 /// How much of the current request's body has not been read.
@@ -27,11 +27,12 @@ const VERSION: &[u8] = b"HTTP/1.";
 pub(super) struct Unread(Arc<AtomicU64>);
 
 impl Unread {
-    /// Notes the body of a request as soon as hyper has parsed the head.
+    /// Records the length of a request's body as soon as hyper has parsed the head.
     pub(super) fn follow(&self, body: Incoming) -> Followed {
-        let length = match body.is_end_stream() {
-            true => 0,
-            false => body.size_hint().exact().unwrap_or(CHUNKED),
+        let length = if body.is_end_stream() {
+            0
+        } else {
+            body.size_hint().exact().unwrap_or(CHUNKED)
         };
         self.set(length);
         let unread = self.clone();
@@ -97,7 +98,7 @@ enum Place {
     LineStart,
     /// After the head.
     Body,
-    /// In a request that hyper refuses.
+    /// In a request that hyper rejects.
     Refused,
 }
 
@@ -120,13 +121,13 @@ impl Place {
     }
 }
 
-/// Whether hyper refuses or drops this byte in a target.
+/// Whether hyper rejects or drops this byte in a target.
 fn needs_escape(byte: u8) -> bool {
     matches!(byte, b'#' | b'"' | b'<' | b'>' | b'`' | 0x80..)
 }
 
-/// Whether this is exactly one head, and nothing in it could need an escape. Most requests are, and
-/// this takes a fraction of the time of [`Place::after`] for each byte.
+/// Whether this is exactly one head, and nothing in it could need an escape. That is true of most requests, and this
+/// check takes a fraction of the time of calling [`Place::after`] for each byte.
 fn is_plain_head(received: &[u8]) -> bool {
     let Some(lines) = received.strip_suffix(b"\r\n") else {
         return false;
@@ -145,22 +146,22 @@ fn is_plain_head(received: &[u8]) -> bool {
     lines.ends_with(b"\n") && !needs_escape && !ends_early
 }
 
-/// Passes on what a client sends, with escaped targets. With TLS, this is above the encryption.
+/// Passes on what a client sends, with escaped targets. With TLS, it wraps the decrypted stream.
 #[derive(Debug)]
 pub(super) struct Escaped<S> {
     stream: S,
     place: Place,
     unread: Unread,
-    /// What hyper receives next, if it could not receive it at once.
+    /// Escaped bytes that hyper has not read yet.
     next: Bytes,
-    /// What was received after that.
+    /// Bytes that were received after those, and are not examined yet.
     later: Bytes,
 }
 
-/// The beginning of received bytes that hyper may have now.
+/// The prefix of the received bytes that may be passed to hyper now.
 struct Piece {
     length: usize,
-    /// The same with an escaped target, if that makes a difference.
+    /// The prefix with an escaped target, if that makes a difference.
     escaped: Option<Vec<u8>>,
 }
 
@@ -175,14 +176,14 @@ impl<S> Escaped<S> {
         }
     }
 
-    /// Ends a piece where the next head may begin.
+    /// Returns the next chunk, which ends wherever the next head may begin.
     fn piece(&mut self, received: &[u8]) -> Piece {
         let left = self.unread.get();
         if self.place != Place::Body || left == 0 {
             return self.piece_of_head(received);
         }
         let length = if left == CHUNKED {
-            // The end of such a body is the end of a line.
+            // A chunked body can end only at the end of a line.
             let line = received.iter().position(|byte| *byte == b'\n');
             line.map_or(received.len(), |end| end + 1)
         } else {
@@ -305,7 +306,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns each target and body that a service receives if the client sends pieces of this length.
+    /// Returns each target and body that a service receives if the client sends chunks of this length.
     async fn requests(sent: &[u8], length: usize) -> Vec<String> {
         let (mut client, server) = duplex(length);
         let received = Arc::new(Mutex::new(Vec::new()));
@@ -331,11 +332,10 @@ mod tests {
                 write.shutdown().await.unwrap();
             };
             let mut answers = Vec::new();
-            tokio::join!(write, read.read_to_end(&mut answers))
-                .1
-                .unwrap();
+            let ((), read) = tokio::join!(write, read.read_to_end(&mut answers));
+            read.unwrap();
         };
-        // What is refused, a test notices by the missing request.
+        // Errors are ignored: a test notices a rejected request by its absence.
         let _ = tokio::join!(served, talk);
         std::mem::take(&mut *received.lock().unwrap())
     }

@@ -1,4 +1,4 @@
-//! Writes the page about the HTTP interface. PURE.
+//! Renders `docs/http.md` from the OpenAPI document. PURE.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -53,9 +53,10 @@ pub(super) fn page(description: &Value) -> String {
             .filter(|route| route.operation["tags"][0] == group["name"])
         {
             let section = section(description, route);
-            let name = match section.is_empty() {
-                true => format!("`{}`", route.name),
-                false => format!("[`{}`](#{})", route.name, anchor(&route.name)),
+            let name = if section.is_empty() {
+                format!("`{}`", route.name)
+            } else {
+                format!("[`{}`](#{})", route.name, anchor(&route.name))
             };
             let scope = text(&route.operation["security"][0]["token"][0]);
             let _ = writeln!(
@@ -71,7 +72,7 @@ pub(super) fn page(description: &Value) -> String {
 
 fn routes(description: &Value) -> Vec<Route<'_>> {
     let mut routes = Vec::new();
-    // The files of the page at /ui are of no use to others.
+    // The files of the web UI are of no use to other clients.
     for (path, methods) in fields(&description["paths"]).filter(|(path, _)| !path.contains('{')) {
         for (method, operation) in fields(methods) {
             let responses = fields(&operation["responses"]);
@@ -110,7 +111,7 @@ fn arguments(routes: &[Route<'_>]) -> String {
     )
 }
 
-/// What each error means. Those that differ only in the argument are one.
+/// What each error means. Errors that differ only in the argument share a row.
 fn errors(routes: &[Route<'_>]) -> String {
     let mut rows: BTreeMap<(&str, &str), BTreeSet<&str>> = BTreeMap::new();
     for (status, message, meaning) in routes.iter().flat_map(|route| &route.errors) {
@@ -132,7 +133,7 @@ fn errors(routes: &[Route<'_>]) -> String {
     table
 }
 
-/// Arguments, answer and errors; empty if there are none.
+/// Arguments, response and errors; empty if there are none.
 fn section(description: &Value, route: &Route<'_>) -> String {
     let mut section = String::new();
     let arguments = list(&route.operation["parameters"]).map(|argument| {
@@ -143,9 +144,13 @@ fn section(description: &Value, route: &Route<'_>) -> String {
         };
         format!("`{}`{mark}", text(&argument["name"]))
     });
-    let errors = route.errors.iter().map(|(_, message, _)| *message);
-    let errors = errors.filter(|message| !COMMON.contains(message) && !message.contains("_ARG_"));
-    let errors: BTreeSet<String> = errors.map(|message| format!("`{message}`")).collect();
+    let errors: BTreeSet<String> = route
+        .errors
+        .iter()
+        .map(|(_, message, _)| *message)
+        .filter(|message| !COMMON.contains(message) && !message.contains("_ARG_"))
+        .map(|message| format!("`{message}`"))
+        .collect();
     for (title, items) in [
         ("Arguments", arguments.collect()),
         ("Errors", Vec::from_iter(errors)),
@@ -160,17 +165,19 @@ fn section(description: &Value, route: &Route<'_>) -> String {
     if !rows.is_empty() {
         let _ = write!(section, "\n| answer | |\n|---|---|\n{rows}");
     }
-    match section.is_empty() {
-        true => section,
-        false => format!("\n### {}\n{section}", route.name),
+    if section.is_empty() {
+        section
+    } else {
+        format!("\n### {}\n{section}", route.name)
     }
 }
 
 /// Lists the fields of a type, and those of the types within.
 fn flatten(description: &Value, schema: &Value, path: &str, rows: &mut String) {
-    let schema = match schema["anyOf"][0].is_object() {
-        true => &schema["anyOf"][0],
-        false => schema,
+    let schema = if schema["anyOf"][0].is_object() {
+        &schema["anyOf"][0]
+    } else {
+        schema
     };
     let schema = resolve(description, schema);
     if schema["items"].is_object() {
@@ -184,7 +191,7 @@ fn flatten(description: &Value, schema: &Value, path: &str, rows: &mut String) {
             rows,
         );
     }
-    // In the order of the answer, unlike the properties.
+    // `required` has the order of the response, unlike `properties`.
     for name in list(&schema["required"]).map(text) {
         let field = &schema["properties"][name];
         let dot = if path.is_empty() { "" } else { "." };
@@ -196,7 +203,7 @@ fn flatten(description: &Value, schema: &Value, path: &str, rows: &mut String) {
     }
 }
 
-/// What something is, and since when, if older members do not have it.
+/// The description of an item, with the release that added it if older members do not have it.
 fn says(described: &Value, key: &str) -> String {
     match text(&described["x-since"]) {
         "" => sentence(text(&described[key])),
@@ -204,7 +211,7 @@ fn says(described: &Value, key: &str) -> String {
     }
 }
 
-/// A text for a table: a single sentence has no full stop.
+/// In a table, a single sentence has no full stop.
 fn sentence(text: &str) -> String {
     match text.strip_suffix('.') {
         Some(sentence) if !sentence.contains(". ") => sentence.into(),

@@ -23,7 +23,7 @@ pub(super) struct Operation {
     pub(super) summary: &'static str,
     pub(super) arguments: Vec<Argument>,
     pub(super) content: Content,
-    /// Those that do not follow from the method and the arguments.
+    /// The errors that do not follow from the method and the arguments.
     pub(super) errors: Vec<HttpError>,
 }
 
@@ -35,7 +35,7 @@ pub(super) struct Argument {
     pub(super) is_required: bool,
     pub(super) kind: Kind,
     pub(super) example: &'static str,
-    /// A value that is refused, if any is.
+    /// A value that is rejected, if there is one.
     pub(super) invalid: &'static [&'static str],
 }
 
@@ -84,7 +84,7 @@ const ID_OR_DURATION: Kind =
     Pattern(r"^([0-9]+|(([0-9]+\.?[0-9]*|\.[0-9]+)(ns|us|µs|ms|s|m|h|d|w))+)$");
 const HOST_AND_PORT: Kind = Pattern("^.+:[0-9]{1,5}$");
 
-/// The body of an answer.
+/// The body of a response.
 pub(super) enum Content {
     Empty,
     Json(fn(&mut SchemaGenerator) -> Schema),
@@ -96,7 +96,7 @@ fn json<T: JsonSchema>() -> Content {
     Content::Json(SchemaGenerator::subschema_for::<T>)
 }
 
-/// The sections of the page.
+/// The sections of `docs/http.md`.
 pub(super) const GROUPS: [(&str, &str); 5] = [
     ("Lookups", "What nsqds have registered."),
     ("Changes", "Topics, channels and tombstones."),
@@ -118,7 +118,7 @@ macro_rules! arguments {
     };
 }
 
-// Name, whether it is required, its values, an example, a value that is refused, and the meaning.
+// Name, whether it is required, its values, an example, a value that is rejected, and the meaning.
 arguments! {
     TOPIC "topic" true (Text) "orders" []
     "A topic."

@@ -1,4 +1,4 @@
-//! Answers GET /cluster/backup with the whole registry, streamed from a file at the client's pace.
+//! Serves GET /cluster/backup: the whole registry, streamed from a file at the client's pace.
 
 use std::io::ErrorKind;
 use std::pin::{Pin, pin};
@@ -37,8 +37,11 @@ async fn take(
     requester: &Requester,
     consistency: Consistency,
 ) -> Result<Answer, HttpError> {
-    let permit = context.backups.clone().try_acquire_owned();
-    let permit = permit.map_err(|_| HttpError::Busy)?;
+    let permit = context
+        .backups
+        .clone()
+        .try_acquire_owned()
+        .map_err(|_| HttpError::Busy)?;
     let registry = context.registry().await?;
     let stale = consistency == Consistency::Stale;
     if !stale {
@@ -50,8 +53,10 @@ async fn take(
         Read::Linearizable
     });
     let staleness = stale.then(|| registry.staleness());
-    let taken = registry.backup(version::RAFTLOOKUPD, stale).await;
-    let taken = taken.inspect_err(|error| tracing::warn!(%error, "a backup could not be taken"))?;
+    let taken = registry
+        .backup(version::RAFTLOOKUPD, stale)
+        .await
+        .inspect_err(|error| tracing::warn!(%error, "a backup could not be taken"))?;
     let (index, bytes) = (taken.origin.index, taken.bytes());
     tracing::info!(index, bytes, stale, "sending a backup over HTTP");
     requester.record(&registry, "backup");

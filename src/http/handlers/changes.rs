@@ -1,6 +1,6 @@
 //! Creates, deletes and pins topics and channels, and tombstones producers.
 //!
-//! A function for each route reads the arguments; [`change`] does the rest.
+//! For each route, a function turns the query into an event, which [`change`] submits.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::nsqd::protocol::is_valid_name;
 /// A broadcast address, a colon, and an HTTP port of up to 20 characters.
 const LONGEST_NODE: usize = LONGEST_TEXTS + 21;
 
-/// What a request asks for; `None` if it would have no effect.
+/// The event that a request asks for; `None` if it would have no effect.
 pub(in crate::http) type RequestedEvent = Result<Option<Event>, HttpError>;
 
 /// POST /topic/create.
@@ -68,7 +68,7 @@ pub(in crate::http) fn pin_channel<const PINNED: bool>(arguments: &Arguments) ->
     pin(topic, Some(channel), PINNED)
 }
 
-/// An ephemeral name goes with its last nsqd whether or not it is pinned, so such a pin is refused.
+/// An ephemeral name disappears with its last nsqd even if it is pinned, so such a pin is rejected.
 fn pin(topic: String, channel: Option<String>, pinned: bool) -> RequestedEvent {
     if pinned && is_ephemeral(&topic) {
         return Err(HttpError::InvalidArg("TOPIC"));
@@ -99,7 +99,7 @@ fn topic_and_channel(arguments: &Arguments) -> Result<(String, String), HttpErro
     Ok((topic, channel))
 }
 
-/// Makes the change that a request asks for.
+/// Commits the event that a request asks for, and logs the result.
 pub(in crate::http) async fn change(
     context: &Context,
     requester: &Requester,
@@ -109,7 +109,7 @@ pub(in crate::http) async fn change(
         return Ok(Answer::empty());
     };
     let change = command(&event);
-    let changed = async {
+    let changed: Result<(), HttpError> = async {
         let registry = context.registry().await?;
         prepare(&registry, &mut event, context.change_deadline).await?;
         let deletes_pending = deletes_pending_channel(context, &registry, &event).await;
@@ -118,8 +118,8 @@ pub(in crate::http) async fn change(
             Err(Error::Refused(Refusal::ChannelNotFound)) if deletes_pending => Ok(()),
             written => Ok(written?),
         }
-    };
-    let changed: Result<(), HttpError> = changed.await;
+    }
+    .await;
     requester.log(change, &changed);
     changed.map(|()| Answer::empty())
 }
@@ -172,7 +172,7 @@ async fn prepare(
     Ok(())
 }
 
-/// The command that requests the same.
+/// The CLI command that makes the same change, for the log.
 fn command(event: &Event) -> String {
     match event {
         Event::CreateTopic { topic } => format!("topic create {topic}"),
@@ -200,8 +200,9 @@ fn command(event: &Event) -> String {
             declared,
         } => {
             let verb = if *declared { "declare" } else { "withdraw" };
-            let channel = channel.as_ref();
-            let channel = channel.map_or(String::new(), |channel| format!(" {channel}"));
+            let channel = channel
+                .as_ref()
+                .map_or(String::new(), |channel| format!(" {channel}"));
             format!("{verb} {topic}{channel} set={set}")
         }
         // HTTP requests cause no other events.

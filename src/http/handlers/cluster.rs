@@ -16,21 +16,26 @@ use crate::http::error::HttpError;
 use crate::http::{Context, Shared};
 use crate::security_settings::flags_in_use;
 
-/// Time after which the outcome of a change is reported as unknown, or as not started. Includes an
-/// election, and the last entries for a new leader.
+/// Time after which the outcome of a change is reported as unknown, or as not started. Allows for an election, and for
+/// sending the last entries to a new leader.
 const CHANGE: Duration = Duration::from_secs(15);
 
-/// The longest name of a member, as in the handshake between members.
+/// The same limit as in the handshake between members.
 const LONGEST_NAME: usize = 255;
 
-/// Limit of an address: the longest possible host name, and a port.
+/// The longest possible host name, and a port.
 const LONGEST_ADDRESS: usize = 262;
 
 /// GET /cluster/members. Works without a quorum, from this member's state.
 pub(in crate::http) async fn members(State(context): State<Shared>) -> Result<Answer, HttpError> {
     let registry = context.registry().await?;
-    let progress = registry.progress().await.unwrap_or_default();
-    let progress: BTreeMap<u64, Progress> = progress.iter().map(|one| (one.id, *one)).collect();
+    let progress: BTreeMap<u64, Progress> = registry
+        .progress()
+        .await
+        .unwrap_or_default()
+        .iter()
+        .map(|peer| (peer.id, *peer))
+        .collect();
     let of = |id| progress.get(&id);
     let status = registry.status();
     if status.members.is_empty() {
@@ -41,9 +46,9 @@ pub(in crate::http) async fn members(State(context): State<Shared>) -> Result<An
         id: member.id,
         role: Role::of(member.joined, member.voter).name().into(),
         leader: status.leader == Some(member.id),
-        lag: of(member.id).and_then(|one| one.lag),
+        lag: of(member.id).and_then(|peer| peer.lag),
         heard_ms: of(member.id)
-            .and_then(|one| one.heard)
+            .and_then(|peer| peer.heard)
             .map(|heard| heard.as_millis() as u64),
         version: member.version,
         feature_level: member.feature_level,
@@ -104,14 +109,14 @@ fn require_address(arguments: &Arguments) -> Result<String, HttpError> {
     Ok(address)
 }
 
-/// Makes a change of the members.
+/// Makes a membership change, and logs the result.
 pub(in crate::http) async fn change(
     context: &Context,
     requester: &Requester,
     change: MembershipChange,
 ) -> Result<Answer, HttpError> {
     let command = format!("cluster {change}");
-    let changed = async {
+    let changed: Result<Changed, HttpError> = async {
         let registry = context.registry().await?;
         let removes_itself = removes(&change, &registry);
         if removes_itself {
@@ -122,8 +127,8 @@ pub(in crate::http) async fn change(
             requester.record(&registry, &command);
         }
         Ok(changed)
-    };
-    let changed: Result<Changed, HttpError> = changed.await;
+    }
+    .await;
     requester.log(command, &changed);
     let Changed { id, name } = changed?;
     Answer::json(&ChangedMember { id, name })

@@ -1,5 +1,5 @@
-//! Answers why and since when: GET /explain (why a topic lists a producer, or does not), /events (what changed, when,
-//! and who caused it), and /idle (the topics and channels without nsqds, and when they are removed).
+//! Serves GET /explain (why a topic lists a producer, or does not), /events (what changed, when, and who caused it),
+//! and /idle (the topics and channels without nsqds, and when they expire).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,16 +29,18 @@ use crate::http::read::{BARRIER, Consistency, begin_read};
 use crate::nsqd::keeper::Keeper;
 use crate::nsqd::owner::{Pending, Scope};
 
-/// GET /explain?topic=TOPIC[&producer=ADDRESS:PORT]. Without a producer it explains all that have
-/// registered the topic. It runs on the thread for long answers, because a topic may have thousands.
+/// GET /explain?topic=TOPIC[&producer=ADDRESS:PORT]. Without a producer, it explains all producers that have registered
+/// the topic. It runs on the thread for large responses, because a topic may have thousands of producers.
 pub(in crate::http) async fn explain(
     State(context): State<Shared>,
     client: ClientSocket,
     arguments: Arguments,
 ) -> Result<Answer, HttpError> {
     let topic = arguments.require("topic", "TOPIC")?;
-    let producer = arguments.get("producer");
-    let producer = producer.map(|text| parse_producer(&text)).transpose()?;
+    let producer = arguments
+        .get("producer")
+        .map(|text| parse_producer(&text))
+        .transpose()?;
     let read = begin_read(&context, Consistency::of(&arguments)?, BARRIER).await?;
     let keeper = context.keeper.clone();
     let long = read.long_with_pending(
@@ -71,7 +73,7 @@ pub(in crate::http) async fn explain(
     Ok(long.await)
 }
 
-/// `None` if the topic is not listed. Removes the other nsqds from `pending`.
+/// Returns `None` if the topic is not listed. Removes all other nsqds from `pending`.
 fn explain_one(
     registry: &Registry,
     keeper: &Keeper,
@@ -123,8 +125,12 @@ fn not_found(registry: &Registry, topic: &str, around: &Around) -> HttpError {
 }
 
 pub(super) fn around(registry: &Registry, lifetimes: Lifetimes) -> Around {
-    let members = registry.status().members.into_iter();
-    let names: BTreeMap<_, _> = members.map(|member| (member.id, member.name)).collect();
+    let names: BTreeMap<_, _> = registry
+        .status()
+        .members
+        .into_iter()
+        .map(|member| (member.id, member.name))
+        .collect();
     Around {
         here: registry.member_id(),
         names,
@@ -149,24 +155,28 @@ fn parse_producer(text: &str) -> Result<ProducerId, HttpError> {
     })
 }
 
-/// The number of entries in an answer without `limit`.
 const LIMIT: usize = 100;
 
-/// The most entries in an answer.
 const MOST: usize = 1_000;
 
-/// GET /events[?topic=TOPIC][&producer=ADDRESS:PORT][&since=ID or DURATION][&limit=N], oldest
-/// first: the first ones after an entry, otherwise the last ones.
+/// GET /events[?topic=TOPIC][&producer=ADDRESS:PORT][&since=ID or DURATION][&limit=N], oldest first. Returns the first
+/// events after the given id or, without an id, the newest events.
 pub(in crate::http) async fn events(
     State(context): State<Shared>,
     arguments: Arguments,
 ) -> Result<Answer, HttpError> {
-    let producer = arguments.get("producer");
-    let producer = producer.map(|text| parse_producer(&text)).transpose()?;
-    let since = arguments.get("since");
-    let since = since.map(|text| parse_since(&text)).transpose()?;
-    let limit = arguments.get("limit");
-    let limit = limit.map(|text| parse_limit(&text)).transpose()?;
+    let producer = arguments
+        .get("producer")
+        .map(|text| parse_producer(&text))
+        .transpose()?;
+    let since = arguments
+        .get("since")
+        .map(|text| parse_since(&text))
+        .transpose()?;
+    let limit = arguments
+        .get("limit")
+        .map(|text| parse_limit(&text))
+        .transpose()?;
     let topic = arguments.get("topic").map(Into::into);
     let read = begin_read(&context, Consistency::of(&arguments)?, BARRIER).await?;
     let is_stale = read.is_stale();
@@ -190,7 +200,7 @@ pub(in crate::http) async fn events(
                 },
             };
             let (entries, next) = db.history(&filter, limit.unwrap_or(LIMIT));
-            // A member that is behind must not send the client back to entries that it has seen elsewhere.
+            // A lagging member must not move the client's cursor back to entries that the client has seen elsewhere.
             (
                 entries,
                 next.max(filter.after.filter(|_| is_stale).unwrap_or(0)),
@@ -206,7 +216,7 @@ pub(in crate::http) async fn events(
     }))
 }
 
-/// Where an answer begins.
+/// Where the listed events begin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Since {
     /// After the entry with this number.
@@ -224,12 +234,13 @@ fn parse_since(text: &str) -> Result<Since, HttpError> {
 }
 
 fn parse_limit(text: &str) -> Result<usize, HttpError> {
-    let limit = text.parse().ok();
-    let limit = limit.filter(|limit| (1..=MOST).contains(limit));
-    limit.ok_or(HttpError::InvalidArg("LIMIT"))
+    text.parse()
+        .ok()
+        .filter(|limit| (1..=MOST).contains(limit))
+        .ok_or(HttpError::InvalidArg("LIMIT"))
 }
 
-/// The most names in each part of the answer.
+/// Limit of names in each list of the response.
 const MOST_IDLE: usize = 1_000;
 
 /// GET /idle[?dry_run=DURATION]. With a duration, it returns only what a retention of that length
@@ -240,9 +251,9 @@ pub(in crate::http) async fn idle(
 ) -> Result<Answer, HttpError> {
     let dry_run = arguments
         .get("dry_run")
-        .map(|text| parse_long_duration(&text));
-    let dry_run = dry_run.transpose();
-    let dry_run = dry_run.map_err(|_| HttpError::InvalidArg("DRY_RUN"))?;
+        .map(|text| parse_long_duration(&text))
+        .transpose()
+        .map_err(|_| HttpError::InvalidArg("DRY_RUN"))?;
     let read = begin_read(&context, Consistency::of(&arguments)?, BARRIER).await?;
     Ok(
         read.reads(|registry, _| {
@@ -254,15 +265,20 @@ pub(in crate::http) async fn idle(
 fn report(db: &RegistrationDb, dry_run: Option<u64>) -> IdleNames {
     let retention = Some(dry_run.unwrap_or(db.retention())).filter(|retention| *retention > 0);
     let (idle, more) = db.idle(MOST_IDLE);
-    let names = idle.into_iter().map(|idle| IdleName {
-        topic: idle.name.0,
-        channel: idle.name.1,
-        since_ms: idle.since,
-        idle_ms: idle.counted,
-        left_ms: retention.map(|retention| retention.saturating_sub(idle.counted)),
-    });
-    let names = names.filter(|name| dry_run.is_none() || name.left_ms == Some(0));
-    let idle: Vec<IdleName> = names.collect();
+    let idle: Vec<IdleName> = idle
+        .into_iter()
+        .map(|idle| {
+            let (topic, channel) = idle.name;
+            IdleName {
+                topic,
+                channel,
+                since_ms: idle.since,
+                idle_ms: idle.counted,
+                left_ms: retention.map(|retention| retention.saturating_sub(idle.counted)),
+            }
+        })
+        .filter(|name| dry_run.is_none() || name.left_ms == Some(0))
+        .collect();
     let mut pinned = match dry_run {
         None => db.pinned_after(None, MOST_IDLE + 1),
         Some(_) => Vec::new(),

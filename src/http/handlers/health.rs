@@ -1,7 +1,6 @@
-//! Answers health probes of the member and of the cluster.
+//! Serves the health probes of the member and of the cluster.
 //!
-//! They only wait for the leader, and only briefly, so a probe is answered within 100 ms in every
-//! state of the member.
+//! Probes wait only for the leader, and only briefly, so they respond within 100 ms in every state of the member.
 
 use std::borrow::Cow;
 use std::fmt::Write;
@@ -18,7 +17,7 @@ use crate::http::arguments::Arguments;
 use crate::http::error::HttpError;
 use crate::security_settings::compare;
 
-/// Deadline for the leader to report the members' progress.
+/// How long the leader may take to report the members' progress.
 const LEADER: Duration = Duration::from_millis(75);
 
 /// A member that may have missed changes for longer is not in sync.
@@ -28,7 +27,7 @@ const IN_SYNC: Duration = Duration::from_secs(3);
 struct Check {
     name: &'static str,
     wrong: Option<String>,
-    /// Whether the probe fails with it.
+    /// Whether a failure of this check fails the probe.
     required: bool,
 }
 
@@ -48,9 +47,9 @@ pub(in crate::http) async fn alive(arguments: Arguments) -> Answer {
     report("livez", &checks, is_set(&arguments, "verbose"))
 }
 
-/// GET /readyz: the member has loaded and answers lookups. With `?sync`, it must also know a leader
-/// with a quorum, be up to date within the last seconds, and have its writes committed in time. `?verbose` also says
-/// what else is wrong with the quorum.
+/// GET /readyz: the member has loaded and serves lookups. With `?sync`, it must also know a leader with a quorum, have
+/// been up to date within the last few seconds, and have its writes committed in time. `?verbose` reports a lost quorum
+/// even without `?sync`.
 pub(in crate::http) async fn ready(State(context): State<Shared>, arguments: Arguments) -> Answer {
     let registry = context.registry.borrow().clone();
     let mut checks = vec![Check::new("loaded", registry.is_some(), || {
@@ -60,7 +59,7 @@ pub(in crate::http) async fn ready(State(context): State<Shared>, arguments: Arg
     let (sync, verbose) = (is_set(&arguments, "sync"), is_set(&arguments, "verbose"));
     if sync || verbose && registry.is_some() {
         let wrong = lost_quorum(registry.as_ref()).await;
-        // Without a quorum, lookups are still answered.
+        // Without a quorum, lookups are still served.
         if sync || wrong.is_some() {
             checks.push(Check {
                 name: "leader",
@@ -87,8 +86,9 @@ async fn lost_quorum(registry: Option<&Registry>) -> Option<String> {
 fn sync_checks(registry: Option<&Registry>) -> [Check; 2] {
     let staleness = registry.map(Registry::staleness);
     let writes = registry.and_then(Registry::write_times);
-    let slow = writes.filter(|writes| writes.slow_for.is_some());
-    let slow = slow.map(|writes| writes.slowest);
+    let slow = writes
+        .filter(|writes| writes.slow_for.is_some())
+        .map(|writes| writes.slowest);
     let in_sync = staleness.is_some_and(|staleness| staleness <= IN_SYNC);
     [
         Check::new("sync", in_sync, || {
@@ -113,16 +113,18 @@ fn out_of_sync(registry: &Registry) -> String {
     parts.join("; ")
 }
 
-/// Whether an argument is present, and not `false` or `0`.
+/// Whether a parameter is present, and not `false` or `0`.
 fn is_set(arguments: &Arguments, name: &str) -> bool {
-    let value = arguments.get(name);
-    value.is_some_and(|value| !matches!(&*value, "false" | "0"))
+    arguments
+        .get(name)
+        .is_some_and(|value| !matches!(&*value, "false" | "0"))
 }
 
-/// Writes one word, or one line per check if requested or if one has failed.
+/// Responds with `ok`, or with one line per check if that was requested or the probe has failed.
 fn report(probe: &str, checks: &[Check], verbose: bool) -> Answer {
-    let mut failed = checks.iter().filter(|check| check.wrong.is_some());
-    let passed = failed.all(|check| !check.required);
+    let passed = checks
+        .iter()
+        .all(|check| check.wrong.is_none() || !check.required);
     if passed && !verbose {
         return Answer::probe(true, "ok".into());
     }
@@ -144,8 +146,11 @@ fn report(probe: &str, checks: &[Check], verbose: bool) -> Answer {
 /// GET /cluster/health: 503 with a list of problems if there are any.
 pub(in crate::http) async fn cluster(State(context): State<Shared>) -> Result<Answer, HttpError> {
     // A probe does not wait for the registry to load.
-    let registry = context.registry.borrow().clone();
-    let registry = registry.ok_or_else(|| context.loading())?;
+    let registry = context
+        .registry
+        .borrow()
+        .clone()
+        .ok_or_else(|| context.loading())?;
     let health = registry.health(LEADER).await;
     let complaints = health.complaints();
     let (healthy, writes) = (complaints.is_empty(), health.writes);

@@ -1,4 +1,4 @@
-//! Answers /debug/pprof: profiles for `go tool pprof`, at the same paths as in Go programs.
+//! Serves /debug/pprof: profiles for `go tool pprof`, at the same paths as in Go programs.
 
 #[cfg(feature = "profiles")]
 mod profilers;
@@ -11,10 +11,9 @@ use crate::http::arguments::Arguments;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::{HttpError, ProfileError};
 
-/// Default duration of a CPU profile in seconds, as in Go.
+/// The same default as in Go.
 const SECONDS: u64 = 30;
 
-/// Longest duration of a CPU profile in seconds.
 const MOST_SECONDS: u64 = 300;
 
 const INDEX: &str = "<!DOCTYPE html>
@@ -69,8 +68,9 @@ fn seconds(arguments: &Arguments) -> Option<u64> {
     let Some(text) = arguments.get("seconds") else {
         return Some(SECONDS);
     };
-    let seconds = text.parse().ok();
-    seconds.filter(|seconds| (1..=MOST_SECONDS).contains(seconds))
+    text.parse()
+        .ok()
+        .filter(|seconds| (1..=MOST_SECONDS).contains(seconds))
 }
 
 /// Replaces the profilers in programs that are built without them, as `cargo dev` does.

@@ -1,5 +1,4 @@
-//! Answers about the member itself: /ping, /info, /openapi.json, /cluster/status, /metrics, and /config/log_level,
-//! whose path and bodies are nsqd's, so that scripts for nsqd work here as well.
+//! Serves information about the member itself: /ping, /info, /openapi.json and /cluster/status.
 
 use std::io::Write;
 
@@ -45,8 +44,10 @@ pub(in crate::http) async fn cluster_status(
     let registry = context.registry().await?;
     let status: Status = registry.status();
     let totals = registry.read(|db| db.totals());
-    let initial = status.initial.iter();
-    let initial = initial.map(|(name, address)| format!("{name}={address}"));
+    let initial = status
+        .initial
+        .iter()
+        .map(|(name, address)| format!("{name}={address}"));
     Answer::json(&ClusterStatus {
         version: version::RAFTLOOKUPD.into(),
         commit: version::COMMIT.into(),
@@ -93,9 +94,10 @@ pub(in crate::http) async fn metrics(
         Some(registry) => count_producers(registry, context.lifetimes(registry)).await,
         None => ProducerStates::default(),
     };
-    let format = match accepts(&headers, header::ACCEPT, "application/openmetrics-text") {
-        true => Format::OpenMetrics,
-        false => Format::Text,
+    let format = if accepts(&headers, header::ACCEPT, "application/openmetrics-text") {
+        Format::OpenMetrics
+    } else {
+        Format::Text
     };
     let is_gzip_accepted = accepts(&headers, header::ACCEPT_ENCODING, "gzip");
     let turn = context.metrics.turn().await.ok_or(HttpError::Busy)?;
@@ -132,7 +134,7 @@ fn scrape(
     context.metrics.text(format, &scraped)
 }
 
-/// Other tasks run between the steps, and the registry can change.
+/// Counts in steps. Between them, other tasks run, and the registry can change.
 async fn count_producers(registry: &Registry, lifetimes: Lifetimes) -> ProducerStates {
     let mut count = ProducerCount::default();
     loop {
@@ -151,16 +153,19 @@ fn gzip(text: &str) -> std::io::Result<Vec<u8>> {
 
 /// Returns whether an `Accept` or `Accept-Encoding` header accepts this value.
 fn accepts(headers: &HeaderMap, name: HeaderName, word: &str) -> bool {
-    let lists = headers.get_all(name).iter();
-    let lists = lists.filter_map(|list| list.to_str().ok());
-    lists.flat_map(|list| list.split(',')).any(|item| {
-        let mut parts = item.split(';').map(str::trim);
-        let is_meant = parts
-            .next()
-            .is_some_and(|what| what.eq_ignore_ascii_case(word));
-        let quality = parts.find_map(|part| part.strip_prefix("q=")?.parse::<f32>().ok());
-        is_meant && quality != Some(0.0)
-    })
+    headers
+        .get_all(name)
+        .iter()
+        .filter_map(|list| list.to_str().ok())
+        .flat_map(|list| list.split(','))
+        .any(|item| {
+            let mut parts = item.split(';').map(str::trim);
+            let is_meant = parts
+                .next()
+                .is_some_and(|what| what.eq_ignore_ascii_case(word));
+            let quality = parts.find_map(|part| part.strip_prefix("q=")?.parse::<f32>().ok());
+            is_meant && quality != Some(0.0)
+        })
 }
 
 impl From<MemberStatus> for StatusMember {
@@ -178,7 +183,6 @@ impl From<MemberStatus> for StatusMember {
     }
 }
 
-/// Limit of a value's length, in bytes.
 const LONGEST_VALUE: usize = 16;
 
 // Otherwise the start of a longer body could be mistaken for a value.

@@ -1,11 +1,11 @@
-//! Serves the page for operators, whose files are part of the program.
+//! Serves the web UI, whose files are embedded in the binary.
 
 use axum::http::{HeaderValue, Uri};
 
 use crate::http::answer::Answer;
 use crate::http::error::HttpError;
 
-/// A file of the page, with its content type.
+/// The path, content type and content of a file.
 type File = (&'static str, &'static str, &'static str);
 
 const HTML: &str = "text/html; charset=utf-8";
@@ -13,7 +13,6 @@ const CSS: &str = "text/css; charset=utf-8";
 const SVG: &str = "image/svg+xml";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// The files, by path.
 const FILES: [File; 10] = [
     ("/ui", HTML, include_str!("../ui/index.html")),
     ("/ui/style.css", CSS, include_str!("../ui/style.css")),
@@ -31,7 +30,7 @@ const FILES: [File; 10] = [
     ("/ui/words.js", SCRIPT, include_str!("../ui/words.js")),
 ];
 
-/// The paths of the page and its files.
+/// The paths of the web UI and its files.
 pub(in crate::http) fn paths() -> impl Iterator<Item = &'static str> {
     FILES.iter().map(|(path, _, _)| *path)
 }

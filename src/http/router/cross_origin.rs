@@ -1,4 +1,4 @@
-//! Refuses changes that a browser sends on behalf of a page of another origin (cross-site request forgery).
+//! Rejects changes that a browser sends on behalf of a page of another origin (cross-site request forgery).
 //!
 //! The rule is that of `CrossOriginProtection` in Go's `net/http`. Browsers set the headers that it looks at, and
 //! pages cannot override them. Other clients send neither header, and pass.

@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 
 use crate::http::error::ProfileError;
 
-/// Stacks per second of CPU time, as Go's runtime takes them.
+/// Samples per second of CPU time, as in Go's runtime.
 const FREQUENCY: i32 = 100;
 
 /// Code that is not sampled, because it may hold locks that stack unwinding needs.
@@ -63,8 +63,8 @@ impl Drop for Running {
 }
 
 fn start() -> Result<ProfilerGuard<'static>, ProfileError> {
-    let builder = ProfilerGuardBuilder::default().frequency(FREQUENCY);
-    builder
+    ProfilerGuardBuilder::default()
+        .frequency(FREQUENCY)
         .blocklist(&LEFT_ALONE)
         .build()
         .map_err(|error| match error {
@@ -74,8 +74,11 @@ fn start() -> Result<ProfilerGuard<'static>, ProfileError> {
 }
 
 fn finish(guard: &ProfilerGuard<'_>) -> Result<Vec<u8>, ProfileError> {
-    let profile = guard.report().build().and_then(|report| report.pprof());
-    let mut profile = profile.map_err(|error| failed(&error))?;
+    let mut profile = guard
+        .report()
+        .build()
+        .and_then(|report| report.pprof())
+        .map_err(|error| failed(&error))?;
     name_program(&mut profile);
     encode(profile, PROFILER).map_err(|error| failed(&error))
 }
@@ -99,10 +102,11 @@ const ALLOCATOR: &str = "_rjem_.*|prof_.*|do_rallocx|.*tikv_jemallocator::Jemall
 /// Returns the live allocations by allocating stack.
 pub(super) async fn heap() -> Result<Vec<u8>, ProfileError> {
     // Absent if _RJEM_MALLOC_CONF=prof:false is set, or jemalloc was built without our settings.
-    let control = jemalloc_pprof::PROF_CTL.clone();
-    let control = control.ok_or(ProfileError::NoHeap)?;
-    let control = control.try_lock_owned();
-    let mut control = control.map_err(|_| ProfileError::HeapInUse)?;
+    let mut control = jemalloc_pprof::PROF_CTL
+        .clone()
+        .ok_or(ProfileError::NoHeap)?
+        .try_lock_owned()
+        .map_err(|_| ProfileError::HeapInUse)?;
     let profile = tokio::task::spawn_blocking(move || {
         let profile = control.dump_pprof().map_err(|error| failed(&error))?;
         let profile = decode(&profile).map_err(|error| failed(&error))?;
@@ -139,7 +143,7 @@ fn decode(bytes: &[u8]) -> io::Result<Profile> {
     Ok(Profile::decode(gzip.finish()?.as_slice())?)
 }
 
-/// Logs the error because of which a profile is missing.
+/// Logs why a profile could not be taken.
 fn failed(error: &dyn Display) -> ProfileError {
     tracing::warn!(%error, "no profile");
     ProfileError::Failed
