@@ -1,6 +1,5 @@
-//! Decides who may use the HTTP interface for what, by the current tokens of `--auth-file`, which
-//! [`security`](crate::security) reads. `file` (PURE) parses them, and `rules` (PURE) answers whether a request is
-//! allowed.
+//! Authorizes HTTP requests with the current tokens of `--auth-file`, which [`security`](crate::security) loads. `file`
+//! (PURE) parses the file, and `rules` (PURE) decides whether a request is allowed.
 
 mod file;
 mod rules;
@@ -16,10 +15,10 @@ use crate::durations::unix_millis;
 pub(crate) use rules::Invalid;
 pub(crate) use rules::{AccessRules, Denied, Principal, Scope, check_name, hash};
 
-/// The longest interval between checks whether a token has expired: the clock may be changed.
+/// Expiry is checked at least this often, because the system clock may be changed.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// The rules of a file, as they change.
+/// The current rules of `--auth-file`, which change when the file is reloaded.
 #[derive(Clone)]
 pub(crate) struct AuthFile(watch::Receiver<AccessRules>);
 
@@ -34,7 +33,7 @@ impl AuthFile {
         AuthFile(current)
     }
 
-    /// Decides about a request that needs this scope, by its `Authorization` header.
+    /// Authorizes a request that needs this scope, given its `Authorization` header.
     pub(crate) fn authorize(
         &self,
         authorization: Option<&[u8]>,
@@ -43,12 +42,12 @@ impl AuthFile {
         self.0.borrow().authorize(authorization, scope, now())
     }
 
-    /// Looks at the current rules.
+    /// Calls a function with the current rules.
     pub(crate) fn inspect<T>(&self, look: impl FnOnce(&AccessRules) -> T) -> T {
         look(&self.0.borrow())
     }
 
-    /// Until when a check is not worth repeating if the rules do not change.
+    /// How long an authorization stays valid without another check, unless the rules change.
     fn until_expiry(&self, authorization: Option<&[u8]>) -> Duration {
         let expires = self.0.borrow().expires(authorization);
         let left = expires.map(|expires| expires.saturating_sub(now()).max(1).unsigned_abs());
@@ -56,12 +55,11 @@ impl AuthFile {
     }
 }
 
-/// Seconds since 1970.
 fn now() -> i64 {
     i64::try_from(unix_millis() / 1000).unwrap_or(i64::MAX)
 }
 
-/// What has allowed a request that takes long.
+/// The authorization of a long-running request, which can be revoked while the request runs.
 #[derive(Clone)]
 pub(crate) struct Grant {
     pub(crate) auth: Arc<AuthFile>,
@@ -84,7 +82,7 @@ impl Grant {
         while self.auth.authorize(authorization, self.scope).is_ok() {
             let left = self.auth.until_expiry(authorization);
             if let Ok(Err(_)) = tokio::time::timeout(left, rules.changed()).await {
-                // The member stops.
+                // The member is stopping.
                 std::future::pending().await
             }
         }
@@ -99,8 +97,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_grant_ends_with_its_token() {
-        let expires = Utc::now() + Duration::from_secs(2);
-        let expires = expires.to_rfc3339_opts(SecondsFormat::Secs, true);
+        let expires =
+            (Utc::now() + Duration::from_secs(2)).to_rfc3339_opts(SecondsFormat::Secs, true);
         let text = format!(
             "[tokens.ci]\nhash = \"{}\"\nscopes = [\"read\"]\nexpires = {expires}",
             hash("secret")

@@ -1,10 +1,11 @@
 //! Loads certificates, the cluster's secret and the tokens of HTTP clients, and replaces them when
 //! their files change.
 //!
-//! - `watched`: values read from files, which are read again when the files change.
-//! - `tls`: parses certificates, creates rustls' settings from them, accepts handshakes, and words their errors.
+//! - `reload`: values that are read from files, and reloaded when the files change.
+//! - `tls`: parses certificates and keys, and builds rustls configurations from them. `x509` reads their expiry.
+//! - `handshake`: accepts TLS handshakes, and explains their errors.
 //! - `socket`: the connections of clients and members.
-//! - `sharing`: reports this member's security settings to the others.
+//! - `settings_exchange`: reports this member's security settings to the other members.
 
 pub(crate) mod sharing;
 pub(crate) mod socket;
@@ -27,11 +28,11 @@ use watched::{Check, Loaded, Watched};
 pub(crate) struct InterfaceSecurity {
     /// Connections between members.
     pub(crate) peers: PeerSecurity,
-    /// Connections of HTTP clients and nsqds that use TLS; `None` without a certificate.
+    /// TLS for HTTP clients and nsqds; `None` without a certificate.
     pub(crate) clients: Option<Clients>,
     /// The tokens of HTTP clients; `None` if everybody may do everything.
     pub(crate) auth: Option<Arc<AuthFile>>,
-    /// The changed files that cannot be used.
+    /// Changed files that could not be reloaded.
     pub(crate) unusable: UnusableFiles,
     watched: Vec<Box<dyn Check>>,
 }
@@ -75,7 +76,7 @@ impl InterfaceSecurity {
         Ok(security)
     }
 
-    /// Returns the task that reads changed files; `None` if there are no files.
+    /// Returns the task that reloads changed files; `None` if there are no files.
     pub(crate) fn watch(&mut self) -> Option<impl Future<Output = ()> + Send + 'static> {
         let watched = std::mem::take(&mut self.watched);
         (!watched.is_empty()).then(|| watched::watch(watched))
@@ -97,7 +98,7 @@ fn text(contents: &[Vec<u8>]) -> std::result::Result<&str, String> {
     decode(contents.first().map_or(&[], Vec::as_slice))
 }
 
-/// The flags that name a certificate, its key and its authorities.
+/// The flags for a certificate, its key and its CA file.
 type Flags = [&'static str; 3];
 
 const PEER_TLS: Flags = ["peer-tls-cert", "peer-tls-key", "peer-tls-root-ca-file"];
@@ -110,8 +111,9 @@ fn named(files: &TlsFiles, flags: Flags) -> Vec<watched::Named> {
         Some(&files.key),
         files.authorities.as_ref(),
     ];
-    let named = flags.into_iter().zip(files);
-    named
+    flags
+        .into_iter()
+        .zip(files)
         .filter_map(|(flag, file)| Some((flag, file?.clone())))
         .collect()
 }

@@ -19,7 +19,7 @@ const MAX_TOKENS: usize = 256;
 const ENTRY_FORM: &str = "a token must be a section [tokens.NAME] with hash and scopes, as \
                           `raftlookupd token` prints it";
 
-/// A mistake at a byte offset of the text.
+/// An error at a byte offset of the text.
 struct ParseError {
     offset: usize,
     reason: String,
@@ -55,7 +55,7 @@ impl AccessRules {
 
 /// Returns `None` if the document has neither tokens nor `anonymous`.
 fn parse_document(text: &str) -> Result<Option<AccessRules>, ParseError> {
-    // Messages about syntax are fixed texts.
+    // The parser's syntax errors are fixed strings that do not quote the input.
     let document = DeTable::parse(text).map_err(|error| ParseError {
         offset: error.span().map_or(0, |span| span.start),
         reason: error.message().replace('\n', " "),

@@ -5,12 +5,12 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::hint::black_box;
 use std::sync::Arc;
 
 use sha2::{Digest, Sha256};
+use subtle::ConstantTimeEq;
 
-/// The longest name of a token. It is logged and replicated with each change.
+/// The name of a token is logged and replicated with each change.
 const LONGEST_NAME: usize = 64;
 
 /// Longer tokens are unknown, and are not hashed.
@@ -35,16 +35,16 @@ pub(crate) enum Scope {
     Nsqd,
 }
 
-/// Who has sent a request.
+/// The sender of a request: the name of its token, or `None` if it is anonymous.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Principal(Option<Arc<str>>);
 
-/// Why a request is refused.
+/// Why a request is denied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Denied {
-    /// It has no valid token, and needs one with this scope.
+    /// The request needs a token with this scope, and has no valid token.
     Unauthorized(Scope, Invalid),
-    /// Its token lacks this scope.
+    /// The request's token lacks this scope.
     Forbidden(Scope, Principal),
 }
 
@@ -92,9 +92,8 @@ impl AccessRules {
         u16::from_be_bytes([digest[0], digest[1]])
     }
 
-    /// Decides about a request that needs this scope, by its `Authorization` header. A token that
-    /// is not valid takes nothing away from what clients without one may do: go-nsq also sends the
-    /// secret for nsqd here.
+    /// Authorizes a request that needs this scope, given its `Authorization` header. A request with an invalid token is
+    /// treated as anonymous, because go-nsq also sends its secret for nsqd here.
     pub(crate) fn authorize(
         &self,
         authorization: Option<&[u8]>,
@@ -105,18 +104,20 @@ impl AccessRules {
         let invalid = match found {
             Some(Some(token)) if token.expires.is_none_or(|expires| now < expires) => {
                 let principal = Principal(Some(token.name.clone()));
-                return match includes(&token.scopes, scope) || self.anonymous_may(scope) {
-                    true => Ok(principal),
-                    false => Err(Denied::Forbidden(scope, principal)),
+                return if includes(&token.scopes, scope) || self.anonymous_may(scope) {
+                    Ok(principal)
+                } else {
+                    Err(Denied::Forbidden(scope, principal))
                 };
             }
             Some(Some(token)) => Invalid::Expired(Principal(Some(token.name.clone()))),
             Some(None) => Invalid::Unknown,
             None => Invalid::Missing,
         };
-        match self.anonymous_may(scope) {
-            true => Ok(Principal::default()),
-            false => Err(Denied::Unauthorized(scope, invalid)),
+        if self.anonymous_may(scope) {
+            Ok(Principal::default())
+        } else {
+            Err(Denied::Unauthorized(scope, invalid))
         }
     }
 
@@ -125,16 +126,18 @@ impl AccessRules {
         self.find(authorization.and_then(bearer)?)?.expires
     }
 
-    /// Compares with all tokens, so that the time says nothing about their hashes.
+    /// Compares with every token in constant time, so that timing reveals nothing about their hashes.
     fn find(&self, token: &[u8]) -> Option<&Token> {
         if token.len() > LONGEST_TOKEN {
             return None;
         }
         let hash: [u8; 32] = Sha256::digest(token).into();
-        let tokens = self.tokens.iter();
-        tokens.fold(None, |found, token| match is_same(&token.hash, &hash) {
-            true => Some(token),
-            false => found,
+        self.tokens.iter().fold(None, |found, token| {
+            if token.hash.ct_eq(&hash).into() {
+                Some(token)
+            } else {
+                found
+            }
         })
     }
 }
@@ -195,13 +198,6 @@ fn bearer(header: &[u8]) -> Option<&[u8]> {
     scheme
         .eq_ignore_ascii_case(b"Bearer ")
         .then(|| token.trim_ascii())
-}
-
-/// Takes the same time wherever the hashes differ.
-fn is_same(one: &[u8; 32], other: &[u8; 32]) -> bool {
-    let pairs = one.iter().zip(other);
-    let difference = pairs.fold(0, |difference, (one, other)| difference | (one ^ other));
-    black_box(difference) == 0
 }
 
 /// How clients without a token are shown.

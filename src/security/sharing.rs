@@ -1,4 +1,4 @@
-//! Tells the other members this member's security settings, and logs when theirs differ.
+//! Reports this member's security settings to the other members, and logs when theirs differ.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,7 @@ impl OwnSettings {
         }
     }
 
-    /// Passes the current settings to the registry, from which the other members collect them.
+    /// Passes the current settings to the Raft node, from which the other members collect them.
     pub(crate) fn publish(&self, registry: &Registry) {
         let rules = self.auth.iter().flat_map(|auth| auth.inspect(rules_of));
         registry.report_security_settings(self.flags.iter().cloned().chain(rules).collect());

@@ -1,5 +1,5 @@
-//! Wraps connections in TLS: those of clients, if they begin a handshake, and those between members. Both members need
-//! a certificate of their CA, and the one that is dialled must have its address in it.
+//! Wraps connections in TLS: client connections that begin a handshake, and connections between members. Both members
+//! need a certificate from their CA, and the certificate of the dialled member must contain its address.
 
 use std::io;
 use std::pin::Pin;
@@ -83,10 +83,9 @@ impl AsyncWrite for Socket {
     }
 }
 
-/// Deadline for a handshake.
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// TLS with the current certificate.
+/// Accepts TLS connections of clients, with the current certificate.
 #[derive(Debug, Clone)]
 pub(crate) struct Clients(watch::Receiver<Arc<ServerConfig>>);
 
@@ -105,7 +104,7 @@ impl Clients {
     }
 }
 
-/// TLS with the current certificate.
+/// Mutual TLS between members, with the current certificate.
 #[derive(Debug)]
 pub(super) struct Peers(watch::Receiver<PeerTls>);
 

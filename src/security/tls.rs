@@ -1,7 +1,6 @@
-//! Creates rustls' settings from the contents of certificate files, and performs the server's side of a handshake such
-//! that a refused client learns why. Words the errors for operators: what is wrong at which end, and what to do.
+//! Builds rustls configurations from the contents of certificate and key files.
 //!
-//! The member on this machine is recognized by its certificate alone, whatever its name and issuer are.
+//! A command that talks to the member on this machine pins the member's certificate, and ignores its name and issuer.
 
 use std::fmt::Display;
 use std::io;
@@ -27,16 +26,15 @@ use tokio_rustls::server::TlsStream;
 
 use crate::security::watched::Loaded;
 
-/// The settings for connections between members: one for those that a member dials, one for those
-/// that it accepts.
+/// The configurations for connections between members: `client` for outgoing connections, `server` for incoming ones.
 #[derive(Debug, Clone)]
 pub(super) struct PeerTls {
     pub(super) client: Arc<ClientConfig>,
     pub(super) server: Arc<ServerConfig>,
 }
 
-/// Creates the settings for connections between members, from a certificate, its key and the
-/// authorities that issue the members' certificates.
+/// Builds the configurations for connections between members, from a certificate, its key, and the CAs that issue the
+/// members' certificates.
 pub(super) fn for_peers(files: &[Vec<u8>]) -> Result<Loaded<PeerTls>, String> {
     let [certificate, key_file, ca] = files else {
         return Err("a certificate, a key and a CA are needed".into());
@@ -48,24 +46,24 @@ pub(super) fn for_peers(files: &[Vec<u8>]) -> Result<Loaded<PeerTls>, String> {
     let private = || key(key_file).map_err(of_key);
     let provider = provider();
 
-    let clients = WebPkiClientVerifier::builder_with_provider(trusted.clone(), provider.clone());
-    let clients = clients.build().map_err(text)?;
+    let clients = WebPkiClientVerifier::builder_with_provider(trusted.clone(), provider.clone())
+        .build()
+        .map_err(text)?;
     check_own(&*clients, &own)?;
-    let server = ServerConfig::builder_with_provider(provider.clone())
+    let mut server = ServerConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&TLS13])
         .map_err(text)?
-        .with_client_cert_verifier(clients);
-    let mut server = server
+        .with_client_cert_verifier(clients)
         .with_single_cert(own.clone(), private()?)
         .map_err(text)?;
     forget_sessions(&mut server);
 
-    let client = ClientConfig::builder_with_provider(provider)
+    let mut client = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])
         .map_err(text)?
-        .with_root_certificates(trusted);
-    let client = client.with_client_auth_cert(own, private()?);
-    let mut client = client.map_err(text)?;
+        .with_root_certificates(trusted)
+        .with_client_auth_cert(own, private()?)
+        .map_err(text)?;
     client.resumption = Resumption::disabled();
     Ok(Loaded {
         value: PeerTls {
@@ -77,8 +75,8 @@ pub(super) fn for_peers(files: &[Vec<u8>]) -> Result<Loaded<PeerTls>, String> {
     })
 }
 
-/// Checks that the other members, which trust the same authorities, will accept this certificate.
-/// Whether it is valid now depends on their clocks.
+/// Checks that the other members, which trust the same CAs, will accept this certificate. The validity period is not
+/// checked, because the result would depend on their clocks.
 fn check_own(members: &dyn ClientCertVerifier, own: &Chain) -> Result<(), String> {
     use CertificateError as E;
     let Some((first, others)) = own.split_first() else {
@@ -96,8 +94,8 @@ fn check_own(members: &dyn ClientCertVerifier, own: &Chain) -> Result<(), String
     }
 }
 
-/// Creates the settings for HTTPS and for V1 over TLS, from a certificate and its key. With a third
-/// file, clients need a certificate of these authorities.
+/// Builds the configuration for HTTPS and for V1 over TLS, from a certificate and its key. With a third file, clients
+/// need a certificate from one of the CAs in that file.
 pub(super) fn for_clients(files: &[Vec<u8>]) -> Result<Loaded<Arc<ServerConfig>>, String> {
     let [certificate, key_file, ca @ ..] = files else {
         return Err("a certificate and a key are needed".into());
@@ -130,8 +128,8 @@ pub(super) fn for_clients(files: &[Vec<u8>]) -> Result<Loaded<Arc<ServerConfig>>
     })
 }
 
-/// Creates the settings of a command that talks to members: the authorities that it trusts, which
-/// plain HTTP does not need, and its certificate and key, if any.
+/// Builds the configuration of a command that talks to members, from the trusted CAs, which plain HTTP does not need,
+/// and from an optional client certificate with its key.
 pub(crate) fn for_commands(
     ca: Option<&[u8]>,
     identity: Option<(&[u8], &[u8])>,
@@ -157,8 +155,8 @@ pub(crate) fn for_commands(
     }
 }
 
-/// Creates the settings of a command that talks to the member on this machine, from the member's own
-/// certificate and key. It shows that certificate itself if the member requires one.
+/// Builds the configuration of a command that talks to the member on this machine, from the member's own certificate
+/// and key. The command presents the same certificate if the member requires a client certificate.
 pub(crate) fn for_own_member(
     certificate: &[u8],
     private: Option<&[u8]>,
@@ -184,8 +182,7 @@ pub(crate) fn for_own_member(
     }
 }
 
-/// The cryptography that TLS uses. It lacks post-quantum algorithms; the other provider takes minutes
-/// to build, and needs cmake.
+/// ring lacks post-quantum algorithms, but rustls' other provider takes minutes to build, and needs cmake.
 #[allow(deprecated)]
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
@@ -202,14 +199,14 @@ fn earliest(chain: &Chain) -> Option<u64> {
     chain.iter().filter_map(expiry).min()
 }
 
-/// When the last authority expires. A file may still have the previous one.
+/// When the last CA expires. During a rotation, the file may still contain the previous CA.
 fn latest(chain: &Chain) -> Option<u64> {
     chain.iter().filter_map(expiry).max()
 }
 
 fn known(expiries: impl IntoIterator<Item = (usize, Option<u64>)>) -> Vec<(usize, u64)> {
-    let expiries = expiries.into_iter();
     expiries
+        .into_iter()
         .filter_map(|(at, time)| Some((at, time?)))
         .collect()
 }
@@ -226,10 +223,10 @@ fn text(error: impl Display) -> String {
     error.to_string()
 }
 
-/// How long a refused client may take to close the connection.
+/// How long a rejected client may take to close the connection.
 const LINGER: Duration = Duration::from_millis(500);
 
-/// Performs the handshake.
+/// Performs the server's side of a handshake, such that a rejected client learns the reason.
 pub(super) async fn accept<S>(config: Arc<ServerConfig>, stream: S) -> io::Result<TlsStream<S>>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -247,8 +244,8 @@ where
     }
 }
 
-/// Reads until the client closes. In TLS 1.3 it sends its first message before it learns that its
-/// certificate was refused. Closing a socket with unread bytes could discard the reason.
+/// Reads until the client closes. In TLS 1.3, the client sends its first message before it learns that its certificate
+/// was rejected. Closing a socket with unread bytes could discard the alert.
 async fn drain(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
     let _broken = stream.shutdown().await;
     let mut ignored = [0; 1024];
@@ -270,7 +267,7 @@ pub(super) fn explain(error: io::Error) -> io::Error {
 pub(super) fn explain_later(error: io::Error) -> io::Error {
     let reason = error.get_ref().and_then(|inner| inner.downcast_ref());
     match reason.map(worded) {
-        // The connection was refused, it is not broken.
+        // The peer was rejected; the connection itself is not broken.
         Some(reason) => io::Error::new(io::ErrorKind::PermissionDenied, reason),
         None => error,
     }
@@ -311,7 +308,7 @@ fn certificate(error: &CertificateError) -> String {
     }
 }
 
-/// What the other end has found wrong here.
+/// Describes why the other end has rejected this end.
 fn refused(alert: AlertDescription) -> String {
     use AlertDescription as A;
     let why = match alert {
@@ -328,7 +325,7 @@ fn refused(alert: AlertDescription) -> String {
     why.into()
 }
 
-/// Accepts the server that has this certificate and its key.
+/// Accepts only the server that has this certificate and its key.
 #[derive(Debug)]
 pub(super) struct Pinned {
     pub(super) certificate: CertificateDer<'static>,
@@ -344,9 +341,10 @@ impl ServerCertVerifier for Pinned {
         _ocsp: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        match *shown == self.certificate {
-            true => Ok(ServerCertVerified::assertion()),
-            false => Err(CertificateError::ApplicationVerificationFailure.into()),
+        if *shown == self.certificate {
+            Ok(ServerCertVerified::assertion())
+        } else {
+            Err(CertificateError::ApplicationVerificationFailure.into())
         }
     }
 
@@ -377,7 +375,7 @@ impl ServerCertVerifier for Pinned {
     }
 }
 
-/// Certificates, each with the one that issued it behind it.
+/// Certificates, each followed by that of its issuer.
 pub(crate) type Chain = Vec<CertificateDer<'static>>;
 
 /// Parses a certificate and those of its issuers.
@@ -403,7 +401,7 @@ pub(crate) fn key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
         .map_err(|_| "it has no private key: it must be a PEM file, without a password".into())
 }
 
-/// Makes these certificates the trusted authorities.
+/// Builds a trust store from these CA certificates.
 pub(crate) fn authorities(certificates: &Chain) -> Result<RootCertStore, String> {
     let mut store = RootCertStore::empty();
     for (at, certificate) in certificates.iter().enumerate() {
@@ -419,10 +417,10 @@ pub(crate) fn expiry(certificate: &CertificateDer<'_>) -> Option<u64> {
     let (_, signed, _) = value(certificate)?;
     let (_, mut fields, _) = value(signed)?;
     if fields.first() == Some(&VERSION) {
-        fields = value(fields)?.2;
+        (_, _, fields) = value(fields)?;
     }
     for _ in ["serial number", "algorithm", "issuer"] {
-        fields = value(fields)?.2;
+        (_, _, fields) = value(fields)?;
     }
     let (_, validity, _) = value(fields)?;
     let (_, _, end) = value(validity)?;
@@ -435,7 +433,7 @@ const VERSION: u8 = 0xa0;
 const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
 
-/// Splits DER into the first value's type, its content, and the rest.
+/// Splits DER into the first value's tag, its content, and the rest.
 fn value(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
     let (&[kind, length], rest) = der.split_first_chunk()?;
     let (length, rest) = match usize::from(length) {

@@ -1,4 +1,4 @@
-//! Keeps a value that is read from files, and reads it again when they change.
+//! Holds a value that is parsed from files, and reloads it when they change.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 use crate::metrics::Metrics;
 use crate::user_file;
 
-/// Interval between checks. The files are short, and few.
+/// Polling is cheap, because the files are short and few.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// A file, and the flag that names it.
@@ -22,9 +22,9 @@ pub(super) type Named = (&'static str, PathBuf);
 /// A value, and what is known about its files.
 pub(super) struct Loaded<T> {
     pub(super) value: T,
-    /// When each file's certificate expires, in seconds since the Unix epoch, by position.
+    /// The index of each file with a certificate, and its expiry in seconds since the Unix epoch.
     pub(super) expiries: Vec<(usize, u64)>,
-    /// What may not be intended, for the log.
+    /// A warning about a possibly unintended setting, for the log.
     pub(super) warning: Option<&'static str>,
 }
 
@@ -39,7 +39,7 @@ impl<T> Loaded<T> {
     }
 }
 
-/// Makes a value from the contents of its files.
+/// Parses a value from the contents of its files.
 type Parse<T> = fn(&[Vec<u8>]) -> std::result::Result<Loaded<T>, String>;
 
 /// A value read from files.
@@ -49,18 +49,16 @@ pub(super) struct Watched<T> {
     metrics: Arc<Metrics>,
     unusable: UnusableFiles,
     current: watch::Sender<T>,
-    /// The contents that were last parsed, whether they could be used or not.
+    /// The contents that were last parsed, whether they were valid or not.
     parsed: u128,
-    /// Other contents, found by the last check.
+    /// Different contents that the last poll found, and that the next poll must confirm.
     changed: Option<u128>,
 }
 
-/// Checks files for changes.
 pub(super) trait Check: Send {
-    /// Reads the files again, and replaces the value if they have changed. A file that is being
-    /// written is incomplete, and may be valid even so, and a certificate and its key are replaced
-    /// one after the other. So unless the operator says that the files are `complete`, a change
-    /// counts once two checks have found the same.
+    /// Reads the files again, and replaces the value if they have changed. A half-written file may still be valid, and
+    /// a certificate and its key are replaced one after the other. So unless the operator forces the reload, a change
+    /// takes effect only after two consecutive polls have found the same contents.
     fn check(&mut self, complete: bool);
 }
 
@@ -96,7 +94,7 @@ impl<T: Send + Sync> Watched<T> {
         Ok(watched)
     }
 
-    /// The value, as it changes.
+    /// Subscribes to the current value.
     pub(super) fn subscribe(&self) -> watch::Receiver<T> {
         self.current.subscribe()
     }
@@ -112,7 +110,7 @@ impl<T: Send + Sync> Watched<T> {
         }
     }
 
-    /// Whether these contents are new, and complete.
+    /// Whether these contents are new, and either confirmed by a second poll or forced.
     fn is_settled(&mut self, found: u128, complete: bool) -> bool {
         if found == self.parsed {
             self.changed = None;
@@ -136,8 +134,9 @@ impl<T: Send + Sync> Check for Watched<T> {
         if !self.is_settled(found, complete) {
             return;
         }
-        let contents = contents.map_err(|(_, reason)| reason);
-        let loaded = contents.and_then(|contents| (self.parse)(&contents));
+        let loaded = contents
+            .map_err(|(_, reason)| reason)
+            .and_then(|contents| (self.parse)(&contents));
         let (flag, file) = self.files.first().cloned().unwrap_or_default();
         let file = file.display();
         self.unusable.note(flag, loaded.as_ref().err().cloned());
@@ -157,7 +156,7 @@ impl<T: Send + Sync> Check for Watched<T> {
     }
 }
 
-/// Checks all files regularly, and on SIGHUP.
+/// Polls all files for changes. SIGHUP forces a reload.
 pub(super) async fn watch(mut watched: Vec<Box<dyn Check>>) {
     let mut hangup = signal(SignalKind::hangup()).ok();
     loop {
@@ -171,7 +170,7 @@ pub(super) async fn watch(mut watched: Vec<Box<dyn Check>>) {
             () = told => true,
             () = tokio::time::sleep(INTERVAL) => false,
         };
-        // A network file system may take long.
+        // A network file system may block.
         let checked = tokio::task::spawn_blocking(move || {
             watched
                 .iter_mut()
@@ -180,7 +179,7 @@ pub(super) async fn watch(mut watched: Vec<Box<dyn Check>>) {
         });
         match checked.await {
             Ok(again) => watched = again,
-            // The runtime stops.
+            // The runtime is shutting down.
             Err(_) => return,
         }
     }
@@ -231,7 +230,7 @@ mod tests {
         .unwrap();
         let value = watched.subscribe();
         let (regularly, told) = (false, true);
-        // (content, check, value)
+        // (content, forced, expected value)
         for (content, complete, expected) in [
             (Some("1"), regularly, 1),
             (Some("2"), regularly, 1),
