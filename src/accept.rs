@@ -1,15 +1,16 @@
-//! Accepts connections up to a limit that clients share, for the V1 and the HTTP interface.
+//! Accepts connections for the V1 and HTTP interfaces, up to a limit that clients share fairly.
 //!
-//! `sharing` (PURE) knows who has how many, and decides whose have to end when the limit is reached.
+//! `fair_share` (PURE) counts each client's connections, and decides which one to evict when the limit is reached.
 
 mod sharing;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use raftlookupd_raft::{Networks, RateLimit};
 use rustix::io::Errno;
 pub(crate) use sharing::client_of;
@@ -18,7 +19,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, mpsc, watch};
 
-/// Pause after a failed accept if file descriptors or memory ran out.
+/// Delay after an accept has failed because file descriptors or memory ran out.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// Detects the machine of a silent client as dead within a minute.
@@ -27,14 +28,14 @@ const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_interval(Duration::from_secs(10))
     .with_retries(3);
 
-/// The same if it has not acknowledged an answer. Linux sends no keep-alives then, and would give up
+/// Detects a dead machine while sent data is unacknowledged. Linux sends no keep-alives then, and would give up only
 /// after a quarter of an hour.
 const UNACKNOWLEDGED: Duration = Duration::from_secs(60);
 
-/// Number of pauses between two log lines.
+/// Of consecutive accept errors, only one in this many is logged.
 const PAUSES_PER_LINE: u64 = 50;
 
-/// The admission of a connection, which must be kept until the connection has ended.
+/// Holds a connection's slot, and keeps the accept loop from returning. Must be kept until the connection has ended.
 #[derive(Debug)]
 pub(crate) struct Admission {
     slot: Option<Slot>,
@@ -50,7 +51,7 @@ impl Admission {
         }
     }
 
-    /// Notes that the client has sent a request. Connections without one have to end first.
+    /// Records that the client has sent a request. Connections without a request are evicted first.
     pub(crate) fn requested(&self) {
         if let Some(slot) = &self.slot {
             slot.requested();
@@ -68,8 +69,8 @@ impl Admission {
     }
 }
 
-/// Passes each connection to `serve`, which must keep the admission until the connection ends.
-/// Returns once `stop` is true and all connections have ended.
+/// Passes each connection to `serve`, which must keep the permit until the connection ends. Returns once `stop` is
+/// cancelled and all connections have ended.
 pub(crate) async fn accept(
     what: &'static str,
     listener: TcpListener,
@@ -126,7 +127,7 @@ fn set_options(stream: &TcpStream) -> io::Result<()> {
     socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED))
 }
 
-/// Whether accept reports an error of the new connection, after which the next one can be accepted.
+/// Whether an accept error concerns only the new connection, so that the next one can be accepted at once.
 fn is_of_client(error: &io::Error) -> bool {
     // accept(2) lists them.
     matches!(
@@ -146,7 +147,7 @@ fn is_of_client(error: &io::Error) -> bool {
     )
 }
 
-/// Waits for a connection, then for its slot. `None` if it was refused, which closes it.
+/// Waits for a connection, then for its slot. Returns `None` if the connection was refused, which closes it.
 async fn next(
     listener: &TcpListener,
     slots: &Slots,
@@ -158,8 +159,8 @@ async fn next(
     Ok(slot.map(|slot| (stream, remote, slot)))
 }
 
-/// How often other tasks get a turn before a connection is refused. They may notice that the client has
-/// closed some of its others.
+/// How often to yield to other tasks before a connection is refused. They may notice that the client has closed some of
+/// its other connections.
 const GLANCES: usize = 3;
 
 /// Limits the concurrent connections of an interface. Clones share the limit.
@@ -169,11 +170,11 @@ pub(crate) struct Slots(Arc<Shared>);
 /// Which connections an interface accepts.
 #[derive(Debug)]
 pub(crate) struct Limits {
-    /// The name of the interface in the log. In lower case, its flags begin with it.
+    /// The name of the interface in the log. In lower case, it is the prefix of the interface's flags.
     pub(crate) what: &'static str,
-    /// The most connections.
+    /// The limit for all clients together.
     pub(crate) most: usize,
-    /// The most connections of one client; `None` if it may have all, while others need none.
+    /// `None` if one client may use all slots while no other client needs one.
     pub(crate) most_per_client: Option<usize>,
     /// The networks that may connect; `None` for all.
     pub(crate) allowed: Option<Networks>,
@@ -203,7 +204,7 @@ pub(crate) struct Slot {
 }
 
 impl Slots {
-    /// Creates this many free slots, for all clients.
+    /// Creates a limiter without a per-client limit or an allowlist.
     pub(crate) fn new(what: &'static str, most: usize) -> Slots {
         Slots::limited(Limits {
             what,
@@ -213,7 +214,6 @@ impl Slots {
         })
     }
 
-    /// Creates free slots with these limits.
     pub(crate) fn limited(limits: Limits) -> Slots {
         let most_per_client = limits.most_per_client.unwrap_or(usize::MAX);
         let sharing = Sharing::new(limits.most, most_per_client);
@@ -228,18 +228,15 @@ impl Slots {
         }))
     }
 
-    /// The connection limit.
     pub(crate) fn most(&self) -> usize {
         self.0.limits.most
     }
 
-    /// The number of connections.
     pub(crate) fn taken(&self) -> usize {
-        self.0.sharing().open()
+        self.0.sharing.lock().open()
     }
 
-    /// How many connections were closed for those of other clients, and how many were refused.
-    /// The last number is of those from networks that may not connect.
+    /// The numbers of evicted, refused and disallowed connections, with their metric labels.
     pub(crate) fn denied(&self) -> [(&'static str, u64); 3] {
         [
             ("displaced", self.0.displaced.load(Ordering::Relaxed)),
@@ -248,8 +245,9 @@ impl Slots {
         ]
     }
 
-    /// Takes a slot, if necessary one without a request, or from the client that has the most. `None` if
-    /// that is this client, or if it may not connect. Waits while all others use their only connection.
+    /// Acquires a slot. At the limit, evicts an unused connection, or a connection of the client that has the most.
+    /// Returns `None` if this client has the most itself, or is not on the allowlist. Waits while every other client
+    /// has only one connection, which is in use.
     pub(crate) async fn enter(&self, address: IpAddr) -> Option<Slot> {
         if !self.0.allows(address) {
             return None;
@@ -267,26 +265,28 @@ impl Slots {
                     self.0.note_refused(heaviest);
                     break None;
                 }
-                // One that was freed since is remembered.
+                // `Notify` stores a permit, so a slot that was freed in the meantime is not missed.
                 Placement::Displaces(..) | Placement::Soon | Placement::Full => {
                     self.0.freed.notified().await;
                 }
             }
         };
-        // HTTP and HTTPS share the slots: the other listener may wait for the same connection.
+        // HTTP and HTTPS share the slots: the other listener may be waiting for the same eviction.
         self.0.freed.notify_one();
         number.map(|number| self.slot(client, number, displaced))
     }
 
-    /// The same without waiting, for what may exceed the limit until a displaced one has ended, and
-    /// may connect.
+    /// Like [`Self::acquire`], but does not wait or check the allowlist. The limit may be exceeded until the evicted
+    /// connection has ended.
     pub(crate) fn try_enter(&self, address: IpAddr) -> Option<Slot> {
         let (client, displaced) = (client_of(address), Arc::new(Notify::new()));
         let number = match self.0.place(client, &displaced, true) {
             Placement::Admitted(number) => number,
             Placement::Displaces(..) => {
-                let (mut sharing, now) = (self.0.sharing(), Instant::now());
-                sharing.add(client, displaced.clone(), now)
+                self.0
+                    .sharing
+                    .lock()
+                    .add(client, displaced.clone(), Instant::now())
             }
             Placement::Refused(heaviest) => {
                 self.0.note_refused(heaviest);
@@ -323,9 +323,10 @@ impl Shared {
         false
     }
 
-    /// Decides about a new connection, ends the one that it displaces, and counts and logs that.
+    /// Decides whether to admit a new connection. Signals, counts and logs an eviction.
     fn place(&self, client: IpAddr, end: &Arc<Notify>, at_once: bool) -> Placement<Arc<Notify>> {
-        let (mut sharing, now) = (self.sharing(), Instant::now());
+        let mut sharing = self.sharing.lock();
+        let now = Instant::now();
         let mut placement = sharing.place(client, end.clone(), now);
         if at_once && matches!(placement, Placement::Soon) {
             placement = sharing.displace_for(client, now);
@@ -362,15 +363,15 @@ impl Shared {
         }
     }
 
-    /// Logs a client whose connections are denied. `most` is the limit that was reached, unless it is
-    /// the client's own.
-    fn log_denied(&self, denied: Share, most: Option<usize>, reason: &str) {
+    /// Logs a client whose connections are denied. `limit` is the total limit, or `None` if the per-client limit was
+    /// reached.
+    fn log_denied(&self, denied: Share, limit: Option<usize>, reason: &str) {
         let Share {
             client,
             connections,
         } = denied;
         if self.lines.allows(&client.to_string(), Instant::now()) {
-            tracing::warn!(%client, connections, most, "{}: {reason}", self.limits.what);
+            tracing::warn!(%client, connections, most = limit, "{}: {reason}", self.limits.what);
         }
     }
 
@@ -378,10 +379,6 @@ impl Shared {
         let reason = "connection limit reached, closing unused connections, then those of the client that \
                       has the most";
         self.log_denied(heaviest, Some(self.limits.most), reason);
-    }
-
-    fn sharing(&self) -> MutexGuard<'_, Sharing<Arc<Notify>>> {
-        self.sharing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -391,10 +388,13 @@ impl Slot {
         self.displaced.notified().await;
     }
 
-    /// Notes that the client has sent a request. Until then, the slot is the first to go.
+    /// Records that the client has sent a request. Until then, the slot is among the first to be evicted.
     pub(crate) fn requested(&self) {
         if !self.is_used.swap(true, Ordering::Relaxed) {
-            self.slots.sharing().requested(self.client, self.number);
+            self.slots
+                .sharing
+                .lock()
+                .requested(self.client, self.number);
         }
     }
 
@@ -405,7 +405,7 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        self.slots.sharing().remove(self.client, self.number);
+        self.slots.sharing.lock().remove(self.client, self.number);
         self.slots.freed.notify_one();
     }
 }

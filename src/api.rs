@@ -1,11 +1,11 @@
 //! Declares the JSON of the HTTP interface: once, for the members that write it and the commands that read it. PURE.
 //!
-//! The description that members serve and `docs/http.md` are made from these types, so the comments are for users.
+//! The OpenAPI document and `docs/http.md` are generated from these types, so their comments are written for users.
 //!
-//! - The order of the fields is that of the answers. nsqlookupd's comes first.
+//! - Fields are serialized in the order of declaration. nsqlookupd's fields come first.
 //! - Fields are never renamed, removed or given another meaning: programs and members of other versions use them.
-//! - Those with a parameter have texts of the registry, which a member borrows and a command owns.
-//! - What nsqlookupd or an earlier release does not send has `#[serde(default)]`, or is an `Option`.
+//! - Types with a parameter `S` hold strings of the registry, which a member borrows and a command owns.
+//! - A field that nsqlookupd or an earlier release does not send has `#[serde(default)]`, or is an `Option`.
 
 use std::collections::BTreeMap;
 
@@ -128,7 +128,7 @@ pub struct RegisteredNsqd<S: Default = String> {
     pub connections: Vec<String>,
 }
 
-/// The answer to `/prometheus/targets`: the nsqds, as `http_sd_configs` expects them.
+/// The response of `/prometheus/targets`: the nsqds, as `http_sd_configs` expects them.
 pub type ScrapeTargets<S = String> = Vec<ScrapeTarget<S>>;
 
 /// An nsqd for Prometheus.
@@ -168,7 +168,7 @@ pub struct ScrapeLabels<S: Default = String> {
     pub topology_region: S,
 }
 
-/// The answer to `/debug`: the nsqds of each registration, whose key is `CATEGORY:TOPIC:CHANNEL`.
+/// The response of `/debug`: the nsqds of each registration, whose key is `CATEGORY:TOPIC:CHANNEL`.
 pub type Registrations<S = String> = BTreeMap<String, Vec<DebugProducer<S>>>;
 
 /// An nsqd of a registration.

@@ -9,17 +9,17 @@
 //!
 //! PURE marks code without clocks, sockets, disks, locks or `async`.
 //!
-//! - [`commands`] selects a command by the first word of the command line. Without one, a member runs: [`config`]
-//!   reads its flags, environment and file, and [`logging`] starts the log.
+//! - [`commands`] selects a command by the first argument of the command line. Without a command, a member runs:
+//!   [`config`] reads its flags, environment and file, and [`logging`] starts the log.
 //! - [`run`] (`member`) binds the listeners (`listen`), starts the servers, loads the registry, and stops everything
 //!   on a signal ([`signals`]). `accept` shares the connections of a port among its clients.
-//! - [`nsqd`] serves nsqds. [`nsqd::protocol`] (PURE) is one connection, [`nsqd::owner`] (PURE) tracks what all of them
-//!   have registered.
-//! - [`http`] serves everybody else, with the JSON of [`api`], which the commands read. `access` decides by tokens what
-//!   each client may do.
-//! - `security` loads certificates, the cluster's secret and tokens, and replaces them when their files change.
-//! - `user_file` reads the files that users write, and `escape` (PURE) makes other people's text safe to show.
-//! - `metrics` counts; [`upstream_log`] writes the same log lines as nsqlookupd.
+//! - [`nsqd`] serves nsqds. [`nsqd::protocol`] (PURE) decodes one connection, and [`nsqd::owner`] (PURE) tracks what
+//!   all connections have registered.
+//! - [`http`] serves consumers and operators, with the JSON types of [`api`], which the commands also read. `access`
+//!   authorizes requests by their tokens.
+//! - `security` loads certificates, the cluster's secret and tokens, and reloads them when their files change.
+//! - `user_file` reads the files that users write, and `escape` (PURE) makes untrusted text safe to display.
+//! - `metrics` exposes metrics for Prometheus; [`upstream_log`] writes the same log lines as nsqlookupd.
 //! - [`error`] has the exit statuses.
 //!
 //! # Invariants

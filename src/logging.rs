@@ -1,8 +1,8 @@
 //! Writes the log to standard error, in nsqlookupd's format or as JSON.
 //!
-//! A separate thread writes the lines, several together: every request is a line, and a system call for each, with a
-//! wake-up of the thread that makes it, would take a fifth of the processor time of a busy member. If standard error is not
-//! read, lines are dropped and counted, and the member continues.
+//! A separate thread writes the lines in batches. Every request logs a line, and a system call and a thread wake-up for
+//! each would take a fifth of the CPU time of a busy member. If standard error is not read, lines are dropped and
+//! counted, and the member continues.
 //!
 //! The levels have nsqlookupd's names. `line` formats a `tracing` event.
 
@@ -11,10 +11,10 @@ mod line;
 use std::fmt;
 use std::io::{self, BufWriter, Write};
 use std::str::FromStr;
-use std::sync::{Mutex, PoisonError};
 use std::thread::sleep;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt;
@@ -174,12 +174,12 @@ impl Log {
 
     /// The current level.
     pub fn level(&self) -> LogLevel {
-        *self.level.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.level.lock()
     }
 
     /// Changes the level. The change itself is always logged, so that the log explains its gaps.
     pub fn set_level(&self, level: LogLevel) {
-        let mut current = self.level.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.level.lock();
         if let Err(error) = self.filter.reload(targets(level)) {
             tracing::error!(%error, "cannot change the log level");
             return;
@@ -195,8 +195,8 @@ impl Log {
     }
 }
 
-/// The most lines that wait for standard error; later ones are dropped and counted. The buffer's
-/// memory is used from the start.
+/// Limit of lines that wait for standard error; further lines are dropped and counted. The buffer is allocated at the
+/// start.
 const MOST_WAITING: usize = 1 << 14;
 
 impl LogSettings {
@@ -248,11 +248,10 @@ impl LogSettings {
     }
 }
 
-/// How long lines are collected after a write. Nobody who reads a log notices this.
+/// How long lines are collected after a write. The delay is too short for a reader to notice.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// The most bytes written at once. Linux does not mix writes of this size to a pipe with those of other
-/// processes.
+/// `PIPE_BUF`: Linux does not interleave pipe writes of up to this size with those of other processes.
 const AT_ONCE: usize = 4096;
 
 /// Collects lines until it is flushed.
@@ -269,8 +268,8 @@ impl<W: Write> Write for Together<W> {
         self.0.write(line)
     }
 
-    /// Called by the writing thread when it has no further lines. An error would keep it from ending with
-    /// the process, and there is nowhere to report it.
+    /// Called by the writer thread when it has no further lines. Errors are ignored: they would keep the thread from
+    /// ending with the process, and there is nowhere to report them.
     fn flush(&mut self) -> io::Result<()> {
         let _ = self.0.flush();
         sleep(PAUSE);
@@ -290,7 +289,7 @@ mod tests {
 
     impl Write for Writes {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0.lock().unwrap().push(bytes.into());
+            self.0.lock().push(bytes.into());
             Ok(bytes.len())
         }
 
@@ -308,7 +307,7 @@ mod tests {
             together.write_all(&line).unwrap();
         }
         together.flush().unwrap();
-        let lengths: Vec<usize> = writes.0.lock().unwrap().iter().map(Vec::len).collect();
+        let lengths: Vec<usize> = writes.0.lock().iter().map(Vec::len).collect();
         assert_eq!(lengths, [4000, 2000]);
     }
 }

@@ -1,4 +1,4 @@
-//! Runs one member: binds its interfaces before it changes anything on disk, loads, serves, stops.
+//! Runs one member: binds its listeners before it changes anything on disk, then loads the registry, serves, and stops.
 
 mod data_path;
 mod panics;
@@ -41,10 +41,10 @@ use data_path::{DataPath, InService, explain, is_taken};
 use panics::Panics;
 use scheduled_backups::ScheduledBackups;
 
-/// Deadline for closing the registry. All acknowledged data is on disk already.
+/// How long the Raft node may take to shut down. All acknowledged data is on disk already.
 const CLOSE: Duration = Duration::from_secs(3);
 
-/// Runs a member until `stop` becomes true. HTTP requests may change the level of `log`.
+/// Runs a member until `stop` is cancelled. HTTP requests may change the level of `log`.
 ///
 /// # Errors
 /// Why the member could not start, or cannot continue.
@@ -107,7 +107,7 @@ async fn run_with(
         tcp_address: join_host_port(config.broadcast_address(), address(&tcp)?.port()),
     };
     let peer_port = peers.port()?;
-    let serving = Serving::start((tcp, interface), (http, context))?;
+    let serving = Serving::start(tcp, interface, http, context)?;
     if let Some(watching) = security.watch() {
         tasks.spawn(watching);
     }
@@ -169,7 +169,7 @@ async fn run_with(
     ended
 }
 
-/// What the interfaces for nsqds and for HTTP clients have in common.
+/// The dependencies that the V1 and HTTP servers share.
 struct Common {
     metrics: Arc<Metrics>,
     keeper: Keeper,
@@ -179,7 +179,6 @@ struct Common {
 }
 
 impl Common {
-    /// What HTTP requests need.
     fn context(
         self,
         config: &Config,
@@ -213,7 +212,6 @@ impl Common {
     }
 }
 
-/// The connections of one interface.
 fn slots(what: &'static str, most: usize, config: &Config, allowed: &Option<Networks>) -> Slots {
     Slots::limited(Limits {
         what,
@@ -225,8 +223,8 @@ fn slots(what: &'static str, most: usize, config: &Config, allowed: &Option<Netw
     })
 }
 
-/// Starts a task that reports to the service manager. Counting the sessions needs the locks of the
-/// owner and of the registry, so a member that hangs sends no keep-alives.
+/// Starts a task that notifies systemd. Counting the sessions needs the locks of the owner and of the registry, so a
+/// member that hangs sends no watchdog keep-alives.
 fn report(
     tasks: &mut Tasks,
     keeper: Keeper,
@@ -234,7 +232,7 @@ fn report(
 ) -> Arc<ServiceManager> {
     let manager = Arc::new(ServiceManager::from_environment());
     let reporting = manager.clone();
-    // It ends after the start unless the manager wants keep-alives.
+    // The task ends after the start unless the watchdog is enabled.
     tasks.spawn_finite(async move {
         let loaded = async {
             // The sender lives until this task is aborted.
@@ -248,7 +246,7 @@ fn report(
     manager
 }
 
-/// What the member tells nsqd in its answer to IDENTIFY.
+/// What the member tells nsqd in its response to IDENTIFY.
 fn identity(config: &Config, tcp: &TcpListener, http: &HttpListeners) -> Result<IdentifyAnswer> {
     Ok(IdentifyAnswer {
         broadcast_address: config.broadcast_address().into(),
@@ -258,7 +256,7 @@ fn identity(config: &Config, tcp: &TcpListener, http: &HttpListeners) -> Result<
     })
 }
 
-/// The parts of a member that run in the background. A member that has lost one of them stops.
+/// The parts of a member that run in the background. The member stops if one of them ends.
 struct Supervisor {
     serving: Serving,
     tasks: Tasks,
@@ -269,7 +267,7 @@ impl Supervisor {
     /// Waits for `work`, or fails as soon as a part does.
     async fn during<T>(&mut self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let reason = tokio::select! {
-            // A panic says more than the failures that follow from it.
+            // A panic explains more than the failures that follow from it.
             biased;
             panic = self.panics.fatal() => panic,
             done = work => return done,
@@ -295,7 +293,7 @@ struct PeerInterface {
     security: raftlookupd_raft::Security,
     files: UnusableFiles,
     startup: Startup,
-    /// Where nsqds reach this member, which the others learn.
+    /// Where nsqds reach this member. It is shared with the other members.
     tcp_address: String,
 }
 
@@ -311,14 +309,13 @@ impl PeerInterface {
     }
 }
 
-/// How long a data path may stay in use after its member has closed its ports: longer than a stop takes.
+/// How long a data path may stay locked after its member has closed its ports: longer than a shutdown takes.
 const RELEASE: Duration = Duration::from_secs(5);
 
-/// Pause between two looks at a data path that is in use.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// Starts the registry on the data path, or on the other one if another process keeps it. Waits for a former
-/// process of this member to release it.
+/// Starts the Raft node on the preferred data path, or on the fallback if another process holds that path. Waits for a
+/// former process of this member to release its path.
 async fn open(
     data_path: DataPath,
     config: impl Fn(PathBuf) -> Result<MemberConfig>,
@@ -354,7 +351,7 @@ async fn open(
     }
     let registry = started.map_err(|error| explain(error, folder))?;
     tracing::info!("DATA: stored in {}", folder.display());
-    // Never a folder that the operator has chosen: an nsqd may share it, and takes the same kind of lock.
+    // Never lock a directory that the operator has chosen: an nsqd may share it, and takes the same kind of lock.
     let mark = data_path
         .otherwise
         .as_ref()
@@ -362,8 +359,8 @@ async fn open(
     Ok((registry, mark))
 }
 
-/// Settings that would make the answer to a lookup depend on the member, or the removal of names on the
-/// leader.
+/// Settings that all members should share. If they differ, the response to a lookup depends on the member, or the
+/// expiry of names depends on the leader.
 fn common_settings(config: &Config) -> Vec<CommonSetting> {
     let settings = [
         (
@@ -373,11 +370,12 @@ fn common_settings(config: &Config) -> Vec<CommonSetting> {
         ("--tombstone-lifetime", config.tombstone_lifetime),
         ("--registration-retention", config.registration_retention),
     ];
-    let settings = settings.map(|(flag, value)| CommonSetting {
-        flag: flag.into(),
-        value: format_duration(value),
-    });
-    settings.into()
+    settings
+        .map(|(flag, value)| CommonSetting {
+            flag: flag.into(),
+            value: format_duration(value),
+        })
+        .into()
 }
 
 fn registry_config(
@@ -386,11 +384,15 @@ fn registry_config(
     peer_port: u16,
     data_path: PathBuf,
 ) -> Result<MemberConfig> {
-    let listener = peers.listener.as_ref().map(TcpListener::try_clone);
-    let listener = listener.transpose().map_err(|source| Error::System {
-        action: "duplicate the peer listener",
-        source,
-    })?;
+    let listener = peers
+        .listener
+        .as_ref()
+        .map(TcpListener::try_clone)
+        .transpose()
+        .map_err(|source| Error::System {
+            action: "duplicate the peer listener",
+            source,
+        })?;
     let (heartbeat_interval, election_timeout) = config.timing();
     Ok(MemberConfig {
         most_peer_connections: peers.most_connections,
@@ -424,7 +426,7 @@ fn registry_config(
 /// How long to wait for connections to close. Only clients that do not read need this long.
 const DRAIN: Duration = Duration::from_millis(400);
 
-/// The tasks that serve V1 and HTTP, and the switch that stops them.
+/// The tasks that serve V1 and HTTP, and the token that stops them.
 struct Serving {
     addresses: Vec<(&'static str, SocketAddr)>,
     closing: watch::Sender<bool>,
@@ -433,25 +435,32 @@ struct Serving {
 }
 
 impl Serving {
-    fn start(tcp: (TcpListener, TcpInterface), http: (HttpListeners, Context)) -> Result<Serving> {
+    fn start(
+        tcp: TcpListener,
+        interface: TcpInterface,
+        http: HttpListeners,
+        context: Context,
+    ) -> Result<Serving> {
         let (closing, closed) = watch::channel(false);
         let listeners = [
-            ("TCP", Some(&tcp.0)),
-            ("HTTP", http.0.plain.as_ref()),
-            ("HTTPS", http.0.tls.as_ref()),
+            ("TCP", Some(&tcp)),
+            ("HTTP", http.plain.as_ref()),
+            ("HTTPS", http.tls.as_ref()),
         ];
-        let listeners = listeners.into_iter();
-        let addresses = listeners.filter_map(|(what, listener)| Some((what, address(listener?))));
-        let addresses = addresses.map(|(what, address)| Ok((what, address?)));
-        let addresses: Vec<(&str, SocketAddr)> = addresses.collect::<Result<_>>()?;
+        let mut addresses = Vec::new();
+        for (what, listener) in listeners {
+            if let Some(listener) = listener {
+                addresses.push((what, address(listener)?));
+            }
+        }
         for (what, address) in &addresses {
             tracing::info!("{what}: listening on {address}");
         }
-        let (interface, context) = (Arc::new(tcp.1), Arc::new(http.1));
-        let tcp = listen::into_tokio(tcp.0)?;
+        let (interface, context) = (Arc::new(interface), Arc::new(context));
+        let tcp = listen::into_tokio(tcp)?;
         let http = Listening {
-            plain: http.0.plain.map(listen::into_tokio).transpose()?,
-            tls: match (http.0.tls, &interface.tls) {
+            plain: http.plain.map(listen::into_tokio).transpose()?,
+            tls: match (http.tls, &interface.tls) {
                 (Some(listener), Some(tls)) => Some((listen::into_tokio(listener)?, tls.clone())),
                 _ => None,
             },
@@ -512,14 +521,13 @@ struct HttpListeners {
 }
 
 impl HttpListeners {
-    /// The port that the answer to IDENTIFY reports.
+    /// The port that the response to IDENTIFY reports.
     fn port(&self) -> Result<u16> {
         let listener = self.plain.as_ref().or(self.tls.as_ref());
         listener.map_or(Ok(0), |listener| Ok(address(listener)?.port()))
     }
 }
 
-/// Default address for the peer interface.
 const PEERS: &str = "0.0.0.0:4162";
 
 impl Listeners {

@@ -4,7 +4,7 @@
 //! Everything else is read at each scrape. No metric has a topic or an nsqd as a label, because their
 //! number is unlimited.
 //!
-//! `page` writes both formats. Each of the other files has the metrics of one group.
+//! `encode` writes both formats. Each of the other modules has the metrics of one group.
 
 pub(crate) mod cluster;
 mod http;
@@ -30,7 +30,7 @@ pub(crate) use http::Read;
 pub(crate) use page::Format;
 pub(crate) use sessions::{CommandKind, SessionCounts, SessionEvent};
 
-/// How long a scrape waits for an earlier one: less than Prometheus waits for it.
+/// How long a scrape waits for an earlier scrape: less than Prometheus' scrape timeout.
 const TURN: Duration = Duration::from_secs(5);
 
 /// The counters of one member.
@@ -42,13 +42,13 @@ pub(crate) struct Metrics {
     process: ProcessMetrics,
     backups: BackupMetrics,
     certificates: CertificateMetrics,
-    /// Held by the scrape that is being answered.
+    /// Held by the scrape in progress.
     turn: Arc<Semaphore>,
 }
 
 /// Everything that is read at a scrape.
 pub(crate) struct Scraped<'a> {
-    /// `None` until it has loaded.
+    /// `None` until the registry has loaded.
     pub(crate) registry: Option<(&'a Registry, Lifetimes)>,
     /// Counted in advance, since that takes several steps.
     pub(crate) producers: ProducerStates,
@@ -102,7 +102,7 @@ impl Metrics {
         self.sessions.event(event);
     }
 
-    /// Counts a command of an nsqd that was answered with `OK` (`done`) or `E_UNAVAILABLE`.
+    /// Counts a command of an nsqd whose response was `OK` or `E_UNAVAILABLE`.
     pub(crate) fn command(&self, command: CommandKind, done: bool, took: Duration) {
         self.commands.answered(command, done, took);
     }
@@ -122,7 +122,7 @@ impl Metrics {
         self.certificates.expires(flag, seconds);
     }
 
-    /// Waits for the turn of a scrape; `None` if an earlier one takes too long.
+    /// Waits until no other scrape is in progress. Returns `None` if that takes too long.
     pub(crate) async fn turn(&self) -> Option<OwnedSemaphorePermit> {
         let turn = self.turn.clone().acquire_owned();
         tokio::time::timeout(TURN, turn).await.ok()?.ok()

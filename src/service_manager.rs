@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use tokio::net::UnixDatagram;
 
-/// A member that has not loaded after this time counts as started. It may wait for members that are
+/// A member that has not loaded after this time is reported as ready anyway. It may be waiting for members that are
 /// started only after this one, and loading a damaged registry must not end in a start timeout.
 const LONGEST_START: Duration = Duration::from_secs(10);
 
-/// How long a manager that reads nothing can delay the end of the process.
+/// How long a service manager that does not read its socket can delay the exit.
 const LAST_WORD: Duration = Duration::from_millis(100);
 
 const SERVING: &str = "STATUS=serving";
@@ -29,7 +29,7 @@ pub(crate) struct ServiceManager {
 }
 
 impl ServiceManager {
-    /// Connects as the environment says. Must be called within a Tokio runtime.
+    /// Connects to the socket named in the environment. Must be called within a Tokio runtime.
     pub(crate) fn from_environment() -> Self {
         let variable = |name| std::env::var(name).ok();
         let socket = std::env::var_os("NOTIFY_SOCKET");
@@ -73,7 +73,7 @@ impl ServiceManager {
         }
     }
 
-    /// Reports that the member stops.
+    /// Reports that the member is stopping.
     pub(crate) async fn stopping(&self) {
         let sent = self.send("STOPPING=1\nSTATUS=stopping");
         if tokio::time::timeout(LAST_WORD, sent).await.is_err() {
@@ -109,8 +109,8 @@ fn address(name: &OsStr) -> io::Result<SocketAddr> {
     }
 }
 
-/// Returns the interval between keep-alives: half the time after which the manager considers the
-/// process hanging. `None` if it does not watch this process.
+/// Returns the interval between keep-alives: half of the watchdog's timeout. Returns `None` if no watchdog watches this
+/// process.
 fn keep_alive(microseconds: Option<&str>, watched: Option<&str>, own: u32) -> Option<Duration> {
     if watched.is_some_and(|watched| watched.parse() != Ok(own)) {
         return None;

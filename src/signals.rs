@@ -10,10 +10,9 @@ use crate::error::{Error, Result};
 /// The exit code of a Go program after SIGQUIT.
 const QUIT: i32 = 2;
 
-/// Returns a flag that becomes true on SIGTERM or SIGINT, and optionally when standard input ends.
-/// A second signal ends the process immediately, which loses no acknowledged data. As in
-/// nsqlookupd, SIGQUIT exits with status 2, and SIGUSR1 and SIGUSR2, which log rotation sends, are
-/// ignored. Must be called within a Tokio runtime.
+/// Returns a token that is cancelled on SIGTERM or SIGINT, and optionally when standard input ends. A second signal
+/// ends the process immediately, which loses no acknowledged data. As in nsqlookupd, SIGQUIT exits with status 2, and
+/// SIGUSR1 and SIGUSR2, which log rotation sends, are ignored. Must be called within a Tokio runtime.
 ///
 /// # Errors
 /// [`Error::System`] if the handlers cannot be installed.

@@ -1,23 +1,24 @@
 //! Checks that the system grants the threads and the memory that a member needs, and derives the connection limits from
 //! the limit of open files.
 //!
-//! Without threads or memory, libraries stop in the middle of the start, some of them without a word. If the store
-//! cannot open a file, the member stops: many nsqds that reconnect after a restart must not use up all file
+//! Without threads or memory, libraries abort in the middle of the start, some of them without a message. If the store
+//! cannot open a file, the member stops, so the many nsqds that reconnect after a restart must not use up all file
 //! descriptors.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{Builder, JoinHandle};
 
+use parking_lot::Mutex;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::error::{Error, Result};
 
-/// What a member uses while it starts, and some for disks that hang.
+/// The threads that a member uses while it starts, plus a margin for calls that block on a slow disk.
 const THREADS: usize = 24;
 
-/// Most of it is only reserved, by each thread.
+/// Most of the address space is only reserved, by each thread.
 const ADDRESS_SPACE: u64 = 1 << 30;
 
 /// Checks that a member gets the threads and the memory that it needs.
@@ -58,20 +59,20 @@ pub fn check() -> Result<()> {
 /// Starts a thread that waits until the sender is dropped.
 fn wait_on(held: Arc<Mutex<Receiver<()>>>) -> io::Result<JoinHandle<()>> {
     Builder::new().spawn(move || {
-        let held = held.lock().unwrap_or_else(PoisonError::into_inner);
-        let _ = held.recv();
+        let _ = held.lock().recv();
     })
 }
 
-/// Upper limit per interface. Beyond it, the client with the most connections gives way.
+/// At this limit, the client with the most connections loses one.
 const MOST: u64 = 16_384;
 
-/// File descriptors reserved for the store, listeners and outgoing connections: an eighth, within
-/// these bounds.
-const RESERVE: (u64, u64) = (32, 512);
+/// An eighth of the file descriptors, within these bounds, is reserved for the store, listeners and outgoing connections.
+const MIN_RESERVED_FILES: u64 = 32;
+const MAX_RESERVED_FILES: u64 = 512;
 
-/// Connections reserved for other members: an eighth of the rest, within these bounds.
-const PEERS: (u64, u64) = (8, 256);
+/// An eighth of the rest, within these bounds, is reserved for connections of other members.
+const MIN_PEER_CONNECTIONS: u64 = 8;
+const MAX_PEER_CONNECTIONS: u64 = 256;
 
 /// The connection limits of the interfaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,7 +85,7 @@ pub struct MostConnections {
     pub peers: usize,
 }
 
-/// Raises the soft limit to the hard limit, as Go's runtime does, and divides it.
+/// Raises the soft limit of open files to the hard limit, as Go's runtime does, and divides it among the interfaces.
 pub fn raise_limit() -> MostConnections {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
@@ -102,9 +103,8 @@ pub fn raise_limit() -> MostConnections {
 }
 
 fn divide(files: u64) -> MostConnections {
-    let (least, most) = RESERVE;
-    let free = files.saturating_sub((files / 8).clamp(least, most));
-    let peers = (free / 8).clamp(PEERS.0, PEERS.1);
+    let free = files.saturating_sub((files / 8).clamp(MIN_RESERVED_FILES, MAX_RESERVED_FILES));
+    let peers = (free / 8).clamp(MIN_PEER_CONNECTIONS, MAX_PEER_CONNECTIONS);
     let free = free.saturating_sub(peers);
     let share = |part: u64| usize::try_from(part.clamp(1, MOST)).unwrap_or(1);
     MostConnections {

@@ -12,8 +12,8 @@ use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 
 use crate::durations::format_duration;
 
-/// Longer URIs are cut: clients can send 32 KiB with each request, and fill the disk with them. No valid
-/// request is as long.
+/// Longer URIs are truncated: clients can send 32 KiB with each request, and could fill the disk with them. No valid
+/// request is this long.
 const LONGEST_URI: usize = 1024;
 
 /// The target of these lines.
@@ -78,28 +78,25 @@ pub(crate) fn answered(
             tracing::$level!(
                 target: TARGET,
                 %method,
-                uri = %Shortened(uri),
+                uri = %TruncatedUri(uri),
                 status,
                 %remote,
                 elapsed_us = micros,
                 "{status} {method} {} ({remote}) {}",
-                Shortened(uri),
+                TruncatedUri(uri),
                 format_duration(elapsed)
             )
         };
     }
-    match is_detail {
-        true => line!(debug),
-        false => line!(info),
-    }
+    if is_detail { line!(debug) } else { line!(info) }
 }
 
 /// Shows at most [`LONGEST_URI`] bytes.
-struct Shortened<'a>(&'a Uri);
+struct TruncatedUri<'a>(&'a Uri);
 
-impl Display for Shortened<'_> {
+impl Display for TruncatedUri<'_> {
     fn fmt(&self, formatter: &mut Formatter<'_>) -> fmt::Result {
-        let Shortened(uri) = self;
+        let TruncatedUri(uri) = self;
         if uri.path().len() + uri.query().map_or(0, str::len) < LONGEST_URI {
             return uri.fmt(formatter);
         }
@@ -125,16 +122,16 @@ mod tests {
             (30_000, LONGEST_URI + 3),
         ] {
             let uri = format!("/{}", "x".repeat(length - 1)).parse().unwrap();
-            let shown = Shortened(&uri).to_string();
+            let shown = TruncatedUri(&uri).to_string();
             assert_eq!(
                 (shown.len(), shown.ends_with("...")),
                 (expected, length > LONGEST_URI)
             );
         }
-        // Characters are cut as a whole.
+        // Truncation does not split a character.
         let uri = format!("/{}", "\u{e9}".repeat(LONGEST_URI))
             .parse()
             .unwrap();
-        assert_eq!(Shortened(&uri).to_string().len(), LONGEST_URI - 1 + 3);
+        assert_eq!(TruncatedUri(&uri).to_string().len(), LONGEST_URI - 1 + 3);
     }
 }

@@ -1,15 +1,14 @@
-//! Shares a limited number of connections among clients. PURE.
+//! Shares a limited number of connections fairly among clients. PURE.
 //!
-//! There is no limit per client while connections are free, because thousands of nsqds may have one
-//! address behind a NAT or a proxy. Once all are taken, a client with fewer connections gets one
-//! from the client that has the most. So however many connections some clients open, the others
-//! are served.
+//! There is no default limit per client while slots are free, because thousands of nsqds may share one address behind a
+//! NAT or a proxy. Once all slots are taken, a client with fewer connections evicts one of the client that has the
+//! most. So however many connections some clients open, other clients are served.
 //!
-//! Silent connections, those without a request yet, go first. Otherwise many addresses with one silent
-//! connection each could keep out everybody else. Clients send their first request at once, so theirs
-//! are silent only briefly, and the oldest ones are those of strangers. A client that already has more
-//! connections gets only those that have been silent for a while. Otherwise one that connects again and
-//! again could end all others before their first request.
+//! Unused connections, which have not sent a request yet, are evicted first. Otherwise, many addresses with one unused
+//! connection each could lock out everybody else. Legitimate clients send their first request at once, so the oldest
+//! unused connections are not theirs. A client that already has more connections evicts only connections that have been
+//! unused for a while. Otherwise, a client that keeps reconnecting could evict all other connections before their first
+//! request.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -22,15 +21,15 @@ const NETWORK: u128 = !0 << 64;
 /// Time for a TLS handshake and the first request, even over a slow network.
 const SILENCE: Duration = Duration::from_secs(1);
 
-/// The connections of all clients. `T` ends a connection.
+/// The connections of all clients. `T` is a handle that closes a connection.
 #[derive(Debug)]
 pub(super) struct Sharing<T> {
     most: usize,
     most_per_client: usize,
-    /// Those without a request, and since when they are open.
+    /// Connections without a request, and when they were opened.
     silent: Crowd<(Instant, T)>,
     used: Crowd<T>,
-    /// Open connections. Includes displaced ones that have not ended yet.
+    /// Open connections, including evicted ones that have not ended yet.
     open: usize,
     displaced: usize,
     next: u64,
@@ -39,19 +38,20 @@ pub(super) struct Sharing<T> {
 /// What happens to a new connection.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Placement<T> {
-    /// It has this number.
+    /// The connection is admitted with this id.
     Admitted(u64),
-    /// It is admitted once this connection of another client has ended.
+    /// The connection is admitted once the given connection of another client has ended.
     Displaces(T, Share),
-    /// It has to wait for a displaced connection, which is about to end.
+    /// The connection has to wait for an evicted connection, which is about to end.
     Soon,
-    /// It has to wait until any connection ends: its client has none, and all others use their only one.
+    /// The connection has to wait until any other ends: its client has none, and every other client has only one, which
+    /// is in use.
     Full,
-    /// No client has more connections than this one, which has so many.
+    /// The client is at its own limit, or no other client has enough connections to give one up.
     Refused(Share),
 }
 
-/// Returns the client that an address belongs to.
+/// Returns the key that identifies a client: its IPv4 address, or the /64 prefix of its IPv6 address.
 pub(crate) fn client_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => IpAddr::V6(Ipv6Addr::from_bits(address.to_bits() & NETWORK)),
@@ -76,7 +76,7 @@ impl<T> Sharing<T> {
         self.open
     }
 
-    /// Decides about a new connection, which `end` would end.
+    /// Decides whether to admit a new connection.
     pub(super) fn place(&mut self, client: IpAddr, end: T, now: Instant) -> Placement<T> {
         let own = self.share(client);
         if own.connections >= self.most_per_client {
@@ -91,11 +91,13 @@ impl<T> Sharing<T> {
         self.displace_for(client, now)
     }
 
-    /// Decides about a new connection at the limit, even if another displaced one has not ended yet.
+    /// Picks a connection to evict at the limit, even if an earlier evicted connection has not ended yet.
     pub(super) fn displace_for(&mut self, client: IpAddr, now: Instant) -> Placement<T> {
         let own = self.share(client);
-        let silent = self.silent.heaviest();
-        if let Some(heaviest) = silent.filter(|heaviest| self.gives_way(heaviest.client, own, now))
+        if let Some(heaviest) = self
+            .silent
+            .heaviest()
+            .filter(|heaviest| self.gives_way(heaviest.client, own, now))
         {
             let oldest = self.silent.remove_oldest(heaviest.client);
             return self.displace(oldest.map(|(_, end)| end), heaviest);
@@ -103,7 +105,7 @@ impl<T> Sharing<T> {
         let Some(heaviest) = self.used.heaviest() else {
             return Placement::Refused(own);
         };
-        // One that waits also holds up the clients behind it.
+        // A waiting connection also blocks those after it in the backlog, so only a client's first connection waits.
         if own.connections == 0 && heaviest.connections == 1 {
             return Placement::Full;
         }
@@ -114,7 +116,7 @@ impl<T> Sharing<T> {
         self.displace(oldest, heaviest)
     }
 
-    /// Whether a client's oldest silent connection ends for a new one of this other client.
+    /// Whether the oldest unused connection of `client` may be evicted for a new connection of `other`.
     fn gives_way(&self, client: IpAddr, other: Share, now: Instant) -> bool {
         let since = self.silent.oldest(client).map(|(since, _)| *since);
         let is_old = since.is_some_and(|since| now.duration_since(since) >= SILENCE);
@@ -130,7 +132,7 @@ impl<T> Sharing<T> {
         Placement::Displaces(end, heaviest)
     }
 
-    /// Adds a connection, whatever the limits.
+    /// Adds a connection without checking the limits, and returns its id.
     pub(super) fn add(&mut self, client: IpAddr, end: T, now: Instant) -> u64 {
         let number = self.next;
         self.next += 1;
@@ -139,14 +141,14 @@ impl<T> Sharing<T> {
         number
     }
 
-    /// The client has sent its first request on this connection.
+    /// Records that the client has sent its first request on this connection.
     pub(super) fn requested(&mut self, client: IpAddr, number: u64) {
         if let Some((_, end)) = self.silent.remove(client, number) {
             self.used.insert(client, number, end);
         }
     }
 
-    /// A connection has ended.
+    /// Removes a connection that has ended.
     pub(super) fn remove(&mut self, client: IpAddr, number: u64) {
         self.open = self.open.saturating_sub(1);
         let was_silent = self.silent.remove(client, number).is_some();
@@ -163,15 +165,15 @@ impl<T> Sharing<T> {
     }
 }
 
-/// Connections of clients. `T` ends a connection.
+/// Connections grouped by client. `T` is a handle that closes a connection.
 #[derive(Debug)]
 pub(super) struct Crowd<T> {
-    /// Each client's connections by number, the oldest first.
+    /// Each client's connections by id, the oldest first.
     clients: HashMap<IpAddr, BTreeMap<u64, T>>,
     order: BTreeSet<Place>,
 }
 
-/// The last place has the client with the most connections; of several, the one with the oldest.
+/// Sorts the client with the most connections last. In a tie, the client with the oldest connection is last.
 type Place = (usize, Reverse<u64>, IpAddr);
 
 /// A client, and the number of its connections.
@@ -209,7 +211,7 @@ impl<T> Crowd<T> {
         Some(end)
     }
 
-    /// Adds a connection. Newer ones have higher numbers.
+    /// Adds a connection. Newer connections have higher ids.
     pub(super) fn insert(&mut self, client: IpAddr, number: u64, end: T) {
         self.change(client, |connections| connections.insert(number, end));
     }
@@ -223,7 +225,7 @@ impl<T> Crowd<T> {
         oldest.map(|(_, end)| end)
     }
 
-    /// Changes a client's connections, and its place.
+    /// Changes a client's connections, and updates its rank.
     fn change<R>(&mut self, client: IpAddr, change: impl FnOnce(&mut BTreeMap<u64, T>) -> R) -> R {
         let connections = self.clients.entry(client).or_default();
         if let Some(place) = place(client, connections) {
@@ -260,7 +262,7 @@ mod tests {
         }
     }
 
-    /// Connections of these clients, one after the other, and whether they are used. No more are free.
+    /// Fills all slots with connections of these clients, in this order. The flag says whether a connection is used.
     fn crowded(connections: &[(u8, bool)], now: Instant) -> Sharing<(u8, usize)> {
         let mut sharing = Sharing::new(connections.len(), usize::MAX);
         for (at, (client, is_used)) in connections.iter().enumerate() {
@@ -307,19 +309,19 @@ mod tests {
     fn silent_connections_go_first() {
         let (yes, no, now) = (true, false, Instant::now());
         for (connections, newcomer, expected) in [
-            // The oldest silent one, even if another client has more connections.
+            // The oldest unused connection, even if another client has more connections.
             (
                 &[(1, yes), (1, yes), (2, no), (3, no)][..],
                 4,
                 Placement::Displaces((2, 2), share(2, 1)),
             ),
-            // But first those of a client with several.
+            // A client with several unused connections comes first.
             (
                 &[(2, no), (3, no), (3, no)],
                 4,
                 Placement::Displaces((3, 1), share(3, 2)),
             ),
-            // Its own may be about to be used.
+            // The client's own unused connections may be about to be used.
             (
                 &[(1, yes), (2, no), (2, no)],
                 2,
@@ -351,7 +353,7 @@ mod tests {
             |connection, connections| Placement::Displaces((1, connection), share(1, connections));
         assert_eq!(sharing.place(ip(2), (2, 0), now), displaces(0, 4));
         assert_eq!(sharing.place(ip(2), (2, 0), now), Placement::Soon);
-        // One that lasts longer does not keep out those that do not wait for it.
+        // A slow eviction does not block callers that do not wait for it.
         assert_eq!(sharing.displace_for(ip(2), now), displaces(1, 3));
         assert_eq!(sharing.open(), 4);
         sharing.remove(ip(1), 0);

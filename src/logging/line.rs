@@ -16,7 +16,7 @@ use crate::escape::{MAX_ESCAPE_LEN, escape, needs_escape};
 use crate::logging::{LogFormat, LogSettings};
 use crate::{json, upstream_log};
 
-/// The longest message or field in a line, in bytes.
+/// Limit of the message and of each field in a line.
 const LONGEST: usize = 2 * 1024;
 
 /// Renders a line, without its LF.
@@ -70,7 +70,7 @@ pub(super) fn render(
     }
 }
 
-/// Cuts what a client has made long. Requests of 32 KiB would fill the disk with log lines.
+/// Truncates text whose length a client controls. Requests of 32 KiB would fill the disk with log lines.
 fn shown(text: &str) -> Cow<'_, str> {
     if text.len() <= LONGEST / MAX_ESCAPE_LEN {
         return text.into();
@@ -90,7 +90,6 @@ fn shown(text: &str) -> Cow<'_, str> {
     }
 }
 
-/// The formatter.
 pub(super) struct EventLine(pub(super) LogSettings);
 
 impl<S, N> FormatEvent<S, N> for EventLine
@@ -112,9 +111,10 @@ where
             Level::DEBUG | Level::TRACE => "DEBUG",
         };
         let says_it_all = metadata.target() == upstream_log::TARGET;
-        let fields = match says_it_all && self.0.format == LogFormat::Text {
-            true => Fields::message_of(event),
-            false => Fields::of(event),
+        let fields = if says_it_all && self.0.format == LogFormat::Text {
+            Fields::message_of(event)
+        } else {
+            Fields::of(event)
         };
         let text = render(
             &self.0,

@@ -1,20 +1,19 @@
-//! Chooses the folder for persistent state if `--data-path` does not, and explains why one cannot be
-//! used.
+//! Chooses the directory for persistent state if `--data-path` is not given, and explains permission errors.
 //!
-//! Several nsqlookupds can run in one folder, since they store nothing. So their replacements must not
-//! all use the same data path, and each must find its own again:
+//! Several nsqlookupds can run in one directory, since they store nothing. So their replacements must not all use the
+//! same data path, and each must find its own again:
 //!
 //! | `raftlookupd-data-PORT` | `raftlookupd-data` | used |
 //! |---|---|---|
 //! | exists | | `raftlookupd-data-PORT` |
 //! | | free | `raftlookupd-data` |
 //! | | used by a member that still [serves](InService) | a new `raftlookupd-data-PORT` |
-//! | | used by another process, for longer than a stop takes | a new `raftlookupd-data-PORT` |
+//! | | used by another process, for longer than a shutdown takes | a new `raftlookupd-data-PORT` |
 //!
 //! The port is that of the V1 interface. A member of a larger cluster always uses `raftlookupd-data`.
 //!
-//! A member that stops closes its ports before it releases its data path. So one that is started again at
-//! once finds it in use, and must not begin with an empty one.
+//! A stopping member closes its ports before it releases its data path. So a member that is restarted at once finds the
+//! path in use, and must not start with an empty one instead.
 
 use std::fs::{File, TryLockError};
 use std::io::ErrorKind;
@@ -30,15 +29,15 @@ use crate::error::{Error, Result};
 
 const DEFAULT: &str = "raftlookupd-data";
 
-/// The folders that a member may use.
+/// The directories that a member may use.
 pub(super) struct DataPath {
     pub(super) first: PathBuf,
-    /// If another process keeps the first one.
+    /// Used if another process holds the preferred directory.
     pub(super) otherwise: Option<PathBuf>,
 }
 
 impl DataPath {
-    /// Chooses the folder for a member whose V1 interface has this port.
+    /// Chooses the directories for a member whose V1 interface has this port.
     pub(super) fn choose(config: &Config, port: u16) -> DataPath {
         let only = |first| DataPath {
             first,
@@ -52,7 +51,7 @@ impl DataPath {
             return only(shared);
         }
         let own = absolute(Path::new(&format!("{DEFAULT}-{port}")));
-        // A single member's former process was no member of a larger cluster.
+        // A directory in use by a member of a larger cluster cannot be that of this single member's former process.
         let is_of_cluster = || raft::is_alone(&shared).is_ok_and(|alone| !alone);
         if own.exists() || is_in_use(&shared) && is_of_cluster() {
             return only(own);
@@ -64,14 +63,14 @@ impl DataPath {
     }
 }
 
-/// A lock on the default folder, which its member releases before it closes its ports. So a process that has bound its
-/// own ports, and finds this lock, is not that member's successor, and need not wait for the folder.
+/// A lock on the default directory, which its member releases before it closes its ports. So a process that has bound
+/// its own ports and finds this lock held is not that member's successor, and need not wait for the directory.
 pub(super) struct InService {
     _lock: File,
 }
 
 impl InService {
-    /// `None` if the folder cannot be locked. Others then wait as long as a stop takes.
+    /// Returns `None` if the directory cannot be locked. Other processes then wait as long as a shutdown takes.
     pub(super) fn mark(folder: &Path) -> Option<InService> {
         let lock = File::open(folder).ok()?;
         lock.try_lock().ok()?;
@@ -84,7 +83,7 @@ impl InService {
     }
 }
 
-/// The full path, for messages: operators may not know the current folder of a service.
+/// The full path, for messages: operators may not know the working directory of a service.
 fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.into())
 }
@@ -99,7 +98,7 @@ pub(super) fn is_taken<T>(started: &Result<T>) -> bool {
     )
 }
 
-/// Explains an error that is about the rights to the data path. Leaves others as they are.
+/// Adds a remedy to an error about access to the data path. Returns other errors unchanged.
 pub(super) fn explain(error: Error, data_path: &Path) -> Error {
     let Error::Start(raft::Error::Storage(cause @ storage::Error::Io { path, source, .. })) =
         &error
@@ -114,13 +113,14 @@ pub(super) fn explain(error: Error, data_path: &Path) -> Error {
                     "{} belongs to user {owner}, and this process runs as user {me}: {}choose a folder of user \
                      {me} with --data-path",
                     found.display(),
-                    // The folders above it serve other purposes.
-                    match found.starts_with(data_path) {
-                        true => format!(
+                    // Its parent directories serve other purposes.
+                    if found.starts_with(data_path) {
+                        format!(
                             "change the owner of everything that raftlookupd has in {}, or ",
                             data_path.display()
-                        ),
-                        false => String::new(),
+                        )
+                    } else {
+                        String::new()
                     }
                 ),
                 _ => format!("Give user {me} access, or choose another folder with --data-path"),
@@ -135,10 +135,10 @@ pub(super) fn explain(error: Error, data_path: &Path) -> Error {
     }
 }
 
-/// A file or, if it cannot be seen, the closest folder above it, with its owner.
+/// The path or, if that is not accessible, its closest accessible ancestor, with the owner's user id.
 fn closest(path: &Path) -> Option<(&Path, u32)> {
-    let mut places = path.ancestors();
-    places.find_map(|place| Some((place, place.metadata().ok()?.uid())))
+    path.ancestors()
+        .find_map(|ancestor| Some((ancestor, ancestor.metadata().ok()?.uid())))
 }
 
 #[cfg(test)]

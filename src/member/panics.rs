@@ -14,7 +14,7 @@ use raftlookupd_raft::is_panic_fatal;
 use raftlookupd_raft::storage::panics::panic_message;
 use tokio::sync::watch;
 
-/// The first fatal panic in this process.
+/// Receives the first fatal panic in this process.
 #[derive(Debug)]
 pub(super) struct Panics(watch::Receiver<Option<String>>);
 

@@ -1,8 +1,8 @@
 //! Writes scheduled backups while this member leads, and removes old ones.
 //!
-//! File names contain the time of the backup, so a new leader or a restarted member continues the
-//! schedule if it uses the same folder. They begin with the cluster id, so backups of other
-//! clusters, such as the one that this cluster was restored from, are never removed.
+//! File names contain the time of the backup, so a new leader or a restarted member continues the schedule if it uses
+//! the same directory. The names begin with the cluster id, so backups of other clusters, such as the one that this
+//! cluster was restored from, are never removed.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -25,10 +25,10 @@ const LOOK: Duration = Duration::from_millis(500);
 /// A leader that has been without a quorum for longer does not take backups.
 const QUORUM: Duration = Duration::from_secs(1);
 
-/// Deadline of the barrier before a backup.
+/// Timeout of the barrier before a backup.
 const BARRIER: Duration = Duration::from_secs(5);
 
-/// Pause after a failed backup, unless the interval is shorter.
+/// Delay after a failed backup, unless the backup interval is shorter.
 const RETRY: Duration = Duration::from_secs(60);
 
 const EXTENSION: &str = ".backup";
@@ -42,7 +42,7 @@ pub(super) struct ScheduledBackups {
 }
 
 impl ScheduledBackups {
-    /// Runs while the member runs. A follower only checks its folder, since it may lead tomorrow.
+    /// Runs while the member runs. A follower only checks its directory, because it may become the leader later.
     pub(super) async fn run(self) {
         let prefix = prefix(&self.registry.status().cluster_id);
         let pause = RETRY.min(self.schedule.interval);
@@ -51,7 +51,7 @@ impl ScheduledBackups {
         loop {
             tokio::time::sleep(LOOK).await;
             let leads = self.registry.leads_with_quorum(QUORUM);
-            // An operator who has created the folder should not wait for the pause to end.
+            // An operator who has just created the directory should not have to wait for the retry delay.
             let is_mended = is_unusable && self.newest(&prefix).await.is_ok();
             if !is_mended && (recent(failed) || !leads && recent(checked)) {
                 continue;
@@ -65,13 +65,13 @@ impl ScheduledBackups {
             checked = Some(Instant::now());
             failed = done.is_err().then(Instant::now);
             if let Err(reason) = &done {
-                let folder = self.schedule.folder.display().to_string();
+                let dir = self.schedule.folder.display().to_string();
                 if leads {
                     self.metrics.backup_failed();
-                    tracing::warn!(folder, reason, "a scheduled backup failed; retrying");
+                    tracing::warn!(folder = dir, reason, "a scheduled backup failed; retrying");
                 } else {
                     tracing::warn!(
-                        folder,
+                        folder = dir,
                         reason,
                         "this member could not write scheduled backups"
                     );
@@ -81,14 +81,14 @@ impl ScheduledBackups {
         }
     }
 
-    /// The time after which no backup can have been taken: the clock was wrong then. The cluster's time may go back a
-    /// little.
+    /// A backup with a later time than this was taken with a wrong clock. The margin allows for the cluster's time
+    /// going back a little.
     fn latest(&self) -> u64 {
         let interval = millis(self.schedule.interval);
         self.registry.now().saturating_add(interval)
     }
 
-    /// The time of the newest backup in the folder, in milliseconds.
+    /// The time of the newest backup in the directory, in milliseconds.
     async fn newest(&self, prefix: &str) -> Result<Option<u64>, String> {
         let latest = self.latest();
         let names = look(&self.schedule.folder, prefix, move |folder, prefix| {
@@ -97,10 +97,12 @@ impl ScheduledBackups {
             let writable = rustix::fs::access(folder, rustix::fs::Access::WRITE_OK);
             writable.map_err(|error| format!("cannot write to {}: {error}", folder.display()))?;
             Ok(names)
-        });
-        let names = names.await?;
-        let newest = names.last().and_then(|name| taken_at(name, prefix));
-        let newest = newest.filter(|newest| *newest < latest);
+        })
+        .await?;
+        let newest = names
+            .last()
+            .and_then(|name| taken_at(name, prefix))
+            .filter(|newest| *newest < latest);
         if let Some(newest) = newest {
             self.metrics.backup_taken(newest / 1000);
         }
@@ -120,8 +122,8 @@ impl ScheduledBackups {
         let (keep, latest) = (self.schedule.keep, self.latest());
         let removed = look(folder, prefix, move |folder, prefix| {
             prune(folder, prefix, keep, latest)
-        });
-        let removed = removed.await?;
+        })
+        .await?;
         self.metrics.backup_taken(self.registry.now() / 1000);
         tracing::info!(
             file = %path.display(),
@@ -143,8 +145,7 @@ impl ScheduledBackups {
     }
 }
 
-/// Looks into the backup folder on a thread of its own: a network share may not respond, and clients must
-/// not wait for it.
+/// Accesses the backup directory on a blocking thread: a network share may hang, and clients must not wait for it.
 async fn look<T: Send + 'static>(
     folder: &Path,
     prefix: &str,
@@ -162,9 +163,11 @@ fn prefix(cluster_id: &str) -> String {
 
 /// Returns a file name that sorts by time.
 fn name(prefix: &str, origin: &Origin) -> String {
-    let time = i64::try_from(origin.taken_at).ok();
-    let time = time.and_then(DateTime::from_timestamp_millis);
-    let time = time.unwrap_or_default().format(TIME);
+    let time = i64::try_from(origin.taken_at)
+        .ok()
+        .and_then(DateTime::from_timestamp_millis)
+        .unwrap_or_default()
+        .format(TIME);
     format!("{prefix}{time}-{:016}{EXTENSION}", origin.index)
 }
 
@@ -175,8 +178,8 @@ fn taken_at(name: &str, prefix: &str) -> Option<u64> {
     time.and_utc().timestamp_millis().try_into().ok()
 }
 
-/// Lists the backups of a cluster in a folder, oldest first. Those of a wrong clock, after `latest`, count as the
-/// oldest: otherwise they would remain, and every new one would be removed.
+/// Lists the backups of a cluster in a directory, oldest first. Backups with an implausibly late time count as the
+/// oldest: otherwise they would remain, and every new backup would be removed.
 fn list(folder: &Path, prefix: &str, latest: u64) -> Result<Vec<String>, String> {
     let unreadable = |error: std::io::Error| format!("cannot read {}: {error}", folder.display());
     let entries = match std::fs::read_dir(folder) {
@@ -190,8 +193,11 @@ fn list(folder: &Path, prefix: &str, latest: u64) -> Result<Vec<String>, String>
     };
     let mut names = Vec::new();
     for entry in entries {
-        let name = entry.map_err(unreadable)?.file_name();
-        let name = name.to_string_lossy().into_owned();
+        let name = entry
+            .map_err(unreadable)?
+            .file_name()
+            .to_string_lossy()
+            .into_owned();
         if name.ends_with(EXTENSION) && taken_at(&name, prefix).is_some() {
             names.push(name);
         }
@@ -286,8 +292,8 @@ mod tests {
             std::fs::write(folder.path().join(name), "x").unwrap();
         }
         assert_eq!(prune(folder.path(), prefix, 2, u64::MAX), Ok(1));
-        let left = std::fs::read_dir(folder.path()).unwrap();
-        let mut left: Vec<String> = left
+        let mut left: Vec<String> = std::fs::read_dir(folder.path())
+            .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
             .collect();
         left.sort();

@@ -30,7 +30,8 @@ async fn run_with_fault(fault: fn()) -> Error {
         fault();
     });
     let (_running, stop) = watch::channel(false);
-    let member = run_with(*config, quiet.start().0, stop, tasks);
+    let (log, _) = quiet.start();
+    let member = run_with(*config, log, stop, tasks);
     let stopped = tokio::time::timeout(Duration::from_secs(60), member).await;
     stopped.expect("the member runs on").unwrap_err()
 }
@@ -49,7 +50,10 @@ async fn a_member_stops_if_a_background_task_panics_or_ends() {
     for (fault, reason) in [
         ((|| panic!("injected")) as fn(), "run_with_fault panicked"),
         (|| {}, "run_with_fault ended"),
-        (panic_on_a_thread_of_raft, "panic at src/member/tests.rs:"),
+        (
+            panic_on_a_thread_of_raft,
+            concat!("panic at ", file!(), ":"),
+        ),
     ] {
         let error = run_with_fault(fault).await;
         assert!(error.to_string().contains(reason), "{error}");

@@ -10,7 +10,7 @@ use raftlookupd_raft::{Measures, ProposalCounts, Registry, Status};
 use crate::metrics::page::Page;
 use crate::security_settings::compare;
 
-/// Writes the metrics about the leader. A member without a status has not loaded, and knows none.
+/// Writes the metrics about the leader. A member without a status has not loaded, and knows no leader.
 pub(super) fn show_leader(page: &mut Page, status: Option<&Status>) {
     let leader = status.and_then(|status| status.leader);
     let leads = leader.is_some() && leader == status.map(|status| status.id);
@@ -101,9 +101,11 @@ pub(super) fn show_members(
     let (away, hidden) = registry.read(|db| {
         let is_away = |id| db.member(id).is_some_and(|row| row.away.is_some());
         let away = members.iter().filter(|member| is_away(member.id)).count();
-        let hidden = members.iter();
-        let hidden = hidden.filter(|member| db.is_hidden(member.id, lifetimes));
-        (away, hidden.count())
+        let hidden = members
+            .iter()
+            .filter(|member| db.is_hidden(member.id, lifetimes))
+            .count();
+        (away, hidden)
     });
     page.gauge(
         "nsqlookup_members_absent",

@@ -17,7 +17,7 @@ pub(crate) enum Format {
     OpenMetrics,
 }
 
-/// A page of metrics being written.
+/// Builds the text of one scrape.
 #[derive(Debug)]
 pub(super) struct Page {
     text: String,
@@ -59,7 +59,7 @@ impl Page {
         self.family(name, name, "histogram", help)
     }
 
-    /// Returns the page.
+    /// Returns the text.
     pub(super) fn finish(mut self) -> String {
         if self.format == Format::OpenMetrics {
             self.text.push_str("# EOF\n");
@@ -114,8 +114,10 @@ impl Family<'_> {
     }
 
     fn buckets(&mut self, labels: &[(&str, &str)], counts: &Counts, scale: f64) {
-        let bounds = counts.bounds.iter();
-        let bounds = bounds.map(|bound| format!("{:?}", *bound as f64 / scale));
+        let bounds = counts
+            .bounds
+            .iter()
+            .map(|bound| format!("{:?}", *bound as f64 / scale));
         let mut upto = 0;
         for (bound, count) in bounds.chain(["+Inf".into()]).zip(&counts.buckets) {
             upto += count;
@@ -133,9 +135,12 @@ impl Family<'_> {
         value: impl Display,
     ) {
         put(self.text, format_args!("{}{suffix}", self.name));
-        let labels = labels.iter().copied();
         let mut before = '{';
-        for (label, value) in labels.chain(bound.map(|bound| ("le", bound))) {
+        for (label, value) in labels
+            .iter()
+            .copied()
+            .chain(bound.map(|bound| ("le", bound)))
+        {
             let value = escape(value);
             put(self.text, format_args!("{before}{label}=\"{value}\""));
             before = ',';
@@ -198,8 +203,8 @@ mod tests {
         let mut page = Page::new(Format::Text);
         let mut family = page.histogram("sync_seconds", "Syncs");
         family.seconds(&[("disk", "a")], &histogram.counts());
-        let page = page.finish();
-        let samples: Vec<&str> = page.lines().skip(2).collect();
+        let text = page.finish();
+        let samples: Vec<&str> = text.lines().skip(2).collect();
         assert_eq!(
             samples,
             [

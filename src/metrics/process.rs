@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use raftlookupd_raft::storage::error::IoErrors;
 use raftlookupd_raft::storage::memory::bytes_of;
 use raftlookupd_raft::storage::snapshots::SnapshotCounts;
@@ -65,7 +65,7 @@ fn processor_time() -> Duration {
 }
 
 fn show_files(page: &mut Page) {
-    // Only Linux has this folder.
+    // Only Linux has this directory.
     if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
         page.gauge("process_open_fds", "Number of open file descriptors")
             .value(open.count());
@@ -210,12 +210,11 @@ pub(super) struct CertificateMetrics {
 
 impl CertificateMetrics {
     pub(super) fn expires(&self, flag: &'static str, seconds: u64) {
-        let mut expiries = self.expiries.lock().unwrap_or_else(PoisonError::into_inner);
-        expiries.insert(flag, seconds);
+        self.expiries.lock().insert(flag, seconds);
     }
 
     pub(super) fn show(&self, page: &mut Page) {
-        let expiries = self.expiries.lock().unwrap_or_else(PoisonError::into_inner);
+        let expiries = self.expiries.lock();
         page.gauge(
             "nsqlookup_certificate_expiry_timestamp_seconds",
             "Unix time at which a certificate expires, in seconds, by the flag that names its file",

@@ -18,11 +18,11 @@ pub(crate) enum SessionEvent {
     Inactive,
     /// The nsqd sends PINGs again.
     ActiveAgain,
-    /// It was recorded by an earlier incarnation of this member, and the nsqd did not reconnect.
+    /// An earlier incarnation of this member recorded the session, and the nsqd did not reconnect.
     Abandoned,
-    /// It was silent while another connection of its nsqd was not, so this member closed it.
+    /// The session was silent while another session of its nsqd was not, so this member closed it.
     PresumedDead,
-    /// A command was answered `E_UNAVAILABLE`; its change is recorded later.
+    /// A command got `E_UNAVAILABLE`; its change is recorded later.
     Unavailable,
     /// The client violated the protocol.
     ProtocolError,
@@ -217,8 +217,8 @@ mod tests {
         metrics.answered(CommandKind::Ping, false, took);
         let mut page = Page::new(Format::Text);
         metrics.show(&mut page);
-        let page = page.finish();
-        let counted = page.lines().filter_map(|line| {
+        let text = page.finish();
+        let counted = text.lines().filter_map(|line| {
             let (labels, count) = line
                 .strip_prefix("nsqlookup_nsqd_commands_total")?
                 .split_once(' ')?;
@@ -234,6 +234,6 @@ mod tests {
             ]
         );
         let timed = r#"nsqlookup_nsqd_command_duration_seconds_count{command="register"} 2"#;
-        assert!(page.lines().any(|line| line == timed), "{page}");
+        assert!(text.lines().any(|line| line == timed), "{text}");
     }
 }
