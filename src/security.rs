@@ -7,10 +7,12 @@
 //! - `socket`: the connections of clients and members.
 //! - `settings_exchange`: reports this member's security settings to the other members.
 
+mod handshake;
 pub(crate) mod sharing;
 pub(crate) mod socket;
 pub(crate) mod tls;
 mod watched;
+mod x509;
 
 use std::sync::Arc;
 

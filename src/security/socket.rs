@@ -17,7 +17,8 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::server::TlsStream;
 
 use crate::config::split_host_port;
-use crate::security::tls::{PeerTls, accept, explain, explain_later};
+use crate::security::handshake::{accept, explain, explain_later};
+use crate::security::tls::PeerTls;
 
 /// The first byte of a TLS connection. No V1 client begins with it.
 const HANDSHAKE: u8 = 0x16;

@@ -3,11 +3,8 @@
 //! A command that talks to the member on this machine pins the member's certificate, and ignores its name and issuer.
 
 use std::fmt::Display;
-use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
-use chrono::{NaiveDate, NaiveDateTime};
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
@@ -17,14 +14,12 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::version::TLS13;
 use rustls::{
-    AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore,
-    ServerConfig, SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig,
+    SignatureScheme,
 };
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio_rustls::TlsAcceptor;
-use tokio_rustls::server::TlsStream;
 
 use crate::security::watched::Loaded;
+use crate::security::x509::expiry;
 
 /// The configurations for connections between members: `client` for outgoing connections, `server` for incoming ones.
 #[derive(Debug, Clone)]
@@ -223,108 +218,6 @@ fn text(error: impl Display) -> String {
     error.to_string()
 }
 
-/// How long a rejected client may take to close the connection.
-const LINGER: Duration = Duration::from_millis(500);
-
-/// Performs the server's side of a handshake, such that a rejected client learns the reason.
-pub(super) async fn accept<S>(config: Arc<ServerConfig>, stream: S) -> io::Result<TlsStream<S>>
-where
-    S: AsyncRead + AsyncWrite + Unpin,
-{
-    match TlsAcceptor::from(config)
-        .accept(stream)
-        .into_fallible()
-        .await
-    {
-        Ok(accepted) => Ok(accepted),
-        Err((error, mut stream)) => {
-            let _late = tokio::time::timeout(LINGER, drain(&mut stream)).await;
-            Err(explain(error))
-        }
-    }
-}
-
-/// Reads until the client closes. In TLS 1.3, the client sends its first message before it learns that its certificate
-/// was rejected. Closing a socket with unread bytes could discard the alert.
-async fn drain(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
-    let _broken = stream.shutdown().await;
-    let mut ignored = [0; 1024];
-    while matches!(stream.read(&mut ignored).await, Ok(1..)) {}
-}
-
-/// Explains why a handshake failed.
-pub(super) fn explain(error: io::Error) -> io::Error {
-    match error.kind() {
-        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => io::Error::new(
-            io::ErrorKind::PermissionDenied,
-            "it closed the connection during the TLS handshake: it may not use TLS",
-        ),
-        _ => explain_later(error),
-    }
-}
-
-/// Explains an error of a connection after the handshake.
-pub(super) fn explain_later(error: io::Error) -> io::Error {
-    let reason = error.get_ref().and_then(|inner| inner.downcast_ref());
-    match reason.map(worded) {
-        // The peer was rejected; the connection itself is not broken.
-        Some(reason) => io::Error::new(io::ErrorKind::PermissionDenied, reason),
-        None => error,
-    }
-}
-
-fn worded(error: &Error) -> String {
-    match error {
-        Error::InvalidMessage(_) => {
-            "it does not use TLS: configure TLS at both ends, or at neither; between members, the same for \
-             --cluster-secret-file"
-                .into()
-        }
-        Error::NoCertificatesPresented => "it has no client certificate".into(),
-        Error::InvalidCertificate(error) => certificate(error),
-        Error::AlertReceived(alert) => refused(*alert),
-        other => format!("TLS handshake: {other}"),
-    }
-}
-
-fn certificate(error: &CertificateError) -> String {
-    use CertificateError as E;
-    match error {
-        E::Expired | E::ExpiredContext { .. } => "its certificate has expired: renew it".into(),
-        E::NotValidYet | E::NotValidYetContext { .. } => {
-            "its certificate is not valid yet: check the clocks".into()
-        }
-        E::UnknownIssuer | E::BadSignature => {
-            "its certificate was issued by a CA that is not trusted here: check the CA files".into()
-        }
-        E::NotValidForNameContext { presented, .. } => format!(
-            "its certificate is not valid for the dialled address, but for: {}",
-            presented.join(", ")
-        ),
-        E::InvalidPurpose | E::InvalidPurposeContext { .. } => {
-            "its certificate must be valid for servers and for clients".into()
-        }
-        other => format!("its certificate is invalid: {other}"),
-    }
-}
-
-/// Describes why the other end has rejected this end.
-fn refused(alert: AlertDescription) -> String {
-    use AlertDescription as A;
-    let why = match alert {
-        A::CertificateRequired => "it requires a client certificate",
-        A::CertificateExpired => "it refuses the certificate of this end, which has expired",
-        A::UnknownCA | A::DecryptError => {
-            "it refuses the certificate of this end, whose CA it does not trust"
-        }
-        A::BadCertificate | A::UnsupportedCertificate | A::CertificateUnknown => {
-            "it refuses the certificate of this end; see its log"
-        }
-        other => return format!("it refuses the TLS handshake: {other:?}"),
-    };
-    why.into()
-}
-
 /// Accepts only the server that has this certificate and its key.
 #[derive(Debug)]
 pub(super) struct Pinned {
@@ -411,82 +304,11 @@ pub(crate) fn authorities(certificates: &Chain) -> Result<RootCertStore, String>
     Ok(store)
 }
 
-/// When a certificate expires, in seconds since the Unix epoch; `None` if it is invalid.
-pub(crate) fn expiry(certificate: &CertificateDer<'_>) -> Option<u64> {
-    // Certificate, then its signed part: version, serial number, algorithm, issuer, validity.
-    let (_, signed, _) = value(certificate)?;
-    let (_, mut fields, _) = value(signed)?;
-    if fields.first() == Some(&VERSION) {
-        (_, _, fields) = value(fields)?;
-    }
-    for _ in ["serial number", "algorithm", "issuer"] {
-        (_, _, fields) = value(fields)?;
-    }
-    let (_, validity, _) = value(fields)?;
-    let (_, _, end) = value(validity)?;
-    let (kind, end, _) = value(end)?;
-    let time = time(kind, str::from_utf8(end).ok()?)?;
-    u64::try_from(time.and_utc().timestamp()).ok()
-}
-
-const VERSION: u8 = 0xa0;
-const UTC_TIME: u8 = 0x17;
-const GENERALIZED_TIME: u8 = 0x18;
-
-/// Splits DER into the first value's tag, its content, and the rest.
-fn value(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
-    let (&[kind, length], rest) = der.split_first_chunk()?;
-    let (length, rest) = match usize::from(length) {
-        short @ ..0x80 => (short, rest),
-        long => {
-            let (bytes, rest) = rest.split_at_checked(long - 0x80)?;
-            let length = bytes.iter().try_fold(0_usize, |length, byte| {
-                length.checked_mul(256)?.checked_add(usize::from(*byte))
-            });
-            (length?, rest)
-        }
-    };
-    let (content, rest) = rest.split_at_checked(length)?;
-    Some((kind, content, rest))
-}
-
-/// Parses `YYMMDDhhmmssZ` or `YYYYMMDDhhmmssZ`.
-fn time(kind: u8, text: &str) -> Option<NaiveDateTime> {
-    let (year, rest) = match kind {
-        UTC_TIME => {
-            let (year, rest) = text.split_at_checked(2)?;
-            let year: i32 = year.parse().ok()?;
-            (if year < 50 { 2000 } else { 1900 } + year, rest)
-        }
-        GENERALIZED_TIME => {
-            let (year, rest) = text.split_at_checked(4)?;
-            (year.parse().ok()?, rest)
-        }
-        _ => return None,
-    };
-    let part = |at: usize| rest.get(at..at + 2)?.parse::<u32>().ok();
-    NaiveDate::from_ymd_opt(year, part(0)?, part(2)?)?.and_hms_opt(part(4)?, part(6)?, part(8)?)
-}
-
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertificateParams, KeyPair, date_time_ymd};
+    use rcgen::{CertificateParams, KeyPair};
 
     use super::*;
-
-    #[test]
-    fn expiries() {
-        for (year, seconds) in [(2031, 1_924_992_000), (2060, 2_840_140_800)] {
-            let mut params = CertificateParams::new(vec!["a".into()]).unwrap();
-            params.not_after = date_time_ymd(year, 1, 1);
-            let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
-            assert_eq!(expiry(certificate.der()), Some(seconds), "{year}");
-            for end in 0..100 {
-                let cut = CertificateDer::from_slice(&certificate.der()[..end]);
-                assert_eq!(expiry(&cut), None);
-            }
-        }
-    }
 
     #[test]
     fn wrong_files() {

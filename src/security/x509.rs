@@ -1,0 +1,82 @@
+//! Reads the expiry of an X.509 certificate from its DER encoding (RFC 5280, section 4.1). PURE.
+
+use chrono::{NaiveDate, NaiveDateTime};
+use rustls::pki_types::CertificateDer;
+
+/// When a certificate expires, in seconds since the Unix epoch; `None` if it is invalid.
+pub(super) fn expiry(certificate: &CertificateDer<'_>) -> Option<u64> {
+    // Certificate, then its signed part: version, serial number, algorithm, issuer, validity.
+    let (_, signed, _) = value(certificate)?;
+    let (_, mut fields, _) = value(signed)?;
+    if fields.first() == Some(&VERSION) {
+        (_, _, fields) = value(fields)?;
+    }
+    for _ in ["serial number", "algorithm", "issuer"] {
+        (_, _, fields) = value(fields)?;
+    }
+    let (_, validity, _) = value(fields)?;
+    let (_, _, end) = value(validity)?;
+    let (kind, end, _) = value(end)?;
+    let time = time(kind, str::from_utf8(end).ok()?)?;
+    u64::try_from(time.and_utc().timestamp()).ok()
+}
+
+const VERSION: u8 = 0xa0;
+const UTC_TIME: u8 = 0x17;
+const GENERALIZED_TIME: u8 = 0x18;
+
+/// Splits DER into the first value's tag, its content, and the rest.
+fn value(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
+    let (&[kind, length], rest) = der.split_first_chunk()?;
+    let (length, rest) = match usize::from(length) {
+        short @ ..0x80 => (short, rest),
+        long => {
+            let (bytes, rest) = rest.split_at_checked(long - 0x80)?;
+            let length = bytes.iter().try_fold(0_usize, |length, byte| {
+                length.checked_mul(256)?.checked_add(usize::from(*byte))
+            });
+            (length?, rest)
+        }
+    };
+    let (content, rest) = rest.split_at_checked(length)?;
+    Some((kind, content, rest))
+}
+
+/// Parses `YYMMDDhhmmssZ` or `YYYYMMDDhhmmssZ`.
+fn time(kind: u8, text: &str) -> Option<NaiveDateTime> {
+    let (year, rest) = match kind {
+        UTC_TIME => {
+            let (year, rest) = text.split_at_checked(2)?;
+            let year: i32 = year.parse().ok()?;
+            (if year < 50 { 2000 } else { 1900 } + year, rest)
+        }
+        GENERALIZED_TIME => {
+            let (year, rest) = text.split_at_checked(4)?;
+            (year.parse().ok()?, rest)
+        }
+        _ => return None,
+    };
+    let part = |at: usize| rest.get(at..at + 2)?.parse::<u32>().ok();
+    NaiveDate::from_ymd_opt(year, part(0)?, part(2)?)?.and_hms_opt(part(4)?, part(6)?, part(8)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{CertificateParams, KeyPair, date_time_ymd};
+
+    use super::*;
+
+    #[test]
+    fn expiries() {
+        for (year, seconds) in [(2031, 1_924_992_000), (2060, 2_840_140_800)] {
+            let mut params = CertificateParams::new(vec!["a".into()]).unwrap();
+            params.not_after = date_time_ymd(year, 1, 1);
+            let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+            assert_eq!(expiry(certificate.der()), Some(seconds), "{year}");
+            for end in 0..100 {
+                let cut = CertificateDer::from_slice(&certificate.der()[..end]);
+                assert_eq!(expiry(&cut), None);
+            }
+        }
+    }
+}
