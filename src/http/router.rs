@@ -25,7 +25,9 @@ use crate::http::arguments::{Arguments, unescape_path};
 use crate::http::audit::Requester;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
-use crate::http::handlers::{backup, changes, cluster, explain, health, lists, pprof, status, ui};
+use crate::http::handlers::{
+    backup, changes, cluster, explain, health, lists, log_level, metrics, pprof, status, ui,
+};
 
 /// Values of `Allow`.
 const GET: &str = "GET, OPTIONS";
@@ -100,12 +102,12 @@ pub(super) fn router(context: Shared) -> (Router, Arc<Paths>) {
         .change_members("/cluster/remove", cluster::remove)
         .change_members("/cluster/move", cluster::relocate)
         .change_members("/cluster/transfer-leader", cluster::transfer_leader)
-        .get("/metrics", READ, status::metrics)
+        .get("/metrics", READ, metrics::metrics)
         .get_put(
             "/config/log_level",
             DEBUG,
-            status::log_level,
-            status::set_log_level,
+            log_level::log_level,
+            log_level::set_log_level,
         );
     let routes = ui::paths().fold(routes, |routes, path| routes.get(path, OPEN, ui::file));
     let Routes { router, paths, .. } = routes;
