@@ -129,6 +129,9 @@ async fn deletes_pending_channel(context: &Context, registry: &Registry, event: 
     let Event::DeleteChannel { topic, channel } = event else {
         return false;
     };
+    if !context.keeper.may_have_pending() {
+        return false;
+    }
     let scope = Scope::Channels(topic.as_str().into());
     let mut scan = PendingScan::new(scope, context.lifetimes(registry));
     loop {
