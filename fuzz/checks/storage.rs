@@ -60,9 +60,10 @@ fn number_batches(db: &RegistrationDb, proposal: &mut Proposal) {
         let (incarnation, sequence) = db
             .member(batch.member)
             .map_or((0, 0), |last| (last.incarnation, last.sequence));
-        batch.sequence = match batch.incarnation > incarnation {
-            true => 1,
-            false => sequence + 1,
+        batch.sequence = if batch.incarnation > incarnation {
+            1
+        } else {
+            sequence + 1
         };
         batch.incarnation = batch.incarnation.max(incarnation);
     }
@@ -133,8 +134,9 @@ pub fn backup(input: &[u8]) {
     let length = backup.bytes();
     if backup.load().is_ok() {
         assert_eq!(length, corrected.len() as u64);
-        let intact = open().and_then(Backup::check);
-        intact.expect("a backup that can be loaded is intact");
+        open()
+            .and_then(Backup::check)
+            .expect("a backup that can be loaded is intact");
     }
 }
 

@@ -242,9 +242,10 @@ impl<R: Read> Header<'_, R> {
 
     fn check(&mut self) -> Result<()> {
         let expected = crc32fast::hash(&self.bytes);
-        match u32::from_be_bytes(self.array()?) == expected {
-            true => Ok(()),
-            false => Err(refuse(self.path, "its header fails its checksum")),
+        if u32::from_be_bytes(self.array()?) == expected {
+            Ok(())
+        } else {
+            Err(refuse(self.path, "its header fails its checksum"))
         }
     }
 }

@@ -50,10 +50,9 @@ impl<K: Ord, V> CompactMap<K, V> {
         K: Borrow<Q>,
     {
         match &self.0 {
-            Entries::Few(entries) => {
-                let found = entries.get(position(entries, key).ok()?);
-                found.map(|(key, value)| (key, value))
-            }
+            Entries::Few(entries) => entries
+                .get(position(entries, key).ok()?)
+                .map(|(key, value)| (key, value)),
             Entries::Many(entries) => entries.get_key_value(key),
         }
     }
@@ -176,8 +175,9 @@ impl<K: Ord, V> CompactMap<K, V> {
                 (None, Some(entries.range::<Q, _>((from, Unbounded))))
             }
         };
-        let few = few.unwrap_or_default().iter();
-        few.map(|(key, value)| (key, value))
+        few.unwrap_or_default()
+            .iter()
+            .map(|(key, value)| (key, value))
             .chain(many.into_iter().flatten())
     }
 }
@@ -195,9 +195,10 @@ impl<K: Ord, V> FromIterator<(K, V)> for CompactMap<K, V> {
             return CompactMap(Entries::Few(few));
         }
         let sorted: BTreeMap<K, V> = few.into_iter().collect();
-        CompactMap(match sorted.len() <= FEW {
-            true => Entries::Few(sorted.into_iter().collect()),
-            false => Entries::Many(Box::new(sorted)),
+        CompactMap(if sorted.len() <= FEW {
+            Entries::Few(sorted.into_iter().collect())
+        } else {
+            Entries::Many(Box::new(sorted))
         })
     }
 }

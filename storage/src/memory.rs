@@ -29,18 +29,21 @@ pub fn total() -> Option<u64> {
 /// The lowest memory limit of this process's cgroup and its ancestors.
 fn group_limit() -> Option<u64> {
     let own = read_to_string("/proc/self/cgroup").ok()?;
-    let limits = GROUPS.into_iter().filter_map(|(before, all, file)| {
-        let mut lines = own.lines();
-        let (_, group) = lines.find_map(|line| line.split_once(before))?;
-        let group = Path::new(all).join(group);
-        let groups = group.ancestors().take_while(|group| group.starts_with(all));
-        let limits = groups.filter_map(|group| {
-            let limit = read_to_string(group.join(file)).ok()?;
-            limit.trim().parse::<u64>().ok()
-        });
-        limits.min()
-    });
-    limits.min()
+    GROUPS
+        .into_iter()
+        .filter_map(|(before, all, file)| {
+            let (_, group) = own.lines().find_map(|line| line.split_once(before))?;
+            let group = Path::new(all).join(group);
+            group
+                .ancestors()
+                .take_while(|group| group.starts_with(all))
+                .filter_map(|group| {
+                    let limit = read_to_string(group.join(file)).ok()?;
+                    limit.trim().parse::<u64>().ok()
+                })
+                .min()
+        })
+        .min()
 }
 
 /// Finds a field in the text of a `/proc` file, and converts its value from kilobytes to bytes.

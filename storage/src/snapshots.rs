@@ -18,9 +18,11 @@ use std::fs::File;
 use std::io::{BufReader, BufWriter, ErrorKind, Seek};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
+
+use parking_lot::Mutex;
 
 use crate::disk::fs::{
     create_private_folder, forget_cached, names_in, number_in, numbered, sync_folder,
@@ -101,8 +103,10 @@ impl SnapshotFiles {
     pub(crate) fn list(gate: &WriteGate) -> Result<SnapshotFiles> {
         let folder = gate.data_path().join(FOLDER);
         let names = names_in(&folder)?;
-        let indexes = names.iter().filter_map(|name| number_in(name, EXTENSION));
-        let indexes: BTreeSet<u64> = indexes.collect();
+        let indexes: BTreeSet<u64> = names
+            .iter()
+            .filter_map(|name| number_in(name, EXTENSION))
+            .collect();
         for index in &indexes {
             // A failure to open the file is reported when the file is needed.
             if let Ok(file) = File::open(folder.join(numbered(*index, EXTENSION))) {
@@ -133,12 +137,12 @@ impl SnapshotFiles {
 
     /// The index of the last entry that the newest file contains.
     pub fn newest(&self) -> Option<u64> {
-        self.indexes().last().copied()
+        self.0.indexes.lock().last().copied()
     }
 
     /// The index of the file before the newest one.
     pub fn second_newest(&self) -> Option<u64> {
-        self.indexes().iter().nth_back(1).copied()
+        self.0.indexes.lock().iter().nth_back(1).copied()
     }
 
     /// Whether a file includes the entries up to this index, so that the log need not keep them.
@@ -148,7 +152,7 @@ impl SnapshotFiles {
 
     /// The indexes of all files, newest first.
     pub fn newest_first(&self) -> Vec<u64> {
-        self.indexes().iter().rev().copied().collect()
+        self.0.indexes.lock().iter().rev().copied().collect()
     }
 
     /// Writes a snapshot of the registry up to the entry at `index`, atomically and durably. Returns its length. After
@@ -306,7 +310,7 @@ impl SnapshotFiles {
     /// Stops using a file that turned out to be damaged. It is renamed for inspection, replacing an
     /// earlier one.
     pub fn set_aside(&self, index: u64) {
-        let mut indexes = self.indexes();
+        let mut indexes = self.0.indexes.lock();
         let to = self.0.folder.join(DAMAGED);
         if let Err(error) = std::fs::rename(self.path(index), &to) {
             tracing::warn!(%error, index, "could not rename a damaged snapshot file");
@@ -332,7 +336,7 @@ impl SnapshotFiles {
     /// Syncs a temporary file, renames it into place, and removes the oldest files beyond the limit.
     fn name(&self, unfinished: &Path, file: &File, index: u64) -> Result<()> {
         file.sync_all().map_err(Error::io("sync", unfinished))?;
-        let mut indexes = self.indexes();
+        let mut indexes = self.0.indexes.lock();
         let path = self.path(index);
         std::fs::rename(unfinished, &path).map_err(Error::io("create", &path))?;
         sync_folder(&self.0.folder)?;
@@ -350,13 +354,6 @@ impl SnapshotFiles {
 
     fn path(&self, index: u64) -> PathBuf {
         self.0.folder.join(numbered(index, EXTENSION))
-    }
-
-    fn indexes(&self) -> MutexGuard<'_, BTreeSet<u64>> {
-        self.0
-            .indexes
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -471,8 +468,10 @@ mod tests {
         ];
         for (newest, expected) in outcomes {
             let mut opened = [newest, Ok(())].into_iter();
-            let found = first_intact([9, 4].into_iter(), |_| opened.next().unwrap());
-            let found = found.ok().flatten().map(|(index, ())| index);
+            let found = first_intact([9, 4].into_iter(), |_| opened.next().unwrap())
+                .ok()
+                .flatten()
+                .map(|(index, ())| index);
             assert_eq!(found, expected);
         }
     }

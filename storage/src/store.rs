@@ -23,8 +23,9 @@ pub mod own_files;
 pub mod registration_store;
 
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::thread::JoinHandle;
+
+use parking_lot::Mutex;
 
 use crate::disk::fs::create_private_folder;
 use crate::disk::fs::folder_bytes;

@@ -171,7 +171,12 @@ impl Story {
                 copy_folder(older, &path.join("sled"));
             });
         }
-        let purged = self.store.log().purge_point().unwrap().map(|point| point.0);
+        let purged = self
+            .store
+            .log()
+            .purge_point()
+            .unwrap()
+            .map(|(index, _)| index);
         let snapshots = self.store.snapshots();
         if let Some(newest) = snapshots.newest()
             && snapshots.second_newest() >= purged
@@ -195,8 +200,10 @@ impl Story {
     fn damage_log(&mut self, good: &Path, path: &Path) {
         for _ in 0..DAMAGES {
             copy_folder(good, path);
-            let files = fs::read_dir(path.join("log")).unwrap();
-            let mut files: Vec<_> = files.map(|file| file.unwrap().path()).collect();
+            let mut files: Vec<_> = fs::read_dir(path.join("log"))
+                .unwrap()
+                .map(|file| file.unwrap().path())
+                .collect();
             files.sort();
             let file = &files[self.random.below(files.len() as u64) as usize];
             let mut stored = fs::read(file).unwrap();
@@ -243,8 +250,10 @@ impl Story {
             feed.applied,
             self.acknowledged
         );
-        let expected = feed.applied.checked_sub(1);
-        let expected = expected.map_or(0, |last| self.history[last as usize].1);
+        let expected = feed
+            .applied
+            .checked_sub(1)
+            .map_or(0, |last| self.history[last as usize].1);
         assert_eq!(feed.db.state_hash(), expected, "{name}");
         feed.write(&store.registrations());
         store.close().unwrap();

@@ -51,8 +51,11 @@ fn write_good(path: &Path) -> u128 {
         feed.apply(&store.registrations(), events.collect());
         // A batch has ten entries here.
         if first + 9 == SNAPSHOT {
-            let frozen = store.registrations().freeze(&feed.db, &feed.mark());
-            let frozen = frozen.unwrap().unwrap();
+            let frozen = store
+                .registrations()
+                .freeze(&feed.db, &feed.mark())
+                .unwrap()
+                .unwrap();
             frozen.write_to(&store.snapshots(), SNAPSHOT).unwrap();
             log.purge(PURGED, POINT).unwrap();
         }
@@ -71,7 +74,7 @@ fn check(store: Store, state_hash: u128) -> Result<()> {
     let log = store.log();
     let found = log.read(0, u64::MAX, usize::MAX)?;
     // A purge may be lost as long as nothing was deleted.
-    let purged = log.purge_point()?.map_or(0, |point| point.0 + 1);
+    let purged = log.purge_point()?.map_or(0, |(index, _)| index + 1);
     let last = if store.log_mended() { SNAPSHOT } else { PURGED };
     assert!(purged <= last + 1);
     let expected: Vec<_> = (purged..=LAST).map(|n| entry(n, ENTRY_BYTES)).collect();
@@ -141,8 +144,8 @@ fn change_file(path: &Path, random: &mut Random, change: impl FnOnce(&mut Vec<u8
 
 /// The non-empty files in a directory, in order.
 fn files(folder: &Path) -> Vec<PathBuf> {
-    let files = std::fs::read_dir(folder).unwrap();
-    let mut files: Vec<_> = files
+    let mut files: Vec<_> = std::fs::read_dir(folder)
+        .unwrap()
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.is_file() && path.metadata().unwrap().len() > 0)
         .collect();

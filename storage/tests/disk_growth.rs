@@ -34,8 +34,9 @@ fn churn_stays_within_bounds() {
             append(&log, vec![entry(next, 6000)]);
             written += 6000;
             next += 1;
-            let topics = (0..10).map(|n| format!("topic-{}", (batch * 10 + n) % 500));
-            let topics: Vec<String> = topics.collect();
+            let topics: Vec<String> = (0..10)
+                .map(|n| format!("topic-{}", (batch * 10 + n) % 500))
+                .collect();
             let claims = topics.iter().flat_map(|topic| {
                 [
                     claim(topic, Some("channel#ephemeral")),

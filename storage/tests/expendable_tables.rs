@@ -76,8 +76,10 @@ impl Good {
 }
 
 fn refusal(path: &Path) -> String {
-    let error = Store::open(path).and_then(|store| load(&store).map(drop));
-    let text = error.expect_err("it was loaded").to_string();
+    let text = Store::open(path)
+        .and_then(|store| load(&store).map(drop))
+        .expect_err("it was loaded")
+        .to_string();
     assert!(!text.contains('\n'), "{text}");
     text
 }
@@ -132,8 +134,12 @@ fn damaged_tables_are_rebuilt() {
         }),
         ("empty", &|sled| fs::write(sled.join("db"), b"").unwrap()),
         ("cut", &|sled| {
-            let file = fs::File::options().write(true).open(sled.join("db"));
-            file.unwrap().set_len(length / 2).unwrap();
+            fs::File::options()
+                .write(true)
+                .open(sled.join("db"))
+                .unwrap()
+                .set_len(length / 2)
+                .unwrap();
         }),
         ("zeros", &|sled| {
             let mut bytes = fs::read(sled.join("db")).unwrap();

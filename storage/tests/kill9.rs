@@ -121,10 +121,12 @@ impl Promised {
         let vote = log.vote().unwrap().map_or(0, |vote| vote.term);
         assert!(vote >= self.vote, "cycle {cycle}: vote {vote}");
         // Not synced, so a power failure could lose it, but a kill does not.
-        let committed = log.committed().unwrap();
-        let committed = committed.map_or(0, |bytes| u64::from_be_bytes(bytes.try_into().unwrap()));
+        let committed = log
+            .committed()
+            .unwrap()
+            .map_or(0, |bytes| u64::from_be_bytes(bytes.try_into().unwrap()));
         assert!(committed >= self.committed, "cycle {cycle}: {committed}");
-        let purged = log.purge_point().unwrap().map_or(0, |point| point.0 + 1);
+        let purged = log.purge_point().unwrap().map_or(0, |(index, _)| index + 1);
         assert!(purged >= self.purged, "cycle {cycle}: purged {purged}");
         let found = log.read(0, u64::MAX, usize::MAX).unwrap();
         for (position, (index, bytes)) in found.iter().enumerate() {
@@ -167,7 +169,7 @@ fn child() {
     };
     let mut next = match log.last().unwrap() {
         Some((last, _)) => last + 1,
-        None => log.purge_point().unwrap().map_or(0, |point| point.0 + 1),
+        None => log.purge_point().unwrap().map_or(0, |(index, _)| index + 1),
     };
     let mut term = log.vote().unwrap().map_or(0, |vote| vote.term);
     let mut random = Random(next);

@@ -47,7 +47,7 @@ fn indexes(log: &RaftLog) -> Vec<u64> {
     for (index, bytes) in &found {
         assert_eq!(*bytes, entry(*index, bytes.len()).1);
     }
-    found.into_iter().map(|entry| entry.0).collect()
+    found.into_iter().map(|(index, _)| index).collect()
 }
 
 fn refusal(path: &Path) -> String {

@@ -22,7 +22,7 @@ fn indexes(log: &RaftLog, start: u64, end: u64, max_bytes: usize) -> Vec<u64> {
     for (index, bytes) in &found {
         assert_eq!(*bytes, entry(*index, bytes.len()).1);
     }
-    found.into_iter().map(|entry| entry.0).collect()
+    found.into_iter().map(|(index, _)| index).collect()
 }
 
 #[test]
@@ -226,7 +226,7 @@ fn reading_while_others_purge_and_truncate_finds_no_damage() {
             while log
                 .purge_point()
                 .unwrap()
-                .is_none_or(|point| point.0 < 1900)
+                .is_none_or(|(index, _)| index < 1900)
             {
                 let found = log.read(0, u64::MAX, usize::MAX).unwrap();
                 for (index, bytes) in &found {

@@ -191,21 +191,23 @@ impl Story {
     /// Each listed host with its topics. Tombstoned ones are in brackets.
     fn nodes(&self) -> Vec<String> {
         let (nodes, _) = self.db.nodes_after(None, LIFETIMES, 1_000_000);
-        let lines = nodes.iter().map(|node| {
-            let topics = node
-                .topics
-                .iter()
-                .map(|(name, tombstoned)| match tombstoned {
-                    true => format!(" ({name})"),
-                    false => format!(" {name}"),
+        nodes
+            .iter()
+            .map(|node| {
+                let topics = node.topics.iter().map(|(name, tombstoned)| {
+                    if *tombstoned {
+                        format!(" ({name})")
+                    } else {
+                        format!(" {name}")
+                    }
                 });
-            format!(
-                "{}:{}",
-                node.producer.id.broadcast_address,
-                topics.collect::<String>()
-            )
-        });
-        lines.collect()
+                format!(
+                    "{}:{}",
+                    node.producer.id.broadcast_address,
+                    topics.collect::<String>()
+                )
+            })
+            .collect()
     }
 
     fn is_recorded(
@@ -293,15 +295,20 @@ fn nothing_is_claimed_without_an_attachment() {
 fn a_restarted_member_removes_a_large_session_in_the_same_steps() {
     let mut story = Story::default();
     story.attach(1, "large");
-    let names = (0..55).flat_map(|topic| {
-        // The first ones to be created are the last ones in order.
-        let channels = (0..70).rev();
-        channels.map(move |channel| (format!("t{topic}"), format!("c{channel:02}")))
-    });
-    let events = names.map(|(topic, channel)| match channel.as_str() < "c40" {
-        true => claim("large", &topic, Some(&channel)),
-        false => Event::CreateChannel { topic, channel },
-    });
+    let events = (0..55)
+        .flat_map(|topic| {
+            // The first ones to be created are the last ones in order.
+            (0..70)
+                .rev()
+                .map(move |channel| (format!("t{topic}"), format!("c{channel:02}")))
+        })
+        .map(|(topic, channel)| {
+            if channel.as_str() < "c40" {
+                claim("large", &topic, Some(&channel))
+            } else {
+                Event::CreateChannel { topic, channel }
+            }
+        });
     story.apply(1, events.collect());
     let mut restarted = story.restarted();
     let detach = Event::Detach {
@@ -310,15 +317,16 @@ fn a_restarted_member_removes_a_large_session_in_the_same_steps() {
     };
     let next = attach("next", story.now);
     for event in [detach, next, Event::Sweep, Event::Sweep] {
-        let proposal = match event.is_leaders_own() {
-            true => Proposal {
+        let proposal = if event.is_leaders_own() {
+            Proposal {
                 own: vec![event],
                 ..Proposal::default()
-            },
-            false => Proposal {
+            }
+        } else {
+            Proposal {
                 batches: vec![story.batch(1, vec![event])],
                 ..Proposal::default()
-            },
+            }
         };
         for db in [&mut story.db, &mut restarted] {
             db.apply(&proposal).unwrap();

@@ -45,10 +45,9 @@ type Listed = (String, Option<String>);
 
 fn listed(model: &Model) -> BTreeSet<Listed> {
     let channels = || CHANNELS.into_iter().map(Some).chain([None]);
-    let names = TOPICS
+    TOPICS
         .into_iter()
-        .flat_map(|topic| channels().map(move |channel| (topic, channel)));
-    names
+        .flat_map(|topic| channels().map(move |channel| (topic, channel)))
         .filter(|(topic, channel)| model.is_listed(topic, *channel))
         .map(|(topic, channel)| (topic.into(), channel.map(Into::into)))
         .collect()
@@ -89,8 +88,9 @@ fn assert_equals(model: &Model, db: &RegistrationDb) {
         let listed = model.is_listed(topic, None);
         assert_eq!(channels, listed.then_some(expected), "channels of {topic}");
         let producers: Option<BTreeSet<String>> = db.producers(topic, LIFETIMES).map(|found| {
-            let hosts = found.map(|view| view.id.broadcast_address.clone());
-            hosts.collect()
+            found
+                .map(|view| view.id.broadcast_address.clone())
+                .collect()
         });
         let expected = listed.then(|| model.producers(topic));
         assert_eq!(producers, expected, "producers of {topic}");
@@ -111,24 +111,29 @@ fn assert_explained(db: &RegistrationDb) {
             away: 20_000,
             ..LIFETIMES
         };
-        let listed: Option<Vec<ProducerId>> = db.producers(topic, lifetimes).map(|found| {
-            let ids = found.map(|view| view.id.clone());
-            ids.collect()
-        });
+        let listed: Option<Vec<ProducerId>> = db
+            .producers(topic, lifetimes)
+            .map(|found| found.map(|view| view.id.clone()).collect());
         for host in 0..3 {
             let producer = crate::model::producer(host);
-            let explained = db.explain(topic, &producer, lifetimes);
-            let explained = explained.map(|explanation| explanation.listed);
+            let explained = db
+                .explain(topic, &producer, lifetimes)
+                .map(|explanation| explanation.listed);
             let expected = listed.as_ref().map(|listed| listed.contains(&producer));
             assert_eq!(explained, expected, "{producer:?} of {topic} at {now}");
         }
-        let claimants = db.claimants_after(topic, None, None, usize::MAX);
-        let mut claimants = claimants.unwrap_or_default().0;
+        let mut claimants = db
+            .claimants_after(topic, None, None, usize::MAX)
+            .unwrap_or_default()
+            .0;
         claimants.sort_unstable();
         claimants.dedup();
-        let explained = db.explain_claimants(topic, &claimants, lifetimes);
-        let explained = explained.into_iter().filter(|one| one.listed);
-        let explained: Vec<ProducerId> = explained.map(|one| one.producer).collect();
+        let explained: Vec<ProducerId> = db
+            .explain_claimants(topic, &claimants, lifetimes)
+            .into_iter()
+            .filter(|one| one.listed)
+            .map(|one| one.producer)
+            .collect();
         assert_eq!(explained, listed.unwrap_or_default(), "{topic} at {now}");
     }
 }

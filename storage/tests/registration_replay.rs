@@ -170,8 +170,7 @@ impl Recording {
             channel: found.name.1.as_deref().map(String::from),
             released: found.released,
         });
-        let events = ended.chain(names);
-        let events: Vec<Event> = events.collect();
+        let events: Vec<Event> = ended.chain(names).collect();
         if let Some(event) = events.get(choice % events.len().max(1)) {
             self.own(event.clone());
         }

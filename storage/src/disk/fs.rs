@@ -68,8 +68,9 @@ pub(crate) fn names_in(folder: &Path) -> Result<Vec<String>> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.map_err(Error::io("read", folder))?,
     };
-    let names = entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
-    let names: std::io::Result<Vec<String>> = names.collect();
+    let names: std::io::Result<Vec<String>> = entries
+        .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
+        .collect();
     names.map_err(Error::io("read", folder))
 }
 
@@ -115,8 +116,9 @@ impl NewFile {
         options.create(true).write(true).truncate(true);
         #[cfg(unix)]
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-        let file = options.open(&unfinished);
-        let file = file.map_err(Error::io("create", &unfinished))?;
+        let file = options
+            .open(&unfinished)
+            .map_err(Error::io("create", &unfinished))?;
         Ok(NewFile {
             path: path.to_path_buf(),
             unfinished,

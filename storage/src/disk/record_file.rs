@@ -6,7 +6,8 @@
 use std::fs::File;
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::fs::{parent_of, read_stored, sync_folder};
 use crate::error::{Error, Result};
@@ -73,7 +74,7 @@ impl RecordFile {
     /// # Errors
     /// [`Error::Io`]: it is then unknown which of the two is stored.
     pub fn save(&self, bytes: &[u8]) -> Result<()> {
-        let _alone = self.saving.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = self.saving.lock();
         let mut name = self.path.file_name().unwrap_or_default().to_os_string();
         name.push(".tmp");
         let temporary = self.path.with_file_name(name);
@@ -93,7 +94,7 @@ impl RecordFile {
     /// # Errors
     /// [`Error::Io`] if it is still there.
     pub fn remove(&self) -> Result<()> {
-        let _alone = self.saving.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = self.saving.lock();
         match std::fs::remove_file(&self.path) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 Err(Error::io("remove", &self.path)(error))

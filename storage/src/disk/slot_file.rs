@@ -108,11 +108,10 @@ impl SlotFile {
 
 fn slot(number: u64, value: &[u8]) -> Result<Vec<u8>> {
     let sealed = seal(&number.to_be_bytes(), value);
-    let length = u16::try_from(sealed.len());
-    let fits = length
+    let length = u16::try_from(sealed.len())
         .ok()
-        .filter(|length| usize::from(*length) + HEADER <= SLOT);
-    let length = fits.ok_or_else(|| Error::invariant("a value does not fit into its slot"))?;
+        .filter(|length| usize::from(*length) + HEADER <= SLOT)
+        .ok_or_else(|| Error::invariant("a value does not fit into its slot"))?;
     let mut slot = Vec::with_capacity(SLOT);
     slot.extend_from_slice(&length.to_be_bytes());
     slot.extend_from_slice(&number.to_be_bytes());

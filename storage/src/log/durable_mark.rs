@@ -8,8 +8,8 @@
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::disk::fs::sync_folder;
@@ -69,8 +69,9 @@ impl DurableMark {
             Some(bytes) => Some(bytes),
             None => SlotFile::read(&data_path.join(FILE))?,
         };
-        let mark = bytes.map(|bytes| decode("the durable mark", &bytes));
-        mark.transpose()
+        bytes
+            .map(|bytes| decode("the durable mark", &bytes))
+            .transpose()
     }
 
     /// Opens the file, and migrates the file of an older format. Returns `None` if there is neither.
@@ -107,7 +108,7 @@ impl DurableMark {
     /// Makes all writes fail from now on, or succeed again.
     #[cfg(test)]
     pub(crate) fn fail(&self, fails: bool) {
-        self.written.lock().unwrap().file.fails = fails;
+        self.written.lock().file.fails = fails;
     }
 
     /// Whether the stored durable index is lower than `durable`.
@@ -117,8 +118,7 @@ impl DurableMark {
 
     /// The current hard state.
     pub(crate) fn get(&self) -> Mark {
-        let written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
-        written.mark
+        self.written.lock().mark
     }
 
     /// Replaces the vote.
@@ -161,7 +161,7 @@ impl DurableMark {
     }
 
     fn update(&self, change: impl FnOnce(&mut Mark) -> bool) -> Result<()> {
-        let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut written = self.written.lock();
         let mut mark = written.mark;
         if change(&mut mark) || written.uncertain {
             let bytes = encode("the durable mark", &mark)?;

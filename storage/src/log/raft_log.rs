@@ -110,10 +110,10 @@ impl RaftLog {
     ) -> Result<()> {
         let shared = &*self.shared;
         shared.gate.check()?;
-        let mut state = shared.state();
+        let mut state = shared.state.lock();
         shared.check_continues(&state, &entries)?;
-        let entries = entries.into_iter();
         let entries: Vec<_> = entries
+            .into_iter()
             .map(|(index, bytes)| (index, Arc::new(bytes)))
             .collect();
         for (index, bytes) in &entries {
@@ -134,7 +134,7 @@ impl RaftLog {
         let shared = &*self.shared;
         loop {
             let (selected, epoch) = {
-                let state = shared.state();
+                let state = shared.state.lock();
                 (state.select(start, end, max_bytes), state.epoch)
             };
             let Some(first) = selected.first().map(|(first, _)| *first) else {
@@ -143,7 +143,7 @@ impl RaftLog {
             let outcome = shared.read_entries(&selected);
             // A concurrent purge or truncation may have removed the selected entries: a missing one
             // is then not damage, and a found one may be obsolete.
-            let state = shared.state();
+            let state = shared.state.lock();
             if state.epoch == epoch && state.is_live(first) {
                 return outcome;
             }
@@ -156,7 +156,7 @@ impl RaftLog {
     /// As [`read`](Self::read).
     pub fn last(&self) -> Result<Option<(u64, Vec<u8>)>> {
         loop {
-            let Some(last) = self.shared.state().last_entry() else {
+            let Some(last) = self.shared.state.lock().last_entry() else {
                 return Ok(None);
             };
             // Empty if the log was truncated in between.
@@ -169,7 +169,7 @@ impl RaftLog {
 
     /// The index of the last entry; `None` if the log is empty.
     pub fn last_index(&self) -> Option<u64> {
-        self.shared.state().last_entry()
+        self.shared.state.lock().last_entry()
     }
 
     /// The index up to which the log was purged, and the `point` passed to [`purge`](Self::purge).
@@ -177,7 +177,7 @@ impl RaftLog {
     /// # Errors
     /// Never fails today; callers must not rely on that.
     pub fn purge_point(&self) -> Result<Option<(u64, Vec<u8>)>> {
-        Ok(self.shared.state().purged.clone())
+        Ok(self.shared.state.lock().purged.clone())
     }
 
     /// Removes the entries from `from` on. The truncation becomes durable before any later append does.
@@ -188,7 +188,7 @@ impl RaftLog {
     pub fn truncate(&self, from: u64) -> Result<()> {
         let shared = &*self.shared;
         shared.gate.check()?;
-        let mut state = shared.state();
+        let mut state = shared.state.lock();
         // Purged entries are gone already.
         let from = from.max(state.first_possible());
         state.truncate(from);
@@ -208,7 +208,7 @@ impl RaftLog {
     pub fn purge(&self, upto: u64, point: &[u8]) -> Result<()> {
         let shared = &*self.shared;
         shared.gate.check()?;
-        let mut state = shared.state();
+        let mut state = shared.state.lock();
         if state.purged_index() > Some(upto) {
             return Ok(());
         }
@@ -222,7 +222,7 @@ impl RaftLog {
     pub fn hold(&self) -> Hold {
         let released = Arc::new(AtomicBool::new(false));
         let shared = &*self.shared;
-        shared.queue(shared.state(), Change::Hold(released.clone()));
+        shared.queue(shared.state.lock(), Change::Hold(released.clone()));
         Hold {
             shared: self.shared.clone(),
             released,
@@ -258,7 +258,7 @@ impl RaftLog {
     pub fn save_committed(&self, bytes: &[u8]) -> Result<()> {
         let shared = &*self.shared;
         shared.gate.check()?;
-        let mut state = shared.state();
+        let mut state = shared.state.lock();
         if state.committed.as_deref() != Some(bytes) {
             state.committed = Some(bytes.to_vec());
             shared.queue(state, Change::Commit(bytes.to_vec()));
@@ -271,7 +271,7 @@ impl RaftLog {
     /// # Errors
     /// Never fails today; callers must not rely on that.
     pub fn committed(&self) -> Result<Option<Vec<u8>>> {
-        Ok(self.shared.state().committed.clone())
+        Ok(self.shared.state.lock().committed.clone())
     }
 
     /// The reason why writes are refused; `None` if they are not.
@@ -297,7 +297,7 @@ impl RaftLog {
 
     /// The expected duration of the next sync: see [`SyncEstimate`](super::SyncEstimate).
     pub fn usual_sync_time(&self) -> Duration {
-        self.shared.times.estimate().get()
+        self.shared.times.estimate.lock().get()
     }
 
     /// For how long the current sync has been running; `None` if none is.
@@ -307,7 +307,7 @@ impl RaftLog {
 
     /// Tells the sync thread to write and sync pending changes, save the hard state, and exit.
     pub(crate) fn shut_down(&self) {
-        self.shared.state().closing = true;
+        self.shared.state.lock().closing = true;
         self.shared.wake.notify_one();
     }
 }
@@ -321,7 +321,7 @@ impl RaftLog {
         // After a failed write, the files end before the writer's offset.
         self.shared.gate.check()?;
         let (last, end) = {
-            let writer = self.shared.writer();
+            let writer = self.shared.writer.lock();
             (writer.tail.number, writer.tail.end)
         };
         for (number, file) in self.shared.segments.all() {
@@ -348,8 +348,8 @@ impl RaftLog {
     /// # Errors
     /// [`Error::Io`] if the segment cannot be created.
     pub fn begin_segment(&self) -> Result<Option<u64>> {
-        self.shared.writer().begin_segment(&self.shared)?;
-        let end = self.shared.state().end();
+        self.shared.writer.lock().begin_segment(&self.shared)?;
+        let end = self.shared.state.lock().end();
         // The earlier segments may be unneeded already.
         self.shared.wake.notify_one();
         Ok(end)
@@ -427,8 +427,9 @@ mod scrub_tests {
 
     fn segments(folder: &Path) -> Vec<String> {
         let entries = std::fs::read_dir(folder.join("log")).unwrap();
-        let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-        let mut names: Vec<_> = names.collect();
+        let mut names: Vec<_> = entries
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+            .collect();
         names.sort();
         names
     }
@@ -473,7 +474,7 @@ mod scrub_tests {
         append(&store, 0..3);
         let path = folder.path().join("log").join(&segments(folder.path())[0]);
         let file = File::options().write(true).open(path).unwrap();
-        file.write_all_at(&[0; 500], store.log().shared.writer().tail.end - 500)
+        file.write_all_at(&[0; 500], store.log().shared.writer.lock().tail.end - 500)
             .unwrap();
         let found = store.log().scrub(&mut Pace::new(u64::MAX, NO_STOP));
         assert!(found.unwrap().is_some());

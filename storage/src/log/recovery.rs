@@ -104,21 +104,21 @@ impl ReadLog {
             check(Value::CommitPoint(point))?;
         }
         let folder = segments::folder_in(data_path);
-        let mut segment = (0, Vec::new());
+        let (mut segment, mut contents) = (0, Vec::new());
         for (index, place) in self.state.entries.iter().rev() {
             let Place::Segment(Stored { position: at, .. }) = *place else {
                 continue;
             };
-            if at.segment != segment.0 {
-                if is_own_format && !segment.1.is_empty() {
+            if at.segment != segment {
+                if is_own_format && !contents.is_empty() {
                     break;
                 }
                 let path = segments::path(&folder, at.segment);
                 // The page cache is trustworthy here: the file was just read from the disk.
-                let stored = std::fs::read(&path).map_err(Error::io("read", &path))?;
-                segment = (at.segment, stored);
+                contents = std::fs::read(&path).map_err(Error::io("read", &path))?;
+                segment = at.segment;
             }
-            let stored = segment.1.get(at.offset as usize..).unwrap_or_default();
+            let stored = contents.get(at.offset as usize..).unwrap_or_default();
             let Ok(Some((Record::Entry { bytes, .. }, _))) = Record::read(at, stored) else {
                 let what = format!("log entry {index} cannot be read again");
                 return Err(Error::corrupt(data_path, what));
@@ -149,7 +149,7 @@ pub(super) fn open(gate: &WriteGate, log: ReadLog) -> Result<Recovered> {
         return Err(Error::corrupt(data_path, "the log has no segments"));
     };
     let tail = cut(&folder, number, file, replayed)?;
-    let segments = Segments::new(gate, folder, files, (number, tail.file.clone()));
+    let segments = Segments::new(gate, folder, files, number, tail.file.clone());
     let (purged, committed) = (state.purged.clone(), state.committed.clone());
     let writer = Writer::new(tail, state.end(), purged, committed);
     Ok(Recovered {
@@ -273,8 +273,10 @@ fn in_segment(data_path: &Path, number: u64, what: &str) -> Error {
 
 /// The first gap in ascending numbers.
 fn first_missing(numbers: &[u64]) -> Option<u64> {
-    let mut pairs = numbers.iter().zip(numbers.iter().skip(1));
-    pairs.find_map(|(number, next)| (number + 1 != *next).then_some(number + 1))
+    numbers
+        .iter()
+        .zip(numbers.iter().skip(1))
+        .find_map(|(number, next)| (number + 1 != *next).then_some(number + 1))
 }
 
 fn check_contiguous(state: &State) -> std::result::Result<(), String> {

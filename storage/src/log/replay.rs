@@ -228,9 +228,10 @@ impl Mending {
         let first = entries.keys().rev().copied().find(follows_gap);
         // A log without entries ends at the purge point, or before the lowest truncated index.
         let first = first.or(self.lowest);
-        let first = match self.damaged {
-            true => first?,
-            false => first.unwrap_or(self.state.first_possible()),
+        let first = if self.damaged {
+            first?
+        } else {
+            first.unwrap_or(self.state.first_possible())
         };
         Some((self.state, first))
     }
@@ -364,28 +365,29 @@ mod mending_tests {
 
     /// Writes segments, of which each damaged record (`true`) has one bit flipped.
     fn segments(records: &[&[(Record<'static>, bool)]]) -> Vec<Vec<u8>> {
-        let numbered = (1..).zip(records);
-        let written = numbered.map(|(segment, records)| {
-            let mut stored = Vec::new();
-            for (record, damaged) in *records {
-                let offset = stored.len();
-                let position = Position {
-                    segment,
-                    offset: offset as u64,
-                };
-                let record = match record {
-                    Record::Head { .. } => &Record::Head { number: segment },
-                    other => other,
-                };
-                record.write(position, &mut stored);
-                if *damaged {
-                    stored[offset + 5] ^= 1;
+        (1..)
+            .zip(records)
+            .map(|(segment, records)| {
+                let mut stored = Vec::new();
+                for (record, damaged) in *records {
+                    let offset = stored.len();
+                    let position = Position {
+                        segment,
+                        offset: offset as u64,
+                    };
+                    let record = match record {
+                        Record::Head { .. } => &Record::Head { number: segment },
+                        other => other,
+                    };
+                    record.write(position, &mut stored);
+                    if *damaged {
+                        stored[offset + 5] ^= 1;
+                    }
                 }
-            }
-            stored.extend_from_slice(&[0; 50]);
-            stored
-        });
-        written.collect()
+                stored.extend_from_slice(&[0; 50]);
+                stored
+            })
+            .collect()
     }
 
     /// Returns the first index from which the log is complete, and the indexes from there on.

@@ -7,7 +7,9 @@ use std::fs::{DirBuilder, File};
 use std::io::{ErrorKind, Result as IoResult};
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::disk::fs::{names_in, number_in, numbered, sync_folder};
 use crate::disk::write_gate::WriteGate;
@@ -33,9 +35,10 @@ struct Files {
 
 impl Files {
     fn get(&self, number: u64) -> Option<&Arc<File>> {
-        match number == self.last {
-            true => Some(&self.file),
-            false => self.older.get(&number),
+        if number == self.last {
+            Some(&self.file)
+        } else {
+            self.older.get(&number)
         }
     }
 }
@@ -45,9 +48,9 @@ impl Segments {
         gate: &WriteGate,
         folder: PathBuf,
         older: BTreeMap<u64, Arc<File>>,
-        last: (u64, Arc<File>),
+        last: u64,
+        file: Arc<File>,
     ) -> Segments {
-        let (last, file) = last;
         debug_assert!(
             older.keys().all(|number| *number < last),
             "a segment comes after the last"
@@ -62,7 +65,7 @@ impl Segments {
 
     /// Adds the segment that follows the last one.
     pub(super) fn add(&self, number: u64, file: Arc<File>) {
-        let mut files = self.files();
+        let mut files = self.files.lock();
         let last = files.last;
         debug_assert!(number == last + 1, "segment {number} follows {last}");
         let before = std::mem::replace(&mut files.file, file);
@@ -78,7 +81,7 @@ impl Segments {
     /// Reads this many bytes at `position`.
     pub(super) fn read(&self, position: Position, bytes: usize) -> Result<Vec<u8>> {
         let path = self.path(position.segment);
-        let file = self.files().get(position.segment).cloned();
+        let file = self.files.lock().get(position.segment).cloned();
         let mut stored = vec![0; bytes];
         file.ok_or(std::io::ErrorKind::NotFound.into())
             .and_then(|file| file.read_exact_at(&mut stored, position.offset))
@@ -88,17 +91,18 @@ impl Segments {
 
     /// All segments with their numbers, the oldest first.
     pub(super) fn all(&self) -> Vec<(u64, Arc<File>)> {
-        let files = self.files();
-        let older = files
+        let files = self.files.lock();
+        files
             .older
             .iter()
-            .map(|(number, file)| (*number, file.clone()));
-        older.chain([(files.last, files.file.clone())]).collect()
+            .map(|(number, file)| (*number, file.clone()))
+            .chain([(files.last, files.file.clone())])
+            .collect()
     }
 
     /// The numbers of the oldest segment and of the last one.
     pub(super) fn range(&self) -> (u64, u64) {
-        let files = self.files();
+        let files = self.files.lock();
         let oldest = files.older.first_key_value();
         (oldest.map_or(files.last, |(number, _)| *number), files.last)
     }
@@ -106,7 +110,7 @@ impl Segments {
     /// Removes the oldest segment. Concurrent readers keep it open.
     pub(super) fn remove_oldest(&self) -> Result<()> {
         self.gate.check()?;
-        let Some((oldest, _)) = self.files().older.pop_first() else {
+        let Some((oldest, _)) = self.files.lock().older.pop_first() else {
             return Err(Error::invariant(
                 "the log's last segment was about to be removed",
             ));
@@ -117,10 +121,6 @@ impl Segments {
 
     pub(super) fn path(&self, number: u64) -> PathBuf {
         path(&self.folder, number)
-    }
-
-    fn files(&self) -> MutexGuard<'_, Files> {
-        self.files.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -158,8 +158,10 @@ pub(super) fn path(folder: &Path, number: u64) -> PathBuf {
 
 /// Whether this is the name of a segment, or of a segment's temporary file.
 pub(crate) fn is_own(name: &str) -> bool {
-    let number = [EXTENSION, UNFINISHED].map(|extension| number_in(name, extension));
-    number.iter().any(Option::is_some)
+    [EXTENSION, UNFINISHED]
+        .map(|extension| number_in(name, extension))
+        .iter()
+        .any(Option::is_some)
 }
 
 /// Creates the directory and an empty log in it, durably, unless a log exists.
@@ -181,8 +183,10 @@ pub(crate) fn create_log(data_path: &Path) -> Result<()> {
 /// The numbers of all segments in a directory, ascending; empty if the directory does not exist.
 pub(super) fn numbers(folder: &Path) -> Result<Vec<u64>> {
     let names = names_in(folder)?;
-    let numbers = names.iter().filter_map(|name| number_in(name, EXTENSION));
-    let mut numbers: Vec<u64> = numbers.collect();
+    let mut numbers: Vec<u64> = names
+        .iter()
+        .filter_map(|name| number_in(name, EXTENSION))
+        .collect();
     numbers.sort_unstable();
     Ok(numbers)
 }

@@ -3,10 +3,11 @@
 use std::fs::File;
 use std::io::{Error as IoError, ErrorKind};
 use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::fs::{AtFlags, StatxFlags, statx};
 
 use crate::disk::write_gate::WriteGate;
@@ -29,9 +30,9 @@ pub(super) struct Shared {
     pub(super) segments: Segments,
     pub(super) times: SyncTimes,
     /// Locked while the disk is written and synced. Taken before `state`.
-    writer: Mutex<Writer>,
+    pub(super) writer: Mutex<Writer>,
     /// Never locked during I/O.
-    state: Mutex<State>,
+    pub(super) state: Mutex<State>,
     /// Wakes the sync thread.
     pub(super) wake: Condvar,
     /// Copies of counters in `state`, for metrics.
@@ -58,16 +59,8 @@ impl Shared {
             live_bytes: AtomicU64::new(0),
             live_entries: AtomicU64::new(0),
         };
-        shared.count(&shared.state());
+        shared.count(&shared.state.lock());
         shared
-    }
-
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn writer(&self) -> MutexGuard<'_, Writer> {
-        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Passes a change to the sync thread. The change must already be applied to `state`.
@@ -85,7 +78,7 @@ impl Shared {
     /// Makes the sync thread check for work.
     pub(super) fn wake_thread(&self) {
         // Taking the lock prevents a lost wakeup between the thread's check and its wait.
-        drop(self.state());
+        drop(self.state.lock());
         self.wake.notify_one();
     }
 
@@ -120,8 +113,8 @@ impl Shared {
     }
 
     pub(super) fn read_entries(&self, selected: &[(u64, Place)]) -> Result<Vec<(u64, Vec<u8>)>> {
-        let entries = selected.iter();
-        entries
+        selected
+            .iter()
             .map(|(index, place)| {
                 let bytes = match place {
                     Place::Memory(bytes) => bytes.to_vec(),
@@ -162,22 +155,22 @@ impl Shared {
 }
 
 /// The last segment, to which records are appended.
-pub(in crate::log) struct Tail {
+pub(super) struct Tail {
     /// Its number.
-    pub(in crate::log) number: u64,
+    pub(super) number: u64,
     /// The offset of the next record, after those that are still buffered.
-    pub(in crate::log) end: u64,
+    pub(super) end: u64,
     /// The segment is durable up to this offset.
-    pub(in crate::log) synced: u64,
+    pub(super) synced: u64,
     /// The length of the file. The bytes after `end` are zeros.
-    pub(in crate::log) length: u64,
+    pub(super) length: u64,
     /// The file.
-    pub(in crate::log) file: Arc<File>,
+    pub(super) file: Arc<File>,
 }
 
 /// Appends records to the active segment. Its fields describe the log without the changes that are still queued.
-pub(in crate::log) struct Writer {
-    pub(in crate::log) tail: Tail,
+pub(super) struct Writer {
+    pub(super) tail: Tail,
     unwritten: Unwritten,
     /// The purge point. Each segment begins with it and with the committed position, so that they are
     /// not lost with earlier segments.
@@ -199,7 +192,7 @@ struct Unwritten {
 
 impl Writer {
     /// Continues a log that was just opened, and is durable.
-    pub(in crate::log) fn new(
+    pub(super) fn new(
         tail: Tail,
         end: Option<u64>,
         purged: Option<(u64, Vec<u8>)>,
@@ -215,12 +208,12 @@ impl Writer {
         }
     }
 
-    pub(in crate::log) fn durable(&self) -> Option<u64> {
+    pub(super) fn durable(&self) -> Option<u64> {
         self.durable
     }
 
     /// Buffers a change. Only a truncation is written and durable when this returns.
-    pub(in crate::log) fn add(&mut self, log: &Shared, change: &Change) -> Result<()> {
+    pub(super) fn add(&mut self, log: &Shared, change: &Change) -> Result<()> {
         match change {
             Change::Append { entries, .. } => {
                 let entry = |index, synced, bytes| Record::Entry {
@@ -266,7 +259,7 @@ impl Writer {
     }
 
     /// Buffers a record.
-    pub(in crate::log) fn add_record(&mut self, log: &Shared, record: &Record<'_>) -> Result<()> {
+    pub(super) fn add_record(&mut self, log: &Shared, record: &Record<'_>) -> Result<()> {
         self.make_room(log, record.length())?;
         self.put(record);
         Ok(())
@@ -276,9 +269,10 @@ impl Writer {
     fn make_room(&mut self, log: &Shared, bytes: usize) -> Result<()> {
         log.gate.check()?;
         // Leaves room for the `Synced` record.
-        match self.tail.end + (bytes + SYNCED_LENGTH) as u64 > SEGMENT_BYTES {
-            true => self.begin_segment(log),
-            false => Ok(()),
+        if self.tail.end + (bytes + SYNCED_LENGTH) as u64 > SEGMENT_BYTES {
+            self.begin_segment(log)
+        } else {
+            Ok(())
         }
     }
 
@@ -294,7 +288,7 @@ impl Writer {
     }
 
     /// Writes the buffered records without a sync. They then survive a crash of the process.
-    pub(in crate::log) fn write(&mut self, log: &Shared) -> Result<()> {
+    pub(super) fn write(&mut self, log: &Shared) -> Result<()> {
         log.gate.check()?;
         let (tail, unwritten) = (&mut self.tail, &mut self.unwritten);
         if unwritten.bytes.is_empty() {
@@ -307,7 +301,7 @@ impl Writer {
             segments::write_padded(&tail.file, &unwritten.bytes, offset, &mut tail.length);
         let failed = |error| Error::io("write", &log.segments.path(tail.number))(error);
         log.gate.close_if_failed(written.map_err(failed))?;
-        let mut state = log.state();
+        let mut state = log.state.lock();
         for (index, bytes, stored) in unwritten.entries.drain(..) {
             state.written(index, &bytes, stored);
         }
@@ -317,10 +311,12 @@ impl Writer {
     }
 
     /// Makes everything that was added survive a power failure.
-    pub(in crate::log) fn sync(&mut self, log: &Shared) -> Result<()> {
+    pub(super) fn sync(&mut self, log: &Shared) -> Result<()> {
         self.write(log)?;
-        let synced = log.times.measure(|| self.tail.file.sync_data());
-        let synced = synced.and_then(|()| check_exists(&self.tail.file));
+        let synced = log
+            .times
+            .measure(|| self.tail.file.sync_data())
+            .and_then(|()| check_exists(&self.tail.file));
         let failed = |error| Error::io("sync", &log.segments.path(self.tail.number))(error);
         log.gate.close_if_failed(synced.map_err(failed))?;
         self.durable = self.end;
@@ -330,7 +326,7 @@ impl Writer {
 
     /// Appends a record with the synced offset. The record itself is not synced: it survives if the process is killed,
     /// and becomes durable with the next sync.
-    pub(in crate::log) fn note_synced(&mut self, log: &Shared) -> Result<()> {
+    pub(super) fn note_synced(&mut self, log: &Shared) -> Result<()> {
         let upto = self.tail.synced;
         // This record alone is not worth extending the file or rotating the segment.
         if self.tail.end + SYNCED_LENGTH as u64 <= self.tail.length.min(SEGMENT_BYTES) {
@@ -340,7 +336,7 @@ impl Writer {
     }
 
     /// Starts a new segment, and makes everything before it durable.
-    pub(in crate::log) fn begin_segment(&mut self, log: &Shared) -> Result<()> {
+    pub(super) fn begin_segment(&mut self, log: &Shared) -> Result<()> {
         let outcome = self.create_segment(log);
         log.gate.close_if_failed(outcome)
     }
@@ -350,8 +346,10 @@ impl Writer {
         // A segment with a successor is complete: only the end of the last one may be torn.
         let synced = log.times.measure(|| self.tail.file.sync_data());
         synced.map_err(Error::io("sync", &log.segments.path(self.tail.number)))?;
-        let purged = self.purged.as_ref();
-        let purged = purged.map(|(upto, point)| Record::Purged { upto: *upto, point });
+        let purged = self
+            .purged
+            .as_ref()
+            .map(|(upto, point)| Record::Purged { upto: *upto, point });
         let committed = self.committed.as_deref().map(Record::Committed);
         let kept: Vec<Record<'_>> = purged.into_iter().chain(committed).collect();
         let number = self.tail.number + 1;
@@ -398,12 +396,11 @@ fn check_length(bytes: &[u8]) -> std::result::Result<(), IoError> {
         synced: 0,
         bytes,
     };
-    match record.is_too_long() {
-        false => Ok(()),
-        true => {
-            let reason = format!("an entry of {} bytes is too long", bytes.len());
-            Err(IoError::new(ErrorKind::InvalidInput, reason))
-        }
+    if record.is_too_long() {
+        let reason = format!("an entry of {} bytes is too long", bytes.len());
+        Err(IoError::new(ErrorKind::InvalidInput, reason))
+    } else {
+        Ok(())
     }
 }
 
@@ -416,7 +413,7 @@ pub(super) struct SyncTimes {
     /// Microseconds from `created_at` to the start of the running sync, plus one; 0 if none is running.
     running: AtomicU64,
     durations: Histogram,
-    estimate: Mutex<SyncEstimate>,
+    pub(super) estimate: Mutex<SyncEstimate>,
 }
 
 impl SyncTimes {
@@ -444,12 +441,8 @@ impl SyncTimes {
     pub(super) fn measure_mark<T>(&self, write: impl FnOnce() -> T) -> T {
         let started = Instant::now();
         let outcome = write();
-        self.estimate().record(started.elapsed());
+        self.estimate.lock().record(started.elapsed());
         outcome
-    }
-
-    pub(super) fn estimate(&self) -> MutexGuard<'_, SyncEstimate> {
-        self.estimate.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The time since the running sync started; `None` if none is running.
@@ -466,7 +459,7 @@ impl SyncTimes {
 
     fn count(&self, took: Duration) {
         self.durations.observe_micros(took);
-        self.estimate().record(took);
+        self.estimate.lock().record(took);
         if took > SLOW {
             tracing::warn!(took_ms = took.as_millis(), "disk sync was slow");
         }

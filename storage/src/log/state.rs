@@ -98,7 +98,7 @@ impl State {
     }
 
     pub(super) fn purged_index(&self) -> Option<u64> {
-        self.purged.as_ref().map(|purged| purged.0)
+        self.purged.as_ref().map(|(index, _)| *index)
     }
 
     /// The index after the purge point.
@@ -248,7 +248,7 @@ mod tests {
         ] {
             let selected = state.select(start, end, max_bytes);
             assert!(selected.iter().all(|(index, at)| *at == place(*index)));
-            let indexes: Vec<u64> = selected.iter().map(|entry| entry.0).collect();
+            let indexes: Vec<u64> = selected.iter().map(|(index, _)| *index).collect();
             assert_eq!(indexes, expected, "{start}..{end} in {max_bytes} bytes");
         }
     }

@@ -1,7 +1,7 @@
 //! Runs the sync thread, which writes and syncs changes, saves the hard state, and removes purged segments.
 
 use std::io::Error as IoError;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -37,7 +37,7 @@ impl Drop for StopOnDrop {
             self.0.gate.close("the log's sync thread panicked");
         }
         let unwritten = {
-            let mut state = self.0.state();
+            let mut state = self.0.state.lock();
             state.closing = true;
             std::mem::take(&mut state.queue)
         };
@@ -73,7 +73,7 @@ struct Worker {
 
 impl Worker {
     fn new(shared: Arc<Shared>) -> Worker {
-        let durable = shared.writer().durable();
+        let durable = shared.writer.lock().durable();
         Worker {
             shared,
             mark_due: Instant::now() + MARK_INTERVAL,
@@ -107,7 +107,7 @@ impl Worker {
     }
 
     fn next_job(&self) -> Job {
-        let mut state = self.shared.state();
+        let mut state = self.shared.state.lock();
         loop {
             let now = Instant::now();
             let healthy = self.shared.gate.check().is_ok();
@@ -133,20 +133,19 @@ impl Worker {
             }
             let wake = &self.shared.wake;
             let lingers = state.lingers.then_some(self.lingers_until);
-            state = match mark.into_iter().chain(lingers).min() {
-                None => wake.wait(state).unwrap_or_else(PoisonError::into_inner),
+            match mark.into_iter().chain(lingers).min() {
+                None => wake.wait(&mut state),
                 Some(due) => {
-                    let woken = wake.wait_timeout(state, due.saturating_duration_since(now));
-                    woken.unwrap_or_else(PoisonError::into_inner).0
+                    wake.wait_until(&mut state, due);
                 }
-            };
+            }
         }
     }
 
     /// Whether the hard state must be written: because it lags, or to probe a disk that was slow. Without the probe, an
     /// idle member would delay the next election although its disk has recovered.
     fn needs_mark(&self) -> bool {
-        self.shared.mark.is_behind(self.durable) || self.shared.times.estimate().needs_probe()
+        self.shared.mark.is_behind(self.durable) || self.shared.times.estimate.lock().needs_probe()
     }
 
     /// The first segment that is still needed; `None` if no earlier segment can be removed.
@@ -159,19 +158,18 @@ impl Worker {
     fn write(&mut self, changes: Vec<Change>) -> Result<()> {
         let mut appends = Vec::new();
         let mut outcome = Ok(());
-        let mut writer = self.shared.writer();
+        let mut writer = self.shared.writer.lock();
         for change in changes {
             outcome = outcome.and_then(|()| writer.add(&self.shared, &change));
             if let Change::Append { done, .. } = change {
                 appends.push(done);
             }
         }
-        match appends.is_empty() {
-            true => outcome = outcome.and_then(|()| writer.write(&self.shared)),
-            false => {
-                outcome = outcome.and_then(|()| writer.sync(&self.shared));
-                self.lingers_until = Instant::now() + LINGER;
-            }
+        if appends.is_empty() {
+            outcome = outcome.and_then(|()| writer.write(&self.shared));
+        } else {
+            outcome = outcome.and_then(|()| writer.sync(&self.shared));
+            self.lingers_until = Instant::now() + LINGER;
         }
         if !self.shared.mark.is_behind(self.durable) {
             self.mark_due = Instant::now() + MARK_INTERVAL;
@@ -186,9 +184,10 @@ impl Worker {
             });
         }
         // Written after the callbacks, since nobody waits for this record.
-        match has_synced {
-            true => outcome.and_then(|()| self.shared.writer().note_synced(&self.shared)),
-            false => outcome,
+        if has_synced {
+            outcome.and_then(|()| self.shared.writer.lock().note_synced(&self.shared))
+        } else {
+            outcome
         }
     }
 
@@ -210,7 +209,7 @@ impl Worker {
     fn sweep(&mut self, before: u64) -> Result<()> {
         if before > self.sweep_before {
             // The purge point must be durable before the segments are removed. The snapshot is durable already.
-            self.shared.writer().sync(&self.shared)?;
+            self.shared.writer.lock().sync(&self.shared)?;
             self.sweep_before = before;
         }
         self.shared.segments.remove_oldest()
@@ -218,7 +217,7 @@ impl Worker {
 
     /// Syncs all written records, then the hard state.
     fn end(&mut self) -> Result<()> {
-        let mut writer = self.shared.writer();
+        let mut writer = self.shared.writer.lock();
         writer.sync(&self.shared)?;
         self.durable = writer.durable();
         drop(writer);

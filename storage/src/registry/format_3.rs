@@ -113,8 +113,10 @@ impl Registry3 {
             return Err(refuse("rows are missing or changed"));
         }
         let mut registry = Registry3::default();
-        let members = rows.members.iter();
-        let applied = members.map(|(member, row)| (*member, (row.incarnation, row.sequence)));
+        let applied = rows
+            .members
+            .iter()
+            .map(|(member, row)| (*member, (row.incarnation, row.sequence)));
         registry.applied = applied.collect();
         let (batches, own) = rows.into_events()?;
         registry.write(batches, own)?;
@@ -174,8 +176,8 @@ impl Registry3 {
     ) -> Result<()> {
         let mut proposal = Proposal::default();
         for (member, events) in batches {
-            let events = events.into_iter();
             let events = events
+                .into_iter()
                 .filter_map(|event| self.translate(member, event))
                 .collect();
             let sequence = self.sequences.entry(member).or_default();
@@ -207,8 +209,10 @@ impl Registry3 {
         let producer = |session| self.sessions.get(&(member, session)).cloned();
         Some(match event {
             Event3::Attach(producer, session, remote_address, info, at) => {
-                let mut known = self.sessions.iter();
-                let known = known.find(|((at, _), known)| *at == member && **known == producer);
+                let known = self
+                    .sessions
+                    .iter()
+                    .find(|((at, _), known)| *at == member && **known == producer);
                 if let Some((known, _)) = known {
                     let known = *known;
                     if known.1 > session {
@@ -328,8 +332,10 @@ impl Rows3 {
         let mut nodes = BTreeMap::new();
         self.attachments.retain(|_, row| row.session != ENDED);
         for ((number, member), row) in &self.attachments {
-            let id = self.producers.get(number);
-            let id = id.ok_or_else(|| refuse(format!("producer {number} is missing")))?;
+            let id = self
+                .producers
+                .get(number)
+                .ok_or_else(|| refuse(format!("producer {number} is missing")))?;
             let node = format!("{}:{}", id.broadcast_address, row.info.http_port);
             nodes.insert(*number, node);
             let (info, address) = (row.info.clone(), row.remote_address.clone());
@@ -340,8 +346,10 @@ impl Rows3 {
         }
         for (name, topic) in self.topics {
             own.push(Event3::CreateTopic(name.clone()));
-            let channels = topic.channels.into_iter();
-            let channels = channels.map(|(channel, claims)| (Some(channel), claims));
+            let channels = topic
+                .channels
+                .into_iter()
+                .map(|(channel, claims)| (Some(channel), claims));
             for (channel, claims) in channels.chain([(None, topic.claims)]) {
                 for (producer, member) in claims {
                     if let Some(row) = self.attachments.get(&(producer, member)) {
@@ -377,11 +385,13 @@ impl Topic3 {
             [kind, &names.collect::<Vec<_>>().concat(), &numbers.concat()].concat()
         };
         let claims = |channel: &str, claims: &Claims3| {
-            let hashes = claims.iter().map(|(producer, member)| {
-                let numbers = [&producer.to_be_bytes()[..], &member.to_be_bytes()];
-                row_hash(&key(b"r", &[topic, channel], &numbers), &[])
-            });
-            hashes.fold(0, u128::wrapping_add)
+            claims
+                .iter()
+                .map(|(producer, member)| {
+                    let numbers = [&producer.to_be_bytes()[..], &member.to_be_bytes()];
+                    row_hash(&key(b"r", &[topic, channel], &numbers), &[])
+                })
+                .fold(0, u128::wrapping_add)
         };
         let mut hash = row_hash(&key(b"t", &[topic], &[]), &[]);
         hash = hash.wrapping_add(claims("", &self.claims));

@@ -243,9 +243,10 @@ impl<'a, R: Read> Reader<'a, R> {
         let expected = self.hasher.clone().finalize();
         let mut checksum = [0; CHECKSUM_BYTES as usize];
         self.fill(&mut checksum)?;
-        match u32::from_be_bytes(checksum) == expected {
-            true => Ok(()),
-            false => Err(refuse("it fails its checksum")),
+        if u32::from_be_bytes(checksum) == expected {
+            Ok(())
+        } else {
+            Err(refuse("it fails its checksum"))
         }
     }
 

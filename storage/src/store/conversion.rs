@@ -20,8 +20,8 @@ use crate::disk::record_file::RecordFile;
 use crate::disk::write_gate::WriteGate;
 use crate::encoding::from_version_1;
 use crate::error::{Error, Result};
-use crate::log::durable_mark::OLD_FILE as MARK;
-use crate::log::segments::FOLDER as LOG;
+use crate::log::durable_mark::OLD_FILE as HARD_STATE_FILE;
+use crate::log::segments::FOLDER as LOG_DIR;
 use crate::log::{RaftLog, StoredVote};
 use crate::registry::format_3::Registry3;
 use crate::store::layout::unused_name;
@@ -33,7 +33,7 @@ use crate::store::{layout, registration_store};
 pub const CONVERTED: u32 = 3;
 
 /// The files of that format.
-const FILES: [&str; 5] = [FORMAT, IDENTITY, MARK, LOG, TABLES];
+const FILES: [&str; 5] = [FORMAT, IDENTITY, HARD_STATE_FILE, LOG_DIR, TABLES];
 
 const TABLES: &str = registration_store::FOLDER;
 
@@ -75,9 +75,10 @@ impl Conversion {
         }
         let gate = layout::lock(data_path)?.gate()?;
         if let Some(folder) = begun_in(data_path)? {
-            match has_old_files(&folder) {
-                true => drop(exchange(data_path, &folder, rename)?),
-                false => discard(&folder)?,
+            if has_old_files(&folder) {
+                exchange(data_path, &folder, rename)?;
+            } else {
+                discard(&folder)?;
             }
         }
         if !is_needed(data_path)? {
@@ -110,16 +111,18 @@ impl Conversion {
             let missing = || Error::corrupt(copy, format!("`{name}` is missing"));
             from_version_1("a record", record.ok_or_else(missing)?)
         };
-        RecordFile::new(copy.join(MARK)).save(&record(MARK)?)?;
-        for folder in [LOG, TABLES] {
+        RecordFile::new(copy.join(HARD_STATE_FILE)).save(&record(HARD_STATE_FILE)?)?;
+        for folder in [LOG_DIR, TABLES] {
             copy_all(&self.data_path.join(folder), &copy.join(folder))?;
         }
         let gate = layout::lock(copy)?.gate()?;
         let mark = layout::open_mark(copy)?;
         let log = RaftLog::read_all(copy, mark.get(), &|_| Ok(None))?;
         let (log, _) = RaftLog::open(&gate, mark, log)?;
-        let entries = log.read(0, u64::MAX, usize::MAX)?.into_iter();
-        let entries = entries.map(|(_, entry)| from_version_1("a log entry", entry));
+        let entries = log
+            .read(0, u64::MAX, usize::MAX)?
+            .into_iter()
+            .map(|(_, entry)| from_version_1("a log entry", entry));
         let stored = tables::read(&gate)?;
         let mark = stored.as_ref().map(|stored| stored.mark.clone());
         let purged = log.purge_point()?.map(|(index, _)| index);
@@ -182,8 +185,9 @@ fn begun_in(data_path: &Path) -> Result<Option<PathBuf>> {
 /// Creates the work directory and its marker file.
 fn create_marked(data_path: &Path) -> Result<PathBuf> {
     let taken = names_in(data_path)?;
-    let mut names = (1..).map(|number: u32| format!("{CONVERSION}-{number}"));
-    let name = names.find(|name| !taken.contains(name));
+    let name = (1..)
+        .map(|number: u32| format!("{CONVERSION}-{number}"))
+        .find(|name| !taken.contains(name));
     let folder = data_path.join(name.unwrap_or_default());
     create_private_folder(&folder)?;
     RecordFile::new(folder.join(MARKER)).save(&[])?;

@@ -8,10 +8,10 @@ use crate::disk::fs::{create_private_folder, names_in, sync_folder};
 use crate::disk::record_file::RecordFile;
 use crate::disk::write_gate::WriteGate;
 use crate::error::{Error, Result};
-use crate::log::durable_mark::{DurableMark, FILE as MARK_FILE, Mark};
-use crate::log::segments::{FOLDER as LOG, create_log};
+use crate::log::durable_mark::{DurableMark, FILE as HARD_STATE_FILE, Mark};
+use crate::log::segments::{FOLDER as LOG_DIR, create_log};
 use crate::snapshots::is_file_at;
-use crate::store::registration_store::FOLDER as TABLES;
+use crate::store::registration_store::FOLDER as TABLES_DIR;
 use crate::store::{FORMAT, OLDEST_FORMAT, own_files};
 
 pub(super) const LOCK_FILE: &str = own_files::LOCK;
@@ -60,8 +60,10 @@ pub(super) fn lock(data_path: &Path) -> Result<Lock<'_>> {
 impl Lock<'_> {
     /// Returns the right to write to the data path.
     pub(super) fn gate(&self) -> Result<WriteGate> {
-        let file = self.file.try_clone();
-        let file = file.map_err(Error::io("lock", self.data_path))?;
+        let file = self
+            .file
+            .try_clone()
+            .map_err(Error::io("lock", self.data_path))?;
         Ok(WriteGate::new(self.data_path, file))
     }
 
@@ -93,8 +95,9 @@ pub(super) struct Found {
 pub(super) fn check(data_path: &Path) -> Result<Found> {
     let format = RecordFile::new(data_path.join(FORMAT_FILE)).load()?;
     // Checked before anything else is read: a newer format may store the hard state differently.
-    let format = format.map(|format| checked_format(data_path, &format));
-    let format = format.transpose()?;
+    let format = format
+        .map(|format| checked_format(data_path, &format))
+        .transpose()?;
     let missing = |name| Err(Error::corrupt(data_path, format!("`{name}` is missing")));
     let mark = DurableMark::read(data_path)?;
     let used = mark.is_some_and(|mark| mark != Mark::default());
@@ -102,19 +105,19 @@ pub(super) fn check(data_path: &Path) -> Result<Found> {
     let has = |name| found.contains(&name);
     match (format, mark) {
         // The hard state is created first.
-        (None, _) if used || found.iter().any(|name| *name != MARK_FILE) => {
+        (None, _) if used || found.iter().any(|name| *name != HARD_STATE_FILE) => {
             return missing(FORMAT_FILE);
         }
-        (Some(_), None) => return missing(MARK_FILE),
+        (Some(_), None) => return missing(HARD_STATE_FILE),
         _ => {}
     }
-    if (used || has(TABLES)) && !has(LOG) {
-        return missing(LOG);
+    if (used || has(TABLES_DIR)) && !has(LOG_DIR) {
+        return missing(LOG_DIR);
     }
     Ok(Found {
         format,
         mark: mark.unwrap_or_default(),
-        tables_missing: used && !has(TABLES),
+        tables_missing: used && !has(TABLES_DIR),
     })
 }
 
@@ -131,7 +134,7 @@ pub(super) fn create_missing(data_path: &Path, found: &Found) -> Result<()> {
 /// Opens the hard state of a data path that was checked.
 pub(super) fn open_mark(data_path: &Path) -> Result<DurableMark> {
     let mark = DurableMark::load(data_path)?;
-    mark.ok_or_else(|| Error::corrupt(data_path, format!("`{MARK_FILE}` is missing")))
+    mark.ok_or_else(|| Error::corrupt(data_path, format!("`{HARD_STATE_FILE}` is missing")))
 }
 
 /// Records that the data path has the current format.
@@ -192,8 +195,11 @@ pub(super) fn unused_name(data_path: &Path) -> String {
 /// Completes a move that an earlier process began.
 pub(super) fn finish_setting_aside(data_path: &Path) -> Result<()> {
     for name in names_in(data_path)? {
-        let number = name.strip_prefix(PREFIX).unwrap_or_default();
-        let number = number.strip_suffix(UNFINISHED).unwrap_or_default();
+        let number = name
+            .strip_prefix(PREFIX)
+            .unwrap_or_default()
+            .strip_suffix(UNFINISHED)
+            .unwrap_or_default();
         if number.parse::<u32>().is_err() {
             continue;
         }

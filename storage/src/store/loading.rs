@@ -5,7 +5,6 @@
 //! purged is replayed on top of the empty registry.
 
 use std::path::{Path, PathBuf};
-use std::sync::{MutexGuard, PoisonError};
 
 use super::registration_store::Loaded;
 use super::registration_store::expendable::{discard, set_aside};
@@ -73,13 +72,9 @@ impl Store {
     pub fn convert(&self, index_of: impl Fn(&[u8]) -> Result<Option<u64>>) -> Result<()> {
         if self.format != FORMAT {
             let registry = self.load_registry(index_of)?;
-            *self.loaded() = Some(registry);
+            *self.loaded.lock() = Some(registry);
         }
         Ok(())
-    }
-
-    fn loaded(&self) -> MutexGuard<'_, Option<LoadedRegistry>> {
-        self.loaded.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Loads the registry, rebuilds the tables if necessary, and ensures that a snapshot file includes every entry that
@@ -94,7 +89,7 @@ impl Store {
         &self,
         index_of: impl Fn(&[u8]) -> Result<Option<u64>>,
     ) -> Result<LoadedRegistry> {
-        if let Some(loaded) = self.loaded().take() {
+        if let Some(loaded) = self.loaded.lock().take() {
             return Ok(loaded);
         }
         let found = self.find(&index_of)?;

@@ -92,8 +92,8 @@ fn is_of_sled(name: &str) -> bool {
 /// [`Error::Io`] if the directory cannot be read.
 pub fn found(data_path: &Path) -> Result<Vec<&'static str>> {
     let names = names_in(data_path)?;
-    let records = RECORDS.into_iter();
-    let mut found: Vec<_> = records
+    let mut found: Vec<_> = RECORDS
+        .into_iter()
         .filter(|record| names.iter().any(|name| name == record))
         .collect();
     for folder in &FOLDERS {
@@ -139,8 +139,10 @@ pub fn give_to_owner(data_path: &Path) {
             let _ = lchown(path, Some(owner.uid()), Some(owner.gid()));
         }
     };
-    let records = RECORDS.into_iter().chain([LOCK]);
-    records.for_each(|name| give(&data_path.join(name)));
+    RECORDS
+        .into_iter()
+        .chain([LOCK])
+        .for_each(|name| give(&data_path.join(name)));
     for folder in &FOLDERS {
         let names = folder.own_names(data_path).unwrap_or_default();
         if names.is_empty() {
@@ -198,9 +200,10 @@ impl OwnFolder {
         let folder = data_path.join(self.name);
         for name in self.own_names(data_path)? {
             let path = folder.join(name);
-            let removed = match path.is_dir() && !path.is_symlink() {
-                true => std::fs::remove_dir_all(&path),
-                false => std::fs::remove_file(&path),
+            let removed = if path.is_dir() && !path.is_symlink() {
+                std::fs::remove_dir_all(&path)
+            } else {
+                std::fs::remove_file(&path)
             };
             removed.map_err(Error::io("remove", &path))?;
         }

@@ -16,8 +16,10 @@ mod sled_engine;
 mod table;
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::disk::record_file::unseal;
 use crate::disk::write_gate::WriteGate;
@@ -138,8 +140,9 @@ impl RegistrationStore {
                     loader.row(key, value)
                 }
             });
-            let db = read.and_then(|()| loader.finish());
-            let db = db.map_err(|error| in_registry(data_path, error))?;
+            let db = read
+                .and_then(|()| loader.finish())
+                .map_err(|error| in_registry(data_path, error))?;
             if db.state_hash() != head.state_hash {
                 return Err(Error::corrupt(data_path, ROWS_DIFFER));
             }
@@ -152,7 +155,7 @@ impl RegistrationStore {
     /// are enough to [write](Self::begin_write).
     #[must_use]
     pub fn note(&self, db: &RegistrationDb, changes: Vec<RegistryChange>, mark: &[u8]) -> bool {
-        let mut current = self.0.current();
+        let mut current = self.0.current.lock();
         current.unwritten.note(changes, mark);
         !current.frozen && current.unwritten.is_due(db)
     }
@@ -197,8 +200,7 @@ impl RegistrationStore {
             current.unwritten.note(Vec::new(), mark);
         }
         self.0.write(&mut current, db)?;
-        let contents = guarded(data_path, || current.table.contents(data_path));
-        let contents = contents.map_err(damaged)?;
+        let contents = guarded(data_path, || current.table.contents(data_path)).map_err(damaged)?;
         let frozen = Frozen::new(self, &current.engine, contents, db, mark);
         current.frozen = true;
         Ok(Some(frozen))
@@ -206,7 +208,7 @@ impl RegistrationStore {
 
     /// Whether the tables are frozen for a snapshot.
     pub fn is_frozen(&self) -> bool {
-        self.0.current().frozen
+        self.0.current.lock().frozen
     }
 
     /// Replaces the whole registry, durably. The table must not be frozen. After a crash during this call, the registry
@@ -239,13 +241,13 @@ impl RegistrationStore {
 
     /// Makes everything written so far survive a power failure.
     pub(crate) fn sync(&self) -> Result<()> {
-        let engine = self.0.current().engine.clone();
+        let engine = self.0.current.lock().engine.clone();
         engine.sync()
     }
 
     /// The size of the tables' files.
     pub(crate) fn disk_bytes(&self) -> Result<u64> {
-        self.0.current().engine.size_on_disk()
+        self.0.current.lock().engine.size_on_disk()
     }
 
     /// Cancels the snapshot that is being written, if any.
@@ -259,16 +261,12 @@ impl Inner {
         self.gate.data_path()
     }
 
-    fn current(&self) -> MutexGuard<'_, Current> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Waits until no write is pending, and returns the locked state.
     fn settled(&self) -> MutexGuard<'_, Current> {
-        let settled = self
-            .written
-            .wait_while(self.current(), |current| current.writing);
-        settled.unwrap_or_else(PoisonError::into_inner)
+        let mut current = self.current.lock();
+        self.written
+            .wait_while(&mut current, |current| current.writing);
+        current
     }
 
     /// Writes the collected changes. If that fails, they are lost from memory, so all further
@@ -359,7 +357,7 @@ impl Drop for Writing {
         // If this fails, the gate is closed, so the next write reports it.
         let _ = self.write();
         let inner = &*self.store.0;
-        inner.current().writing = false;
+        inner.current.lock().writing = false;
         inner.written.notify_all();
     }
 }
@@ -424,7 +422,7 @@ impl Frozen {
 impl Drop for Frozen {
     fn drop(&mut self) {
         self.contents.release();
-        self.store.0.current().frozen = false;
+        self.store.0.current.lock().frozen = false;
     }
 }
 

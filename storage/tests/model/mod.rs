@@ -88,7 +88,14 @@ pub fn tombstone(topic: usize, host: usize, at: u64) -> Proposal {
 }
 
 type Listed = (String, Option<String>);
-type Claim = (String, Option<String>, usize, MemberId);
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub struct Claim {
+    topic: String,
+    channel: Option<String>,
+    host: usize,
+    member: MemberId,
+}
 
 #[derive(Debug, Clone, Copy)]
 pub struct Attachment {
@@ -151,7 +158,12 @@ impl Model {
                     for name in BTreeSet::from([None, channel.clone()]) {
                         model.listed.insert((topic.clone(), name.clone()));
                         model.released.remove(&(*host, topic.clone(), name.clone()));
-                        model.claims.insert((topic.clone(), name, *host, member));
+                        model.claims.insert(Claim {
+                            topic: topic.clone(),
+                            channel: name,
+                            host: *host,
+                            member,
+                        });
                     }
                 }
                 Event::Claim {
@@ -217,7 +229,7 @@ impl Model {
                 let (topic, channel) = (topic(t), channel(c));
                 model.listed.remove(&(topic.clone(), Some(channel.clone())));
                 let other = |claim: &Claim| {
-                    claim.0 != topic || claim.1.as_deref() != Some(channel.as_str())
+                    claim.topic != topic || claim.channel.as_deref() != Some(channel.as_str())
                 };
                 model.claims.retain(other);
                 model.forget_released();
@@ -336,15 +348,15 @@ impl Model {
 
     fn drop_claim(&mut self, host: usize, member: MemberId, topic: &str, channel: Option<&str>) {
         let released = |claim: &Claim| {
-            let below = channel.is_none() || claim.1.as_deref() == channel;
-            claim.0 == topic && below && claim.2 == host && claim.3 == member
+            let below = channel.is_none() || claim.channel.as_deref() == channel;
+            claim.topic == topic && below && claim.host == host && claim.member == member
         };
         self.drop_claims(released);
     }
 
     fn leave(&mut self, host: usize, member: MemberId) {
         self.attachments.remove(&(host, member));
-        self.drop_claims(|claim| claim.2 == host && claim.3 == member);
+        self.drop_claims(|claim| claim.host == host && claim.member == member);
         if self.members_of(host).next().is_none() {
             self.ended.remove(&host);
         }
@@ -355,7 +367,7 @@ impl Model {
             .claims
             .iter()
             .filter(|claim| gone(claim))
-            .map(|claim| (claim.0.clone(), claim.1.clone()))
+            .map(|claim| (claim.topic.clone(), claim.channel.clone()))
             .collect();
         self.claims.retain(|claim| !gone(claim));
         self.drop_ephemeral(&touched);
@@ -369,7 +381,7 @@ impl Model {
             let claimed = self
                 .claims
                 .iter()
-                .any(|claim| claim.0 == *topic && claim.1 == *channel);
+                .any(|claim| claim.topic == *topic && claim.channel == *channel);
             if !name.ends_with("#ephemeral") || claimed {
                 continue;
             }
@@ -383,8 +395,8 @@ impl Model {
     }
 
     fn delete(&mut self, topic: &str) {
-        self.listed.retain(|name| name.0 != topic);
-        self.claims.retain(|claim| claim.0 != topic);
+        self.listed.retain(|(name, _)| name != topic);
+        self.claims.retain(|claim| claim.topic != topic);
         self.forget_released();
     }
 
@@ -392,25 +404,27 @@ impl Model {
     fn forget_released(&mut self) {
         let claims = &self.claims;
         self.released.retain(|(host, topic, channel), _| {
-            claims
-                .iter()
-                .any(|claim| claim.2 == *host && claim.0 == *topic && claim.1 == *channel)
+            claims.iter().any(|claim| {
+                claim.host == *host && claim.topic == *topic && claim.channel == *channel
+            })
         });
     }
 
     fn members_of(&self, host: usize) -> impl Iterator<Item = MemberId> {
-        let attachments = self.attachments.keys();
-        let of_host = attachments.filter(move |(other, _)| *other == host);
-        of_host.map(|(_, member)| *member)
+        self.attachments
+            .keys()
+            .filter(move |(other, _)| *other == host)
+            .map(|(_, member)| *member)
     }
 
     fn holders(&self, host: usize, topic: &str, channel: Option<&str>) -> Vec<MemberId> {
-        let held =
-            |claim: &&Claim| claim.2 == host && claim.0 == topic && claim.1.as_deref() == channel;
+        let held = |claim: &&Claim| {
+            claim.host == host && claim.topic == topic && claim.channel.as_deref() == channel
+        };
         self.claims
             .iter()
             .filter(held)
-            .map(|claim| claim.3)
+            .map(|claim| claim.member)
             .collect()
     }
 
@@ -425,9 +439,12 @@ impl Model {
     fn last_heard(&self, host: usize, id: MemberId) -> Option<u64> {
         let attachment = &self.attachments[&(host, id)];
         let member = &self.members[&id];
-        let mut later = member.starts.iter();
-        let later = later.find(|(incarnation, _)| *incarnation > attachment.incarnation);
-        let heard = later.map(|(_, heard)| *heard).or(member.away);
+        let heard = member
+            .starts
+            .iter()
+            .find(|(incarnation, _)| *incarnation > attachment.incarnation)
+            .map(|(_, heard)| *heard)
+            .or(member.away);
         attachment.vacant.or(heard)
     }
 
@@ -460,15 +477,17 @@ impl Model {
     }
 
     pub fn expirable(&self) -> BTreeSet<String> {
-        let ended = self.ended.iter();
-        let ended = ended.filter(|(host, ended)| !self.ended_there(**host, **ended).is_empty());
-        ended.map(|(host, _)| HOSTS[*host].to_string()).collect()
+        self.ended
+            .iter()
+            .filter(|(host, ended)| !self.ended_there(**host, **ended).is_empty())
+            .map(|(host, _)| HOSTS[*host].to_string())
+            .collect()
     }
 
     pub fn expirable_names(&self) -> BTreeSet<(String, String, Option<String>)> {
-        let released = self.released.iter();
-        let released = released.filter(|(key, at)| !self.given_up_at(key, **at).is_empty());
-        released
+        self.released
+            .iter()
+            .filter(|(key, at)| !self.given_up_at(key, **at).is_empty())
             .map(|((host, topic, channel), _)| {
                 (HOSTS[*host].to_string(), topic.clone(), channel.clone())
             })
@@ -481,25 +500,28 @@ impl Model {
     }
 
     pub fn channels(&self) -> usize {
-        let channels = self.listed.iter().filter(|(_, channel)| channel.is_some());
-        channels.count()
+        self.listed
+            .iter()
+            .filter(|(_, channel)| channel.is_some())
+            .count()
     }
 
     pub fn claims_of(&self, host: usize, member: MemberId) -> Vec<Listed> {
-        let of_both = |claim: &&Claim| claim.2 == host && claim.3 == member;
-        let claims = self.claims.iter().filter(of_both);
-        claims
-            .map(|claim| (claim.0.clone(), claim.1.clone()))
+        let of_both = |claim: &&Claim| claim.host == host && claim.member == member;
+        self.claims
+            .iter()
+            .filter(of_both)
+            .map(|claim| (claim.topic.clone(), claim.channel.clone()))
             .collect()
     }
 
     pub fn producers(&self, topic: &str) -> BTreeSet<String> {
         let active = |host, member| self.attachments[&(host, member)].active;
-        let claims = self.claims.iter();
-        let claims = claims.filter(|claim| claim.0 == topic && claim.1.is_none());
-        claims
-            .filter(|claim| active(claim.2, claim.3))
-            .map(|claim| HOSTS[claim.2].to_string())
+        self.claims
+            .iter()
+            .filter(|claim| claim.topic == topic && claim.channel.is_none())
+            .filter(|claim| active(claim.host, claim.member))
+            .map(|claim| HOSTS[claim.host].to_string())
             .collect()
     }
 }

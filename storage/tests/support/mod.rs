@@ -98,8 +98,10 @@ impl Feed {
     }
 
     pub fn try_snapshot(&self, store: &Store) -> Result<()> {
-        let frozen = store.registrations().freeze(&self.db, &self.mark())?;
-        let frozen = frozen.expect("nothing else freezes the tables");
+        let frozen = store
+            .registrations()
+            .freeze(&self.db, &self.mark())?
+            .expect("nothing else freezes the tables");
         frozen.write_to(&store.snapshots(), self.applied - 1)?;
         Ok(())
     }

@@ -37,7 +37,7 @@ fn an_idle_log_finds_out_that_its_disk_has_recovered() {
     let store = Store::open(directory.path()).unwrap();
     let log = store.log();
     for _ in 0..2 {
-        log.shared.times.estimate().record(Duration::MAX);
+        log.shared.times.estimate.lock().record(Duration::MAX);
     }
     log.shared.wake_thread();
     wait_until(|| log.usual_sync_time() < Duration::MAX);
@@ -70,11 +70,11 @@ fn change_file(data_path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
 /// Makes every later sync of the last segment fail: /dev/null cannot be synced.
 fn break_sync(log: &RaftLog) {
     let null = File::options().write(true).open("/dev/null").unwrap();
-    log.shared.writer().tail.file = Arc::new(null);
+    log.shared.writer.lock().tail.file = Arc::new(null);
 }
 
 fn stored(log: &RaftLog, index: u64) -> Stored {
-    match &log.shared.state().entries[&index] {
+    match &log.shared.state.lock().entries[&index] {
         Place::Segment(stored) => *stored,
         Place::Memory(_) => panic!("entry {index} is not written"),
     }
@@ -132,10 +132,10 @@ fn after_a_failed_write_nothing_is_written() {
     let log = store.log();
     append(&log, 0).unwrap();
     let full = File::options().write(true).open("/dev/full").unwrap();
-    log.shared.writer().tail.file = Arc::new(full);
+    log.shared.writer.lock().tail.file = Arc::new(full);
     append(&log, 1).unwrap_err();
     assert_stopped(&log);
-    assert_eq!(log.shared.writer().durable(), Some(0));
+    assert_eq!(log.shared.writer.lock().durable(), Some(0));
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn a_truncation_lowers_the_mark_first() {
     log.truncate(2).unwrap();
     wait_until(|| log.shared.mark.get().last == Some(1));
     append(&log, 2).unwrap();
-    assert_eq!(log.shared.writer().durable(), Some(2));
+    assert_eq!(log.shared.writer.lock().durable(), Some(2));
 }
 
 /// A power failure can leave the last write incomplete. That is not damage, even if an append started the segment.
@@ -219,12 +219,16 @@ fn a_torn_end_of_a_segment_that_an_append_began_is_cut_off() {
     }
     let shared = &log.shared;
     let end = {
-        let tail = &shared.writer().tail;
+        let tail = &shared.writer.lock().tail;
         assert_eq!(tail.number, 2, "the second entry begins a segment");
         tail.end
     };
-    let segment = File::options().write(true).open(shared.segments.path(2));
-    segment.unwrap().write_all_at(&[7; 40], end + 100).unwrap();
+    File::options()
+        .write(true)
+        .open(shared.segments.path(2))
+        .unwrap()
+        .write_all_at(&[7; 40], end + 100)
+        .unwrap();
     drop((log, store));
     let log = Store::open(folder.path()).unwrap().log();
     assert_eq!(log.last().unwrap().unwrap().0, 1);
@@ -236,9 +240,10 @@ fn copy_files(from: &Path, to: &Path) {
     for entry in std::fs::read_dir(from).unwrap() {
         let path = entry.unwrap().path();
         let copy = to.join(path.file_name().unwrap());
-        match path.is_dir() {
-            true => copy_files(&path, &copy),
-            false => drop(std::fs::copy(path, copy).unwrap()),
+        if path.is_dir() {
+            copy_files(&path, &copy);
+        } else {
+            std::fs::copy(path, copy).unwrap();
         }
     }
 }
@@ -260,12 +265,12 @@ fn an_interrupted_truncation_leaves_a_log_that_can_be_opened() {
         }
         if steps >= 2 {
             let truncated = Record::Truncated { from: 10 };
-            let mut writer = inner.writer();
+            let mut writer = inner.writer.lock();
             writer.add_record(inner, &truncated).unwrap();
             writer.write(inner).unwrap();
         }
         if steps >= 3 {
-            inner.writer().begin_segment(inner).unwrap();
+            inner.writer.lock().begin_segment(inner).unwrap();
         }
         let killed = folder.path().join(format!("{steps}-killed"));
         copy_files(&alive, &killed);
@@ -325,7 +330,7 @@ fn a_slow_disk_delays_no_change_in_memory() {
     let log = store.log();
     append(&log, 0).unwrap();
     // As during a sync.
-    let busy = log.shared.writer();
+    let busy = log.shared.writer.lock();
     let (done, outcome) = mpsc::channel();
     for index in 1..9 {
         let done = done.clone();
@@ -407,7 +412,7 @@ fn purged_segments_are_removed() {
     }
     assert_eq!(log.shared.segments.range(), (1, 5));
     let first_of = |segment| {
-        let state = log.shared.state();
+        let state = log.shared.state.lock();
         let mut entries = state.entries.iter();
         let is_there =
             |place: &Place| matches!(place, Place::Segment(at) if at.position.segment == segment);

@@ -65,10 +65,8 @@ impl RegistrationDb {
 
     /// Whether any attachment is absent, so that [`expirable`](Self::expirable) may find something.
     pub fn has_absent_attachments(&self) -> bool {
-        let mut members = self.members.values();
-        let of_members = members.any(|member| {
-            let oldest = member.attachments.first();
-            oldest.is_some_and(|(incarnation, _)| {
+        let of_members = self.members.values().any(|member| {
+            member.attachments.first().is_some_and(|(incarnation, _)| {
                 member.row.away.is_some() || *incarnation < member.row.incarnation
             })
         });
@@ -78,8 +76,10 @@ impl RegistrationDb {
     /// Whether an attachment is present: its member is not away, has recorded it in its newest
     /// incarnation, and has a session.
     pub(super) fn is_present(&self, number: AttachmentNumber) -> bool {
-        let attachment = self.attachments.get(&number);
-        let attachment = attachment.filter(|_| !self.vacant.contains_key(&number));
+        let attachment = self
+            .attachments
+            .get(&number)
+            .filter(|_| !self.vacant.contains_key(&number));
         attachment.is_some_and(|attachment| {
             let member = self.members.get(&attachment.row.member);
             member.is_some_and(|member| {
@@ -131,9 +131,10 @@ impl RegistrationDb {
             });
         }
         // A producer is removed with its last attachment.
-        match self.producers.contains_key(&number) {
-            true => self.set_ended(number, recorded, log),
-            false => Ok(()),
+        if self.producers.contains_key(&number) {
+            self.set_ended(number, recorded, log)
+        } else {
+            Ok(())
         }
     }
 
@@ -270,8 +271,11 @@ impl RegistrationDb {
             let from = last.map_or(Unbounded, Excluded);
             for (released, at) in topic.released.range((from, Unbounded)) {
                 if looked == most {
-                    let last = topic.released.range(..released).next_back();
-                    let last = last.map(|(released, _)| released.clone());
+                    let last = topic
+                        .released
+                        .range(..released)
+                        .next_back()
+                        .map(|(released, _)| released.clone());
                     return (found, Some(ReleasedCursor { topic: name, last }));
                 }
                 looked += 1;
@@ -301,7 +305,8 @@ impl RegistrationDb {
         &mut self,
         source: Source,
         producer: &ProducerId,
-        (topic_name, channel): (&str, Option<&str>),
+        topic_name: &str,
+        channel: Option<&str>,
         released: UnixMillis,
         log: &mut RowLog,
     ) -> Result<()> {
@@ -419,7 +424,7 @@ impl RegistrationDb {
         log: &mut RowLog,
     ) -> Result<()> {
         let topic = found(self.topics.get(name), name, "topic")?;
-        let of_channel = |released: &&Released| released.1.as_deref() == Some(channel);
+        let of_channel = |(_, released): &&Released| released.as_deref() == Some(channel);
         let gone: Vec<Released> = topic.released.keys().filter(of_channel).cloned().collect();
         self.forget(name, &gone, log)
     }

@@ -284,7 +284,7 @@ impl RegistrationDb {
                 released,
             } => {
                 let channel = channel.as_deref();
-                self.expire_name(source, producer, (topic, channel), *released, log)?;
+                self.expire_name(source, producer, topic, channel, *released, log)?;
             }
             Event::RemoveMember { member } => self.remove_member(*member, log)?,
             Event::Sweep => self.sweep(log)?,
@@ -404,7 +404,7 @@ impl RegistrationDb {
                 producer,
                 topic,
                 channel,
-            } => self.release(source, origin, producer, (topic, channel.as_deref()), log)?,
+            } => self.release(source, origin, producer, topic, channel.as_deref(), log)?,
             Event::Detach { producer, at } => self.detach(origin.member, producer, *at, log)?,
             Event::Vacate { producer, at } => self.vacate(origin.member, producer, *at, log)?,
             Event::SetActive { producer, active } => {

@@ -40,10 +40,10 @@ impl RegistrationDb {
     ) -> impl Iterator<Item = (MemberId, AttachmentNumber)> {
         let number = self.numbers.get(producer);
         let producer = number.and_then(|number| self.producers.get(number));
-        let attachments = producer
+        producer
             .into_iter()
-            .flat_map(|producer| &producer.attachments);
-        attachments.map(|(member, number)| (*member, *number))
+            .flat_map(|producer| &producer.attachments)
+            .map(|(member, number)| (*member, *number))
     }
 
     /// Records that a member has a session of the producer. `row` builds the row from the
@@ -303,8 +303,11 @@ impl NumberPool {
     }
 
     fn give_back(&mut self, number: u32) {
-        let before = self.free.range(..=number).next_back();
-        let before = before.map(|(start, end)| (*start, *end));
+        let before = self
+            .free
+            .range(..=number)
+            .next_back()
+            .map(|(start, end)| (*start, *end));
         debug_assert!(
             number < self.next && before.is_none_or(|(_, end)| end <= number),
             "number {number} is returned but was not taken"

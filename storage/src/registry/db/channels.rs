@@ -127,14 +127,16 @@ impl Channels {
 impl FromIterator<Arc<str>> for Channels {
     fn from_iter<I: IntoIterator<Item = Arc<str>>>(names: I) -> Self {
         let mut placed = Vec::new();
-        let all = (0..).zip(names).map(|(place, name): (usize, Arc<str>)| {
-            let place = u8::try_from(place).ok().filter(|place| *place < PLACES);
-            if place.is_some() {
-                placed.push(Some(name.clone()));
-            }
-            (name, Channel { place, claims: 0 })
-        });
-        let all = all.collect();
+        let all = (0..)
+            .zip(names)
+            .map(|(place, name): (usize, Arc<str>)| {
+                let place = u8::try_from(place).ok().filter(|place| *place < PLACES);
+                if place.is_some() {
+                    placed.push(Some(name.clone()));
+                }
+                (name, Channel { place, claims: 0 })
+            })
+            .collect();
         placed.shrink_to_fit();
         Channels { all, placed }
     }
@@ -211,13 +213,12 @@ impl Claimed {
             return;
         }
         let others = self.others.get_or_insert_default();
-        match is_ephemeral(channel.name) {
-            true => others.ephemeral.insert(channel.name.clone(), ()),
-            false => {
-                others.sum = others.sum.wrapping_add(hash());
-                others.lasting.insert(channel.name.clone(), ())
-            }
-        };
+        if is_ephemeral(channel.name) {
+            others.ephemeral.insert(channel.name.clone(), ());
+        } else {
+            others.sum = others.sum.wrapping_add(hash());
+            others.lasting.insert(channel.name.clone(), ());
+        }
     }
 
     /// Removes a claimed channel. `hash` is that of the claim's row.
@@ -248,24 +249,37 @@ impl Claimed {
 
     /// The positions of the claimed channels, in order.
     pub(super) fn positions(&self, of: &Positions<'_>) -> Vec<u32> {
-        let placed = of.placed.iter().zip(0..);
-        let placed = placed.filter(|(_, place)| self.placed & bit(*place) != 0);
-        let others = self.others.iter().flat_map(|others| others.names());
-        let others = others.map(|name| position(&of.names, name));
-        let all = placed.map(|(position, _)| *position).chain(others);
-        let mut all: Vec<u32> = all.flatten().collect();
+        let placed = of
+            .placed
+            .iter()
+            .zip(0..)
+            .filter(|(_, place)| self.placed & bit(*place) != 0);
+        let others = self
+            .others
+            .iter()
+            .flat_map(|others| others.names())
+            .map(|name| position(&of.names, name));
+        let mut all: Vec<u32> = placed
+            .map(|(position, _)| *position)
+            .chain(others)
+            .flatten()
+            .collect();
         all.sort_unstable();
         all
     }
 
     /// At most `limit` of the claimed channels after `name`, in order.
     pub(super) fn after(&self, all: &Channels, name: Option<&str>, most: usize) -> Vec<Arc<str>> {
-        let placed = self.placed_names(all);
-        let placed = placed.filter(|known| name.is_none_or(|name| &***known > name));
+        let placed = self
+            .placed_names(all)
+            .filter(|known| name.is_none_or(|name| &***known > name));
         let others = self.others.iter().flat_map(|others| {
-            let lasting = others.lasting.after(name).take(most);
-            let all = lasting.chain(others.ephemeral.after(name).take(most));
-            all.map(|(name, ())| name)
+            others
+                .lasting
+                .after(name)
+                .take(most)
+                .chain(others.ephemeral.after(name).take(most))
+                .map(|(name, ())| name)
         });
         let mut names: Vec<Arc<str>> = placed.chain(others).cloned().collect();
         names.sort_unstable();
@@ -297,9 +311,10 @@ impl Claimed {
 
     fn placed_names<'a>(&self, all: &'a Channels) -> impl Iterator<Item = &'a Arc<str>> + use<'a> {
         let placed = self.placed;
-        let names = (0..).zip(&all.placed);
-        let names = names.filter(move |(place, _)| placed & bit(*place) != 0);
-        names.filter_map(|(_, name)| name.as_ref())
+        (0..)
+            .zip(&all.placed)
+            .filter(move |(place, _)| placed & bit(*place) != 0)
+            .filter_map(|(_, name)| name.as_ref())
     }
 }
 
@@ -349,9 +364,10 @@ mod tests {
                     }
                     (Some(found), Some(claimed)) if random.random_ratio(3, 4) => {
                         assert_eq!(claims[one].has(found), claimed[one], "seed {seed}: {name}");
-                        match claimed[one] {
-                            false => claims[one].insert(found, || hash(&name)),
-                            true => claims[one].remove(found, hash(&name)),
+                        if claimed[one] {
+                            claims[one].remove(found, hash(&name));
+                        } else {
+                            claims[one].insert(found, || hash(&name));
                         }
                         claimed[one] = !claimed[one];
                     }
@@ -369,8 +385,11 @@ mod tests {
             }
             assert!(channels.names().map(|name| &**name).eq(model.keys()));
             for (one, claim) in claims.iter().enumerate() {
-                let claimed = model.iter().filter(|(_, claimed)| claimed[one]);
-                let claimed: Vec<&str> = claimed.map(|(name, _)| name.as_str()).collect();
+                let claimed: Vec<&str> = model
+                    .iter()
+                    .filter(|(_, claimed)| claimed[one])
+                    .map(|(name, _)| name.as_str())
+                    .collect();
                 agree(claim, &channels, &claimed);
             }
         }
@@ -382,8 +401,10 @@ mod tests {
         names.sort_unstable();
         assert_eq!(names, expected);
         let positions = channels.positions();
-        let named = claim.positions(&positions).into_iter();
-        let named = named.map(|at| positions.names[at as usize]);
+        let named = claim
+            .positions(&positions)
+            .into_iter()
+            .map(|at| positions.names[at as usize]);
         assert!(named.eq(expected.iter().copied()));
         let mut pages = Vec::new();
         while let page = claim.after(channels, pages.last().map(|name: &Arc<str>| &**name), 7)
@@ -405,8 +426,9 @@ mod tests {
     /// The hashes of all persistent channels are known without visiting those that have no slot.
     #[test]
     fn the_sum_of_hashes_covers_every_lasting_channel() {
-        let names = (0..100).map(|number| Arc::from(format!("c{number:03}")));
-        let channels: Channels = names.collect();
+        let channels: Channels = (0..100)
+            .map(|number| Arc::from(format!("c{number:03}")))
+            .collect();
         let mut claim = Claimed::default();
         for channel in channels.iter() {
             claim.insert(channel, || hash(channel.name));

@@ -25,9 +25,10 @@ impl RegistrationDb {
         let of_topics = self.topics.len() + self.channel_count + self.claim_count;
         let others = self.deleted.len() + self.history.len() + self.retention.len();
         let facts = self.attachments.len() + of_topics + others;
-        match facts <= SMALL && self.state_hash.is_multiple_of(ONE_IN) {
-            true => self.check(),
-            false => Ok(()),
+        if facts <= SMALL && self.state_hash.is_multiple_of(ONE_IN) {
+            self.check()
+        } else {
+            Ok(())
         }
     }
 
@@ -36,8 +37,10 @@ impl RegistrationDb {
         self.check_attachments()?;
         self.check_topics()?;
         self.check_counts()?;
-        let topics = self.topics.values();
-        let mut hash = topics.fold(0_u128, |sum, topic| sum.wrapping_add(topic.hash));
+        let mut hash = self
+            .topics
+            .values()
+            .fold(0_u128, |sum, topic| sum.wrapping_add(topic.hash));
         for row in self.rows() {
             hash = hash.wrapping_add(row_hash(&row.key(), &row.value()?));
         }
@@ -50,9 +53,11 @@ impl RegistrationDb {
 
     /// Checks the index of producers by address, and each producer's attachments.
     fn check_producers(&self) -> Result<()> {
-        let numbers = self.producers.iter();
-        let numbers = numbers.map(|(number, producer)| (&producer.row.id, number));
-        let numbers: BTreeMap<_, _> = numbers.collect();
+        let numbers: BTreeMap<_, _> = self
+            .producers
+            .iter()
+            .map(|(number, producer)| (&producer.row.id, number))
+            .collect();
         agree(
             "the index of producers and producers",
             &self.numbers.iter().collect(),
@@ -91,16 +96,18 @@ impl RegistrationDb {
         let mut of_members: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
         for (number, attachment) in &self.attachments {
             let row = &attachment.row;
-            match row.leaving {
-                true => drop(leaving.insert(*number)),
-                false => {
-                    let of_member = of_members.entry(row.member).or_default();
-                    of_member.insert((row.incarnation, *number));
-                }
+            if row.leaving {
+                leaving.insert(*number);
+            } else {
+                let of_member = of_members.entry(row.member).or_default();
+                of_member.insert((row.incarnation, *number));
             }
-            let topics = self.topics.iter();
-            let claimed = topics.filter(|(_, topic)| topic.claims.contains_key(number));
-            let claimed: BTreeSet<_> = claimed.map(|(name, _)| name.clone()).collect();
+            let claimed: BTreeSet<_> = self
+                .topics
+                .iter()
+                .filter(|(_, topic)| topic.claims.contains_key(number))
+                .map(|(name, _)| name.clone())
+                .collect();
             agree(
                 "an attachment's topics and its claims",
                 &attachment.topics,
@@ -173,8 +180,12 @@ impl RegistrationDb {
             &self.channel_count,
             &channels,
         )?;
-        let claims = self.topics.values().flat_map(|topic| topic.claims.values());
-        let claims: usize = claims.map(|claim| 1 + claim.channels.len()).sum();
+        let claims: usize = self
+            .topics
+            .values()
+            .flat_map(|topic| topic.claims.values())
+            .map(|claim| 1 + claim.channels.len())
+            .sum();
         agree("the count of claims and claims", &self.claim_count, &claims)
     }
 }
@@ -211,11 +222,12 @@ impl Topic {
 }
 
 fn agree<T: PartialEq + std::fmt::Debug>(what: &str, kept: &T, expected: &T) -> Result<()> {
-    match kept == expected {
-        true => Ok(()),
-        false => Err(Error::invariant(format!(
+    if kept == expected {
+        Ok(())
+    } else {
+        Err(Error::invariant(format!(
             "{what} differ: {kept:?} and {expected:?}"
-        ))),
+        )))
     }
 }
 

@@ -57,7 +57,8 @@ impl RegistrationDb {
         source: Source,
         origin: Origin,
         producer: &ProducerId,
-        (topic, channel): (&str, Option<&str>),
+        topic: &str,
+        channel: Option<&str>,
         log: &mut RowLog,
     ) -> Result<()> {
         if let Some(number) = self.attachment_of(origin.member, producer) {
@@ -325,8 +326,10 @@ impl Topic {
 
     /// Removes a channel and all claims of it.
     pub(super) fn delete_channel(&mut self, name: &Arc<str>, channel: &str, log: &mut RowLog) {
-        let holders = self.claims_of(Some(channel)).map(|(number, _)| number);
-        let holders: Vec<AttachmentNumber> = holders.collect();
+        let holders: Vec<AttachmentNumber> = self
+            .claims_of(Some(channel))
+            .map(|(number, _)| number)
+            .collect();
         for number in holders {
             self.remove_claim(name, number, channel, log);
         }
@@ -363,7 +366,8 @@ impl Topic {
         at: Option<UnixMillis>,
         log: &mut RowLog,
     ) {
-        let (number, channel) = (released.0, released.1.as_deref());
+        let (number, channel) = released;
+        let (number, channel) = (*number, channel.as_deref());
         let old = match at {
             Some(at) => self.released.insert(released.clone(), at),
             None => self.released.remove(released),

@@ -102,9 +102,11 @@ impl RegistrationDb {
         lifetimes: Lifetimes,
     ) -> Option<Explanation> {
         let found = self.topics.get(topic)?;
-        let known = self.numbers.get(producer);
-        let known = known.and_then(|number| self.explain_known(found, *number, lifetimes));
-        let explanation = known.unwrap_or_else(|| Explanation::unknown(producer));
+        let explanation = self
+            .numbers
+            .get(producer)
+            .and_then(|number| self.explain_known(found, *number, lifetimes))
+            .unwrap_or_else(|| Explanation::unknown(producer));
         // A producer that has reconnected is not reported as disconnected.
         let is_over = |loss: &Loss| {
             matches!(loss, Loss::Disconnected(_)) && !explanation.attachments.is_empty()
@@ -136,9 +138,9 @@ impl RegistrationDb {
         let Some(found) = self.topics.get(topic) else {
             return Vec::new();
         };
-        let claimants = numbers.iter();
-        let claimants = claimants.filter(|number| self.is_name_claimed(topic, **number, None));
-        claimants
+        numbers
+            .iter()
+            .filter(|number| self.is_name_claimed(topic, **number, None))
             .filter_map(|number| self.explain_known(found, *number, lifetimes))
             .collect()
     }
@@ -153,18 +155,17 @@ impl RegistrationDb {
         if let Some((id, _)) = self.numbers.get_key_value(&with_port(port)) {
             return Some(id);
         }
-        let of_host = self
-            .numbers
-            .range(with_port(i64::MIN)..=with_port(i64::MAX));
-        let mut of_host = of_host.take(MOST_OF_A_HOST);
-        let found = of_host.find(|(_, number)| {
-            let view = self
-                .producers
-                .get(number)
-                .and_then(|known| self.view(known));
-            view.is_some_and(|view| view.info.http_port == port)
-        });
-        found.map(|(id, _)| id)
+        self.numbers
+            .range(with_port(i64::MIN)..=with_port(i64::MAX))
+            .take(MOST_OF_A_HOST)
+            .find(|(_, number)| {
+                let view = self
+                    .producers
+                    .get(number)
+                    .and_then(|known| self.view(known));
+                view.is_some_and(|view| view.info.http_port == port)
+            })
+            .map(|(id, _)| id)
     }
 
     /// The topic's deleted channels that are not listed again, in order, as far as they are
@@ -180,8 +181,9 @@ impl RegistrationDb {
         }
         let listed = self.topics.get(topic).map(|topic| &topic.channels);
         let is_listed = |name: &str| listed.is_some_and(|channels| channels.find(name).is_some());
-        let deleted = deleted.into_iter().filter(|(name, _)| !is_listed(name));
         deleted
+            .into_iter()
+            .filter(|(name, _)| !is_listed(name))
             .map(|(name, (at, cause))| ChannelDeletion {
                 name: name.into(),
                 at,
@@ -192,19 +194,22 @@ impl RegistrationDb {
 
     /// The last removal of a topic, if the history remembers one.
     pub fn deletion(&self, topic: &str) -> Option<&HistoryEntry> {
-        let mut deletions = self.deletions_of(topic).into_iter();
-        deletions.rfind(|entry| entry.channel.is_none())
+        self.deletions_of(topic)
+            .into_iter()
+            .rfind(|entry| entry.channel.is_none())
     }
 
     /// The removals of a topic and its channels, in order.
     fn deletions_of(&self, topic: &str) -> Vec<&HistoryEntry> {
         let removals = [Action::Deleted, Action::Expired];
-        let entries = removals.into_iter().flat_map(|action| {
-            let entries = self.history.of_kind(action.kind());
-            entries.filter(move |(_, entry)| entry.action == action)
-        });
-        let entries = entries.filter(|(_, entry)| entry.topic.as_deref() == Some(topic));
-        let mut entries: Vec<&(u64, HistoryEntry)> = entries.collect();
+        let mut entries: Vec<&(u64, HistoryEntry)> = removals
+            .into_iter()
+            .flat_map(|action| {
+                let entries = self.history.of_kind(action.kind());
+                entries.filter(move |(_, entry)| entry.action == action)
+            })
+            .filter(|(_, entry)| entry.topic.as_deref() == Some(topic))
+            .collect();
         entries.sort_unstable_by_key(|(number, _)| *number);
         entries.into_iter().map(|(_, entry)| entry).collect()
     }
@@ -216,8 +221,9 @@ impl RegistrationDb {
         lifetimes: Lifetimes,
     ) -> Option<Explanation> {
         let producer: &Producer = self.producers.get(&number)?;
-        let attachments = producer.attachments.values();
-        let attachments: Vec<ExplainedAttachment> = attachments
+        let attachments: Vec<ExplainedAttachment> = producer
+            .attachments
+            .values()
             .filter_map(|number| self.explain_attachment(topic, *number, lifetimes))
             .collect();
         let tombstone_left = topic.tombstone_left(number, lifetimes);
@@ -249,9 +255,10 @@ impl RegistrationDb {
             inherited: row.incarnation != member.incarnation,
             vacant_since: self.vacant.get(&number).copied(),
             away_since: member.away.map(|away| away.since),
-            hidden: match topic.is_claimed_by(number, None) {
-                true => self.hidden(row, lifetimes),
-                false => Some(Hidden::NotRegistered),
+            hidden: if topic.is_claimed_by(number, None) {
+                self.hidden(row, lifetimes)
+            } else {
+                Some(Hidden::NotRegistered)
             },
         })
     }
@@ -294,15 +301,18 @@ impl RegistrationDb {
             return Vec::new();
         }
         let disconnected = self.disconnections();
-        let former = had.into_iter().filter_map(|(producer, (at, gave_up))| {
-            let ended = disconnected.get(producer).filter(|ended| **ended >= at);
-            let loss = match gave_up {
-                true => Loss::Unregistered(at),
-                false => Loss::Disconnected(*ended?),
-            };
-            Some((producer.clone(), loss))
-        });
-        let mut former: Vec<(ProducerId, Loss)> = former.collect();
+        let mut former: Vec<(ProducerId, Loss)> = had
+            .into_iter()
+            .filter_map(|(producer, (at, gave_up))| {
+                let ended = disconnected.get(producer).filter(|ended| **ended >= at);
+                let loss = if gave_up {
+                    Loss::Unregistered(at)
+                } else {
+                    Loss::Disconnected(*ended?)
+                };
+                Some((producer.clone(), loss))
+            })
+            .collect();
         former.sort_by_key(|(_, loss)| std::cmp::Reverse(loss.at()));
         former.truncate(MOST);
         former
@@ -314,11 +324,15 @@ impl RegistrationDb {
         if self.has_topic(producer, topic) {
             return None;
         }
-        let of_topic = self.former_producers(topic).into_iter();
-        let mut of_topic = of_topic.filter(|(former, _)| former == producer);
+        let mut of_topic = self
+            .former_producers(topic)
+            .into_iter()
+            .filter(|(former, _)| former == producer);
         let ended = || self.disconnections().get(producer).copied();
-        let known = of_topic.next().map(|(_, loss)| loss);
-        known.or_else(|| ended().map(Loss::Disconnected))
+        of_topic
+            .next()
+            .map(|(_, loss)| loss)
+            .or_else(|| ended().map(Loss::Disconnected))
     }
 
     fn has_topic(&self, producer: &ProducerId, topic: &str) -> bool {
@@ -328,9 +342,10 @@ impl RegistrationDb {
 
     /// The time of each producer's last disconnection.
     fn disconnections(&self) -> BTreeMap<&ProducerId, UnixMillis> {
-        let entries = self.history.of_kind(Kind::Nsqd).map(|(_, entry)| entry);
-        let ended = entries.filter(|entry| entry.action == Action::Disconnected);
-        ended
+        self.history
+            .of_kind(Kind::Nsqd)
+            .map(|(_, entry)| entry)
+            .filter(|entry| entry.action == Action::Disconnected)
             .filter_map(|entry| Some((entry.producer.as_ref()?, entry.at)))
             .collect()
     }

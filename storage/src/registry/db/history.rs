@@ -77,9 +77,10 @@ impl History {
             return Ok(());
         }
         let last = kind.most_of_a_second().map(|most| most - 1);
-        let entry = match last.is_some_and(|last| self.has_of_second(kind, at, last)) {
-            true => HistoryEntry::new(at, Action::Omitted(kind), entry.cause),
-            false => entry,
+        let entry = if last.is_some_and(|last| self.has_of_second(kind, at, last)) {
+            HistoryEntry::new(at, Action::Omitted(kind), entry.cause)
+        } else {
+            entry
         };
         self.last += 1;
         log.insert(&Row::History(self.last, entry.clone()))?;
@@ -145,10 +146,12 @@ impl RegistrationDb {
     /// The feature level of the events that the registry has applied.
     pub fn used_level(&self) -> Level {
         // A pin may precede the first clock tick.
-        match self.keeps_history() || self.retention.len() > 0 {
-            true if self.retention.has_sets() => SETS,
-            true => HISTORY,
-            false => FIRST,
+        if !self.keeps_history() && self.retention.len() == 0 {
+            FIRST
+        } else if self.retention.has_sets() {
+            SETS
+        } else {
+            HISTORY
         }
     }
 }
@@ -501,9 +504,12 @@ mod tests {
         }
         let [named, first] = requested(delete("a"));
         story.batch(vec![named, first, delete("b")]);
-        let deleted = story.entries().into_iter();
-        let deleted = deleted.filter(|entry| entry.action == Action::Deleted);
-        let causes: Vec<Cause> = deleted.map(|entry| entry.cause).collect();
+        let causes: Vec<Cause> = story
+            .entries()
+            .into_iter()
+            .filter(|entry| entry.action == Action::Deleted)
+            .map(|entry| entry.cause)
+            .collect();
         let client = Some(client());
         assert_eq!(causes, [Cause::Client(client), Cause::Client(None)]);
     }
@@ -532,8 +538,10 @@ mod tests {
         let entries = story.entries();
         assert!(entries.len() <= 10_000);
         for kind in [Kind::Name, Kind::Nsqd] {
-            let of_kind = entries.iter().filter(|entry| entry.action.kind() == kind);
-            let of_kind: Vec<&HistoryEntry> = of_kind.collect();
+            let of_kind: Vec<&HistoryEntry> = entries
+                .iter()
+                .filter(|entry| entry.action.kind() == kind)
+                .collect();
             assert_eq!(of_kind.len(), kind.most(), "{kind:?}");
             // Each busy second ends with a hint.
             let omitted = Action::Omitted(kind);
@@ -599,9 +607,12 @@ mod tests {
         let (producer, at) = (producer("h1"), 0);
         story.batch(vec![Event::Vacate { producer, at }]);
         story.batch(vec![attach("h1")]);
-        let entries = story.entries().into_iter();
-        let of_nsqd = entries.filter(|entry| entry.action.kind() == Kind::Nsqd);
-        let actions: Vec<Action> = of_nsqd.map(|entry| entry.action).collect();
+        let actions: Vec<Action> = story
+            .entries()
+            .into_iter()
+            .filter(|entry| entry.action.kind() == Kind::Nsqd)
+            .map(|entry| entry.action)
+            .collect();
         let expected = [Action::Connected, Action::Disconnected, Action::Connected];
         assert_eq!(actions, expected);
     }

@@ -81,11 +81,12 @@ impl Loader {
         if !packed.is_in_order() {
             return Err(refuse("the parts of a topic are out of order".into()));
         }
-        let channels = packed.channels.into_iter().map(Arc::from);
-        let mut channels: Channels = channels.collect();
+        let mut channels: Channels = packed.channels.into_iter().map(Arc::from).collect();
         let claims = claims_of(&name, &mut channels, packed.claims, &mut self.scratch)?;
-        let released = packed.released.into_iter();
-        let released = released.map(|(number, channel, at)| ((number, channel.map(Arc::from)), at));
+        let released = packed
+            .released
+            .into_iter()
+            .map(|(number, channel, at)| ((number, channel.map(Arc::from)), at));
         let topic = Topic {
             channels,
             claims,
@@ -177,8 +178,10 @@ impl RegistrationDb {
         self.attachment_numbers = NumberPool::with_taken(self.attachments.keys().copied());
         for (number, attachment) in &self.attachments {
             let row = &attachment.row;
-            let producer = self.producers.get_mut(&row.producer);
-            let producer = producer.ok_or_else(|| dangling("an attachment", "producer"))?;
+            let producer = self
+                .producers
+                .get_mut(&row.producer)
+                .ok_or_else(|| dangling("an attachment", "producer"))?;
             if row.leaving {
                 producer.leaving += 1;
                 self.leaving.insert(*number);
@@ -192,9 +195,10 @@ impl RegistrationDb {
             let attachment = self.attachments.get(number);
             attachment.is_some_and(|attachment| !attachment.row.leaving)
         };
-        match self.vacant.keys().all(is_live) {
-            true => Ok(()),
-            false => Err(dangling("the end of a session", "attachment")),
+        if self.vacant.keys().all(is_live) {
+            Ok(())
+        } else {
+            Err(dangling("the end of a session", "attachment"))
         }
     }
 
@@ -207,8 +211,10 @@ impl RegistrationDb {
                 self.given_up.insert(name.clone());
             }
             for (number, claim) in &topic.claims {
-                let attachment = self.attachments.get(number);
-                let attachment = attachment.ok_or_else(|| dangling("a claim", "attachment"))?;
+                let attachment = self
+                    .attachments
+                    .get(number)
+                    .ok_or_else(|| dangling("a claim", "attachment"))?;
                 claimed.entry(*number).or_default().push(name.clone());
                 self.claim_count += 1 + claim.channels.len();
                 if claim.releasing && !attachment.row.leaving {
@@ -241,15 +247,19 @@ impl PackedTopic {
             && self
                 .claims
                 .is_sorted_by(|one, next| one.number < next.number)
-            && self.tombstones.is_sorted_by(|one, next| one.0 < next.0)
+            && self
+                .tombstones
+                .is_sorted_by(|(one, _), (next, _)| one < next)
             && released.is_sorted_by(|one, next| one < next)
     }
 
     /// The sum of the hashes of its rows. Overwrites `scratch`. A duplicate row counts twice, so the sum cannot match
     /// that of a valid registry.
     fn hash(&self, name: &str, scratch: &mut Vec<u8>) -> Result<u128> {
-        let released = self.released.iter();
-        let released = released.filter_map(|(_, channel, _)| channel.as_ref());
+        let released = self
+            .released
+            .iter()
+            .filter_map(|(_, channel, _)| channel.as_ref());
         let mut names = self.channels.iter().chain(released).map(String::as_str);
         if name.contains('\0') || names.any(|name| name.contains('\0')) {
             // Row keys would be ambiguous.
@@ -278,10 +288,10 @@ impl PackedTopic {
 }
 
 fn channel_at<N>(channels: &[N], position: u32) -> Result<&N> {
-    let channel = usize::try_from(position)
+    usize::try_from(position)
         .ok()
-        .and_then(|position| channels.get(position));
-    channel.ok_or_else(|| dangling("a claim", "channel"))
+        .and_then(|position| channels.get(position))
+        .ok_or_else(|| dangling("a claim", "channel"))
 }
 
 fn dangling(what: &str, missing: &str) -> Error {
@@ -317,17 +327,24 @@ impl RegistrationDb {
         let members = self.members.iter().flat_map(|(id, member)| {
             let known = (member.row != MemberRow::default()).then(|| member.row.clone());
             let row = known.map(|row| Row::Member(*id, row));
-            let starts = member.starts.iter();
-            let starts = starts.map(|(incarnation, start)| Row::Start(*id, *incarnation, *start));
+            let starts = member
+                .starts
+                .iter()
+                .map(|(incarnation, start)| Row::Start(*id, *incarnation, *start));
             row.into_iter().chain(starts)
         });
-        let producers = self.producers.iter();
-        let producers = producers.map(|(number, known)| Row::Producer(*number, known.row.clone()));
-        let attachments = self.attachments.iter();
-        let attachments = attachments
+        let producers = self
+            .producers
+            .iter()
+            .map(|(number, known)| Row::Producer(*number, known.row.clone()));
+        let attachments = self
+            .attachments
+            .iter()
             .map(|(number, attachment)| Row::Attachment(*number, attachment.row.clone()));
-        let vacant = self.vacant.iter();
-        let vacant = vacant.map(|(number, since)| Row::Vacant(*number, *since));
+        let vacant = self
+            .vacant
+            .iter()
+            .map(|(number, since)| Row::Vacant(*number, *since));
         members
             .chain(producers)
             .chain(attachments)

@@ -31,17 +31,20 @@ pub(super) struct Member {
 /// Whether a batch directly follows the last one applied: it is the next of the same incarnation,
 /// or the first of a newer one.
 fn is_next(last: &MemberRow, batch: &MemberBatch) -> bool {
-    match batch.incarnation == last.incarnation {
-        true => Some(batch.sequence) == last.sequence.checked_add(1),
-        false => batch.incarnation > last.incarnation && batch.sequence == 1,
+    if batch.incarnation == last.incarnation {
+        Some(batch.sequence) == last.sequence.checked_add(1)
+    } else {
+        batch.incarnation > last.incarnation && batch.sequence == 1
     }
 }
 
 impl Member {
     /// The first start after an incarnation.
     pub(super) fn start_after(&self, incarnation: u64) -> Option<Start> {
-        let later = self.starts.range(incarnation.checked_add(1)?..);
-        later.map(|(_, start)| *start).next()
+        self.starts
+            .range(incarnation.checked_add(1)?..)
+            .map(|(_, start)| *start)
+            .next()
     }
 }
 
@@ -53,9 +56,10 @@ impl RegistrationDb {
 
     /// The members that have proposed and were not removed.
     pub fn present_members(&self) -> impl Iterator<Item = MemberId> {
-        let members = self.members.iter();
-        let present = members.filter(|(_, member)| !member.row.removed);
-        present.map(|(member, _)| *member)
+        self.members
+            .iter()
+            .filter(|(_, member)| !member.row.removed)
+            .map(|(member, _)| *member)
     }
 
     /// The highest id of a member that has proposed or was removed.
@@ -155,8 +159,10 @@ impl RegistrationDb {
 
     /// A live attachment of a removed member.
     pub(super) fn removed_attachment(&self) -> Option<AttachmentNumber> {
-        let mut removed = self.members.values().filter(|member| member.row.removed);
-        removed.find_map(|member| member.attachments.first().map(|(_, number)| *number))
+        self.members
+            .values()
+            .filter(|member| member.row.removed)
+            .find_map(|member| member.attachments.first().map(|(_, number)| *number))
     }
 
     /// Updates the index of a member's attachments by incarnation.
@@ -168,9 +174,10 @@ impl RegistrationDb {
         added: bool,
     ) {
         let attachments = &mut self.members.entry(member).or_default().attachments;
-        let changed = match added {
-            true => attachments.insert((incarnation, number)),
-            false => attachments.remove(&(incarnation, number)),
+        let changed = if added {
+            attachments.insert((incarnation, number))
+        } else {
+            attachments.remove(&(incarnation, number))
         };
         debug_assert!(
             changed,

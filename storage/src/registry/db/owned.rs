@@ -25,7 +25,10 @@ pub struct Recorded {
 
 /// The position of a scan of [`RegistrationDb::unattended`]: an incarnation, and an attachment that it recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Inherited(u64, AttachmentNumber);
+pub struct Inherited {
+    incarnation: u64,
+    attachment: AttachmentNumber,
+}
 
 impl RegistrationDb {
     /// The attachment of a producer at a member.
@@ -124,8 +127,10 @@ impl RegistrationDb {
         let claim = topic.claims.get(&number);
         if let Some(claim) = claim.filter(|claim| !claim.releasing) {
             let left = most.saturating_sub(names.len());
-            let channels = claim.channels.after(&topic.channels, behind, left);
-            let channels = channels.into_iter();
+            let channels = claim
+                .channels
+                .after(&topic.channels, behind, left)
+                .into_iter();
             names.extend(channels.map(|channel| (name.clone(), Some(channel))));
         }
     }
@@ -164,12 +169,13 @@ impl RegistrationDb {
         let Some(known) = self.members.get(&member) else {
             return Vec::new();
         };
-        let earlier = known.attachments.range(..(incarnation, 0));
-        let abandoned = earlier.take_while(|(recorded, _)| {
-            let start = known.start_after(*recorded);
-            start.is_some_and(|start| start.at <= started_until)
-        });
-        abandoned
+        known
+            .attachments
+            .range(..(incarnation, 0))
+            .take_while(|(recorded, _)| {
+                let start = known.start_after(*recorded);
+                start.is_some_and(|start| start.at <= started_until)
+            })
             .take(most)
             .filter_map(|(_, number)| self.attachments.get(number))
             .filter_map(|attachment| self.producers.get(&attachment.row.producer))
@@ -192,16 +198,23 @@ impl RegistrationDb {
         let Some(known) = self.members.get(&member) else {
             return (Vec::new(), None);
         };
-        let from = behind.map_or(Unbounded, |behind| Excluded((behind.0, behind.1)));
+        let from = behind.map_or(Unbounded, |behind| {
+            Excluded((behind.incarnation, behind.attachment))
+        });
         let inherited = known.attachments.range((from, Excluded((incarnation, 0))));
         let (mut found, mut last) = (Vec::new(), None);
         for (examined, (recorded, number)) in inherited.enumerate() {
             if examined == most {
                 return (found, last);
             }
-            last = Some(Inherited(*recorded, *number));
-            let attachment = self.attachments.get(number);
-            let producer = attachment.and_then(|known| self.producers.get(&known.row.producer));
+            last = Some(Inherited {
+                incarnation: *recorded,
+                attachment: *number,
+            });
+            let producer = self
+                .attachments
+                .get(number)
+                .and_then(|known| self.producers.get(&known.row.producer));
             found.extend(producer.and_then(|producer| {
                 let mut attachments = producer.attachments.values();
                 let is_over = producer.row.ended.is_none_or(|ended| ended <= ended_until);

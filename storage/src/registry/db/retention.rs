@@ -72,13 +72,15 @@ impl Retention {
     }
 
     pub(super) fn rows(&self) -> impl Iterator<Item = Row> {
-        let idle = self.idle.iter().flat_map(|(topic, marks)| {
-            let row = move |(channel, row): (&Option<String>, &IdleRow)| {
-                Row::Idle(topic.clone(), channel.clone(), *row)
-            };
-            marks.iter().map(row)
-        });
-        idle.chain(self.pins_from(None).map(Row::Pinned))
+        self.idle
+            .iter()
+            .flat_map(|(topic, marks)| {
+                let row = move |(channel, row): (&Option<String>, &IdleRow)| {
+                    Row::Idle(topic.clone(), channel.clone(), *row)
+                };
+                marks.iter().map(row)
+            })
+            .chain(self.pins_from(None).map(Row::Pinned))
     }
 
     pub(super) fn load_idle(&mut self, (topic, channel): Listed, row: IdleRow) {
@@ -118,19 +120,22 @@ impl Retention {
     /// The pins in order, beginning with those of this name.
     fn pins_from(&self, name: Option<(&str, &Option<String>)>) -> impl Iterator<Item = Pin> {
         let first = name.map_or(Unbounded, |(topic, _)| Included(topic));
-        let topics = self.pinned.range::<str, _>((first, Unbounded));
-        topics.flat_map(move |(topic, channels)| {
-            let first = name.filter(|(first, _)| first == topic);
-            let first = first.map_or(Unbounded, |(_, channel)| Included(channel));
-            let channels = channels.range((first, Unbounded));
-            channels.flat_map(move |(channel, sets)| {
-                sets.iter().map(move |set| Pin {
-                    topic: topic.clone(),
-                    channel: channel.clone(),
-                    set: set.clone(),
-                })
+        self.pinned
+            .range::<str, _>((first, Unbounded))
+            .flat_map(move |(topic, channels)| {
+                let first = name
+                    .filter(|(first, _)| first == topic)
+                    .map_or(Unbounded, |(_, channel)| Included(channel));
+                channels
+                    .range((first, Unbounded))
+                    .flat_map(move |(channel, sets)| {
+                        sets.iter().map(move |set| Pin {
+                            topic: topic.clone(),
+                            channel: channel.clone(),
+                            set: set.clone(),
+                        })
+                    })
             })
-        })
     }
 
     /// Whether any set declares a name.
@@ -158,7 +163,8 @@ impl Retention {
         let name = (topic.to_string(), channel);
         let indexed = self.by_age.remove(&(row.clock, name.clone()));
         debug_assert!(indexed, "the mark of {name:?} is not indexed by age");
-        log.remove(&Row::Idle(name.0, name.1, row))
+        let (topic, channel) = name;
+        log.remove(&Row::Idle(topic, channel, row))
     }
 }
 
@@ -260,7 +266,8 @@ impl RegistrationDb {
 
     /// Removes a marked name, unless it is no longer idle.
     fn expire_idle(&mut self, name: &Listed, at: UnixMillis, log: &mut RowLog) -> Result<()> {
-        let (topic, channel) = (name.0.as_str(), name.1.as_deref());
+        let (topic, channel) = name;
+        let (topic, channel) = (topic.as_str(), channel.as_deref());
         self.retention.unmark(topic, channel, log)?;
         let found = self.topics.get_key_value(topic);
         let Some((shared, _)) = found.filter(|_| self.is_idle(topic, channel)) else {
@@ -276,8 +283,8 @@ impl RegistrationDb {
             }
         }
         let entry = HistoryEntry {
-            topic: Some(name.0.clone()),
-            channel: name.1.clone(),
+            topic: Some(topic.into()),
+            channel: channel.map(Into::into),
             ..HistoryEntry::new(at, Action::Expired, Cause::Leader)
         };
         self.history.record(entry, log)
@@ -357,7 +364,7 @@ impl RegistrationDb {
         for mark in self.retention.by_age.range((from, Unbounded)) {
             let (_, (topic, channel)) = mark;
             if !self.is_idle(topic, channel.as_deref()) {
-                found.push(mark.1.clone());
+                found.push((topic.clone(), channel.clone()));
             }
             let listed = self.topics.get(topic.as_str());
             work += 1 + listed.map_or(0, |topic| topic.claims.len());
@@ -371,10 +378,14 @@ impl RegistrationDb {
     /// The names without producers, the oldest first, and whether there are more.
     pub fn idle(&self, most: usize) -> (Vec<Idle>, bool) {
         let reading = self.clock.map_or(0, |clock| clock.reading);
-        let marked = self.retention.by_age.iter();
-        let marked = marked.filter(|(_, (topic, channel))| self.is_idle(topic, channel.as_deref()));
+        let marked = self
+            .retention
+            .by_age
+            .iter()
+            .filter(|(_, (topic, channel))| self.is_idle(topic, channel.as_deref()));
         let mut idle = marked.filter_map(|(marked, name)| {
-            let row = self.retention.idle.get(&name.0)?.get(&name.1)?;
+            let (topic, channel) = name;
+            let row = self.retention.idle.get(topic)?.get(channel)?;
             Some(Idle {
                 name: name.clone(),
                 since: row.since,
@@ -390,9 +401,12 @@ impl RegistrationDb {
         if self.retention.pinned.contains_key(topic) {
             return Keeping::Pinned;
         }
-        let mark = self.retention.idle.get(topic);
-        let mark = mark.and_then(|marks| marks.get(&None));
-        let mark = mark.filter(|_| self.is_idle(topic, None));
+        let mark = self
+            .retention
+            .idle
+            .get(topic)
+            .and_then(|marks| marks.get(&None))
+            .filter(|_| self.is_idle(topic, None));
         mark.zip(self.clock).map_or(Keeping::Used, |(mark, clock)| {
             let counted = clock.reading.saturating_sub(mark.clock);
             let left = clock.retention.saturating_sub(counted);
@@ -407,8 +421,10 @@ impl RegistrationDb {
     /// outlive their names.
     pub fn pinned_after(&self, behind: Option<&Pin>, most: usize) -> Vec<(Pin, bool)> {
         let name = behind.map(|pin| (pin.topic.as_str(), &pin.channel));
-        let pins = self.retention.pins_from(name);
-        let pins = pins.filter(|pin| behind.is_none_or(|behind| pin > behind));
+        let pins = self
+            .retention
+            .pins_from(name)
+            .filter(|pin| behind.is_none_or(|behind| pin > behind));
         let is_listed = |pin: &Pin| {
             let topic = self.topics.get(pin.topic.as_str());
             topic.is_some_and(|topic| {
@@ -416,12 +432,12 @@ impl RegistrationDb {
                 channel.is_none_or(|channel| topic.channels.find(channel).is_some())
             })
         };
-        let pins = pins.take(most);
-        let listed = pins.map(|pin| {
-            let is_listed = is_listed(&pin);
-            (pin, is_listed)
-        });
-        listed.collect()
+        pins.take(most)
+            .map(|pin| {
+                let is_listed = is_listed(&pin);
+                (pin, is_listed)
+            })
+            .collect()
     }
 
     /// After how many more milliseconds the next name is removed; `None` if none will be.

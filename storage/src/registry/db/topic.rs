@@ -48,8 +48,10 @@ impl Topic {
 
     /// Whether an attachment claims the topic, or one of its channels, and is not releasing it.
     pub(super) fn is_claimed_by(&self, number: AttachmentNumber, channel: Option<&str>) -> bool {
-        let claim = self.claims.get(&number).filter(|claim| !claim.releasing);
-        claim.is_some_and(self.includes(channel))
+        self.claims
+            .get(&number)
+            .filter(|claim| !claim.releasing)
+            .is_some_and(self.includes(channel))
     }
 
     /// The claims of the topic, or of one of its channels, in order of attachments. Includes those
@@ -59,9 +61,10 @@ impl Topic {
         channel: Option<&str>,
     ) -> impl Iterator<Item = (AttachmentNumber, &TopicClaim)> {
         let includes = self.includes(channel);
-        let claims = self.claims.iter();
-        let claims = claims.filter(move |(_, claim)| includes(claim));
-        claims.map(|(number, claim)| (*number, claim))
+        self.claims
+            .iter()
+            .filter(move |(_, claim)| includes(claim))
+            .map(|(number, claim)| (*number, claim))
     }
 
     /// At most `limit` claims after `cursor`, in order, and the next cursor if there are more.
@@ -90,8 +93,10 @@ impl Topic {
 
     /// The names that a producer released.
     pub(super) fn released_by(&self, number: ProducerNumber) -> Vec<Released> {
-        let of_producer = self.released.range((number, None)..);
-        let of_producer = of_producer.take_while(|((of, _), _)| *of == number);
-        of_producer.map(|(released, _)| released.clone()).collect()
+        self.released
+            .range((number, None)..)
+            .take_while(|((of, _), _)| *of == number)
+            .map(|(released, _)| released.clone())
+            .collect()
     }
 }

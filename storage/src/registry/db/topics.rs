@@ -110,9 +110,10 @@ impl RegistrationDb {
                     .deleted_elsewhere(origin, topic_name, channel, log)?,
                 None => false,
             };
-            return Ok(match just_deleted {
-                true => Ok(()),
-                false => Err(Refusal::ChannelNotFound),
+            return Ok(if just_deleted {
+                Ok(())
+            } else {
+                Err(Refusal::ChannelNotFound)
             });
         };
         let name = name.clone();
@@ -220,8 +221,7 @@ impl DeletedChannels {
     }
 
     pub(super) fn rows(&self) -> impl Iterator<Item = Row> {
-        let rows = self.channels.iter();
-        rows.map(|((topic, channel), row)| {
+        self.channels.iter().map(|((topic, channel), row)| {
             Row::Deleted(topic.clone(), channel.clone(), row.clone())
         })
     }
@@ -232,9 +232,10 @@ impl DeletedChannels {
         topic: &'a str,
     ) -> impl Iterator<Item = (&'a str, UnixMillis)> {
         let from = (topic.to_string(), String::new());
-        let of_topic = self.channels.range(from..);
-        let of_topic = of_topic.take_while(move |((name, _), _)| name == topic);
-        of_topic.map(|((_, channel), row)| (channel.as_str(), row.at))
+        self.channels
+            .range(from..)
+            .take_while(move |((name, _), _)| name == topic)
+            .map(|((_, channel), row)| (channel.as_str(), row.at))
     }
 
     pub(super) fn load(&mut self, topic: String, channel: String, row: DeletedRow) {
@@ -258,8 +259,8 @@ impl DeletedChannels {
             at: origin.at,
             members: vec![origin.member],
         };
-        log.insert(&Row::Deleted(key.0.clone(), key.1.clone(), row.clone()))?;
-        self.load(key.0, key.1, row);
+        log.insert(&Row::Deleted(topic.into(), channel.into(), row.clone()))?;
+        self.load(topic.into(), channel.into(), row);
         debug_assert!(
             self.by_age.len() == self.channels.len(),
             "deleted channels and their index by age differ"
@@ -290,7 +291,7 @@ impl DeletedChannels {
         if origin.at.abs_diff(row.at) > REMEMBERED {
             return Ok(false);
         }
-        let of = |row: &DeletedRow| Row::Deleted(key.0.clone(), key.1.clone(), row.clone());
+        let of = |row: &DeletedRow| Row::Deleted(topic.into(), channel.into(), row.clone());
         let old = of(row);
         row.members.insert(position, origin.member);
         log.replace(&old, &of(row))?;
@@ -315,7 +316,8 @@ impl DeletedChannels {
         if let Some(row) = self.channels.remove(key) {
             let indexed = self.by_age.remove(&(row.at, key.clone()));
             debug_assert!(indexed, "a deleted channel is not indexed by age");
-            log.remove(&Row::Deleted(key.0.clone(), key.1.clone(), row))?;
+            let (topic, channel) = key.clone();
+            log.remove(&Row::Deleted(topic, channel, row))?;
         }
         Ok(())
     }

@@ -20,9 +20,10 @@ pub(crate) fn set_aside(data_path: &Path) -> Result<Option<PathBuf>> {
     }
     DAMAGED_TABLES.remove(data_path)?;
     let aside = data_path.join(DAMAGED_TABLES.name);
-    match is_file {
-        true => std::fs::rename(&folder, &aside).map_err(Error::io("rename", &folder))?,
-        false => TABLES.move_to(data_path, &aside)?,
+    if is_file {
+        std::fs::rename(&folder, &aside).map_err(Error::io("rename", &folder))?;
+    } else {
+        TABLES.move_to(data_path, &aside)?;
     }
     sync_folder(data_path)?;
     Ok(Some(aside))

@@ -32,8 +32,9 @@ pub(in crate::store) fn read(gate: &WriteGate) -> Result<Option<Rows3>> {
             .ok_or_else(|| Error::corrupt(data_path, "the registry has no head row"))?;
         let head = from_version_1("the registry's head", head)?;
         let (mark, state_hash) = decode("the registry's head", &head)?;
-        let rows = table.range(b"", None);
-        let rows = rows.filter(|pair| !matches!(pair, Ok((key, _)) if key == HEAD_KEY));
+        let rows = table
+            .range(b"", None)
+            .filter(|pair| !matches!(pair, Ok((key, _)) if key == HEAD_KEY));
         Ok(Some(Rows3 {
             mark,
             state_hash,

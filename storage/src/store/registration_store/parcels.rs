@@ -37,9 +37,10 @@ impl Parcel {
     /// Adds a topic with its value, or the removal of one. Returns the number of bytes it takes.
     pub(super) fn add(&mut self, topic: &str, packed: Option<&[u8]>) -> Result<usize> {
         let length = |bytes: &[u8]| {
-            let length = u32::try_from(bytes.len()).ok();
-            let length = length.filter(|length| *length != REMOVED);
-            length.ok_or_else(|| refuse(format!("topic {topic} takes more than 4 GiB")))
+            u32::try_from(bytes.len())
+                .ok()
+                .filter(|length| *length != REMOVED)
+                .ok_or_else(|| refuse(format!("topic {topic} takes more than 4 GiB")))
         };
         let value_length = packed.map_or(Ok(REMOVED), length)?;
         self.0.extend(length(topic.as_bytes())?.to_be_bytes());
@@ -57,8 +58,9 @@ impl Parcel {
     /// The rows that store the block under this number.
     pub(super) fn rows(&self, number: u64) -> impl Iterator<Item = PairChange> {
         let pieces = self.0.chunks(LARGEST_SMALL_VALUE);
-        let keys = (0..).map(move |piece| key(number, piece));
-        keys.zip(pieces.map(|piece| Some(piece.to_vec())))
+        (0..)
+            .map(move |piece| key(number, piece))
+            .zip(pieces.map(|piece| Some(piece.to_vec())))
     }
 }
 
@@ -302,8 +304,10 @@ impl StoredTopics {
     /// The number and the length of the oldest block, if there is enough garbage to collect it.
     fn obsolete(&self) -> Option<(u64, usize)> {
         let is_mostly_garbage = self.total > 2 * self.current + TOLERATED;
-        let oldest = self.lengths.front().filter(|_| is_mostly_garbage);
-        oldest.map(|length| (self.oldest, *length))
+        self.lengths
+            .front()
+            .filter(|_| is_mostly_garbage)
+            .map(|length| (self.oldest, *length))
     }
 
     /// Removes the oldest block from the index.
@@ -438,9 +442,10 @@ mod tests {
             for _ in 0..200 {
                 let mut written: BTreeMap<Arc<str>, Option<Vec<u8>>> = BTreeMap::new();
                 for _ in 0..random.random_range(0..100) {
-                    let length = match random.random_ratio(1, 50) {
-                        true => 200_000,
-                        false => random.random_range(0..500),
+                    let length = if random.random_ratio(1, 50) {
+                        200_000
+                    } else {
+                        random.random_range(0..500)
                     };
                     let value = random
                         .random_ratio(3, 4)

@@ -130,9 +130,11 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::disk::fs::{parent_of, sync_folder};
 use crate::disk::write_gate::WriteGate;
@@ -326,7 +328,7 @@ impl Syncer {
 
     /// Makes everything written so far survive a power failure. A failure closes the gate.
     pub(super) fn sync(&self, db: &sled::Db, gate: &WriteGate) -> Result<()> {
-        let mut syncing = self.syncing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut syncing = self.syncing.lock();
         // Checked under the lock: the sync before this one may have failed.
         gate.check()?;
         let outcome = self.flush_and_sync(db, gate, &mut syncing);
@@ -431,7 +433,7 @@ fn watch(engine: &Weak<Inner>) {
 impl Syncer {
     /// Makes every later sync fail: /dev/null cannot be synced.
     pub(super) fn break_sync(&self) {
-        self.syncing.lock().unwrap().file = File::open("/dev/null").unwrap();
+        self.syncing.lock().file = File::open("/dev/null").unwrap();
     }
 }
 

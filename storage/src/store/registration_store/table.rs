@@ -328,8 +328,9 @@ mod tests {
         sequence: u64,
         channels: Vec<(String, String)>,
     ) -> usize {
-        let events = channels.into_iter();
-        let events = events.map(|(topic, channel)| Event::CreateChannel { topic, channel });
+        let events = channels
+            .into_iter()
+            .map(|(topic, channel)| Event::CreateChannel { topic, channel });
         let batch = MemberBatch {
             member: 1,
             incarnation: 1,

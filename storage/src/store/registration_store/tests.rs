@@ -56,7 +56,14 @@ fn an_unfinished_installation_is_damage() {
     assert!(store.load().unwrap().is_none());
     for row in registry(1000).rows() {
         let (key, value) = (row.key(), row.value().unwrap());
-        store.0.current().table.rows.insert(&key, value).unwrap();
+        store
+            .0
+            .current
+            .lock()
+            .table
+            .rows
+            .insert(&key, value)
+            .unwrap();
     }
     let error = store.load().unwrap_err();
     assert!(error.is_damage(), "{error}");
@@ -68,7 +75,7 @@ fn a_table_with_a_number_is_found() {
     let folder = tempfile::tempdir().unwrap();
     let opened = Store::open(folder.path()).unwrap();
     let store = opened.registrations();
-    let engine = store.0.current().engine.clone();
+    let engine = store.0.current.lock().engine.clone();
     let number = seal(NUMBER_KEY, &encode("a number", &7_u64).unwrap());
     let numbers = engine.table(TABLE).unwrap();
     numbers.insert(NUMBER_KEY, number).unwrap();
@@ -200,7 +207,7 @@ fn missing_changed_and_added_rows_are_noticed() {
     ];
     for (key, value) in damages {
         install(&store, 10);
-        let rows = store.0.current().table.rows.clone();
+        let rows = store.0.current.lock().table.rows.clone();
         let damage = format!("{} {value:?}", key.escape_ascii());
         rows.batch([(key, value)]).unwrap();
         let error = store.load().expect_err(&damage);
@@ -228,7 +235,7 @@ fn damaged_tables_are_found_by_a_snapshot_and_written_anew() {
     };
     snapshot(1).unwrap();
     // A page lost by sled shows up as missing rows.
-    let rows = store.0.current().table.rows.clone();
+    let rows = store.0.current.lock().table.rows.clone();
     let lost = parcels::keys(0).start;
     rows.batch([(lost, None)]).unwrap();
     let error = snapshot(2).unwrap_err();

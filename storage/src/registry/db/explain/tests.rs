@@ -104,8 +104,10 @@ impl Story {
     /// it.
     fn hidden(&self) -> (bool, Vec<(MemberId, Option<Hidden>)>) {
         let explained = self.explain();
-        let attachments = explained.attachments.iter();
-        let hidden = attachments.map(|one| (one.member, one.hidden));
+        let hidden = explained
+            .attachments
+            .iter()
+            .map(|one| (one.member, one.hidden));
         (explained.listed, hidden.collect())
     }
 }

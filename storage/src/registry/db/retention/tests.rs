@@ -99,12 +99,17 @@ impl Story {
     }
 
     fn names(&self) -> BTreeSet<Listed> {
-        let topics = self.db.topics().flat_map(|topic| {
-            let channels = self.db.channels(topic).into_iter().flatten();
-            let channels = channels.map(move |channel| listed(topic, Some(channel)));
-            channels.chain([listed(topic, None)])
-        });
-        topics.collect()
+        self.db
+            .topics()
+            .flat_map(|topic| {
+                self.db
+                    .channels(topic)
+                    .into_iter()
+                    .flatten()
+                    .map(move |channel| listed(topic, Some(channel)))
+                    .chain([listed(topic, None)])
+            })
+            .collect()
     }
 
     fn has(&self, topic: &str, channel: Option<&str>) -> bool {
@@ -343,9 +348,12 @@ impl Model {
     fn is_idle(&self, name: &Listed) -> bool {
         let claimed = self.claims.iter().any(|(_, claimed)| claimed == name);
         // Sets keep only the channels that they declare.
-        let pinned = |(set, pin): &(&str, Listed)| match set.is_empty() {
-            true => is_within(name, pin) || is_within(pin, name),
-            false => is_within(pin, name),
+        let pinned = |(set, pin): &(&str, Listed)| {
+            if set.is_empty() {
+                is_within(name, pin) || is_within(pin, name)
+            } else {
+                is_within(pin, name)
+            }
         };
         !claimed && !self.pinned.iter().any(pinned)
     }
@@ -387,9 +395,12 @@ impl Model {
                 self.away.remove(member);
                 // Claims of the name that only away members hold are removed as well.
                 let holds = |other| self.claims.contains(&(other, name.clone()));
-                let others = MEMBERS.into_iter().filter(|other| other != member);
-                let held = others.filter(|other| self.away.contains(other) && holds(*other));
-                let held: Vec<MemberId> = held.chain([*member]).collect();
+                let held: Vec<MemberId> = MEMBERS
+                    .into_iter()
+                    .filter(|other| other != member)
+                    .filter(|other| self.away.contains(other) && holds(*other))
+                    .chain([*member])
+                    .collect();
                 self.unclaim(|member, claimed| held.contains(&member) && is_within(claimed, name));
                 self.drop_ephemeral(name);
             }
@@ -437,12 +448,17 @@ impl Model {
         self.reading += time.min(LONGEST);
         let too_old =
             |marked: &Option<u64>| marked.is_some_and(|marked| marked + RETENTION <= self.reading);
-        let expired = self.names.iter().filter(|(_, marked)| too_old(marked));
-        let expired: Vec<Listed> = expired.map(|(name, _)| name.clone()).collect();
+        let expired: Vec<Listed> = self
+            .names
+            .iter()
+            .filter(|(_, marked)| too_old(marked))
+            .map(|(name, _)| name.clone())
+            .collect();
         for name in expired {
-            match self.is_idle(&name) {
-                true => self.remove(&name),
-                false => drop(self.names.insert(name, None)),
+            if self.is_idle(&name) {
+                self.remove(&name);
+            } else {
+                self.names.insert(name, None);
             }
         }
         let names: Vec<Listed> = self.names.keys().cloned().collect();
