@@ -12,11 +12,17 @@ fn main() {
 
 fn compiler() -> String {
     let compiler = std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into());
-    let output = Command::new(compiler).arg("--version").output();
-    let output = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
+    let output = Command::new(compiler)
+        .arg("--version")
+        .output()
+        .map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
     // "rustc 1.89.0 (29483883e 2025-08-04)"
-    let output = output.unwrap_or_default();
-    output.split_whitespace().nth(1).unwrap_or("").to_string()
+    output
+        .unwrap_or_default()
+        .split_whitespace()
+        .nth(1)
+        .unwrap_or("")
+        .to_string()
 }
 
 /// Returns the commit. The variable takes precedence, because image builds have no repository, and

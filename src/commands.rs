@@ -27,6 +27,7 @@ mod token;
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
+use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser, Subcommand};
@@ -68,21 +69,12 @@ enum Tree {
 #[derive(Debug)]
 pub struct ParsedCommand(Box<Tree>);
 
-/// The outcome of a command that did not fail.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ended {
-    /// It has done what was asked for.
-    Well,
-    /// The compared registries differ.
-    Different,
-}
-
 impl ParsedCommand {
     /// Runs the command.
     ///
     /// # Errors
-    /// Whatever stopped it; its kind determines the program's exit status.
-    pub async fn run(self) -> std::result::Result<Ended, Failed> {
+    /// The error that stopped the command; its kind determines the program's exit status.
+    pub async fn run(self) -> std::result::Result<ExitCode, Failed> {
         match *self.0 {
             Tree::Registry(command) => registry::run(command).await?,
             Tree::Apply(command) => apply::run(command).await?,
@@ -98,7 +90,7 @@ impl ParsedCommand {
             Tree::Token(command) => token::run(&command)?,
             Tree::Generate(command) => generate::run(&command)?,
         }
-        Ok(Ended::Well)
+        Ok(ExitCode::SUCCESS)
     }
 }
 
@@ -202,14 +194,10 @@ fn one_line(error: &clap::Error) -> String {
 
 /// Validates the name of a topic or channel.
 fn name(text: &str) -> std::result::Result<String, String> {
-    match is_valid_name(text.as_bytes()) {
-        true => Ok(text.into()),
-        false => Err(
-            "a name has 1 to 64 letters, digits, '.', '_' or '-', and may end in \
-                      #ephemeral"
-                .into(),
-        ),
+    if is_valid_name(text.as_bytes()) {
+        return Ok(text.into());
     }
+    Err("a name has 1 to 64 letters, digits, '.', '_' or '-', and may end in #ephemeral".into())
 }
 
 /// A member ignores the arguments after its flags. If the first of them is a command, the user did not mean to start a

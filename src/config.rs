@@ -117,8 +117,9 @@ mod tests {
     use super::*;
 
     fn try_config(words: &[&str], variables: &[(&str, &str)]) -> Result<Config> {
-        let variables = variables.iter();
-        let variables = variables.map(|(name, value)| (name.into(), value.into()));
+        let variables = variables
+            .iter()
+            .map(|(name, value)| (name.into(), value.into()));
         match read(words.iter().map(OsString::from), variables, "here")? {
             Invocation::Member { config, .. } => Ok(*config),
             other => panic!("{other:?}"),
@@ -292,8 +293,9 @@ mod tests {
     #[test]
     fn scheduled_backups() {
         assert_eq!(config(&[]).backups(), None);
-        let backups = config(&["--backup-folder=/b", "--backup-keep=3"]).backups();
-        let backups = backups.unwrap();
+        let backups = config(&["--backup-folder=/b", "--backup-keep=3"])
+            .backups()
+            .unwrap();
         assert_eq!(backups.interval, std::time::Duration::from_secs(86_400));
         assert_eq!(backups.keep, 3);
         for (word, text) in [

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 
-use raftlookupd::commands::{Chosen, Ended, choose_as, print_text};
+use raftlookupd::commands::{Chosen, choose_as, print_text};
 use raftlookupd::config::{self, Config, Invocation};
 use raftlookupd::error::{Error, Failed, Result};
 use raftlookupd::logging::{Log, LogSettings};
@@ -28,10 +28,9 @@ fn main() -> ExitCode {
 }
 
 /// Reports the failure of a command, and returns its exit status.
-fn command_exit_code(ended: std::result::Result<Ended, Failed>) -> ExitCode {
+fn command_exit_code(ended: std::result::Result<ExitCode, Failed>) -> ExitCode {
     match ended {
-        Ok(Ended::Well) => ExitCode::SUCCESS,
-        Ok(Ended::Different) => ExitCode::FAILURE,
+        Ok(code) => code,
         Err(failed) => {
             print_error(&format!("raftlookupd: {failed}"));
             ExitCode::from(failed.kind.exit_code())
@@ -42,7 +41,7 @@ fn command_exit_code(ended: std::result::Result<Ended, Failed>) -> ExitCode {
 /// Prints help or the version to standard output.
 fn print_result(text: &str) -> ExitCode {
     let printed = print_text(&format!("{}\n", text.trim_end()));
-    command_exit_code(printed.map(|()| Ended::Well))
+    command_exit_code(printed.map(|()| ExitCode::SUCCESS))
 }
 
 /// Runs a member, unless the flags request help or the version.

@@ -133,10 +133,11 @@ pub(crate) fn compare(members: &[(String, Vec<CommonSetting>)]) -> Differences {
         let [rare @ .., common] = &groups[..] else {
             continue;
         };
-        let Some(runner_up) = rare.last() else {
+        let Some((_, runner_up)) = rare.last() else {
             continue;
         };
-        let is_tie = runner_up.1.len() == common.1.len();
+        let (_, most_common) = common;
+        let is_tie = runner_up.len() == most_common.len();
         let outliers = if is_tie { &groups[..] } else { rare };
         let names = outliers.iter().flat_map(|(_, names)| names);
         differences.outliers.extend(names.map(ToString::to_string));

@@ -56,8 +56,12 @@ pub(crate) fn explain(text: &str, error: &toml::de::Error) -> String {
 
 /// The number of the line that has this byte.
 fn line_at(content: &[u8], position: usize) -> usize {
-    let before = content.iter().take(position);
-    before.filter(|byte| **byte == b'\n').count() + 1
+    content
+        .iter()
+        .take(position)
+        .filter(|byte| **byte == b'\n')
+        .count()
+        + 1
 }
 
 fn is_key(text: &str) -> bool {
@@ -187,9 +191,10 @@ fn without_quotes(key: &str, value: &str) -> Option<String> {
         // Whether the key takes a list is not known here.
         return Some("its value must be in quotes, or be a list as in [\"a\", \"b\"]".into());
     }
-    let shown = match value.len() <= LONGEST_VALUE && !value.contains(['"', '\\']) {
-        true => value,
-        false => "...",
+    let shown = if value.len() <= LONGEST_VALUE && !value.contains(['"', '\\']) {
+        value
+    } else {
+        "..."
     };
     Some(format!("its value must be in quotes: {key} = \"{shown}\""))
 }

@@ -36,8 +36,10 @@ mod tests {
     fn the_first_line_is_nsqlookupds() {
         let lines = lines();
         let (first, second) = lines.split_once('\n').unwrap();
-        let compiler = first.strip_prefix("nsqlookupd v1.3.0 (built w/rust");
-        let compiler = compiler.and_then(|rest| rest.strip_suffix(')')).unwrap();
+        let compiler = first
+            .strip_prefix("nsqlookupd v1.3.0 (built w/rust")
+            .and_then(|rest| rest.strip_suffix(')'))
+            .unwrap();
         let digits = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
         assert!(compiler.split(['.', '-']).take(3).all(digits), "{first}");
         let own = format!("raftlookupd v{RAFTLOOKUPD} (commit ");

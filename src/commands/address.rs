@@ -28,12 +28,13 @@ impl Address {
         check_host_port(host_port).map_err(|_| right())?;
         let authority: Authority = host_port.parse().map_err(|_| right())?;
         // An authority may also contain a user name.
-        match authority.as_str().contains('@') {
-            true => Err(right()),
-            false => Ok(Address {
+        if authority.as_str().contains('@') {
+            Err(right())
+        } else {
+            Ok(Address {
                 is_https,
                 authority,
-            }),
+            })
         }
     }
 
@@ -66,12 +67,6 @@ impl fmt::Display for Address {
     }
 }
 
-/// The address of an nsqd as all commands print it: `host:port`, with brackets around an IPv6 host. An nsqd can announce
-/// any number as its port.
-pub(super) fn nsqd_address(host: &str, port: impl fmt::Display) -> String {
-    crate::config::join_host_port(host, port)
-}
-
 /// Parses the address of an nsqd, with or without brackets around an IPv6 host. Returns the form without brackets,
 /// which members of every version understand.
 pub(super) fn parse_nsqd_address(text: &str) -> Result<String, std::convert::Infallible> {
@@ -87,6 +82,7 @@ pub(super) fn parse_nsqd_address(text: &str) -> Result<String, std::convert::Inf
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::join_host_port;
 
     #[test]
     fn addresses() {
@@ -124,7 +120,7 @@ mod tests {
     #[test]
     fn the_printed_address_of_an_nsqd_is_accepted() {
         for (host, printed) in [("nsqd1", "nsqd1:4150"), ("fd00::7", "[fd00::7]:4150")] {
-            assert_eq!(nsqd_address(host, 4150), printed);
+            assert_eq!(join_host_port(host, 4150), printed);
             let plain = format!("{host}:4150");
             assert_eq!(parse_nsqd_address(printed).unwrap(), plain);
             assert_eq!(parse_nsqd_address(&plain).unwrap(), plain);

@@ -89,11 +89,11 @@ fn compare(declared: &BTreeSet<Listed>, pinned: Vec<PinnedName>) -> Difference {
     } in pinned
     {
         let name = (topic, channel);
-        match declared.contains(&name) {
-            // Otherwise, somebody has deleted it since.
-            true if listed => drop(known.insert(name)),
-            true => {}
-            false => difference.surplus.push(name),
+        if !declared.contains(&name) {
+            difference.surplus.push(name);
+        } else if listed {
+            // A declared name that is not listed was deleted since, and counts as missing.
+            known.insert(name);
         }
     }
     difference.unchanged = known.len();
@@ -118,9 +118,10 @@ pub(super) async fn run(apply: Apply) -> Result<(), Failed> {
     };
     let pinned: PinnedNames = parse(&pinned)?;
     let mut difference = compare(&names, pinned.pinned);
-    let kept = match apply.prune {
-        true => Vec::new(),
-        false => std::mem::take(&mut difference.surplus),
+    let kept = if apply.prune {
+        Vec::new()
+    } else {
+        std::mem::take(&mut difference.surplus)
     };
     if !apply.dry_run {
         let patience = patience.max(RETRY_TIMEOUT);

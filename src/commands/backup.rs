@@ -40,9 +40,10 @@ pub(super) async fn run(command: BackupCommand) -> Result<(), Failed> {
 /// Opens a file, or standard input, as a backup.
 fn open(file: &Path) -> Result<Backup<Box<dyn Read>>, Failed> {
     let opened = || -> raftlookupd_raft::storage::Result<_> {
-        let input: Box<dyn Read> = match file == Path::new(STANDARD) {
-            true => Box::new(std::io::stdin().lock()),
-            false => Box::new(File::open(file).map_err(StorageError::io("open", file))?),
+        let input: Box<dyn Read> = if file == Path::new(STANDARD) {
+            Box::new(std::io::stdin().lock())
+        } else {
+            Box::new(File::open(file).map_err(StorageError::io("open", file))?)
         };
         Backup::open(input, file)
     };
@@ -55,10 +56,10 @@ fn unusable(error: StorageError) -> Failed {
 
 /// Creates the data path, and prints what to do next.
 pub(super) async fn run_restore(command: Restore) -> Result<(), Failed> {
-    let name = command.name.clone().unwrap_or_else(|| {
-        let hostname = gethostname::gethostname();
-        hostname.to_string_lossy().into_owned()
-    });
+    let name = command
+        .name
+        .clone()
+        .unwrap_or_else(|| gethostname::gethostname().to_string_lossy().into_owned());
     // A single member records its address at its first start.
     let alone = || [(name.clone(), String::new())].into();
     let plan = Plan {
@@ -226,8 +227,10 @@ async fn take(take: Take) -> Result<(), Failed> {
     let client = ClusterClient::new(take.endpoints, &take.https, token)?;
     let consistency = if take.stale { "stale" } else { "linearizable" };
     let arguments = [("consistency", consistency)];
-    let stream = client.stream("/cluster/backup", &arguments).await;
-    let stream = stream.map_err(|failed| explain(failed, take.stale))?;
+    let stream = client
+        .stream("/cluster/backup", &arguments)
+        .await
+        .map_err(|failed| explain(failed, take.stale))?;
     match destination {
         Destination::Standard => {
             let mut out = io::stdout().lock();
@@ -255,12 +258,13 @@ enum Destination {
 
 impl Destination {
     fn open(file: &Path) -> Result<Destination, Failed> {
-        let is_shown = |out: &dyn IsTerminal| match out.is_terminal() {
-            true => {
+        let is_shown = |out: &dyn IsTerminal| {
+            if out.is_terminal() {
                 let text = "standard output is a terminal: name a file, or redirect the output";
                 Err(Failed::new(FailureKind::Usage, text))
+            } else {
+                Ok(())
             }
-            false => Ok(()),
         };
         if file == Path::new(STANDARD) {
             is_shown(&io::stdout())?;
@@ -268,9 +272,10 @@ impl Destination {
         }
         let found = std::fs::metadata(file).ok();
         if found.is_some_and(|found| !found.is_file()) {
-            let opened = File::options().write(true).open(file);
-            let opened =
-                opened.map_err(|error| unusable(StorageError::io("write", file)(error)))?;
+            let opened = File::options()
+                .write(true)
+                .open(file)
+                .map_err(|error| unusable(StorageError::io("write", file)(error)))?;
             is_shown(&opened)?;
             return Ok(Destination::Existing(opened));
         }
@@ -314,16 +319,15 @@ async fn copy(mut stream: AnswerStream, out: &mut impl Write, shown: &str) -> Re
         let Some(piece) = piece else {
             break;
         };
-        let written = out.write_all(&piece).map_err(|error| {
+        out.write_all(&piece).map_err(|error| {
             let reason = format!("cannot write the backup to {shown}: {error}");
             Failed::new(FailureKind::Failed, reason)
-        });
-        written?;
+        })?;
         done += piece.len() as u64;
         progress.show(done);
     }
-    let flushed = out.flush();
-    flushed.map_err(|error| Failed::new(FailureKind::Failed, error.to_string()))?;
+    out.flush()
+        .map_err(|error| Failed::new(FailureKind::Failed, error.to_string()))?;
     progress.end();
     Ok(done)
 }
@@ -359,9 +363,10 @@ impl Progress {
     }
 
     fn show(&mut self, done: u64) {
-        let interval = match self.terminal {
-            true => TERMINAL_INTERVAL,
-            false => INTERVAL,
+        let interval = if self.terminal {
+            TERMINAL_INTERVAL
+        } else {
+            INTERVAL
         };
         if self.shown.elapsed() < interval {
             return;
@@ -370,9 +375,10 @@ impl Progress {
         let text = text(done, self.total);
         let mut err = io::stderr();
         // Failing to show progress is not an error.
-        let _ = match self.terminal {
-            true => write!(err, "\r{text}"),
-            false => writeln!(err, "{text}"),
+        let _ = if self.terminal {
+            write!(err, "\r{text}")
+        } else {
+            writeln!(err, "{text}")
         };
     }
 

@@ -15,10 +15,9 @@ use raftlookupd_raft::health::SILENT;
 use serde_json::{Value, json};
 
 use crate::api::{Member, Members, Nsqds, RegisteredNsqd};
-use crate::commands::address::nsqd_address;
 use crate::commands::endpoints::{ClusterClient, Target, parse};
 use crate::commands::output::{Output, note, print};
-use crate::config::{check_host_port, parse_name};
+use crate::config::{check_host_port, join_host_port, parse_name};
 use crate::durations::parse_long_duration;
 use crate::error::{Failed, FailureKind};
 use crate::escape::escape;
@@ -434,7 +433,7 @@ async fn nsqds(client: &ClusterClient) -> Vec<RegisteredNsqd> {
 /// Reports the nsqds that were connected only to this member. The cluster has forgotten them, so no later command can.
 fn report_stranded(before: &[RegisteredNsqd], member: &str) {
     for nsqd in before.iter().filter(|nsqd| nsqd.members == [member]) {
-        let address = nsqd_address(&nsqd.producer.broadcast_address, nsqd.producer.tcp_port);
+        let address = join_host_port(&nsqd.producer.broadcast_address, nsqd.producer.tcp_port);
         note(&format!(
             "the nsqd {} was connected only to {member}, and is no longer listed: give it another \
              --lookupd-tcp-address",

@@ -90,8 +90,9 @@ impl Https {
             }
             None => None,
         };
-        let identity = identity.as_ref();
-        let identity = identity.map(|(certificate, key)| (&**certificate, &**key));
+        let identity = identity
+            .as_ref()
+            .map(|(certificate, key)| (&**certificate, &**key));
         tls::for_commands(Some(&ca), identity)
     }
 }

@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::api::{
     Channels, ClusterHealth, ClusterStatus, ListedNsqd, Nodes, Nsqds, Producer, Topics,
 };
-use crate::commands::address::{Address, nsqd_address};
+use crate::commands::address::Address;
 use crate::commands::credentials::Https;
 use crate::commands::endpoints::{ClusterClient, Target};
 use crate::commands::name;
@@ -26,7 +26,7 @@ use crate::commands::nsqd_client::{
     NsqdError, connect, info, is_loopback, is_unusable, resolve, try_each,
 };
 use crate::commands::output::{counted, note, print};
-use crate::config::split_host_port;
+use crate::config::{join_host_port, split_host_port};
 use crate::error::{Failed, FailureKind};
 use findings::{ChannelsError, Finding, Member, Nsqd, Said, Seen, Visit, judge};
 
@@ -57,9 +57,10 @@ pub(super) async fn run(doctor: Doctor) -> std::result::Result<(), Failed> {
     let found = judge(&seen);
     let checked = checked(&seen);
     let answer = json!({ "checked": checked, "findings": found });
-    let text = match found.is_empty() {
-        true => format!("nothing is wrong: {checked}\n"),
-        false => found.iter().map(Finding::lines).collect(),
+    let text = if found.is_empty() {
+        format!("nothing is wrong: {checked}\n")
+    } else {
+        found.iter().map(Finding::lines).collect()
     };
     print(doctor.target.output, &answer, &text)?;
     let unused = seen.unused_members().join(", ");
@@ -82,8 +83,11 @@ pub(super) async fn run(doctor: Doctor) -> std::result::Result<(), Failed> {
 fn checked(seen: &Seen) -> String {
     let answered = seen.members.iter().filter(|member| member.said.is_ok());
     let members = counted(answered.count(), "member");
-    let visited = seen.nsqds.iter().filter(|nsqd| nsqd.visit.is_some());
-    let visited = visited.count();
+    let visited = seen
+        .nsqds
+        .iter()
+        .filter(|nsqd| nsqd.visit.is_some())
+        .count();
     let nsqds = match seen.nsqds.len() {
         all if all == visited => counted(all, "nsqd"),
         all => format!("{visited} of {all} nsqds"),
@@ -111,11 +115,13 @@ async fn survey(target: &Target, topic: Option<&str>) -> Result<Seen, Failed> {
             said,
         });
     }
-    let silent = members.iter().filter_map(|member| {
-        let reason = member.said.as_ref().err()?;
-        Some(format!("{}: {reason}", member.endpoint))
-    });
-    let silent: Vec<String> = silent.collect();
+    let silent: Vec<String> = members
+        .iter()
+        .filter_map(|member| {
+            let reason = member.said.as_ref().err()?;
+            Some(format!("{}: {reason}", member.endpoint))
+        })
+        .collect();
     let Some((endpoint, _)) = answering.first() else {
         return Err(Failed::new(FailureKind::Unreachable, silent.join("; ")));
     };
@@ -232,14 +238,17 @@ async fn ask_registry(
     let nodes: Nodes = client.read_at(endpoint, "/nodes", &[]).await?;
     let of_topic =
         |node: &ListedNsqd| topic.is_none_or(|topic| node.topics.iter().any(|name| name == topic));
-    let nodes = nodes.producers.into_iter().filter(of_topic);
-    let nsqds = nodes.map(|node| Nsqd {
-        tcp_port: port(node.producer.tcp_port),
-        http_port: port(node.producer.http_port),
-        host: node.producer.broadcast_address,
-        tombstones: node.topics.into_iter().zip(node.tombstones).collect(),
-        ..Nsqd::default()
-    });
+    let nsqds = nodes
+        .producers
+        .into_iter()
+        .filter(of_topic)
+        .map(|node| Nsqd {
+            tcp_port: port(node.producer.tcp_port),
+            http_port: port(node.producer.http_port),
+            host: node.producer.broadcast_address,
+            tombstones: node.topics.into_iter().zip(node.tombstones).collect(),
+            ..Nsqd::default()
+        });
     Ok((topics.topics, nsqds.collect()))
 }
 
@@ -261,8 +270,11 @@ async fn ask_connections(
     nsqds: &mut [Nsqd],
 ) -> Result<(), Failed> {
     let listed: Nsqds = client.read_at(endpoint, "/nsqds", &[]).await?;
-    let listed = listed.nsqds.into_iter();
-    let mut listed: BTreeMap<_, _> = listed.map(|one| (key(&one.producer), one)).collect();
+    let mut listed: BTreeMap<_, _> = listed
+        .nsqds
+        .into_iter()
+        .map(|one| (key(&one.producer), one))
+        .collect();
     for nsqd in nsqds {
         let Some(listed) = listed.remove(&(nsqd.host.clone(), nsqd.tcp_port)) else {
             continue;
@@ -338,7 +350,7 @@ async fn visit(nsqd: &Nsqd) -> Visit {
     };
     match try_each(&addresses, identify).await {
         Ok(Some(info)) if info.broadcast_address != nsqd.host || info.tcp_port != nsqd.tcp_port => {
-            let announced = nsqd_address(&info.broadcast_address, info.tcp_port);
+            let announced = join_host_port(&info.broadcast_address, info.tcp_port);
             let version = info.version;
             Visit::Other(format!(
                 "another nsqd {version}, which announces {announced}"

@@ -39,7 +39,6 @@ use response::{
     refusal, unknown_if_lost,
 };
 
-/// Deadline for connecting.
 const CONNECT: Duration = Duration::from_secs(2);
 
 /// Timeout of the check that a member is running, if there are other endpoints to try.
@@ -328,8 +327,9 @@ impl ClusterClient {
 
     /// A member's report on the cluster's health; the default value if the request fails.
     async fn health(&self, endpoint: &Address) -> ClusterHealth {
-        let health = self.read_at(endpoint, "/cluster/health", &[]).await;
-        health.unwrap_or_default()
+        self.read_at(endpoint, "/cluster/health", &[])
+            .await
+            .unwrap_or_default()
     }
 
     /// The endpoints, with those that have failed earlier at the end.
@@ -353,8 +353,10 @@ impl ClusterClient {
             1 => self.response_timeout,
             _ => ALIVE,
         };
-        let response = self.send_within(&Method::GET, &url, MAX_RESPONSE_BYTES, timeout);
-        let info = serde_json::from_slice::<Value>(&response.await?.body).unwrap_or_default();
+        let response = self
+            .send_within(&Method::GET, &url, MAX_RESPONSE_BYTES, timeout)
+            .await?;
+        let info = serde_json::from_slice::<Value>(&response.body).unwrap_or_default();
         if info.get("tcp_port").is_some() {
             let reason = "it is an nsqd: give the HTTP address of a member";
             return Err(Failed::new(FailureKind::WrongServer, reason));
@@ -432,9 +434,10 @@ impl AnswerStream {
 
 /// Formats the problems of the cluster as a suffix that starts with a colon; empty if there are none.
 fn reason(health: &ClusterHealth) -> String {
-    match health.complaints.is_empty() {
-        true => String::new(),
-        false => format!(": {}", health.complaints.join("; ")),
+    if health.complaints.is_empty() {
+        String::new()
+    } else {
+        format!(": {}", health.complaints.join("; "))
     }
 }
 
@@ -524,8 +527,10 @@ mod tests {
             )
         });
         let client = ClusterClient::new(vec![endpoint], &Https::default(), None).unwrap();
-        let deleted = client.post("/topic/delete", &[("topic", "orders")]).await;
-        let failed = deleted.unwrap_err();
+        let failed = client
+            .post("/topic/delete", &[("topic", "orders")])
+            .await
+            .unwrap_err();
         assert_eq!(failed.kind, FailureKind::WrongServer);
         assert!(failed.reason.contains("it is an nsqd"), "{failed}");
         drop(client);

@@ -89,8 +89,8 @@ mod tests {
             ("raftlookupd-topic-create.1", "\\-\\-endpoints"),
             ("raftlookupd-cluster-add.1", "\\-\\-wait"),
         ] {
-            let written = std::fs::read_to_string(folder.join(page));
-            let written = written.unwrap_or_else(|error| panic!("{page}: {error}"));
+            let written = std::fs::read_to_string(folder.join(page))
+                .unwrap_or_else(|error| panic!("{page}: {error}"));
             assert!(written.contains(text), "{text} in {written}");
         }
     }

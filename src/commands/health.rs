@@ -30,7 +30,6 @@ use crate::user_file;
 /// Timeout for the whole request. A member responds to a probe within 100 ms in every state.
 const ANSWER: Duration = Duration::from_secs(2);
 
-/// Size limit of a response, in bytes.
 const LONGEST: usize = 64 * 1024;
 
 /// Checks whether a member is ready
@@ -92,8 +91,9 @@ pub(super) async fn run(health: HealthCheck) -> std::result::Result<(), Failed> 
         Probe::Ready => endpoint.url("/readyz", &[]),
         Probe::Sync => endpoint.url("/readyz", &[("sync", "")]),
     };
-    let answer = client.ask(&Method::GET, &url, LONGEST, ANSWER).await;
-    let answer = answer
+    let answer = client
+        .ask(&Method::GET, &url, LONGEST, ANSWER)
+        .await
         .map_err(|reason| Failed::new(FailureKind::Unreachable, format!("{endpoint}: {reason}")))?;
     if answer.status.is_success() {
         return print_text("ok\n");
@@ -121,9 +121,10 @@ fn failed_checks(report: &str, status: u16) -> String {
     let failed: Vec<String> = failed
         .map(|check| check.replacen(" failed: ", ": ", 1))
         .collect();
-    match failed.is_empty() {
-        true => format!("answered {status}; is this a raftlookupd?"),
-        false => failed.join("; "),
+    if failed.is_empty() {
+        format!("answered {status}; is this a raftlookupd?")
+    } else {
+        failed.join("; ")
     }
 }
 
@@ -147,8 +148,11 @@ impl LocalMember {
             return tls::for_commands(None, None);
         };
         let certificate = read(&files.certificate)?;
-        let key = files.authorities.as_ref().map(|_| read(&files.key));
-        let key = key.transpose()?;
+        let key = files
+            .authorities
+            .as_ref()
+            .map(|_| read(&files.key))
+            .transpose()?;
         tls::for_own_member(&certificate, key.as_deref())
     }
 }
@@ -171,8 +175,8 @@ fn member(flags: Vec<OsString>) -> Result<LocalMember, Failed> {
                 (None, Some(address)) => ("https", address, config.tls()),
                 (None, None) => return Err(unknown("the member does not serve HTTP".into())),
             };
-            let address = Address::parse(&format!("{scheme}://{}", dialled(listening)));
-            let address = address.map_err(unknown)?;
+            let address =
+                Address::parse(&format!("{scheme}://{}", dialled(listening))).map_err(unknown)?;
             Ok(LocalMember { address, tls })
         }
         Invocation::Help | Invocation::Version => Err(unknown("no member runs here".into())),

@@ -112,10 +112,7 @@ impl HttpClient {
         longest: usize,
         deadline: Duration,
     ) -> Result<Answer, NoAnswer> {
-        let exchange = async {
-            let arriving = self.send(method, url, body).await?;
-            arriving.whole(longest).await
-        };
+        let exchange = async { self.send(method, url, body).await?.whole(longest).await };
         within(deadline, exchange).await
     }
 
@@ -204,11 +201,12 @@ async fn within<T>(
     deadline: Duration,
     work: impl Future<Output = Result<T, NoAnswer>>,
 ) -> Result<T, NoAnswer> {
-    let ended = tokio::time::timeout(deadline, work).await;
-    ended.unwrap_or_else(|_| {
-        let limit = format_duration(deadline);
-        Err(NoAnswer::Lost(format!("no response within {limit}")))
-    })
+    tokio::time::timeout(deadline, work)
+        .await
+        .unwrap_or_else(|_| {
+            let limit = format_duration(deadline);
+            Err(NoAnswer::Lost(format!("no response within {limit}")))
+        })
 }
 
 fn reason(error: &(dyn Error + 'static)) -> String {
@@ -360,8 +358,12 @@ mod tests {
         let address = hanging.local_addr().unwrap();
         let reason = async |scheme: &str| {
             let url = format!("{scheme}://{address}/ping");
-            let answer = client.ask(&Method::GET, &url, 100, 4 * limit).await;
-            answer.err().map(String::from).unwrap_or_default()
+            client
+                .ask(&Method::GET, &url, 100, 4 * limit)
+                .await
+                .err()
+                .map(String::from)
+                .unwrap_or_default()
         };
         assert_eq!(reason("https").await, "no connection within 50ms");
         assert_eq!(reason("http").await, "no response within 200ms");

@@ -19,10 +19,10 @@ mod inventory;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::process::ExitCode;
 
 use clap::Subcommand;
 
-use crate::commands::Ended;
 use crate::commands::address::Address;
 use crate::commands::credentials::Https;
 use crate::commands::endpoints::{Target, endpoints_from_environment};
@@ -145,18 +145,19 @@ pub(super) async fn durable_names(
     target: &Target,
     from: &[Address],
 ) -> Result<BTreeMap<String, BTreeSet<String>>, Failed> {
-    let read = fetch::all(target, from).await;
-    let inventory = read.map_err(|failed| failed.with_kind(FailureKind::Failed))?;
+    let inventory = fetch::all(target, from)
+        .await
+        .map_err(|failed| failed.with_kind(FailureKind::Failed))?;
     Ok(inventory.durable_names())
 }
 
 /// Runs `import` or `diff`. Results go to standard output, everything else to standard error.
-pub(super) async fn run(command: Migrate) -> Result<Ended, Failed> {
+pub(super) async fn run(command: Migrate) -> Result<ExitCode, Failed> {
     // Each has one exit status for all failures. For `diff` that is 2, since 1 means that something differs.
     match command {
         Migrate::Import(import) => import::run(import)
             .await
-            .map(|()| Ended::Well)
+            .map(|()| ExitCode::SUCCESS)
             .map_err(|failed| failed.with_kind(FailureKind::Failed)),
         Migrate::Diff(diff) => diff::run(diff)
             .await
@@ -175,8 +176,11 @@ mod tests {
 
     fn import(words: &[&str]) -> (String, String, bool) {
         let shown = |addresses: Vec<Address>| {
-            let addresses = addresses.iter().map(ToString::to_string);
-            addresses.collect::<Vec<_>>().join(" ")
+            addresses
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+                .join(" ")
         };
         match read(words).unwrap() {
             Tree::Migrate(Migrate::Import(Import {

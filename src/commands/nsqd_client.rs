@@ -20,7 +20,6 @@ use crate::security::tls;
 /// Timeout for each step: resolving the name, connecting, and the response. Consumers wait about as long.
 pub(super) const STEP: Duration = Duration::from_secs(2);
 
-/// Size limit of what an nsqd says about itself, in bytes.
 const LONGEST_INFO: usize = 64 * 1024;
 
 /// How many addresses of one name are tried. Each can take a [`STEP`].
@@ -68,8 +67,9 @@ pub(super) enum NsqdError {
 
 /// Returns the distinct addresses of a host, in the resolver's order.
 pub(super) async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, ResolveError> {
-    let found = timeout(STEP, lookup_host((host, port))).await;
-    let found = found.map_err(|_| ResolveError::Timeout)?;
+    let found = timeout(STEP, lookup_host((host, port)))
+        .await
+        .map_err(|_| ResolveError::Timeout)?;
     let mut addresses = Vec::new();
     for address in found.map_err(ResolveError::Failed)?.take(MAX_ADDRESSES) {
         if !addresses.contains(&address) {
@@ -149,8 +149,10 @@ pub(super) async fn set_lookupds(address: SocketAddr, list: &[String]) -> Result
 async fn get<T: DeserializeOwned>(address: SocketAddr, path: &str) -> Result<T, NsqdError> {
     let url = format!("http://{address}{path}");
     let http = http()?;
-    let answer = http.ask(&Method::GET, &url, LONGEST_INFO, STEP).await;
-    let answer = answer.map_err(String::from)?;
+    let answer = http
+        .ask(&Method::GET, &url, LONGEST_INFO, STEP)
+        .await
+        .map_err(String::from)?;
     check(&answer)?;
     serde_json::from_slice(&answer.body).map_err(|_| NsqdError::Other("it is no nsqd".into()))
 }

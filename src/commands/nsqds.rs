@@ -21,14 +21,14 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::api::{self, RegisteredNsqd};
-use crate::commands::address::{nsqd_address, parse_nsqd_address};
+use crate::commands::address::parse_nsqd_address;
 use crate::commands::endpoints::{ClusterClient, MAX_RESPONSE_BYTES, Target, parse};
 use crate::commands::http_client::each;
 use crate::commands::nsqd_client::{
     NsqdError, ResolveError, connect, info, is_loopback, lookupds, resolve, set_lookupds, try_each,
 };
 use crate::commands::output::{Output, align, counted, note, print};
-use crate::config::split_host_port;
+use crate::config::{join_host_port, split_host_port};
 use crate::error::{Failed, FailureKind};
 use crate::escape::escape;
 use plan::{Change, Entry, Members, Nsqd, Wish, plan};
@@ -109,9 +109,10 @@ pub(super) async fn run(nsqds: NsqdsCommand) -> Result<(), Failed> {
 fn table(answer: &api::Nsqds) -> String {
     let mut rows = vec![["NSQD", "VERSION", "MEMBERS"].map(String::from)];
     rows.extend(answer.nsqds.iter().map(|nsqd| {
-        let members = match nsqd.members.is_empty() {
-            true => "none at the moment".into(),
-            false => nsqd.members.join(", "),
+        let members = if nsqd.members.is_empty() {
+            "none at the moment".into()
+        } else {
+            nsqd.members.join(", ")
         };
         [name(nsqd), nsqd.producer.version.clone(), members]
     }));
@@ -120,7 +121,7 @@ fn table(answer: &api::Nsqds) -> String {
 
 /// The address by which clients know an nsqd.
 fn name(nsqd: &RegisteredNsqd) -> String {
-    nsqd_address(&nsqd.producer.broadcast_address, nsqd.producer.tcp_port)
+    join_host_port(&nsqd.producer.broadcast_address, nsqd.producer.tcp_port)
 }
 
 /// An nsqd whose identity was verified, with the HTTP address at which it can be changed.
@@ -420,8 +421,9 @@ async fn apply(
     let added = change.added.iter().filter_map(|name| members.get(name));
     let list: Vec<String> = old.iter().chain(added).cloned().collect();
     let set = async |list: &[String]| {
-        let result = set_lookupds(nsqd.http, list).await;
-        result.map_err(|error| failed(error.to_string()))
+        set_lookupds(nsqd.http, list)
+            .await
+            .map_err(|error| failed(error.to_string()))
     };
     if !change.added.is_empty() {
         set(&list).await?;
@@ -476,8 +478,10 @@ async fn registers(client: &ClusterClient, nsqd: &Met, members: &[String]) -> Op
 /// Waits until an nsqd has left the members that were dropped. Returns a member that it should have kept, but has
 /// lost: the nsqd's resolver may disagree with this machine's.
 async fn lost_member(client: &ClusterClient, nsqd: &Met, change: &Change) -> Option<String> {
-    let entries = nsqd.known.list.iter();
-    let dropped: Vec<&String> = entries
+    let dropped: Vec<&String> = nsqd
+        .known
+        .list
+        .iter()
         .filter(|entry| change.dropped.contains(&entry.address))
         .filter_map(|entry| entry.member.as_ref())
         .collect();
@@ -501,7 +505,9 @@ async fn connected_members(client: &ClusterClient, nsqd: &Met) -> Vec<String> {
     let known: Result<api::Nsqds, _> = client
         .read_as("/nsqds", &arguments, MAX_RESPONSE_BYTES)
         .await;
-    let mut known = known.into_iter().flat_map(|known| known.nsqds);
-    let found = known.find(|one| name(one) == nsqd.name);
+    let found = known
+        .into_iter()
+        .flat_map(|known| known.nsqds)
+        .find(|one| name(one) == nsqd.name);
     found.map_or(Vec::new(), |one| one.members)
 }

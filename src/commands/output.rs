@@ -128,8 +128,9 @@ pub(super) fn quote(word: &str) -> String {
 
 /// Formats milliseconds since 1970 as a time in UTC, to the second.
 pub(super) fn utc(millis: u64) -> String {
-    let time = i64::try_from(millis).ok();
-    let time = time.and_then(DateTime::from_timestamp_millis);
+    let time = i64::try_from(millis)
+        .ok()
+        .and_then(DateTime::from_timestamp_millis);
     time.map_or_else(
         || format!("{millis} ms"),
         |time| time.to_rfc3339_opts(SecondsFormat::Secs, true),

@@ -61,9 +61,10 @@ pub(super) async fn run(recover: Recover) -> Result<(), Failed> {
     }
     let mut all = Vec::new();
     for data_path in &recover.data_path {
-        let contents = match recover.force_new_cluster {
-            true => force_new_cluster(data_path).await,
-            false => inspect(data_path),
+        let contents = if recover.force_new_cluster {
+            force_new_cluster(data_path).await
+        } else {
+            inspect(data_path)
         };
         give_to_owner(data_path);
         all.push(contents?);
@@ -110,9 +111,10 @@ pub(super) fn give_to_owner(data_path: &Path) {
 
 /// Sets the data in a data path aside. Returns its new directory; `None` if there is no data.
 fn empty(data_path: &Path) -> raftlookupd_raft::storage::Result<Option<PathBuf>> {
-    match own_files::found(data_path)?.is_empty() {
-        true => Ok(None),
-        false => set_aside(data_path).map(Some),
+    if own_files::found(data_path)?.is_empty() {
+        Ok(None)
+    } else {
+        set_aside(data_path).map(Some)
     }
 }
 
@@ -156,11 +158,16 @@ struct RecordedMember {
 
 impl Report {
     fn new(all: &[Contents]) -> Report {
-        let clusters = all.iter().map(|contents| contents.place.as_ref());
-        let clusters: BTreeSet<_> = clusters.flatten().map(|(cluster, _)| cluster).collect();
-        let members = all.iter().filter(|contents| contents.place.is_some());
-        let newest = members.max_by_key(|contents| contents.last);
-        let newest = newest.filter(|_| clusters.len() <= 1);
+        let clusters: BTreeSet<_> = all
+            .iter()
+            .filter_map(|contents| contents.place.as_ref())
+            .map(|(cluster, _)| cluster)
+            .collect();
+        let newest = all
+            .iter()
+            .filter(|contents| contents.place.is_some())
+            .max_by_key(|contents| contents.last)
+            .filter(|_| clusters.len() <= 1);
         Report {
             data_paths: all.iter().map(DataPath::new).collect(),
             newest: newest.map(|contents| contents.data_path.display().to_string()),
@@ -172,8 +179,10 @@ impl Report {
     }
 
     fn table(&self, now: SystemTime) -> String {
-        let tables = self.data_paths.iter().map(|one| one.table(now) + "\n");
-        tables.collect()
+        self.data_paths
+            .iter()
+            .map(|one| one.table(now) + "\n")
+            .collect()
     }
 
     /// What to do with the data paths that the table shows.
@@ -213,21 +222,24 @@ impl Report {
 impl DataPath {
     fn new(contents: &Contents) -> DataPath {
         let place = contents.place.as_ref();
-        let members = contents.members.iter();
-        let members = members.map(|(id, (name, address, votes))| RecordedMember {
-            id: *id,
-            name: name.clone(),
-            peer_address: address.clone(),
-            role: if *votes { "voter" } else { "learner" },
-        });
+        let (last_term, last_index) = contents.last;
+        let members = contents
+            .members
+            .iter()
+            .map(|(id, (name, address, votes))| RecordedMember {
+                id: *id,
+                name: name.clone(),
+                peer_address: address.clone(),
+                role: if *votes { "voter" } else { "learner" },
+            });
         DataPath {
             data_path: contents.data_path.display().to_string(),
             name: contents.name.clone(),
             cluster_id: place.map(|(cluster, _)| cluster.clone()),
             id: place.map(|(_, id)| *id),
             members: members.collect(),
-            last_index: contents.last.1,
-            last_term: contents.last.0,
+            last_index,
+            last_term,
             vote_term: contents.voted_in,
             topics: contents.totals.topics,
             channels: contents.totals.channels,
@@ -267,8 +279,10 @@ impl DataPath {
         let (Some(at), Some(millis)) = (&self.last_change_at, self.last_change) else {
             return "unknown".into();
         };
-        let since_1970 = now.duration_since(UNIX_EPOCH).unwrap_or_default();
-        let ago = since_1970.saturating_sub(Duration::from_millis(millis));
+        let ago = now
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .saturating_sub(Duration::from_millis(millis));
         let ago = Duration::from_secs(ago.as_secs());
         format!("{at}, {} ago", format_duration(ago))
     }

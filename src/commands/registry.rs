@@ -180,9 +180,10 @@ pub(super) fn declared_as_flag(words: Vec<OsString>) -> Vec<OsString> {
     let mut known: Vec<OsString> = Vec::new();
     for word in words {
         let is_value = word == "declared" && known.pop_if(|last| last == "--output").is_some();
-        match is_value || word == "--output=declared" {
-            true => known.push("--declared".into()),
-            false => known.push(word),
+        if is_value || word == "--output=declared" {
+            known.push("--declared".into());
+        } else {
+            known.push(word);
         }
     }
     known
@@ -325,8 +326,11 @@ pub(super) async fn run(registry: RegistryCommand) -> Result<(), Failed> {
         } => {
             let answer = explain(&client, &topic, &producer).await?;
             let arguments = [("topic", &*topic), ("producer", &producer)];
-            let all = client.read_each("/explain", &arguments).await;
-            let all: Vec<Explained> = all.into_values().collect();
+            let all: Vec<Explained> = client
+                .read_each("/explain", &arguments)
+                .await
+                .into_values()
+                .collect();
             show(output, &answer, |found: Explained| found.of_producer(&all))
         }
         Verb::Events(which) => show::follow(&client, output, &which).await,
@@ -394,8 +398,9 @@ async fn tombstone(
     client
         .post_idempotent("/topic/tombstone", &arguments)
         .await?;
-    let answer = explain(client, topic, node).await;
-    let answer = answer.map_err(|failed| failed.after_change("the tombstone was set"))?;
+    let answer = explain(client, topic, node)
+        .await
+        .map_err(|failed| failed.after_change("the tombstone was set"))?;
     show(output, &answer, |found: Explained| found.summary + "\n")
 }
 

@@ -64,9 +64,10 @@ pub(super) fn for_everything(name: &str) -> (String, String) {
 }
 
 fn new_secret() -> String {
-    let secret = rand::random::<[u8; 32]>();
-    let secret = secret.iter().map(|byte| format!("{byte:02x}"));
-    secret.fold(String::from(PREFIX), |text, digits| text + &digits)
+    rand::random::<[u8; 32]>()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .fold(String::from(PREFIX), |text, digits| text + &digits)
 }
 
 impl Token {
@@ -75,12 +76,13 @@ impl Token {
         let scopes = self
             .scope
             .iter()
-            .map(|scope| format!("\"{}\"", scope.name()));
-        let scopes = scopes.collect::<Vec<_>>().join(", ");
+            .map(|scope| format!("\"{}\"", scope.name()))
+            .collect::<Vec<_>>()
+            .join(", ");
         let expires = self
             .expires
-            .map(|after| utc(now.saturating_add(millis(after))));
-        let expires = expires.map(|time| format!("expires = {time}\n"));
+            .map(|after| utc(now.saturating_add(millis(after))))
+            .map(|time| format!("expires = {time}\n"));
         format!(
             "[tokens.{}]\nhash = \"{}\"\nscopes = [{scopes}]\n{}",
             self.name,

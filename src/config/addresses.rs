@@ -110,20 +110,23 @@ enum Pattern {
 impl Announcements {
     /// Parses a list such as `10.1.0.0/16=10.1.0.0/16,10.1.0.0/16=*.dc1.example.com`.
     pub(super) fn parse(text: &str) -> Result<Announcements, String> {
-        let entries = text.split(',').map(|entry| {
-            let (network, address) = entry.trim().split_once('=').ok_or_else(|| {
-                format!("{entry:?} must be NETWORK=ADDRESS, like 10.1.0.0/16=*.dc1.example.com")
-            })?;
-            let networks = Networks::parse(network)?;
-            Ok((networks, Pattern::parse(address)?))
-        });
-        entries.collect::<Result<_, String>>().map(Announcements)
+        text.split(',')
+            .map(|entry| {
+                let (network, address) = entry.trim().split_once('=').ok_or_else(|| {
+                    format!("{entry:?} must be NETWORK=ADDRESS, like 10.1.0.0/16=*.dc1.example.com")
+                })?;
+                let networks = Networks::parse(network)?;
+                Ok((networks, Pattern::parse(address)?))
+            })
+            .collect::<Result<_, String>>()
+            .map(Announcements)
     }
 
     /// Whether an nsqd that connects from `client` may announce this address.
     pub fn allow(&self, client: IpAddr, announced: &str) -> bool {
-        let mut entries = self.0.iter();
-        entries.any(|(networks, pattern)| networks.contains(client) && pattern.matches(announced))
+        self.0
+            .iter()
+            .any(|(networks, pattern)| networks.contains(client) && pattern.matches(announced))
     }
 }
 
@@ -142,9 +145,10 @@ impl Pattern {
                 "{text:?} must be a host name, *.domain, a network or an address"
             ));
         }
-        Ok(match is_suffix {
-            true => Pattern::Suffix(name.into()),
-            false => Pattern::Host(name.into()),
+        Ok(if is_suffix {
+            Pattern::Suffix(name.into())
+        } else {
+            Pattern::Host(name.into())
         })
     }
 

@@ -36,11 +36,13 @@ pub(super) fn read(
     variables: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<Environment> {
     let flags = declared();
-    let named = flags.iter().filter_map(|flag| {
-        let name = flag.get_long()?;
-        Some((environment_name(name), (name, type_name(flag) == "bool")))
-    });
-    let named: BTreeMap<String, (&str, bool)> = named.collect();
+    let named: BTreeMap<String, (&str, bool)> = flags
+        .iter()
+        .filter_map(|flag| {
+            let name = flag.get_long()?;
+            Some((environment_name(name), (name, type_name(flag) == "bool")))
+        })
+        .collect();
     let mut environment = Environment::default();
     let ours = variables.into_iter().filter_map(|(variable, value)| {
         let variable = variable.into_string().ok()?;
@@ -55,9 +57,10 @@ pub(super) fn read(
             continue;
         };
         if value.is_empty() {
-            let hint = match variable == INITIAL_CLUSTER {
-                true => "; for more than one member, list them as name=host:port,...",
-                false => "",
+            let hint = if variable == INITIAL_CLUSTER {
+                "; for more than one member, list them as name=host:port,..."
+            } else {
+                ""
             };
             let warning = format!("ignoring {variable}: it is empty{hint}");
             environment.warnings.push(warning);
@@ -133,8 +136,8 @@ mod tests {
             ("RAFTLOOKUPD_NAME", ""),
             ("RAFTLOOKUPD_VERSION", "true"),
             ("RAFTLOOKUPD_TOKEN", "rlk_1"),
-        ]);
-        let environment = environment.unwrap();
+        ])
+        .unwrap();
         assert_eq!(
             environment.settings,
             ["--data-path=/data", "--tcp-address=:1"]
@@ -185,8 +188,9 @@ mod tests {
     fn non_utf8_variables_are_refused() {
         use std::os::unix::ffi::OsStringExt;
         let path = OsString::from_vec(b"/data/caf\xe9".to_vec());
-        let refused = read([("RAFTLOOKUPD_DATA_PATH".into(), path)]);
-        let text = refused.unwrap_err().to_string();
+        let text = read([("RAFTLOOKUPD_DATA_PATH".into(), path)])
+            .unwrap_err()
+            .to_string();
         assert!(
             text.contains("RAFTLOOKUPD_DATA_PATH") && text.contains("UTF-8"),
             "{text}"

@@ -102,16 +102,15 @@ fn setting(name: &str, kind: &str, value: &Value) -> Result<String> {
 /// The entries of a list or table, separated by commas.
 fn joined(value: &Value) -> Option<String> {
     let entries: Option<Vec<String>> = match value {
-        Value::Array(list) => {
-            let texts = list.iter().map(Value::as_str);
-            texts.map(|text| text.map(String::from)).collect()
-        }
-        Value::Table(table) => {
-            let pairs = table.iter();
-            pairs
-                .map(|(key, value)| Some(format!("{key}={}", value.as_str()?)))
-                .collect()
-        }
+        Value::Array(list) => list
+            .iter()
+            .map(Value::as_str)
+            .map(|text| text.map(String::from))
+            .collect(),
+        Value::Table(table) => table
+            .iter()
+            .map(|(key, value)| Some(format!("{key}={}", value.as_str()?)))
+            .collect(),
         _ => None,
     };
     Some(entries?.join(","))

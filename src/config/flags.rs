@@ -223,8 +223,10 @@ pub(super) fn declared() -> Vec<Arg> {
 
 /// Returns the name of a flag's type.
 pub(super) fn type_name(flag: &Arg) -> &str {
-    let names = flag.get_value_names().unwrap_or_default();
-    names.first().map_or("", |name| name.as_str())
+    flag.get_value_names()
+        .unwrap_or_default()
+        .first()
+        .map_or("", |name| name.as_str())
 }
 
 fn parse_on_off(text: &str) -> std::result::Result<bool, &'static str> {
@@ -284,8 +286,9 @@ fn parse_bytes(text: &str) -> std::result::Result<u64, String> {
         // A unit such as `M` is ambiguous: it is decimal in some programs and binary in others.
         _ => None,
     };
-    let bytes = unit.and_then(|unit| times(number.trim_end(), unit));
-    let bytes = bytes.and_then(|bytes| u64::try_from(bytes).ok());
+    let bytes = unit
+        .and_then(|unit| times(number.trim_end(), unit))
+        .and_then(|bytes| u64::try_from(bytes).ok());
     bytes.ok_or_else(|| "must be a number of bytes, like 67108864, 64MB or 64MiB".into())
 }
 

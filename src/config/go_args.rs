@@ -103,8 +103,11 @@ fn text(word: OsString) -> Result<String> {
         .map_err(|word| Error::Usage(format!("{word:?} is not valid UTF-8")))
 }
 
-/// The column widths of raftlookupd's own flags and their help.
-const COLUMNS: (usize, usize) = (36, 60);
+/// The width of the column with the names of raftlookupd's own flags.
+const FLAG_COLUMN_WIDTH: usize = 36;
+
+/// The width of the column with their help.
+const HELP_COLUMN_WIDTH: usize = 60;
 
 /// Returns the text of `--help`.
 pub fn usage() -> String {
@@ -158,19 +161,21 @@ fn as_go_prints(flag: &Arg) -> String {
 }
 
 fn in_columns(flag: &Arg) -> String {
-    let (left, right) = COLUMNS;
     let mut rows = vec![String::new()];
     for word in help(flag).split(' ') {
         match rows.last_mut() {
             Some(row) if row.is_empty() => row.push_str(word),
-            Some(row) if row.len() + 1 + word.len() <= right => *row += &format!(" {word}"),
+            Some(row) if row.len() + 1 + word.len() <= HELP_COLUMN_WIDTH => {
+                *row += &format!(" {word}")
+            }
             _ => rows.push(word.to_string()),
         }
     }
     let flag_and_type = format!("--{} {}", name(flag), type_name(flag));
     let firsts = std::iter::once(flag_and_type.as_str()).chain(std::iter::repeat(""));
-    let rows = firsts.zip(rows);
-    rows.map(|(first, row)| format!("  {first:<left$} {row}\n"))
+    firsts
+        .zip(rows)
+        .map(|(first, row)| format!("  {first:<FLAG_COLUMN_WIDTH$} {row}\n"))
         .collect()
 }
 
@@ -179,8 +184,7 @@ fn name(flag: &Arg) -> &str {
 }
 
 fn help(flag: &Arg) -> String {
-    let help = flag.get_help().map(ToString::to_string);
-    let help = help.unwrap_or_default();
+    let help = flag.get_help().map(ToString::to_string).unwrap_or_default();
     match (flag.get_default_values(), type_name(flag)) {
         ([default], "string") => format!("{help} (default {default:?})"),
         ([default], _) => format!("{help} (default {})", default.display()),

@@ -56,11 +56,13 @@ impl Config {
     /// The address at which other members reach this one if it listens on this port.
     pub(crate) fn peer_broadcast_address(&self, port: u16) -> String {
         let listed = || self.initial_cluster.as_ref()?.get(self.name()).cloned();
-        let given = self.peer_broadcast_address.clone().or_else(listed);
-        given.unwrap_or_else(|| match self.broadcast_address() {
-            "" => join_host_port(&self.hostname, port),
-            host => join_host_port(host, port),
-        })
+        self.peer_broadcast_address
+            .clone()
+            .or_else(listed)
+            .unwrap_or_else(|| match self.broadcast_address() {
+                "" => join_host_port(&self.hostname, port),
+                host => join_host_port(host, port),
+            })
     }
 
     /// Where HTTP clients connect; `None` if they must use HTTPS.

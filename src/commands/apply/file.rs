@@ -52,7 +52,7 @@ impl Declaration {
         };
         let mut mistakes = Mistakes::default();
         let declaration = mistakes.declaration(keys);
-        match declaration.filter(|_| mistakes.0.is_empty()) {
+        match declaration.filter(|_| mistakes.errors.is_empty()) {
             Some(declaration) => Ok(declaration),
             None => Err(mistakes.listed()),
         }
@@ -100,22 +100,25 @@ fn explain_toml(text: &str, error: &toml::de::Error) -> String {
     }
 }
 
-/// The mistakes that were found.
+/// Validates the values of a file, and collects the errors.
 #[derive(Default)]
-struct Mistakes(Vec<String>);
+struct Mistakes {
+    errors: Vec<String>,
+}
 
 impl Mistakes {
     fn note(&mut self, place: &str, mistake: &str) {
-        self.0.push(format!("{}: {mistake}", place.escape_debug()));
+        self.errors
+            .push(format!("{}: {mistake}", place.escape_debug()));
     }
 
     fn listed(mut self) -> Vec<String> {
-        let more = self.0.len().saturating_sub(MOST_MISTAKES);
+        let more = self.errors.len().saturating_sub(MOST_MISTAKES);
         if more > 0 {
-            self.0.truncate(MOST_MISTAKES);
-            self.0.push(format!("{more} more mistakes"));
+            self.errors.truncate(MOST_MISTAKES);
+            self.errors.push(format!("{more} more mistakes"));
         }
-        self.0
+        self.errors
     }
 
     fn declaration(&mut self, keys: Vec<(String, Item)>) -> Option<Declaration> {
@@ -137,13 +140,13 @@ impl Mistakes {
                 }
             }
         }
-        if self.0.is_empty() && set.is_none() {
+        if self.errors.is_empty() && set.is_none() {
             self.note(
                 "set",
                 "missing; it is the name of these topics as a whole, such as \"shop\"",
             );
         }
-        if self.0.is_empty() && names.is_none() {
+        if self.errors.is_empty() && names.is_none() {
             self.note("topics", "missing");
         }
         Some(Declaration {
@@ -280,11 +283,15 @@ pub(in crate::commands) fn write(topics: &BTreeMap<String, BTreeSet<String>>) ->
         "# The name of this set. Each file needs its own.\nset = \"default\"\n\n[topics]\n",
     );
     for (topic, channels) in topics {
-        let channels = channels.iter().map(|channel| format!("\"{channel}\""));
-        let channels = channels.collect::<Vec<_>>().join(", ");
-        match topic.contains('.') {
-            true => text.push_str(&format!("\"{topic}\" = [{channels}]\n")),
-            false => text.push_str(&format!("{topic} = [{channels}]\n")),
+        let channels = channels
+            .iter()
+            .map(|channel| format!("\"{channel}\""))
+            .collect::<Vec<_>>()
+            .join(", ");
+        if topic.contains('.') {
+            text.push_str(&format!("\"{topic}\" = [{channels}]\n"));
+        } else {
+            text.push_str(&format!("{topic} = [{channels}]\n"));
         }
     }
     text

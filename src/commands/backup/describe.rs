@@ -9,9 +9,9 @@ use raftlookupd_raft::storage::backup::{Backup, Origin};
 use raftlookupd_raft::storage::registry::db::{Lifetimes, ProducerView, RegistrationDb, Totals};
 use serde::Serialize;
 
-use crate::commands::address::nsqd_address;
 use crate::commands::backup::{open, unusable};
 use crate::commands::output::{Output, named_values, print_text, utc, write_stdout};
+use crate::config::join_host_port;
 use crate::error::Failed;
 use crate::json;
 
@@ -81,9 +81,10 @@ impl Description {
             member: origin.member.clone(),
             raftlookupd_version: software,
             taken_at: utc(origin.taken_at),
-            consistency: match origin.stale {
-                true => "stale",
-                false => "linearizable",
+            consistency: if origin.stale {
+                "stale"
+            } else {
+                "linearizable"
             },
             index: origin.index,
             term: origin.term,
@@ -166,8 +167,9 @@ fn write(mut out: impl Write, description: &Description, db: &RegistrationDb) ->
         channels: db.channels(topic).into_iter().flatten().collect(),
         producers: {
             let producers = db.producers(topic, all).into_iter().flatten();
-            let address =
-                |view: ProducerView<'_>| nsqd_address(&view.id.broadcast_address, view.id.tcp_port);
+            let address = |view: ProducerView<'_>| {
+                join_host_port(&view.id.broadcast_address, view.id.tcp_port)
+            };
             producers.map(address).collect()
         },
     });

@@ -32,30 +32,34 @@ impl Members {
 
     /// Finds a member by name or id.
     pub(super) fn find(&self, wanted: &str) -> Option<&Member> {
-        let mut members = self.members.iter();
         let by_id = |member: &&Member| member.id.to_string() == wanted;
-        let by_name = members.find(|member| member.name == wanted);
-        by_name.or_else(|| self.members.iter().find(by_id))
+        self.members
+            .iter()
+            .find(|member| member.name == wanted)
+            .or_else(|| self.members.iter().find(by_id))
     }
 
     /// Finds the newest member of this name with at least this id.
     pub(super) fn newest(&self, name: &str, from: u64) -> Option<&Member> {
-        let members = self.members.iter();
-        let named = members.filter(|member| member.name == name && member.id >= from);
-        named.max_by_key(|member| member.id)
+        self.members
+            .iter()
+            .filter(|member| member.name == name && member.id >= from)
+            .max_by_key(|member| member.id)
     }
 
     /// The command that starts another member, or one of these at a new address.
     pub(super) fn start_command(&self, name: &str, address: &str) -> String {
-        let members = self.members.iter();
-        let mut list: BTreeMap<&str, &str> = members
+        let mut list: BTreeMap<&str, &str> = self
+            .members
+            .iter()
             .map(|member| (&*member.name, &*member.peer_address))
             .collect();
         list.insert(name, address);
         let list = list
             .iter()
-            .map(|(name, address)| format!("{name}={address}"));
-        let list = list.collect::<Vec<_>>().join(",");
+            .map(|(name, address)| format!("{name}={address}"))
+            .collect::<Vec<_>>()
+            .join(",");
         let (host, port) = split_host_port(address).unwrap_or((address, ""));
         let mut words = vec![
             "raftlookupd".into(),
@@ -102,9 +106,10 @@ impl Members {
             .map(String::from),
         ];
         rows.extend(self.members.iter().map(|member| {
-            let role = match member.leader {
-                true => "leader".into(),
-                false => member.role.clone(),
+            let role = if member.leader {
+                "leader".into()
+            } else {
+                member.role.clone()
             };
             let dash = || "-".to_string();
             [
@@ -199,13 +204,14 @@ pub(in crate::commands) async fn status(
         registry_size(registry.topics, registry.channels, registry.producers),
         tolerance.map_or_else(|| "-".into(), |members| members.to_string()),
         level(members.feature_level),
-        match healthy {
-            true => "healthy".into(),
-            false => complaints
+        if healthy {
+            "healthy".into()
+        } else {
+            complaints
                 .iter()
                 .map(|text| in_lines(text))
                 .collect::<Vec<_>>()
-                .join("\n"),
+                .join("\n")
         }
     );
     print(output, &answer, &text)?;

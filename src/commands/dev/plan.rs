@@ -141,9 +141,11 @@ impl TrialCluster {
 
     /// The flags of a member.
     pub(super) fn flags(&self, place: &Place) -> Vec<String> {
-        let others = self.members.iter();
-        let others = others.map(|other| format!("{}={HOST}:{}", other.name, other.peer));
-        let others: Vec<String> = others.collect();
+        let others: Vec<String> = self
+            .members
+            .iter()
+            .map(|other| format!("{}={HOST}:{}", other.name, other.peer))
+            .collect();
         // The plan's flags come last, to take precedence.
         let mut flags = self.member_flags.clone();
         if let Some(secured) = &self.secured {
@@ -164,8 +166,11 @@ impl TrialCluster {
     /// The command that starts a member by hand, from any directory.
     pub(super) fn command(&self, place: &Place) -> String {
         let words = self.flags(place);
-        let words = std::iter::once(self.program.display().to_string()).chain(words);
-        words.map(|word| quote(&word)).collect::<Vec<_>>().join(" ")
+        std::iter::once(self.program.display().to_string())
+            .chain(words)
+            .map(|word| quote(&word))
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     /// The HTTP ports to watch.
@@ -249,9 +254,10 @@ impl TrialCluster {
     /// Commands to try.
     pub(super) fn commands(&self, pids: &[u32]) -> String {
         let each = |flag: &str, port: fn(&Place) -> u16| {
-            let flags = self.members.iter();
-            let flags = flags.map(|place| format!(" {flag}={HOST}:{}", port(place)));
-            flags.collect::<String>()
+            self.members
+                .iter()
+                .map(|place| format!(" {flag}={HOST}:{}", port(place)))
+                .collect::<String>()
         };
         let urls: Vec<String> = self.members.iter().map(|place| self.url(place)).collect();
         let pid = pids.first().copied().unwrap_or(0);
@@ -375,8 +381,9 @@ mod tests {
 
     #[test]
     fn impossible_plans() {
-        let said = lay_out(Some(9), Some(65_000), None, &[]);
-        let said = said.unwrap_err().to_string();
+        let said = lay_out(Some(9), Some(65_000), None, &[])
+            .unwrap_err()
+            .to_string();
         assert!(said.contains("--base-port 65000 is too high"), "{said}");
         for (extra, text) in [
             (&["--bogus"][..], "flag provided but not defined: -bogus"),

@@ -46,8 +46,7 @@ impl Secured {
         if self.auth.exists() {
             return Ok(());
         }
-        let created = self.create();
-        created.map_err(|reason| {
+        self.create().map_err(|reason| {
             let folder = self.folder.display();
             Failed::other(format!("cannot make certificates in {folder}: {reason}"))
         })
@@ -90,8 +89,9 @@ impl Secured {
             ("tls-key", &self.key),
             ("auth-file", &self.auth),
         ];
-        let files = files.map(|(flag, file)| format!("--{flag}={}", file.display()));
-        let mut flags = files.to_vec();
+        let mut flags = files
+            .map(|(flag, file)| format!("--{flag}={}", file.display()))
+            .to_vec();
         flags.push(format!("--https-address={HOST}:{https}"));
         flags
     }

@@ -89,12 +89,10 @@ impl Story {
 
     /// Lists the members that the user has to stop.
     pub(super) fn left_over(&self) -> Vec<String> {
-        let by_hand = self
+        self
             .members
             .iter()
-            .filter(|member| matches!(member.state, State::ByHand { .. }));
-        by_hand
-            .map(|member| {
+            .filter(|member| matches!(member.state, State::ByHand { .. })).map(|member| {
                 let name = &member.name;
                 format!("{name} was started by hand and still runs; stop it in the terminal where it was started")
             })
@@ -164,14 +162,19 @@ impl DevMember {
 /// The member that a majority, itself included, reports as leader in the newest term. A dead leader
 /// does not count, nor does what a member remembers from before a restart.
 fn find_leader(sights: &[Sight]) -> Option<(usize, u64)> {
-    let views = sights.iter().enumerate();
-    let views = views.filter_map(|(index, sight)| match sight {
-        Sight::Up(view) => Some((index, view)),
-        _ => None,
-    });
-    let views: Vec<(usize, &View)> = views.collect();
-    let known = views.iter().filter(|(_, view)| view.leader.is_some());
-    let newest = known.map(|(_, view)| view.term).max()?;
+    let views: Vec<(usize, &View)> = sights
+        .iter()
+        .enumerate()
+        .filter_map(|(index, sight)| match sight {
+            Sight::Up(view) => Some((index, view)),
+            _ => None,
+        })
+        .collect();
+    let newest = views
+        .iter()
+        .filter(|(_, view)| view.leader.is_some())
+        .map(|(_, view)| view.term)
+        .max()?;
     let follow = |view: &View, id| view.term == newest && view.leader == Some(id);
     let (index, leader) = views.iter().find(|(_, view)| follow(view, view.id))?;
     let followers = views.iter().filter(|(_, view)| follow(view, leader.id));
@@ -181,13 +184,11 @@ fn find_leader(sights: &[Sight]) -> Option<(usize, u64)> {
 /// The path and query of the polling requests. The query marks the lines that they cause in the members' logs.
 pub(super) const STATUS_TARGET: &str = "/cluster/status?for=dev";
 
-/// The pause between two rounds.
+/// The delay between two rounds.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// The deadline for one response.
 const ANSWER: Duration = Duration::from_secs(1);
 
-/// Size limit of a response, in bytes.
 const LONGEST: usize = 1024 * 1024;
 
 /// The result of polling one member.

@@ -26,9 +26,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use crate::commands::address::nsqd_address;
 use crate::commands::nsqd_client::is_loopback;
-use crate::config::split_host_port;
+use crate::config::{join_host_port, split_host_port};
 use crate::escape::escape;
 use crate::suggestion::closest;
 
@@ -58,9 +57,12 @@ impl Seen {
             .flat_map(|nsqd| &nsqd.members)
             .flatten()
             .collect();
-        let members = self.members.iter().flat_map(|member| &member.said);
-        let unused = members.filter(|said| !used.is_empty() && !used.contains(&said.name));
-        unused.map(|said| &*said.name).collect()
+        self.members
+            .iter()
+            .flat_map(|member| &member.said)
+            .filter(|said| !used.is_empty() && !used.contains(&said.name))
+            .map(|said| &*said.name)
+            .collect()
     }
 }
 
@@ -172,8 +174,7 @@ impl Finding {
             format!("{}: {}", self.about, self.problem),
             format!("  {} ({})", self.advice, self.kind),
         ];
-        let lines = lines.map(|line| format!("{}\n", escape(&line)));
-        lines.concat()
+        lines.map(|line| format!("{}\n", escape(&line))).concat()
     }
 }
 
@@ -192,8 +193,13 @@ pub(super) fn judge(seen: &Seen) -> Vec<Finding> {
     let mut members = seen.members.iter().flat_map(|member| &member.said);
     let is_trial = members.all(Said::announces_loopback)
         && seen.nsqds.iter().all(|nsqd| nsqd.remote_members.is_empty());
-    let members = seen.members.iter().flat_map(|member| &member.said);
-    let members = members.map(|said| said.members).max().unwrap_or_default();
+    let members = seen
+        .members
+        .iter()
+        .flat_map(|member| &member.said)
+        .map(|said| said.members)
+        .max()
+        .unwrap_or_default();
     for nsqd in &seen.nsqds {
         judge_nsqd(nsqd, members, is_trial, &mut found);
     }
@@ -325,8 +331,8 @@ fn grouped<'a>(members: impl Iterator<Item = &'a Said>, value: fn(&Said) -> Stri
     for said in members {
         groups.entry(value(said)).or_default().push(&said.name);
     }
-    let groups = groups.iter();
     groups
+        .iter()
         .map(|(value, names)| format!("{value} at {}", some(names)))
         .collect()
 }
@@ -390,9 +396,10 @@ fn judge_nsqd(nsqd: &Nsqd, members: usize, is_trial: bool, found: &mut Vec<Findi
         Some(Visit::Unknown(reason)) => {
             let is_id =
                 nsqd.host.len() == CONTAINER_ID && nsqd.host.chars().all(|c| c.is_ascii_hexdigit());
-            let hint = match is_id {
-                true => ", and looks like the id of a container",
-                false => "",
+            let hint = if is_id {
+                ", and looks like the id of a container"
+            } else {
+                ""
             };
             let problem = format!("its name does not resolve here{hint}: {reason}");
             add("address-unknown", problem, announce);
@@ -444,14 +451,18 @@ fn judge_nsqd(nsqd: &Nsqd, members: usize, is_trial: bool, found: &mut Vec<Findi
 
 impl Nsqd {
     pub(super) fn address(&self) -> String {
-        nsqd_address(&self.host, self.tcp_port)
+        join_host_port(&self.host, self.tcp_port)
     }
 }
 
 /// Joins names, and truncates a long list.
 fn some(names: &[&str]) -> String {
-    let shown = names.iter().take(NAMED).copied().collect::<Vec<_>>();
-    let shown = shown.join(", ");
+    let shown = names
+        .iter()
+        .take(NAMED)
+        .copied()
+        .collect::<Vec<_>>()
+        .join(", ");
     match names.len().saturating_sub(NAMED) {
         0 => shown,
         more => format!("{shown} and {more} more"),

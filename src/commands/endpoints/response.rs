@@ -166,8 +166,12 @@ fn staleness(headers: &HeaderMap) -> Option<Duration> {
     {
         return None;
     }
-    let millis = headers.get("x-raftlookupd-staleness-ms")?;
-    let millis = millis.to_str().ok()?.parse().ok()?;
+    let millis = headers
+        .get("x-raftlookupd-staleness-ms")?
+        .to_str()
+        .ok()?
+        .parse()
+        .ok()?;
     Some(Duration::from_millis(millis))
 }
 

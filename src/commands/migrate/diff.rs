@@ -2,23 +2,24 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::process::ExitCode;
 
 use raftlookupd_raft::storage::registry::values::is_ephemeral;
 
-use crate::commands::Ended;
 use crate::commands::migrate::Diff;
 use crate::commands::migrate::fetch::Sides;
 use crate::commands::migrate::inventory::{Inventory, Listing, NsqdAddress, TopicContents};
 use crate::commands::output::{note, write_stdout};
 use crate::error::Failed;
 
-/// Reads both sides and prints what differs.
-pub(super) async fn run(diff: Diff) -> Result<Ended, Failed> {
+/// Reads both sides and prints what differs. The exit status is 1 if anything differs.
+pub(super) async fn run(diff: Diff) -> Result<ExitCode, Failed> {
     let sides = Sides::read(diff.registries).await?;
     let differences = compare(&sides.there, &sides.here);
     write_stdout(|out| {
-        let mut differences = differences.iter();
-        differences.try_for_each(|one| writeln!(out, "{}", line(one, &sides.each)))
+        differences
+            .iter()
+            .try_for_each(|one| writeln!(out, "{}", line(one, &sides.each)))
     })?;
     let ephemeral = sides.there.ephemeral_names();
     if ephemeral > 0 {
@@ -30,10 +31,10 @@ pub(super) async fn run(diff: Diff) -> Result<Ended, Failed> {
             "no difference: topics {}, channels {}, producers of topics {}",
             all.topics, all.channels, all.producers
         ));
-        return Ok(Ended::Well);
+        return Ok(ExitCode::SUCCESS);
     }
     note(&format!("differences: {}", differences.len()));
-    Ok(Ended::Different)
+    Ok(ExitCode::FAILURE)
 }
 
 /// Formats a difference, with the nsqlookupds that list the item.
@@ -41,8 +42,11 @@ fn line(Difference { side, item }: &Difference, each: &[(String, Inventory)]) ->
     match side {
         Side::Here => format!("only here: {item}"),
         Side::There => {
-            let listing = each.iter().filter(|(_, inventory)| inventory.has(item));
-            let names: Vec<&str> = listing.map(|(name, _)| name.as_str()).collect();
+            let names: Vec<&str> = each
+                .iter()
+                .filter(|(_, inventory)| inventory.has(item))
+                .map(|(name, _)| name.as_str())
+                .collect();
             format!("only at {}: {item}", names.join(","))
         }
     }
@@ -95,14 +99,15 @@ pub(super) fn compare(there: &Inventory, here: &Inventory) -> Vec<Difference> {
     let mut found = Vec::new();
     for name in names {
         let mut differs = |side, item| found.push(Difference { side, item });
-        let sides = (there.topics.get(name), here.topics.get(name));
+        let (source_topic, cluster_topic) = (there.topics.get(name), here.topics.get(name));
         let durable = !is_ephemeral(name);
-        match sides {
+        match (source_topic, cluster_topic) {
             (Some(_), None) if durable => differs(Side::There, Item::Topic(name.clone())),
             (None, Some(_)) if durable => differs(Side::Here, Item::Topic(name.clone())),
             _ => {}
         }
-        let (there, here) = (sides.0.unwrap_or(&nothing), sides.1.unwrap_or(&nothing));
+        let there = source_topic.unwrap_or(&nothing);
+        let here = cluster_topic.unwrap_or(&nothing);
         let channels = there.channels.symmetric_difference(&here.channels);
         for channel in channels.filter(|channel| durable && !is_ephemeral(channel)) {
             let channel = channel.clone();
@@ -117,8 +122,11 @@ pub(super) fn compare(there: &Inventory, here: &Inventory) -> Vec<Difference> {
             .collect();
         for producer in producers {
             let topic = name.clone();
-            let listings = (there.producers.get(producer), here.producers.get(producer));
-            if let Some((side, item)) = compare_listings(topic, producer, listings) {
+            let source_listing = there.producers.get(producer);
+            let cluster_listing = here.producers.get(producer);
+            if let Some((side, item)) =
+                compare_listings(topic, producer, source_listing, cluster_listing)
+            {
                 differs(side, item);
             }
         }
@@ -129,7 +137,8 @@ pub(super) fn compare(there: &Inventory, here: &Inventory) -> Vec<Difference> {
 fn compare_listings(
     topic: String,
     producer: &NsqdAddress,
-    (there, here): (Option<&Listing>, Option<&Listing>),
+    there: Option<&Listing>,
+    here: Option<&Listing>,
 ) -> Option<(Side, Item)> {
     let producer = producer.clone();
     match (there, here) {

@@ -47,14 +47,17 @@ impl Sides {
         let role = Role::Source {
             stale: registries.stale,
         };
-        let sources = registries.from.into_iter().map(|address| {
-            let name = address.to_string();
-            Ok((
-                name,
-                Lookupd::new(role, vec![address], https, token.clone())?,
-            ))
-        });
-        let sources = sources.collect::<Result<Vec<_>, Failed>>()?;
+        let sources = registries
+            .from
+            .into_iter()
+            .map(|address| {
+                let name = address.to_string();
+                Ok((
+                    name,
+                    Lookupd::new(role, vec![address], https, token.clone())?,
+                ))
+            })
+            .collect::<Result<Vec<_>, Failed>>()?;
         // Reading can take a long time, and a wrong address should be reported immediately.
         for registry in sources.iter().map(|(_, source)| source).chain([&cluster]) {
             registry.client.ping().await?;
@@ -125,8 +128,11 @@ const LONGEST_CHANNELS: usize = 8 << 20;
 /// The limit of topics and channels in one registry. All of them are held in memory.
 const MOST_NAMES: usize = 5_000_000;
 
-/// How many invalid names are shown, and how much of each, in characters.
-const ODD_NAMES: (usize, usize) = (10, 64);
+/// How many invalid names are shown.
+const MAX_INVALID_EXAMPLES: usize = 10;
+
+/// How much of each invalid name is shown.
+const MAX_EXAMPLE_CHARS: usize = 64;
 
 /// Invalid names, which are skipped.
 #[derive(Default)]
@@ -209,10 +215,10 @@ impl Odd {
         let (valid, odd): (Vec<String>, Vec<String>) = names
             .into_iter()
             .partition(|name| is_valid_name(name.as_bytes()));
-        let (most, longest) = ODD_NAMES;
         self.count += odd.len();
-        for name in odd.iter().take(most - self.shown.len().min(most)) {
-            let start: String = name.chars().take(longest).collect();
+        let room = MAX_INVALID_EXAMPLES.saturating_sub(self.shown.len());
+        for name in odd.iter().take(room) {
+            let start: String = name.chars().take(MAX_EXAMPLE_CHARS).collect();
             self.shown.push(format!("{start:?}"));
         }
         valid

@@ -5,7 +5,7 @@ use std::fmt;
 
 use raftlookupd_raft::storage::registry::values::is_ephemeral;
 
-use crate::commands::address::nsqd_address;
+use crate::config::join_host_port;
 use crate::escape::escape;
 
 /// The contents of one registry, or of several together.
@@ -68,13 +68,14 @@ impl Inventory {
 
     /// The topics with their channels, without ephemeral names.
     pub(super) fn durable_names(self) -> BTreeMap<String, BTreeSet<String>> {
-        let topics = self.topics.into_iter();
-        let topics = topics.filter(|(name, _)| !is_ephemeral(name));
-        let durable = topics.map(|(name, mut topic)| {
-            topic.channels.retain(|channel| !is_ephemeral(channel));
-            (name, topic.channels)
-        });
-        durable.collect()
+        self.topics
+            .into_iter()
+            .filter(|(name, _)| !is_ephemeral(name))
+            .map(|(name, mut topic)| {
+                topic.channels.retain(|channel| !is_ephemeral(channel));
+                (name, topic.channels)
+            })
+            .collect()
     }
 
     /// Counts everything except ephemeral names.
@@ -95,14 +96,19 @@ impl Inventory {
 
     /// Counts the ephemeral topics, and the ephemeral channels of other topics.
     pub(super) fn ephemeral_names(&self) -> usize {
-        let each = self.topics.iter().map(|(name, topic)| {
-            if is_ephemeral(name) {
-                return 1;
-            }
-            let channels = topic.channels.iter();
-            channels.filter(|channel| is_ephemeral(channel)).count()
-        });
-        each.sum()
+        self.topics
+            .iter()
+            .map(|(name, topic)| {
+                if is_ephemeral(name) {
+                    return 1;
+                }
+                topic
+                    .channels
+                    .iter()
+                    .filter(|channel| is_ephemeral(channel))
+                    .count()
+            })
+            .sum()
     }
 }
 
@@ -117,7 +123,7 @@ impl TopicContents {
 impl fmt::Display for NsqdAddress {
     /// `broadcast_address:tcp_port`, escaped: nsqds may announce anything.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let address = nsqd_address(&self.broadcast_address, self.tcp_port);
+        let address = join_host_port(&self.broadcast_address, self.tcp_port);
         f.write_str(&escape(&address))
     }
 }

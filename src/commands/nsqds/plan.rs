@@ -25,14 +25,16 @@ pub(super) struct Nsqd {
 
 impl Nsqd {
     fn lists(&self, member: &str) -> bool {
-        let mut list = self.list.iter();
-        list.any(|entry| entry.member.as_deref() == Some(member))
+        self.list
+            .iter()
+            .any(|entry| entry.member.as_deref() == Some(member))
     }
 
     /// Whether the entries of this member are known well enough to be dropped.
     fn can_drop(&self, member: &str) -> bool {
-        let mut list = self.list.iter();
-        list.any(|entry| entry.member.as_deref() == Some(member) && !entry.is_uncertain)
+        self.list
+            .iter()
+            .any(|entry| entry.member.as_deref() == Some(member) && !entry.is_uncertain)
     }
 
     /// Whether the member is in the nsqd's list, but the nsqd is not connected to it.
@@ -99,8 +101,9 @@ pub(super) fn plan(members: &Members, nsqds: &[Nsqd], busy: &[String], wish: Wis
         .zip(nsqds)
         .any(|(chosen, nsqd)| relieve(nsqd, chosen, &mut load).is_some())
     {}
-    let changes = chosen.iter().zip(nsqds);
-    changes
+    chosen
+        .iter()
+        .zip(nsqds)
         .map(|(chosen, nsqd)| change(chosen, nsqd, wish))
         .collect()
 }
@@ -266,8 +269,10 @@ mod tests {
         let changes = plan(&all, &nsqds, &[], wish);
         let mut has: BTreeMap<String, usize> = BTreeMap::new();
         for (change, nsqd) in changes.iter().zip(&nsqds) {
-            let kept = nsqd.connected.iter();
-            let kept = kept.filter(|name| !change.dropped.contains(&address(name)));
+            let kept = nsqd
+                .connected
+                .iter()
+                .filter(|name| !change.dropped.contains(&address(name)));
             let of_one: Vec<&String> = kept.chain(&change.added).collect();
             assert_eq!(of_one.len(), 2, "{change:?}");
             for name in of_one {

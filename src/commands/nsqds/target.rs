@@ -59,8 +59,9 @@ mod tests {
     use super::*;
 
     fn addresses(text: &str) -> Vec<SocketAddr> {
-        let words = text.split_whitespace();
-        words.map(|word| word.parse().unwrap()).collect()
+        text.split_whitespace()
+            .map(|word| word.parse().unwrap())
+            .collect()
     }
 
     #[test]

@@ -9,10 +9,10 @@ use crate::api::{
     Explained, ExplainedConnection, ExplainedProducer, History, IdleNames, Lookup, Nodes,
     PinnedNames, Producer,
 };
-use crate::commands::address::nsqd_address;
 use crate::commands::endpoints::{ClusterClient, parse};
 use crate::commands::output::{Output, Pipe, align, note, pretty_json, utc, write_stdout};
 use crate::commands::registry::Events;
+use crate::config::join_host_port;
 use crate::durations::format_duration;
 use crate::error::Failed;
 
@@ -58,17 +58,17 @@ impl PinnedNames {
 
 impl Lookup {
     pub(super) fn text(&self, topic: &str) -> String {
-        let channels = match self.channels.is_empty() {
-            true => "none".into(),
-            false => self.channels.join(", "),
+        let channels = if self.channels.is_empty() {
+            "none".into()
+        } else {
+            self.channels.join(", ")
         };
-        let producers = match self.producers.is_empty() {
-            true => format!("no producers; raftlookupd explain {topic} says why\n"),
-            false => {
-                let mut rows = vec![["PRODUCER", "HTTP", "HOSTNAME", "VERSION"].map(String::from)];
-                rows.extend(self.producers.iter().map(Producer::cells));
-                align(&rows)
-            }
+        let producers = if self.producers.is_empty() {
+            format!("no producers; raftlookupd explain {topic} says why\n")
+        } else {
+            let mut rows = vec![["PRODUCER", "HTTP", "HOSTNAME", "VERSION"].map(String::from)];
+            rows.extend(self.producers.iter().map(Producer::cells));
+            align(&rows)
         };
         format!("{producers}\nchannels: {channels}\n")
     }
@@ -86,14 +86,19 @@ impl Nodes {
         ];
         let mut rows = vec![head.map(String::from)];
         rows.extend(self.producers.iter().map(|node| {
-            let tombstoned = node.topics.iter().zip(&node.tombstones);
-            let tombstoned = tombstoned.filter(|(_, tombstoned)| **tombstoned);
-            let tombstoned: Vec<&str> = tombstoned.map(|(topic, _)| topic.as_str()).collect();
+            let tombstoned: Vec<&str> = node
+                .topics
+                .iter()
+                .zip(&node.tombstones)
+                .filter(|(_, tombstoned)| **tombstoned)
+                .map(|(topic, _)| topic.as_str())
+                .collect();
             let [producer, http, hostname, version] = node.producer.cells();
             let topics = node.topics.len().to_string();
-            let tombstoned = match tombstoned.is_empty() {
-                true => "-".into(),
-                false => tombstoned.join(","),
+            let tombstoned = if tombstoned.is_empty() {
+                "-".into()
+            } else {
+                tombstoned.join(",")
             };
             [producer, http, hostname, version, topics, tombstoned]
         }));
@@ -123,9 +128,10 @@ impl IdleNames {
             };
             [name.topic.clone(), channel, dash(), kept]
         }));
-        let more = match self.more {
-            true => "and more: only the oldest are shown\n",
-            false => "",
+        let more = if self.more {
+            "and more: only the oldest are shown\n"
+        } else {
+            ""
         };
         align(&rows) + more
     }
@@ -134,7 +140,7 @@ impl IdleNames {
 impl Producer {
     fn cells(&self) -> [String; 4] {
         [
-            nsqd_address(&self.broadcast_address, self.tcp_port),
+            join_host_port(&self.broadcast_address, self.tcp_port),
             self.http_port.to_string(),
             self.hostname.clone(),
             self.version.clone(),
@@ -153,30 +159,37 @@ impl ExplainedProducer {
 impl Explained {
     /// Formats the explanation of a topic, with a sentence about each of its producers.
     pub(super) fn of_topic(&self) -> String {
-        let producers = self.producers.iter();
-        let producers = producers.map(|producer| format!("  {}\n", producer.summary));
+        let producers = self
+            .producers
+            .iter()
+            .map(|producer| format!("  {}\n", producer.summary));
         let text = format!("{}\n{}", self.summary, producers.collect::<String>());
         text + &self.former() + &self.deleted()
     }
 
     fn former(&self) -> String {
-        let former = self.topic.former_producers.iter();
-        let former = former.map(|one| {
-            let how = match (one.unregistered_ms, one.disconnected_ms) {
-                (Some(millis), _) => format!("unregistered it {}", ago(millis)),
-                (None, millis) => format!("disconnected {}", ago(millis.unwrap_or_default())),
-            };
-            format!("  {} had it, and {how}\n", one.producer)
-        });
-        former.collect()
+        self.topic
+            .former_producers
+            .iter()
+            .map(|one| {
+                let how = match (one.unregistered_ms, one.disconnected_ms) {
+                    (Some(millis), _) => format!("unregistered it {}", ago(millis)),
+                    (None, millis) => format!("disconnected {}", ago(millis.unwrap_or_default())),
+                };
+                format!("  {} had it, and {how}\n", one.producer)
+            })
+            .collect()
     }
 
     /// Formats the explanation of one producer, with the members that it is connected to. Each member knows only the
     /// PINGs that it receives, so their times come from the responses of `all` endpoints.
     pub(super) fn of_producer(&self, all: &[Explained]) -> String {
         let heard_ms = |member: &ExplainedConnection| {
-            let known = all.iter().flat_map(|answer| &answer.producers);
-            let known = known.flat_map(|one| &one.members).chain([member]);
+            let known = all
+                .iter()
+                .flat_map(|answer| &answer.producers)
+                .flat_map(|one| &one.members)
+                .chain([member]);
             known
                 .filter(|one| one.id == member.id)
                 .find_map(|one| one.heard_ms)
@@ -189,12 +202,13 @@ impl Explained {
         let head = ["MEMBER", "CONNECTED", "FROM", "LAST PING", "HIDDEN"];
         let mut rows = vec![head.map(String::from)];
         rows.extend(members.iter().map(|member| {
-            let (connected, heard) = match member.inherited {
-                true => ("before its restart".into(), "-".into()),
-                false => (
+            let (connected, heard) = if member.inherited {
+                ("before its restart".into(), "-".into())
+            } else {
+                (
                     ago(member.connected_ms),
                     heard_ms(member).map_or_else(|| "?".into(), ago),
-                ),
+                )
             };
             [
                 member.name.clone(),
@@ -205,9 +219,10 @@ impl Explained {
             ]
         }));
         let asks = |member: &&ExplainedConnection| heard_ms(member).is_none() && !member.inherited;
-        let unknown = match members.iter().any(asks) {
-            true => "?: only that member knows; it does not answer, or is not in --endpoints\n",
-            false => "",
+        let unknown = if members.iter().any(asks) {
+            "?: only that member knows; it does not answer, or is not in --endpoints\n"
+        } else {
+            ""
         };
         let (summary, deleted) = (&self.summary, self.deleted());
         format!("{summary}\n\n{}{unknown}{deleted}", align(&rows))
@@ -215,15 +230,16 @@ impl Explained {
 
     fn deleted(&self) -> String {
         let deleted = self.topic.deleted_channels.iter();
-        let deleted = deleted.map(|one| {
-            let by = one.deleted_by.as_ref().map(|by| format!(" by {by}"));
-            let (name, ago) = (&one.name, ago(one.deleted_ms));
-            format!(
-                "channel {name} was deleted {ago}{}\n",
-                by.unwrap_or_default()
-            )
-        });
-        deleted.collect()
+        deleted
+            .map(|one| {
+                let by = one.deleted_by.as_ref().map(|by| format!(" by {by}"));
+                let (name, ago) = (&one.name, ago(one.deleted_ms));
+                format!(
+                    "channel {name} was deleted {ago}{}\n",
+                    by.unwrap_or_default()
+                )
+            })
+            .collect()
     }
 }
 
@@ -269,15 +285,18 @@ async fn ask(
     if events.is_empty() && which.producer.is_some() && since == which.since.as_deref() {
         note("no events found; an nsqd that is no longer connected is known only by its TCP port");
     }
-    let lines = events.iter();
-    let lines = lines.map(|event| format!("{}  {}\n", utc(event.at_ms), event.summary));
+    let lines = events
+        .iter()
+        .map(|event| format!("{}  {}\n", utc(event.at_ms), event.summary));
     let text: String = match output {
         Output::Table => lines.collect(),
         // One value for each event, as programs read streams.
-        Output::Json if which.follow => {
-            let events = answer["events"].as_array().into_iter().flatten();
-            events.map(pretty_json).collect()
-        }
+        Output::Json if which.follow => answer["events"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(pretty_json)
+            .collect(),
         Output::Json => pretty_json(&answer),
     };
     let pipe = write_stdout(|out| out.write_all(text.as_bytes()))?;

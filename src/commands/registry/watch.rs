@@ -8,9 +8,9 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::api::Lookup;
-use crate::commands::address::nsqd_address;
 use crate::commands::endpoints::{AnswerStream, ClusterClient};
 use crate::commands::output::{Output, Pipe, note, utc, write_stdout};
+use crate::config::join_host_port;
 use crate::durations::unix_millis;
 use crate::error::{Failed, FailureKind};
 use crate::escape::escape;
@@ -147,9 +147,11 @@ impl Events {
     }
 }
 
-/// The names in the last answer.
+/// The producers and channels of the last event.
 #[derive(Debug, Default)]
-pub(super) struct Shown(BTreeSet<String>);
+pub(super) struct Shown {
+    names: BTreeSet<String>,
+}
 
 impl Shown {
     /// Returns one line for each name that was added or removed.
@@ -159,11 +161,10 @@ impl Shown {
             Some(_) => Lookup::<String>::default(),
             None => Lookup::deserialize(answer)?,
         };
-        let producers = found.producers.iter();
-        let producers = producers.map(|one| {
+        let producers = found.producers.iter().map(|one| {
             format!(
                 "producer {}",
-                nsqd_address(&one.broadcast_address, one.tcp_port)
+                join_host_port(&one.broadcast_address, one.tcp_port)
             )
         });
         let channels = found.channels.iter().map(|name| format!("channel {name}"));
@@ -171,10 +172,15 @@ impl Shown {
             .chain(channels)
             .map(|name| escape(&name).into_owned())
             .collect();
-        let gone = self.0.difference(&names).map(|name| format!("- {name}"));
-        let new = names.difference(&self.0).map(|name| format!("+ {name}"));
+        let gone = self
+            .names
+            .difference(&names)
+            .map(|name| format!("- {name}"));
+        let new = names
+            .difference(&self.names)
+            .map(|name| format!("+ {name}"));
         let lines = gone.chain(new).collect();
-        self.0 = names;
+        self.names = names;
         Ok(lines)
     }
 }
@@ -190,8 +196,8 @@ mod tests {
         let stream = b"retry: 1000\n\nid: 17\ndata: {\"a\":1}\n\n:\n\nid: 18\ndata: {}\n\n";
         for size in 1..=stream.len() {
             let mut events = Events::default();
-            let pieces = stream.chunks(size);
-            let found: Vec<Event> = pieces
+            let found: Vec<Event> = stream
+                .chunks(size)
                 .flat_map(|piece| events.receive(piece).unwrap())
                 .collect();
             let event = |index: &str, answer| Event {
@@ -208,8 +214,8 @@ mod tests {
     fn changes_are_named() {
         let mut shown = Shown::default();
         let lookup = |hosts: &[&str], channels: &[&str]| {
-            let producers = hosts.iter();
-            let producers: Vec<Value> = producers
+            let producers: Vec<Value> = hosts
+                .iter()
                 .map(|host| json!({ "broadcast_address": host, "tcp_port": 4150, "http_port": 4151 }))
                 .collect();
             json!({ "channels": channels, "producers": producers })
