@@ -8,24 +8,26 @@
 //! - `addresses`, `initial_cluster` and `announce_allow` parse values that contain addresses. PURE.
 
 mod addresses;
+mod announce_allow;
 mod environment;
 mod file;
 mod flags;
 mod go_args;
+mod initial_cluster;
 mod settings;
 
 use std::ffi::OsString;
 
 use crate::error::Result;
-pub use addresses::{Announcements, InitialCluster};
-pub(crate) use addresses::{
-    check_host_port, join_host_port, parse_initial_cluster, parse_name, split_host_port,
-};
+pub(crate) use addresses::{check_host_port, join_host_port, split_host_port};
+pub use announce_allow::Announcements;
 pub(crate) use environment::{ENDPOINTS, TOKEN};
 pub use flags::Config;
 use flags::Source;
 use go_args::CommandLine;
 pub use go_args::usage;
+pub use initial_cluster::InitialCluster;
+pub(crate) use initial_cluster::{parse_initial_cluster, parse_name};
 pub use settings::{BackupSchedule, TlsFiles};
 
 /// What the command line requests.

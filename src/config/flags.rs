@@ -9,9 +9,9 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, CommandFactory, Parser};
 use raftlookupd_raft::Networks;
 
-use crate::config::addresses::{
-    Announcements, InitialCluster, check_host_port, parse_initial_cluster, parse_name,
-};
+use crate::config::addresses::check_host_port;
+use crate::config::announce_allow::Announcements;
+use crate::config::initial_cluster::{InitialCluster, parse_initial_cluster, parse_name};
 use crate::durations::{parse_duration, parse_long_duration, parse_range, times};
 use crate::error::{Error, Result};
 use crate::logging::{LogFormat, LogLevel};

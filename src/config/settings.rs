@@ -4,8 +4,9 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::config::addresses::{join_host_port, parse_name};
+use crate::config::addresses::join_host_port;
 use crate::config::flags::{ClientAuthPolicy, Config, Source};
+use crate::config::initial_cluster::parse_name;
 use crate::durations::format_duration;
 use crate::error::{Error, Result};
 use crate::logging::LogSettings;
