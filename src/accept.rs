@@ -17,7 +17,8 @@ pub(crate) use sharing::client_of;
 use sharing::{Placement, Share, Sharing};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, mpsc};
+use tokio_util::sync::CancellationToken;
 
 /// Delay after an accept has failed because file descriptors or memory ran out.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -75,7 +76,7 @@ pub(crate) async fn accept(
     what: &'static str,
     listener: TcpListener,
     slots: &Slots,
-    mut stop: watch::Receiver<bool>,
+    stop: CancellationToken,
     mut serve: impl FnMut(TcpStream, SocketAddr, Admission),
 ) {
     // Carries no messages; it closes when the last sender is dropped.
@@ -84,7 +85,7 @@ pub(crate) async fn accept(
     loop {
         let accepted = tokio::select! {
             biased;
-            _ = stop.wait_for(|stop| *stop) => break,
+            () = stop.cancelled() => break,
             accepted = next(&listener, slots) => accepted,
         };
         match accepted {
@@ -432,14 +433,15 @@ mod tests {
     async fn dead_machines_are_noticed_within_a_minute() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (slots, (stop, stopping)) = (Slots::new("TCP", 1), watch::channel(false));
+        let slots = Slots::new("TCP", 1);
+        let stop = CancellationToken::new();
         let serve = |stream: TcpStream, _, _| {
             let socket = SockRef::from(&stream);
             assert_eq!(socket.tcp_user_timeout().unwrap(), Some(UNACKNOWLEDGED));
             assert!(socket.keepalive().unwrap() && socket.tcp_nodelay().unwrap());
-            stop.send_replace(true);
+            stop.cancel();
         };
-        let accepted = accept("TCP", listener, &slots, stopping, serve);
+        let accepted = accept("TCP", listener, &slots, stop.clone(), serve);
         let (client, ()) = tokio::join!(TcpStream::connect(address), accepted);
         client.unwrap();
     }

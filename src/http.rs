@@ -48,6 +48,7 @@ use raftlookupd_raft::storage::registry::db::Lifetimes;
 use raftlookupd_raft::{Registry, Startup};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
+use tokio_util::sync::CancellationToken;
 use tower::Service;
 
 use crate::accept::{Slots, accept};
@@ -87,12 +88,8 @@ pub(crate) struct Listening {
     pub(crate) tls: Option<(TcpListener, Clients)>,
 }
 
-/// Serves HTTP and HTTPS until `stop` becomes true and all earlier requests are answered.
-pub(crate) async fn serve(
-    listening: Listening,
-    context: Arc<Context>,
-    stop: watch::Receiver<bool>,
-) {
+/// Serves HTTP and HTTPS until `stop` is cancelled and all earlier requests are answered.
+pub(crate) async fn serve(listening: Listening, context: Arc<Context>, stop: CancellationToken) {
     let interface = HttpInterface::new(context);
     let plain = async {
         if let Some(listener) = listening.plain {
@@ -113,7 +110,7 @@ async fn serve_on(
     listener: TcpListener,
     tls: Option<Clients>,
     interface: &HttpInterface,
-    stop: watch::Receiver<bool>,
+    stop: CancellationToken,
 ) {
     let slots = interface.context.http_slots.clone();
     let stopping = stop.clone();

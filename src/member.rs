@@ -16,6 +16,7 @@ use raftlookupd_raft::{
 };
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::accept::{Limits, Slots};
 use crate::config::{Config, join_host_port};
@@ -34,7 +35,6 @@ use crate::nsqd::{IdentifyAnswer, TcpInterface, connection};
 use crate::security::InterfaceSecurity;
 use crate::security::sharing::OwnSettings;
 use crate::service_manager::ServiceManager;
-use crate::signals::stopped;
 use crate::system_limits::raise_limit;
 use crate::{http, listen, version};
 use data_path::{DataPath, InService, explain, is_taken};
@@ -48,7 +48,7 @@ const CLOSE: Duration = Duration::from_secs(3);
 ///
 /// # Errors
 /// Why the member could not start, or cannot continue.
-pub async fn run(config: Config, log: Log, stop: watch::Receiver<bool>) -> Result<()> {
+pub async fn run(config: Config, log: Log, stop: CancellationToken) -> Result<()> {
     run_with(config, log, stop, Tasks::default()).await
 }
 
@@ -56,7 +56,7 @@ pub async fn run(config: Config, log: Log, stop: watch::Receiver<bool>) -> Resul
 async fn run_with(
     config: Config,
     log: Log,
-    mut stop: watch::Receiver<bool>,
+    stop: CancellationToken,
     mut tasks: Tasks,
 ) -> Result<()> {
     let panics = Panics::install();
@@ -151,7 +151,7 @@ async fn run_with(
     };
     let ended = tokio::select! {
         failed = live => failed,
-        () = stopped(&mut stop) => Ok(()),
+        () = stop.cancelled() => Ok(()),
     };
     drop(in_service);
     if let Some(registry) = &started {
@@ -426,10 +426,10 @@ fn registry_config(
 /// How long to wait for connections to close. Only clients that do not read need this long.
 const DRAIN: Duration = Duration::from_millis(400);
 
-/// The tasks that serve V1 and HTTP, and the token that stops them.
+/// The tasks that serve V1 and HTTP, and the guard that stops them when it is dropped.
 struct Serving {
     addresses: Vec<(&'static str, SocketAddr)>,
-    closing: watch::Sender<bool>,
+    stop_guard: DropGuard,
     tcp: JoinHandle<()>,
     http: JoinHandle<()>,
 }
@@ -441,7 +441,7 @@ impl Serving {
         http: HttpListeners,
         context: Context,
     ) -> Result<Serving> {
-        let (closing, closed) = watch::channel(false);
+        let stop = CancellationToken::new();
         let listeners = [
             ("TCP", Some(&tcp)),
             ("HTTP", http.plain.as_ref()),
@@ -465,11 +465,11 @@ impl Serving {
                 _ => None,
             },
         };
-        let tcp = connection::accept_nsqds(tcp, interface, closed.clone());
-        let http = http::serve(http, context, closed);
+        let tcp = connection::accept_nsqds(tcp, interface, stop.clone());
+        let http = http::serve(http, context, stop.clone());
         Ok(Serving {
             addresses,
-            closing,
+            stop_guard: stop.drop_guard(),
             tcp: tokio::spawn(tcp),
             http: tokio::spawn(http),
         })
@@ -488,7 +488,7 @@ impl Serving {
         for (what, address) in self.addresses {
             tracing::info!("{what}: closing {address}");
         }
-        self.closing.send_replace(true);
+        drop(self.stop_guard);
         let both = async {
             for task in [self.tcp, self.http] {
                 // A task that `ended` has polled to completion must not be polled again.

@@ -3,7 +3,7 @@
 use std::io::Read;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::error::{Error, Result};
 
@@ -16,8 +16,8 @@ const QUIT: i32 = 2;
 ///
 /// # Errors
 /// [`Error::System`] if the handlers cannot be installed.
-pub fn stop_when_told(on_stdin_eof: bool) -> Result<watch::Receiver<bool>> {
-    let (stop, stopped) = watch::channel(false);
+pub fn stop_when_told(on_stdin_eof: bool) -> Result<CancellationToken> {
+    let token = CancellationToken::new();
     let mut terminate = handler(SignalKind::terminate())?;
     let mut interrupt = handler(SignalKind::interrupt())?;
     let mut quit = handler(SignalKind::quit())?;
@@ -26,13 +26,14 @@ pub fn stop_when_told(on_stdin_eof: bool) -> Result<watch::Receiver<bool>> {
         drop(handler(harmless)?);
     }
     if on_stdin_eof {
-        let stop = stop.clone();
+        let stop = token.clone();
         // A thread, because the runtime would wait for a blocking task at shutdown.
         std::thread::spawn(move || {
             drain_stdin();
-            stop.send_replace(true);
+            stop.cancel();
         });
     }
+    let stop = token.clone();
     tokio::spawn(async move {
         for repeated in [false, true] {
             tokio::select! {
@@ -44,10 +45,10 @@ pub fn stop_when_told(on_stdin_eof: bool) -> Result<watch::Receiver<bool>> {
                 // The exit was requested already.
                 std::process::exit(0);
             }
-            stop.send_replace(true);
+            stop.cancel();
         }
     });
-    Ok(stopped)
+    Ok(token)
 }
 
 /// Ignores SIGHUP from now on. Only for members: `dev` must end with its terminal. Must be called
@@ -57,14 +58,6 @@ pub fn stop_when_told(on_stdin_eof: bool) -> Result<watch::Receiver<bool>> {
 /// As [`stop_when_told`].
 pub fn ignore_hangup() -> Result<()> {
     handler(SignalKind::hangup()).map(drop)
-}
-
-/// Resolves when the process should stop.
-pub async fn stopped(stop: &mut watch::Receiver<bool>) {
-    if stop.wait_for(|stop| *stop).await.is_err() {
-        // The sender is gone, so the flag can no longer change.
-        std::future::pending::<()>().await;
-    }
 }
 
 fn handler(kind: SignalKind) -> Result<Signal> {

@@ -7,6 +7,7 @@
 //! - `status` reports the health of the cluster.
 
 mod show;
+mod status;
 
 use std::time::{Duration, Instant};
 
@@ -21,7 +22,7 @@ use crate::config::{check_host_port, join_host_port, parse_name};
 use crate::durations::parse_long_duration;
 use crate::error::{Failed, FailureKind};
 use crate::escape::escape;
-pub(super) use show::status;
+pub(super) use status::status;
 
 /// Shows and changes the members of a cluster
 #[derive(Debug, Args)]

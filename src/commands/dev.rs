@@ -13,6 +13,7 @@
 
 mod plan;
 mod secured;
+mod setup;
 mod story;
 
 use std::io::{IsTerminal, Write};
@@ -24,11 +25,12 @@ use std::time::Duration;
 use clap::Args;
 use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 use tokio::process::{Child, ChildStdin, Command};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 
 use crate::error::Failed;
-use crate::signals::{stop_when_told, stopped};
+use crate::signals::stop_when_told;
 use plan::{Place, TrialCluster};
 use secured::Secured;
 use story::{STATUS_TARGET, Story};
@@ -41,7 +43,7 @@ pub(super) async fn run(dev: Dev) -> Result<(), Failed> {
     if let Some(secured) = &plan.secured {
         secured.prepare()?;
     }
-    let mut stop = stop_when_told(false)?;
+    let stop = stop_when_told(false)?;
     let screen = Screen::new(&plan);
     let started: Result<Vec<_>, Failed> = plan
         .members
@@ -69,7 +71,7 @@ pub(super) async fn run(dev: Dev) -> Result<(), Failed> {
                 Err(_) => Vec::new(),
             },
             Some(sighting) = sightings.recv() => story.seen(&sighting),
-            () = stopped(&mut stop) => break false,
+            () = stop.cancelled() => break false,
         };
         lines.iter().for_each(|line| screen.say(line));
         if processes.is_empty() && !story.ever_ready() {
@@ -159,13 +161,13 @@ fn start(plan: &TrialCluster, place: &Place) -> Result<Process, Failed> {
 }
 
 impl Process {
-    /// Shows the member's output until the member exits, and stops the member when `stop` becomes true. Returns a
+    /// Shows the member's output until the member exits, and stops the member when `stop` is cancelled. Returns a
     /// description of how it exited.
     async fn tend(
         mut self,
         index: usize,
         screen: Screen,
-        mut stop: watch::Receiver<bool>,
+        stop: CancellationToken,
     ) -> (usize, String) {
         let mut readers = JoinSet::new();
         if let Some(stdout) = self.child.stdout.take() {
@@ -176,7 +178,7 @@ impl Process {
         }
         let ended = tokio::select! {
             ended = self.child.wait() => Some(ended),
-            () = stopped(&mut stop) => None,
+            () = stop.cancelled() => None,
         };
         let ended = match ended {
             Some(ended) => ended,

@@ -11,10 +11,12 @@
 //! - Everything is read before anything is written.
 //! - Names from the network are validated before they are used or printed.
 
+mod client;
 mod diff;
 mod fetch;
 mod import;
 mod inventory;
+mod progress;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;

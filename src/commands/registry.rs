@@ -8,6 +8,7 @@
 //! - `events` prints and follows the history.
 //! - `watch` follows the changes of a topic.
 
+mod events;
 mod show;
 mod watch;
 
@@ -333,7 +334,7 @@ pub(super) async fn run(registry: RegistryCommand) -> Result<(), Failed> {
                 .collect();
             show(output, &answer, |found: Explained| found.of_producer(&all))
         }
-        Verb::Events(which) => show::follow(&client, output, &which).await,
+        Verb::Events(which) => events::follow(&client, output, &which).await,
         Verb::Idle { dry_run } => {
             let dry_run = dry_run.map(format_duration);
             let arguments = dry_run.as_deref().map(|retention| ("dry_run", retention));

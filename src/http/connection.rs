@@ -22,8 +22,8 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use socket2::{SockRef, Socket};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::sync::watch;
 use tokio::time::Sleep;
+use tokio_util::sync::CancellationToken;
 
 use crate::accept::Admission;
 use crate::http::HttpInterface;
@@ -57,8 +57,10 @@ pub(super) async fn serve(
     tls: Option<Clients>,
     interface: HttpInterface,
     admission: Admission,
-    mut stop: watch::Receiver<bool>,
+    stop: CancellationToken,
 ) {
+    // A child token has its own lock, so connections do not contend when they poll it.
+    let stop = stop.child_token();
     let socket = Arc::new(socket);
     let metrics = interface.context.metrics.clone();
     let client = ClientSocket::new(&socket, remote, stop.clone());
@@ -87,7 +89,7 @@ pub(super) async fn serve(
             let accepted = tokio::select! {
                 accepted = clients.accept(stream) => accepted,
                 () = admission.displaced() => return,
-                _ = stop.wait_for(|stop| *stop) => return,
+                () = stop.cancelled() => return,
             };
             match accepted {
                 Ok(stream) => {
@@ -120,7 +122,7 @@ async fn serve_stream<I, S, B>(
     stream: I,
     service: S,
     admission: &Admission,
-    mut stop: watch::Receiver<bool>,
+    stop: CancellationToken,
 ) -> Option<hyper::Result<()>>
 where
     I: AsyncRead + AsyncWrite + Unpin,
@@ -139,10 +141,9 @@ where
         .title_case_headers(true)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);
-    let stopped = async { drop(stop.wait_for(|stop| *stop).await) };
     let left = tokio::select! {
         ended = connection.as_mut() => return Some(ended),
-        () = stopped => STOPPING,
+        () = stop.cancelled() => STOPPING,
         () = admission.displaced() => {
             if !admission.is_used() {
                 return None;

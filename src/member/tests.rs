@@ -29,9 +29,8 @@ async fn run_with_fault(fault: fn()) -> Error {
         }
         fault();
     });
-    let (_running, stop) = watch::channel(false);
     let (log, _) = quiet.start();
-    let member = run_with(*config, log, stop, tasks);
+    let member = run_with(*config, log, CancellationToken::new(), tasks);
     let stopped = tokio::time::timeout(Duration::from_secs(60), member).await;
     stopped.expect("the member runs on").unwrap_err()
 }

@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tokio::task::coop::consume_budget;
+use tokio_util::sync::CancellationToken;
 
 use crate::accept::{Admission, accept};
 use crate::metrics::{CommandKind, Metrics, SessionEvent};
@@ -65,7 +66,7 @@ pub(crate) async fn serve(
     remote: SocketAddr,
     interface: Arc<TcpInterface>,
     admission: Admission,
-    stop: watch::Receiver<bool>,
+    stop: CancellationToken,
 ) {
     upstream_log::new_client(remote);
     let Some(stream) = secured(stream, remote, &interface, &admission, stop.clone()).await else {
@@ -117,7 +118,7 @@ async fn secured(
     remote: SocketAddr,
     interface: &TcpInterface,
     admission: &Admission,
-    mut stop: watch::Receiver<bool>,
+    stop: CancellationToken,
 ) -> Option<Socket> {
     let Some(clients) = &interface.tls else {
         return Some(Socket::Plain(stream));
@@ -125,7 +126,7 @@ async fn secured(
     let detected = tokio::select! {
         detected = tokio::time::timeout(COMMAND_DEADLINE, Socket::detect(stream, clients)) => detected,
         () = admission.displaced() => return None,
-        _ = stop.wait_for(|stop| *stop) => return None,
+        () = stop.cancelled() => return None,
     };
     match detected.unwrap_or_else(|late| Err(late.into())) {
         Ok(socket) => Some(socket),
@@ -158,7 +159,7 @@ struct Connection {
 
 impl Connection {
     /// Serves until the connection ends. Returns `true` if this member is stopping.
-    async fn run(&mut self, mut stop: watch::Receiver<bool>) -> bool {
+    async fn run(&mut self, stop: CancellationToken) -> bool {
         let mut input = vec![0; INPUT];
         let mut output = Vec::new();
         let mut open = true;
@@ -168,7 +169,7 @@ impl Connection {
                 return false;
             }
             let read = open && more;
-            match self.wait(&mut stop, &mut input, &mut output, read).await {
+            match self.wait(&stop, &mut input, &mut output, read).await {
                 Woken::Stop => return true,
                 Woken::Overdue => {
                     tracing::info!(remote = %self.remote, "client sent no complete command in time, closing connection");
@@ -319,7 +320,7 @@ impl Connection {
 
     async fn wait(
         &mut self,
-        stop: &mut watch::Receiver<bool>,
+        stop: &CancellationToken,
         input: &mut [u8],
         output: &mut Vec<u8>,
         read: bool,
@@ -340,7 +341,7 @@ impl Connection {
         };
         tokio::select! {
             biased;
-            _ = stop.wait_for(|stop| *stop) => Woken::Stop,
+            () = stop.cancelled() => Woken::Stop,
             reason = closed => Woken::Closed(reason),
             () = self.admission.displaced() => Woken::Displaced,
             () = answered => Woken::Answered,
@@ -442,7 +443,7 @@ fn log_close(remote: SocketAddr, reason: CloseReason) {
 pub(crate) async fn accept_nsqds(
     listener: TcpListener,
     interface: Arc<TcpInterface>,
-    stop: watch::Receiver<bool>,
+    stop: CancellationToken,
 ) {
     let slots = interface.slots.clone();
     let stopping = stop.clone();
@@ -452,7 +453,8 @@ pub(crate) async fn accept_nsqds(
         &slots,
         stop,
         |stream, remote, admission| {
-            let (interface, stop) = (interface.clone(), stopping.clone());
+            // A child token has its own lock, so connections do not contend when they poll it.
+            let (interface, stop) = (interface.clone(), stopping.child_token());
             tokio::spawn(async move {
                 serve(stream, remote, interface, admission, stop).await;
             });
@@ -472,7 +474,7 @@ mod tests {
 
     fn interface() -> Arc<TcpInterface> {
         let metrics = Arc::new(Metrics::new());
-        let registry = watch::channel(None).1;
+        let (_, registry) = tokio::sync::watch::channel(None);
         let settings = Settings::with_timeout(Duration::from_secs(300));
         Arc::new(TcpInterface {
             slots: Slots::new("TCP", 10),
@@ -493,7 +495,9 @@ mod tests {
     #[tokio::test]
     async fn a_client_with_many_commands_lets_others_run() {
         const COMMANDS: usize = 10_000;
-        let (interface, (stop, stopping)) = (interface(), watch::channel(false));
+        let interface = interface();
+        let stop = CancellationToken::new();
+        let stopping = stop.clone();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let serving = tokio::spawn(async move {
@@ -526,7 +530,7 @@ mod tests {
             most = most.max(count);
         }
         assert!(most <= 2 * WINDOW * answer, "{} at once", most / answer);
-        stop.send_replace(true);
+        stop.cancel();
         serving.await.unwrap();
     }
 }

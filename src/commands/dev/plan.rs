@@ -5,9 +5,7 @@ use std::path::{Path, PathBuf};
 use super::secured::Secured;
 use crate::commands::dev::{Dev, HOST};
 use crate::commands::output::quote;
-use crate::config::{self, Invocation};
-use crate::error::{Error, Failed, FailureKind};
-use crate::listen;
+use crate::error::Failed;
 
 /// Distance between the ports of two members.
 const STRIDE: u16 = 100;
@@ -18,10 +16,6 @@ const DEFAULTS: Known = Known {
     base_port: 4160,
 };
 
-/// The file in the data path that stores the first port. Members record each other's addresses, so
-/// a cluster must be started on the same ports again.
-const BASE_PORT_FILE: &str = "base-port";
-
 /// A cluster on this machine.
 #[derive(Debug)]
 pub(in crate::commands) struct TrialCluster {
@@ -30,44 +24,32 @@ pub(in crate::commands) struct TrialCluster {
     pub(super) members: Vec<Place>,
     /// Certificates and a token; `None` if everybody may do everything.
     pub(super) secured: Option<Secured>,
-    member_flags: Vec<String>,
-    continues: bool,
-    base_port: u16,
+    pub(super) member_flags: Vec<String>,
+    pub(super) continues: bool,
+    pub(super) base_port: u16,
 }
 
 /// What an earlier start recorded in the data path.
 #[derive(Debug, Clone, Copy)]
-struct Known {
-    members: u16,
-    base_port: u16,
+pub(super) struct Known {
+    pub(super) members: u16,
+    pub(super) base_port: u16,
 }
 
 /// The name, ports and data of one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Place {
     pub(super) name: String,
-    tcp: u16,
-    http: u16,
-    peer: u16,
-    https: u16,
+    pub(super) tcp: u16,
+    pub(super) http: u16,
+    pub(super) peer: u16,
+    pub(super) https: u16,
     data_path: PathBuf,
 }
 
 impl TrialCluster {
-    /// Creates a plan for this machine, and checks that it is possible.
-    pub(super) fn new(args: Dev) -> Result<TrialCluster, Failed> {
-        let system = |action| move |source| Error::System { action, source };
-        // Absolute, because users paste the commands into terminals with other working directories.
-        let data_path =
-            std::path::absolute(&args.data_path).map_err(system("make the data path absolute"))?;
-        let program = std::env::current_exe().map_err(system("find the running program"))?;
-        let plan =
-            TrialCluster::lay_out(args, program, data_path.clone(), Known::load(&data_path))?;
-        plan.check_member_flags()?;
-        Ok(plan)
-    }
-
-    fn lay_out(
+    /// Assigns names, ports and data paths. A cluster that has run before must keep its members and ports.
+    pub(super) fn lay_out(
         args: Dev,
         program: PathBuf,
         data_path: PathBuf,
@@ -121,24 +103,6 @@ impl TrialCluster {
         })
     }
 
-    fn check_member_flags(&self) -> Result<(), Failed> {
-        let Some(first) = self.members.first() else {
-            return Ok(());
-        };
-        let words = self.flags(first).into_iter().map(Into::into);
-        // If the plan's flags were ignored, the name would be the hostname.
-        match config::read(words, [], "unread")? {
-            Invocation::Member { config, .. } if config.name() == first.name => Ok(()),
-            _ => Err(Failed::new(
-                FailureKind::Usage,
-                format!(
-                    "not all of these are flags of a member: {}",
-                    self.member_flags.join(" ")
-                ),
-            )),
-        }
-    }
-
     /// The flags of a member.
     pub(super) fn flags(&self, place: &Place) -> Vec<String> {
         let others: Vec<String> = self
@@ -176,51 +140,6 @@ impl TrialCluster {
     /// The HTTP ports to watch.
     pub(super) fn http_ports(&self) -> Vec<u16> {
         self.members.iter().map(|place| place.http).collect()
-    }
-
-    /// Checks every port before anything is started.
-    pub(super) fn check_ports(&self) -> Result<(), Failed> {
-        let mut taken = Vec::new();
-        for place in &self.members {
-            let ports = [
-                (place.tcp, "V1"),
-                (place.http, "HTTP"),
-                (place.peer, "peers"),
-                (place.https, "HTTPS"),
-            ];
-            let used = if self.secured.is_some() { 4 } else { 3 };
-            for (port, what) in ports.into_iter().take(used) {
-                if let Err(Error::Listen { reason, .. }) = listen::bind(&format!("{HOST}:{port}")) {
-                    taken.push(format!("{port} ({} {what}: {reason})", place.name));
-                }
-            }
-        }
-        if taken.is_empty() {
-            return Ok(());
-        }
-        let other = if self.continues {
-            "start another cluster with --base-port and --data-path"
-        } else {
-            "choose others with --base-port"
-        };
-        Err(Failed::other(format!(
-            "cannot listen on {}; stop the process that does, or {other}",
-            taken.join(", ")
-        )))
-    }
-
-    /// Stores the plan in the data path, for the next start.
-    pub(super) fn remember(&self) -> Result<(), Failed> {
-        let saved = std::fs::create_dir_all(&self.data_path).and_then(|()| {
-            let text = format!("{}\n", self.base_port);
-            std::fs::write(self.data_path.join(BASE_PORT_FILE), text)
-        });
-        saved.map_err(|error| {
-            Failed::other(format!(
-                "cannot write to {}: {error}",
-                self.data_path.display()
-            ))
-        })
     }
 
     /// The table of members.
@@ -284,27 +203,16 @@ impl TrialCluster {
     }
 }
 
-impl Known {
-    fn load(data_path: &Path) -> Option<Known> {
-        let text = std::fs::read_to_string(data_path.join(BASE_PORT_FILE)).ok()?;
-        let base_port = text.trim().parse().ok()?;
-        let members = (1..=9).filter(|number| folder(data_path, *number).is_dir());
-        Some(Known {
-            members: members.max()?,
-            base_port,
-        })
-    }
-}
-
-fn folder(data_path: &Path, number: u16) -> PathBuf {
+/// The data path of the member with this number.
+pub(super) fn folder(data_path: &Path, number: u16) -> PathBuf {
     data_path.join(format!("n{number}"))
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
-    fn lay_out(
+    pub(in crate::commands::dev) fn lay_out(
         nodes: Option<u16>,
         base_port: Option<u16>,
         known: Option<(u16, u16)>,
@@ -334,7 +242,6 @@ mod tests {
              --initial-cluster=n1=127.0.0.1:4162,n2=127.0.0.1:4262,n3=127.0.0.1:4362 \
              --data-path=/data/n2"
         );
-        plan.check_member_flags().unwrap();
     }
 
     #[test]
@@ -363,53 +270,5 @@ mod tests {
                 .to_string();
             assert!(said.contains(text), "{said}");
         }
-    }
-
-    #[test]
-    fn the_base_port_is_stored() {
-        let folder = tempfile::tempdir().unwrap();
-        assert!(Known::load(folder.path()).is_none());
-        let mut plan = lay_out(Some(2), Some(9000), None, &[]).unwrap();
-        plan.data_path = folder.path().join("new");
-        plan.remember().unwrap();
-        // No member has used the data path yet, so any plan is possible.
-        assert!(Known::load(&plan.data_path).is_none());
-        std::fs::create_dir(plan.data_path.join("n2")).unwrap();
-        let known = Known::load(&plan.data_path).unwrap();
-        assert_eq!((known.members, known.base_port), (2, 9000));
-    }
-
-    #[test]
-    fn impossible_plans() {
-        let said = lay_out(Some(9), Some(65_000), None, &[])
-            .unwrap_err()
-            .to_string();
-        assert!(said.contains("--base-port 65000 is too high"), "{said}");
-        for (extra, text) in [
-            (&["--bogus"][..], "flag provided but not defined: -bogus"),
-            (
-                &["--log-level=loud"],
-                "for flag -log-level: invalid log level",
-            ),
-            (
-                &["--version"],
-                "not all of these are flags of a member: --version",
-            ),
-            (&["stray"], "not all of these are flags of a member: stray"),
-        ] {
-            let plan = lay_out(None, None, None, extra).unwrap();
-            let said = plan.check_member_flags().unwrap_err().to_string();
-            assert!(said.contains(text), "{said}");
-        }
-    }
-
-    #[test]
-    fn taken_ports_are_named() {
-        let holder = listen::bind("127.0.0.1:0").unwrap();
-        let port = holder.local_addr().unwrap().port();
-        let plan = lay_out(Some(1), Some(port - 1), None, &[]).unwrap();
-        let said = plan.check_ports().unwrap_err().to_string();
-        let text = format!("{port} (n1 HTTP: address already in use)");
-        assert!(said.contains(&text), "{said}");
     }
 }

@@ -1,23 +1,21 @@
 //! Reads the inventories of both sides of a migration: the nsqlookupds, and the cluster.
 
 use std::collections::BTreeSet;
-use std::rc::Rc;
-use std::time::{Duration, Instant};
 
 use hyper::header::HeaderValue;
-use serde::de::DeserializeOwned;
 
-use crate::api::{Channels, ListedNsqd, Nodes, Topics};
+use crate::api::{Channels, Nodes, Topics};
 use crate::commands::address::Address;
 use crate::commands::credentials::{Https, authorization};
 use crate::commands::endpoints::{
-    ClusterClient, DEFAULT_ENDPOINT, MAX_RESPONSE_BYTES, Target, endpoints_from_environment,
+    DEFAULT_ENDPOINT, MAX_RESPONSE_BYTES, Target, endpoints_from_environment,
 };
 use crate::commands::http_client::each;
 use crate::commands::migrate::Registries;
-use crate::commands::migrate::inventory::{Inventory, Listing, NsqdAddress, TopicContents};
+use crate::commands::migrate::client::{Lookupd, Role};
+use crate::commands::migrate::inventory::{Inventory, TopicContents};
+use crate::commands::migrate::progress::Progress;
 use crate::commands::output::note;
-use crate::commands::retry::{RETRY_TIMEOUT, retry};
 use crate::error::{Failed, FailureKind};
 use crate::nsqd::protocol::is_valid_name;
 
@@ -185,30 +183,6 @@ pub(super) async fn inventory(registry: &Lookupd, name: &str) -> Result<Inventor
     Ok(inventory)
 }
 
-impl Inventory {
-    /// Adds an nsqd to its topics. A topic that is not listed was deleted between the requests.
-    fn list(&mut self, node: ListedNsqd) {
-        for (number, name) in node.topics.iter().enumerate() {
-            let Some(topic) = self.topics.get_mut(name) else {
-                continue;
-            };
-            let producer = NsqdAddress {
-                broadcast_address: node.producer.broadcast_address.clone(),
-                tcp_port: node.producer.tcp_port,
-            };
-            let tombstoned = node.tombstones.get(number).copied().unwrap_or(false);
-            let http_port = node.producer.http_port;
-            topic.list(
-                producer,
-                Listing {
-                    http_port,
-                    tombstoned,
-                },
-            );
-        }
-    }
-}
-
 impl Odd {
     /// Returns the valid names, and records the invalid ones.
     fn without(&mut self, names: Vec<String>) -> Vec<String> {
@@ -234,132 +208,9 @@ impl Odd {
     }
 }
 
-/// The interval between progress lines.
-const INTERVAL: Duration = Duration::from_secs(5);
-
-/// The progress of one task.
-pub(super) struct Progress {
-    what: String,
-    total: usize,
-    done: usize,
-    said: Instant,
-}
-
-impl Progress {
-    pub(super) fn new(what: String, total: usize) -> Progress {
-        Progress {
-            what,
-            total,
-            done: 0,
-            said: Instant::now(),
-        }
-    }
-
-    /// Counts a finished step.
-    pub(super) fn step(&mut self) {
-        self.done += 1;
-        if self.said.elapsed() >= INTERVAL {
-            self.said = Instant::now();
-            note(&format!("{}: {} of {}", self.what, self.done, self.total));
-        }
-    }
-}
-
-/// Timeout for one response, including its body. /nodes of a large nsqlookupd is slow.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The error of a source that has no quorum.
-const STALE_ADVICE: &str =
-    "this member has no quorum, so its answers may be stale; --stale takes them";
-
-/// The role of a registry in a migration.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Role {
-    /// Only read. `stale` also accepts responses that no quorum has confirmed.
-    Source { stale: bool },
-    /// The cluster. Only linearizable reads decide what is missing there.
-    Target,
-}
-
-/// A client of one side of a migration. Requests are retried, so ping it first to report a wrong address immediately.
-#[derive(Clone)]
-pub(super) struct Lookupd {
-    role: Role,
-    /// Its addresses, for errors.
-    name: Rc<str>,
-    client: Rc<ClusterClient>,
-}
-
-impl Lookupd {
-    fn new(
-        role: Role,
-        addresses: Vec<Address>,
-        https: &Https,
-        token: Option<HeaderValue>,
-    ) -> Result<Lookupd, Failed> {
-        let names: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-        let client = ClusterClient::new(addresses, https, token)?;
-        Ok(Lookupd {
-            role,
-            name: names.join(",").into(),
-            client: Rc::new(client.with_timeout(RESPONSE_TIMEOUT)),
-        })
-    }
-
-    /// Sends a GET request. A read from a cluster is linearizable, unless stale responses are allowed.
-    async fn get<T: DeserializeOwned>(
-        &self,
-        path: &str,
-        arguments: &[(&str, &str)],
-        max_bytes: usize,
-    ) -> Result<T, Failed> {
-        // nsqlookupd ignores this parameter. Without it, a member that has no quorum returns a stale response.
-        let consistency = match self.role {
-            Role::Source { stale: true } => "stale",
-            Role::Source { stale: false } | Role::Target => "linearizable",
-        };
-        let arguments = [arguments, &[("consistency", consistency)]].concat();
-        let read = async || self.client.read_as(path, &arguments, max_bytes).await;
-        retry(RETRY_TIMEOUT, read)
-            .await
-            .map_err(|failed| match (self.role, failed.kind) {
-                (Role::Source { .. }, FailureKind::NoQuorum) => {
-                    Failed::other(STALE_ADVICE).context(&self.name)
-                }
-                // These errors already name the endpoint.
-                (_, FailureKind::Unreachable | FailureKind::WrongServer) => failed,
-                _ => failed.context(&self.name),
-            })
-    }
-
-    /// Creates a topic, channel or tombstone, which is safe to repeat.
-    pub(super) async fn create(
-        &self,
-        path: &str,
-        arguments: &[(&str, &str)],
-    ) -> Result<(), Failed> {
-        let post = async || self.client.post_idempotent(path, arguments).await;
-        retry(RETRY_TIMEOUT, post).await.map(drop)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::migrate::diff::tests::inventory;
-
-    #[test]
-    fn producers_and_their_tombstones() {
-        let mut read = inventory(&["a: x", "b:"]);
-        let nodes = r#"{"producers":[
-            {"remote_address":"1.2.3.4:5","hostname":"h","broadcast_address":"h","tcp_port":1,
-             "http_port":2,"version":"1.3.0","tombstones":[false,true,false],"topics":["a","b","gone"]},
-            {"broadcast_address":"h","tcp_port":1,"http_port":2,"tombstones":[false],"topics":["b"]},
-            {"broadcast_address":"i","tcp_port":1,"http_port":2,"tombstones":[],"topics":["a"]}]}"#;
-        let nodes: Nodes = serde_json::from_str(nodes).unwrap();
-        nodes.producers.into_iter().for_each(|node| read.list(node));
-        assert_eq!(read, inventory(&["a: x +h:1 +i:1", "b: -h:1"]));
-    }
 
     #[test]
     fn odd_names_are_left_out() {

@@ -4,9 +4,11 @@ use std::fmt;
 
 use crate::commands::http_client::each;
 use crate::commands::migrate::Import;
+use crate::commands::migrate::client::Lookupd;
 use crate::commands::migrate::diff::{Difference, Item, Side, compare};
-use crate::commands::migrate::fetch::{Lookupd, Progress, Sides};
+use crate::commands::migrate::fetch::Sides;
 use crate::commands::migrate::inventory::Inventory;
+use crate::commands::migrate::progress::Progress;
 use crate::commands::output::print_text;
 use crate::error::Failed;
 

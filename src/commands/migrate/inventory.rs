@@ -5,6 +5,7 @@ use std::fmt;
 
 use raftlookupd_raft::storage::registry::values::is_ephemeral;
 
+use crate::api::ListedNsqd;
 use crate::config::join_host_port;
 use crate::escape::escape;
 
@@ -59,6 +60,28 @@ impl Inventory {
             }
         }
         union
+    }
+
+    /// Adds an nsqd to its topics. A topic that is not listed was deleted between the requests.
+    pub(super) fn list(&mut self, node: ListedNsqd) {
+        for (number, name) in node.topics.iter().enumerate() {
+            let Some(topic) = self.topics.get_mut(name) else {
+                continue;
+            };
+            let producer = NsqdAddress {
+                broadcast_address: node.producer.broadcast_address.clone(),
+                tcp_port: node.producer.tcp_port,
+            };
+            let tombstoned = node.tombstones.get(number).copied().unwrap_or(false);
+            let http_port = node.producer.http_port;
+            topic.list(
+                producer,
+                Listing {
+                    http_port,
+                    tombstoned,
+                },
+            );
+        }
     }
 
     /// How the producer is listed for the topic.
@@ -131,7 +154,21 @@ impl fmt::Display for NsqdAddress {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::Nodes;
     use crate::commands::migrate::diff::tests::inventory;
+
+    #[test]
+    fn producers_and_their_tombstones() {
+        let mut read = inventory(&["a: x", "b:"]);
+        let nodes = r#"{"producers":[
+            {"remote_address":"1.2.3.4:5","hostname":"h","broadcast_address":"h","tcp_port":1,
+             "http_port":2,"version":"1.3.0","tombstones":[false,true,false],"topics":["a","b","gone"]},
+            {"broadcast_address":"h","tcp_port":1,"http_port":2,"tombstones":[false],"topics":["b"]},
+            {"broadcast_address":"i","tcp_port":1,"http_port":2,"tombstones":[],"topics":["a"]}]}"#;
+        let nodes: Nodes = serde_json::from_str(nodes).unwrap();
+        nodes.producers.into_iter().for_each(|node| read.list(node));
+        assert_eq!(read, inventory(&["a: x +h:1 +i:1", "b: -h:1"]));
+    }
 
     #[test]
     fn together() {

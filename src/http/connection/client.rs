@@ -11,7 +11,7 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use tokio::io::{Interest, Ready};
 use tokio::net::TcpStream;
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::access::Grant;
 use crate::http::error::HttpError;
@@ -33,14 +33,14 @@ struct Connection {
     stream: Weak<TcpStream>,
     remote: SocketAddr,
     /// Cancelled when the member stops.
-    stop: watch::Receiver<bool>,
+    stop: CancellationToken,
 }
 
 impl ClientSocket {
     pub(super) fn new(
         stream: &Arc<TcpStream>,
         remote: SocketAddr,
-        stop: watch::Receiver<bool>,
+        stop: CancellationToken,
     ) -> Self {
         let stream = Arc::downgrade(stream);
         ClientSocket {
@@ -71,7 +71,6 @@ impl ClientSocket {
     /// Resolves when the client has closed its sending side, its token is no longer valid, or the member stops. A
     /// client that waits for changes should then get its response.
     pub(in crate::http) async fn left(&self) {
-        let mut stop = self.connection.stop.clone();
         let withdrawn = async {
             match &self.grant {
                 Some(grant) => grant.withdrawn().await,
@@ -81,7 +80,7 @@ impl ClientSocket {
         tokio::select! {
             () = self.closed() => {}
             () = withdrawn => {}
-            Ok(_) = stop.wait_for(|stop| *stop) => {}
+            () = self.connection.stop.cancelled() => {}
         }
     }
 
@@ -104,7 +103,7 @@ impl ClientSocket {
         let (dialled, accepted) = tokio::join!(dialled, listener.accept());
         let (stream, remote) = accepted.unwrap();
         let stream = Arc::new(stream);
-        let client = ClientSocket::new(&stream, remote, watch::channel(false).1);
+        let client = ClientSocket::new(&stream, remote, CancellationToken::new());
         (client, stream, dialled.unwrap())
     }
 }
