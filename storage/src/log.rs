@@ -36,6 +36,8 @@ mod shared;
 mod state;
 mod sync_estimate;
 mod sync_thread;
+mod sync_timer;
+mod writer;
 
 pub use durable_mark::StoredVote;
 pub use raft_log::RaftLog;

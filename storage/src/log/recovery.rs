@@ -23,7 +23,7 @@ use crate::disk::fs::{read_stored, sync_folder};
 use crate::disk::write_gate::WriteGate;
 use crate::error::{Error, Result};
 use crate::log::segments;
-use crate::log::shared::{Tail, Writer};
+use crate::log::writer::{Tail, Writer};
 
 /// Finds the newest intact snapshot that has the entries up to this index. Returns the index of its last
 /// entry, and the matching purge point.
