@@ -23,9 +23,9 @@ pub enum Error {
     /// The stored data is damaged and cannot be rebuilt. Nothing is repaired or deleted, except
     /// what sled's own recovery discards. Opening the store again gives the same error.
     #[error(
-        "the store in {path} is damaged: {what}. If a majority of the members is running, start this \
-         member with an empty --data-path: it rejoins and gets its state from the others (`raftlookupd \
-         recover --data-path={path} --set-aside` empties it). If not, make a new cluster from another \
+        "the store in {path} is damaged: {what}. If a majority of the members is running, start this member \
+         with an empty --data-path: it rejoins and gets its state from the other members (`raftlookupd recover \
+         --data-path={path} --set-aside` empties the data path). Otherwise, create a new cluster from another \
          member's data path with `raftlookupd recover`, or restore a backup",
         path = path.display()
     )]
@@ -96,9 +96,9 @@ pub enum Error {
     },
     /// The data was written by an older raftlookupd, in a format that was never released.
     #[error(
-        "{} has data of format {found}, this version reads format {supported} and later ones. Keep \
-         it, and start with an empty --data-path. To bring the topics and channels over, start the \
-         version that wrote the data on other ports, and run `raftlookupd import --stale`",
+        "{} has data of format {found}, this version reads format {supported} and later ones. Keep this \
+         directory, and start with an empty --data-path. To migrate the topics and channels, start the version \
+         that wrote the data on other ports, and run `raftlookupd import --stale`",
         path.display()
     )]
     OlderFormat {
@@ -111,9 +111,9 @@ pub enum Error {
     },
     /// The data must be converted from an older format, but another member of its cluster may have newer data.
     #[error(
-        "{} has data of format {found}, and its member belongs to a cluster. Stop all members, and \
-         give all their data paths to `raftlookupd recover`: it names the newest one. Convert that \
-         with --force-new-cluster, and let the other members join with empty data paths",
+        "{} has data of format {found}, and its member belongs to a cluster. Stop all members, and pass all \
+         their data paths to `raftlookupd recover`: it names the newest one. Convert that data path with \
+         --force-new-cluster, and let the other members join with empty data paths",
         path.display()
     )]
     OlderCluster {

@@ -195,7 +195,7 @@ fn one_damaged_snapshot_file_loses_nothing() {
     fs::remove_dir_all(path.join("sled")).unwrap();
     for _ in 0..2 {
         let text = refusal(&path);
-        let expected = "no whole snapshot file that reaches the log, which begins after entry 19";
+        let expected = "no intact snapshot file that reaches the log, which begins after entry 19";
         assert!(text.contains(expected), "{text}");
         assert!(text.contains("empty --data-path"), "{text}");
     }

@@ -192,7 +192,7 @@ fn a_path_without_a_usable_registry_stays_as_it_is() {
     for _ in 0..2 {
         let before = files(folder.path());
         let text = refusal(folder.path());
-        assert!(text.contains("no whole snapshot file"), "{text}");
+        assert!(text.contains("no intact snapshot file"), "{text}");
         assert!(files(folder.path()) == before, "it was changed");
         let _ = std::fs::remove_dir_all(folder.path().join("sled"));
     }
@@ -288,7 +288,7 @@ fn a_purged_log_without_a_registry_is_refused() {
         let text = load(&store).unwrap_err().to_string();
         let expected = "it is empty, the log begins after entry 7";
         assert!(text.contains(expected), "{text}");
-        assert!(text.contains("no whole snapshot file"), "{text}");
+        assert!(text.contains("no intact snapshot file"), "{text}");
     }
 }
 

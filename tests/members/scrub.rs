@@ -128,7 +128,7 @@ fn a_log_that_is_damaged_below_a_snapshot_costs_nothing() {
     member.start();
     member.wait_ready();
     assert!(damage_found(&member, "log"));
-    assert!(member.log().contains("but a snapshot has everything"));
+    assert!(member.log().contains("but a snapshot covers every entry"));
     create(&member, 45..50);
     for _ in 0..2 {
         assert_eq!(topics(&member), Some(50));

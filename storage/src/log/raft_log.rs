@@ -86,8 +86,8 @@ impl RaftLog {
         tracing::warn!(
             damage,
             snapshot = purged.map(|(upto, _)| upto),
-            "the log is damaged, but a snapshot has everything that may be missing: continuing after it; \
-             check this member's disk"
+            "the log is damaged, but a snapshot covers every entry that may be missing: continuing from the \
+             snapshot; check this member's disk"
         );
         Ok((log, true))
     }

@@ -246,8 +246,8 @@ fn check_exists(file: &File) -> std::result::Result<(), IoError> {
     };
     match links {
         0 => {
-            let reason = "it was deleted while this member ran. Start the member again: if the cluster has \
-                          others, it gets its data from them";
+            let reason = "it was deleted while this member ran. Start the member again: if the cluster has other \
+                          members, it gets its data from them";
             Err(IoError::new(ErrorKind::NotFound, reason))
         }
         _ => Ok(()),

@@ -160,7 +160,7 @@ impl Drop for Conversion {
         if !has_old_files(&self.folder)
             && let Err(error) = discard(&self.folder)
         {
-            tracing::warn!(%error, "could not remove an unfinished conversion; the next start does");
+            tracing::warn!(%error, "could not remove an unfinished conversion; it will be removed at the next start");
         }
     }
 }

@@ -257,7 +257,7 @@ impl Store {
         tracing::info!(
             bytes,
             now,
-            "rebuilt the registry's tables, which were mostly garbage"
+            "rebuilt the registry's tables, which were mostly unused space"
         );
         Ok(())
     }
@@ -357,8 +357,8 @@ pub(super) fn reason_of(error: &Error) -> String {
 
 fn unusable(data_path: &Path, reason: &str, purged: u64) -> Error {
     let what = format!(
-        "the registry's tables cannot be used ({reason}), and there is no whole snapshot file that \
-         reaches the log, which begins after entry {purged}"
+        "the registry's tables cannot be used ({reason}), and there is no intact snapshot file that reaches the \
+         log, which begins after entry {purged}"
     );
     Error::corrupt(data_path, what)
 }

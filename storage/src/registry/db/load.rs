@@ -97,7 +97,7 @@ impl Loader {
         };
         self.db.state_hash = self.db.state_hash.wrapping_add(topic.hash);
         if self.db.topics.contains_key(&name) {
-            return Err(refuse("a topic is there twice".into()));
+            return Err(refuse("a topic occurs twice".into()));
         }
         self.db.topics.insert(name, topic);
         Ok(())

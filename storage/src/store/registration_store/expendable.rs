@@ -56,7 +56,7 @@ pub(super) fn remove_leftovers(folder: &Path) -> Result<()> {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let is_stump = name.starts_with("snap.") && name.ends_with(".generating");
         if is_stump || (name == "conf" && !is_whole(&path)?) {
-            tracing::info!(file = %path.display(), "removing what an interruption has left");
+            tracing::info!(file = %path.display(), "removing a file left by an interrupted operation");
             std::fs::remove_file(&path).map_err(Error::io("remove", &path))?;
         }
     }
