@@ -168,7 +168,8 @@ fn show_connections(page: &mut Page, scraped: &Scraped<'_>, measures: Option<&Me
         );
     page.gauge(
         "nsqlookup_connections_limit",
-        "Limit of open connections by interface; at the limit, the clients with the most give way",
+        "Limit of open connections by interface; at the limit, the clients with the most connections are \
+         disconnected first",
     )
     .by(
         "interface",
@@ -176,7 +177,7 @@ fn show_connections(page: &mut Page, scraped: &Scraped<'_>, measures: Option<&Me
     );
     let mut denied = page.counter(
         "nsqlookup_connections_denied_total",
-        "Connections that were closed for others (displaced), refused at a limit, or not allowed",
+        "Connections that were closed to make room for other clients (displaced), refused at a limit, or not allowed",
     );
     for (interface, slots) in slots() {
         for (how, count) in slots.denied() {
@@ -191,12 +192,12 @@ fn show_connections(page: &mut Page, scraped: &Scraped<'_>, measures: Option<&Me
     }
     page.gauge(
         "nsqlookup_watchers",
-        "Clients that wait for changes, by /watch or a long poll",
+        "Clients waiting for changes through /watch or a long poll",
     )
     .value(scraped.watchers.taken());
     page.gauge(
         "nsqlookup_watchers_limit",
-        "Limit of clients that wait for changes; further ones get 503",
+        "Maximum number of clients waiting for changes; additional clients get status 503",
     )
     .value(scraped.watchers.most());
     page.counter(

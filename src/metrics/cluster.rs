@@ -16,7 +16,7 @@ pub(super) fn show_leader(page: &mut Page, status: Option<&Status>) {
     let leads = leader.is_some() && leader == status.map(|status| status.id);
     page.gauge(
         "nsqlookup_raft_is_leader",
-        "1 if this member leads and has a quorum",
+        "1 if this member is the leader and has a quorum",
     )
     .value(u8::from(leads));
     page.gauge(
@@ -27,11 +27,14 @@ pub(super) fn show_leader(page: &mut Page, status: Option<&Status>) {
 }
 
 pub(super) fn show_raft(page: &mut Page, status: &Status, measures: &Measures) {
-    page.gauge("nsqlookup_raft_term", "Raft's term, as seen by this member")
-        .value(status.term);
+    page.gauge(
+        "nsqlookup_raft_term",
+        "Current Raft term, as seen by this member",
+    )
+    .value(status.term);
     page.gauge(
         "nsqlookup_raft_log_index",
-        "Positions in the log: last entry, applied, in a snapshot, purged",
+        "Raft log indexes: last entry, last applied, last in a snapshot, last purged",
     )
     .by(
         "position",
@@ -64,7 +67,7 @@ pub(super) fn show_raft(page: &mut Page, status: &Status, measures: &Measures) {
 fn show_proposals(page: &mut Page, proposals: &ProposalCounts) {
     page.counter(
         "nsqlookup_raft_proposals_total",
-        "Proposals of this member as leader: committed, refused (it had no quorum), unknown (no outcome in time)",
+        "Proposals made by this member as leader, by result: committed, refused (no quorum), unknown (timed out)",
     )
     .by(
         "result",
@@ -81,7 +84,7 @@ fn show_proposals(page: &mut Page, proposals: &ProposalCounts) {
     .seconds(&[], &proposals.durations);
     page.histogram(
         "nsqlookup_raft_entry_events",
-        "Events in a proposed log entry: the changes of all members that were waiting",
+        "Number of events batched into a proposed log entry",
     )
     .numbers(&[], &proposals.events);
 }
@@ -109,7 +112,8 @@ pub(super) fn show_members(
     });
     page.gauge(
         "nsqlookup_members_absent",
-        "Members without keep-alives: away (their nsqds still listed), hidden (no longer listed)",
+        "Members whose keep-alives have stopped, by state: away (their nsqds are still listed), hidden (their \
+         nsqds are no longer listed)",
     )
     .by("state", [("away", away), ("hidden", hidden)]);
     let silences = members.iter().filter_map(|member| {
@@ -118,7 +122,7 @@ pub(super) fn show_members(
     });
     page.gauge(
         "nsqlookup_peer_silence_seconds",
-        "Time since a peer last answered this member, in seconds",
+        "Time since a peer last responded to this member, in seconds",
     )
     .by("peer", by_name(silences));
 }
@@ -130,7 +134,7 @@ pub(super) fn show_peers(page: &mut Page, measures: &Measures) {
     if let Some(tolerance) = measures.failure_tolerance {
         page.gauge(
             "nsqlookup_failure_tolerance",
-            "Number of further voters that may fail before the quorum is lost; only reported by the leader",
+            "Number of additional voters that may fail before the quorum is lost; only reported by the leader",
         )
         .value(tolerance);
     }
@@ -144,7 +148,7 @@ pub(super) fn show_peers(page: &mut Page, measures: &Measures) {
     );
     page.counter(
         "nsqlookup_peer_failures_total",
-        "Unanswered calls to a peer",
+        "Calls to a peer that received no response",
     )
     .by("peer", peers().map(|peer| (&peer.name, peer.lost)));
     let comparisons = &measures.comparisons;
@@ -158,7 +162,7 @@ pub(super) fn show_peers(page: &mut Page, measures: &Measures) {
     );
     let mut round_trips = page.histogram(
         "nsqlookup_peer_round_trip_seconds",
-        "Time until a peer answered a heartbeat or keep-alive, which waits for no disk",
+        "Round-trip time of heartbeats and keep-alives to a peer, which includes no disk writes",
     );
     for peer in peers() {
         if let Some(counts) = &peer.round_trips {
@@ -196,7 +200,7 @@ pub(super) fn show_alarms(page: &mut Page, registry: &Registry) {
     if let Some(writes) = registry.write_times() {
         page.gauge(
             "nsqlookup_slowest_write_seconds",
-            "Time that the slowest of this member's last writes took, or has been waiting",
+            "Duration of the slowest of this member's recent disk writes, including a write still in progress",
         )
         .value(writes.slowest.as_secs_f64());
     }
@@ -239,7 +243,7 @@ pub(super) fn show_registry(page: &mut Page, registry: &Registry, status: &Statu
     .value(pinned);
     page.gauge(
         "nsqlookup_history_entries",
-        "Past changes that /events can show",
+        "Events in the history that /events serves",
     )
     .value(registry.read(|db| db.history_len()));
     page.gauge(

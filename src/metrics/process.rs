@@ -242,8 +242,8 @@ impl BackupMetrics {
     pub(super) fn show(&self, page: &mut Page) {
         page.gauge(
             "nsqlookup_backup_last_success_timestamp_seconds",
-            "Unix time of the newest scheduled backup in this member's folder, in seconds; 0 if there is \
-             none",
+            "Unix time of the newest scheduled backup in this member's backup directory, in seconds; 0 if there \
+             is none",
         )
         .value(self.last_success.load(Ordering::Relaxed));
         page.counter(

@@ -94,7 +94,7 @@ impl SessionMetrics {
         .value(counts.surplus);
         page.gauge(
             "nsqlookup_nsqd_undecided_bytes",
-            "Memory held by registrations waiting to be committed, in bytes",
+            "Memory used by registrations waiting to be committed, in bytes",
         )
         .value(counts.undecided_bytes);
         page.gauge(
@@ -165,7 +165,7 @@ impl CommandMetrics {
         let commands = || COMMANDS.into_iter().zip(&self.0);
         let mut counts = page.counter(
             "nsqlookup_nsqd_commands_total",
-            "Commands of nsqds by result: ok, unavailable (recorded later)",
+            "nsqd commands by result: ok, unavailable (recorded later)",
         );
         for (command, answers) in commands() {
             let results = [("ok", &answers.done), ("unavailable", &answers.unavailable)];
@@ -176,7 +176,7 @@ impl CommandMetrics {
         }
         let mut durations = page.histogram(
             "nsqlookup_nsqd_command_duration_seconds",
-            "Time from a command of an nsqd to its answer; nsqd gives up after a second",
+            "Time from an nsqd command to its response; nsqd times out after one second",
         );
         for (command, answers) in commands() {
             durations.seconds(&[("command", command)], &answers.durations.counts());
