@@ -262,30 +262,30 @@ mod tests {
         for (words, text) in [
             (
                 &["--https-address=:1"][..],
-                "invalid value \":1\" for https-address: needs tls-cert and tls-key",
+                "invalid value \":1\" for https-address: requires tls-cert and tls-key",
             ),
             (
                 &["--http-address=-"],
-                "invalid value \"-\" for http-address: needs https-address",
+                "invalid value \"-\" for http-address: requires https-address",
             ),
             (
                 &["--tls-cert=c"],
-                "invalid value \"c\" for tls-cert: needs tls-key",
+                "invalid value \"c\" for tls-cert: requires tls-key",
             ),
             (
                 &["--tls-client-auth-policy=require-verify"],
                 "invalid value \"require-verify\" for tls-client-auth-policy: \
-                 needs tls-cert, tls-key and tls-root-ca-file",
+                 requires tls-cert, tls-key and tls-root-ca-file",
             ),
             (
                 &["--tls-cert=c", "--tls-key=k", "--tls-root-ca-file=a"],
                 "invalid value \"a\" for tls-root-ca-file: \
-                 needs tls-client-auth-policy=require-verify",
+                 requires tls-client-auth-policy=require-verify",
             ),
             (
                 &["--peer-tls-cert=c", "--peer-tls-key=k"],
                 "invalid value \"k\" for peer-tls-key: \
-                 needs peer-tls-cert and peer-tls-root-ca-file",
+                 requires peer-tls-cert and peer-tls-root-ca-file",
             ),
         ] {
             assert_eq!(said(words, &[]), text);
@@ -303,11 +303,11 @@ mod tests {
         for (word, text) in [
             (
                 "--backup-interval=1h",
-                "invalid value \"1h0m0s\" for backup-interval: needs backup-folder",
+                "invalid value \"1h0m0s\" for backup-interval: requires backup-folder",
             ),
             (
                 "--backup-keep=3",
-                "invalid value \"3\" for backup-keep: needs backup-folder",
+                "invalid value \"3\" for backup-keep: requires backup-folder",
             ),
             (
                 "--backup-interval=10ms",

@@ -41,8 +41,8 @@ pub(super) fn doubt_host(flag: &str, host: &str) -> Option<String> {
     };
     (!is_host).then(|| {
         format!(
-            "{flag} {host:?} is no host name or address that others can use: nsqds ask there for the channels of \
-             new topics, and would miss them"
+            "{flag} {host:?} is not a host name or address that other machines can use: nsqds request the \
+             channels of new topics from this address, and would miss them"
         )
     })
 }
@@ -93,7 +93,7 @@ mod tests {
         ] {
             let warning = doubt_host("x", host).unwrap_or_default();
             assert!(
-                warning.starts_with(&format!("x {host:?} is no host name")),
+                warning.starts_with(&format!("x {host:?} is not a host name")),
                 "{host}"
             );
         }

@@ -90,7 +90,7 @@ fn unknown(variable: &str, named: &BTreeMap<String, (&str, bool)>) -> String {
     let meant = closest(&lower, known.keys().map(String::as_str));
     let hint = match meant.and_then(|meant| known.get(meant)) {
         Some(meant) => format!("did you mean {meant}?"),
-        None => "see --help, each flag has a variable".into(),
+        None => "each flag in --help has a corresponding variable".into(),
     };
     format!("ignoring unknown variable {variable}: {hint}")
 }
@@ -157,7 +157,7 @@ mod tests {
             ),
             ("DATAPATH", "did you mean RAFTLOOKUPD_DATA_PATH?"),
             ("TCP_ADDRES", "did you mean RAFTLOOKUPD_TCP_ADDRESS?"),
-            ("SEEDS", "see --help, each flag has a variable"),
+            ("SEEDS", "each flag in --help has a corresponding variable"),
         ] {
             let variable = format!("RAFTLOOKUPD_{variable}");
             let warnings = try_read(&[(&variable, "x")]).unwrap().warnings;

@@ -86,7 +86,7 @@ fn setting(name: &str, kind: &str, value: &Value) -> Result<String> {
         _ if name == "log-level" => return Ok(value.to_string()),
         _ if LISTS.contains(&name) => match joined(value) {
             Some(list) => return Ok(list),
-            None => "must be a string with commas, or a list of strings",
+            None => "must be a comma-separated string, or a list of strings",
         },
         ("duration", _) => "must be a string like \"45s\", or milliseconds as an integer",
         ("int", _) => "must be an integer",
@@ -278,7 +278,7 @@ mod tests {
             ("snapshot_count = true", "(true) - must be an integer"),
             (
                 "http_allow = [10]",
-                "([10]) - must be a string with commas, or a list of strings",
+                "([10]) - must be a comma-separated string, or a list of strings",
             ),
             ("name = ['a']", "([\"a\"]) - must be a string"),
         ] {

@@ -75,7 +75,7 @@ pub struct Config {
     /// member name, unique in the cluster (default: the hostname)
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_name)]
     pub(super) name: Option<String>,
-    /// directory for persistent state (default: ./raftlookupd-data or, while another process uses that,
+    /// directory for persistent state (default: ./raftlookupd-data; if another process is using it,
     /// ./raftlookupd-data-PORT with the port of --tcp-address)
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_folder)]
     pub(crate) data_path: Option<PathBuf>,
@@ -87,21 +87,21 @@ pub struct Config {
     /// one)
     #[arg(long, value_name = "string", help_heading = OWN)]
     pub(crate) peer_address: Option<String>,
-    /// host:port at which other members reach this one (default: its entry in --initial-cluster, or
-    /// the broadcast address with the port of --peer-address)
+    /// host:port at which other members reach this member (default: its entry in --initial-cluster, or the broadcast
+    /// address with the port of --peer-address)
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_host_port)]
     pub(super) peer_broadcast_address: Option<String>,
-    /// file with the secret that members prove to each other; must be the same on every member
+    /// file containing the shared secret with which members authenticate each other; must be the same on every member
     /// (default: none)
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_file)]
     pub(crate) cluster_secret_file: Option<PathBuf>,
     /// certificate for TLS between members, as a PEM file (default: no TLS)
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_file)]
     pub(super) peer_tls_cert: Option<PathBuf>,
-    /// key of --peer-tls-cert
+    /// private key for --peer-tls-cert
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_file)]
     pub(super) peer_tls_key: Option<PathBuf>,
-    /// CA that has issued the certificates of all members
+    /// CA certificate for verifying the certificates of other members
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_file)]
     pub(super) peer_tls_root_ca_file: Option<PathBuf>,
     /// <addr>:<port> to listen on for HTTPS clients; --http-address=- turns plain HTTP off
@@ -111,27 +111,26 @@ pub struct Config {
     /// certificate for HTTPS, and for nsqds that use TLS, as a PEM file
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_file)]
     pub(super) tls_cert: Option<PathBuf>,
-    /// key of --tls-cert
+    /// private key for --tls-cert
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_file)]
     pub(super) tls_key: Option<PathBuf>,
-    /// CA of the clients' certificates
+    /// CA certificate for verifying client certificates
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_file)]
     pub(super) tls_root_ca_file: Option<PathBuf>,
-    /// require-verify: clients that use TLS need a certificate of --tls-root-ca-file (default: they
-    /// need none)
+    /// set to require-verify to require TLS clients to present a certificate issued by --tls-root-ca-file (default: no
+    /// client certificate required)
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_policy)]
     pub(super) tls_client_auth_policy: Option<ClientAuthPolicy>,
-    /// the leader sends a heartbeat after each 1.5 of these intervals (default 100ms)
+    /// base interval for Raft heartbeats; the leader sends a heartbeat every 1.5 intervals (default 100ms)
     #[arg(long, value_name = "duration", help_heading = OWN, value_parser = parse_long_duration)]
     pub(super) heartbeat_interval: Option<Duration>,
-    /// after the upper limit without a heartbeat, followers elect another leader; a little later if
-    /// its process still runs. The lower limit is how long members wait for each other's answers,
-    /// so it must exceed their round trips. Both are longer for a longer --heartbeat-interval
-    /// (default 250ms..400ms)
+    /// election timeout as MIN..MAX. Followers elect a new leader after MAX without a heartbeat, or slightly later if
+    /// the leader's process is still running. MIN is the timeout for responses between members, so it must exceed their
+    /// round-trip time. The defaults grow with --heartbeat-interval (default 250ms..400ms)
     #[arg(long, value_name = "range", help_heading = OWN, value_parser = parse_range)]
     pub(super) election_timeout: Option<Range<Duration>>,
-    /// let a confirmed read also prove those of the next 5ms, unless the registry changes. Set it on
-    /// every member, and only if their machines are never paused or migrated
+    /// speed up lookups by reusing a leader check for 5ms, unless the registry changes. Set it on every member, and
+    /// only if their machines are never paused or migrated
     #[arg(long, value_name = "on|off", help_heading = OWN, value_parser = parse_on_off)]
     #[arg(default_value = "off", action = ArgAction::Set)]
     pub(crate) read_lease: bool,
@@ -139,16 +138,15 @@ pub struct Config {
     #[arg(long, value_name = "int", help_heading = OWN, value_parser = parse_count)]
     #[arg(default_value = "10000")]
     pub(crate) snapshot_count: u64,
-    /// free disk space below which this member only accepts deletes, until there is space again, in
-    /// bytes (default: 67108864, or a twentieth of a smaller disk; 0 disables the check)
+    /// minimum free disk space in bytes; below it, this member accepts only deletes (default: 67108864, or 5% of the
+    /// disk if that is less; 0 disables the check)
     #[arg(long, value_name = "int", help_heading = OWN, value_parser = parse_bytes)]
     pub(crate) min_free_bytes: Option<u64>,
-    /// memory above which this member only accepts deletes, until it uses less, in bytes (default: three
-    /// quarters of the memory of the machine or container; 0 disables the check)
+    /// maximum memory use in bytes; above it, this member accepts only deletes (default: 75% of the memory of the
+    /// machine or container; 0 disables the check)
     #[arg(long, value_name = "int", help_heading = OWN, value_parser = parse_bytes)]
     pub(crate) max_memory_bytes: Option<u64>,
-    /// interval between background checks of log and snapshot files, which repair damage; 0s
-    /// disables them
+    /// interval between background checks that find and repair damage in log and snapshot files; 0s disables them
     #[arg(long, value_name = "duration", help_heading = OWN, value_parser = parse_long_duration)]
     #[arg(default_value = "24h0m0s")]
     pub(crate) scrub_interval: Duration,
@@ -169,28 +167,28 @@ pub struct Config {
     #[arg(long, value_name = "int", help_heading = OWN, value_parser = parse_count)]
     #[arg(default_value = "7")]
     pub(super) backup_keep: u64,
-    /// file with the tokens of HTTP clients, as `raftlookupd token` prints them; read again when it
-    /// changes (default: all clients may do everything)
+    /// file containing the access tokens of HTTP clients, as printed by `raftlookupd token`; reloaded when it changes
+    /// (default: no authentication)
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_file)]
     pub(crate) auth_file: Option<PathBuf>,
-    /// networks that nsqds may connect from, as 10.0.0.0/8,... (default: all)
+    /// networks that nsqds may connect from, such as 10.0.0.0/8,... (default: all)
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = Networks::parse)]
     pub(crate) tcp_allow: Option<Networks>,
-    /// the same for HTTP clients, which include all nsqds (default: all)
+    /// networks that HTTP clients may connect from; nsqds are HTTP clients too (default: all)
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = Networks::parse)]
     pub(crate) http_allow: Option<Networks>,
-    /// the same for other members (default: all)
+    /// networks that other members may connect from (default: all)
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = Networks::parse)]
     pub(crate) peer_allow: Option<Networks>,
     /// broadcast addresses that nsqds may announce, as NETWORK=ADDRESS,... with host names, *.domain
     /// or networks as addresses (default: any)
     #[arg(long, value_name = "string", help_heading = OWN, value_parser = Announcements::parse)]
     pub(crate) announce_allow: Option<Announcements>,
-    /// most connections of one client to each of the TCP and HTTP ports (default: no limit; when all
-    /// are taken, the client with the most loses one for each new client)
+    /// maximum number of connections per client to each of the TCP and HTTP ports (default: no limit; when a port is
+    /// full, each new client displaces a connection of the client that has the most)
     #[arg(long, value_name = "int", help_heading = OWN, value_parser = parse_count)]
     pub(crate) max_connections_per_client: Option<u64>,
-    /// most HTTP requests a second of one client; further ones get 429 (default: no limit)
+    /// maximum number of HTTP requests per second per client; excess requests get status 429 (default: no limit)
     #[arg(long, value_name = "int", help_heading = OWN, value_parser = parse_count)]
     pub(crate) max_request_rate_per_client: Option<u64>,
     /// log format: text (as in nsqlookupd) or json

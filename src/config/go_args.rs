@@ -120,30 +120,42 @@ pub fn usage() -> String {
     let upstream: String = under(UPSTREAM).map(as_go_prints).collect();
     let own: String = under(OWN).map(in_columns).collect();
     format!(
-        "Usage of raftlookupd:\n\
-         \x20 raftlookupd [flags]         run a member; without --initial-cluster, a cluster of one\n\
-         \x20 raftlookupd status          show members, registry size and problems\n\
-         \x20 raftlookupd lookup TOPIC    show a topic's nsqds; also: topics, channels TOPIC, nodes\n\
-         \x20 raftlookupd watch TOPIC     print each change of a topic's nsqds and channels\n\
-         \x20 raftlookupd explain TOPIC   explain why nsqds are listed or hidden; also: tombstone\n\
-         \x20 raftlookupd events          show what changed, when, and who caused it\n\
-         \x20 raftlookupd topic VERB      create, delete or pin a topic; also: channel VERB, idle\n\
-         \x20 raftlookupd cluster VERB    show and change the members of a cluster\n\
-         \x20 raftlookupd apply FILE      declare topics and channels before their first message\n\
-         \x20 raftlookupd nsqds           show the members that nsqds use, and give them others\n\
-         \x20 raftlookupd doctor          find out why consumers do not reach nsqds\n\
-         \x20 raftlookupd health          check whether a member is ready, for health checks\n\
-         \x20 raftlookupd dev [flags]     run a test cluster on this machine\n\
-         \x20 raftlookupd import [flags]  copy topics and channels from running nsqlookupds\n\
-         \x20 raftlookupd diff [flags]    compare running nsqlookupds with a cluster\n\
-         \x20 raftlookupd backup FILE     save a cluster's registry to a file\n\
-         \x20 raftlookupd restore FILE    restore a backup into a new cluster\n\
-         \x20 raftlookupd recover [flags] inspect data paths; recover from a lost quorum\n\
-         \x20 raftlookupd token NAME      make a token for HTTP clients, for --auth-file\n\
-         \x20 raftlookupd completion SHELL\n\
-         \x20                             print shell completions; also: man FOLDER\n\
-         \x20 raftlookupd help [command]  show this text, or the flags of a command\n\
-         \x20 raftlookupd version         show the versions\n\n\
+        "Usage of raftlookupd:\n\n\
+         Run a member:\n\
+         \x20 raftlookupd [flags]               run a member; without --initial-cluster, a cluster of one\n\
+         \x20 raftlookupd dev [flags]           run a test cluster on this machine\n\n\
+         Inspect the registry:\n\
+         \x20 raftlookupd topics                list all topics\n\
+         \x20 raftlookupd channels TOPIC        list a topic's channels\n\
+         \x20 raftlookupd nodes                 list the connected nsqds\n\
+         \x20 raftlookupd lookup TOPIC          show a topic's nsqds and channels\n\
+         \x20 raftlookupd watch TOPIC           print each change to a topic's nsqds and channels\n\
+         \x20 raftlookupd explain TOPIC         explain why an nsqd is listed or hidden\n\
+         \x20 raftlookupd events                show what changed, when, and who caused it\n\
+         \x20 raftlookupd idle                  list topics and channels that have no nsqd\n\n\
+         Change the registry:\n\
+         \x20 raftlookupd topic VERB            create, delete, pin or unpin a topic\n\
+         \x20 raftlookupd channel VERB          create, delete, pin or unpin a channel\n\
+         \x20 raftlookupd tombstone TOPIC NSQD  temporarily hide an nsqd from lookups of a topic\n\
+         \x20 raftlookupd apply FILE            declare topics and channels before their first message\n\n\
+         Operate a cluster:\n\
+         \x20 raftlookupd status                show members, registry size and problems\n\
+         \x20 raftlookupd health                check whether a member is ready\n\
+         \x20 raftlookupd doctor                find out why consumers cannot reach nsqds\n\
+         \x20 raftlookupd cluster VERB          list, add, remove or replace members\n\
+         \x20 raftlookupd nsqds                 show or update the members that each nsqd uses\n\
+         \x20 raftlookupd token NAME            generate an access token for --auth-file\n\n\
+         Back up, recover and migrate:\n\
+         \x20 raftlookupd backup FILE           save a cluster's registry to a file\n\
+         \x20 raftlookupd restore FILE          restore a backup into a new cluster\n\
+         \x20 raftlookupd recover [flags]       inspect data paths, or recover from a lost quorum\n\
+         \x20 raftlookupd import [flags]        copy topics and channels from running nsqlookupds\n\
+         \x20 raftlookupd diff [flags]          compare running nsqlookupds with a cluster\n\n\
+         Other commands:\n\
+         \x20 raftlookupd completion SHELL      print shell completions\n\
+         \x20 raftlookupd man DIRECTORY         write man pages\n\
+         \x20 raftlookupd help [command]        show this text, or the help for a command\n\
+         \x20 raftlookupd version               show version information\n\n\
          nsqlookupd's flags, with one dash or two:\n{upstream}\n\
          raftlookupd's own flags:\n{own}\n\
          Each flag can also be set by an environment variable (--data-path: RAFTLOOKUPD_DATA_PATH) or\n\

@@ -31,7 +31,9 @@ pub(crate) fn parse_initial_cluster(text: &str) -> Result<InitialCluster, String
 pub(crate) fn parse_name(text: &str) -> Result<String, String> {
     let bad = |c: char| c.is_whitespace() || c.is_control() || matches!(c, ',' | '=');
     if text.is_empty() || text.contains(bad) {
-        return Err("a name must not be empty, nor contain a comma, = or white space".into());
+        return Err(
+            "a name must not be empty, and must not contain a comma, = or whitespace".into(),
+        );
     }
     Ok(text.into())
 }
@@ -59,7 +61,7 @@ mod tests {
             ("host:4162", "\"host:4162\" must be name=host:port"),
             ("a=h:1,", "\"\" must be name=host:port"),
             ("=h:1", "a name must not be empty"),
-            ("a b=h:1", "white space"),
+            ("a b=h:1", "whitespace"),
             ("a=h", "host:port"),
             ("a=:1", "host:port"),
             ("a=h:0", "1 to 65535"),

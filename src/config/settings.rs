@@ -146,13 +146,13 @@ impl Config {
         let verify = self.tls_client_auth_policy == Some(ClientAuthPolicy::RequireVerify);
         let policy = |reason| wrong("tls-client-auth-policy", "require-verify", reason);
         match (&self.tls_cert, &self.tls_key, &self.tls_root_ca_file) {
-            (Some(file), None, _) => wrong("tls-cert", file.display(), "needs tls-key"),
-            (None, Some(file), _) => wrong("tls-key", file.display(), "needs tls-cert"),
-            (None, None, _) if verify => policy("needs tls-cert, tls-key and tls-root-ca-file"),
-            (Some(_), Some(_), None) if verify => policy("needs tls-root-ca-file"),
+            (Some(file), None, _) => wrong("tls-cert", file.display(), "requires tls-key"),
+            (None, Some(file), _) => wrong("tls-key", file.display(), "requires tls-cert"),
+            (None, None, _) if verify => policy("requires tls-cert, tls-key and tls-root-ca-file"),
+            (Some(_), Some(_), None) if verify => policy("requires tls-root-ca-file"),
             // Otherwise the member would seem to verify its clients.
             (Some(_), Some(_), Some(file)) if !verify => {
-                let right = "needs tls-client-auth-policy=require-verify";
+                let right = "requires tls-client-auth-policy=require-verify";
                 wrong("tls-root-ca-file", file.display(), right)
             }
             _ => Ok(()),
@@ -174,7 +174,7 @@ impl Config {
                 wrong(
                     flag,
                     file.display(),
-                    &format!("needs {}", others.join(" and ")),
+                    &format!("requires {}", others.join(" and ")),
                 )
             }
             _ => Ok(()),
@@ -189,10 +189,10 @@ impl Config {
         let defaults = Config::parse_canonical(&[], Source::CommandLine)?;
         match self.backup_folder {
             None if self.backup_interval != defaults.backup_interval => {
-                wrong("backup-interval", interval, "needs backup-folder")
+                wrong("backup-interval", interval, "requires backup-folder")
             }
             None if self.backup_keep != defaults.backup_keep => {
-                wrong("backup-keep", self.backup_keep, "needs backup-folder")
+                wrong("backup-keep", self.backup_keep, "requires backup-folder")
             }
             _ => Ok(()),
         }
@@ -200,9 +200,9 @@ impl Config {
 
     fn check_http(&self) -> Result<()> {
         match (self.http_address(), self.https_address()) {
-            (None, None) => wrong("http-address", NO_ADDRESS, "needs https-address"),
+            (None, None) => wrong("http-address", NO_ADDRESS, "requires https-address"),
             (_, Some(address)) if self.tls().is_none() => {
-                wrong("https-address", address, "needs tls-cert and tls-key")
+                wrong("https-address", address, "requires tls-cert and tls-key")
             }
             _ => Ok(()),
         }
