@@ -319,7 +319,7 @@ impl Shared {
         if self.lines.allows(&address.to_string(), Instant::now()) {
             let what = self.limits.what;
             let flag = what.to_lowercase();
-            tracing::warn!(client = %address, "{what}: refused a client that --{flag}-allow does not have");
+            tracing::warn!(client = %address, "{what}: refused a client whose address is not in --{flag}-allow");
         }
         false
     }
@@ -342,8 +342,8 @@ impl Shared {
             Placement::Full if !at_once && self.lines.allows("full", Instant::now()) => {
                 tracing::warn!(
                     most = self.limits.most,
-                    "{}: connection limit reached, new connections wait; to raise it, raise the limit of \
-                 open files",
+                    "{}: connection limit reached, new connections wait; to allow more, raise the limit of open \
+                     files",
                     self.limits.what
                 )
             }
@@ -377,8 +377,8 @@ impl Shared {
     }
 
     fn log_heaviest(&self, heaviest: Share) {
-        let reason = "connection limit reached, closing unused connections, then those of the client that \
-                      has the most";
+        let reason = "connection limit reached, closing unused connections, then connections of the client that has \
+                      the most";
         self.log_denied(heaviest, Some(self.limits.most), reason);
     }
 }

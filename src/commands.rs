@@ -159,7 +159,9 @@ fn parse(words: Vec<OsString>) -> Result<Chosen> {
                 command = command.find_subcommand(word).unwrap_or(command);
             }
             let verbs = names(command).collect::<Vec<_>>().join(", ");
-            Err(Error::Usage(format!("a word is missing, one of {verbs}")))
+            Err(Error::Usage(format!(
+                "a subcommand is missing; use one of {verbs}"
+            )))
         }
         _ => Err(Error::Usage(one_line(&error))),
     }
@@ -205,7 +207,7 @@ fn name(text: &str) -> std::result::Result<String, String> {
 fn refuse_late_command(words: &[OsString]) -> Result<()> {
     match config::first_ignored(words) {
         Some(word) if Tree::has_subcommand(&word) => Err(Error::UnknownCommand(format!(
-            "{word:?} after the flags of a member: a command comes first, as in raftlookupd {word} --help"
+            "{word:?} after the flags of a member: the command must come first, as in raftlookupd {word} --help"
         ))),
         _ => Ok(()),
     }
@@ -221,7 +223,7 @@ fn program() -> clap::Command {
     // Gives each command its --help, which the member's declaration would switch off.
     tree.build();
     config::declaration()
-        .about("A replicated, persistent drop-in for nsqlookupd")
+        .about("A replicated, persistent drop-in replacement for nsqlookupd")
         .version(crate::version::RAFTLOOKUPD)
         .subcommands(tree.get_subcommands().cloned())
 }
@@ -363,7 +365,7 @@ mod tests {
             ("lookup", "required arguments were not provided: <TOPIC>"),
             (
                 "topic",
-                "a word is missing, one of create, delete, pin, unpin",
+                "a subcommand is missing; use one of create, delete, pin, unpin",
             ),
             (
                 "nodes --output=xml",
@@ -394,7 +396,7 @@ mod tests {
             ("--data-path /x topic --bogus", "topic"),
         ] {
             let error = try_choose(line).unwrap_err();
-            let first = format!("a command comes first, as in raftlookupd {command} --help");
+            let first = format!("the command must come first, as in raftlookupd {command} --help");
             assert!(error.to_string().ends_with(&first), "{line}: {error}");
             assert_eq!(error.exit_code(), 2);
             let words = line.split(' ').map(OsString::from);

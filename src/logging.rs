@@ -213,7 +213,7 @@ impl LogSettings {
             .with_filter(filter);
         let started = tracing_subscriber::registry().with(layer).try_init();
         if let Err(error) = started {
-            tracing::debug!(%error, "the log has been started before");
+            tracing::debug!(%error, "logging is already initialized");
         }
         let log = Log {
             settings: self.clone(),

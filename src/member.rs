@@ -560,7 +560,7 @@ impl Listeners {
 /// Returns the actual address of a listener, whose port may have been chosen by the system.
 fn address(listener: &TcpListener) -> Result<SocketAddr> {
     listener.local_addr().map_err(|source| Error::System {
-        action: "ask for the address of a listener",
+        action: "get the address of a listener",
         source,
     })
 }

@@ -50,7 +50,7 @@ pub fn check() -> Result<()> {
     }
     started.map_err(|error: io::Error| {
         Error::Limit(format!(
-            "the system grants only {count} more threads, and a member needs {THREADS} ({error}): raise \
+            "the system allows only {count} more threads, and a member needs {THREADS} ({error}): raise \
              TasksMax (systemd), the pids limit of the container, or ulimit -u"
         ))
     })

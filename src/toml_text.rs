@@ -123,7 +123,7 @@ fn in_list(text: &str, list_start: usize, line_start: usize, position: usize) ->
     let is_after_quote = text.get(..word_start)?.ends_with(['"', '\'']);
     let word = text.get(word_start..)?.split(is_separator).next()?;
     let is_word = !is_after_quote && word.starts_with(|c: char| c.is_ascii_alphanumeric());
-    is_word.then(|| "each text in a list must be in quotes".into())
+    is_word.then(|| "each string in a list must be in quotes".into())
 }
 
 /// Names the first non-ASCII character outside of quotes and comments. Such characters look right, and come from text
@@ -175,7 +175,7 @@ fn without_quotes(key: &str, value: &str) -> Option<String> {
     let value = value.split(" #").next().unwrap_or_default().trim_end();
     let lower = value.to_lowercase();
     if matches!(lower.as_str(), "true" | "false") && lower != value {
-        return Some(format!("write {lower} in lower case"));
+        return Some(format!("write {lower} in lowercase"));
     }
     if value.contains(',') && value.chars().all(|c| c.is_ascii_digit() || c == ',') {
         return Some("write the number without commas".into());
@@ -279,21 +279,18 @@ mod tests {
                 "name = \"a",
                 "line 1, name: its value has no closing quote, \"",
             ),
-            (
-                "verbose = True",
-                "line 1, verbose: write true in lower case",
-            ),
+            ("verbose = True", "line 1, verbose: write true in lowercase"),
             (
                 "snapshot_count = 10,000",
                 "line 1, snapshot_count: write the number without commas",
             ),
             (
                 "a = [true_name]",
-                "line 1, a: each text in a list must be in quotes",
+                "line 1, a: each string in a list must be in quotes",
             ),
             (
                 "a = [\n  'b', # [\n  c,\n]",
-                "line 3: each text in a list must be in quotes",
+                "line 3: each string in a list must be in quotes",
             ),
             (
                 "a = ['b'\nc = []",

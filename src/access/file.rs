@@ -44,7 +44,9 @@ impl AccessRules {
             format!("line {line}: {}", error.reason)
         })?;
         match rules {
-            None => Err("it has neither tokens nor anonymous, so nobody could do anything".into()),
+            None => {
+                Err("it has neither tokens nor anonymous, so every request would be denied".into())
+            }
             Some(rules) if rules.tokens.len() > MAX_TOKENS => {
                 Err(format!("it has more than {MAX_TOKENS} tokens"))
             }
@@ -72,7 +74,8 @@ fn parse_document(text: &str) -> Result<Option<AccessRules>, ParseError> {
             }
             ("tokens", _) => return Err(ParseError::at(key, ENTRY_FORM)),
             _ => {
-                let reason = "unknown key: the file has only anonymous and sections [tokens.NAME]";
+                let reason =
+                    "unknown key: the file may contain only anonymous and [tokens.NAME] sections";
                 return Err(ParseError::at(key, reason));
             }
         }
@@ -130,7 +133,7 @@ fn parse_scopes(key: &str, list: &Value<'_>) -> Result<BTreeSet<Scope>, ParseErr
             .collect();
         ParseError::at(
             place,
-            format!("{key} must be a list with some of {names:?}"),
+            format!("{key} must be a list with values from {names:?}"),
         )
     };
     let items = list.get_ref().as_array().ok_or_else(|| invalid(list))?;
@@ -210,7 +213,7 @@ mod tests {
             ),
             (
                 "[tokens.anonymous]\nHASH\nscopes = []",
-                "line 1: this name stands for",
+                "line 1: this name is reserved for",
             ),
             ("[tokens.ci]\nscopes = []", "line 1: missing field `hash`"),
             ("\n[tokens.ci]\nHASH", "line 2: missing field `scopes`"),

@@ -23,15 +23,15 @@ const ALGORITHM: &str = "sha256:";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Scope {
-    /// Lookups, lists, metrics, history: everything that changes nothing
+    /// Read-only requests: lookups, lists, metrics and history
     Read,
-    /// Create, delete, pin and tombstone
+    /// Create, delete, pin and tombstone topics and channels
     Write,
-    /// Change the members, and make backups
+    /// Change the cluster membership, and take backups
     Cluster,
-    /// Profiles, and the log level
+    /// Take profiles, and change the log level
     Debug,
-    /// Only the channels of a topic, which nsqds read without a token; part of read
+    /// Read only the channels of a topic, which nsqds request without a token; included in read
     Nsqd,
 }
 
@@ -160,7 +160,7 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
         ));
     }
     match name {
-        ANONYMOUS => Err("this name stands for clients without a token".into()),
+        ANONYMOUS => Err("this name is reserved for clients without a token".into()),
         _ => Ok(()),
     }
 }
@@ -247,10 +247,14 @@ impl fmt::Display for Denied {
             Denied::Unauthorized(scope, invalid) => {
                 match invalid {
                     Invalid::Missing => {}
-                    Invalid::Unknown => f.write_str("the token is not known here; ")?,
+                    Invalid::Unknown => f.write_str("the token is not known to this member; ")?,
                     Invalid::Expired(name) => write!(f, "the token {name} has expired; ")?,
                 }
-                write!(f, "this needs a token with the scope {}", scope.name())
+                write!(
+                    f,
+                    "this request requires a token with the scope {}",
+                    scope.name()
+                )
             }
             Denied::Forbidden(scope, name) => {
                 write!(
@@ -289,8 +293,8 @@ mod tests {
     fn decisions() {
         let right = &format!("Bearer {SECRET}");
         let wrong = "Bearer rlk_5cb7";
-        let needed = "this needs a token with the scope write";
-        let unknown = format!("the token is not known here; {needed}");
+        let needed = "this request requires a token with the scope write";
+        let unknown = format!("the token is not known to this member; {needed}");
         let expired = format!("the token ci has expired; {needed}");
         let lacking = "the token ci does not have the scope write";
         let (past, future) = ("expires = 2027-01-15T07:59:59Z", "expires = 2027-01-16");

@@ -38,7 +38,7 @@ const MAX_FILE_MIB: u64 = 16;
 #[command(
     verbatim_doc_comment,
     after_help = "\
-The file, in TOML or JSON, has the name of the set, and the channels of each topic:
+The file, in TOML or JSON, names a set of topics, and lists the channels of each topic:
   set = \"shop\"
   [topics]
   orders = [\"billing\", \"shipping\"]
@@ -47,20 +47,20 @@ Examples:
   raftlookupd apply topics.toml --dry-run
   raftlookupd apply topics.toml --prune --wait
   raftlookupd topics --output=declared > topics.toml
-Exit status: 0 everything is declared, 2 the file or a flag is wrong, 3 no endpoint answers, 4 there is
-no quorum, 1 another failure. It can be repeated at any time."
+Exit status: 0 everything is declared, 2 the file or a flag is invalid, 3 no endpoint responds, 4 there is
+no quorum, 1 another failure. You can safely run the command again."
 )]
 pub(super) struct Apply {
-    /// The file; - for the standard input
+    /// The file to apply, or - for standard input
     file: PathBuf,
-    /// Print what would change, and change nothing
+    /// Print what would change, without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Withdraw what this set declared before and the file no longer has. Nothing is deleted: the names are
-    /// removed by --registration-retention once no nsqd has them
+    /// Withdraw this set's declarations of names that are no longer in the file. Nothing is deleted immediately: the
+    /// names expire after --registration-retention without an nsqd
     #[arg(long)]
     prune: bool,
-    /// Retry until there is a quorum, for up to 10 minutes or this time
+    /// Retry until there is a quorum, for up to this duration (10 minutes if none is given)
     #[arg(long, value_name = "DURATION", num_args = 0..=1, require_equals = true,
         default_missing_value = "10m", value_parser = parse_long_duration)]
     wait: Option<Duration>,
@@ -199,7 +199,7 @@ async fn change(
     let changed = each(names.iter().cloned(), work, counted).await;
     changed.map_err(|failed: Failed| {
         let (total, reason) = (names.len(), failed.reason);
-        let reason = format!("{reason}; {done} of {total} names are done, run it again");
+        let reason = format!("{reason}; {done} of {total} names are done, run the command again");
         Failed { reason, ..failed }
     })
 }

@@ -82,7 +82,7 @@ fn described(plan: &Plan, restored: &Restored) -> String {
         totals,
     } = restored;
     let next = match plan.members.len() {
-        1 => "Start it with this --name and --data-path.",
+        1 => "Start the member with this --name and --data-path.",
         _ => {
             "Run the same command for every other member, with the same file, --initial-cluster \
              and --token, then start all of them with that --initial-cluster."
@@ -119,20 +119,20 @@ pub(super) struct BackupCommand {
 /// The flags of a backup.
 #[derive(Debug, Args)]
 pub(super) struct Take {
-    /// The file to write; - is standard output
+    /// The file to write, or - for standard output
     #[arg(required = true)]
     pub(super) file: Option<PathBuf>,
-    /// HTTP addresses of members; the first one that responds and has a quorum is used. The variable
-    /// RAFTLOOKUPD_ENDPOINTS changes the default
+    /// Comma-separated HTTP addresses of members; the first member that responds and has a quorum is used. Set
+    /// RAFTLOOKUPD_ENDPOINTS to change the default
     #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',',
         value_parser = Address::parse, default_value = OWN_ENDPOINTS.as_str())]
     pub(super) endpoints: Vec<Address>,
-    /// File with a token, if the members want one [default: the variable RAFTLOOKUPD_TOKEN]
+    /// File containing an access token, if the cluster requires one [default: the token in RAFTLOOKUPD_TOKEN]
     #[arg(long, value_name = "FILE")]
     pub(super) token_file: Option<PathBuf>,
     #[command(flatten)]
     pub(super) https: Https,
-    /// Back up without a quorum, from that member's state, which may miss recent changes
+    /// Back up one member's local state without a quorum; recent changes may be missing
     #[arg(long)]
     pub(super) stale: bool,
 }
@@ -142,7 +142,7 @@ pub(super) struct Take {
 pub(super) enum Verb {
     /// Shows the origin and contents of a backup
     Inspect {
-        /// The backup; - is standard input
+        /// The backup file, or - for standard input
         file: PathBuf,
         /// Output format
         #[arg(long, value_enum, default_value_t = Output::Table)]
@@ -150,12 +150,12 @@ pub(super) enum Verb {
     },
     /// Checks that a backup is complete and can be restored
     Verify {
-        /// The backup; - is standard input
+        /// The backup file, or - for standard input
         file: PathBuf,
     },
     /// Prints a backup's topics, channels and producers as JSON
     Export {
-        /// The backup; - is standard input
+        /// The backup file, or - for standard input
         file: PathBuf,
     },
 }
@@ -175,7 +175,7 @@ Exit status: 0 success, 1 failure, 2 invalid flags, 74 the backup cannot be used
 be written."
 )]
 pub(super) struct Restore {
-    /// The backup; - is standard input
+    /// The backup file, or - for standard input
     pub(super) file: PathBuf,
     /// The member's data path; must be empty or missing
     #[arg(long, value_name = "DIR")]
@@ -187,8 +187,8 @@ pub(super) struct Restore {
     /// of one]
     #[arg(long, value_name = "MEMBERS", value_parser = parse_initial_cluster)]
     pub(super) initial_cluster: Option<InitialCluster>,
-    /// Any text. Use a new one to restore the same backup into a second cluster with the same
-    /// members
+    /// Arbitrary text that distinguishes the new cluster (not an access token). Use a different value to restore the
+    /// same backup into a second cluster with the same members
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(super) token: String,
 }
@@ -218,7 +218,7 @@ async fn take(take: Take) -> Result<(), Failed> {
     let Some(file) = take.file else {
         return Err(Failed::new(
             FailureKind::Usage,
-            "name a file for the backup",
+            "specify a file for the backup",
         ));
     };
     // Fail before sending a request to the cluster.
@@ -260,7 +260,7 @@ impl Destination {
     fn open(file: &Path) -> Result<Destination, Failed> {
         let is_shown = |out: &dyn IsTerminal| {
             if out.is_terminal() {
-                let text = "standard output is a terminal: name a file, or redirect the output";
+                let text = "standard output is a terminal: specify a file, or redirect the output";
                 Err(Failed::new(FailureKind::Usage, text))
             } else {
                 Ok(())
@@ -313,7 +313,7 @@ async fn copy(mut stream: AnswerStream, out: &mut impl Write, shown: &str) -> Re
     loop {
         let of = total.map_or_else(String::new, |total| format!(" of {total}"));
         let piece = stream.next().await.map_err(|reason| {
-            let reason = format!("the backup broke off after {done}{of} bytes: {reason}");
+            let reason = format!("the backup was interrupted after {done}{of} bytes: {reason}");
             Failed::new(FailureKind::Failed, reason)
         })?;
         let Some(piece) = piece else {

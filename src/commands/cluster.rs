@@ -39,14 +39,14 @@ pub(super) struct Cluster {
 /// The subcommands of `raftlookupd cluster`.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
 pub(super) enum Verb {
-    /// Checks that the cluster is healthy: it has a leader, and every member responds and keeps up
+    /// Checks that the cluster is healthy: it has a leader, and every member responds and is up to date
     Status,
     /// Lists the members
     Members,
     /// Announces a new member, which may then join
     ///
-    /// It joins as a learner and becomes a voter when it has caught up. Start it with its --name, an
-    /// empty --data-path, and an --initial-cluster that lists it and members of the cluster.
+    /// The new member joins as a learner and becomes a voter when it has caught up. Start it with its --name, an empty
+    /// --data-path, and an --initial-cluster that lists both the new member and existing members.
     Add {
         /// Name of the new member (its --name)
         #[arg(value_parser = parse_name)]
@@ -61,14 +61,14 @@ pub(super) enum Verb {
     Remove {
         /// Name or node id of the member
         member: String,
-        /// Remove it even if the cluster loses its quorum or its failure tolerance
+        /// Remove the member even if the cluster loses its quorum or its failure tolerance
         #[arg(long)]
         force: bool,
     },
-    /// Replaces a member: announces the new one, waits until it votes, and removes the old one
+    /// Replaces a member: announces the new one, waits until it is a voter, and removes the old one
     ///
-    /// To reuse the name, the old member must be down for good, with its machine or disk lost. With
-    /// a new name it may still be running. Start the new member as for add.
+    /// To reuse the name, the old member must be permanently down, for example because its machine or disk is lost. If
+    /// you choose a new name, the old member may still be running. Start the new member as described for `cluster add`.
     Replace {
         /// Name or node id of the member to replace
         member: String,
@@ -84,8 +84,8 @@ pub(super) enum Verb {
     },
     /// Records a member's new address, if it cannot report the address itself
     ///
-    /// A member that starts at a new address reports it to the others. Use this for a member that
-    /// is stopped or cannot reach them. It keeps its data.
+    /// A member that starts at a new address reports that address to the other members. Use this command for a member
+    /// that is stopped or cannot reach them. The member keeps its data.
     Move {
         /// Name or node id of the member
         member: String,
@@ -95,7 +95,7 @@ pub(super) enum Verb {
     },
     /// Transfers leadership to another member
     TransferLeader {
-        /// Name or node id of the new leader [default: the fastest voter that can take writes]
+        /// Name or node id of the new leader [default: the fastest voter that accepts writes]
         #[arg(long, value_name = "MEMBER")]
         to: Option<String>,
     },
@@ -136,7 +136,7 @@ pub(super) async fn run(cluster: Cluster) -> Result<(), Failed> {
             let answer = client.get("/cluster/members").await?;
             let members = Members::parse(&answer)?;
             if members.leader.is_none() {
-                note("there is no leader with a quorum: this is what one member knows");
+                note("there is no leader with a quorum: showing one member's local view");
             }
             print(output, &answer, &members.table())
         }
@@ -283,7 +283,7 @@ async fn replace(
     }
     point_to_nsqds(
         client,
-        "update --replace: run it before you replace another member",
+        "update --replace: run this command before you replace another member",
     )
     .await;
     Ok(())
@@ -313,8 +313,8 @@ async fn start_command(
 ) -> Result<String, Failed> {
     let members = Members::parse(&client.get("/cluster/members").await?)?;
     Ok(format!(
-        "start it with an empty data path, and with the security settings of the others: --auth-file, allow-lists, \
-         secret and certificates\n\n  {}",
+        "start the new member with an empty data path, and with the security settings of the other members: \
+         --auth-file, allow-lists, secret and certificates\n\n  {}",
         members.start_command(name, address)
     ))
 }
@@ -436,7 +436,7 @@ fn report_stranded(before: &[RegisteredNsqd], member: &str) {
     for nsqd in before.iter().filter(|nsqd| nsqd.members == [member]) {
         let address = join_host_port(&nsqd.producer.broadcast_address, nsqd.producer.tcp_port);
         note(&format!(
-            "the nsqd {} was connected only to {member}, and is no longer listed: give it another \
+            "the nsqd {} was connected only to {member}, and is no longer listed: give that nsqd another \
              --lookupd-tcp-address",
             escape(&address)
         ));

@@ -13,7 +13,7 @@ use crate::security::tls;
 use crate::user_file;
 
 /// How to give a token, for the errors of commands.
-pub(super) const ADVICE: &str = "give one with --token-file or RAFTLOOKUPD_TOKEN";
+pub(super) const ADVICE: &str = "provide a token with --token-file or RAFTLOOKUPD_TOKEN";
 
 /// The value of `Authorization`; `None` without a token.
 pub(super) fn authorization(file: Option<&Path>) -> Result<Option<HeaderValue>, Failed> {
@@ -34,7 +34,7 @@ pub(super) fn authorization(file: Option<&Path>) -> Result<Option<HeaderValue>, 
         },
     };
     header(&token).map(Some).ok_or_else(|| {
-        let reason = format!("{source} must have one line with a token");
+        let reason = format!("{source} must contain one line with a token");
         Failed::new(FailureKind::Failed, reason)
     })
 }
@@ -59,13 +59,13 @@ const SYSTEM: [&str; 2] = [
 /// The flags for HTTPS: the CA that verifies members, and the client certificate.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(super) struct Https {
-    /// CA of the members' certificates, for https:// addresses [default: the system's]
+    /// CA certificate file for verifying members at https:// addresses [default: the system's CAs]
     #[arg(long, global = true, value_name = "FILE")]
     ca_file: Option<PathBuf>,
-    /// Certificate of this command, if members require one
+    /// Client certificate file, if the members require one
     #[arg(long, global = true, value_name = "FILE")]
     cert_file: Option<PathBuf>,
-    /// Key of --cert-file [default: it is in the same file]
+    /// Private key file for --cert-file [default: read the key from --cert-file]
     #[arg(long, global = true, value_name = "FILE")]
     key_file: Option<PathBuf>,
 }
@@ -81,7 +81,7 @@ impl Https {
             None => SYSTEM
                 .iter()
                 .find_map(|file| std::fs::read(file).ok())
-                .ok_or("https needs --ca-file: the system has no list of trusted CAs")?,
+                .ok_or("https requires --ca-file: the system has no list of trusted CAs")?,
         };
         let identity = match &self.cert_file {
             Some(file) => {

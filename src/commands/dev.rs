@@ -87,7 +87,7 @@ pub(super) async fn run(dev: Dev) -> Result<(), Failed> {
     screen.say("stopping all members");
     while processes.join_next().await.is_some() {}
     story.left_over().iter().for_each(|line| screen.say(line));
-    let again = format!("stopped; the data stays in {}", plan.data_path.display());
+    let again = format!("stopped; the data remains in {}", plan.data_path.display());
     screen.say(&again);
     Ok(())
 }
@@ -101,21 +101,21 @@ pub(super) const HOST: &str = "127.0.0.1";
 /// and stops all of them on Ctrl-C. The next start continues with their data.
 #[derive(Debug, Args)]
 pub(super) struct Dev {
-    /// Number of members [default: as in the data path, or 3]
+    /// Number of members [default: the number already in the data path, or 3]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=9))]
     pub(super) nodes: Option<u16>,
     /// Directory for the members' data directories
     #[arg(long, default_value = "./raftlookupd-data-dev")]
     pub(super) data_path: PathBuf,
-    /// V1 port of n1; its HTTP port is one higher, its peer port two higher. Ports of each further
-    /// member are 100 higher [default: as in the data path, or 4160]
+    /// TCP port of the first member, n1. Its HTTP port is one higher and its peer port two higher. Each further member
+    /// adds 100 [default: the port already used in the data path, or 4160]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     pub(super) base_port: Option<u16>,
-    /// Protect the cluster: TLS between members, HTTPS, and a token. Certificates are made in the data
-    /// path; the HTTPS port of n1 is three above its V1 port
+    /// Enable TLS between members, HTTPS and an access token. Certificates are generated in the data path. The HTTPS
+    /// port of n1 is its TCP port plus 3
     #[arg(long)]
     pub(super) secure: bool,
-    /// Flags for every member, such as --log-level=debug
+    /// Flags to pass to every member, such as --log-level=debug
     #[arg(last = true, value_name = "MEMBER FLAGS")]
     pub(super) member_flags: Vec<String>,
 }
@@ -207,7 +207,7 @@ fn describe(ended: std::io::Result<ExitStatus>) -> String {
             (None, Some(signal)) => format!("was killed by signal {signal}"),
             (None, None) => format!("ended: {status}"),
         },
-        Err(error) => format!("cannot be watched: {error}"),
+        Err(error) => format!("cannot be monitored: {error}"),
     }
 }
 

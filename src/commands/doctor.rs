@@ -40,8 +40,8 @@ use findings::{ChannelsError, Finding, Member, Nsqd, Said, Seen, Visit, judge};
 #[command(after_help = "\
 Examples:
   raftlookupd doctor --endpoints=host1:4161,host2:4161,host3:4161
-  raftlookupd doctor orders           only the nsqds of this topic
-Exit status: 0 nothing is wrong, 1 something is, 3 no endpoint answers.")]
+  raftlookupd doctor orders           check only the nsqds of this topic
+Exit status: 0 nothing is wrong, 1 a problem was found, 3 no endpoint responds.")]
 pub(super) struct Doctor {
     /// Only check the nsqds of this topic
     #[arg(value_parser = name)]
@@ -133,7 +133,7 @@ async fn survey(target: &Target, topic: Option<&str>) -> Result<Seen, Failed> {
     for (endpoint, member) in answering {
         if let Err(reason) = ask_connections(&operator, endpoint, &member, &mut nsqds).await {
             note(&format!(
-                "{endpoint}: the connections of nsqds were not checked, which needs 0.2.0: {reason}"
+                "{endpoint}: the connections of nsqds were not checked, which requires 0.2.0: {reason}"
             ));
         }
     }

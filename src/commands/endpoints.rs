@@ -358,7 +358,7 @@ impl ClusterClient {
             .await?;
         let info = serde_json::from_slice::<Value>(&response.body).unwrap_or_default();
         if info.get("tcp_port").is_some() {
-            let reason = "it is an nsqd: give the HTTP address of a member";
+            let reason = "it is an nsqd: use the HTTP address of a member";
             return Err(Failed::new(FailureKind::WrongServer, reason));
         }
         self.checked.borrow_mut().insert(name, Instant::now());
@@ -444,7 +444,7 @@ fn reason(health: &ClusterHealth) -> String {
 /// Deserializes a response.
 pub(super) fn parse<T: DeserializeOwned>(answer: &Value) -> Result<T, Failed> {
     T::deserialize(answer).map_err(|error| {
-        let what = format!("the answer is not understood: {error}");
+        let what = format!("cannot parse the response: {error}");
         Failed::new(FailureKind::Failed, what)
     })
 }
@@ -476,12 +476,12 @@ pub(super) fn endpoints_from_environment() -> Result<Option<Vec<Address>>, Faile
 /// The flags that select the endpoints, the credentials and the output format.
 #[derive(Debug, clap::Args)]
 pub(super) struct Target {
-    /// HTTP addresses of members; the first one that responds and has a quorum is used. The variable
-    /// RAFTLOOKUPD_ENDPOINTS changes the default
+    /// Comma-separated HTTP addresses of members; the first member that responds and has a quorum is used. Set
+    /// RAFTLOOKUPD_ENDPOINTS to change the default
     #[arg(long, global = true, value_name = "ADDRESS,...", value_delimiter = ',',
         value_parser = Address::parse, default_value = OWN_ENDPOINTS.as_str())]
     pub(super) endpoints: Vec<Address>,
-    /// File with a token, if the members want one [default: the variable RAFTLOOKUPD_TOKEN]
+    /// File containing an access token, if the cluster requires one [default: the token in RAFTLOOKUPD_TOKEN]
     #[arg(long, global = true, value_name = "FILE")]
     pub(super) token_file: Option<PathBuf>,
     #[command(flatten)]

@@ -20,15 +20,16 @@ Examples:
   raftlookupd completion zsh > /usr/local/share/zsh/site-functions/_raftlookupd
   raftlookupd completion fish > ~/.config/fish/completions/raftlookupd.fish")]
     Completion {
-        /// The shell
+        /// The shell to generate completions for
         shell: Shell,
     },
-    /// Writes a man page for each command to a folder
+    /// Writes a man page for each command to a directory
     #[command(after_help = "\
 Example:
   raftlookupd man /usr/local/share/man/man1")]
     Man {
-        /// The folder, which is created if needed
+        /// The output directory, which is created if needed
+        #[arg(value_name = "DIRECTORY")]
         folder: PathBuf,
     },
 }

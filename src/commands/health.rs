@@ -41,10 +41,10 @@ const LONGEST: usize = 64 * 1024;
 Examples:
   raftlookupd health
   until raftlookupd health --probe=sync; do sleep 1; done   after a restart
-Exit status: 0 passed, 1 failed, 3 the member does not answer.")]
+Exit status: 0 passed, 1 failed, 3 the member does not respond.")]
 pub(super) struct HealthCheck {
-    /// HTTP address of the member [default: that of the member in this container, or the variable
-    /// RAFTLOOKUPD_ENDPOINTS if it has one address, or 127.0.0.1:4161]
+    /// HTTP address of the member [default: the member in this container, or RAFTLOOKUPD_ENDPOINTS if it contains a
+    /// single address, or 127.0.0.1:4161]
     #[arg(long, alias = "endpoints", value_name = "ADDRESS", value_parser = Address::parse)]
     endpoint: Option<Address>,
     #[command(flatten)]
@@ -58,9 +58,9 @@ pub(super) struct HealthCheck {
 enum Probe {
     /// The process serves requests
     Live,
-    /// The member has loaded, and answers lookups
+    /// The member has loaded its data and serves lookups
     Ready,
-    /// Also, it follows a leader that has a quorum, and is up to date
+    /// The member is ready, follows a leader that has a quorum, and is up to date
     Sync,
 }
 
@@ -122,7 +122,7 @@ fn failed_checks(report: &str, status: u16) -> String {
         .map(|check| check.replacen(" failed: ", ": ", 1))
         .collect();
     if failed.is_empty() {
-        format!("answered {status}; is this a raftlookupd?")
+        format!("responded with {status}; is this a raftlookupd?")
     } else {
         failed.join("; ")
     }
@@ -179,7 +179,9 @@ fn member(flags: Vec<OsString>) -> Result<LocalMember, Failed> {
                 Address::parse(&format!("{scheme}://{}", dialled(listening))).map_err(unknown)?;
             Ok(LocalMember { address, tls })
         }
-        Invocation::Help | Invocation::Version => Err(unknown("no member runs here".into())),
+        Invocation::Help | Invocation::Version => {
+            Err(unknown("no member is running on this machine".into()))
+        }
     }
 }
 
@@ -220,7 +222,7 @@ mod tests {
             "leader: none is known; sync: late"
         );
         let other = failed_checks("{\"message\":\"NOT_FOUND\"}", 404);
-        assert_eq!(other, "answered 404; is this a raftlookupd?");
+        assert_eq!(other, "responded with 404; is this a raftlookupd?");
     }
 
     #[test]

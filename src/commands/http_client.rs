@@ -215,12 +215,12 @@ fn reason(error: &(dyn Error + 'static)) -> String {
         .downcast_ref::<hyper::Error>()
         .is_some_and(hyper::Error::is_parse)
     {
-        Some("it does not answer in HTTP; if the port is for HTTPS, write https://")
+        Some("the response is not HTTP; if the port is for HTTPS, use https://")
     } else if cause
         .downcast_ref::<std::io::Error>()
         .is_some_and(|error| error.kind() == ErrorKind::UnexpectedEof)
     {
-        Some("the connection broke")
+        Some("the connection was lost")
     } else {
         tls_error(cause).and_then(advice)
     };
@@ -239,13 +239,13 @@ fn tls_error<'a>(cause: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> 
 fn advice(error: &rustls::Error) -> Option<&'static str> {
     match error {
         rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType) => {
-            Some("it does not answer in TLS; if the port is for plain HTTP, write http://")
+            Some("the response is not TLS; if the port is for plain HTTP, use http://")
         }
         rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer) => Some(
-            "its certificate is from an unknown CA (UnknownIssuer): name the CA with --ca-file",
+            "its certificate is from an unknown CA (UnknownIssuer): specify the CA with --ca-file",
         ),
         rustls::Error::AlertReceived(AlertDescription::CertificateRequired) => Some(
-            "it requires a certificate (CertificateRequired): give one with --cert-file and --key-file",
+            "it requires a certificate (CertificateRequired): provide one with --cert-file and --key-file",
         ),
         rustls::Error::AlertReceived(
             AlertDescription::UnknownCA | AlertDescription::DecryptError,
@@ -269,7 +269,10 @@ impl fmt::Display for NoAnswer {
         match self {
             NoAnswer::NotSent(reason) | NoAnswer::Lost(reason) => f.write_str(reason),
             NoAnswer::TooLong(status, longest) => {
-                write!(f, "answered {status} with more than {longest} bytes")
+                write!(
+                    f,
+                    "responded with {status} and a body of more than {longest} bytes"
+                )
             }
         }
     }
@@ -344,7 +347,7 @@ mod tests {
         let url = format!("https://{address}/ping");
         let answer = client.ask(&Method::GET, &url, 100, limit).await;
         let reason = answer.err().map(String::from).unwrap_or_default();
-        assert!(reason.starts_with("it does not answer in TLS"), "{reason}");
+        assert!(reason.starts_with("the response is not TLS"), "{reason}");
         server.join().unwrap();
     }
 

@@ -36,10 +36,9 @@ use crate::error::{Error, Failed, FailureKind};
 pub(in crate::commands) enum Migrate {
     /// Copies topics, channels and tombstones from running nsqlookupds to a cluster
     ///
-    /// Only what is missing is created and nothing is ever deleted, so it can be repeated at any
-    /// time. Names that end in #ephemeral are skipped: they go with their last claim. A tombstone
-    /// is set only if its nsqd has registered the topic in the cluster; otherwise it would have no
-    /// effect.
+    /// The import only creates what is missing and never deletes anything, so you can safely run it again. Names that
+    /// end in #ephemeral are skipped, because they are removed with their last nsqd. A tombstone is copied only if its
+    /// nsqd has registered the topic in the cluster; otherwise it would have no effect.
     #[command(
         verbatim_doc_comment,
         after_help = "\
@@ -47,15 +46,15 @@ Standard output: a line for each item once it is created, such as
   + topic orders
   + channel orders/billing
   + tombstone orders nsqd1:4150
-and a summary. Exit status: 0 everything is there, 1 the import failed (what was created stays; run
-it again), 2 the flags are wrong."
+and a summary. Exit status: 0 everything is imported, 1 the import failed (what was created stays; run
+it again), 2 the flags are invalid."
     )]
     Import(Import),
-    /// Compares running nsqlookupds, taken together, with a cluster
+    /// Compares the combined registries of running nsqlookupds with a cluster
     ///
-    /// Compares topics, channels, the producers of each topic, and tombstones. Of #ephemeral topics
-    /// only the producers are compared: nsqlookupd keeps such names after their last claim, a
-    /// cluster does not.
+    /// Compares topics, channels, the producers of each topic, and tombstones. For #ephemeral topics, only the
+    /// producers are compared, because nsqlookupd can keep such names after their last nsqd is gone and a cluster does
+    /// not.
     #[command(
         verbatim_doc_comment,
         after_help = "\
@@ -63,7 +62,7 @@ Standard output: a line for each difference, sorted by topic, such as
   only at http://old:4161: channel orders/billing
   only here: producer orders nsqd1:4150
 where \"here\" is the cluster. Exit status: 0 nothing differs, 1 something differs, 2 the comparison
-failed, or the flags are wrong."
+failed, or the flags are invalid."
     )]
     Diff(Diff),
 }
@@ -73,7 +72,7 @@ failed, or the flags are wrong."
 pub(in crate::commands) struct Import {
     #[command(flatten)]
     registries: Registries,
-    /// Print what would be created, and change nothing
+    /// Print what would be created, without changing anything
     #[arg(long)]
     dry_run: bool,
 }
@@ -88,21 +87,21 @@ pub(in crate::commands) struct Diff {
 /// The registries to read.
 #[derive(Debug, clap::Args)]
 struct Registries {
-    /// All running nsqlookupds: http://old1:4161,http://old2:4161
+    /// HTTP addresses of all running nsqlookupds, such as http://old1:4161,http://old2:4161
     #[arg(long, value_name = "URL,...", required = true, value_delimiter = ',',
         value_parser = Address::parse)]
     from: Vec<Address>,
-    /// Members of the cluster, tried in order [default: the variable RAFTLOOKUPD_ENDPOINTS, or
-    /// http://127.0.0.1:4161 if that is a member]
+    /// Members of the cluster, tried in order [default: RAFTLOOKUPD_ENDPOINTS, or http://127.0.0.1:4161 if that is a
+    /// member]
     #[arg(long, visible_alias = "endpoints", value_name = "URL,...", value_delimiter = ',', value_parser = Address::parse)]
     to: Option<Vec<Address>>,
-    /// File with a token, if the cluster wants one [default: the variable RAFTLOOKUPD_TOKEN]
+    /// File containing an access token, if the cluster requires one [default: the token in RAFTLOOKUPD_TOKEN]
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// File with a token for raftlookupds in --from
+    /// File containing an access token for raftlookupds in --from
     #[arg(long, value_name = "FILE")]
     from_token_file: Option<PathBuf>,
-    /// Read a raftlookupd in --from even if it has no quorum; its answers may be out of date
+    /// Read a raftlookupd in --from even if it has no quorum; its responses may be out of date
     #[arg(long)]
     stale: bool,
     #[command(flatten)]

@@ -154,7 +154,7 @@ async fn get<T: DeserializeOwned>(address: SocketAddr, path: &str) -> Result<T, 
         .await
         .map_err(String::from)?;
     check(&answer)?;
-    serde_json::from_slice(&answer.body).map_err(|_| NsqdError::Other("it is no nsqd".into()))
+    serde_json::from_slice(&answer.body).map_err(|_| NsqdError::Other("it is not an nsqd".into()))
 }
 
 fn http() -> Result<HttpClient, String> {

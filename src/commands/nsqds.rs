@@ -55,8 +55,8 @@ const LOOK: Duration = Duration::from_millis(250);
 #[command(after_help = "\
 Examples:
   raftlookupd nsqds
-  raftlookupd nsqds update          what would change
-  raftlookupd nsqds update --yes    after a member was added")]
+  raftlookupd nsqds update          show what would change
+  raftlookupd nsqds update --yes    apply the changes, such as after adding a member")]
 pub(super) struct NsqdsCommand {
     #[command(flatten)]
     target: Target,
@@ -66,29 +66,29 @@ pub(super) struct NsqdsCommand {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Gives nsqds the members that they lack, while they run
+    /// Adds missing members to the lookupd lists of running nsqds
     ///
-    /// It changes only an nsqd that this machine reaches and that is the registered one, one after the other. If an
-    /// nsqd does not register at a new member within 30 seconds, it gets its old list back. A restart of nsqd
-    /// forgets all this: put the members into its own configuration as well.
+    /// The nsqds are updated one at a time. An nsqd is changed only if this machine can reach it and it matches the
+    /// registered nsqd. If an nsqd does not register with a new member within 30 seconds, its previous list is
+    /// restored. The change is lost when the nsqd restarts, so also add the members to the nsqd's configuration.
     #[command(after_help = "\
-Exit status: 0 done, or without --yes, shown; 1 an nsqd could not be changed; 3 no endpoint answers; 5 there is no such
-nsqd; 6 a member does not answer, so nothing can be dropped.")]
+Exit status: 0 done (without --yes: changes shown); 1 an nsqd could not be changed; 3 no endpoint responds;
+5 there is no such nsqd; 6 a member does not respond, so nothing can be dropped.")]
     Update(Update),
 }
 
 #[derive(Debug, Args)]
 struct Update {
-    /// Only these nsqds, by broadcast address and TCP port
+    /// Update only these nsqds, by broadcast address and TCP port
     #[arg(value_name = "ADDRESS:PORT", value_parser = parse_nsqd_address)]
     nsqds: Vec<String>,
     /// Make the changes; otherwise they are only shown
     #[arg(long)]
     yes: bool,
-    /// Also drop lookupds that are no members and do not answer, such as removed ones
+    /// Also drop lookupds that are not members and do not respond, such as removed members
     #[arg(long)]
     replace: bool,
-    /// Give each nsqd this many members, evenly spread [default: all]
+    /// Give each nsqd this many members, evenly distributed [default: all]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
     members: Option<u8>,
 }
@@ -173,12 +173,14 @@ async fn run_update(client: &ClusterClient, output: Output, update: Update) -> R
         note(&format!("{} is changed", escape(&nsqd.name)));
     }
     match (changes.is_empty(), update.yes) {
-        (true, _) if problems.is_empty() => note("every listed nsqd has its members"),
+        (true, _) if problems.is_empty() => {
+            note("every listed nsqd already has the required members")
+        }
         (true, _) => {}
         (false, true) => note(
-            "a restart of nsqd forgets this: change --lookupd-tcp-address in its configuration as well",
+            "this change is lost when an nsqd restarts: change --lookupd-tcp-address in its configuration as well",
         ),
-        (false, false) => note("nothing was changed: --yes does it"),
+        (false, false) => note("nothing was changed: use --yes to apply the changes"),
     }
     if update.yes && !skipped.is_empty() {
         let reason = format!("{} left out", counted(skipped.len(), "nsqd"));
@@ -251,7 +253,7 @@ fn problems(met: &[Met], skipped: &[Skipped], wish: Wish) -> Vec<String> {
         for entry in known.list.iter().filter(|entry| entry.is_uncertain) {
             if has_too_many || (wish.replace && entry.member.is_none()) {
                 problems.push(format!(
-                    "{name} keeps {}: this machine cannot tell where that address leads the nsqd",
+                    "{name} keeps {}: this machine cannot tell which lookupd the nsqd reaches at that address",
                     entry.address
                 ));
             }
@@ -296,8 +298,8 @@ async fn members(client: &ClusterClient, all: bool) -> Result<Members, Failed> {
                 known.insert(member.name.clone(), address.clone());
                 continue;
             }
-            (false, _) => "does not answer",
-            (true, None) => "has not reported where nsqds reach it",
+            (false, _) => "does not respond",
+            (true, None) => "has not reported its address for nsqds",
         };
         let name = &member.name;
         if all {
@@ -359,7 +361,7 @@ async fn meet(
         let is_same = found.broadcast_address == producer.broadcast_address
             && i64::from(found.tcp_port) == producer.tcp_port
             && found.version == producer.version;
-        let other = || NsqdError::Other("another nsqd answers there".into());
+        let other = || NsqdError::Other("another nsqd responds at that address".into());
         is_same.then_some(address).ok_or_else(other)
     };
     let http = try_each(&resolved.map_err(|error| error.to_string())?, verify).await?;
@@ -431,7 +433,7 @@ async fn apply(
             let outcome = restore(nsqd, &old).await;
             let address = members.get(&missing).map_or("", String::as_str);
             return Err(failed(format!(
-                "it does not register at {missing}, and {outcome}; does it reach {address}?"
+                "it does not register at {missing}, and {outcome}; check that it can reach {address}"
             )));
         }
     }
@@ -457,8 +459,8 @@ async fn apply(
 /// Gives an nsqd an earlier list. Returns the outcome, as the end of a sentence about the nsqd.
 async fn restore(nsqd: &Met, list: &[String]) -> String {
     match set_lookupds(nsqd.http, list).await {
-        Ok(()) => "has its old list again".into(),
-        Err(error) => format!("could not get its old list back: {error}"),
+        Ok(()) => "its previous list was restored".into(),
+        Err(error) => format!("its previous list could not be restored: {error}"),
     }
 }
 

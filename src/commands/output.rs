@@ -18,9 +18,9 @@ use crate::json;
 /// The value of `--output`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Output {
-    /// For people
+    /// Human-readable text
     Table,
-    /// For programs
+    /// JSON, for scripts
     Json,
 }
 

@@ -32,13 +32,13 @@ pub(super) struct Recover {
     /// The data path of a stopped member; may be repeated
     #[arg(long, required = true, value_name = "DIR")]
     data_path: Vec<PathBuf>,
-    /// Make the member the only one of a new cluster that keeps its registry
+    /// Create a new single-member cluster from this member, keeping its registry
     #[arg(long)]
     force_new_cluster: bool,
-    /// Move the member's data into a folder in its data path, so that it starts as a new member
+    /// Move the member's data into a subdirectory of its data path, so that the member starts as a new member
     #[arg(long, conflicts_with = "force_new_cluster")]
     set_aside: bool,
-    /// Form of the result
+    /// Output format
     #[arg(long, value_enum, default_value_t = Output::Table)]
     output: Output,
 }
@@ -90,9 +90,9 @@ fn set_all_aside(recover: &Recover) -> Result<(), Failed> {
         );
         text += &match &kept {
             Some(kept) => format!(
-                "{shown}: moved the member's data to {kept}. Delete that folder when it is no longer needed.\n"
+                "{shown}: moved the member's data to {kept}. Delete that directory when it is no longer needed.\n"
             ),
-            None => format!("{shown}: there is no member's data. Nothing was changed.\n"),
+            None => format!("{shown}: no member data was found. Nothing was changed.\n"),
         };
         answers.push(json!({ "data_path": shown, "set_aside": kept }));
     }
@@ -201,7 +201,7 @@ impl Report {
                     _ => format!("{path} has the newest log. "),
                 };
                 format!(
-                    "{newest}If the quorum is lost for good, make a new cluster from it:\n  \
+                    "{newest}If the quorum is lost permanently, create a new cluster from this data path:\n  \
                      raftlookupd recover --data-path={path} --force-new-cluster\n"
                 )
             }
@@ -212,8 +212,9 @@ impl Report {
     fn next_steps(&self) -> String {
         let names = self.data_paths.iter().map(|one| one.name.as_str());
         format!(
-            "{} is now the only member of a new cluster. Start it with the flags it had. Then announce each of \
-             the others with\n  raftlookupd cluster add NAME HOST:PORT\nand start it with an empty data path.\n",
+            "{} is now the only member of a new cluster. Start it with its previous flags. Then announce each \
+             of the other members with\n  raftlookupd cluster add NAME HOST:PORT\nand start it with an empty \
+             data path.\n",
             names.collect::<Vec<_>>().join(", ")
         )
     }
@@ -252,7 +253,7 @@ impl DataPath {
     fn table(&self, now: SystemTime) -> String {
         let cluster = match (&self.cluster_id, self.id) {
             (Some(cluster), Some(id)) => format!("{cluster}, as node {id}"),
-            _ => "none: the member has never been part of one".into(),
+            _ => "none: the member has never been part of a cluster".into(),
         };
         let members = self.members.iter().map(|member| {
             let RecordedMember { name, id, role, .. } = member;

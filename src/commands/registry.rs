@@ -73,13 +73,13 @@ impl FromArgMatches for RegistryCommand {
 /// The commands about the registry.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
 pub(super) enum Verb {
-    /// Shows the members, what is wrong with them, and how much the registry holds
+    /// Shows the members, their problems, and the size of the registry
     #[command(after_help = "\
 Example:
   raftlookupd status --endpoints=host1:4161,host2:4161
-Exit status: 0 healthy, 1 not healthy, 3 no endpoint answers, 4 there is no quorum.")]
+Exit status: 0 healthy, 1 not healthy, 3 no endpoint responds, 4 there is no quorum.")]
     Status,
-    /// Shows the producers and channels of a topic, as consumers get them
+    /// Shows the producers and channels of a topic, as consumers see them
     #[command(after_help = "\
 Example:
   raftlookupd lookup orders")]
@@ -88,9 +88,9 @@ Example:
         #[arg(value_parser = name)]
         topic: String,
     },
-    /// Prints the producers and channels of a topic, then each change, until it is interrupted
+    /// Prints the producers and channels of a topic, then each change, until interrupted
     ///
-    /// With --output=json, each line is the answer to a lookup.
+    /// With --output=json, each line is a complete lookup response.
     #[command(after_help = "\
 Example:
   raftlookupd watch orders --endpoints=host1:4161,host2:4161")]
@@ -105,7 +105,7 @@ Example:
   raftlookupd topics | grep orders
   raftlookupd topics --output=declared > topics.toml   for raftlookupd apply")]
     Topics {
-        /// The same as --output=declared: a file for raftlookupd apply
+        /// Same as --output=declared: print a file for raftlookupd apply
         #[arg(long)]
         declared: bool,
         /// With --declared: nsqlookupds to read instead of the cluster
@@ -127,7 +127,7 @@ Example:
 Example:
   raftlookupd nodes --output=json | jq -r '.producers[].broadcast_address'")]
     Nodes,
-    /// Says why a topic lists an nsqd, or does not
+    /// Explains why an nsqd is or is not listed for a topic
     #[command(after_help = "\
 Examples:
   raftlookupd explain orders              all nsqds with this topic
@@ -158,13 +158,13 @@ Example:
         #[arg(value_name = "ADDRESS:PORT", value_parser = parse_nsqd_address)]
         node: String,
     },
-    /// Lists topics and channels that no nsqd has, and when they are removed
+    /// Lists topics and channels that no nsqd has, and when they expire
     #[command(after_help = "\
 Examples:
   raftlookupd idle
-  raftlookupd idle --dry-run=168h   what a --registration-retention of a week would remove")]
+  raftlookupd idle --dry-run=168h   show what a --registration-retention of a week would remove")]
     Idle {
-        /// Only those that would be removed if this were --registration-retention
+        /// Show only the names that would be removed if --registration-retention had this value
         #[arg(long, value_name = "DURATION", value_parser = parse_long_duration)]
         dry_run: Option<Duration>,
     },
@@ -199,13 +199,13 @@ pub(super) struct Events {
     /// Only events about this nsqd: its broadcast address, and its TCP or HTTP port
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = parse_nsqd_address)]
     pub(super) producer: Option<String>,
-    /// Only events of this last part of the time, such as 24h, or after the event with this id
+    /// Only events newer than this duration, such as 24h, or after the event with this id
     #[arg(long, value_name = "DURATION|ID")]
     pub(super) since: Option<String>,
     /// Number of events to show, up to 1000
     #[arg(long, value_name = "N", default_value_t = 100)]
     pub(super) limit: u16,
-    /// Continue with new events until interrupted
+    /// Keep printing new events until interrupted
     #[arg(long)]
     pub(super) follow: bool,
 }
@@ -236,7 +236,7 @@ Example:
     Create(TopicName),
     /// Deletes a topic from the registry, with all its channels
     ///
-    /// nsqds keep it, and register it again when they reconnect. To delete it there as well, use
+    /// nsqds keep the topic, and register it again when they reconnect. To delete the topic from the nsqds as well, use
     /// nsqadmin.
     #[command(after_help = "\
 Example:
@@ -247,7 +247,7 @@ Example:
 Example:
   raftlookupd topic pin orders")]
     Pin(TopicName),
-    /// Lets --registration-retention apply to a topic again
+    /// Unpins a topic, so that it can expire after --registration-retention
     #[command(after_help = "\
 Example:
   raftlookupd topic unpin orders")]
@@ -259,15 +259,16 @@ Example:
 pub(super) enum ChannelVerb {
     /// Creates a channel, and its topic
     ///
-    /// An nsqd that gets the topic's first message creates the channel, so no message is lost before
-    /// a consumer connects.
+    /// An nsqd that receives the topic's first message creates the channel, so no message is lost before a consumer
+    /// connects.
     #[command(after_help = "\
 Example:
   raftlookupd channel create orders billing")]
     Create(ChannelName),
     /// Deletes a channel from the registry
     ///
-    /// nsqds keep it, as with topic delete.
+    /// nsqds keep the channel, and register it again when they reconnect. To delete the channel from the nsqds as well,
+    /// use nsqadmin.
     #[command(after_help = "\
 Example:
   raftlookupd channel delete orders billing")]
@@ -277,7 +278,7 @@ Example:
 Example:
   raftlookupd channel pin orders billing")]
     Pin(ChannelName),
-    /// Lets --registration-retention apply to a channel again
+    /// Unpins a channel, so that it can expire after --registration-retention
     #[command(after_help = "\
 Example:
   raftlookupd channel unpin orders billing")]

@@ -22,10 +22,10 @@ Examples:
   raftlookupd token prometheus --scope=read >> /etc/raftlookupd-auth.toml
   raftlookupd token deploy --scope=read,write --expires=8760h")]
 pub(super) struct Token {
-    /// Name of the token, for the log and the history
+    /// Name of the token, shown in the log and the event history
     #[arg(value_parser = name)]
     name: String,
-    /// What it allows
+    /// What the token is allowed to do
     #[arg(
         long,
         value_name = "SCOPE,...",
@@ -34,7 +34,7 @@ pub(super) struct Token {
         value_enum
     )]
     scope: Vec<Scope>,
-    /// Time after which it is no longer valid [default: never]
+    /// Duration after which the token expires [default: never]
     #[arg(long, value_name = "DURATION", value_parser = parse_long_duration)]
     expires: Option<Duration>,
 }
@@ -45,7 +45,9 @@ pub(super) fn run(request: &Token) -> std::result::Result<(), Failed> {
     let lines = request.lines(&secret, unix_millis());
     if write_stdout(|out| out.write_all(lines.as_bytes()))? == Pipe::Closed {
         // Without its hash in the file, the token is useless.
-        return Err(Failed::other("nobody reads the lines for --auth-file"));
+        return Err(Failed::other(
+            "standard output was closed before the lines for --auth-file were written",
+        ));
     }
     note(&secret);
     Ok(())

@@ -64,7 +64,7 @@ impl Requester {
     pub(super) fn record(&self, registry: &Registry, change: impl fmt::Display) {
         let change = change.to_string();
         if let Err(error) = registry.record(Event::Administered { change }, Some(self.recorded())) {
-            tracing::debug!(%error, "a change is not in the history");
+            tracing::debug!(%error, "a change could not be recorded in the history");
         }
     }
 
@@ -77,7 +77,7 @@ impl Requester {
             RECORDING,
         );
         if let Err(error) = written.await {
-            tracing::debug!(%error, "a change is not in the history");
+            tracing::debug!(%error, "a change could not be recorded in the history");
         }
     }
 }

@@ -111,7 +111,7 @@ pub(super) async fn serve(
 fn note_end(remote: SocketAddr, error: &hyper::Error, metrics: &Metrics) {
     if is_stalled(error) {
         metrics.client_stalled();
-        tracing::info!(%remote, "disconnected an HTTP client that does not read its answer");
+        tracing::info!(%remote, "disconnected an HTTP client that does not read its response");
     } else {
         tracing::debug!(%remote, %error, "HTTP connection");
     }

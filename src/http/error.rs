@@ -95,8 +95,8 @@ impl HttpError {
             HttpError::Loading(reason) => reason.as_deref().map(Cow::from),
             HttpError::Denied(denied) => Some(denied.to_string().into()),
             HttpError::CrossOrigin => Some(
-                "a web page of another origin must not change anything; a proxy in front of your own \
-                 page must pass the Host header on"
+                "a web page of another origin must not change anything; a proxy in front of the web UI must \
+                 forward the Host header"
                     .into(),
             ),
             _ => None,

@@ -205,7 +205,10 @@ pub(in crate::http) fn of_topic(
                 Keeping::Idle {
                     left: Some(left), ..
                 } => {
-                    format!("; it is removed in {} unless one does", time(left))
+                    format!(
+                        "; it is removed in {} unless a producer registers it",
+                        time(left)
+                    )
                 }
                 Keeping::Idle { left: None, .. } | Keeping::Used => String::new(),
             };
@@ -242,7 +245,8 @@ fn clauses(explanation: &Explanation, around: &Around) -> Vec<String> {
         if explanation.listed {
             clauses.extend(connected(attachments, around));
             let ended = explanation.ended.map(|at| time(around.since(at)));
-            clauses.extend(ended.map(|ago| format!("disconnected from the others {ago} ago")));
+            clauses
+                .extend(ended.map(|ago| format!("disconnected from the other members {ago} ago")));
         }
         return clauses;
     }
@@ -427,7 +431,7 @@ pub(super) fn sentence(entry: &HistoryEntry, member: &str) -> String {
             let by = by(&entry.cause, None);
             format!("{change} was requested at {member} by {by}")
         }
-        Action::Omitted(Kind::Admin) => "operators changed more".into(),
+        Action::Omitted(Kind::Admin) => "operators made more changes".into(),
         Action::Omitted(Kind::Nsqd) => "more nsqds connected or disconnected".into(),
         Action::Omitted(_) => "more topics or channels were created or unregistered".into(),
     }
@@ -577,7 +581,7 @@ mod tests {
             None,
             Some(88_000),
             "is listed for orders: it was connected to a before a restarted; it was connected to \
-         b, which has been away for 20s; it disconnected from the others 12s ago",
+         b, which has been away for 20s; it disconnected from the other members 12s ago",
         );
     }
 
@@ -679,7 +683,7 @@ mod tests {
             (Keeping::Pinned, "; it is kept, because it is pinned"),
             (
                 idle(Some(3_600_000)),
-                "; it is removed in 1h0m0s unless one does",
+                "; it is removed in 1h0m0s unless a producer registers it",
             ),
             (idle(None), ""),
         ] {

@@ -110,8 +110,8 @@ pub(super) fn explain(error: Error, data_path: &Path) -> Error {
             let me = rustix::process::geteuid().as_raw();
             match closest(path) {
                 Some((found, owner)) if owner != me => format!(
-                    "{} belongs to user {owner}, and this process runs as user {me}: {}choose a folder of user \
-                     {me} with --data-path",
+                    "{} belongs to user {owner}, and this process runs as user {me}: {}choose a directory owned \
+                     by user {me} with --data-path",
                     found.display(),
                     // Its parent directories serve other purposes.
                     if found.starts_with(data_path) {
@@ -123,10 +123,10 @@ pub(super) fn explain(error: Error, data_path: &Path) -> Error {
                         String::new()
                     }
                 ),
-                _ => format!("Give user {me} access, or choose another folder with --data-path"),
+                _ => format!("Give user {me} access, or choose another directory with --data-path"),
             }
         }
-        ErrorKind::ReadOnlyFilesystem => "Choose another folder with --data-path".into(),
+        ErrorKind::ReadOnlyFilesystem => "Choose another directory with --data-path".into(),
         _ => return error,
     };
     Error::DataPath {
@@ -169,7 +169,7 @@ mod tests {
         let said = denied.to_string();
         assert!(said.contains(&format!("{}/LOCK: ", data_path.display())));
         assert!(said.ends_with(&format!(
-            "Give user {me} access, or choose another folder with --data-path"
+            "Give user {me} access, or choose another directory with --data-path"
         )));
         assert_eq!(denied.exit_code(), 74);
         let other = explained(ErrorKind::InvalidData);

@@ -255,7 +255,7 @@ impl Connection {
         tracing::warn!(
             remote = %self.remote,
             address,
-            "refused an nsqd: --announce-allow does not have its broadcast address for this client"
+            "refused an nsqd: --announce-allow does not permit its broadcast address from this client"
         );
         Instruction::Fail(ProtocolError::AddressNotAllowed)
     }
@@ -416,12 +416,11 @@ fn log_close(remote: SocketAddr, reason: CloseReason) {
     match reason {
         CloseReason::TooMuchUndecided => tracing::warn!(
             %remote,
-            "too many registrations from this client wait for a quorum, closing connection"
+            "too many registrations from this client are waiting for a quorum, closing connection"
         ),
         CloseReason::MostUndecided => tracing::warn!(
             %remote,
-            "too many registrations wait for a quorum, most of them from this client, closing \
-             connection"
+            "too many registrations are waiting for a quorum, most of them from this client, closing connection"
         ),
         CloseReason::PresumedDead => tracing::info!(
             %remote,

@@ -43,7 +43,7 @@ pub(super) fn explain(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => io::Error::new(
             io::ErrorKind::PermissionDenied,
-            "it closed the connection during the TLS handshake: it may not use TLS",
+            "the other end closed the connection during the TLS handshake: it may not use TLS",
         ),
         _ => explain_later(error),
     }
@@ -62,11 +62,11 @@ pub(super) fn explain_later(error: io::Error) -> io::Error {
 fn worded(error: &Error) -> String {
     match error {
         Error::InvalidMessage(_) => {
-            "it does not use TLS: configure TLS at both ends, or at neither; between members, the same for \
-             --cluster-secret-file"
+            "the other end does not use TLS: configure TLS at both ends, or at neither; between members, the \
+             same applies to --cluster-secret-file"
                 .into()
         }
-        Error::NoCertificatesPresented => "it has no client certificate".into(),
+        Error::NoCertificatesPresented => "the other end has no client certificate".into(),
         Error::InvalidCertificate(error) => certificate(error),
         Error::AlertReceived(alert) => refused(*alert),
         other => format!("TLS handshake: {other}"),
@@ -84,7 +84,7 @@ fn certificate(error: &CertificateError) -> String {
             "its certificate was issued by a CA that is not trusted here: check the CA files".into()
         }
         E::NotValidForNameContext { presented, .. } => format!(
-            "its certificate is not valid for the dialled address, but for: {}",
+            "its certificate is not valid for the requested address, only for: {}",
             presented.join(", ")
         ),
         E::InvalidPurpose | E::InvalidPurposeContext { .. } => {
@@ -98,15 +98,15 @@ fn certificate(error: &CertificateError) -> String {
 fn refused(alert: AlertDescription) -> String {
     use AlertDescription as A;
     let why = match alert {
-        A::CertificateRequired => "it requires a client certificate",
-        A::CertificateExpired => "it refuses the certificate of this end, which has expired",
+        A::CertificateRequired => "the other end requires a client certificate",
+        A::CertificateExpired => "the other end refuses the local certificate, which has expired",
         A::UnknownCA | A::DecryptError => {
-            "it refuses the certificate of this end, whose CA it does not trust"
+            "the other end refuses the local certificate, whose CA it does not trust"
         }
         A::BadCertificate | A::UnsupportedCertificate | A::CertificateUnknown => {
-            "it refuses the certificate of this end; see its log"
+            "the other end refuses the local certificate; see its log"
         }
-        other => return format!("it refuses the TLS handshake: {other:?}"),
+        other => return format!("the other end refuses the TLS handshake: {other:?}"),
     };
     why.into()
 }

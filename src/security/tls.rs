@@ -32,7 +32,7 @@ pub(super) struct PeerTls {
 /// members' certificates.
 pub(super) fn for_peers(files: &[Vec<u8>]) -> Result<Loaded<PeerTls>, String> {
     let [certificate, key_file, ca] = files else {
-        return Err("a certificate, a key and a CA are needed".into());
+        return Err("a certificate, a key and a CA are required".into());
     };
     let own = chain(certificate)?;
     let issuers = chain(ca).map_err(of_ca)?;
@@ -83,8 +83,8 @@ fn check_own(members: &dyn ClientCertVerifier, own: &Chain) -> Result<(), String
             E::Expired | E::ExpiredContext { .. } | E::NotValidYet | E::NotValidYetContext { .. },
         )) => Ok(()),
         Err(error) => Err(format!(
-            "the other members would refuse it: it must be issued by the CA in the CA file, and be valid \
-             for clients ({error})"
+            "the other members would refuse this certificate: it must be issued by the CA in the CA file, and \
+             be valid for clients ({error})"
         )),
     }
 }
@@ -93,7 +93,7 @@ fn check_own(members: &dyn ClientCertVerifier, own: &Chain) -> Result<(), String
 /// need a certificate from one of the CAs in that file.
 pub(super) fn for_clients(files: &[Vec<u8>]) -> Result<Loaded<Arc<ServerConfig>>, String> {
     let [certificate, key_file, ca @ ..] = files else {
-        return Err("a certificate and a key are needed".into());
+        return Err("a certificate and a key are required".into());
     };
     let own = chain(certificate)?;
     let mut expiries = vec![(0, earliest(&own))];

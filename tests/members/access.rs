@@ -47,8 +47,8 @@ fn tokens_decide_who_may_write() {
     let create = ["topic", "create", "orders"];
 
     let none = raftlookupd(&[member.http], &create).expect(1);
-    let advice =
-        "this needs a token with the scope write; give one with --token-file or RAFTLOOKUPD_TOKEN";
+    let advice = "this request requires a token with the scope write; provide a token with --token-file or \
+                  RAFTLOOKUPD_TOKEN";
     assert!(none.err.contains(advice), "{none:?}");
     let stolen = with_token(member, &reader, &create).expect(1);
     let said = "the token reader does not have the scope write";
@@ -176,7 +176,7 @@ fn networks_that_may_connect_and_announce() {
         refused,
         "E_INVALID IDENTIFY broadcast address is not allowed from here"
     );
-    let said = "refused an nsqd: --announce-allow does not have its broadcast address";
+    let said = "refused an nsqd: --announce-allow does not permit its broadcast address";
     wait_until("it is reported", || member.log().contains(said));
 
     member.terminate();
@@ -186,7 +186,7 @@ fn networks_that_may_connect_and_announce() {
     for _ in 0..3 {
         assert_eq!(identified(&member, "10.1.2.3"), None);
     }
-    let said = "TCP: refused a client that --tcp-allow does not have";
+    let said = "TCP: refused a client whose address is not in --tcp-allow";
     wait_until("it is reported", || member.log().contains(said));
     assert_eq!(member.log().matches(said).count(), 1);
 }

@@ -352,7 +352,7 @@ fn an_interrupted_download_keeps_the_old_file() {
     let broken = raftlookupd(&["backup", &file, &endpoints]).expect(1);
     server.join().unwrap();
     assert!(
-        broken.err.contains("broke off after 8 of 1000 bytes"),
+        broken.err.contains("was interrupted after 8 of 1000 bytes"),
         "{broken:?}"
     );
     assert_eq!(std::fs::read(&file).unwrap(), b"old");

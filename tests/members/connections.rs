@@ -274,7 +274,7 @@ fn a_client_with_endless_registrations_is_closed_without_affecting_others() {
     });
     assert!(longest < 3 * NSQD_WAITS, "{longest:?}, {sent} were sent");
     let log = member.log();
-    let said = "too many registrations from this client wait for a quorum";
+    let said = "too many registrations from this client are waiting for a quorum";
     assert_eq!(log.matches(said).count(), 1, "after {sent}: {log}");
 
     let other = (left + 1) % 3;

@@ -119,7 +119,7 @@ fn a_member_dies_and_is_started_by_the_printed_command() {
     assert_eq!(dev.end("TERM"), Some(0));
     let shown = std::fs::read_to_string(screen).unwrap();
     assert!(
-        shown.contains("n2 was started by hand and still runs"),
+        shown.contains("n2 was started by hand and is still running"),
         "{shown}"
     );
     signal("TERM", by_hand.id());

@@ -93,7 +93,7 @@ fn an_import_creates_missing_items_and_can_be_repeated() {
     ];
     let remarks = [
         "already there: topics 1, channels 1, tombstones 0",
-        "skipped: #ephemeral names 1, which go with their last claim",
+        "skipped: #ephemeral names 1, which are removed with their last nsqd",
         "skipped: tombstones 1, which have no effect until their nsqds register with the cluster",
     ];
     let dry_run = run(&["import", "-from", &from, "-to", &to, "-dry-run"]);
@@ -183,8 +183,8 @@ fn a_member_without_a_quorum_is_read_only_with_stale() {
 
     let refused = run(&["import", "--from", &from, "--to", &to]);
     assert_eq!((refused.code, refused.lines), (Some(1), vec![]));
-    let advice = "this member has no quorum, so its answers may be stale; \
-                  --stale takes them\n";
+    let advice = "this member has no quorum, so its responses may be stale; \
+                  use --stale to accept them\n";
     assert!(refused.stderr.ends_with(advice), "{}", refused.stderr);
     assert_eq!(refused.stderr.lines().count(), 1, "{}", refused.stderr);
 
@@ -250,19 +250,19 @@ fn an_invalid_response_from_a_source_changes_nothing() {
         (
             200,
             "<html>".to_string(),
-            "/channels is not that of a lookupd: expected value",
+            "/channels does not look like a lookupd's: expected value",
         ),
         (
             200,
             format!(r#"{{"channels":"{}"}}"#, "long".repeat(1000)),
-            "/channels is not that of a lookupd: invalid type: string \"longlong",
+            "/channels does not look like a lookupd's: invalid type: string \"longlong",
         ),
         (
             200,
             " ".repeat(9 << 20),
-            "answered 200 OK with more than 8388608 bytes",
+            "responded with 200 OK and a body of more than 8388608 bytes",
         ),
-        (301, String::new(), "answered 301"),
+        (301, String::new(), "responded with 301"),
         (500, r#"{"message":"IN\nPIECES"}"#.into(), "PIECES"),
     ] {
         let source = scripted::serve(move |_, target| match target {

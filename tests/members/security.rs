@@ -118,7 +118,7 @@ fn only_processes_with_a_certificate_of_the_ca_become_members() {
         "plain",
         &[],
         only_one,
-        "it does not use TLS: configure TLS",
+        "does not use TLS: configure TLS",
     );
     let foreign = Authority::new(folder.path(), "foreign");
     let issued = foreign.issue("other");
@@ -126,7 +126,10 @@ fn only_processes_with_a_certificate_of_the_ca_become_members() {
     useless.args.extend(issued.for_peers(&ca.file));
     let (code, log) = useless.run_to_its_end();
     assert_eq!(code, Some(1), "{log}");
-    assert!(log.contains("the other members would refuse it"), "{log}");
+    assert!(
+        log.contains("the other members would refuse this certificate"),
+        "{log}"
+    );
     // The new member trusts both authorities, but the existing members trust only their own.
     let both = folder.path().join("both.pem");
     let authorities = [&ca.file, &foreign.file].map(|file| std::fs::read_to_string(file).unwrap());
@@ -157,7 +160,7 @@ fn only_processes_with_a_certificate_of_the_ca_become_members() {
     announce(&cluster, &stranger);
     stranger.args.extend(elsewhere);
     stranger.start();
-    wait_any_logs(&cluster, "not valid for the dialled address, but for");
+    wait_any_logs(&cluster, "not valid for the requested address, only for");
 }
 
 /// Sends a request by HTTPS, and returns the status line.

@@ -48,7 +48,7 @@ impl Declaration {
             toml::from_str(text).map_err(|error| explain_toml(text, &error))
         };
         let Item::Table(keys) = item.map_err(|mistake| vec![mistake])? else {
-            return Err(vec!["it must have a set and its topics".into()]);
+            return Err(vec!["the file must have a set and its topics".into()]);
         };
         let mut mistakes = Mistakes::default();
         let declaration = mistakes.declaration(keys);
@@ -68,7 +68,7 @@ fn explain_json(text: &str, error: &serde_json::Error) -> String {
     let mistake = match line.as_bytes().get(error.column().saturating_sub(1)) {
         _ if error.is_eof() => None,
         Some(b'#' | b'/') => {
-            Some("JSON has no comments: remove it, or write the file in TOML".into())
+            Some("JSON has no comments: remove the comment, or write the file in TOML".into())
         }
         Some(b'\'') => Some("JSON needs double quotes, \"".into()),
         _ => toml_text::odd_character(line),
@@ -134,7 +134,7 @@ impl Mistakes {
                 (key, _) => {
                     let advice = match closest(key, KEYS) {
                         Some(known) => format!("unknown; did you mean {known}?"),
-                        None => "unknown; topics belong into the table \"topics\"".into(),
+                        None => "unknown; topics belong in the table \"topics\"".into(),
                     };
                     self.note(key, &advice);
                 }
@@ -143,7 +143,7 @@ impl Mistakes {
         if self.errors.is_empty() && set.is_none() {
             self.note(
                 "set",
-                "missing; it is the name of these topics as a whole, such as \"shop\"",
+                "missing; give this set of topics a name, such as \"shop\"",
             );
         }
         if self.errors.is_empty() && names.is_none() {
@@ -196,7 +196,8 @@ impl Mistakes {
     fn name(&mut self, place: &str, text: String) -> Option<String> {
         let mistake = match name(&text) {
             Ok(name) if is_ephemeral(&name) => {
-                "#ephemeral names end with their last nsqd, so they cannot be declared".into()
+                "#ephemeral names are removed with their last nsqd, so they cannot be declared"
+                    .into()
             }
             Ok(name) => return Some(name),
             Err(rule) => rule,
@@ -214,7 +215,7 @@ impl Mistakes {
         let mut known = BTreeMap::new();
         for (key, item) in keys {
             if let Some(_earlier) = known.insert(key.clone(), item) {
-                self.note(&format!("{place}{key}"), "is there twice");
+                self.note(&format!("{place}{key}"), "is listed twice");
             }
         }
         known
@@ -345,7 +346,7 @@ mod tests {
                 "topic = 1\n[topics]",
                 &["topic: unknown; did you mean topics?"],
             ),
-            ("orders = ['a']", &["orders: unknown; topics belong into"]),
+            ("orders = ['a']", &["orders: unknown; topics belong in"]),
             (
                 "set = 'a b'\n[topics]\n'c!' = []\nd = ['e', '']\nf = 1\ng.h = []\ni = ['j#ephemeral']\nk = [1]",
                 &[
@@ -354,7 +355,7 @@ mod tests {
                     "topics.d: \"\": a name has",
                     "topics.f: must be a list of channels, such as",
                     "topics.g: must be a list of channels; a name with dots needs quotes",
-                    "topics.i: \"j#ephemeral\": #ephemeral names end",
+                    "topics.i: \"j#ephemeral\": #ephemeral names are removed",
                     "topics.k: each channel must be a name in quotes",
                 ],
             ),
@@ -364,7 +365,7 @@ mod tests {
             ),
             (
                 r#"{"set": "a", "topics": {"b": [], "b": ["c"]}}"#,
-                &["topics.b: is there twice"],
+                &["topics.b: is listed twice"],
             ),
             (
                 "{\"set\": \"a\",\n}",

@@ -32,8 +32,8 @@ pub(in crate::commands) async fn status(
     let outside = client.outside(&registry.cluster_id).await.into_iter();
     complaints.extend(outside.map(|endpoint| {
         format!(
-            "{endpoint} belongs to another cluster: stop the member with the wrong data, set that aside with \
-             `raftlookupd recover --set-aside`, and start it again"
+            "{endpoint} belongs to another cluster: stop the member with the wrong data, set its data aside \
+             with `raftlookupd recover --set-aside`, and start the member again"
         )
     }));
     let healthy = complaints.is_empty();

@@ -69,8 +69,8 @@ impl TrialCluster {
             }
             if base_port != known.base_port {
                 return Err(Failed::other(format!(
-                    "the members in {shown} use ports from {0} on: \
-                     use --base-port {0} or another --data-path",
+                    "the members in {shown} use ports starting at {0}: use --base-port {0} or another \
+                     --data-path",
                     known.base_port
                 )));
             }

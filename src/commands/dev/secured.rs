@@ -48,7 +48,9 @@ impl Secured {
         }
         self.create().map_err(|reason| {
             let folder = self.folder.display();
-            Failed::other(format!("cannot make certificates in {folder}: {reason}"))
+            Failed::other(format!(
+                "cannot generate certificates in {folder}: {reason}"
+            ))
         })
     }
 

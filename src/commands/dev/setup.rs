@@ -37,7 +37,7 @@ impl TrialCluster {
             _ => Err(Failed::new(
                 FailureKind::Usage,
                 format!(
-                    "not all of these are flags of a member: {}",
+                    "some of these arguments are not member flags: {}",
                     self.member_flags.join(" ")
                 ),
             )),
@@ -67,10 +67,10 @@ impl TrialCluster {
         let other = if self.continues {
             "start another cluster with --base-port and --data-path"
         } else {
-            "choose others with --base-port"
+            "choose other ports with --base-port"
         };
         Err(Failed::other(format!(
-            "cannot listen on {}; stop the process that does, or {other}",
+            "cannot listen on {}; stop the process that is listening there, or {other}",
             taken.join(", ")
         )))
     }
@@ -135,9 +135,12 @@ mod tests {
             ),
             (
                 &["--version"],
-                "not all of these are flags of a member: --version",
+                "some of these arguments are not member flags: --version",
             ),
-            (&["stray"], "not all of these are flags of a member: stray"),
+            (
+                &["stray"],
+                "some of these arguments are not member flags: stray",
+            ),
         ] {
             let plan = lay_out(None, None, None, extra).unwrap();
             let said = plan.check_member_flags().unwrap_err().to_string();

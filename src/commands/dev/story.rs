@@ -94,7 +94,7 @@ impl Story {
             .iter()
             .filter(|member| matches!(member.state, State::ByHand { .. })).map(|member| {
                 let name = &member.name;
-                format!("{name} was started by hand and still runs; stop it in the terminal where it was started")
+                format!("{name} was started by hand and is still running; stop it in the terminal where it was started")
             })
             .collect()
     }
@@ -148,7 +148,7 @@ impl DevMember {
                 self.state = State::Gone;
                 let command = &self.command;
                 Some(format!(
-                    "{name} is gone again; to start it:\n\n    {command}\n"
+                    "{name} has stopped again; to start it:\n\n    {command}\n"
                 ))
             }
             (State::ByHand { silent_rounds }, _) => {
@@ -342,7 +342,7 @@ mod tests {
         assert_eq!(story.seen(&led_by_3), [""; 0]);
         assert_eq!(
             story.seen(&led_by_3),
-            ["n1 is gone again; to start it:\n\n    start n1\n"]
+            ["n1 has stopped again; to start it:\n\n    start n1\n"]
         );
         assert_eq!(story.left_over(), [""; 0]);
     }

@@ -210,9 +210,9 @@ fn judge_member(member: &Member, nsqds: &[Nsqd], found: &mut Vec<Finding>) {
     let said = match &member.said {
         Ok(said) => said,
         Err(reason) => {
-            let advice =
-                "Check that it runs, the address, and the firewall between here and there.";
-            let problem = format!("does not answer: {reason}");
+            let advice = "Check that the member is running, that the address is correct, and that no firewall \
+                          blocks it.";
+            let problem = format!("does not respond: {reason}");
             return found.push(Finding::new(
                 "member-silent",
                 &member.endpoint,
@@ -224,7 +224,8 @@ fn judge_member(member: &Member, nsqds: &[Nsqd], found: &mut Vec<Finding>) {
     let address = &said.http_address;
     let mut add =
         |kind, problem, advice| found.push(Finding::new(kind, &member.endpoint, problem, advice));
-    let announce = "Start this member with a --broadcast-address at which nsqds reach its plain HTTP port, or first messages are lost.";
+    let announce = "Start this member with a --broadcast-address at which nsqds reach its plain HTTP port, or \
+                    channels can miss a topic's first messages.";
     let has_remote_nsqds = nsqds
         .iter()
         .any(|nsqd| nsqd.remote_members.contains(&said.name));
@@ -233,11 +234,12 @@ fn judge_member(member: &Member, nsqds: &[Nsqd], found: &mut Vec<Finding>) {
             "channels-refused",
             "a new nsqd does not get the channels of its topics, because that requires a token"
                 .into(),
-            "nsqds send no token: allow everybody the scope nsqd, or first messages are lost.",
+            "nsqds send no token: add the scope nsqd to anonymous in the auth file, or channels can miss a \
+             topic's first messages.",
         ),
         Some(ChannelsError::Unreachable(reason)) => {
             let problem = format!(
-                "tells nsqds to request channels at {address}, which fails from here: {reason}"
+                "tells nsqds to request channels at {address}, which fails from this machine: {reason}"
             );
             add("member-address", problem, announce);
         }
@@ -257,7 +259,8 @@ fn judge_tombstones(seen: &Seen, found: &mut Vec<Finding>) {
     }
     for (topic, is_hidden) in is_hidden {
         if is_hidden && seen.topic.as_ref().is_none_or(|wanted| wanted == topic) {
-            let problem = "lists no nsqd, because a tombstone hides each one that has it".into();
+            let problem =
+                "lists no nsqd, because a tombstone hides every nsqd that has the topic".into();
             let advice = "raftlookupd explain shows when the tombstones expire.";
             found.push(Finding::new("tombstoned", topic, problem, advice));
         }
@@ -279,7 +282,8 @@ fn judge_cluster(seen: &Seen, found: &mut Vec<Finding>) {
         found.push(Finding::new("members-differ", "cluster", problem, advice));
     } else if lists.len() > 1 {
         let problem = format!("--initial-cluster differs: {}", lists.join("; "));
-        let advice = "List the current members in the configuration of each. It takes effect at their next start.";
+        let advice = "List the current members in the configuration of each member. The change takes effect at the \
+                      next start.";
         found.push(Finding::new("lists-differ", "cluster", problem, advice));
     }
     let mut hashes = BTreeMap::new();
@@ -288,7 +292,8 @@ fn judge_cluster(seen: &Seen, found: &mut Vec<Finding>) {
         let (name, hash) = hashes.entry(at).or_insert((&said.name, &said.state_hash));
         if *hash != &said.state_hash {
             let problem = format!("{name} and {} hold different data", said.name);
-            let advice = "Replace one of them by an empty member: raftlookupd cluster --help.";
+            let advice =
+                "Replace one of them with an empty member: see raftlookupd cluster --help.";
             found.push(Finding::new("members-differ", "cluster", problem, advice));
         }
     }
@@ -306,10 +311,10 @@ fn judge_cluster(seen: &Seen, found: &mut Vec<Finding>) {
     let asked: BTreeSet<&str> = said().map(|said| &*said.name).collect();
     if members > seen.members.len() && clusters.len() == 1 {
         let problem = format!(
-            "it has {members} members, but the endpoints include only {}",
+            "the cluster has {members} members, but the endpoints include only {}",
             some(&asked.into_iter().collect::<Vec<_>>())
         );
-        let advice = "Name the HTTP addresses of all members with --endpoints.";
+        let advice = "List the HTTP addresses of all members with --endpoints.";
         found.push(Finding::new("members-unasked", "cluster", problem, advice));
     }
 }
@@ -317,7 +322,8 @@ fn judge_cluster(seen: &Seen, found: &mut Vec<Finding>) {
 fn judge_security(seen: &Seen, found: &mut Vec<Finding>) {
     let said = seen.members.iter().flat_map(|member| &member.said);
     let warnings: BTreeSet<&String> = said.flat_map(|said| &said.warnings).collect();
-    let advice = "One member may allow what the others refuse: give all members the same flags and auth file.";
+    let advice = "One member may allow requests that other members refuse: give all members the same flags and auth \
+                  file.";
     found.extend(
         warnings
             .into_iter()
@@ -347,8 +353,8 @@ fn judge_names(seen: &Seen, found: &mut Vec<Finding>) {
                 Some(other) => format!("there is no such topic, but {other}"),
                 None => "there is no such topic".into(),
             };
-            let advice = "A topic lists the nsqds that have got a message for it: raftlookupd explain says \
-                          more.";
+            let advice = "A topic lists the nsqds that have received a message for it. Run raftlookupd explain for \
+                          details.";
             found.push(Finding::new("no-such-topic", topic, problem, advice));
         }
     }
@@ -363,7 +369,7 @@ fn judge_names(seen: &Seen, found: &mut Vec<Finding>) {
         }
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         let problem = format!("{} differ only in case", some(&names));
-        let advice = "They are different names for NSQ: probably one is a mistake.";
+        let advice = "NSQ names are case-sensitive, so one of these is probably a mistake.";
         found.push(Finding::new("names-alike", names[0], problem, advice));
     }
 }
@@ -386,7 +392,7 @@ fn judge_nsqd(nsqd: &Nsqd, members: usize, is_trial: bool, found: &mut Vec<Findi
     let mut add = |kind, problem: String, advice: &str| {
         found.push(Finding::new(kind, &address, problem, advice));
     };
-    let announce = "Start that nsqd with a --broadcast-address that consumers reach.";
+    let announce = "Start that nsqd with a --broadcast-address that consumers can reach.";
     match &nsqd.visit {
         // Whatever responds at such an address here, or does not, says nothing about the nsqd.
         _ if is_loopback_host(&nsqd.host) && !is_trial => {
@@ -401,23 +407,24 @@ fn judge_nsqd(nsqd: &Nsqd, members: usize, is_trial: bool, found: &mut Vec<Findi
             } else {
                 ""
             };
-            let problem = format!("its name does not resolve here{hint}: {reason}");
+            let problem = format!("its name does not resolve on this machine{hint}: {reason}");
             add("address-unknown", problem, announce);
         }
         Some(Visit::Unusable(ip)) => {
-            let problem =
-                format!("announces {ip}, which other machines cannot use; it was not dialled");
+            let problem = format!(
+                "announces {ip}, which other machines cannot use; no connection was attempted"
+            );
             add("address-unusable", problem, announce);
         }
         Some(Visit::Unreachable(reason)) => {
             let problem = format!("cannot be reached from here: {reason}");
-            let advice = "Check that the nsqd runs, the firewall, and whether its --broadcast-address is right for \
-                          clients here.";
+            let advice = "Check that the nsqd is running, that no firewall blocks it, and that its \
+                          --broadcast-address is correct for clients on this machine.";
             add("unreachable", problem, advice);
         }
         Some(Visit::Silent(reason)) => {
             let problem = format!(
-                "accepts connections, but its HTTP port {} does not answer: {reason}",
+                "accepts connections, but its HTTP port {} does not respond: {reason}",
                 nsqd.http_port
             );
             let advice =
@@ -435,16 +442,16 @@ fn judge_nsqd(nsqd: &Nsqd, members: usize, is_trial: bool, found: &mut Vec<Findi
     }
     if nsqd.members.as_ref().is_some_and(BTreeSet::is_empty) {
         let problem = "is still listed, but connected to no member".into();
-        let advice = "Its new topics are not listed. After a restart of a member, wait half a minute; otherwise \
-                      check that the nsqd runs, and its --lookupd-tcp-address.";
+        let advice = "New topics of this nsqd are not listed. If a member has just restarted, wait half a minute. \
+                      Otherwise, check that the nsqd is running and that its --lookupd-tcp-address is correct.";
         add("no-member", problem, advice);
     }
     if let [member] = nsqd.members.iter().flatten().collect::<Vec<_>>()[..]
         && members > 1
     {
         let problem = format!("is registered only at {member}");
-        let advice = "It has no lookupd while this member restarts: give it a second --lookupd-tcp-address, or run \
-                      raftlookupd nsqds update.";
+        let advice = "The nsqd has no lookupd while this member restarts: give it a second --lookupd-tcp-address, \
+                      or run raftlookupd nsqds update.";
         add("one-member", problem, advice);
     }
 }

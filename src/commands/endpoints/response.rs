@@ -49,7 +49,7 @@ pub(super) fn interpret<T>(
     }
     let content = decode(&response.body).map_err(|error| {
         let error: String = error.to_string().chars().take(MAX_REASON_CHARS).collect();
-        let reason = format!("{path} is not that of a lookupd: {}", escape(&error));
+        let reason = format!("{path} does not look like a lookupd's: {}", escape(&error));
         Failed::new(FailureKind::WrongServer, reason)
     })?;
     let freshness = if path.starts_with("/cluster/") && lacks_leader(&response.body) {
@@ -85,7 +85,10 @@ pub(super) fn refusal<T>(
             500.. => after_sending(method),
             _ => FailureKind::WrongServer,
         };
-        return Err(Failed::new(kind, format!("answered {}", status.as_u16())));
+        return Err(Failed::new(
+            kind,
+            format!("responded with {}", status.as_u16()),
+        ));
     };
     let text = escape(reason.as_deref().unwrap_or_else(|| explained(&message)));
     let failed = match &*message {
@@ -204,15 +207,15 @@ fn explained(message: &str) -> &str {
         "DISK_FULL" => "nothing was changed, since a disk or memory is almost full",
         "TOPIC_NOT_FOUND" => "there is no such topic; see raftlookupd topics",
         "CHANNEL_NOT_FOUND" => "there is no such channel; see raftlookupd channels TOPIC",
-        "INVALID_ARG_SINCE" => "since is a duration, such as 24h, or the id of an event",
-        "INVALID_ARG_LIMIT" => "the limit is a number from 1 to 1000",
-        "INVALID_ARG_DRY_RUN" => "dry-run is a duration, such as 168h",
-        "INVALID_ARG_PRODUCER" => "an nsqd is given as ADDRESS:PORT",
-        "TOO_MANY_WATCHERS" => "the member has too many watchers; try another one",
+        "INVALID_ARG_SINCE" => "--since must be a duration, such as 24h, or the id of an event",
+        "INVALID_ARG_LIMIT" => "the limit must be a number from 1 to 1000",
+        "INVALID_ARG_DRY_RUN" => "--dry-run must be a duration, such as 168h",
+        "INVALID_ARG_PRODUCER" => "an nsqd must be given as ADDRESS:PORT",
+        "TOO_MANY_WATCHERS" => "the member has too many watchers; try another member",
         "TOO_MANY_REQUESTS" => {
             "the member keeps refusing requests because of --max-request-rate-per-client"
         }
-        "BUSY" => "the member is busy with other long answers; try again",
+        "BUSY" => "the member is busy with other large responses; try again",
         "LOADING" => "still loading",
         "NOT_FOUND" => "not a raftlookupd",
         other => other,
@@ -282,7 +285,7 @@ mod tests {
 
     #[test]
     fn a_later_refusal_does_not_hide_a_lost_response() {
-        let lost = [Failed::new(FailureKind::Unknown, "the connection broke")];
+        let lost = [Failed::new(FailureKind::Unknown, "the connection was lost")];
         let refused = Failed::new(FailureKind::NoQuorum, "nothing was changed");
         assert_eq!(
             unknown_if_lost(refused.clone(), &lost).kind,

@@ -17,7 +17,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The error of a source that has no quorum.
 const STALE_ADVICE: &str =
-    "this member has no quorum, so its answers may be stale; --stale takes them";
+    "this member has no quorum, so its responses may be stale; use --stale to accept them";
 
 /// The role of a registry in a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -113,9 +113,9 @@ async fn cluster(
     let cluster = Lookupd::new(Role::Target, vec![here], https, token)?;
     // Only a raftlookupd has a cluster status.
     match cluster.client.get("/cluster/status").await {
-        Err(failed) if failed.kind == FailureKind::WrongServer => {
-            Err(Failed::other(format!("{failed}; name a member with --to")))
-        }
+        Err(failed) if failed.kind == FailureKind::WrongServer => Err(Failed::other(format!(
+            "{failed}; specify a member with --to"
+        ))),
         status => status.map(|_| cluster),
     }
 }

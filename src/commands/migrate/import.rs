@@ -140,7 +140,7 @@ impl Plan {
         ];
         if self.ephemeral_names > 0 {
             lines.push(format!(
-                "skipped: #ephemeral names {}, which go with their last claim",
+                "skipped: #ephemeral names {}, which are removed with their last nsqd",
                 self.ephemeral_names
             ));
         }
@@ -234,7 +234,7 @@ mod tests {
              + tombstone b#ephemeral h:1\n\
              imported: topics 1, channels 0, tombstones 1\n\
              already there: topics 0, channels 0, tombstones 0\n\
-             skipped: #ephemeral names 2, which go with their last claim"
+             skipped: #ephemeral names 2, which are removed with their last nsqd"
         );
     }
 

@@ -61,7 +61,7 @@ impl Lookup {
             self.channels.join(", ")
         };
         let producers = if self.producers.is_empty() {
-            format!("no producers; raftlookupd explain {topic} says why\n")
+            format!("no producers; raftlookupd explain {topic} shows why\n")
         } else {
             let mut rows = vec![["PRODUCER", "HTTP", "HOSTNAME", "VERSION"].map(String::from)];
             rows.extend(self.producers.iter().map(Producer::cells));
@@ -126,7 +126,7 @@ impl IdleNames {
             [name.topic.clone(), channel, dash(), kept]
         }));
         let more = if self.more {
-            "and more: only the oldest are shown\n"
+            "list truncated: only the oldest are shown\n"
         } else {
             ""
         };
@@ -217,7 +217,7 @@ impl Explained {
         }));
         let asks = |member: &&ExplainedConnection| heard_ms(member).is_none() && !member.inherited;
         let unknown = if members.iter().any(asks) {
-            "?: only that member knows; it does not answer, or is not in --endpoints\n"
+            "?: unknown, because that member does not respond or is not in --endpoints\n"
         } else {
             ""
         };

@@ -71,7 +71,7 @@ impl Followed {
         loop {
             let chunk = match stream.next().await {
                 Ok(Some(chunk)) => chunk,
-                Ok(None) => return Ended::Stream("the member has ended the stream".into()),
+                Ok(None) => return Ended::Stream("the member has closed the stream".into()),
                 Err(reason) => return Ended::Stream(reason.to_string()),
             };
             let received = match events.receive(&chunk) {
@@ -137,7 +137,7 @@ impl Events {
                     let answer = serde_json::from_slice(data);
                     events.push(Event {
                         index: self.index.clone(),
-                        answer: answer.map_err(|error| format!("sent no JSON: {error}"))?,
+                        answer: answer.map_err(|error| format!("sent invalid JSON: {error}"))?,
                     });
                 }
                 self.line.clear();

@@ -92,7 +92,7 @@ fn sync_checks(registry: Option<&Registry>) -> [Check; 2] {
     let in_sync = staleness.is_some_and(|staleness| staleness <= IN_SYNC);
     [
         Check::new("sync", in_sync, || {
-            registry.map_or("the member has not loaded".into(), out_of_sync)
+            registry.map_or("the member has not loaded its data".into(), out_of_sync)
         }),
         Check::new("writes", slow.is_none(), || {
             format!("they take {}", for_people(slow.unwrap_or_default()))
