@@ -1,4 +1,4 @@
-//! Declares the JSON of the HTTP interface: once, for the members that write it and the commands that read it. PURE.
+//! Defines the JSON types of the HTTP API, shared by the members that write them and the commands that read them. PURE.
 //!
 //! The OpenAPI document and `docs/http.md` are generated from these types, so their comments are written for users.
 //!
@@ -13,434 +13,436 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// An error.
+/// An error response.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct ErrorMessage {
-    /// What is wrong, for programs.
+    /// A stable error code, such as `TOPIC_NOT_FOUND`.
     pub message: String,
-    /// The same for people, if there is more to say.
+    /// A human-readable explanation. Omitted if the code says everything.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }
 
-/// The answer to `/info`.
+/// The response of `/info`.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct Info {
-    /// The version of nsqlookupd that is implemented.
+    /// The nsqlookupd version that raftlookupd is compatible with.
     pub version: String,
 }
 
-/// The answer to `/topics`.
+/// The response of `/topics`.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct Topics<S = String> {
-    /// All topics, sorted.
+    /// The names of all topics, sorted.
     pub topics: Vec<S>,
 }
 
-/// The answer to `/channels`.
+/// The response of `/channels`.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct Channels<S = String> {
-    /// The topic's channels, sorted. None if there is no such topic.
+    /// The names of the topic's channels, sorted. Empty if the topic does not exist.
     pub channels: Vec<S>,
 }
 
-/// The answer to `/lookup`.
+/// The response of `/lookup`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct Lookup<S: Default = String> {
-    /// The topic's channels, sorted.
+    /// The names of the topic's channels, sorted.
     pub channels: Vec<S>,
-    /// The nsqds that consumers of the topic connect to.
+    /// The nsqds that consumers of the topic should connect to.
     pub producers: Vec<Producer<S>>,
 }
 
-/// An nsqd, as it described itself.
+/// An nsqd, as it identified itself when it connected.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct Producer<S: Default = String> {
-    /// Address and port from which it is connected to a member.
+    /// The source address and port of the nsqd's connection to a member.
     #[serde(default)]
     pub remote_address: S,
-    /// Name of its machine.
+    /// The nsqd's hostname.
     #[serde(default)]
     pub hostname: S,
-    /// Address for clients.
+    /// The host name or IP address at which clients reach the nsqd.
     pub broadcast_address: S,
-    /// Port for clients.
+    /// The nsqd's TCP port.
     pub tcp_port: i64,
-    /// Port of its HTTP interface.
+    /// The nsqd's HTTP port.
     pub http_port: i64,
-    /// Version of its software.
+    /// The nsqd's version.
     #[serde(default)]
     pub version: S,
-    /// Its zone, or empty.
+    /// The nsqd's topology zone, or an empty string.
     #[serde(default)]
     pub topology_zone: S,
-    /// Its region, or empty.
+    /// The nsqd's topology region, or an empty string.
     #[serde(default)]
     pub topology_region: S,
 }
 
-/// The answer to `/nodes`.
+/// The response of `/nodes`.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct Nodes<S: Default = String> {
-    /// All nsqds that are connected.
+    /// All connected nsqds.
     pub producers: Vec<ListedNsqd<S>>,
 }
 
-/// An nsqd with its topics.
+/// An nsqd and its topics.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct ListedNsqd<S: Default = String> {
     /// The nsqd.
     #[serde(flatten)]
     pub producer: Producer<S>,
-    /// For each topic, whether a tombstone hides the nsqd from its lookups.
+    /// For each entry of `topics`, whether a tombstone hides the nsqd from lookups of that topic.
     pub tombstones: Vec<bool>,
-    /// Its topics, sorted.
+    /// The topics that the nsqd has registered, sorted.
     pub topics: Vec<S>,
 }
 
-/// The answer to `/nsqds`.
+/// The response of `/nsqds`.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct Nsqds<S: Default = String> {
-    /// All nsqds that are connected.
+    /// All connected nsqds.
     pub nsqds: Vec<RegisteredNsqd<S>>,
 }
 
-/// An nsqd with its lookupds.
+/// An nsqd and the members that it is connected to.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct RegisteredNsqd<S: Default = String> {
     /// The nsqd.
     #[serde(flatten)]
     pub producer: Producer<S>,
-    /// The names of the members that it is connected to. None if only members that are away know it.
+    /// The names of the members that the nsqd is connected to. Empty if all of its members are unreachable or have lost
+    /// the connection.
     pub members: Vec<S>,
-    /// Address and port of each of its connections to the member that answers. If there are several, two nsqds may
-    /// announce the same address.
+    /// The source address and port of each connection from the nsqd to the responding member. More than one entry can
+    /// mean that two nsqds announce the same address.
     pub connections: Vec<String>,
 }
 
-/// The response of `/prometheus/targets`: the nsqds, as `http_sd_configs` expects them.
+/// The response of `/prometheus/targets`: the nsqds, in the format of Prometheus's `http_sd_configs`.
 pub type ScrapeTargets<S = String> = Vec<ScrapeTarget<S>>;
 
-/// An nsqd for Prometheus.
+/// An nsqd as a Prometheus scrape target.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct ScrapeTarget<S: Default = String> {
-    /// Its address, with the port to scrape.
+    /// The nsqd's broadcast address, with the port to scrape.
     pub targets: [String; 1],
-    /// What relabelling can use.
+    /// Labels for use in relabelling rules.
     pub labels: ScrapeLabels<S>,
 }
 
-/// Labels of an nsqd. Prometheus drops them after relabelling.
+/// The labels of an nsqd. Prometheus drops them after relabelling.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct ScrapeLabels<S: Default = String> {
-    /// Address for clients.
+    /// The host name or IP address at which clients reach the nsqd.
     #[serde(rename = "__meta_nsqd_broadcast_address")]
     pub broadcast_address: S,
-    /// Name of its machine.
+    /// The nsqd's hostname.
     #[serde(rename = "__meta_nsqd_hostname")]
     pub hostname: S,
-    /// Port for clients.
+    /// The nsqd's TCP port.
     #[serde(rename = "__meta_nsqd_tcp_port")]
     pub tcp_port: String,
-    /// Port of its HTTP interface.
+    /// The nsqd's HTTP port.
     #[serde(rename = "__meta_nsqd_http_port")]
     pub http_port: String,
-    /// Version of its software.
+    /// The nsqd's version.
     #[serde(rename = "__meta_nsqd_version")]
     pub version: S,
-    /// Its zone, or empty.
+    /// The nsqd's topology zone, or an empty string.
     #[serde(rename = "__meta_nsqd_topology_zone")]
     pub topology_zone: S,
-    /// Its region, or empty.
+    /// The nsqd's topology region, or an empty string.
     #[serde(rename = "__meta_nsqd_topology_region")]
     pub topology_region: S,
 }
 
-/// The response of `/debug`: the nsqds of each registration, whose key is `CATEGORY:TOPIC:CHANNEL`.
+/// The response of `/debug`: the nsqds of each registration, keyed by `CATEGORY:TOPIC:CHANNEL`.
 pub type Registrations<S = String> = BTreeMap<String, Vec<DebugProducer<S>>>;
 
-/// An nsqd of a registration.
+/// An nsqd that holds a registration.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct DebugProducer<S: Default = String> {
-    /// Address for clients.
+    /// The host name or IP address at which clients reach the nsqd.
     pub broadcast_address: S,
-    /// Name of its machine.
+    /// The nsqd's hostname.
     pub hostname: S,
-    /// Port of its HTTP interface.
+    /// The nsqd's HTTP port.
     pub http_port: i64,
-    /// Address and port from which it is connected.
+    /// The source address and port of the nsqd's connection.
     pub id: S,
-    /// When it connected, in nanoseconds since 1970.
+    /// When the nsqd connected, as Unix time in nanoseconds.
     pub last_update: i64,
-    /// Port for clients.
+    /// The nsqd's TCP port.
     pub tcp_port: i64,
-    /// Whether a tombstone hides it from lookups of the topic.
+    /// Whether a tombstone hides the nsqd from lookups of the topic.
     pub tombstoned: bool,
-    /// Since when, in nanoseconds since 1970. Negative without a tombstone, like Go's zero time.
+    /// When the tombstone was set, as Unix time in nanoseconds. Negative (Go's zero time) if there is no tombstone.
     pub tombstoned_at: i64,
-    /// Its region, or empty.
+    /// The nsqd's topology region, or an empty string.
     #[serde(default)]
     pub topology_region: S,
-    /// Its zone, or empty.
+    /// The nsqd's topology zone, or an empty string.
     #[serde(default)]
     pub topology_zone: S,
-    /// Version of its software.
+    /// The nsqd's version.
     pub version: S,
 }
 
-/// The answer to `/explain`.
+/// The response of `/explain`.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct Explained {
-    /// The topic.
+    /// The state of the topic.
     pub topic: ExplainedTopic,
-    /// The nsqd that was asked for, or all that have registered the topic.
+    /// The requested nsqd or, without the `producer` argument, every nsqd that has registered the topic.
     pub producers: Vec<ExplainedProducer>,
-    /// The answer in one sentence.
+    /// The explanation in one sentence.
     pub summary: String,
 }
 
-/// A topic, with what it had before.
+/// A topic and its recent history.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct ExplainedTopic {
-    /// Its name.
+    /// The topic's name.
     pub name: String,
-    /// Whether it is removed with its last registration.
+    /// Whether the topic is ephemeral, which means that it is removed with its last registration.
     pub ephemeral: bool,
-    /// Whether it is kept without nsqds.
+    /// Whether the topic is exempt from expiry.
     pub pinned: bool,
-    /// For how long it has had no nsqd, as far as `--registration-retention` counts that. `null` if it has one, or is
-    /// pinned.
+    /// How long the topic has had no nsqd, as counted for `--registration-retention`. `null` if the topic has an nsqd
+    /// or is pinned.
     pub idle_ms: Option<u64>,
-    /// Time until it is removed. `null` if it is kept.
+    /// Time until the topic expires. `null` if it is not due to expire.
     pub left_ms: Option<u64>,
-    /// Nsqds that had the topic, as far as the history shows.
+    /// The nsqds that used to have the topic, according to the event history.
     pub former_producers: Vec<FormerProducer>,
-    /// Channels that were deleted, as far as the history shows.
+    /// The topic's deleted channels, according to the event history.
     pub deleted_channels: Vec<DeletedChannel>,
 }
 
-/// An nsqd that had a topic. One of the times is `null`.
+/// An nsqd that used to have a topic. One of the two times is `null`.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct FormerProducer {
-    /// Its address and port.
+    /// The nsqd's address and port.
     pub producer: String,
-    /// Time since it gave up the topic.
+    /// Time since the nsqd unregistered the topic. `null` if it disconnected instead.
     pub unregistered_ms: Option<u64>,
-    /// Time since it disconnected.
+    /// Time since the nsqd disconnected. `null` if it unregistered the topic instead.
     pub disconnected_ms: Option<u64>,
 }
 
-/// A channel that was deleted.
+/// A deleted channel.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct DeletedChannel {
-    /// Its name.
+    /// The channel's name.
     pub name: String,
-    /// Time since then.
+    /// Time since the channel was deleted.
     pub deleted_ms: u64,
-    /// Who did it. `null` if the history does not say.
+    /// Who deleted the channel. `null` if the event history does not record it.
     pub deleted_by: Option<String>,
 }
 
-/// Why a topic lists an nsqd, or hides it.
+/// Why lookups of a topic list or hide an nsqd.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct ExplainedProducer {
-    /// Address for clients.
+    /// The host name or IP address at which clients reach the nsqd.
     pub broadcast_address: String,
-    /// Port for clients.
+    /// The nsqd's TCP port.
     pub tcp_port: i64,
-    /// Port of its HTTP interface. `null` if it is not connected.
+    /// The nsqd's HTTP port. `null` if the nsqd is not connected.
     pub http_port: Option<i64>,
-    /// Whether lookups of the topic return it.
+    /// Whether lookups of the topic return the nsqd.
     pub listed: bool,
-    /// Whether only the member that answers lists it, because its registration is not committed yet.
+    /// Whether the nsqd's registration is not committed yet, so that only the responding member lists it.
     #[serde(default)]
     pub pending: bool,
-    /// The reason in one sentence.
+    /// Why the nsqd is listed or hidden, in one sentence.
     pub summary: String,
-    /// Time until its tombstone ends. `null` without one.
+    /// Time until the nsqd's tombstone expires. `null` if there is no tombstone.
     pub tombstone_left_ms: Option<u64>,
-    /// Time since its last connection ended. `null` while it has one.
+    /// Time since the nsqd's last connection closed. `null` while it is connected.
     pub disconnected_ms: Option<u64>,
-    /// Time since it gave up the topic. `null` if it has not, or the history does not say.
+    /// Time since the nsqd unregistered the topic. `null` if the event history has no such event.
     pub unregistered_ms: Option<u64>,
-    /// The members that it is connected to.
+    /// The nsqd's connections to members.
     pub members: Vec<ExplainedConnection>,
 }
 
-/// The connection of an nsqd to a member.
+/// A connection from an nsqd to a member.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct ExplainedConnection {
-    /// The member's id.
+    /// The member's ID.
     pub id: u64,
     /// The member's name.
     pub name: String,
-    /// Address and port from which the nsqd is connected.
+    /// The source address and port of the connection.
     pub remote_address: String,
-    /// Time since it connected.
+    /// Time since the nsqd connected.
     pub connected_ms: u64,
-    /// Time since its last PING. `null` unless this is the member that answers: no other knows.
+    /// Time since the nsqd's last `PING`. `null` for connections to other members than the responding one, because
+    /// pings are not replicated.
     pub heard_ms: Option<u64>,
-    /// Whether the member has restarted since, and the nsqd has not reconnected yet.
+    /// Whether the member has restarted and the nsqd has not reconnected to it yet.
     pub inherited: bool,
-    /// Time since its last connection to this member ended, if the member expects it back.
+    /// Time since the connection closed, while the member waits for the nsqd to reconnect. Otherwise `null`.
     pub disconnected_ms: Option<u64>,
-    /// Time since the member stopped answering. `null` if it answers.
+    /// Time since the member became unreachable. `null` if it is reachable.
     pub away_ms: Option<u64>,
-    /// Why this connection does not list the nsqd: `not_registered`, `inactive`, `member_away` or `member_removed`.
-    /// `null` if it does.
+    /// Why this connection does not make the nsqd appear in lookups: `not_registered`, `inactive`, `member_away` or
+    /// `member_removed`. `null` if it does.
     pub hidden: Option<String>,
 }
 
-/// The answer to `/events`.
+/// The response of `/events`.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct History {
-    /// What happened, oldest first.
+    /// The matching events, oldest first.
     pub events: Vec<HistoryEvent>,
-    /// The argument `since` that continues after these events.
+    /// Pass this value as `since` to get the events that follow.
     pub next: u64,
 }
 
-/// A change of the registry or the cluster. What does not apply to it is `null`.
+/// A change to the registry or the cluster. Fields that do not apply to the event are `null`.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct HistoryEvent {
-    /// Its number.
+    /// The event's ID. Later events have higher IDs.
     pub id: u64,
-    /// When it happened, in milliseconds since 1970.
+    /// When the event happened, as Unix time in milliseconds.
     pub at_ms: u64,
-    /// What happened, in one word, such as `created`, `deleted`, `connected` or `away`.
+    /// The type of the event, such as `created`, `deleted`, `connected` or `away`.
     pub event: String,
-    /// The topic.
+    /// The affected topic.
     pub topic: Option<String>,
-    /// The channel.
+    /// The affected channel.
     pub channel: Option<String>,
-    /// The nsqd's address and port.
+    /// The address and port of the affected nsqd.
     pub producer: Option<String>,
-    /// The member's name.
+    /// The name of the affected member.
     pub member: Option<String>,
-    /// Who caused it: `http`, `nsqd`, `member` or `leader`.
+    /// What caused the event: `http`, `nsqd`, `member` or `leader`.
     pub by: String,
-    /// The address of the HTTP client or nsqd that caused it.
+    /// The address of the HTTP client or nsqd that caused the event.
     pub address: Option<String>,
-    /// The name of the HTTP client's token.
+    /// The name of the token that the HTTP client used.
     pub token: Option<String>,
-    /// What an operator has changed, as its command.
+    /// The change that an operator made, written as a command.
     pub change: Option<String>,
-    /// All of it in one sentence.
+    /// The event in one sentence.
     pub summary: String,
 }
 
-/// The answer to `/idle`.
+/// The response of `/idle`.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct IdleNames {
-    /// How long names without nsqds are kept. `null` if indefinitely.
+    /// How long topics and channels are kept without an nsqd. `null` if they never expire.
     pub retention_ms: Option<u64>,
-    /// Topics and channels without nsqds.
+    /// Topics and channels that no nsqd has registered.
     pub idle: Vec<IdleName>,
-    /// Topics and channels that are kept without nsqds.
+    /// Topics and channels that are pinned or declared, and therefore do not expire.
     pub pinned: Vec<PinnedName>,
-    /// Whether there are more than these.
+    /// Whether the lists were truncated.
     pub more: bool,
 }
 
-/// A topic or channel without nsqds.
+/// A topic or channel that no nsqd has registered.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct IdleName {
-    /// The topic.
+    /// The topic's name.
     pub topic: String,
-    /// The channel. `null` for the topic itself.
+    /// The channel's name. `null` if the entry is for the topic itself.
     pub channel: Option<String>,
-    /// When the leader noticed, in milliseconds since 1970.
+    /// When the leader found the topic or channel idle, as Unix time in milliseconds.
     pub since_ms: u64,
-    /// For how long, without the time when the cluster had no leader.
+    /// How long the topic or channel has been idle, excluding periods without a leader.
     pub idle_ms: u64,
-    /// Time until it is removed. `null` if it is kept.
+    /// Time until the topic or channel expires. `null` if it is not due to expire.
     pub left_ms: Option<u64>,
 }
 
-/// The answer to `/pinned`.
+/// The response of `/pinned`.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct PinnedNames {
-    /// Topics and channels that are kept without nsqds.
+    /// Topics and channels that are pinned or declared, and therefore do not expire.
     pub pinned: Vec<PinnedName>,
 }
 
-/// A topic or channel that is kept without nsqds.
+/// A topic or channel that is pinned or declared.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct PinnedName {
-    /// The topic.
+    /// The topic's name.
     pub topic: String,
-    /// The channel. `null` for the topic itself.
+    /// The channel's name. `null` if the entry is for the topic itself.
     pub channel: Option<String>,
-    /// The set that declares it. `null` if an operator has pinned it.
+    /// The set that declares the topic or channel. `null` if it was pinned directly.
     pub set: Option<String>,
-    /// Whether there is such a topic or channel. A pin outlives its name.
+    /// Whether the topic or channel currently exists. A pin remains after its topic or channel is deleted.
     #[serde(default)]
     pub listed: bool,
 }
 
-/// The answer to `/cluster/health`.
+/// The response of `/cluster/health`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct ClusterHealth {
-    /// Whether there are no complaints. Otherwise the status is 503.
+    /// Whether `complaints` is empty. If it is not, the HTTP status is 503.
     pub healthy: bool,
-    /// Whether a leader is known that has a quorum.
+    /// Whether the responding member knows of a leader with a quorum.
     pub quorum: bool,
-    /// The leader's id. `null` without a quorum.
+    /// The leader's ID. `null` without a quorum.
     pub leader: Option<u64>,
-    /// How many more voters may fail. `null` if the leader did not respond in time.
+    /// How many more voters can fail before the quorum is lost. `null` if the leader did not respond in time.
     pub failure_tolerance: Option<usize>,
-    /// The change of the voters that is under way. `null` if there is none.
+    /// The change of voters in progress. `null` if there is none.
     pub voter_change: Option<ChangingVoters>,
-    /// How long the slowest of this member's last writes took, or has been waiting. `null` if there was none since its
-    /// start.
+    /// The duration of the responding member's slowest recent write, including writes still in progress. `null` if the
+    /// member has not written since starting.
     pub slowest_write_ms: Option<u64>,
-    /// Whether that has been too long for seconds.
+    /// Whether the responding member's writes have been too slow for several seconds.
     #[serde(default)]
     pub writes_slow: bool,
-    /// All problems, one sentence each.
+    /// The cluster's problems, one sentence each.
     pub complaints: Vec<String>,
-    /// Differences between the members' security settings, one sentence each. They do not affect `healthy`.
+    /// Differences between the members' security settings, one sentence each. Warnings do not affect `healthy`.
     #[serde(default)]
     pub warnings: Vec<String>,
     /// The problems that members have reported about themselves.
     pub alarms: Vec<MemberAlarm>,
-    /// All members.
+    /// All members of the cluster.
     pub members: Vec<HealthMember>,
 }
 
-/// A change of the voters, by name.
+/// A change of voters in progress.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct ChangingVoters {
-    /// The members that will vote.
+    /// The names of the members that are becoming voters.
     pub joining: Vec<String>,
-    /// The members that will no longer vote.
+    /// The names of the members that will stop being voters.
     pub leaving: Vec<String>,
 }
 
@@ -450,7 +452,7 @@ pub struct ChangingVoters {
 pub struct MemberAlarm {
     /// The member's name.
     pub member: String,
-    /// The kind of problem, as in the metric `nsqlookup_alarm`.
+    /// The type of the alarm, as in the `nsqlookup_alarm` metric.
     #[serde(rename = "type")]
     pub kind: String,
     /// The problem in one sentence.
@@ -461,167 +463,172 @@ pub struct MemberAlarm {
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct HealthMember {
-    /// Its id.
+    /// The member's ID.
     pub id: u64,
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// `voter`, `learner`, or `announced` until it has joined.
+    /// `voter`, `learner`, or `announced` for a member that was added but has not joined yet.
     pub role: String,
-    /// Whether it is the leader.
+    /// Whether the member is the leader.
     pub leader: bool,
-    /// Whether the leader has heard from it recently. `null` if the leader did not respond.
+    /// Whether the leader has heard from the member recently. `null` if the leader did not respond.
     pub heard: Option<bool>,
-    /// Time since then. `null` if the leader never heard from it, or did not respond.
+    /// Time since the leader last heard from the member. `null` if it never has, or if the leader did not respond.
     pub heard_ms: Option<u64>,
-    /// Number of log entries that it is behind. `null` as above.
+    /// How many log entries the member is behind the leader. `null` if the leader has never reached the member, or if
+    /// the leader did not respond.
     pub lag: Option<u64>,
-    /// Version of its software. `null` if this member has not been in contact with it since its start.
+    /// The member's version. `null` if the responding member has had no contact with it since starting.
     pub version: Option<String>,
-    /// Which changes it understands. 0 if unknown.
+    /// The member's feature level, which determines the kinds of log entries that it supports. 0 if unknown.
     pub feature_level: u32,
 }
 
-/// The answer to `/cluster/members`.
+/// The response of `/cluster/members`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct Members {
-    /// The leader's id. `null` if none with a quorum is known.
+    /// The leader's ID. `null` if the responding member knows of no leader with a quorum.
     pub leader: Option<u64>,
-    /// The lowest feature level of all members. 0 if one has not reported its own.
+    /// The cluster's feature level: the lowest level among its members. 0 if a member has not reported its level yet.
     pub feature_level: u32,
-    /// All members.
+    /// All members of the cluster.
     pub members: Vec<Member>,
-    /// The security flags that members have, and that a new one needs, with placeholders for their values.
+    /// The security flags that the members use and that a new member also needs, with placeholders for the values.
     #[serde(default)]
     pub security_flags: Vec<String>,
 }
 
-/// A member, with its address.
+/// A member and its addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct Member {
-    /// Its id.
+    /// The member's ID.
     pub id: u64,
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Address for the other members.
+    /// The address at which other members reach this member.
     pub peer_address: String,
-    /// Address for nsqds. `null` until the member has told it, and for members before 0.2.0.
+    /// The address at which nsqds reach this member. `null` until the member has reported it, and for members older
+    /// than 0.2.0.
     #[serde(default)]
     pub tcp_address: Option<String>,
-    /// `voter`, `learner`, or `announced` until it has joined.
+    /// `voter`, `learner`, or `announced` for a member that was added but has not joined yet.
     pub role: String,
-    /// Whether it is the leader.
+    /// Whether the member is the leader.
     pub leader: bool,
-    /// Number of log entries that it is behind. `null` if the leader never reached it, or did not respond.
+    /// How many log entries the member is behind the leader. `null` if the leader has never reached the member, or if
+    /// the leader did not respond.
     pub lag: Option<u64>,
-    /// Time since the leader last heard from it. `null` as above.
+    /// Time since the leader last heard from the member. `null` if it never has, or if the leader did not respond.
     pub heard_ms: Option<u64>,
-    /// Version of its software. `null` if this member has not been in contact with it since its start.
+    /// The member's version. `null` if the responding member has had no contact with it since starting.
     pub version: Option<String>,
-    /// Which changes it understands. 0 if unknown.
+    /// The member's feature level, which determines the kinds of log entries that it supports. 0 if unknown.
     pub feature_level: u32,
 }
 
-/// The answer to a change of the members.
+/// The member that a membership change or leadership transfer applied to.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct ChangedMember {
-    /// The member's id.
+    /// The member's ID.
     pub id: u64,
     /// The member's name.
     pub name: String,
 }
 
-/// The answer to `/cluster/status`: the state of the member that answers.
+/// The response of `/cluster/status`: the state of the responding member.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct ClusterStatus {
-    /// Version of its software.
+    /// The member's raftlookupd version.
     pub version: String,
-    /// The commit that it was built from.
+    /// The Git commit that the binary was built from.
     pub commit: String,
-    /// 32 hexadecimal digits, chosen when the cluster was formed.
+    /// The cluster's ID: 32 hexadecimal digits, chosen when the cluster was formed.
     pub cluster_id: String,
-    /// Its id.
+    /// The member's ID.
     pub id: u64,
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Where it tells nsqds to request channels. `null` for members before 0.3.0.
+    /// The HTTP address that the member advertises to nsqds, which fetch channel lists from it. `null` for members
+    /// older than 0.3.0.
     #[serde(default)]
     pub http_address: Option<String>,
-    /// The entries of its `--initial-cluster`, as `name=host:port`.
+    /// The entries of the member's `--initial-cluster`, as `name=host:port`.
     #[serde(default)]
     pub initial_cluster: Vec<String>,
-    /// The leader's id. `null` if none with a quorum is known.
+    /// The leader's ID. `null` if the responding member knows of no leader with a quorum.
     pub leader: Option<u64>,
     /// The current Raft term.
     pub term: u64,
-    /// Index of the last log entry, committed or not.
+    /// The index of the last log entry, whether or not it is committed.
     pub last_log_index: u64,
-    /// Index of the last entry that is visible in the registry.
+    /// The index of the last log entry applied to the registry.
     pub applied_index: u64,
-    /// Index of the last entry in the newest snapshot.
+    /// The index of the last log entry in the newest snapshot.
     pub snapshot_index: u64,
-    /// The log begins after this index.
+    /// The index of the last entry purged from the log.
     pub purged_index: u64,
-    /// Size of the log.
+    /// The size of the log in bytes.
     pub log_bytes: u64,
-    /// Whether it refuses writes other than deletes, because a disk is almost full.
+    /// Whether the member refuses all writes except deletes, because a disk is almost full.
     pub read_only: bool,
-    /// Free space on its disk.
+    /// The free space on the member's disk, in bytes.
     pub disk_free_bytes: u64,
-    /// Whether the registry's tables were damaged when it started, and were rebuilt.
+    /// Whether the member found its registry database damaged at startup, and rebuilt it.
     pub registry_rebuilt: bool,
-    /// When the data on disk was last checked, in seconds since 1970. 0 if not done yet.
+    /// When the files on disk were last checked for corruption, as Unix time in seconds. 0 before the first check.
     pub scrubbed_at: u64,
-    /// Number of damaged places that these checks have found.
+    /// The number of corruptions that those checks have found.
     pub damage_found: u64,
-    /// 32 hexadecimal digits, the same at all members with the same `applied_index`.
+    /// A hash of the registry, as 32 hexadecimal digits. Members with the same `applied_index` must have the same hash.
     pub state_hash: String,
-    /// Number of changes by its nsqds that wait to be committed.
+    /// The number of changes from the member's nsqds that are waiting to be committed.
     pub pending_events: usize,
-    /// Number of nsqds, topics and channels that it could not commit in time, and serves in responses marked stale.
+    /// The number of nsqds, topics and channels that the member could not commit in time. The member serves them in
+    /// responses that are marked as stale.
     #[serde(default)]
     pub pending_registrations: usize,
-    /// Number of changes by its nsqds that were committed since its start.
+    /// The number of changes from the member's nsqds that were committed since the member started.
     pub committed_events: u64,
-    /// It may have missed the changes of this time.
+    /// How far behind the cluster the member may be, in milliseconds.
     pub staleness_ms: u64,
-    /// Number of topics.
+    /// The number of topics.
     pub topics: usize,
-    /// Number of channels.
+    /// The number of channels.
     pub channels: usize,
-    /// Number of nsqds, inactive ones included.
+    /// The number of nsqds, including inactive ones.
     pub producers: usize,
-    /// Number of pairs of an nsqd and a member that it is connected to.
+    /// The number of attachments. An nsqd has one attachment for each member that it is connected to.
     pub attachments: usize,
-    /// Number of topics and channels that nsqds have registered, counted for each of these pairs.
+    /// The number of topic and channel registrations, summed over all attachments.
     pub claims: usize,
-    /// The lowest feature level of all members. 0 if one has not reported its own.
+    /// The cluster's feature level: the lowest level among its members. 0 if a member has not reported its level yet.
     pub feature_level: u32,
-    /// All members.
+    /// All members of the cluster.
     pub members: Vec<StatusMember>,
 }
 
-/// A member, as the member that answers sees it.
+/// A member, as the responding member sees it.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct StatusMember {
-    /// Its id.
+    /// The member's ID.
     pub id: u64,
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Address for the other members.
+    /// The address at which other members reach this member.
     pub peer_address: String,
-    /// Whether it votes.
+    /// Whether the member is a voter.
     pub voter: bool,
-    /// Whether it has joined. Until then it is only announced.
+    /// Whether the member has joined. `false` for a member that was added but has not joined yet.
     pub joined: bool,
-    /// Version of its software. `null` if this member has not been in contact with it since its start.
+    /// The member's version. `null` if the responding member has had no contact with it since starting.
     pub version: Option<String>,
-    /// Which changes it understands. 0 if unknown.
+    /// The member's feature level, which determines the kinds of log entries that it supports. 0 if unknown.
     pub feature_level: u32,
-    /// Time since it last answered this member. `null` if it never did, or was never asked.
+    /// Time since the member last replied to the responding member. `null` if it never has, or was never contacted.
     pub last_contact_ms: Option<u64>,
 }

@@ -1,4 +1,4 @@
-//! Generates the documentation of the HTTP interface: `openapi.json`, which members serve, and `docs/http.md`.
+//! Generates the documentation of the HTTP API: `openapi.json`, which members serve, and `docs/http.md`.
 //!
 //! Both files are generated from the types in [`api`](crate::api), the router, which knows methods and scopes, and the
 //! `table` of operations. Only tests need this module: they compare the files with the source, and regenerate them on
@@ -78,7 +78,7 @@ impl Operation {
         errors
     }
 
-    /// The response if nothing goes wrong.
+    /// The response to a successful request.
     fn success(&self, schemas: &mut SchemaGenerator) -> Value {
         let (mut headers, content) = match &self.content {
             Content::Empty => (vec![NSQ], None),
@@ -97,7 +97,7 @@ impl Operation {
         if self.has("wait") {
             headers.push(ANSWER_INDEX);
         }
-        response("Done.", &headers, content)
+        response("The request succeeded.", &headers, content)
     }
 
     fn describe(
@@ -127,7 +127,8 @@ impl Operation {
         }
         if CHECKS.contains(&self.route) {
             let mut wrong = responses["200"].clone();
-            let mut says = String::from("The answer says what is wrong.");
+            let mut says =
+                String::from("The check failed. The response body describes the problem.");
             if let Some(schema) = wrong.pointer_mut("/content/application~1json/schema") {
                 says = format!("{says}\n\n{}", explain(&HttpError::Loading(None)));
                 let error = json!(schemas.subschema_for::<ErrorMessage>());
@@ -277,7 +278,7 @@ async fn describe() -> Value {
         file!(),
         scopes.keys()
     );
-    let files = json!({ "name": "file", "in": "path", "required": true, "description": "Its name.",
+    let files = json!({ "name": "file", "in": "path", "required": true, "description": "The file's name.",
         "example": "page.js", "schema": { "type": "string" } });
     paths["/ui/{file}"]["parameters"] = json!([files]);
     let headers = HEADERS.map(|(name, says)| {
@@ -309,11 +310,11 @@ async fn describe() -> Value {
     serde_json::from_str(&text).unwrap()
 }
 
-const INTRODUCTION: &str = "Every member answers the same. Fields, arguments and routes are stable: they are never \
-    removed or changed, but new ones are added. `x-since` names the first release that has one, if that is not 0.1.0.";
+const INTRODUCTION: &str = "The HTTP API of raftlookupd, a Raft-replicated replacement for nsqlookupd. You can send \
+    any request to any member. Routes, arguments and fields are never removed or changed, but new ones may be added. \
+    `x-since` names the release that introduced a route or field, unless that was 0.1.0.";
 
-const TOKENS: &str =
-    "Only members with `--auth-file` want a token, with the scope that is named here.";
+const TOKENS: &str = "Tokens are required only if the member runs with `--auth-file`. Each operation names the scope that it requires.";
 
 /// Removes details of the source: sizes of integers, defaults for earlier versions, and line breaks.
 fn simplify(value: &mut Value) {
@@ -412,7 +413,7 @@ async fn the_files_are_made_from_the_source() {
             let file = file.display();
             assert!(
                 is_same,
-                "{file} is out of date: run RENEW=1 cargo test --workspace --lib description"
+                "{file} is out of date: run RENEW=1 cargo test --workspace --lib openapi"
             );
         }
     }

@@ -18,21 +18,118 @@ const COMMON: [&str; 8] = [
 ];
 
 const INTRODUCTION: &str = "\
-# HTTP interface
+# HTTP API
 
-<!-- Made from the source: RENEW=1 cargo test --workspace --lib description -->
+<!-- Generated from the source. To regenerate: RENEW=1 cargo test --workspace --lib openapi -->
 
-Every member answers these requests, at its `--http-address` and `--https-address`. `GET /openapi.json` has the same
-description for programs.
+Every member serves this API on its `--http-address` and `--https-address`. You can send any request to any member. To
+generate a client, use the OpenAPI document at `GET /openapi.json`.
 
-- Arguments belong in the query, also for POST. `?` marks optional ones.
-- Answers are JSON, unless the route says otherwise. `?` marks fields that can be `null`. Names that end in `_ms` are
-  times in milliseconds.
-- Routes, arguments and fields are stable: they stay, and keep their meaning. New ones are added, so ignore those that
-  you do not know. The wording of `reason`, `summary` and `complaints` can change.
-- If there is no quorum, answers can be stale: see [consistency](compatibility.md#consistency).
-- With `--auth-file`, a route needs a token with its scope: see [tokens](security.md#tokens-for-http).
+- Pass arguments in the query string, even with POST.
+- Responses are JSON unless the route says otherwise. Fields whose names end in `_ms` are in milliseconds.
+- Routes, arguments and fields are never removed and never change their meaning. New fields may be added, so ignore any
+  that you do not know. In the OpenAPI document, `x-since` names the release that introduced a route or field.
+- Do not parse `reason`, `summary` or `complaints`: their wording can change.
+- Without a quorum, responses can be stale. See [consistency](compatibility.md#consistency).
+- If the member runs with `--auth-file`, a request needs a token with the scope listed below. See
+  [tokens](security.md#tokens-for-http).
+- Each route lists its own error codes. [Errors](#errors) explains them, along with those that any route can return.
 ";
+
+/// An example for each group of routes, recorded from a cluster of three members. The blocks are not `sh` or
+/// `console`, because the tests of the docs would run those.
+const EXAMPLES: [(&str, &str); 5] = [
+    (
+        "Lookups",
+        r#"For example, a consumer finds the nsqds of the topic `orders` with this request:
+
+```http
+GET /lookup?topic=orders
+```
+
+```json
+{
+  "channels": ["billing"],
+  "producers": [
+    {
+      "remote_address": "127.0.0.1:49050",
+      "hostname": "nsq1",
+      "broadcast_address": "nsq1",
+      "tcp_port": 4150,
+      "http_port": 4151,
+      "version": "1.3.0",
+      "topology_zone": "",
+      "topology_region": ""
+    }
+  ]
+}
+```"#,
+    ),
+    (
+        "Changes",
+        r#"A successful change returns status 200 with an empty body:
+
+```http
+POST /channel/create?topic=orders&channel=billing
+```
+
+```http
+HTTP/1.1 200 OK
+Content-Length: 0
+```
+
+A failed change returns an [error](#errors):
+
+```http
+POST /channel/delete?topic=orders&channel=audit
+```
+
+```http
+HTTP/1.1 404 Not Found
+
+{"message":"CHANNEL_NOT_FOUND"}
+```"#,
+    ),
+    (
+        "Cluster",
+        r#"For example, this request makes member `b` the leader:
+
+```http
+POST /cluster/transfer-leader?to=b
+```
+
+```json
+{"id":2,"name":"b"}
+```"#,
+    ),
+    (
+        "Probes",
+        r"Probes respond in plain text. For example, a member that is ready responds like this:
+
+```http
+GET /readyz?verbose=true
+```
+
+```text
+[+]loaded ok
+readyz check passed
+```",
+    ),
+    (
+        "Diagnosis",
+        r"For example, this request turns on debug logging. The response is the number of the new level:
+
+```http
+PUT /config/log_level
+
+debug
+```
+
+```json
+1
+```",
+    ),
+];
 
 /// One operation of the description.
 struct Route<'a> {
@@ -45,9 +142,13 @@ struct Route<'a> {
 pub(super) fn page(description: &Value) -> String {
     let routes = routes(description);
     let mut sections = String::new();
-    let mut page = format!("{INTRODUCTION}\n| route | scope | |\n|---|---|---|\n");
+    let mut page = format!("{INTRODUCTION}\n| Route | Scope | Description |\n|---|---|---|\n");
     for group in list(&description["tags"]) {
-        let _ = writeln!(sections, "\n## {}", text(&group["name"]));
+        let title = text(&group["name"]);
+        let _ = writeln!(sections, "\n## {title}\n\n{}", text(&group["description"]));
+        for (_, example) in EXAMPLES.iter().filter(|(name, _)| *name == title) {
+            let _ = writeln!(sections, "\n{example}");
+        }
         for route in routes
             .iter()
             .filter(|route| route.operation["tags"][0] == group["name"])
@@ -59,15 +160,12 @@ pub(super) fn page(description: &Value) -> String {
                 format!("[`{}`](#{})", route.name, anchor(&route.name))
             };
             let scope = text(&route.operation["security"][0]["token"][0]);
-            let _ = writeln!(
-                page,
-                "| {name} | {scope} | {} |",
-                says(route.operation, "summary")
-            );
+            let summary = sentence(text(&route.operation["summary"]));
+            let _ = writeln!(page, "| {name} | {scope} | {summary} |");
             sections += &section;
         }
     }
-    page + &arguments(&routes) + &errors(&routes) + &sections
+    page + &sections + &errors(&routes)
 }
 
 fn routes(description: &Value) -> Vec<Route<'_>> {
@@ -91,26 +189,6 @@ fn routes(description: &Value) -> Vec<Route<'_>> {
     routes
 }
 
-/// What each argument means.
-fn arguments(routes: &[Route<'_>]) -> String {
-    let arguments = routes
-        .iter()
-        .flat_map(|route| list(&route.operation["parameters"]));
-    let rows: BTreeSet<String> = arguments
-        .map(|argument| {
-            format!(
-                "| `{}` | {} |\n",
-                text(&argument["name"]),
-                says(argument, "description")
-            )
-        })
-        .collect();
-    format!(
-        "\n## Arguments\n\n| argument | |\n|---|---|\n{}",
-        rows.into_iter().collect::<String>()
-    )
-}
-
 /// What each error means. Errors that differ only in the argument share a row.
 fn errors(routes: &[Route<'_>]) -> String {
     let mut rows: BTreeMap<(&str, &str), BTreeSet<&str>> = BTreeMap::new();
@@ -118,8 +196,9 @@ fn errors(routes: &[Route<'_>]) -> String {
         rows.entry((status, meaning)).or_default().insert(message);
     }
     let mut table = String::from(
-        "\n## Errors\n\nAn error has a `message` for programs, and often a `reason` for people.\n\n\
-         | status | message | |\n|---|---|---|\n",
+        "\n## Errors\n\nAn error response is a JSON object. Its `message` field is one of the codes below, and its \
+         optional\n`reason` field is a human-readable explanation.\n\n\
+         | Status | Code | Description |\n|---|---|---|\n",
     );
     for ((status, meaning), messages) in rows {
         let more = if messages.len() > 1 { ", ..." } else { "" };
@@ -133,17 +212,35 @@ fn errors(routes: &[Route<'_>]) -> String {
     table
 }
 
-/// Arguments, response and errors; empty if there are none.
+/// The arguments, response fields and errors of a route; empty if it has none.
 fn section(description: &Value, route: &Route<'_>) -> String {
     let mut section = String::new();
-    let arguments = list(&route.operation["parameters"]).map(|argument| {
-        let mark = if argument["required"] == true {
-            ""
+    let mut arguments = String::new();
+    for argument in list(&route.operation["parameters"]) {
+        let required = if argument["required"] == true {
+            "yes"
         } else {
-            "?"
+            "no"
         };
-        format!("`{}`{mark}", text(&argument["name"]))
-    });
+        let name = text(&argument["name"]);
+        let meaning = sentence(text(&argument["description"]));
+        let _ = writeln!(arguments, "| `{name}` | {required} | {meaning} |");
+    }
+    if !arguments.is_empty() {
+        let _ = write!(
+            section,
+            "\n| Argument | Required | Description |\n|---|---|---|\n{arguments}"
+        );
+    }
+    let mut rows = String::new();
+    let schema = &route.operation["responses"]["200"]["content"]["application/json"]["schema"];
+    flatten(description, schema, "", &mut rows);
+    if !rows.is_empty() {
+        let _ = write!(
+            section,
+            "\n| Response field | Description |\n|---|---|\n{rows}"
+        );
+    }
     let errors: BTreeSet<String> = route
         .errors
         .iter()
@@ -151,24 +248,14 @@ fn section(description: &Value, route: &Route<'_>) -> String {
         .filter(|message| !COMMON.contains(message) && !message.contains("_ARG_"))
         .map(|message| format!("`{message}`"))
         .collect();
-    for (title, items) in [
-        ("Arguments", arguments.collect()),
-        ("Errors", Vec::from_iter(errors)),
-    ] {
-        if !items.is_empty() {
-            let _ = write!(section, "\n{title}: {}\n", items.join(", "));
-        }
-    }
-    let mut rows = String::new();
-    let schema = &route.operation["responses"]["200"]["content"]["application/json"]["schema"];
-    flatten(description, schema, "", &mut rows);
-    if !rows.is_empty() {
-        let _ = write!(section, "\n| answer | |\n|---|---|\n{rows}");
+    if !errors.is_empty() {
+        let _ = writeln!(section, "\nErrors: {}", Vec::from_iter(errors).join(", "));
     }
     if section.is_empty() {
         section
     } else {
-        format!("\n### {}\n{section}", route.name)
+        let summary = text(&route.operation["summary"]);
+        format!("\n### {}\n\n{summary}\n{section}", route.name)
     }
 }
 
@@ -197,17 +284,10 @@ fn flatten(description: &Value, schema: &Value, path: &str, rows: &mut String) {
         let dot = if path.is_empty() { "" } else { "." };
         let path = format!("{path}{dot}{name}");
         let is_nullable = field["type"][1] == "null" || field["anyOf"][1]["type"] == "null";
-        let mark = if is_nullable { "?" } else { "" };
-        let _ = writeln!(rows, "| `{path}`{mark} | {} |", says(field, "description"));
+        let mark = if is_nullable { " (nullable)" } else { "" };
+        let meaning = sentence(text(&field["description"]));
+        let _ = writeln!(rows, "| `{path}`{mark} | {meaning} |");
         flatten(description, field, &path, rows);
-    }
-}
-
-/// The description of an item, with the release that added it if older members do not have it.
-fn says(described: &Value, key: &str) -> String {
-    match text(&described["x-since"]) {
-        "" => sentence(text(&described[key])),
-        since => format!("{} (since {since})", sentence(text(&described[key]))),
     }
 }
 

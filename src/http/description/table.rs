@@ -1,4 +1,4 @@
-//! Lists the operations of the HTTP interface, with what neither the router nor the types say.
+//! Lists the operations of the HTTP API, with the details that cannot be derived from the router or the types.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::api::{
 use crate::http::error::{HttpError, ProfileError};
 use Kind::{Boolean, Name, OneOf, Pattern, Text, UpTo};
 
-/// What a client can do, and what it gets.
+/// A route with its arguments, response and errors.
 pub(super) struct Operation {
     /// One of [`GROUPS`].
     pub(super) group: &'static str,
@@ -98,11 +98,26 @@ fn json<T: JsonSchema>() -> Content {
 
 /// The sections of `docs/http.md`.
 pub(super) const GROUPS: [(&str, &str); 5] = [
-    ("Lookups", "What nsqds have registered."),
-    ("Changes", "Topics, channels and tombstones."),
-    ("Cluster", "The members."),
-    ("Probes", "Whether a member works."),
-    ("Diagnosis", "How a member works."),
+    (
+        "Lookups",
+        "These routes read the registry: the topics, channels and nsqds that the cluster knows.",
+    ),
+    (
+        "Changes",
+        "These routes change topics, channels and tombstones. Any member accepts them, but they require a quorum.",
+    ),
+    (
+        "Cluster",
+        "These routes report on the cluster and change its membership.",
+    ),
+    (
+        "Probes",
+        "These routes are for load balancers and orchestrators. They need no token and have no rate limit.",
+    ),
+    (
+        "Diagnosis",
+        "These routes help you to monitor and debug a single member.",
+    ),
 ];
 
 macro_rules! arguments {
@@ -121,53 +136,53 @@ macro_rules! arguments {
 // Name, whether it is required, its values, an example, a value that is rejected, and the meaning.
 arguments! {
     TOPIC "topic" true (Text) "orders" []
-    "A topic."
+    "The topic's name."
     TOPIC_NAME "topic" true (Name) "orders" ["bad!"]
-    "A topic."
+    "The topic's name."
     ONE_TOPIC "topic" false (Text) "orders" []
-    "A topic."
+    "Return only the events of this topic."
     CHANNEL_NAME "channel" true (Name) "billing" ["bad!"]
-    "A channel."
+    "The channel's name."
     SET "set" false (Name) "shop" ["bad!"]
-    "A set of declared names."
+    "Return only the topics and channels that this set declares."
     SET_NAME "set" true (Name) "shop" ["bad!"]
-    "A set of declared names."
+    "The name of the set of declarations."
     ONE_CHANNEL "channel" false (Name) "billing" ["bad!"]
-    "A channel. Without it, the topic alone is meant."
+    "The channel's name. Without it, the request applies to the topic itself."
     CONSISTENCY "consistency" false (OneOf(&["linearizable", "stale"])) "linearizable" ["soon"]
-    "`linearizable` for an error instead of a stale answer, `stale` for the state of one member."
+    "`linearizable` returns an error instead of a stale response. `stale` reads the member's local state without contacting the leader."
     WAIT "wait" false (DURATION) "10ms" ["long"]
-    "How long to wait for another answer than `index`, up to 10 minutes."
+    "How long to wait for a response that differs from `index`, such as `30s`. The maximum is 10 minutes."
     INDEX "index" false (Text) "398243393bc4ef61" []
-    "The index of the answer that the client has."
+    "The `X-Raftlookupd-Index` of the last response that the client received."
     PRODUCER "producer" false (HOST_AND_PORT) "h1:4150" ["h1"]
-    "An nsqd, by its address and either port."
+    "Limit the response to this nsqd, given as its broadcast address and its TCP or HTTP port."
     NODE "node" true (Text) "h1:4151" []
-    "An nsqd, by its address and HTTP port."
+    "The nsqd to hide, given as its broadcast address and HTTP port."
     SINCE "since" false (ID_OR_DURATION) "1h" ["noon"]
-    "How far to go back, or the id of the event before the first one."
+    "Return only events newer than this duration, such as `24h`, or events after the one with this ID."
     LIMIT "limit" false (UpTo(1000)) "10" ["0"]
-    "The most events, from 1 to 1000. The default is 100."
+    "The maximum number of events, from 1 to 1000. The default is 100."
     DRY_RUN "dry_run" false (LONG_DURATION) "168h" ["soon"]
-    "Returns only what a retention of this length would remove."
+    "Return only what would expire with this retention period, such as `168h`."
     VERBOSE "verbose" false (Boolean) "true" []
-    "Lists all checks."
+    "List the result of each check."
     SYNC "sync" false (Boolean) "true" []
-    "Also checks that the member follows a leader, is up to date, and can write."
+    "Also check that the member has a leader, is up to date, and can write."
     NEW_MEMBER "name" true (Pattern(r"^[^\s,=]+$")) "d" ["d,e"]
-    "A member, by name. Those of the cluster also by id."
+    "The new member's name."
     MEMBER "name" true (Text) "d" []
-    "A member, by name. Those of the cluster also by id."
+    "The member's name or ID."
     ADDRESS "address" true (HOST_AND_PORT) "d.example:4162" ["d.example"]
-    "The member's address for the others."
+    "The `host:port` at which the other members reach the member."
     FORCE "force" false (Boolean) "false" ["maybe"]
-    "`true` for a removal that can cost the quorum."
+    "Set to `true` to remove the member even if the cluster could lose its quorum."
     TO "to" false (Text) "a" []
-    "The next leader, by name or id. The default is the fastest voter that can take writes."
+    "The name or ID of the new leader. The default is the fastest voter that can accept writes."
     PORT "port" false (UpTo(65535)) "9117" ["0"]
-    "The port to scrape. The default is the HTTP port of each nsqd."
+    "The port to scrape. The default is each nsqd's HTTP port."
     SECONDS "seconds" false (UpTo(300)) "1" []
-    "How long to measure, from 1 to 300. The default is 30."
+    "How many seconds to profile for, from 1 to 300. The default is 30."
 }
 
 pub(super) const NSQ: &str = "X-NSQ-Content-Type";
@@ -188,38 +203,41 @@ const BROWSER: [&str; 4] = [
 
 /// All headers.
 pub(super) const HEADERS: [(&str, &str); 15] = [
-    (NSQ, "`nsq; version=1.0`, as nsqlookupd says."),
+    (NSQ, "Always `nsq; version=1.0`, as in nsqlookupd."),
     (
         STALE[0],
-        "`stale` if the newest changes may be missing, or the response contains pending registrations.",
+        "`stale` if the response may lack recent changes, or if it contains pending registrations.",
     ),
     (
         STALE[2],
-        "`no-quorum`, `requested`, or `pending` if a quorum exists but the response contains pending registrations.",
+        "Why the response is stale: `no-quorum`, `requested` (by the client), or `pending` (there is a quorum, but the response contains pending registrations).",
     ),
     (
         STALE[1],
-        "The changes of this many milliseconds may be missing.",
+        "How far behind the cluster the response may be, in milliseconds.",
     ),
     (
         ANSWER_INDEX,
-        "Identifies the answer, for the argument `index`.",
+        "Identifies the response's content. Pass it as `index` to wait for a change.",
     ),
     (NO_SNIFF, "`nosniff`."),
     (GO_PPROF, "`1`, so that `go tool pprof` prints the error."),
     ("Cache-Control", "`no-store` or `no-cache`."),
-    ("Content-Disposition", "A name for the file."),
+    ("Content-Disposition", "The suggested file name."),
     ("Content-Encoding", "`gzip` if the client accepts it."),
     (
         "Content-Security-Policy",
-        "Only the page's own files are loaded.",
+        "Restricts the web UI to loading its own files.",
     ),
     ("Referrer-Policy", "`no-referrer`."),
-    ("Retry-After", "Seconds to wait."),
-    ("WWW-Authenticate", "The scope that a token needs."),
+    ("Retry-After", "How many seconds to wait before retrying."),
+    (
+        "WWW-Authenticate",
+        "Names the token scope that the route requires.",
+    ),
     (
         "X-Accel-Buffering",
-        "`no`, so that nginx passes events on at once.",
+        "`no`, so that nginx forwards events without buffering them.",
     ),
 ];
 
@@ -269,103 +287,103 @@ pub(super) fn operations() -> Vec<Operation> {
     operations! {
         Lookups {
             "GET /lookup" (TOPIC, CONSISTENCY, WAIT, INDEX) json::<Lookup>() => [TopicNotFound, Busy, AnswerTooLarge]
-            "Returns the nsqds that consumers of a topic connect to, and its channels."
+            "Returns a topic's channels and the nsqds that its consumers should connect to."
             "GET /watch" (TOPIC, CONSISTENCY, INDEX) EVENTS => [TooManyWatchers]
-            "Sends the answer of `/lookup` now, and again whenever it changes, as server-sent events."
+            "Streams the response of `/lookup` as server-sent events: once immediately, then after every change."
             "GET /topics" (CONSISTENCY, WAIT, INDEX) json::<Topics>() => [Busy, AnswerTooLarge]
-            "Lists the topics."
+            "Lists all topics."
             "GET /channels" (TOPIC, CONSISTENCY, WAIT, INDEX) json::<Channels>() => [Busy, AnswerTooLarge]
-            "Lists the channels of a topic."
+            "Lists a topic's channels."
             "GET /nodes" (CONSISTENCY) json::<Nodes>() => [Busy, AnswerTooLarge]
-            "Lists the connected nsqds with their topics."
+            "Lists the connected nsqds and their topics."
             "GET /debug" (CONSISTENCY) json::<Registrations>() => [Busy, AnswerTooLarge]
-            "Lists the nsqds of each `CATEGORY:TOPIC:CHANNEL`, inactive ones included."
+            "Lists the nsqds of each registration, including inactive nsqds, keyed by `CATEGORY:TOPIC:CHANNEL`."
             "GET /nsqds" (CONSISTENCY) json::<Nsqds>() => [Busy, AnswerTooLarge]
-            "Lists the connected nsqds, and the members that each is connected to."
+            "Lists the connected nsqds and the members that each nsqd is connected to."
             "GET /prometheus/targets" (PORT, CONSISTENCY) json::<ScrapeTargets>() => [Busy, AnswerTooLarge]
-            "Lists the connected nsqds for `http_sd_configs` of Prometheus."
+            "Lists the connected nsqds for Prometheus's HTTP service discovery (`http_sd_configs`)."
             "GET /explain" (TOPIC, PRODUCER, CONSISTENCY) json::<Explained>() => [TopicNotFound, Busy, AnswerTooLarge]
-            "Says why a topic lists an nsqd, or hides it."
+            "Explains why lookups of a topic list or hide an nsqd."
             "GET /events" (ONE_TOPIC, PRODUCER, SINCE, LIMIT, CONSISTENCY) json::<History>() => []
-            "Says what changed, when, and who caused it."
+            "Returns the event history: what changed, when, and who caused it."
             "GET /idle" (DRY_RUN, CONSISTENCY) json::<IdleNames>() => []
-            "Lists the topics and channels without nsqds, and when they are removed."
+            "Lists the topics and channels that have no nsqd, and when they expire."
             "GET /pinned" (SET, CONSISTENCY) json::<PinnedNames>() => [Busy, AnswerTooLarge]
-            "Lists the topics and channels that are kept without nsqds, and the set that declares each."
+            "Lists the topics and channels that are pinned or declared, and therefore do not expire."
         }
         Changes {
             "POST /topic/create" (TOPIC_NAME) Empty => []
             "Creates a topic."
             "POST /topic/delete" (TOPIC) Empty => []
-            "Deletes a topic with its channels, if there is one."
+            "Deletes a topic and its channels. Succeeds even if the topic does not exist."
             "POST /topic/pin" (TOPIC_NAME) Empty => [TopicNotFound]
-            "Keeps a topic with its channels even without nsqds, whatever the retention."
+            "Pins a topic, so that the topic and its channels do not expire when they have no nsqd."
             "POST /topic/unpin" (TOPIC_NAME) Empty => []
-            "Lets the retention apply to a topic again."
+            "Unpins a topic, so that it can expire again."
             "POST /topic/tombstone" (TOPIC, NODE) Empty => []
-            "Hides an nsqd from lookups of a topic for a while."
+            "Hides an nsqd from lookups of a topic for the duration of `--tombstone-lifetime`."
             "POST /channel/create" (TOPIC_NAME, CHANNEL_NAME) Empty => []
-            "Creates a channel, and its topic."
+            "Creates a channel, and its topic if necessary."
             "POST /channel/delete" (TOPIC_NAME, CHANNEL_NAME) Empty => [ChannelNotFound]
             "Deletes a channel."
             "POST /channel/pin" (TOPIC_NAME, CHANNEL_NAME) Empty => [TopicNotFound, ChannelNotFound]
-            "Keeps a channel without nsqds, whatever the retention."
+            "Pins a channel, so that it does not expire when it has no nsqd."
             "POST /channel/unpin" (TOPIC_NAME, CHANNEL_NAME) Empty => []
-            "Lets the retention apply to a channel again."
+            "Unpins a channel, so that it can expire again."
             "POST /declare" (SET_NAME, TOPIC_NAME, ONE_CHANNEL) Empty => [refused]
-            "Creates a topic or channel if it is missing, and keeps it while the set declares it."
+            "Adds a topic or channel to a declared set, and creates it if necessary. Declared names do not expire."
             "POST /withdraw" (SET_NAME, TOPIC_NAME, ONE_CHANNEL) Empty => [refused]
-            "Ends that. Other sets and pins still keep the name."
+            "Removes a topic or channel from a declared set. The name can then expire, unless it is pinned or in another set."
         }
         Cluster {
             "GET /cluster/health" () json::<ClusterHealth>() => []
-            "Says what is wrong with the cluster. If anything is, the status is 503."
+            "Reports the cluster's health. The status is 503 if there is any problem."
             "GET /cluster/status" () json::<ClusterStatus>() => []
-            "Describes the member that answers."
+            "Returns the state of the responding member."
             "GET /cluster/members" () json::<Members>() => []
-            "Lists the members."
+            "Lists the members and their addresses."
             "POST /cluster/add" (NEW_MEMBER, ADDRESS) json::<ChangedMember>() => [refused]
-            "Lets a new member join."
+            "Adds a member, which joins the cluster when you start it."
             "POST /cluster/remove" (MEMBER, FORCE) json::<ChangedMember>() => [unknown, refused]
-            "Removes a member."
+            "Removes a member from the cluster."
             "POST /cluster/move" (MEMBER, ADDRESS) json::<ChangedMember>() => [unknown, refused]
-            "Records a member's new address."
+            "Changes a member's peer address."
             "POST /cluster/transfer-leader" (TO) json::<ChangedMember>() => [unknown, refused]
-            "Makes another member the leader."
+            "Transfers leadership to another member."
             "GET /cluster/backup" (CONSISTENCY) BACKUP => [Busy, DiskFull]
-            "Returns the whole registry as a file for `raftlookupd restore`."
+            "Downloads a backup of the registry, for use with `raftlookupd restore`."
         }
         Probes {
             "GET /ping" () TEXT => []
-            "Answers `OK`, like nsqlookupd."
+            "Returns `OK`, as nsqlookupd does."
             "GET /livez" (VERBOSE) TEXT => []
-            "Answers `ok` if the process works."
+            "Liveness probe: returns `ok` if the process is working."
             "GET /readyz" (VERBOSE, SYNC) TEXT => []
-            "Answers `ok` if the member answers lookups. Otherwise the status is 503, and the text says why."
+            "Readiness probe: returns `ok` if the member can serve lookups, or status 503 with the reason."
         }
         Diagnosis {
             "GET /info" () json::<Info>() => []
-            "Returns the version of nsqlookupd that is implemented."
+            "Returns the nsqlookupd version that raftlookupd is compatible with."
             "GET /metrics" () METRICS => [Busy]
-            "Returns the metrics for Prometheus."
+            "Returns metrics in the Prometheus text format."
             "GET /openapi.json" () json::<BTreeMap<String, Value>>() => []
-            "Describes this interface for programs, in OpenAPI 3.1."
+            "Returns the OpenAPI 3.1 description of this API."
             "GET /ui" () PAGE => []
-            "Returns the page for operators."
+            "Serves the web UI."
             "GET /ui/{file}" () FILE => [NotFound]
-            "Returns a file of that page."
+            "Serves a static file of the web UI."
             "GET /config/log_level" () json::<u8>() => []
             "Returns the log level, from 1 (debug) to 5 (fatal)."
             "PUT /config/log_level" () json::<u8>() => [InvalidValue, ValueSize]
-            "Changes the log level to the name in the body, until the member restarts."
+            "Sets the member's log level until it restarts. The request body is the level's name, such as `debug`."
             "GET /debug/pprof" () HTML => []
-            "Lists the profiles for `go tool pprof`."
+            "Lists the profiles available to `go tool pprof`."
             "GET /debug/pprof/cmdline" () TEXT => []
-            "Returns the command line, its words separated by NUL."
+            "Returns the member's command line, with NUL bytes between the arguments."
             "GET /debug/pprof/profile" (SECONDS) PROFILE => [seconds, no_heap, in_use]
-            "Measures where the member spends CPU time."
+            "Records and returns a CPU profile."
             "GET /debug/pprof/heap" () PROFILE => [no_heap, in_use]
-            "Says where the member's memory was allocated."
+            "Returns a heap profile."
         }
     }
 }
@@ -374,34 +392,56 @@ pub(super) fn operations() -> Vec<Operation> {
 pub(super) fn meaning(error: &HttpError) -> &'static str {
     match error {
         HttpError::InvalidRequest => {
-            "The request has a bad percent escape, a `;` or an argument that is not UTF-8, or is incomplete."
+            "The request is incomplete, or its query contains an invalid percent escape, a `;` or invalid UTF-8."
         }
-        HttpError::MissingArg(_) => "The argument is missing.",
-        HttpError::InvalidArg(_) => "The value of the argument is not valid.",
-        HttpError::TopicNotFound | HttpError::TopicDeleted(_) => "There is no such topic.",
-        HttpError::ChannelNotFound => "The topic has no such channel.",
-        HttpError::Denied(Denied::Unauthorized(..)) => "The request needs a valid token.",
-        HttpError::Denied(Denied::Forbidden(..)) => "The token does not have the scope.",
-        HttpError::CrossOrigin => "A web page of another origin has requested the change.",
-        HttpError::NotFound => "There is no such path.",
-        HttpError::MethodNotAllowed(_) => "The path has other methods; `Allow` lists them.",
-        HttpError::InvalidValue => "The body is not a log level.",
-        HttpError::ValueSize => "The body is empty or too long.",
-        HttpError::Profile(_) => "The text says why there is no profile.",
-        HttpError::BodyTooLarge => "The body is longer than 1 MiB.",
-        HttpError::BodyTooSlow => "The body did not arrive within 10 seconds.",
-        HttpError::Loading(_) => "The member is starting. Try another one.",
-        HttpError::NoQuorum => "The member has no quorum. Nothing was changed.",
-        HttpError::DiskFull => "A disk or memory is almost full. Nothing was changed.",
-        HttpError::UnknownMember(_) => "There is no such member.",
+        HttpError::MissingArg(_) => {
+            "A required argument is missing. The error code ends with the argument's name."
+        }
+        HttpError::InvalidArg(_) => {
+            "An argument has an invalid value. The error code ends with the argument's name."
+        }
+        HttpError::TopicNotFound | HttpError::TopicDeleted(_) => "The topic does not exist.",
+        HttpError::ChannelNotFound => "The channel does not exist.",
+        HttpError::Denied(Denied::Unauthorized(..)) => {
+            "The route requires a token, and the request has no valid one."
+        }
+        HttpError::Denied(Denied::Forbidden(..)) => {
+            "The token lacks the scope that the route requires."
+        }
+        HttpError::CrossOrigin => {
+            "A browser sent the request on behalf of a web page from another origin."
+        }
+        HttpError::NotFound => "The path does not exist.",
+        HttpError::MethodNotAllowed(_) => {
+            "The path does not support this method. The `Allow` header lists the supported methods."
+        }
+        HttpError::InvalidValue => "The request body is not the name of a log level.",
+        HttpError::ValueSize => "The request body is empty or too long.",
+        HttpError::Profile(_) => {
+            "The profile could not be recorded. The plain-text body gives the reason."
+        }
+        HttpError::BodyTooLarge => "The request body exceeds 1 MiB.",
+        HttpError::BodyTooSlow => "The request body did not arrive within 10 seconds.",
+        HttpError::Loading(_) => "The member is still starting. Try another member.",
+        HttpError::NoQuorum => "The member cannot reach a quorum. Nothing was changed.",
+        HttpError::DiskFull => {
+            "A member is almost out of disk space or memory. Nothing was changed."
+        }
+        HttpError::UnknownMember(_) => "The cluster has no member with this name or ID.",
         HttpError::ChangeRefused(_) => {
-            "The change is not safe, or not possible now. `reason` says what to do."
+            "The change is unsafe or currently impossible. The `reason` field says what to do."
         }
-        HttpError::OutcomeUnknown => "The change was not confirmed in time. It may still happen.",
-        HttpError::Busy => "The member is busy with other long answers. Try again.",
-        HttpError::TooManyWatchers => "Too many clients wait for changes here. Try another member.",
-        HttpError::TooManyRequests => "The client has sent too many requests within a second.",
-        HttpError::AnswerTooLarge => "The answer does not fit into the memory for long answers.",
-        HttpError::Internal => "The member has failed. Its log says why.",
+        HttpError::OutcomeUnknown => {
+            "The change was not confirmed in time. It may still take effect."
+        }
+        HttpError::Busy => "The member is busy with other large responses. Retry the request.",
+        HttpError::TooManyWatchers => {
+            "The member has reached its limit of watchers and long polls. Try another member."
+        }
+        HttpError::TooManyRequests => "The client has exceeded `--max-request-rate-per-client`.",
+        HttpError::AnswerTooLarge => {
+            "The response exceeds the memory reserved for large responses."
+        }
+        HttpError::Internal => "An internal error occurred. The member's log has the details.",
     }
 }
