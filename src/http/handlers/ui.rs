@@ -20,14 +20,10 @@ const FILES: [File; 10] = [
     ("/ui/page.js", SCRIPT, include_str!("../ui/page.js")),
     ("/ui/views.js", SCRIPT, include_str!("../ui/views.js")),
     ("/ui/table.js", SCRIPT, include_str!("../ui/table.js")),
-    (
-        "/ui/addresses.js",
-        SCRIPT,
-        include_str!("../ui/addresses.js"),
-    ),
-    ("/ui/member.js", SCRIPT, include_str!("../ui/member.js")),
-    ("/ui/elements.js", SCRIPT, include_str!("../ui/elements.js")),
-    ("/ui/words.js", SCRIPT, include_str!("../ui/words.js")),
+    ("/ui/links.js", SCRIPT, include_str!("../ui/links.js")),
+    ("/ui/api.js", SCRIPT, include_str!("../ui/api.js")),
+    ("/ui/dom.js", SCRIPT, include_str!("../ui/dom.js")),
+    ("/ui/format.js", SCRIPT, include_str!("../ui/format.js")),
 ];
 
 /// The paths of the web UI and its files.

@@ -1,9 +1,9 @@
 // Shows the view that the address selects, and keeps it up to date.
 
-import { h, show } from "./elements.js";
-import { Refused, followTopics, read, readBackupTime, useToken, watch } from "./member.js";
+import { h, show } from "./dom.js";
+import { Refused, followTopics, read, readBackupTime, useToken, watch } from "./api.js";
 import * as views from "./views.js";
-import { duration, visible } from "./words.js";
+import { duration, visible } from "./format.js";
 
 /** Pause between two reads of the same endpoint; longer if the answers take long. */
 const PAUSE = 2000;

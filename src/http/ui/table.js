@@ -1,6 +1,6 @@
 // Builds tables that stay short, and the fields that filter them.
 
-import { h } from "./elements.js";
+import { h } from "./dom.js";
 
 /** Rows shown at once. Filters find the others. */
 export const MOST = 200;

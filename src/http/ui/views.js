@@ -1,10 +1,10 @@
 // Turns what the member has answered into elements. Each view is a function of `known`, which holds
 // the newest answers; missing ones have not arrived yet.
 
-import { otherMember, statistics } from "./addresses.js";
-import { h } from "./elements.js";
+import { otherMember, statistics } from "./links.js";
+import { h } from "./dom.js";
 import { MOST, filters, matching, table } from "./table.js";
-import { address, ago, bytes, count, duration, utc } from "./words.js";
+import { address, ago, bytes, count, duration, utc } from "./format.js";
 
 /** From this number of nsqds on, a topic's page has filters. */
 const MANY = 10;

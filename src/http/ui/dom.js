@@ -1,6 +1,6 @@
 // Builds elements, and updates those on the page without losing focus, selection or scroll position.
 
-import { visible } from "./words.js";
+import { visible } from "./format.js";
 
 /** Creates an element. Attributes that are false or missing are left out. */
 export function h(name, attributes = {}, ...children) {

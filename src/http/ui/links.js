@@ -1,7 +1,7 @@
 // Builds links to the pages of nsqds and of other members. Anybody can announce an address, so it is
 // used only if it is a host name or an IP address, and nothing else.
 
-import { h } from "./elements.js";
+import { h } from "./dom.js";
 
 /** The URL of a page, or null if the host or port is not one. */
 function page(scheme, host, port, path) {
