@@ -23,7 +23,7 @@ fn the_page_follows_the_cluster() {
     browser.open(&page);
     browser.wait_for(&["Healthy: all members are up to date", "3 of 3"]);
     browser.evaluate("document.querySelector('nav a[href=\"#/topics\"]').click()");
-    browser.wait_for(&["orders", "h1:4150"]);
+    browser.wait_for(&["orders", "h1:4150", "1 topic"]);
     browser
         .evaluate("[...document.querySelectorAll('a')].find((a) => a.text === 'orders').click()");
     browser.wait_for(&["live", "billing", "it is connected to"]);
@@ -37,13 +37,13 @@ fn the_page_follows_the_cluster() {
     browser.evaluate("location.hash = '#/explain/orders'");
     browser.wait_for(&["orders lists 2 of the 2 producers", "h1:4150", "h2:4150"]);
     browser.evaluate("location.hash = '#/'");
-    browser.wait_for(&["Needs attention", "2 of 3", "not answering"]);
+    browser.wait_for(&["degraded", "2 of 3", "is unreachable", "still work"]);
     assert!(browser.problems.is_empty(), "{:?}", browser.problems);
 
     cluster.members[other].kill();
-    browser.wait_for(&["no leader with a quorum"]);
+    browser.wait_for(&["No quorum.", "Lookups still work", "1 of 3"]);
     browser.evaluate("location.hash = '#/topics/orders'");
-    browser.wait_for(&["no leader with a quorum", "stale by", "h1:4150"]);
+    browser.wait_for(&["No quorum.", "stale by", "h1:4150"]);
 }
 
 #[test]
@@ -141,8 +141,8 @@ fn the_page_asks_for_a_token() {
     nsqd.registered("orders", "billing");
     browser.open(&page_of(&member, "#/topics/orders"));
     browser.wait_for(&[
-        "no access",
-        "This member wants a token with the scope read.",
+        "token required",
+        "This member requires a token with the read scope.",
     ]);
     browser.evaluate(&format!(
         "document.querySelector('#login input').value = '{token}'; \

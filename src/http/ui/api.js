@@ -1,109 +1,106 @@
-// Talks to the member that serves this page. Paths are relative, so that a proxy may add a prefix.
+// The HTTP client for the member that serves the web UI. Paths are relative, so that a proxy can add a prefix.
 
-const TIMEOUT = 8000;
+const REQUEST_TIMEOUT_MS = 8000;
+const RETRY_INTERVAL_MS = 1000;
+const LONG_POLL_SECONDS = 30;
 
-/** An answer that is an error, such as NO_QUORUM. `reason` is for people, if there is one. */
-export class Refused extends Error {
+/** An error response. `message` is a code such as NO_QUORUM, and `reason` is an optional explanation. */
+export class ApiError extends Error {
   constructor({ message, reason }) {
     super(message);
     this.reason = reason;
   }
 }
 
-/** The token that the user has given. It is gone when the page is closed or loaded again. */
+/** The user's token. It is kept only in memory, so reloading the page discards it. */
 let token = "";
 
-export function useToken(given) {
-  token = given;
+export function setToken(value) {
+  token = value;
 }
 
-/** Sends a request. Throws if the answer is an error. */
-async function ask(path, parameters, signal) {
+export const hasToken = () => token !== "";
+
+export const sleep = (millis) => new Promise((resolve) => setTimeout(resolve, millis));
+
+/** Sends a GET request. Throws an ApiError if access is denied. */
+async function request(path, parameters, signal) {
   const headers = token ? { Authorization: `Bearer ${token}` } : {};
   const response = await fetch(`${path}?${new URLSearchParams(parameters)}`, { headers, signal });
   if (response.status === 401 || response.status === 403) {
-    throw new Refused(await response.json());
+    throw new ApiError(await response.json());
   }
   return response;
 }
 
-/** Reads an endpoint. Resolves to its JSON, its index, and how stale it may be. */
-export async function read(path, parameters = {}, signal = AbortSignal.timeout(TIMEOUT)) {
-  const response = await ask(path, parameters, signal);
+/** Resolves to the response's JSON, and its index for long polling. */
+export async function getJson(path, parameters = {}, signal = AbortSignal.timeout(REQUEST_TIMEOUT_MS)) {
+  const response = await request(path, parameters, signal);
   const json = await response.json();
-  // /cluster/health answers 503 if something is wrong, with the same content.
+  // An unhealthy cluster makes /cluster/health return its usual body with status 503, which is not an error here.
   if (!response.ok && json.message) {
-    throw new Refused(json);
+    throw new ApiError(json);
   }
-  return {
-    json,
-    index: response.headers.get("X-Raftlookupd-Index"),
-    stale: Number(response.headers.get("X-Raftlookupd-Staleness-Ms") ?? -1),
-  };
+  return { json, index: response.headers.get("X-Raftlookupd-Index") };
 }
 
-/** Reads when this member's newest scheduled backup was made, in milliseconds since 1970; 0 if it has none. */
-export async function readBackupTime() {
-  const response = await ask("metrics", {}, AbortSignal.timeout(TIMEOUT));
-  const found = /^nsqlookup_backup_last_success_timestamp_seconds (\S+)$/m.exec(await response.text());
-  return found ? Number(found[1]) * 1000 : null;
+/** Resolves to the time of this member's last scheduled backup in Unix milliseconds: 0 if none, null if unknown. */
+export async function getBackupTime() {
+  const response = await request("metrics", {}, AbortSignal.timeout(REQUEST_TIMEOUT_MS));
+  const match = /^nsqlookup_backup_last_success_timestamp_seconds (\S+)$/m.exec(await response.text());
+  return match ? Number(match[1]) * 1000 : null;
 }
 
 /**
- * Calls `changed` with each new answer of /watch, and connects again when the stream ends. Returns a
- * function that ends it. Not an EventSource, because that cannot send a token.
+ * Calls `onChange` with each event of /watch and reconnects when the stream ends, until the signal aborts. This does
+ * not use EventSource, which cannot send a token.
  */
-export function watch(topic, changed, connected) {
-  const left = new AbortController();
-  let last = "";
-  const follow = async () => {
-    // Without a quorum, what this member knows is better than nothing. The page says how old it may be.
-    const response = await ask("watch", { topic, index: last, consistency: "stale" }, left.signal);
+export async function watchTopic(topic, signal, onChange, onConnectionChange) {
+  let index = "";
+  const readStream = async () => {
+    // A stale read also works without a quorum. The view then shows how stale the data may be.
+    const response = await request("watch", { topic, index, consistency: "stale" }, signal);
     if (!response.ok) {
       return;
     }
-    connected(true);
+    onConnectionChange(true);
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-    let text = "";
-    for (let piece = await reader.read(); !piece.done; piece = await reader.read()) {
-      const events = (text + piece.value).split("\n\n");
-      text = events.pop();
+    let buffer = "";
+    for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
+      const events = (buffer + chunk.value).split("\n\n");
+      buffer = events.pop();
       for (const event of events) {
         const fields = new Map(event.split("\n").map((line) => line.split(/: (.*)/s)));
         if (fields.has("data")) {
-          last = fields.get("id");
-          changed(JSON.parse(fields.get("data")));
+          index = fields.get("id");
+          onChange(JSON.parse(fields.get("data")));
         }
       }
     }
   };
-  const repeat = async () => {
-    while (!left.signal.aborted) {
-      await follow().catch(() => {});
-      if (!left.signal.aborted) {
-        connected(false);
-        await new Promise((resume) => setTimeout(resume, 1000));
-      }
+  while (!signal.aborted) {
+    await readStream().catch(() => {});
+    if (!signal.aborted) {
+      onConnectionChange(false);
+      await sleep(RETRY_INTERVAL_MS);
     }
-  };
-  repeat();
-  return () => left.abort();
+  }
 }
 
-/** Calls `changed` whenever the list of topics changes, until the signal aborts. */
-export async function followTopics(changed, signal) {
+/** Long-polls /topics and calls `onChange` with each new list, until the signal aborts. */
+export async function watchTopicList(signal, onChange) {
   let index = "";
   while (!signal.aborted) {
     try {
-      // A little longer than the member waits.
-      const limit = AbortSignal.any([signal, AbortSignal.timeout(40000)]);
-      const answer = await read("topics", { wait: "30s", index }, limit);
-      if (answer.index !== index) {
-        index = answer.index;
-        changed(answer);
+      const timeout = AbortSignal.timeout(LONG_POLL_SECONDS * 1000 + REQUEST_TIMEOUT_MS);
+      const parameters = { wait: `${LONG_POLL_SECONDS}s`, index };
+      const response = await getJson("topics", parameters, AbortSignal.any([signal, timeout]));
+      if (response.index !== index) {
+        index = response.index;
+        onChange(response.json.topics);
       }
     } catch {
-      await new Promise((resume) => setTimeout(resume, 1000));
+      await sleep(RETRY_INTERVAL_MS);
     }
   }
 }

@@ -1,8 +1,8 @@
-// Builds elements, and updates those on the page without losing focus, selection or scroll position.
+// Creates DOM elements, and updates the document without losing focus, selection or scroll position.
 
-import { visible } from "./format.js";
+import { escapeInvisible } from "./format.js";
 
-/** Creates an element. Attributes that are false or missing are left out. */
+/** Creates an element. Omits attributes that are false, null or undefined. Strings become text nodes, never markup. */
 export function h(name, attributes = {}, ...children) {
   const element = document.createElement(name);
   for (const [key, value] of Object.entries(attributes)) {
@@ -10,49 +10,51 @@ export function h(name, attributes = {}, ...children) {
       element.setAttribute(key, value === true ? "" : value);
     }
   }
-  element.append(...nodes(children));
+  element.append(...toNodes(children));
   return element;
 }
 
-/** Makes these the children of an element. Children of the same kind are changed, not replaced. */
-export function show(parent, ...children) {
-  const wanted = nodes(children);
-  wanted.forEach((next, at) => {
-    const known = parent.childNodes[at];
-    if (!known) {
+/** Replaces the children of an element. A child with the same tag at the same position is updated in place. */
+export function patchChildren(parent, ...children) {
+  const nodes = toNodes(children);
+  nodes.forEach((next, index) => {
+    const current = parent.childNodes[index];
+    if (!current) {
       parent.append(next);
-    } else if (known.nodeName === next.nodeName) {
-      change(known, next);
+    } else if (current.nodeName === next.nodeName) {
+      patchNode(current, next);
     } else {
-      known.replaceWith(next);
+      current.replaceWith(next);
     }
   });
-  while (parent.childNodes.length > wanted.length) {
+  while (parent.childNodes.length > nodes.length) {
     parent.lastChild.remove();
   }
 }
 
-function change(known, next) {
-  if (known.nodeType === Node.TEXT_NODE) {
-    if (known.data !== next.data) {
-      known.data = next.data;
+function patchNode(current, next) {
+  if (current.nodeType === Node.TEXT_NODE) {
+    if (current.data !== next.data) {
+      current.data = next.data;
     }
     return;
   }
-  for (const { name } of [...known.attributes]) {
+  for (const { name } of [...current.attributes]) {
     if (!next.hasAttribute(name)) {
-      known.removeAttribute(name);
+      current.removeAttribute(name);
     }
   }
   for (const { name, value } of next.attributes) {
-    if (known.getAttribute(name) !== value) {
-      known.setAttribute(name, value);
+    if (current.getAttribute(name) !== value) {
+      current.setAttribute(name, value);
     }
   }
-  show(known, ...next.childNodes);
+  patchChildren(current, ...next.childNodes);
 }
 
-function nodes(children) {
-  const present = children.flat(Infinity).filter((child) => child || child === 0);
-  return present.map((child) => (child instanceof Node ? child : document.createTextNode(visible(child))));
+function toNodes(children) {
+  return children
+    .flat(Infinity)
+    .filter((child) => child || child === 0)
+    .map((child) => (child instanceof Node ? child : document.createTextNode(escapeInvisible(child))));
 }

@@ -1,4 +1,4 @@
-// Words numbers, times and names for people.
+// Formats numbers, times and addresses for display.
 
 /** A duration in its largest unit: `4 s`, `2 min`, `3 h`, `5 d`. */
 export function duration(millis) {
@@ -11,36 +11,44 @@ export function duration(millis) {
   return `${seconds} s`;
 }
 
-/** How long ago something was; the last second is now. */
+/** A relative time: `just now`, `4 s ago`. */
 export function ago(millis) {
-  return millis < 1000 ? "now" : `${duration(millis)} ago`;
+  return millis < 1000 ? "just now" : `${duration(millis)} ago`;
 }
 
-/** A time in UTC, as in logs: `2026-12-24 13:56:34`. */
+/** A time in UTC: `2026-12-24 13:56:34`. */
 export function utc(millis) {
   return new Date(millis).toISOString().slice(0, 19).replace("T", " ");
 }
 
-/** `1 entry`, `2 entries`. */
-export function count(number, one, more) {
-  return `${number.toLocaleString("en")} ${number === 1 ? one : more}`;
+/** A number with thousands separators. */
+export function number(value) {
+  return value.toLocaleString("en");
 }
 
-/** Bytes as MiB or GiB. */
-export function bytes(number) {
-  const mib = number / 2 ** 20;
+/** A number with its noun: `1 entry`, `2 entries`. */
+export function count(value, singular, plural = `${singular}s`) {
+  return `${number(value)} ${value === 1 ? singular : plural}`;
+}
+
+/** A size in MiB or GiB. */
+export function bytes(value) {
+  const mib = value / 2 ** 20;
   return mib < 1024 ? `${mib.toFixed(0)} MiB` : `${(mib / 1024).toFixed(1)} GiB`;
 }
 
-/** The address of an nsqd, as consumers dial it. */
+/** The address at which consumers connect to an nsqd. */
 export function address(producer) {
   return `${producer.broadcast_address}:${producer.tcp_port}`;
 }
 
+/** Compares strings in natural order, so that `nsq2` sorts before `nsq10`. */
+export const compareText = new Intl.Collator("en", { numeric: true }).compare;
+
 /**
- * Shows characters that are invisible, or that reorder the text around them, by their numbers, as
- * the member does in sentences: an address must not look like another one.
+ * Escapes characters that are invisible or reorder the text around them, as the server does in its messages. Otherwise
+ * one address could be made to look like another.
  */
-export function visible(text) {
-  return String(text).replace(/[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu, (one) => `\\u{${one.codePointAt(0).toString(16)}}`);
+export function escapeInvisible(text) {
+  return String(text).replace(/[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu, (char) => `\\u{${char.codePointAt(0).toString(16)}}`);
 }

@@ -1,10 +1,10 @@
-// Builds links to the pages of nsqds and of other members. Anybody can announce an address, so it is
-// used only if it is a host name or an IP address, and nothing else.
+// Builds links to nsqds and to other members. An nsqd can announce any string as its address, so an address becomes a
+// link only if it is a valid host name or IP address.
 
 import { h } from "./dom.js";
 
-/** The URL of a page, or null if the host or port is not one. */
-function page(scheme, host, port, path) {
+/** Returns null if the host or port is invalid. */
+function buildUrl(scheme, host, port, path) {
   const name = host.includes(":") ? `[${host.replace(/^\[|\]$/g, "")}]` : host;
   if (!/^([\w.-]+|\[[\da-f:.]+\])$/i.test(name) || !(port > 0 && port < 65536)) {
     return null;
@@ -16,33 +16,33 @@ function page(scheme, host, port, path) {
   }
 }
 
-/** A link that says nothing to the other side about this page; only text without a URL. */
-function outside(url, title, text) {
+/** A link that sends no referrer, or plain text if there is no URL. */
+function externalLink(url, title, text) {
   return url ? h("a", { href: url, title, target: "_blank", rel: "noopener noreferrer" }, text) : text;
 }
 
-/** A link to the statistics that an nsqd shows itself. */
-export function statistics(address, port, text = port) {
-  return outside(page("http:", address, port, "/stats?format=text"), "Statistics, from the nsqd itself", text);
+/** A link to an nsqd's own statistics. */
+export function statsLink(host, port, text = port) {
+  return externalLink(buildUrl("http:", host, port, "/stats?format=text"), "Open this nsqd's statistics", text);
 }
 
 const isLoopback = (host) => /^(localhost|127\..*|\[?::1\]?)$/i.test(host);
 
 /**
- * A link to the page of another member. Members do not know each other's HTTP ports, but all
- * members of a cluster usually have the same distance between their HTTP and peer ports.
+ * A link to another member's web UI. Members do not know each other's HTTP ports, so this assumes that every member
+ * has the same offset between its HTTP and peer ports.
  */
-export function otherMember(id, status, view, text) {
-  const [host, port] = peer(id, status);
-  const [, portHere] = peer(status.id, status);
-  // Through a proxy, a tunnel or a mapped port, the others are not where their peers find them.
+export function memberLink(id, status, hash, text) {
+  const [host, port] = peerAddress(id, status);
+  const [, localPort] = peerAddress(status.id, status);
+  // Behind a proxy, tunnel or port mapping, the browser cannot reach members at their peer addresses.
   const isDirect = location.pathname === "/ui" && location.port && isLoopback(location.hostname) === isLoopback(host);
-  const url = isDirect && page(location.protocol, host, port - portHere + Number(location.port), `/ui${view}`);
-  return outside(url, "The same page at that member", text);
+  const url = isDirect && buildUrl(location.protocol, host, port - localPort + Number(location.port), `/ui${hash}`);
+  return externalLink(url, "Open this member's web UI", text);
 }
 
-function peer(id, status) {
-  const address = status.members.find((one) => one.id === id)?.peer_address ?? "";
+function peerAddress(id, status) {
+  const address = status.members.find((member) => member.id === id)?.peer_address ?? "";
   const colon = address.lastIndexOf(":");
   return [address.slice(0, Math.max(colon, 0)), Number(address.slice(colon + 1))];
 }

@@ -1,102 +1,70 @@
-// Shows the view that the address selects, and keeps it up to date.
+// The entry point: routes by URL fragment, fetches the data of the current view, and renders it.
 
-import { h, show } from "./dom.js";
-import { Refused, followTopics, read, readBackupTime, useToken, watch } from "./api.js";
+import { ApiError, getBackupTime, getJson, hasToken, setToken, sleep, watchTopic, watchTopicList } from "./api.js";
+import { patchChildren } from "./dom.js";
+import { escapeInvisible } from "./format.js";
+import { handleTableEvents, resetTables } from "./table.js";
 import * as views from "./views.js";
-import { duration, visible } from "./format.js";
 
-/** Pause between two reads of the same endpoint; longer if the answers take long. */
-const PAUSE = 2000;
+/** The minimum interval between two requests to the same endpoint. */
+const POLL_INTERVAL_MS = 2000;
+const BACKUP_POLL_INTERVAL_MS = 60000;
 
-/** Most events that the page keeps, and that it asks for at once. */
-const MOST_EVENTS = 1000;
+/** How long a topic's channel count is cached, and the delay between two requests for a count. */
+const CHANNEL_COUNT_TTL_MS = 30000;
+const CHANNEL_COUNT_DELAY_MS = 20;
 
-/** Changes shown with a topic or an nsqd. */
-const LATEST = 10;
+/** The number of events that the events view keeps. */
+const MAX_EVENTS = 1000;
 
-const content = document.getElementById("content");
-const known = {};
+/** The number of events shown for a single topic or nsqd. */
+const RECENT_EVENTS = 10;
+
+/** The fields of `state` that belong to a single view, and are cleared on navigation. */
+const VIEW_FIELDS = ["topicName", "nsqdAddress", "lookup", "isLive", "explanation", "explainError", "events"];
+
+const byId = (id) => document.getElementById(id);
+const content = byId("content");
+
+/** The latest responses. A field is undefined until its first response has arrived. */
+const state = { channelCounts: new Map() };
 let view = views.cluster;
-let leave = () => {};
+let viewController = new AbortController();
+
+const needsToken = () => ["UNAUTHORIZED", "FORBIDDEN"].includes(state.healthError?.message);
 
 function render() {
-  show(content, ...view(known).flat(Infinity));
-}
+  const { severity, label, summary, details } = views.clusterSummary(state, view === views.cluster, needsToken());
+  byId("state").className = `badge ${severity}`;
+  patchChildren(byId("state"), label);
+  byId("notice").className = summary ? severity : "";
+  // Only the summary is a live region. The details contain times, which would be read aloud at every update.
+  patchChildren(byId("notice-summary"), summary);
+  patchChildren(byId("notice-details"), details);
+  const { status } = state;
+  patchChildren(byId("about"), status && `Member ${status.name}, raftlookupd ${status.version}. The web UI is read-only.`);
+  updateTitle();
 
-/**
- * Reads an endpoint again and again while the page is visible, with the parameters of that moment.
- * Returns a function that ends the pause.
- */
-function repeat(signal, path, parameters, received) {
-  let resume = () => {};
-  const run = async () => {
-    while (!signal.aborted) {
-      const started = performance.now();
-      if (!document.hidden) {
-        const [answer, error] = await read(path, parameters()).then((answer) => [answer], (error) => [null, error]);
-        if (!signal.aborted) {
-          received(answer, error);
-          render();
-        }
-      }
-      const pause = Math.max(PAUSE, 10 * (performance.now() - started));
-      await new Promise((resolve) => {
-        resume = resolve;
-        setTimeout(resolve, pause);
-      });
-    }
-  };
-  run();
-  return () => resume();
-}
-
-const none = () => ({});
-
-/** Asks for a token, once this member wants one. */
-function askForToken(refusal) {
-  const why = refusal === "FORBIDDEN" ? "This token does not allow to read. " : "";
-  return h("form", { id: "login" },
-    h("label", {}, `${why}This member wants a token with the scope read.`,
-      h("input", { name: "token", type: "password", required: true, autocomplete: "off" })),
-    h("button", {}, "Use"));
-}
-
-/** Shows what concerns all views: whether this member answers, and whether there is a quorum. */
-function report() {
-  const { health, status, failure } = known;
-  const state = document.getElementById("state");
-  const notice = document.getElementById("notice");
-  if (["UNAUTHORIZED", "FORBIDDEN"].includes(failure?.message)) {
-    state.className = "badge bad";
-    state.textContent = "no access";
-    show(notice, askForToken(failure.message));
-    return;
+  // Start from scratch when the token form comes or goes, so that no other input inherits the typed text.
+  const isSwitching = needsToken() !== Boolean(byId("login"));
+  if (isSwitching) {
+    content.replaceChildren();
   }
-  if (failure) {
-    state.className = "badge bad";
-    state.textContent = "disconnected";
-    show(notice, failure instanceof Refused ? `This member cannot answer yet: ${failure.reason ?? failure.message}.`
-      : "This member does not answer. What you see is old. The same page is at every other member.");
-    return;
+  patchChildren(content, needsToken() ? views.login(state.healthError.message, hasToken()) : view(state));
+  if (isSwitching) {
+    (content.querySelector("#login input") ?? content).focus({ preventScroll: true });
   }
-  if (!health || !status) {
-    return;
-  }
-  state.className = health.healthy ? "badge good" : "badge bad";
-  state.textContent = health.healthy ? "healthy" : health.quorum ? "needs attention" : "no quorum";
-  show(notice, !health.quorum && `There is no leader with a quorum. This member still lists the nsqds that are connected to it, but changes of the last ${duration(status.staleness_ms)} may be missing.`);
-  entitle();
-  show(document.getElementById("about"), `Member ${status.name}, raftlookupd ${status.version}. This page only reads.`);
 }
 
-/** Names the browser's tab after the view, the most specific name first. */
-function entitle() {
-  const here = document.querySelector("nav a[aria-current]").textContent;
-  document.title = visible([...namesInAddress().slice(1).reverse(), here, known.status?.name ?? "raftlookupd"].join(" · "));
+/** Names the browser tab after the view, with the most specific name first. */
+function updateTitle() {
+  const section = document.querySelector("nav a[aria-current]").textContent;
+  const parts = [...pathSegments().slice(1).reverse(), section, state.status?.name ?? "raftlookupd"];
+  document.title = escapeInvisible(parts.join(" · "));
 }
 
-/** The names in the address of the page. */
-function namesInAddress() {
+/** The decoded segments of the URL fragment. */
+function pathSegments() {
   try {
     return location.hash.replace(/^#\//, "").split("/").map(decodeURIComponent).filter(Boolean);
   } catch {
@@ -104,154 +72,223 @@ function namesInAddress() {
   }
 }
 
-const followNodes = (signal) => repeat(signal, "nodes", none, (answer) => {
-  known.nodes = answer?.json.producers ?? known.nodes;
-});
-
-const followNames = (signal) => followTopics(({ json }) => {
-  known.topics = json.topics;
-  render();
-}, signal);
-
-/** Explains a topic, or one nsqd of it. */
-const followReasons = (signal, parameters) => repeat(signal, "explain", () => parameters, (answer, error) => {
-  known.explained = answer?.json ?? known.explained;
-  const wrong = { TOPIC_NOT_FOUND: "There is no such topic.", INVALID_ARG_PRODUCER: "Write the nsqd as ADDRESS:PORT." };
-  // Requests that get no answer are repeated; the notice says that the member does not answer.
-  known.refused = error instanceof Refused ? error.reason ?? wrong[error.message] ?? error.message : undefined;
-});
-
-const followLatest = (signal, parameters) => repeat(signal, "events", () => ({ ...parameters, limit: LATEST }), (answer) => {
-  known.events = answer?.json.events.reverse() ?? known.events;
-});
-
-/** What each view needs besides the state of the cluster. */
-const routes = {
-  ""(signal) {
-    view = views.cluster;
-    const readBackup = () => document.hidden || readBackupTime().then((time) => {
-      known.backup = time;
-      render();
-    }, () => {});
-    readBackup();
-    const timer = setInterval(readBackup, 60000);
-    signal.addEventListener("abort", () => clearInterval(timer));
-  },
-  topics(signal, name) {
-    if (name === undefined) {
-      view = views.topics;
-      followNames(signal);
-      followNodes(signal);
-      return;
-    }
-    view = views.topic;
-    known.name = name;
-    const explainAgain = followReasons(signal, { topic: name });
-    const readLatest = followLatest(signal, { topic: name });
-    const end = watch(name, (lookup) => {
-      known.lookup = lookup;
-      render();
-      explainAgain();
-      readLatest();
-    }, (live) => {
-      known.live = live;
-      render();
-    });
-    signal.addEventListener("abort", end);
-  },
-  nsqds(signal, name) {
-    view = name === undefined ? views.nsqds : views.nsqd;
-    known.name = name;
-    followNodes(signal);
-    if (name !== undefined) {
-      followLatest(signal, { producer: name });
-    }
-  },
-  idle(signal) {
-    view = views.idle;
-    repeat(signal, "idle", none, (answer) => {
-      known.idle = answer?.json ?? known.idle;
-    });
-  },
-  events(signal) {
-    view = views.events;
-    let next;
-    const unread = () => ({ limit: MOST_EVENTS, ...(next !== undefined && { since: next }) });
-    repeat(signal, "events", unread, (answer) => {
-      if (answer) {
-        next = answer.json.next;
-        known.events = [...answer.json.events.reverse(), ...known.events ?? []].slice(0, MOST_EVENTS);
+/**
+ * Polls an endpoint while the tab is visible, until the signal aborts, and calls `onResult(json, error)` with each
+ * result. Returns a function that triggers the next request early.
+ */
+function poll(signal, path, onResult, getParameters = () => ({})) {
+  let wake = () => {};
+  const run = async () => {
+    while (!signal.aborted) {
+      const start = performance.now();
+      if (!document.hidden) {
+        const result = await getJson(path, getParameters()).then(({ json }) => [json], (error) => [undefined, error]);
+        if (!signal.aborted) {
+          onResult(...result);
+          render();
+        }
       }
-    });
-  },
-  explain(signal, topic, nsqd) {
-    view = views.explain;
-    Object.assign(known, { topic, nsqd });
-    followNames(signal);
-    followNodes(signal);
-    if (topic) {
-      followReasons(signal, { topic, ...(nsqd && { producer: nsqd }) });
+      // Back off if responses are slow, so that an open tab adds little load to a busy member.
+      const delay = Math.max(POLL_INTERVAL_MS, 10 * (performance.now() - start));
+      await new Promise((resolve) => {
+        wake = resolve;
+        setTimeout(resolve, delay);
+      });
     }
-  },
+  };
+  run();
+  return () => wake();
+}
+
+function update(fields) {
+  Object.assign(state, fields);
+  render();
+}
+
+const pollNodes = (signal) => poll(signal, "nodes", (json) => {
+  state.nodes = json?.producers ?? state.nodes;
+});
+
+const pollTopicList = (signal) => watchTopicList(signal, (topics) => update({ topics }));
+
+const EXPLAIN_ERRORS = {
+  TOPIC_NOT_FOUND: "This topic does not exist.",
+  INVALID_ARG_PRODUCER: "Enter the nsqd as ADDRESS:PORT.",
 };
 
-function navigate(event) {
-  leave();
-  const left = new AbortController();
-  leave = () => left.abort();
-  for (const name of ["lookup", "explained", "refused", "live", "events", "filter", "state", "name", "topic", "nsqd"]) {
-    delete known[name];
-  }
-  const [place = "", ...rest] = namesInAddress();
-  const route = Object.hasOwn(routes, place) ? place : "";
-  for (const link of document.querySelectorAll("nav a")) {
-    const isHere = link.getAttribute("href") === `#/${route}`;
-    isHere ? link.setAttribute("aria-current", "page") : link.removeAttribute("aria-current");
-  }
-  entitle();
-  content.replaceChildren();
-  routes[route](left.signal, ...rest);
-  render();
-  if (event) {
-    content.focus();
-    scrollTo(0, 0);
+const pollExplanation = (signal, parameters) => poll(signal, "explain", (json, error) => {
+  state.explanation = json ?? state.explanation;
+  // The banner reports network errors.
+  state.explainError = error instanceof ApiError && (error.reason ?? EXPLAIN_ERRORS[error.message] ?? error.message);
+}, () => parameters);
+
+const pollRecentEvents = (signal, parameters) => poll(signal, "events", (json) => {
+  state.events = json?.events.reverse() ?? state.events;
+}, () => ({ ...parameters, limit: RECENT_EVENTS }));
+
+async function pollBackupTime(signal) {
+  while (!signal.aborted) {
+    if (!document.hidden) {
+      await getBackupTime().then((backupTime) => update({ backupTime }), () => {});
+    }
+    await sleep(BACKUP_POLL_INTERVAL_MS);
   }
 }
 
-addEventListener("hashchange", navigate);
-content.addEventListener("input", (event) => {
-  const { name, value } = event.target;
-  if (name === "filter" || name === "state") {
-    known[name] = value;
-    render();
+/**
+ * Fetches the channel counts of the topics on the current page, one request at a time. No endpoint returns the counts
+ * of all topics, and a cluster can have too many topics to request each.
+ */
+async function pollChannelCounts(signal) {
+  const isFresh = (topic) => performance.now() < state.channelCounts.get(topic)?.expiresAt;
+  while (!signal.aborted) {
+    const cells = document.hidden ? [] : [...content.querySelectorAll("[data-channels-of]")];
+    const cell = cells.find(({ dataset }) => !isFresh(dataset.channelsOf));
+    if (!cell) {
+      await sleep(10 * CHANNEL_COUNT_DELAY_MS);
+      continue;
+    }
+    const topic = cell.dataset.channelsOf;
+    try {
+      const { json } = await getJson("channels", { topic, consistency: "stale" });
+      state.channelCounts.set(topic, { count: json.channels.length, expiresAt: performance.now() + CHANNEL_COUNT_TTL_MS });
+      // Update just this cell: a full render would sort all topics again.
+      if (cell.dataset.channelsOf === topic) {
+        patchChildren(cell, views.channelCount(state, topic));
+      }
+      await sleep(CHANNEL_COUNT_DELAY_MS);
+    } catch {
+      await sleep(POLL_INTERVAL_MS);
+    }
   }
+}
+
+/** Each route starts fetching what its view needs, and returns the view. */
+const routes = {
+  ""(signal) {
+    pollBackupTime(signal);
+    return views.cluster;
+  },
+  topics(signal, topicName) {
+    if (topicName === undefined) {
+      pollTopicList(signal);
+      pollNodes(signal);
+      pollChannelCounts(signal);
+      return views.topics;
+    }
+    state.topicName = topicName;
+    const refreshExplanation = pollExplanation(signal, { topic: topicName });
+    const refreshEvents = pollRecentEvents(signal, { topic: topicName });
+    const onChange = (lookup) => {
+      update({ lookup });
+      refreshExplanation();
+      refreshEvents();
+    };
+    watchTopic(topicName, signal, onChange, (isLive) => update({ isLive }));
+    return views.topic;
+  },
+  nsqds(signal, nsqdAddress) {
+    pollNodes(signal);
+    poll(signal, "nsqds", (json) => {
+      state.nsqds = json?.nsqds ?? state.nsqds;
+    });
+    if (nsqdAddress === undefined) {
+      return views.nsqds;
+    }
+    state.nsqdAddress = nsqdAddress;
+    pollRecentEvents(signal, { producer: nsqdAddress });
+    return views.nsqd;
+  },
+  idle(signal) {
+    poll(signal, "idle", (json) => {
+      state.idleNames = json ?? state.idleNames;
+    });
+    return views.idle;
+  },
+  events(signal) {
+    let cursor;
+    poll(signal, "events", (json) => {
+      if (json) {
+        cursor = json.next;
+        state.events = [...json.events.reverse(), ...state.events ?? []].slice(0, MAX_EVENTS);
+      }
+    }, () => ({ limit: MAX_EVENTS, ...(cursor !== undefined && { since: cursor }) }));
+    return views.events;
+  },
+  explain(signal, topicName, nsqdAddress) {
+    Object.assign(state, { topicName, nsqdAddress });
+    pollTopicList(signal);
+    pollNodes(signal);
+    if (topicName) {
+      pollExplanation(signal, { topic: topicName, ...(nsqdAddress && { producer: nsqdAddress }) });
+    }
+    return views.explain;
+  },
+};
+
+function navigate() {
+  viewController.abort();
+  viewController = new AbortController();
+  VIEW_FIELDS.forEach((field) => delete state[field]);
+  state.channelCounts.clear();
+  resetTables();
+  const [section = "", ...names] = pathSegments();
+  const route = Object.hasOwn(routes, section) ? section : "";
+  for (const link of document.querySelectorAll("nav a")) {
+    if (link.getAttribute("href") === `#/${route}`) {
+      link.setAttribute("aria-current", "page");
+    } else {
+      link.removeAttribute("aria-current");
+    }
+  }
+  content.replaceChildren();
+  view = routes[route](viewController.signal, ...names);
+  render();
+}
+
+const pageSignal = new AbortController().signal;
+const refreshHealth = poll(pageSignal, "cluster/health", (json, error) => {
+  state.health = json ?? state.health;
+  state.healthError = error;
 });
+const refreshStatus = poll(pageSignal, "cluster/status", (json) => {
+  state.status = json ?? state.status;
+});
+
+function submitToken(fields) {
+  setToken(fields.get("token").trim());
+  state.healthError = undefined;
+  refreshHealth();
+  refreshStatus();
+  navigate();
+  content.focus();
+}
+
+function submitExplain(fields) {
+  const names = ["topic", "nsqd"].map((name) => fields.get(name).trim()).filter(Boolean);
+  const hash = `#/explain/${names.map(encodeURIComponent).join("/")}`;
+  if (location.hash === hash) {
+    navigate();
+    content.focus();
+  } else {
+    location.hash = hash;
+  }
+}
+
 content.addEventListener("submit", (event) => {
   event.preventDefault();
-  const given = new FormData(event.target);
-  const place = ["topic", "nsqd"].map((name) => encodeURIComponent(given.get(name).trim())).filter(Boolean).join("/");
-  if (location.hash === `#/explain/${place}`) {
-    navigate();
-  } else {
-    location.hash = `#/explain/${place}`;
-  }
+  const submit = event.target.id === "login" ? submitToken : submitExplain;
+  submit(new FormData(event.target));
 });
-
-document.getElementById("notice").addEventListener("submit", (event) => {
-  event.preventDefault();
-  useToken(new FormData(event.target).get("token").trim());
-  document.getElementById("state").textContent = "connecting";
+addEventListener("hashchange", () => {
   navigate();
+  content.focus();
+  scrollTo(0, 0);
 });
-
-const always = new AbortController().signal;
-repeat(always, "cluster/health", none, (answer, error) => {
-  known.health = answer?.json ?? known.health;
-  known.failure = error;
-  report();
+// Following the link would change the URL fragment, and with it the view.
+document.querySelector(".skip").addEventListener("click", (event) => {
+  event.preventDefault();
+  content.focus();
 });
-repeat(always, "cluster/status", none, (answer) => {
-  known.status = answer?.json ?? known.status;
-  report();
-});
+handleTableEvents(content, render, (text) => patchChildren(byId("announcer"), text));
 navigate();

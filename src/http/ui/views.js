@@ -1,333 +1,626 @@
-// Turns what the member has answered into elements. Each view is a function of `known`, which holds
-// the newest answers; missing ones have not arrived yet.
+// The views. Each view is a function from `state`, which holds the latest responses, to DOM elements.
 
-import { otherMember, statistics } from "./links.js";
 import { h } from "./dom.js";
-import { MOST, filters, matching, table } from "./table.js";
-import { address, ago, bytes, count, duration, utc } from "./format.js";
+import { address, ago, bytes, compareText, count, duration, number, utc } from "./format.js";
+import { memberLink, statsLink } from "./links.js";
+import { PAGE_SIZE, table } from "./table.js";
 
-/** From this number of nsqds on, a topic's page has filters. */
-const MANY = 10;
+/** A secondary table gets a filter when it has at least this many rows. */
+const MIN_ROWS_FOR_FILTER = 10;
 
-const link = (target, ...children) => h("a", { href: target }, ...children);
-const place = (...names) => `#/${names.map(encodeURIComponent).join("/")}`;
-const topicLink = (name) => link(place("topics", name), name);
-const nsqdLink = (name) => link(place("nsqds", name), addressed(name));
-const time = (millis) => h("time", {}, utc(millis));
-const waiting = (what) => h("p", { class: "quiet" }, `Loading ${what} …`);
-const path = (target, name) => h("p", { class: "path" }, link(target, name));
+/** The maximum number of suggestions for a field of the explain form. */
+const MAX_SUGGESTIONS = 200;
 
-/** An address and port. Isolated, a host name that is written from right to left leaves the port where it is. */
-function addressed(name) {
-  const colon = name.lastIndexOf(":");
-  return [h("bdi", { dir: "ltr" }, name.slice(0, colon)), h("span", { class: "port" }, name.slice(colon))];
+/** The maximum number of nsqds that a row of the topic list names. */
+const MAX_NSQDS_PER_ROW = 3;
+
+/** A member counts as up to date, or as reachable, if the last contact is more recent than this. */
+const MAX_CONTACT_AGE_MS = 3000;
+
+const link = (href, ...children) => h("a", { href }, ...children);
+const route = (...segments) => `#/${segments.map(encodeURIComponent).join("/")}`;
+const topicLink = (name) => link(route("topics", name), name);
+const nsqdLink = (nsqdAddress) => link(route("nsqds", nsqdAddress), hostAndPort(nsqdAddress));
+const muted = (...children) => h("p", { class: "muted" }, ...children);
+const loading = (what) => muted(`Loading ${what}…`);
+const breadcrumb = (href, name) => h("p", { class: "breadcrumb" }, link(href, name));
+const tag = (severity, text) => h("span", { class: `tag ${severity}` }, text);
+const banner = (severity, ...children) => h("p", { class: `banner ${severity}` }, ...children);
+const field = (label, value, severity) => h("div", { class: severity }, h("dt", {}, label), h("dd", {}, value));
+const listingTag = (isListed) => (isListed ? tag("good", "listed") : tag("warning", "hidden"));
+
+/** Isolates the host, so that a right-to-left host name does not move the port. */
+function hostAndPort(text) {
+  const colon = text.lastIndexOf(":");
+  return [h("bdi", { dir: "ltr" }, text.slice(0, colon)), h("span", { class: "port" }, text.slice(colon))];
 }
 
-/** Members, what is wrong with them, and how much is registered. */
-export function cluster({ health, status, backup }) {
-  if (!health || !status) {
-    return [h("h1", {}, "Cluster"), waiting("the cluster")];
+/** Renders the `quoted` parts of a server message as code. */
+function withCode(message) {
+  return message.split(/`([^`]+)`/).map((part, index) => (index % 2 === 1 ? h("code", {}, part) : part));
+}
+
+// Cluster health
+
+/** The time since the last contact with a member: the leader's contact or, without a leader, this member's own. */
+function lastContactMs(member, status) {
+  return member.heard_ms ?? status.members.find(({ id }) => id === member.id)?.last_contact_ms ?? null;
+}
+
+function isReachable(member, health, status) {
+  if (member.id === status.id) {
+    return true;
   }
-  const heard = health.members.filter((member) => member.heard || member.id === status.id);
-  const leader = health.members.find((member) => member.leader);
+  return health.quorum ? member.heard !== false : (lastContactMs(member, status) ?? Infinity) < MAX_CONTACT_AGE_MS;
+}
+
+function unreachableMembers({ health, status }) {
+  const members = health && status ? health.members.filter((member) => !isReachable(member, health, status)) : [];
+  return members.map(({ name }) => name).sort(compareText);
+}
+
+/**
+ * Returns the header's badge (`severity` and `label`) and the banner that all views share (`summary` and `details`).
+ * The severity is "critical" if the quorum or the connection is lost, and "warning" if the cluster still works.
+ */
+export function clusterSummary(state, isClusterView, needsToken) {
+  const { health, status, healthError } = state;
+  const summary = (title, text) => [h("strong", {}, title), " ", text];
+  if (needsToken) {
+    return { severity: "neutral", label: "token required" };
+  }
+  if (healthError?.message === "LOADING") {
+    return {
+      severity: "warning",
+      label: "starting",
+      summary: summary("This member is starting.", "It does not serve lookups yet. Other members may be working normally."),
+      details: healthError.reason && h("ul", {}, h("li", {}, withCode(healthError.reason))),
+    };
+  }
+  if (healthError) {
+    return {
+      severity: "critical",
+      label: "disconnected",
+      summary: summary("Cannot get this member's status.", "The data below may be out of date. Try the web UI of another member."),
+      details: healthError.reason && h("ul", {}, h("li", {}, withCode(healthError.reason))),
+    };
+  }
+  if (!health || !status) {
+    return { severity: "neutral", label: "connecting" };
+  }
+  const problems = [...health.complaints, ...health.warnings];
+  if (status.pending_registrations > 0) {
+    problems.push(`this member has ${count(status.pending_registrations, "pending registration")}, which other members may not list`);
+  }
+  if (problems.length === 0) {
+    return { severity: "good", label: "healthy" };
+  }
+  const details = isClusterView
+    ? h("ul", {}, problems.map((problem) => h("li", {}, withCode(problem))))
+    : link("#/", "Show details");
+  if (!health.quorum) {
+    const text = "Lookups still work, but may be out of date: this member serves its last known state, plus the nsqds "
+      + "that are connected to it. No changes can be committed until it reaches a majority of the members.";
+    return { severity: "critical", label: "no quorum", summary: summary("No quorum.", text), details };
+  }
+  const label = health.healthy ? "warning" : "degraded";
+  return { severity: "warning", label, summary: summary(warningTitle(state), whatStillWorks(state)), details };
+}
+
+function warningTitle(state) {
+  const names = unreachableMembers(state);
+  if (names.length === 0) {
+    return "The cluster needs attention.";
+  }
+  return names.length === 1 ? `Member ${names[0]} is unreachable.` : `Members ${names.join(", ")} are unreachable.`;
+}
+
+/** The alarms that affect neither lookups nor registrations. */
+const BACKGROUND_ALARMS = ["backups_fail", "file_unusable"];
+
+function whatStillWorks(state) {
+  const { health, status } = state;
+  const areWritesAffected = status.read_only || status.pending_registrations > 0 || health.writes_slow
+    || health.alarms.some((alarm) => !BACKGROUND_ALARMS.includes(alarm.type));
+  const text = areWritesAffected
+    ? "The cluster has a quorum and lookups still work, but some registrations may be delayed or refused."
+    : "The cluster has a quorum, so lookups and registrations still work.";
+  const isAtRisk = health.failure_tolerance === 0 && unreachableMembers(state).length > 0;
+  return isAtRisk ? `${text} If one more voter fails, the quorum is lost.` : text;
+}
+
+/** The form that replaces every view while the member requires a token. */
+export function login(errorCode, hasToken) {
+  const error = errorCode === "FORBIDDEN" ? "That token does not have the read scope." : "That token is invalid or has expired.";
+  return h("form", { id: "login" },
+    h("h1", {}, "Sign in"),
+    h("p", {}, "This member requires a token with the ", h("code", {}, "read"), " scope."),
+    hasToken && h("p", { class: "banner critical", role: "alert" }, error),
+    h("label", {}, "Token", h("input", { name: "token", type: "password", required: true, autocomplete: "off" })),
+    h("button", {}, "Sign in"),
+    muted("The token is kept only until you close or reload this page."));
+}
+
+/** The members, the size of the registry, and the state of this member. */
+export function cluster(state) {
+  const { health, status, healthError, backupTime } = state;
+  if (!health || !status) {
+    return [h("h1", {}, "Cluster"), loading("the cluster")];
+  }
+  const members = health.members.toSorted((a, b) => compareText(a.name, b.name));
+  const unreachable = unreachableMembers(state).length;
+  const severity = health.quorum ? "warning" : "critical";
   const tolerance = health.failure_tolerance;
   const alarms = health.alarms.filter((alarm) => alarm.member === status.name).map((alarm) => alarm.type);
+  const isUpToDate = status.staleness_ms < MAX_CONTACT_AGE_MS;
+  const pending = status.pending_registrations;
+  const isAllClear = health.healthy && !healthError && health.warnings.length === 0 && pending === 0;
   return [
     h("h1", {}, "Cluster"),
-    health.healthy
-      ? h("p", { class: "banner good" }, "Healthy: all members are up to date.")
-      : h("div", { class: "banner bad" }, h("strong", {}, "Needs attention"),
-          h("ul", {}, health.complaints.map((complaint) => h("li", {}, complaint)))),
-    h("dl", { class: "facts" },
-      fact("Leader", leader?.name ?? "none"),
-      fact("Members", `${heard.length} of ${health.members.length}`),
-      fact("May still fail", tolerance ?? "unknown"),
-      fact("Topics", status.topics.toLocaleString("en")),
-      fact("Channels", status.channels.toLocaleString("en")),
-      fact("nsqds", status.producers.toLocaleString("en"))),
+    h("div", {}, isAllClear && banner("good", "Healthy: all members are up to date.")),
+    h("dl", { class: "stats" },
+      field("Leader", members.find((member) => member.leader)?.name ?? "none", !health.quorum && "critical"),
+      field("Members up", `${members.length - unreachable} of ${members.length}`, unreachable > 0 && severity),
+      field("Failure tolerance", tolerance ?? "unknown", unreachable > 0 && tolerance === 0 && severity),
+      field("Topics", number(status.topics)),
+      field("Channels", number(status.channels)),
+      field("nsqds", number(status.producers))),
     h("h2", {}, "Members"),
-    h("ul", { class: "members" }, health.members.map((one) => member(one, health, status))),
+    h("ul", { class: "members" }, members.map((member) => memberCard(member, state))),
     h("h2", {}, "This member"),
     h("dl", { class: "details" },
-      fact("Name", status.name),
-      fact("Version", `${status.version} (${status.commit})`),
-      fact("Up to date", status.staleness_ms < 3000 ? "yes" : `changes of the last ${duration(status.staleness_ms)} may be missing`),
-      fact("Pending registrations", status.pending_registrations ? `${status.pending_registrations.toLocaleString("en")}, served here but not committed` : "none"),
-      fact("Slowest of its last writes", health.slowest_write_ms === null ? "none yet" : `${health.slowest_write_ms} ms${health.writes_slow ? ", too slow" : ""}`),
-      fact("Alarms", alarms.length ? alarms.join(", ") : "none"),
-      fact("Free disk space", bytes(status.disk_free_bytes) + (status.read_only ? ", read-only" : "")),
-      fact("Newest scheduled backup", backupAge(backup)),
-      fact("Applied log index", status.applied_index.toLocaleString("en")),
-      fact("Registry hash", h("code", {}, status.state_hash.slice(0, 16)))),
+      field("Name", status.name),
+      field("Version", `${status.version} (${status.commit})`),
+      field("Registry", isUpToDate ? "up to date" : `up to ${duration(status.staleness_ms)} behind`, !isUpToDate && severity),
+      field("Pending registrations", pending > 0 ? `${number(pending)} (served by this member, but not committed)` : "none", pending > 0 && "warning"),
+      field("Slowest recent write", slowestWrite(health), health.writes_slow && "warning"),
+      field("Alarms", alarms.join(", ") || "none", alarms.length > 0 && "warning"),
+      field("Free disk space", bytes(status.disk_free_bytes) + (status.read_only ? " (read-only)" : ""), status.read_only && "warning"),
+      field("Last scheduled backup", lastBackup(backupTime)),
+      field("Applied log index", number(status.applied_index)),
+      field("Registry hash", h("code", {}, status.state_hash.slice(0, 16)))),
   ];
 }
 
-const fact = (name, value) => h("div", {}, h("dt", {}, name), h("dd", {}, value));
+function slowestWrite({ slowest_write_ms: millis, writes_slow: isSlow }) {
+  return millis === null ? "no writes yet" : `${number(millis)} ms${isSlow ? " (too slow)" : ""}`;
+}
 
-function backupAge(time) {
+function lastBackup(time) {
   if (time === undefined || time === null) {
     return "unknown";
   }
-  return time === 0 ? "none at this member" : `${utc(time)} UTC, ${ago(Math.max(Date.now() - time, 0))}`;
+  return time === 0 ? "none on this member" : `${utc(time)} UTC (${ago(Math.max(Date.now() - time, 0))})`;
 }
 
-function member(one, health, status) {
-  const known = status.members.find((other) => other.id === one.id);
-  const isHere = one.id === status.id;
-  const silent = health.quorum ? one.heard === false : !isHere;
-  const role = one.leader ? "leader" : one.role === "voter" ? "follower" : one.role;
-  // Without a leader, this member says when it last had an answer itself.
-  const silence = one.heard_ms ?? known?.last_contact_ms ?? null;
-  const heard = one.leader ? "leads" : silence !== null ? ago(silence) : isHere ? "this member" : "never, or unknown";
-  return h("li", { class: silent ? "member silent" : "member" },
-    h("h3", {}, isHere ? [one.name, h("small", {}, "this page")] : otherMember(one.id, status, "", one.name)),
-    h("p", {}, h("span", { class: one.leader ? "tag leader" : "tag" }, role),
-      h("span", { class: silent ? "tag bad" : "tag good" }, silent ? "not answering" : "answering")),
+function memberCard(member, { health, status, healthError }) {
+  const isLocal = member.id === status.id;
+  const severity = isReachable(member, health, status) ? "good" : health.quorum ? "warning" : "critical";
+  const isFollower = member.role === "voter" && health.quorum && severity === "good";
+  const role = member.leader ? "leader" : isFollower ? "follower" : member.role;
+  const contactMs = lastContactMs(member, status);
+  const isContactShown = !member.leader && !(isLocal && contactMs === null);
+  // While this member does not respond, its last report says nothing about who is reachable now.
+  const reachability = healthError ? tag("neutral", "state unknown") : tag(severity, severity === "good" ? "reachable" : "unreachable");
+  return h("li", { class: `member ${healthError ? "neutral" : severity}` },
+    h("h3", {}, isLocal ? [member.name, " ", h("small", {}, "this member")] : memberLink(member.id, status, "", member.name)),
+    h("p", {}, tag(member.leader ? "leader" : "neutral", role), " ", reachability),
     h("dl", {},
-      fact("Heard", heard),
-      fact("Lag", one.lag === null ? "unknown" : count(one.lag, "entry", "entries")),
-      fact("Version", one.version ?? "unknown"),
-      fact("Peers at", known?.peer_address ?? "unknown")));
+      field("Last contact", !isContactShown ? "–" : contactMs === null ? "unknown" : ago(contactMs)),
+      field("Replication lag", member.lag === null ? "unknown" : count(member.lag, "entry", "entries")),
+      field("Version", member.version ?? "unknown"),
+      field("Peer address", status.members.find(({ id }) => id === member.id)?.peer_address ?? "unknown")));
 }
 
-const TOPIC_STATES = {
-  "all": null,
-  "without nsqds": ({ nsqds }) => nsqds.length === 0,
-  "with tombstones": ({ nsqds }) => nsqds.some((one) => one.hidden),
-};
-
-let newest = {};
-
-/** Topics with their nsqds. Kept for the same answers: with 20,000 topics, typing a filter would stutter. */
-function joined(names, nodes) {
-  if (newest.names !== names || newest.nodes !== nodes) {
-    const byName = new Map(names.map((name) => [name, { name, nsqds: [] }]));
-    for (const node of nodes ?? []) {
-      node.topics.forEach((name, at) => byName.get(name)?.nsqds.push({ node, hidden: node.tombstones[at] }));
-    }
-    newest = { names, nodes, topics: [...byName.values()] };
+/** The names of the members that an nsqd is connected to. */
+function memberTags(names, state) {
+  if (!names) {
+    return "…";
   }
-  return newest.topics;
+  const unreachable = unreachableMembers(state);
+  const memberTag = (name) => (unreachable.includes(name) ? tag("warning", `${name} (unreachable)`) : tag("neutral", name));
+  return names.length > 0 ? names.toSorted(compareText).map((name) => [memberTag(name), " "]) : tag("warning", "none");
+}
+
+// Topics
+
+let topicCache = {};
+
+/** Joins topics with their nsqds. The result is cached, because with 20,000 topics typing a filter would stutter. */
+function topicsWithNsqds(names, nodes) {
+  if (topicCache.names !== names || topicCache.nodes !== nodes) {
+    const byName = new Map(names.toSorted(compareText).map((name) => [name, { name, nsqds: [], tombstones: 0 }]));
+    for (const node of nodes?.toSorted((a, b) => compareText(address(a), address(b))) ?? []) {
+      node.topics.forEach((name, index) => {
+        const entry = byName.get(name);
+        if (entry) {
+          entry.nsqds.push(node);
+          entry.tombstones += Number(node.tombstones[index]);
+        }
+      });
+    }
+    topicCache = { names, nodes, topics: [...byName.values()] };
+  }
+  return topicCache.topics;
+}
+
+export function channelCount({ channelCounts }, topicName) {
+  return channelCounts.has(topicName) ? number(channelCounts.get(topicName).count) : "…";
 }
 
 /** All topics, with their nsqds. */
-export function topics(known) {
-  const { topics: names, nodes } = known;
+export function topics(state) {
+  const { topics: names, nodes } = state;
   if (!names) {
-    return [h("h1", {}, "Topics"), waiting("topics")];
+    return [h("h1", {}, "Topics"), loading("topics")];
   }
-  const row = ({ name, nsqds }) => {
-    const hidden = nsqds.filter((one) => one.hidden).length;
-    const shown = nsqds.slice(0, 3).flatMap(({ node }, at) => [at > 0 && ", ", nsqdLink(address(node))]);
-    return [topicLink(name), nodes ? nsqds.length : "…",
-      [shown, nsqds.length > 3 && ` and ${nsqds.length - 3} more`, hidden > 0 && h("span", { class: "tag bad" }, `${hidden} tombstoned`)]];
-  };
-  const found = matching(joined(names, nodes), known, ({ name }) => name, nodes && TOPIC_STATES);
+  const registeredBy = ({ nsqds, tombstones }) => [
+    nsqds.slice(0, MAX_NSQDS_PER_ROW).map((node, index) => [index > 0 && ", ", nsqdLink(address(node))]),
+    nsqds.length > MAX_NSQDS_PER_ROW && ` and ${number(nsqds.length - MAX_NSQDS_PER_ROW)} more`,
+    tombstones > 0 && [" ", tag("warning", `${number(tombstones)} tombstoned`)],
+  ];
   return [
     h("h1", {}, "Topics"),
-    filters("Filter topics", TOPIC_STATES),
-    table("Topics", ["Topic", "nsqds", "Registered by"], found, row, names.length ? "No topic matches." : "No topic is registered."),
+    table(topicsWithNsqds(names, nodes), {
+      id: "topics",
+      caption: "Topics",
+      noun: "topic",
+      empty: "No topics are registered.",
+      sortBy: "Topic",
+      searchText: ({ name }) => name,
+      states: {
+        "without nsqds": ({ nsqds }) => Boolean(nodes) && nsqds.length === 0,
+        "with tombstones": ({ tombstones }) => tombstones > 0,
+      },
+      columns: [
+        { label: "Topic", cell: ({ name }) => topicLink(name), sortKey: ({ name }) => name },
+        // Not sortable, because the counts are fetched only for the current page.
+        { label: "Channels", numeric: true, cell: ({ name }) => h("span", { "data-channels-of": name }, channelCount(state, name)) },
+        { label: "nsqds", numeric: true, cell: ({ nsqds }) => (nodes ? number(nsqds.length) : "…"), sortKey: ({ nsqds }) => nsqds.length },
+        { label: "Registered by", cell: registeredBy },
+      ],
+    }),
   ];
 }
 
 /** One topic: its channels, and why each nsqd is listed or hidden. */
-export function topic(known) {
-  const { name, lookup, explained, events } = known;
-  const heading = [path("#/topics", "Topics"), h("h1", {}, name, freshness(known), explained?.topic.pinned && h("span", { class: "tag" }, "pinned"))];
+export function topic(state) {
+  const { topicName, lookup, explanation, events } = state;
+  const heading = [
+    breadcrumb("#/topics", "Topics"),
+    h("h1", {}, topicName, " ", freshnessTag(state), explanation?.topic.pinned && [" ", tag("neutral", "pinned")]),
+  ];
   if (!lookup) {
-    return [heading, waiting("the topic")];
+    return [heading, loading("the topic")];
   }
   if (lookup.message) {
-    return [heading, h("p", { class: "banner" }, "This topic is not registered. It appears here as soon as an nsqd has it."), recent(events)];
+    return [heading, banner("neutral", "This topic does not exist. It will appear here as soon as an nsqd registers it."), recentEvents(events)];
   }
-  const hidden = explained?.producers.filter((one) => !one.listed).length ?? 0;
+  const hidden = explanation?.producers.filter((producer) => !producer.listed).length;
   return [
     heading,
-    h("dl", { class: "facts" },
-      fact("nsqds for consumers", lookup.producers.length),
-      fact("Hidden nsqds", explained ? hidden : "…"),
-      fact("Channels", lookup.channels.length)),
+    h("dl", { class: "stats" },
+      field("Listed nsqds", number(lookup.producers.length)),
+      field("Hidden nsqds", explanation ? number(hidden) : "…", hidden > 0 && "warning"),
+      field("Channels", number(lookup.channels.length))),
     h("h2", {}, "Channels"),
-    lookup.channels.length
-      ? h("ul", { class: "names" }, lookup.channels.slice(0, MOST).map((channel) => h("li", {}, channel)),
-          lookup.channels.length > MOST && h("li", {}, `and ${lookup.channels.length - MOST} more`))
-      : h("p", { class: "quiet" }, "None."),
+    channelList(lookup.channels),
     h("h2", {}, "nsqds"),
-    explained ? reasons(explained, known, (nsqd) => place("nsqds", nsqd)) : waiting("nsqds"),
-    recent(events),
+    explanation ? producerTable(state, (nsqdAddress) => route("nsqds", nsqdAddress)) : loading("nsqds"),
+    recentEvents(events),
   ];
 }
 
-/** Whether the page follows the registry; without a quorum, how old it may be. */
-function freshness({ live, health, status }) {
-  if (live && health && !health.quorum) {
-    return h("span", { class: "tag bad" }, status ? `stale by ${duration(status.staleness_ms)}` : "stale");
+function channelList(channels) {
+  if (channels.length > 0 && channels.length <= PAGE_SIZE) {
+    return h("ul", { class: "channels" }, channels.map((name) => h("li", {}, name)));
   }
-  return h("span", { class: live ? "tag good" : "tag" }, live ? "live" : "connecting");
+  return table(channels, {
+    id: "channels",
+    caption: "Channels",
+    noun: "channel",
+    empty: "This topic has no channels.",
+    sortBy: "Channel",
+    searchText: (name) => name,
+    minItemsForFilter: 1,
+    columns: [{ label: "Channel", cell: (name) => name, sortKey: (name) => name }],
+  });
 }
 
-const NSQD_STATES = {
-  "all": null,
-  "listed": (one) => one.listed,
-  "hidden": (one) => !one.listed,
-  "tombstoned": (one) => one.tombstone_left_ms !== null,
-  "disconnected": (one) => one.disconnected_ms !== null,
-};
-
-/** The nsqds of a topic, hidden ones first, with the reasons. `target` is where the address leads. */
-function reasons(explained, known, target) {
-  const { name, former_producers: former, deleted_channels: deleted } = explained.topic;
-  const row = (producer) => {
-    const isConnected = (one) => !one.inherited && one.away_ms === null && one.disconnected_ms === null;
-    const members = producer.members.filter((one) => isConnected(one) && one.hidden !== "not_registered");
-    const connected = members.map((one) => `${one.name}, ${duration(one.connected_ms)}`);
-    // The sentence begins with the nsqd and the topic, which are known here.
-    const [, why = producer.summary] = producer.summary.split(` for ${name}: `);
-    return [link(target(address(producer)), addressed(address(producer))), state(producer.listed), why, connected.join("; ") || "none"];
-  };
-  const lost = (one) => (one.unregistered_ms === null ? `disconnected ${ago(one.disconnected_ms)}` : `unregistered it ${ago(one.unregistered_ms)}`);
-  const all = explained.producers;
-  const found = matching(all, known, address, NSQD_STATES).toSorted((a, b) => a.listed - b.listed);
-  return [
-    all.length >= MANY && filters("Filter nsqds", NSQD_STATES),
-    table("nsqds that have registered the topic", ["nsqd", "State", "Why", "Connected to"], found, row, all.length ? "No nsqd matches." : `${explained.summary}.`),
-    former.length > 0 && h("p", { class: "quiet" }, "Earlier nsqds: ", former.map((one) => `${one.producer} (${lost(one)})`).join(", ")),
-    deleted.length > 0 && h("p", { class: "quiet" }, "Recently deleted channels: ", deleted.map((one) => `${one.name} (${ago(one.deleted_ms)})`).join(", ")),
-  ];
+/** Whether the view receives live updates or, without a quorum, how stale it may be. */
+function freshnessTag({ isLive, health, status }) {
+  if (isLive && health && !health.quorum) {
+    return tag("critical", status ? `stale by ${duration(status.staleness_ms)}` : "stale");
+  }
+  return isLive ? tag("good", "live") : tag("neutral", "connecting");
 }
 
-const state = (listed) => h("span", { class: listed ? "tag good" : "tag bad" }, listed ? "listed" : "hidden");
+/** The nsqds of a topic, with the reason why each is listed or hidden. `hrefOf` gives the link of an nsqd. */
+function producerTable(state, hrefOf) {
+  const { producers, summary, topic: { name, former_producers: former, deleted_channels: deleted } } = state.explanation;
+  const isConnected = (connection) => !connection.inherited && connection.away_ms === null
+    && connection.disconnected_ms === null && connection.hidden !== "not_registered";
+  const memberNames = (producer) => producer.members.filter(isConnected).map((member) => member.name);
+  // The summary starts by naming the nsqd and the topic, which the table already shows.
+  const reason = (producer) => withCode(producer.summary.split(` for ${name}: `)[1] ?? producer.summary);
+  const departure = ({ unregistered_ms: unregistered, disconnected_ms: disconnected }) => (
+    unregistered === null ? `disconnected ${ago(disconnected)}` : `unregistered the topic ${ago(unregistered)}`);
+  return h("div", {},
+    table(producers.toSorted((a, b) => compareText(address(a), address(b))), {
+      id: "producers",
+      caption: "nsqds that have registered the topic",
+      noun: "nsqd",
+      empty: `${summary}.`,
+      sortBy: "State",
+      searchText: address,
+      minItemsForFilter: MIN_ROWS_FOR_FILTER,
+      states: {
+        listed: (producer) => producer.listed,
+        hidden: (producer) => !producer.listed,
+        pending: (producer) => producer.pending,
+        tombstoned: (producer) => producer.tombstone_left_ms !== null,
+        disconnected: (producer) => producer.disconnected_ms !== null,
+      },
+      columns: [
+        { label: "nsqd", cell: (producer) => link(hrefOf(address(producer)), hostAndPort(address(producer))), sortKey: address },
+        {
+          label: "State",
+          cell: (producer) => [listingTag(producer.listed), producer.pending && [" ", tag("warning", "pending")]],
+          sortKey: (producer) => Number(producer.listed),
+        },
+        { label: "Reason", cell: reason },
+        { label: "Members", cell: (producer) => memberTags(memberNames(producer), state) },
+      ],
+    }),
+    former.length > 0 && muted("Former nsqds: ", former.map((entry) => `${entry.producer} (${departure(entry)})`).join(", ")),
+    deleted.length > 0 && muted("Recently deleted channels: ", deleted.map((entry) => `${entry.name} (${ago(entry.deleted_ms)})`).join(", ")));
+}
+
+// nsqds
+
+/** Returns a function that gives the member names of an nsqd from /nodes, or undefined if they are not known yet. */
+function memberLookup({ nsqds }) {
+  const key = (nsqd) => `${address(nsqd)}:${nsqd.http_port}`;
+  const byKey = new Map(nsqds?.map((nsqd) => [key(nsqd), nsqd.members]));
+  return (node) => byKey.get(key(node));
+}
 
 /** All connected nsqds. */
-export function nsqds(known) {
-  const { nodes } = known;
+export function nsqds(state) {
+  const { nodes } = state;
   if (!nodes) {
-    return [h("h1", {}, "nsqds"), waiting("nsqds")];
+    return [h("h1", {}, "nsqds"), loading("nsqds")];
   }
-  const states = { "all": null, "tombstoned": (node) => node.tombstones.includes(true) };
-  const row = (node) => {
-    const hidden = node.tombstones.filter(Boolean).length;
-    return [nsqdLink(address(node)), node.hostname, node.version, statistics(node.broadcast_address, node.http_port), node.topics.length,
-      hidden > 0 ? h("span", { class: "tag bad" }, `for ${hidden}`) : "no"];
-  };
-  const found = matching(nodes, known, (node) => `${address(node)} ${node.hostname}`, states);
+  const membersOf = memberLookup(state);
+  const unreachable = unreachableMembers(state);
+  const reachableCount = (node) => membersOf(node)?.filter((name) => !unreachable.includes(name)).length;
+  const tombstones = (node) => node.tombstones.filter(Boolean).length;
   return [
     h("h1", {}, "nsqds"),
-    filters("Filter nsqds", states),
-    table("Connected nsqds", ["nsqd", "Host", "Version", "HTTP port", "Topics", "Tombstoned"], found, row, nodes.length ? "No nsqd matches." : "No nsqd is connected."),
+    table(nodes, {
+      id: "nsqds",
+      caption: "Connected nsqds",
+      noun: "nsqd",
+      empty: "No nsqds are connected.",
+      sortBy: "nsqd",
+      searchText: (node) => `${address(node)} ${node.hostname}`,
+      states: {
+        "with tombstones": (node) => tombstones(node) > 0,
+        "with fewer than 2 members": (node) => reachableCount(node) < 2,
+      },
+      columns: [
+        { label: "nsqd", cell: (node) => nsqdLink(address(node)), sortKey: address },
+        { label: "Hostname", cell: (node) => node.hostname, sortKey: (node) => node.hostname },
+        { label: "Members", cell: (node) => memberTags(membersOf(node), state), sortKey: (node) => reachableCount(node) ?? 0 },
+        { label: "Version", cell: (node) => node.version, sortKey: (node) => node.version },
+        { label: "HTTP port", cell: (node) => statsLink(node.broadcast_address, node.http_port) },
+        { label: "Topics", numeric: true, cell: (node) => number(node.topics.length), sortKey: (node) => node.topics.length },
+        { label: "Tombstones", cell: (node) => (tombstones(node) > 0 ? tag("warning", count(tombstones(node), "topic")) : "none"), sortKey: tombstones },
+      ],
+    }),
   ];
 }
 
-/** One nsqd, and its topics. */
-export function nsqd({ name, nodes, events }) {
-  const heading = [path("#/nsqds", "nsqds"), h("h1", {}, addressed(name))];
+/** One nsqd and its topics. */
+export function nsqd(state) {
+  const { nsqdAddress, nodes, events } = state;
+  const heading = [breadcrumb("#/nsqds", "nsqds"), h("h1", {}, hostAndPort(nsqdAddress))];
   if (!nodes) {
-    return [heading, waiting("the nsqd")];
+    return [heading, loading("the nsqd")];
   }
-  const node = nodes.find((one) => address(one) === name);
+  const node = nodes.find((candidate) => address(candidate) === nsqdAddress);
   if (!node) {
-    return [heading, h("p", { class: "banner bad" }, "This nsqd is not connected. Open a topic that it should have, or use ", link("#/explain", "Explain"), " to see why."), recent(events)];
+    const advice = ["To find out why, open one of its topics or use ", link("#/explain", "Explain"), "."];
+    return [heading, banner("warning", "This nsqd is not connected. ", advice), recentEvents(events)];
   }
-  const row = (topic, at) => [topicLink(topic), state(!node.tombstones[at]), link(place("explain", topic, name), "explain")];
   return [
     heading,
-    h("dl", { class: "details" }, fact("Host", node.hostname), fact("Version", node.version),
-      fact("HTTP address", statistics(node.broadcast_address, node.http_port, `${node.broadcast_address}:${node.http_port}`)),
-      fact("Topics", node.topics.length)),
+    h("dl", { class: "details" },
+      field("Hostname", node.hostname),
+      field("Members", memberTags(memberLookup(state)(node), state)),
+      field("Version", node.version),
+      field("HTTP address", statsLink(node.broadcast_address, node.http_port, `${node.broadcast_address}:${node.http_port}`)),
+      field("Topics", number(node.topics.length))),
     h("h2", {}, "Topics"),
-    table("Topics of this nsqd", ["Topic", "State", "Why"], node.topics, row, "It has registered no topic."),
-    recent(events),
+    table(node.topics.map((name, index) => ({ name, isListed: !node.tombstones[index] })), {
+      id: "topics",
+      caption: "Topics of this nsqd",
+      noun: "topic",
+      empty: "This nsqd has not registered any topics.",
+      sortBy: "Topic",
+      searchText: ({ name }) => name,
+      minItemsForFilter: MIN_ROWS_FOR_FILTER,
+      columns: [
+        { label: "Topic", cell: ({ name }) => topicLink(name), sortKey: ({ name }) => name },
+        { label: "State", cell: ({ isListed }) => listingTag(isListed), sortKey: ({ isListed }) => Number(isListed) },
+        { label: "Reason", cell: ({ name }) => link(route("explain", name, nsqdAddress), "Explain") },
+      ],
+    }),
+    recentEvents(events),
   ];
 }
 
-/** What changed lately, newest first; nothing before the answer has arrived. */
-function recent(events) {
+// Events
+
+const TIME_COLUMN = { label: "Time (UTC)", cell: (event) => h("time", {}, utc(event.at_ms)) };
+const EVENT_COLUMN = { label: "Event", cell: (event) => withCode(event.summary) };
+
+function recentEvents(events) {
   return events && [
-    h("h2", {}, "Latest changes"),
-    table("Latest changes", ["Time (UTC)", "Event"], events, (event) => [time(event.at_ms), event.summary], "None, as far as the history shows."),
+    h("h2", {}, "Recent events"),
+    table(events, {
+      id: "events",
+      caption: "Recent events",
+      noun: "event",
+      empty: "There are no recent events.",
+      columns: [TIME_COLUMN, EVENT_COLUMN],
+    }),
   ];
 }
 
-const EVENT_STATES = {
-  "all": null,
-  "by HTTP clients": (event) => event.by === "http",
-  "by nsqds": (event) => event.by === "nsqd",
-  "by members": (event) => event.by === "member" || event.by === "leader",
-};
-
-/** Who changed what, newest first. */
-export function events(known) {
-  const about = ({ topic, producer }) => {
-    // A producer with a backslash is escaped, so it is not the address.
-    return topic ? topicLink(topic) : producer && !producer.includes("\\") ? nsqdLink(producer) : "";
-  };
-  const row = (event) => [time(event.at_ms), event.summary, about(event)];
+/** The event history, newest first. */
+export function events(state) {
+  if (!state.events) {
+    return [h("h1", {}, "Events"), loading("events")];
+  }
+  // A backslash means that the server has escaped the address, so a link would not find the nsqd.
+  const subject = ({ topic, producer }) => (topic ? topicLink(topic) : producer && !producer.includes("\\") && nsqdLink(producer));
   return [
     h("h1", {}, "Events"),
-    filters("Filter events", EVENT_STATES),
-    known.events
-      ? table("Events", ["Time (UTC)", "Event", "Open"], matching(known.events, known, (event) => event.summary, EVENT_STATES), row, known.events.length ? "No event matches." : "Nothing has changed yet.")
-      : waiting("events"),
+    table(state.events, {
+      id: "events",
+      caption: "Events",
+      noun: "event",
+      empty: "There are no events yet.",
+      sortBy: TIME_COLUMN.label,
+      descending: true,
+      searchText: (event) => event.summary,
+      states: {
+        "by HTTP clients": (event) => event.by === "http",
+        "by nsqds": (event) => event.by === "nsqd",
+        "by members": (event) => event.by === "member" || event.by === "leader",
+      },
+      columns: [{ ...TIME_COLUMN, sortKey: (event) => event.id }, EVENT_COLUMN, { label: "Topic or nsqd", cell: subject }],
+    }),
   ];
 }
 
-/** Names without nsqds, the next to be removed first, and names that are kept without. */
-export function idle({ idle: names }) {
+// Idle names
+
+/** Topics and channels that have no nsqd, and those that are exempt from expiry. */
+export function idle({ idleNames }) {
   const heading = h("h1", {}, "Idle topics and channels");
-  if (!names) {
-    return [heading, waiting("idle names")];
+  if (!idleNames) {
+    return [heading, loading("idle topics and channels")];
   }
-  const named = ({ topic, channel }) => [topicLink(topic), channel ? `channel ${channel}` : "topic"];
-  const row = (one) => [...named(one), duration(one.idle_ms), one.left_ms === null ? "never" : `in ${duration(one.left_ms)}`];
-  const keptRow = (one) => [...named(one), one.set ? `declared by ${one.set}` : "pinned"];
-  const kept = names.retention_ms === null ? "They are kept indefinitely." : `They are removed after ${duration(names.retention_ms)}, unless they are pinned or declared.`;
+  const common = {
+    noun: "name",
+    searchText: ({ topic, channel }) => `${topic} ${channel ?? ""}`,
+    minItemsForFilter: MIN_ROWS_FOR_FILTER,
+  };
+  const nameColumns = [
+    { label: "Topic", cell: ({ topic }) => topicLink(topic), sortKey: ({ topic }) => topic },
+    { label: "Channel", cell: ({ channel }) => channel ?? "–", sortKey: ({ channel }) => channel ?? "" },
+  ];
+  const exemption = ({ set }) => (set ? `declared in set ${set}` : "pinned");
+  const retention = idleNames.retention_ms === null
+    ? "They are kept indefinitely."
+    : `They are removed after ${duration(idleNames.retention_ms)}, unless they are pinned or declared.`;
   return [
     heading,
-    h("p", { class: "quiet" }, `These have no nsqd. ${kept}`),
-    table("Idle topics and channels", ["Topic", "What", "Idle for", "Removed"], names.idle.toSorted((a, b) => b.idle_ms - a.idle_ms), row, "None."),
+    muted(`Topics and channels are idle when no nsqd has registered them. ${retention}`),
+    table(idleNames.idle, {
+      ...common,
+      id: "idle",
+      caption: "Idle topics and channels",
+      empty: "No topics or channels are idle.",
+      sortBy: "Idle for",
+      descending: true,
+      columns: [
+        ...nameColumns,
+        { label: "Idle for", cell: (entry) => duration(entry.idle_ms), sortKey: (entry) => entry.idle_ms },
+        { label: "Expires", cell: (entry) => (entry.left_ms === null ? "never" : `in ${duration(entry.left_ms)}`) },
+      ],
+    }),
     h("h2", {}, "Pinned and declared"),
-    table("Pinned and declared topics and channels", ["Topic", "What", "Why"], names.pinned, keptRow, "None."),
-    names.more && h("p", { class: "quiet" }, "There are more than the member returns at once."),
+    table(idleNames.pinned, {
+      ...common,
+      id: "pinned",
+      caption: "Pinned and declared topics and channels",
+      empty: "No topics or channels are pinned or declared.",
+      sortBy: "Topic",
+      columns: [...nameColumns, { label: "Reason", cell: exemption, sortKey: exemption }],
+    }),
+    idleNames.more && muted("These lists are incomplete, because the member limits the size of its response."),
   ];
 }
 
-/** Why a topic lists its nsqds, or one nsqd, or does not. */
-export function explain(known) {
-  const { topic, nsqd, explained, refused, topics: names, nodes } = known;
-  const options = (id, values) => h("datalist", { id }, values.slice(0, MOST).map((value) => h("option", { value })));
+// Explain
+
+/** Why a topic lists or hides its nsqds, or one particular nsqd. */
+export function explain(state) {
+  const { topicName, nsqdAddress, topics: names = [], nodes = [] } = state;
+  const input = (attributes) => h("input", { ...attributes, autocomplete: "off", spellcheck: "false" });
+  const suggestions = (id, values) => h("datalist", { id }, values.slice(0, MAX_SUGGESTIONS).map((value) => h("option", { value })));
   return [
-    h("h1", {}, "Why is an nsqd listed, or not?"),
+    h("h1", {}, "Why is an nsqd listed or hidden?"),
     h("form", { id: "explain" },
-      h("label", {}, "Topic", h("input", { name: "topic", required: true, list: "topics", value: topic, autocomplete: "off", spellcheck: "false" })),
-      h("label", {}, "nsqd", h("input", { name: "nsqd", list: "nsqds", value: nsqd, placeholder: "all, or host:4150", autocomplete: "off", spellcheck: "false" })),
+      h("label", {}, "Topic", input({ name: "topic", required: true, list: "topics", value: topicName })),
+      h("label", {}, "nsqd (optional)", input({ name: "nsqd", list: "nsqds", value: nsqdAddress, placeholder: "host:4150" })),
       h("button", {}, "Explain"),
-      options("topics", names ?? []), options("nsqds", (nodes ?? []).map(address))),
-    refused ? h("p", { class: "banner bad" }, refused)
-      : explained ? (nsqd ? connections(explained, known) : verdict(explained, known))
-        : topic && waiting("the explanation"),
+      suggestions("topics", names),
+      suggestions("nsqds", nodes.map(address))),
+    topicName && explainResult(state),
   ];
 }
 
-function verdict(explained, known) {
-  const isListed = explained.producers.length > 0 && explained.producers.every((one) => one.listed);
+function explainResult(state) {
+  const { topicName, nsqdAddress, explanation, explainError } = state;
+  if (explainError) {
+    return banner("warning", withCode(explainError));
+  }
+  if (!explanation) {
+    return loading("the explanation");
+  }
+  const { producers, summary } = explanation;
+  const areAllListed = producers.length > 0 && producers.every((producer) => producer.listed);
   return [
-    h("p", { class: isListed ? "banner good" : "banner bad" }, `${explained.summary}.`),
-    reasons(explained, known, (nsqd) => place("explain", explained.topic.name, nsqd)),
+    banner(areAllListed ? "good" : "warning", withCode(`${summary}.`)),
+    producers.length > 0 && nsqdAddress
+      ? connectionTable(producers[0].members, state)
+      : producerTable(state, (producerAddress) => route("explain", topicName, producerAddress)),
   ];
 }
 
-function connections({ summary, producers: [producer] }, { topic, nsqd, status }) {
-  const heard = (one) => {
-    if (one.inherited) {
-      return "not since that member restarted";
+const HIDDEN_REASONS = {
+  not_registered: "topic not registered",
+  inactive: "no recent ping",
+  member_away: "member unreachable",
+  member_removed: "member removed",
+};
+
+function connectionTable(connections, { topicName, nsqdAddress, status }) {
+  const lastPing = ({ id, name, inherited, heard_ms: heardMs }) => {
+    if (inherited) {
+      return "none since the member restarted";
     }
-    // PINGs are not replicated.
-    return one.heard_ms !== null ? ago(one.heard_ms)
-      : status ? otherMember(one.id, status, place("explain", topic, nsqd), `see the page of ${one.name}`) : "…";
+    if (heardMs !== null) {
+      return ago(heardMs);
+    }
+    // Pings are not replicated, so only the member that receives them knows.
+    return status ? memberLink(id, status, route("explain", topicName, nsqdAddress), `see member ${name}`) : "…";
   };
-  const row = (one) => [one.name, one.remote_address, ago(one.connected_ms), heard(one), one.hidden?.replaceAll("_", " ") ?? "no"];
-  return [
-    h("p", { class: producer.listed ? "banner good" : "banner bad" }, `${summary}.`),
-    producer.members.length > 0 && table("Its connections", ["Member", "From", "Connected", "Last PING", "Hidden"], producer.members, row, ""),
-  ];
+  return table(connections.toSorted((a, b) => compareText(a.name, b.name)), {
+    id: "connections",
+    caption: "Connections of this nsqd",
+    noun: "connection",
+    empty: "This nsqd has no registered connections.",
+    columns: [
+      { label: "Member", cell: ({ name }) => name },
+      { label: "Source address", cell: (connection) => connection.remote_address },
+      { label: "Connected", cell: (connection) => ago(connection.connected_ms) },
+      { label: "Last ping", cell: lastPing },
+      { label: "State", cell: ({ hidden }) => (hidden ? tag("warning", HIDDEN_REASONS[hidden] ?? hidden) : tag("good", "active")) },
+    ],
+  });
 }
