@@ -1,19 +1,18 @@
-//! Serves HTTP: nsqlookupd's endpoints with identical answers, and raftlookupd's own.
+//! Serves HTTP: nsqlookupd's endpoints with identical responses, and raftlookupd's own endpoints.
 //!
 //! In reading order:
 //! - `connection` serves one client, until it disconnects or the member stops.
-//! - `limits` limits the requests a second of each client, and the size and duration of request bodies.
+//! - `limits` limits the request rate of each client, and the size and duration of request bodies.
 //! - `router` maps paths and methods to `handlers`.
-//! - `arguments` parses the query by Go's rules; `read` provides the registry with the requested
-//!   consistency.
+//! - `query` parses the query string by Go's rules; `read` provides the registry with the requested consistency.
 //! - `watching` repeats a read when its topic changes, for `/watch` and long polls.
-//! - `ui/` has the files of the page for operators.
-//! - `description` (tests only) makes `openapi.json` and `docs/http.md` from the source.
+//! - `ui/` has the files of the web UI.
+//! - `openapi` (tests only) generates `openapi.json` and `docs/http.md` from the source.
 //! - `audit` records who changed what.
-//! - `misread` changes answers that some clients would misread.
-//! - `Context` is shared by all requests; handlers return an `answer` or an `error`.
-//! - `pages` writes the answers about the registry, `long_answers` limits their memory, and `cache` shares them.
-//!   `explanation` words the answers to /explain and /events.
+//! - `client_quirks` adapts responses that some clients would misinterpret.
+//! - `AppState` is shared by all requests; handlers return a `response` or an `error`.
+//! - `listing` writes the responses that list the registry, `response_pool` limits their memory, and `cache` shares
+//!   them between requests. `explanation` formats the responses of /explain and /events.
 
 mod answer;
 mod arguments;
@@ -66,7 +65,8 @@ use error::HttpError;
 use limits::{RequestLimit, with_body_read};
 use long_answers::LongAnswers;
 
-/// Probes, scrapers and `raftlookupd events --follow` request these every few seconds, so their log lines are at debug.
+/// Probes, scrapers and `raftlookupd events --follow` poll these paths every few seconds, so they are logged at debug
+/// level.
 const POLLED: [&str; 6] = [
     "/cluster/health",
     "/cluster/status",
@@ -76,8 +76,8 @@ const POLLED: [&str; 6] = [
     "/readyz",
 ];
 
-/// Requests that are not limited. A supervisor can have the same address as a client, and would restart
-/// the member because of that client.
+/// Paths that are exempt from the rate limit. A supervisor can have the same address as a client, and would restart the
+/// member because of that client.
 const PROBES: [&str; 3] = ["/livez", "/ping", "/readyz"];
 
 /// The listeners of the HTTP interface.
@@ -88,7 +88,7 @@ pub(crate) struct Listening {
     pub(crate) tls: Option<(TcpListener, Clients)>,
 }
 
-/// Serves HTTP and HTTPS until `stop` is cancelled and all earlier requests are answered.
+/// Serves HTTP and HTTPS until `stop` is cancelled and all earlier requests have been served.
 pub(crate) async fn serve(listening: Listening, context: Arc<Context>, stop: CancellationToken) {
     let interface = HttpInterface::new(context);
     let plain = async {
@@ -104,7 +104,7 @@ pub(crate) async fn serve(listening: Listening, context: Arc<Context>, stop: Can
     tokio::join!(plain, tls);
 }
 
-/// Serves one listener. Both share the limit of connections.
+/// Serves one listener. HTTP and HTTPS share the connection limit.
 async fn serve_on(
     what: &'static str,
     listener: TcpListener,
@@ -138,7 +138,7 @@ impl HttpInterface {
         HttpInterface { context, router }
     }
 
-    /// Answers a request, counts it, and logs it as nsqlookupd does.
+    /// Handles a request, records its metrics, and logs it as nsqlookupd does.
     async fn answer<B>(mut self, mut request: Request<B>, client: ClientSocket) -> Response
     where
         B: HttpBody<Data = Bytes> + Send + 'static,
@@ -149,9 +149,12 @@ impl HttpInterface {
         let accept = request.headers().get(ACCEPT).cloned();
         let remote: SocketAddr = client.remote();
         request.extensions_mut().insert(client);
-        let limit = self.context.request_limit.as_ref();
-        let limit = limit.filter(|_| !PROBES.contains(&uri.path()));
-        let refused = limit.and_then(|limit| limit.check(remote.ip()).err());
+        let refused = self
+            .context
+            .request_limit
+            .as_ref()
+            .filter(|_| !PROBES.contains(&uri.path()))
+            .and_then(|limit| limit.check(remote.ip()).err());
         let is_refused = refused.is_some();
         let request = match refused {
             Some(error) => Err(error),
@@ -168,8 +171,8 @@ impl HttpInterface {
         let worked = waited.map_or(elapsed, |Waited(waited)| elapsed.saturating_sub(*waited));
         self.context.metrics.request(path, status, worked);
         let is_detail = is_refused || POLLED.contains(&path);
-        upstream_log::answered(is_detail, (&method, &uri), status, remote, elapsed);
-        misread::adapted((&method, &uri), accept.as_ref(), response)
+        upstream_log::answered(is_detail, &method, &uri, status, remote, elapsed);
+        misread::adapted(&method, &uri, accept.as_ref(), response)
     }
 }
 
@@ -179,32 +182,32 @@ const LOADING: Duration = Duration::from_millis(500);
 /// Limit of concurrent backups.
 pub(crate) const BACKUPS: usize = 4;
 
-/// The share of HTTP connections that may wait for changes, in percent. The others are left for
-/// lookups.
+/// The share of HTTP connections that may wait for changes. The remaining connections are reserved for lookups.
 const WATCHERS: usize = 75;
 
-/// Limits the clients that wait for changes, given the limit of HTTP connections.
+/// Creates the limiter for clients that wait for changes, given the limit of HTTP connections.
 pub(crate) fn watch_slots(connections: usize) -> Slots {
     Slots::new("watchers", (connections * WATCHERS / 100).max(1))
 }
 
-/// The time after which the outcome of a change is reported as unknown, given how long a round trip between members may
-/// take. A change at a follower takes up to eight if it has to dial. nsqadmin waits 5 seconds.
+/// The timeout after which the outcome of a write is reported as unknown, given the time allowed for a round trip
+/// between members. A write at a follower takes up to eight round trips if the follower has to connect first. nsqadmin
+/// waits 5 seconds.
 pub(crate) fn change_deadline(round_trip: Duration) -> Duration {
     round_trip
         .saturating_mul(8)
         .clamp(Duration::from_secs(2), Duration::from_secs(4))
 }
 
-/// The state of all handlers.
+/// The state that axum passes to all handlers.
 pub(crate) type Shared = Arc<Context>;
 
-/// Shared by all requests.
+/// The state that all requests share.
 #[derive(Debug)]
 pub(crate) struct Context {
     /// The `host:port` of this interface that nsqds learn from the response to IDENTIFY.
     pub(crate) announced_address: String,
-    /// A session without PING for longer is hidden from lookups.
+    /// A session that has sent no PING for this long is hidden from lookups.
     pub(crate) inactive_producer_timeout: Duration,
     /// How long a tombstone hides a producer.
     pub(crate) tombstone_lifetime: Duration,
@@ -216,17 +219,17 @@ pub(crate) struct Context {
     pub(crate) http_slots: Slots,
     /// Limits the clients that wait for changes.
     pub(crate) watch_slots: Slots,
-    /// Limits how many requests each client may send per second; `None` for any number.
+    /// Limits how many requests each client may send per second; `None` if there is no limit.
     pub(crate) request_limit: Option<RequestLimit>,
-    /// The tokens of HTTP clients; `None` if everybody may do everything.
+    /// The tokens of HTTP clients; `None` if authorization is disabled.
     pub(crate) auth: Option<Arc<AuthFile>>,
     /// The log of this process, whose level can be changed.
     pub(crate) log: Log,
     /// The member's metrics.
     pub(crate) metrics: Arc<Metrics>,
-    /// Builds long answers.
+    /// Builds large responses in bounded memory.
     pub(crate) long_answers: LongAnswers,
-    /// Answers that requests share.
+    /// Caches responses between requests.
     pub(crate) cache: AnswerCache,
     /// Permits for concurrent backups.
     pub(crate) backups: Arc<Semaphore>,
@@ -234,7 +237,7 @@ pub(crate) struct Context {
     pub(crate) keeper: Keeper,
     /// The registry, once it has loaded.
     pub(crate) registry: watch::Receiver<Option<Registry>>,
-    /// What the member waits for until then.
+    /// Reports what the member is waiting for while the registry loads.
     pub(crate) startup: Startup,
 }
 
@@ -245,9 +248,10 @@ impl Context {
             return Ok(registry.clone());
         }
         let mut slot = self.registry.clone();
-        let loaded = slot.wait_for(Option::is_some);
-        let loaded = tokio::time::timeout(LOADING, loaded).await;
-        let registry = loaded.ok().and_then(|slot| slot.ok()?.clone());
+        let registry = tokio::time::timeout(LOADING, slot.wait_for(Option::is_some))
+            .await
+            .ok()
+            .and_then(|slot| slot.ok()?.clone());
         registry.ok_or_else(|| self.loading())
     }
 

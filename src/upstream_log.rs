@@ -67,7 +67,8 @@ pub(crate) fn registration(
 /// Logs an HTTP request, at debug if its path is polled by machines.
 pub(crate) fn answered(
     is_detail: bool,
-    (method, uri): (&Method, &Uri),
+    method: &Method,
+    uri: &Uri,
     status: u16,
     remote: SocketAddr,
     elapsed: Duration,

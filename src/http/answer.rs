@@ -26,7 +26,7 @@ const OPEN_METRICS: HeaderValue =
 const METRICS: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 const EVENTS: HeaderValue = HeaderValue::from_static("text/event-stream");
 const BYTES: HeaderValue = HeaderValue::from_static("application/octet-stream");
-/// The page for operators loads only its own files, and cannot be part of another page.
+/// The web UI loads only its own files, and cannot be embedded in another page.
 const OWN_FILES_ONLY: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
      base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
@@ -40,7 +40,7 @@ const CONSISTENCY: HeaderName = HeaderName::from_static("x-raftlookupd-consisten
 const STALENESS: HeaderName = HeaderName::from_static("x-raftlookupd-staleness-ms");
 const STALE_REASON: HeaderName = HeaderName::from_static("x-raftlookupd-stale-reason");
 const INDEX: HeaderName = HeaderName::from_static("x-raftlookupd-index");
-/// Makes nginx pass events on at once.
+/// Stops nginx from buffering events.
 const NO_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
 /// The response to a request.
@@ -89,7 +89,7 @@ impl Answer {
         Answer::text(body).with_health(passed)
     }
 
-    /// Changes the status to 503 if something is wrong.
+    /// Changes the status to 503 unless `healthy` is set.
     pub(super) fn with_health(mut self, healthy: bool) -> Answer {
         if !healthy {
             *self.0.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
@@ -116,7 +116,7 @@ impl Answer {
         Answer(Response::new(Body::from(body))).with(header::CONTENT_TYPE, HTML)
     }
 
-    /// A file of the page for operators. Browsers ask again after an upgrade.
+    /// A file of the web UI. Browsers revalidate it, so they get the new file after an upgrade.
     pub(super) fn file(content_type: HeaderValue, content: &'static str) -> Answer {
         Answer(Response::new(Body::from(content)))
             .with(header::CONTENT_TYPE, content_type)
@@ -169,14 +169,14 @@ impl Answer {
         Answer(response)
     }
 
-    /// Leads to another page for now: browsers remember a permanent redirect.
+    /// Redirects with 302, because browsers would cache a permanent redirect.
     pub(super) fn found(location: &'static str) -> Answer {
         let mut answer = Answer(Response::new(Body::empty()));
         *answer.0.status_mut() = StatusCode::FOUND;
         answer.with(header::LOCATION, HeaderValue::from_static(location))
     }
 
-    /// Marks a response that may miss the changes of this time, or contains uncommitted ones.
+    /// Marks a response that may miss the changes of the last `staleness`, or contains uncommitted changes.
     pub(super) fn stale(self, reason: StaleReason, staleness: Duration) -> Answer {
         let reason = match reason {
             StaleReason::NoQuorum => "no-quorum",
@@ -188,7 +188,7 @@ impl Answer {
             .with(STALENESS, HeaderValue::from(staleness.as_millis() as u64))
     }
 
-    /// Determines the index of a JSON answer. Its body was built before, so this does not wait.
+    /// Collects and hashes the body of a JSON response. The body is already built, so this does not wait.
     pub(super) async fn complete(self) -> Complete {
         let (head, mut body) = self.0.into_parts();
         let mut chunks = Vec::new();
@@ -220,13 +220,13 @@ impl Answer {
 pub(super) enum StaleReason {
     /// No quorum has confirmed the read in time.
     NoQuorum,
-    /// The client has asked for the member's own state.
+    /// The client has requested a stale read.
     Requested,
     /// A quorum has confirmed the read, but the response also contains pending registrations.
     Pending,
 }
 
-/// An answer with its index.
+/// A response with its whole body, and the hash of the body.
 #[derive(Debug)]
 pub(super) struct Complete {
     head: Parts,
@@ -234,12 +234,12 @@ pub(super) struct Complete {
     pub(super) index: Index,
 }
 
-/// How long a long poll waited, which is not counted as the duration of its request.
+/// How long a long poll waited. This time does not count towards the duration of the request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Waited(pub(super) Duration);
 
 impl Complete {
-    /// Whether it says what is registered, or that nothing is, and not that this is unknown.
+    /// Whether the response reports what is registered, or that nothing is, rather than a failure to find out.
     pub(super) fn is_state(&self) -> bool {
         matches!(self.head.status, StatusCode::OK | StatusCode::NOT_FOUND)
     }
@@ -249,7 +249,7 @@ impl Complete {
         self.chunks.iter().map(Bytes::len).sum()
     }
 
-    /// The response to a long poll: the same answer, with its index as a header.
+    /// Converts it into the response to a long poll, which has the hash in a header.
     pub(super) fn into_answer(self, waited: Duration) -> Answer {
         let index = HeaderValue::from_str(&self.index.to_string());
         let body = Body::new(BuiltBody::from(self.chunks));
@@ -287,7 +287,7 @@ impl From<HttpError> for Answer {
         }
         let reason = error.reason().map(Cow::into_owned);
         let body = ErrorMessage { message, reason };
-        // Texts and their names can always be written as JSON.
+        // A struct of strings can always be serialized.
         let body = json::to_vec(&body).unwrap_or_default();
         let answer = Answer::nsq(status, Body::from(body)).with(header::CONTENT_TYPE, JSON);
         match error {
@@ -306,13 +306,13 @@ impl From<HttpError> for Answer {
     }
 }
 
-/// The index of an answer: a hash of its body. It is the same at every member, and after a restart,
-/// as long as the answer is the same.
+/// The hash of a response body, which the API calls its index. Equal bodies have the same hash at every member, and
+/// after a restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Index(u64);
 
 impl Index {
-    /// The index of a body in any number of chunks.
+    /// Hashes a body. The result does not depend on how the body is split into chunks.
     pub(super) fn of(chunks: &[Bytes]) -> Index {
         let mut hash = Xxh3::new();
         for chunk in chunks {
@@ -321,7 +321,7 @@ impl Index {
         Index(hash.digest())
     }
 
-    /// Parses what a client sends back; `None` if it is not an index, and so matches no answer.
+    /// Parses the index that a client sends back. Returns `None` if it is malformed, and so matches no response.
     pub(super) fn parse(text: &str) -> Option<Index> {
         let is_index = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         let hash = is_index.then(|| u64::from_str_radix(text, 16));
@@ -350,7 +350,7 @@ mod tests {
         let whole = index(&["{\"topics\":[]}"]);
         assert_eq!(index(&["{\"topics\"", ":", "", "[]}"]), whole);
         assert_ne!(index(&["{\"topics\":[\"a\"]}"]), whole);
-        // Clients keep it across upgrades.
+        // Clients keep an index across upgrades.
         assert_eq!(whole.to_string(), "398243393bc4ef61");
         assert_eq!(Index::parse(&whole.to_string()), Some(whole));
         for other in ["", "17", "+123456789abcdef", "0123456789abcdefg"] {

@@ -1,21 +1,22 @@
-//! Shares answers between requests. Consumers repeat the same lookups, and operators' tools the same lists, which take
+//! Caches responses. Consumers repeat the same lookups, and operators' tools repeat the same listings, which take
 //! milliseconds to build for a large fleet.
 //!
-//! Nothing is invalidated. After its barrier, a request reads the revision at which its topic last changed, and accepts
-//! an answer if all of these hold:
+//! Entries are validated on use instead of being invalidated. After its barrier, a request reads the revision at which
+//! its topic last changed, and accepts a cached response if all of these conditions hold:
 //!
-//! | the answer | otherwise it could |
+//! | the response | otherwise it could |
 //! |---|---|
-//! | was begun at that revision or later | miss a change that was acknowledged before the request |
-//! | is valid at the time of the request | hide an nsqd after its tombstone has ended |
+//! | was started at that revision or later | miss a change that was acknowledged before the request |
+//! | is valid at the time of the request | hide an nsqd after its tombstone has expired |
 //! | has the same pending registrations | miss one, or show one to a linearizable read |
 //!
-//! So requests that wait while an answer is built can share the next one, however often the topic changes meanwhile.
+//! Requests that wait while a response is being built can therefore share the next response, however often the topic
+//! changes meanwhile.
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use raftlookupd_raft::storage::registry::db::Revision;
 use raftlookupd_raft::storage::registry::values::UnixMillis;
 use xxhash_rust::xxh3::Xxh3;
@@ -24,16 +25,16 @@ use crate::http::long_answers::{BuiltBody, CACHED_CHUNKS, CHUNK};
 use crate::http::pages::{Listing, Source, Validity};
 use crate::nsqd::owner::Pending;
 
-/// Limit of all short answers: about ten thousand topics with a few producers each.
+/// Enough for about ten thousand topics with a few producers each.
 const MAX_SHORT_BYTES: usize = 4 * 1024 * 1024;
 
-/// Limit of all long answers: about 15 topics with 10,000 producers each.
+/// Enough for about 15 topics with 10,000 producers each.
 const MAX_LONG_BYTES: usize = CACHED_CHUNKS * CHUNK;
 
 /// Size of an entry without its topic and body.
 const OVERHEAD: usize = 250;
 
-/// What a request demands of a cached answer.
+/// The conditions that a cached response must meet for one request.
 #[derive(Debug)]
 pub(super) struct CacheQuery<'a> {
     pub(super) listing: &'a Listing,
@@ -64,14 +65,14 @@ impl<'a> CacheQuery<'a> {
         }
     }
 
-    /// Whether the answer contains pending registrations.
+    /// Whether the response contains pending registrations.
     pub(super) fn has_pending(&self) -> bool {
         self.pending.is_some()
     }
 }
 
-/// The latest answer of each listing. Short and long answers have separate limits, so that lookups of many small topics
-/// do not displace the answers that are expensive to build.
+/// The latest response of each listing. Small and large responses have separate limits, so that lookups of many small
+/// topics do not evict the responses that are expensive to build.
 #[derive(Debug, Default)]
 pub(crate) struct AnswerCache {
     short: Mutex<Entries>,
@@ -79,34 +80,34 @@ pub(crate) struct AnswerCache {
 }
 
 impl AnswerCache {
-    /// The memory of all answers.
+    /// The memory used by all cached responses.
     pub(crate) fn bytes(&self) -> usize {
-        let short = lock(&self.short).bytes;
-        short + lock(&self.long).bytes
+        let short = self.short.lock().bytes;
+        short + self.long.lock().bytes
     }
 
-    /// An answer that is correct for this request, if one is kept.
+    /// Returns a cached response that is valid for this request.
     pub(super) fn get(&self, query: &CacheQuery<'_>) -> Option<BuiltBody> {
-        let short = lock(&self.short).get(query);
-        short.or_else(|| lock(&self.long).get(query))
+        let short = self.short.lock().get(query);
+        short.or_else(|| self.long.lock().get(query))
     }
 
-    /// Keeps an answer that was written under one lock.
+    /// Caches a response that was written under one lock.
     pub(super) fn keep_short(&self, query: &CacheQuery<'_>, validity: Validity, body: &BuiltBody) {
         let entry = Entry::new(query, validity, body, body.length() as usize);
-        lock(&self.short).insert(query.listing, entry, MAX_SHORT_BYTES);
+        self.short
+            .lock()
+            .insert(query.listing, entry, MAX_SHORT_BYTES);
     }
 
-    /// Keeps an answer that occupies whole chunks of a pool.
+    /// Caches a response that occupies whole chunks of a pool.
     pub(super) fn keep_long(&self, query: &CacheQuery<'_>, validity: Validity, body: &BuiltBody) {
         let bytes = (body.length() as usize).next_multiple_of(CHUNK);
         let entry = Entry::new(query, validity, body, bytes);
-        lock(&self.long).insert(query.listing, entry, MAX_LONG_BYTES);
+        self.long
+            .lock()
+            .insert(query.listing, entry, MAX_LONG_BYTES);
     }
-}
-
-fn lock(entries: &Mutex<Entries>) -> MutexGuard<'_, Entries> {
-    entries.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[derive(Debug, Default)]
@@ -143,7 +144,7 @@ impl Entries {
         is_correct.then(|| entry.body.clone())
     }
 
-    /// Starts over when the limit is reached, which also removes the answers that are out of date.
+    /// Clears the map when the limit is reached, which also removes outdated responses.
     fn insert(&mut self, listing: &Listing, entry: Entry, limit: usize) {
         if let Some(old) = self.by_listing.remove(listing) {
             self.bytes -= old.bytes;

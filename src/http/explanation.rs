@@ -195,7 +195,8 @@ fn connection(
 /// `orders lists 2 of the 3 producers that have registered it`.
 pub(in crate::http) fn of_topic(
     topic: &str,
-    (listed, registered): (usize, usize),
+    listed: usize,
+    registered: usize,
     keeping: Keeping,
 ) -> String {
     match registered {
@@ -675,7 +676,7 @@ mod tests {
             ),
             (2, 3, "lists 2 of the 3 producers that have registered it"),
         ] {
-            let sentence = of_topic("orders", (listed, registered), Keeping::Used);
+            let sentence = of_topic("orders", listed, registered, Keeping::Used);
             assert_eq!(sentence, format!("orders {expected}"));
         }
         let idle = |left| Keeping::Idle { counted: 0, left };
@@ -687,7 +688,7 @@ mod tests {
             ),
             (idle(None), ""),
         ] {
-            let sentence = of_topic("orders", (0, 0), keeping);
+            let sentence = of_topic("orders", 0, 0, keeping);
             let begin = "orders lists no producer: none has registered it";
             assert_eq!(sentence, format!("{begin}{expected}"));
         }

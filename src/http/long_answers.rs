@@ -1,13 +1,13 @@
-//! Builds long answers on dedicated threads, in bounded memory.
+//! Builds large responses on dedicated threads, in bounded memory.
 //!
-//! An answer about a large registry can take a hundred megabytes. It is built completely before it
-//! is sent, so that a slow client neither delays other answers nor sees changes that happen while
-//! it reads. Each chunk counts towards the limit until hyper has written it to the socket.
+//! A response that lists a large registry can take a hundred megabytes. It is built completely before it is sent, so
+//! that a slow client neither delays other responses nor sees changes that happen while it reads. Each chunk counts
+//! towards the limit until hyper has written it to the socket.
 //!
-//! There are two pools, so that answers about the whole registry never delay answers about one
-//! topic, which nsqds and consumers wait for. Each pool has one thread, so a build that waits for
-//! memory waits only for clients to read, never for another waiting build. A request first waits
-//! for its [`Turn`], and then decides whether to build: the request before it may have built the same answer.
+//! There are two pools, so that responses about the whole registry never delay responses about one topic, which nsqds
+//! and consumers wait for. Each pool has one thread, so a build that waits for memory waits only for clients to read,
+//! never for another waiting build. A request first acquires a [`BuildPermit`], and then decides whether to build,
+//! because the previous request may have built the same response.
 
 use std::io::{self, Write};
 use std::pin::Pin;
@@ -30,25 +30,25 @@ use crate::json;
 /// Unit of allocation, sending and accounting.
 pub(super) const CHUNK: usize = 64 << 10;
 
-/// Memory for answers about the whole registry: 192 MiB.
+/// Memory for responses about the whole registry: 192 MiB.
 const REGISTRY_CHUNKS: usize = 3 << 10;
 
-/// Memory for answers about one topic: 64 MiB.
+/// Memory for responses about one topic: 64 MiB.
 const TOPIC_CHUNKS: usize = 1 << 10;
 
-/// Memory that the cache may keep: 32 MiB. The pool for topics has it in addition, so that cached answers never keep
-/// a large topic from being built. The cache holds at most two answers about the whole registry.
+/// Memory that the cache may keep: 32 MiB. The topic pool has this much extra memory, so that cached responses never
+/// prevent a large topic from being built. The cache holds at most two responses about the whole registry.
 pub(super) const CACHED_CHUNKS: usize = 1 << 9;
 
-/// How long a request waits for its turn and for memory. nsqadmin's timeout is about the same.
+/// How long a request waits for its build permit and for memory. nsqadmin's timeout is about the same.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Why there is no answer.
+/// The reason why a response was not built.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NotBuilt {
-    /// Too many other long answers are being built or sent.
+    /// Too many other large responses are being built or sent.
     Busy,
-    /// The answer does not fit into the memory of its pool.
+    /// The response does not fit into the memory of its pool.
     TooLarge,
     /// The client has disconnected, or the thread has panicked.
     Abandoned,
@@ -64,14 +64,14 @@ impl From<NotBuilt> for HttpError {
     }
 }
 
-/// The scope of an answer, which selects the pool.
+/// Selects the pool by what a response covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AnswerPool {
     Registry,
     Topic,
 }
 
-/// Builds long answers, and accounts for their memory.
+/// Builds large responses, and accounts for their memory.
 #[derive(Debug)]
 pub(crate) struct LongAnswers {
     registry: Pool,
@@ -80,23 +80,23 @@ pub(crate) struct LongAnswers {
 
 #[derive(Debug, Clone)]
 struct Pool {
-    /// Held by the answer that is being built.
+    /// Has one permit, which is held by the request whose response is being built.
     turn: Arc<Semaphore>,
-    /// Number of requests waiting for their turn.
+    /// Number of requests waiting for that permit.
     waiting: Arc<AtomicUsize>,
     /// Chunks that can still be allocated.
     room: Arc<Semaphore>,
     chunks: usize,
-    /// The limit of one answer.
+    /// The size limit of one response.
     most_chunks: usize,
     patience: Duration,
 }
 
-/// Whether the client is still waiting. The channel is closed once it certainly is not.
+/// Whether the client is still waiting. The channel that carries the state is closed once the client is certainly gone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Presence {
     Open,
-    /// It has closed its sending side, so it is probably gone.
+    /// The client has closed its sending side, so it is probably gone.
     Closed,
 }
 
@@ -113,17 +113,17 @@ impl Default for LongAnswers {
 }
 
 impl LongAnswers {
-    /// Number of answers being built.
+    /// Number of responses being built.
     pub(crate) fn building(&self) -> usize {
         self.registry.building() + self.topic.building()
     }
 
-    /// Memory used by answers being built, sent or cached.
+    /// Memory used by responses being built, sent or cached.
     pub(crate) fn bytes(&self) -> usize {
         (self.registry.held() + self.topic.held()) * CHUNK
     }
 
-    /// Waits until this request may build an answer.
+    /// Waits until this request may build a response.
     pub(super) async fn turn<'a>(
         &'a self,
         scope: AnswerPool,
@@ -157,8 +157,8 @@ impl Pool {
         self.chunks.saturating_sub(self.room.available_permits())
     }
 
-    /// Waits for this request's turn. Requests whose client has closed its side are dropped: under
-    /// load, answers for clients that have given up would delay the others.
+    /// Waits for the build permit. A request whose client has closed its sending side does not queue, because under
+    /// load, responses for clients that have given up would delay the other requests.
     async fn turn<'a>(&'a self, client: &'a ClientSocket) -> Result<Turn<'a>, NotBuilt> {
         let until = Instant::now() + self.patience;
         let turn = |permit| Turn {
@@ -182,7 +182,7 @@ impl Pool {
     }
 }
 
-/// The right to use the thread of a pool. The next request waits until it is dropped.
+/// The right to use the thread of a pool. The next request waits until the permit is dropped.
 pub(super) struct Turn<'a> {
     pool: &'a Pool,
     client: &'a ClientSocket,
@@ -193,8 +193,8 @@ pub(super) struct Turn<'a> {
 }
 
 impl Turn<'_> {
-    /// Builds an answer on the pool's thread. The build ends early, at its next [`Page::done`], if the
-    /// future is dropped or the client disconnects.
+    /// Builds a response on the pool's thread. If the future is dropped or the client disconnects, the build is
+    /// cancelled at its next [`BodyWriter::end_page`].
     pub(super) async fn build<T: Send + 'static, E: From<NotBuilt> + Send + 'static>(
         &self,
         build: impl FnOnce(&mut PooledPage) -> Result<T, E> + Send + 'static,
@@ -230,7 +230,7 @@ impl Turn<'_> {
     }
 }
 
-/// Counts a request that waits for its turn.
+/// Counts a request while it waits for the build permit.
 struct Waiting(Arc<AtomicUsize>);
 
 impl Waiting {
@@ -246,32 +246,32 @@ impl Drop for Waiting {
     }
 }
 
-/// An answer that is being built.
+/// Writes the body of a response.
 pub(super) trait Page: Write + Sized {
-    /// Ends a page. Fails if anything could not be written, or no client waits for the answer.
+    /// Ends a page. Fails if an earlier write has failed, or the client no longer waits for the response.
     fn done(&mut self) -> Result<(), NotBuilt>;
 
     /// Appends bytes as they are.
     fn raw(&mut self, bytes: &[u8]) {
-        // Reported by `done`.
+        // Errors are reported by `end_page`.
         let _ = self.write_all(bytes);
     }
 
     /// Appends a value as JSON.
     fn json<T: serde::Serialize + ?Sized>(&mut self, value: &T) {
-        // Reported by `done`; texts, numbers and lists can always be written as JSON.
+        // Errors are reported by `end_page`. Strings, numbers and lists can always be serialized.
         let _ = json::to_writer(self, value);
     }
 }
 
-/// A short answer needs no limits.
+/// A small response needs no limits.
 impl Page for Vec<u8> {
     fn done(&mut self) -> Result<(), NotBuilt> {
         Ok(())
     }
 }
 
-/// A long answer, in the memory of its pool.
+/// Writes a large response into the memory of its pool.
 pub(super) struct PooledPage {
     chunks: Vec<Bytes>,
     current: Vec<u8>,
@@ -298,7 +298,7 @@ impl PooledPage {
         if self.presence.has_changed().is_err() {
             return Some(NotBuilt::Abandoned);
         }
-        // A client that may be gone is still answered as long as no other request waits.
+        // A client that may be gone is still served as long as no other request waits.
         let closed = *self.presence.borrow() == Presence::Closed;
         (closed && self.pool.waiting.load(Ordering::Relaxed) > 0).then_some(NotBuilt::Busy)
     }
@@ -374,7 +374,7 @@ impl Write for PooledPage {
     }
 }
 
-/// Part of an answer. The fields are dropped in this order: the memory, then its permit.
+/// Part of a response. The fields are dropped in this order: the memory, then its permit.
 struct Chunk {
     bytes: Vec<u8>,
     _room: OwnedSemaphorePermit,
@@ -386,7 +386,7 @@ impl AsRef<[u8]> for Chunk {
     }
 }
 
-/// A complete answer that is being sent.
+/// A complete body that is being sent.
 #[derive(Debug, Clone)]
 pub(super) struct BuiltBody {
     chunks: IntoIter<Bytes>,

@@ -16,7 +16,8 @@ use crate::http::watching::RECONNECT;
 
 /// Returns the response that the client receives, which is nearly always the original one.
 pub(super) fn adapted(
-    (method, uri): (&Method, &Uri),
+    method: &Method,
+    uri: &Uri,
     accept: Option<&HeaderValue>,
     mut answer: Response,
 ) -> Response {
@@ -86,7 +87,7 @@ mod tests {
             ("", "/", HttpError::NotFound, 404, "application/json"),
         ] {
             let (uri, accept) = (Uri::from_static(path), HeaderValue::from_static(accept));
-            let answer = adapted((&Method::GET, &uri), Some(&accept), error.into_response());
+            let answer = adapted(&Method::GET, &uri, Some(&accept), error.into_response());
             let headers = [CONTENT_TYPE, LOCATION].map(|name| answer.headers().get(name));
             let found = headers.into_iter().flatten().next().unwrap();
             assert_eq!(answer.status(), status, "{accept:?} {path}");
@@ -97,7 +98,7 @@ mod tests {
             *forbidden.status_mut() = StatusCode::FORBIDDEN;
             let accept = HeaderValue::from_static(accept);
             let uri = Uri::from_static("/topic/delete");
-            let answer = adapted((&Method::POST, &uri), Some(&accept), forbidden);
+            let answer = adapted(&Method::POST, &uri, Some(&accept), forbidden);
             assert_eq!(answer.status(), status);
         }
     }

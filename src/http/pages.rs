@@ -1,11 +1,11 @@
-//! Writes the answers that list the registry, page by page.
+//! Writes the responses that list the registry, page by page.
 //!
-//! A short answer is written under one lock. Each page of a long one is a read of its own, which delays others by
-//! at most a millisecond. Changes between two pages are visible only in the later one, so a
-//! producer that disconnects and returns, or moves to another member, may be missing or listed
-//! twice.
+//! A small response is written under one lock. Each page of a large response is a separate read, which delays other
+//! readers and writers by at most a millisecond. A change between two pages is visible only in the later page, so a
+//! producer that reconnects, or moves to another member, may be missing or listed twice.
 //!
-//! Pending registrations are merged in. They were found before the registry is read, so it may have them by now.
+//! Pending registrations are merged in. They are collected before the registry is read, so the registry may already
+//! contain some of them.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,13 +36,13 @@ const NAMES: usize = 500;
 /// Number of producers, or of nodes and their topics, per page.
 const PRODUCERS: usize = 200;
 
-/// Limit of names and claims in a short answer about producers.
+/// Limit of names and claims in a small response about producers.
 const SHORT: usize = 500;
 
-/// Limit of names in a short list.
+/// Limit of names in a small list of topics or channels.
 const SHORT_LIST: usize = 1000;
 
-/// One of nsqlookupd's reads.
+/// One of nsqlookupd's read requests.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Listing {
     /// GET /lookup of this topic.
@@ -58,7 +58,7 @@ pub enum Listing {
 }
 
 impl Listing {
-    /// The topic that it is about; `None` for the whole registry.
+    /// The topic that is queried; `None` if the listing covers the whole registry.
     pub(super) fn topic(&self) -> Option<&str> {
         match self {
             Listing::Lookup(topic) | Listing::Channels(topic) => Some(topic),
@@ -66,7 +66,7 @@ impl Listing {
         }
     }
 
-    /// The pending registrations that belong into it; `None` if it shows committed state only.
+    /// Selects the pending registrations to include; `None` if the listing shows committed state only.
     pub(super) fn scope(&self) -> Option<Scope> {
         match self {
             Listing::Lookup(topic) => Some(Scope::Lookup(topic.as_str().into())),
@@ -77,13 +77,13 @@ impl Listing {
         }
     }
 
-    /// A revision since which no event has changed the answer.
+    /// A revision since which no event has changed the response.
     pub(super) fn revision(&self, db: &RegistrationDb) -> Revision {
         self.topic()
             .map_or(db.revision(), |topic| db.topic_revision(topic))
     }
 
-    /// Whether the answer may be written under one lock, by a thread that serves sockets.
+    /// Whether the response is small enough to be written under one lock, on a thread that also serves sockets.
     pub(super) fn is_short(&self, db: &RegistrationDb, pending: &Pending) -> bool {
         match self {
             Listing::Lookup(topic) => db.size_of(topic) + pending.nsqds.len() <= SHORT,
@@ -98,7 +98,7 @@ impl Listing {
         }
     }
 
-    /// The whole answer, and when it may be reused. `None` if the topic is not listed.
+    /// Returns the whole body, and the conditions for reusing it. Returns `None` if the topic is not listed.
     pub fn at_once(
         &self,
         db: &RegistrationDb,
@@ -112,7 +112,7 @@ impl Listing {
         Some((body, validity))
     }
 
-    /// Writes the answer. Returns when it may be reused; `None` if never.
+    /// Writes the body. Returns the conditions for reusing it, or `None` if it must not be cached.
     pub(super) fn write(
         &self,
         source: &impl Source,
@@ -121,7 +121,7 @@ impl Listing {
         lifetimes: Lifetimes,
         page: &mut impl Page,
     ) -> Result<Option<Validity>, HttpError> {
-        // Before the first page, because later changes may be in some pages only.
+        // Determined before the first page, because later changes may appear in some pages only.
         let validity = source.read(|db| self.validity(db, lifetimes));
         match self {
             Listing::Lookup(topic) => lookup(source, pending, sizes, topic, lifetimes, page)?,
@@ -141,7 +141,7 @@ impl Listing {
             Listing::Lookup(topic) => db.next_expiry(topic, lifetimes),
             Listing::Channels(_) | Listing::Topics => None,
             Listing::Nodes if db.no_member_is_away() => None,
-            // /debug is the largest answer, and rarely repeated.
+            // /debug is the largest response, and is rarely repeated.
             Listing::Nodes | Listing::Debug => return None,
         };
         Some(Validity {
@@ -151,16 +151,16 @@ impl Listing {
     }
 }
 
-/// Says for which requests an answer is correct.
+/// The conditions under which a cached response is still correct.
 #[derive(Debug, Clone)]
 pub struct Validity {
-    /// The answer includes all changes up to this revision.
+    /// The response includes all changes up to this revision.
     pub(super) revision: Revision,
-    /// Within these times, no tombstone ends and no absent member becomes hidden.
+    /// Within this range, no tombstone expires and no member that is away becomes hidden.
     pub(super) times: Range<UnixMillis>,
 }
 
-/// The source of the pages.
+/// The registry from which pages are read.
 pub(super) trait Source {
     /// Runs a short query.
     fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T;
@@ -178,7 +178,7 @@ impl Source for RegistrationDb {
     }
 }
 
-/// The page sizes.
+/// The number of items per page.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sizes {
     names: usize,
@@ -194,8 +194,8 @@ impl Default for Sizes {
     }
 }
 
-/// Writes the items of all pages. `after` returns the page after a position, and the position to continue after, if
-/// there are more.
+/// Writes the items of all pages. `read_page` returns the page after a cursor, and the next cursor if there are more
+/// pages.
 fn for_each<T, P, W: Page>(
     source: &impl Source,
     after: impl Fn(&RegistrationDb, Option<P>) -> (Vec<T>, Option<P>),
@@ -216,8 +216,8 @@ fn for_each<T, P, W: Page>(
     }
 }
 
-/// Collects the items of all pages, sorted and without duplicates; `None` if the topic is not listed.
-/// `after` is as for [`for_each`].
+/// Collects the items of all pages, sorted and without duplicates; `None` if the topic is not listed. `read_page` is as
+/// for [`write_all_pages`].
 fn collect<T: Ord, P>(
     source: &impl Source,
     after: impl Fn(&RegistrationDb, Option<P>) -> Option<(Vec<T>, Option<P>)>,
@@ -232,7 +232,7 @@ fn collect<T: Ord, P>(
         items.extend(some);
         page.done()?;
         if next.is_none() {
-            // Each page is sorted already, or nearly, which the stable sort makes use of.
+            // Each page is already sorted or nearly sorted, which makes the stable sort fast.
             items.sort();
             items.dedup();
             return Ok(Some(items));
@@ -289,7 +289,7 @@ fn lookup(
     page.raw(b",\"producers\":[");
     let mut first = true;
     let mut unlisted = unlisted(pending);
-    // The page may wait for memory, which it must not do while the registry is locked.
+    // The writer may wait for memory, which it must not do while the registry is locked.
     let mut written = Vec::new();
     for some in numbers.unwrap_or_default().chunks(sizes.producers) {
         written.clear();
@@ -311,8 +311,8 @@ fn lookup(
     Ok(())
 }
 
-/// Writes the JSON of a [`Producer`]. The serializer would take most of the time of a large lookup, because it also
-/// searches the names of the fields for characters to escape.
+/// Writes the JSON of a [`Producer`] by hand. The serializer would take most of the time of a large lookup, because it
+/// also scans the field names for characters to escape.
 fn write_producer(view: ProducerView<'_>, page: &mut impl Page) {
     let Producer {
         remote_address,
@@ -359,7 +359,7 @@ fn unlisted(pending: &Pending) -> BTreeMap<&ProducerId, &PendingNsqd> {
     pending.nsqds.iter().collect()
 }
 
-/// GET /nodes. Returns whether a tombstone is shown, which ends without an event.
+/// GET /nodes. Returns whether the response shows a tombstone, because tombstones expire without an event.
 fn nodes(
     source: &impl Source,
     pending: &Pending,
@@ -434,7 +434,7 @@ pub(super) fn nsqds(
     Ok(())
 }
 
-/// GET /prometheus/targets. The port is that of an exporter, or else nsqd's own.
+/// GET /prometheus/targets. `port` is the port of an exporter; without it, each nsqd's HTTP port is used.
 pub(super) fn scrape_targets(
     source: &impl Source,
     sizes: Sizes,
@@ -457,7 +457,7 @@ pub(super) fn scrape_targets(
     Ok(())
 }
 
-/// GET /pinned. With a set, only what that declares.
+/// GET /pinned. With a `set`, lists only the names that the set declares.
 pub(super) fn pinned(
     source: &impl Source,
     sizes: Sizes,
@@ -593,8 +593,8 @@ fn debug_entry(
     page.done()
 }
 
-/// Adds the topics that did not fit into the node's page. All are needed before the node is written,
-/// since its tombstones come before its topics.
+/// Adds the topics that did not fit into the node's page. All topics are needed before the node is written, because its
+/// tombstones come before its topics.
 fn complete(
     source: &impl Source,
     sizes: Sizes,
@@ -632,7 +632,7 @@ fn channels_of<'a, S: Source>(
     move |last: Option<&str>| source.read(|db| db.channels_after(topic, last, sizes.names))
 }
 
-/// Writes a sorted list of names, page by page until one is empty, with the pending ones in their places.
+/// Writes a sorted list of names, reading pages until one is empty, and merges the pending names into it.
 fn names(
     after: impl Fn(Option<&str>) -> Option<Vec<Arc<str>>>,
     pending: &BTreeSet<Arc<str>>,
@@ -735,15 +735,18 @@ impl<'a> From<(ProducerView<'a>, Option<u64>)> for DebugProducer<&'a str> {
     }
 }
 
-/// `None` if the topic is not listed. `heard` says when a producer last sent a PING here.
+/// GET /explain for all producers of a topic. Returns `None` if the topic is not listed. `since_last_ping` returns the
+/// time since a producer last sent a PING to this member.
 pub(in crate::http) fn explain(
     source: &impl Source,
     pending: &Pending,
-    sizes: Sizes,
-    (topic, lifetimes): (&str, Lifetimes),
-    (heard, around): (impl Fn(&ProducerId) -> Option<Duration>, &Around),
+    topic: &str,
+    lifetimes: Lifetimes,
+    heard: impl Fn(&ProducerId) -> Option<Duration>,
+    around: &Around,
     page: &mut impl Page,
 ) -> Result<Option<()>, NotBuilt> {
+    let sizes = Sizes::default();
     let claims = |db: &RegistrationDb, behind| db.claimants_after(topic, None, behind, sizes.names);
     let numbers = collect(source, claims, page)?;
     if numbers.is_none() && pending.is_empty() {
@@ -780,7 +783,7 @@ pub(in crate::http) fn explain(
         );
     }
     page.raw(b"],\"summary\":");
-    page.json(&of_topic(topic, (listed, registered), keeping));
+    page.json(&of_topic(topic, listed, registered, keeping));
     page.raw(b"}");
     Ok(Some(()))
 }

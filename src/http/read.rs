@@ -1,4 +1,5 @@
-//! Provides the registry to reads with the requested consistency, adds pending registrations, and marks stale answers.
+//! Provides the registry to reads with the requested consistency, adds pending registrations, and marks stale
+//! responses.
 
 use std::time::{Duration, Instant};
 
@@ -19,13 +20,13 @@ use crate::metrics::Read;
 use crate::nsqd::keeper::Keeper;
 use crate::nsqd::owner::{Pending, PendingScan, Scope};
 
-/// Deadline of a barrier: longer than an election, and short enough to answer within a second.
+/// Longer than an election, and short enough to respond within a second.
 pub(super) const BARRIER: Duration = Duration::from_millis(900);
 
-/// The consistency that a client requests with the argument `consistency`.
+/// The consistency that a client requests with the query parameter `consistency`.
 ///
-/// The extractor ignores malformed queries, because nsqlookupd reads no arguments at the endpoints
-/// that use it.
+/// The extractor ignores malformed queries, because nsqlookupd reads no parameters at the endpoints that use the
+/// extractor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Consistency {
     /// Linearizable if there is a quorum; otherwise stale, and marked as such.
@@ -70,8 +71,8 @@ pub(super) struct RegistryRead {
     staleness: Option<Duration>,
 }
 
-/// Makes a barrier, unless the client requests a stale read. `barrier` is its deadline; a read that
-/// must be linearizable may take up to [`BARRIER`].
+/// Waits up to `barrier_timeout` for a read barrier (ReadIndex; Raft thesis, 6.4), unless the client requests a stale
+/// read. A read that must be linearizable waits up to [`BARRIER_TIMEOUT`] instead.
 pub(super) async fn begin_read(
     context: &Context,
     consistency: Consistency,
@@ -105,19 +106,20 @@ pub(super) async fn begin_read(
 }
 
 impl RegistryRead {
-    /// Answers from the cache; else under one lock if the answer is short; else page by page.
+    /// Serves a listing from the cache if possible. Otherwise a small response is written under one lock, and a large
+    /// response page by page.
     pub(super) async fn list(
         &self,
-        client: (&Context, &ClientSocket),
+        context: &Context,
+        client: &ClientSocket,
         listing: &Listing,
     ) -> Answer {
-        let context = client.0;
         let mut search = self.search_pending(context, || listing.scope());
-        // The result for one topic is small, and nsqds must not wait for the thread of long answers.
+        // The result for one topic is small, and nsqds must not wait for the thread that builds large responses.
         while listing.topic().is_some() && search.step(&self.registry).is_none() {
             tokio::task::yield_now().await;
         }
-        // Without a complete search, it is unknown which cached answer would fit.
+        // Until the search is complete, it is unknown which cached response would match.
         let mut query = None;
         if let Some(pending) = search.step(&self.registry) {
             let query = query.insert(CacheQuery::new(
@@ -136,6 +138,7 @@ impl RegistryRead {
             .map_or(AnswerPool::Registry, |_| AnswerPool::Topic);
         let listing = listing.clone();
         let long = self.build_long(
+            context,
             client,
             pool,
             search,
@@ -144,11 +147,11 @@ impl RegistryRead {
                 listing.write(registry, pending, Sizes::default(), lifetimes, page)
             },
         );
-        // Boxed, because all reads have room for this one: moving it would slow down the short ones.
+        // Boxed, because this future would enlarge the future of every read, and slow down the small ones.
         Box::pin(long).await
     }
 
-    /// `None` if the answer is long.
+    /// Returns `None` if the response is too large to be written under one lock.
     fn list_short(
         &self,
         context: &Context,
@@ -164,7 +167,7 @@ impl RegistryRead {
         let Some((body, validity)) = written else {
             return Some(Err(HttpError::TopicNotFound));
         };
-        // Without spare capacity, which the cache would not count.
+        // Drop the spare capacity, which the cache would not count.
         let body = BuiltBody::from(vec![body.into_boxed_slice().into()]);
         if let Some(validity) = validity {
             context.cache.keep_short(query, validity, &body);
@@ -172,10 +175,12 @@ impl RegistryRead {
         Some(Ok(body))
     }
 
-    /// Builds an answer on the thread of a pool. With a query, it is shared with other requests through the cache.
+    /// Builds a response on the thread of a pool. If there is a `query`, the response is shared with other requests
+    /// through the cache.
     async fn build_long(
         &self,
-        (context, client): (&Context, &ClientSocket),
+        context: &Context,
+        client: &ClientSocket,
         pool: AnswerPool,
         search: PendingSearch,
         query: Option<CacheQuery<'_>>,
@@ -202,7 +207,7 @@ impl RegistryRead {
                 return Ok((body, query.has_pending()));
             }
             let ((validity, has_pending), body) = turn.build(build).await?;
-            // Before the turn ends, so that the next request finds it.
+            // Insert before the permit is released, so that the next request finds the response.
             if let Some((query, validity)) = query.as_ref().zip(validity) {
                 context.cache.keep_long(query, validity, &body);
             }
@@ -214,7 +219,7 @@ impl RegistryRead {
         }
     }
 
-    /// Starts to search for what is pending in a scope.
+    /// Starts the search for the pending registrations in a scope.
     fn search_pending(
         &self,
         context: &Context,
@@ -230,7 +235,7 @@ impl RegistryRead {
         }
     }
 
-    /// Builds a short answer from several reads of the registry.
+    /// Builds a small response from several reads of the registry.
     pub(super) fn reads(
         &self,
         query: impl FnOnce(&Registry, Lifetimes) -> Result<Answer, HttpError>,
@@ -238,7 +243,7 @@ impl RegistryRead {
         self.marked(query(&self.registry, self.lifetimes), false)
     }
 
-    /// Whether its answers may contain pending registrations. A linearizable read shows committed state only.
+    /// Whether the response may contain pending registrations. A linearizable read shows committed state only.
     pub(super) fn includes_pending(&self) -> bool {
         self.consistency != Consistency::Linearizable
     }
@@ -253,7 +258,7 @@ impl RegistryRead {
         self.registry.watch(topic)
     }
 
-    /// Reads the registry as it is now, without another barrier.
+    /// Returns a read of the registry's current state that relies on the barrier of this read.
     pub(super) fn again(&self, context: &Context) -> RegistryRead {
         RegistryRead {
             registry: self.registry.clone(),
@@ -263,7 +268,7 @@ impl RegistryRead {
         }
     }
 
-    /// The same read with a new barrier.
+    /// Repeats this read with a new barrier.
     pub(super) async fn renewed(&self, context: &Context) -> Result<RegistryRead, HttpError> {
         begin_read(context, self.consistency, BARRIER).await
     }
@@ -275,39 +280,46 @@ impl RegistryRead {
         Some(Duration::from_millis(at.saturating_sub(lifetimes.now)))
     }
 
-    /// Whether this member can have missed changes only within this time, or may miss any, because
-    /// the client accepts a stale answer.
+    /// Whether this member's staleness is within the limit, or the client accepts stale responses anyway.
     pub(super) fn is_current(&self, within: Duration) -> bool {
         self.is_stale() || self.registry.staleness() <= within
     }
 
-    /// Builds a long answer from many short reads of the registry, with committed state only.
+    /// Builds a large response from many short reads of the registry, with committed state only.
     pub(super) async fn long(
         self,
-        client: (&Context, &ClientSocket),
+        context: &Context,
+        client: &ClientSocket,
         pool: AnswerPool,
         build: impl FnOnce(&Registry, &mut PooledPage, Lifetimes) -> Result<(), HttpError>
         + Send
         + 'static,
     ) -> Answer {
-        self.long_with_pending(client, pool, None, move |registry, _, page, lifetimes| {
-            build(registry, page, lifetimes)
-        })
+        self.long_with_pending(
+            context,
+            client,
+            pool,
+            None,
+            move |registry, _, page, lifetimes| build(registry, page, lifetimes),
+        )
         .await
     }
 
-    /// The same with what is pending in a scope. `build` removes whatever it does not put into the answer.
+    /// Builds a large response that includes the pending registrations in a scope. `build` must remove those
+    /// registrations that it does not put into the response.
     pub(super) async fn long_with_pending(
         self,
-        client: (&Context, &ClientSocket),
+        context: &Context,
+        client: &ClientSocket,
         pool: AnswerPool,
         scope: Option<Scope>,
         build: impl FnOnce(&Registry, &mut Pending, &mut PooledPage, Lifetimes) -> Result<(), HttpError>
         + Send
         + 'static,
     ) -> Answer {
-        let search = self.search_pending(client.0, || scope);
+        let search = self.search_pending(context, || scope);
         let long = self.build_long(
+            context,
             client,
             pool,
             search,
@@ -319,7 +331,7 @@ impl RegistryRead {
         long.await
     }
 
-    /// Marks a stale answer. Errors can be stale as well.
+    /// Marks the response if it is stale or has pending registrations. Error responses can be stale as well.
     pub(super) fn marked(&self, answer: Result<Answer, HttpError>, has_pending: bool) -> Answer {
         let answer = answer.unwrap_or_else(Answer::from);
         match (self.staleness, self.consistency) {
@@ -352,7 +364,7 @@ impl PendingSearch {
         }
     }
 
-    /// Does the remaining steps, on the thread of a long answer.
+    /// Runs the remaining steps, on the thread that builds a large response.
     fn finish(mut self, registry: &Registry, page: &mut PooledPage) -> Result<Pending, NotBuilt> {
         loop {
             self.step(registry);

@@ -1,12 +1,11 @@
-//! Waits for answers to change: for long polls, and for `/watch`, which sends each as a server-sent event.
+//! Waits for responses to change: for long polls, and for `/watch`, which sends each response as a server-sent event.
 //!
-//! A watcher is a read that is repeated when the registry reports a change of its topic, or the
-//! pending registrations change. Only the
-//! newest answer counts, so a slow client misses intermediate answers, never the last one, and
-//! nothing is queued for it. Two answers are the same if their [`Index`] is.
+//! A watcher repeats a read when the registry reports a change of its topic, or when the pending registrations change.
+//! Only the newest response matters, so nothing is queued for a slow client: it misses intermediate responses, but
+//! never the last one. Responses are compared by their [`BodyHash`].
 //!
-//! The answer to a long poll follows a barrier, like that to any other read. Of the events of a
-//! stream, only the first does: the others follow an applied change.
+//! The response to a long poll follows a barrier, like any other read. In a stream, only the first event follows a
+//! barrier; later events follow an applied change.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -32,17 +31,17 @@ use crate::http::pages::Listing;
 use crate::http::read::RegistryRead;
 use crate::http::{Context, Shared};
 
-/// The longest time that a long poll waits. Longer ones are shortened.
+/// Larger values of `wait` are reduced to this limit.
 const LONGEST_WAIT: Duration = Duration::from_secs(10 * 60);
 
-/// The arguments `wait` and `index` of a read.
+/// The query parameters `wait` and `index` of a read.
 ///
 /// The extractor ignores malformed queries, as [`Consistency`](crate::http::read::Consistency) does.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct LongPoll {
-    /// How long to wait for another answer than `seen`; `None` for a plain read.
+    /// How long to wait for a response that differs from the client's; `None` for a plain read.
     wait: Option<Duration>,
-    /// The answer that the client has.
+    /// The hash of the response that the client already has.
     seen: Option<Index>,
 }
 
@@ -61,34 +60,38 @@ impl<S: Sync> FromRequestParts<S> for LongPoll {
 
 impl LongPoll {
     fn of(arguments: &Arguments) -> Result<LongPoll, HttpError> {
-        let wait = arguments.get("wait").map(|wait| parse_duration(&wait));
-        let wait = wait.transpose();
-        let wait = wait.map_err(|_| HttpError::InvalidArg("WAIT"))?;
+        let wait = arguments
+            .get("wait")
+            .map(|wait| parse_duration(&wait))
+            .transpose()
+            .map_err(|_| HttpError::InvalidArg("WAIT"))?;
         Ok(LongPoll {
             wait: wait.map(|wait| wait.min(LONGEST_WAIT)),
             seen: arguments.get("index").and_then(|text| Index::parse(&text)),
         })
     }
 
-    /// Answers a read: at once, or when the answer is not the one that the client has.
+    /// Responds to a plain read immediately, and to a long poll once the response differs from the client's.
     pub(super) async fn answer(
         self,
-        (context, client): (&Context, &ClientSocket),
+        context: &Context,
+        client: &ClientSocket,
         listing: Listing,
         read: RegistryRead,
     ) -> Result<Answer, HttpError> {
         match self.wait {
-            None => Ok(read.list((context, client), &listing).await),
-            // Boxed, so that reads which do not wait stay small.
+            None => Ok(read.list(context, client, &listing).await),
+            // Boxed, so that the futures of plain reads stay small.
             Some(wait) => {
-                Box::pin(self.wait_for_another((context, client), listing, wait, read)).await
+                Box::pin(self.wait_for_another(context, client, listing, wait, read)).await
             }
         }
     }
 
     async fn wait_for_another(
         self,
-        (context, client): (&Context, &ClientSocket),
+        context: &Context,
+        client: &ClientSocket,
         listing: Listing,
         wait: Duration,
         read: RegistryRead,
@@ -114,11 +117,11 @@ impl LongPoll {
 /// Why a watcher stops waiting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Woken {
-    /// The answer may have changed.
+    /// The response may have changed.
     Changed,
-    /// The time has passed.
+    /// The deadline has passed.
     TimeUp,
-    /// The client has disconnected, another one needs its place, or the member stops.
+    /// The client has disconnected, the watcher was evicted, or the member is stopping.
     Ended,
 }
 
@@ -129,9 +132,9 @@ pub(super) struct Watcher {
     watch: Watch,
     pending: watch::Receiver<()>,
     begun: RegistryRead,
-    /// When the last answer may change without an event.
+    /// When the last response may change without an event.
     expires: Option<Instant>,
-    /// Taken when it waits for the first time.
+    /// Acquired when the watcher first waits.
     slot: Option<Slot>,
 }
 
@@ -154,7 +157,7 @@ impl Watcher {
         }
     }
 
-    /// Counts this watcher.
+    /// Counts this watcher towards the limit of watchers.
     fn admit(&mut self, context: &Context) -> Result<(), HttpError> {
         if self.slot.is_none() {
             let slot = context.watch_slots.try_enter(self.client.remote().ip());
@@ -165,28 +168,30 @@ impl Watcher {
         Ok(())
     }
 
-    /// Whether this member can have missed changes only within this time.
+    /// Whether this member's staleness is within the limit, or the client accepts stale responses anyway.
     fn is_current(&self, within: Duration) -> bool {
         self.begun.is_current(within)
     }
 
-    /// Makes a barrier: this member may have been cut off while it waited.
+    /// Waits for a new barrier, because this member may have been partitioned while the watcher waited.
     async fn renew(&mut self, context: &Context) -> Result<(), HttpError> {
         self.begun = self.begun.renewed(context).await?;
         Ok(())
     }
 
-    /// Reads the answer as it is now.
+    /// Reads the current response.
     async fn ask(&mut self, context: &Context) -> Complete {
         let read = self.begun.again(context);
-        let expires = self.listing.topic();
-        let expires = expires.and_then(|topic| read.until_expiry(topic));
-        self.expires = expires.map(|left| Instant::now() + left);
-        let answer = read.list((context, &self.client), &self.listing).await;
+        self.expires = self
+            .listing
+            .topic()
+            .and_then(|topic| read.until_expiry(topic))
+            .map(|left| Instant::now() + left);
+        let answer = read.list(context, &self.client, &self.listing).await;
         answer.complete().await
     }
 
-    /// Waits until this moment. Returns `false` if the watcher must end before.
+    /// Returns `false` if the watcher is cancelled before the deadline.
     async fn pause(&self, until: Instant) -> bool {
         tokio::select! {
             () = tokio::time::sleep_until(until) => true,
@@ -194,7 +199,7 @@ impl Watcher {
         }
     }
 
-    /// Waits for a change since the answer was last read.
+    /// Waits for a change since the response was last read.
     async fn wait(&mut self, context: &Context, until: Instant) -> Result<Woken, HttpError> {
         self.admit(context)?;
         let expires = self.expires.filter(|expires| *expires < until);
@@ -211,7 +216,7 @@ impl Watcher {
     }
 }
 
-/// Resolves when the client has left, another one needs its place, or the member stops.
+/// Resolves when the client has disconnected, the watcher is evicted, or the member is stopping.
 async fn ended(client: &ClientSocket, slot: &Option<Slot>) {
     let displaced = async {
         match slot {
@@ -225,53 +230,52 @@ async fn ended(client: &ClientSocket, slot: &Option<Slot>) {
     }
 }
 
-/// Interval between comments on a silent stream: shorter than the idle timeouts of proxies, and
-/// long enough that thousands of streams cost next to nothing.
+/// Interval between comments on an idle stream: shorter than the idle timeouts of proxies, and long enough that
+/// thousands of streams cost next to nothing.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
 
-/// A member that may have missed changes for longer ends its streams, so that clients continue at
-/// another one.
+/// A member that may have missed changes for longer closes its streams, so that clients continue at another member.
 const OUT_OF_SYNC: Duration = Duration::from_secs(10);
 
-/// Answers above this size are built on a thread that others wait for, so each client gets one of
-/// them per [`LARGE_INTERVAL`].
+/// Responses above this size are built on a thread that other requests wait for, so each client gets at most one such
+/// response per [`LARGE_EVENT_INTERVAL`].
 const LARGE: usize = 64 * 1024;
 const LARGE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Pause after an answer that could not be built. It doubles up to [`KEEP_ALIVE`], because some answers are
-/// too large.
+/// Delay after a response could not be built. It doubles up to [`KEEP_ALIVE_INTERVAL`], because some responses are
+/// always too large.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// The beginning of a stream. Makes browsers reconnect a second after its end.
+/// Sent at the start of a stream. It makes browsers reconnect one second after the stream has closed.
 pub(in crate::http) const RECONNECT: Bytes = Bytes::from_static(b"retry: 1000\n\n");
 const COMMENT: Bytes = Bytes::from_static(b":\n\n");
 
-/// A stream of events. The next one is built once hyper has room for it, so a slow client delays
-/// only itself, and nothing is queued for it.
+/// A stream of server-sent events. The next event is built once hyper has room for it, so a slow client delays only
+/// itself, and nothing is queued for it.
 pub(in crate::http) struct Events {
     chunks: IntoIter<Bytes>,
     next: Pin<Box<dyn Future<Output = Next> + Send>>,
 }
 
-/// The chunks to send, and what follows them; `None` at the end of the stream.
+/// The chunks to send, and the state of the stream afterwards; `None` at the end of the stream.
 type Next = Option<(Vec<Bytes>, Between)>;
 
-/// A stream between two events.
+/// The state of a stream between two events.
 struct Between {
     context: Shared,
     watcher: Watcher,
-    /// The last answer that the client has.
+    /// The hash of the last response that the client has.
     seen: Option<Index>,
-    /// Whether the answer may have changed since it was last read.
+    /// Whether the response may have changed since it was last read.
     is_due: bool,
-    /// When it may be read again.
+    /// The earliest time for the next read.
     earliest: Instant,
-    /// The pause after the next answer that cannot be built.
+    /// The delay if the next response cannot be built.
     retry: Duration,
 }
 
 impl Events {
-    /// Starts a stream of the watcher's answers. The client already has the answer `seen`.
+    /// Starts a stream of the watcher's responses. The client already has the response with the hash `client_hash`.
     pub(in crate::http) fn new(
         context: Shared,
         mut watcher: Watcher,
@@ -306,7 +310,7 @@ impl Between {
                 if !answer.is_state() {
                     self.earliest = Instant::now() + self.retry;
                     self.retry = (2 * self.retry).min(KEEP_ALIVE);
-                    // Also shows whether the client is still there.
+                    // Writing the comment also detects a client that has disconnected.
                     return Some((vec![COMMENT], self));
                 }
                 if let Some(answer) = self.news(answer) {
@@ -324,7 +328,7 @@ impl Between {
         }
     }
 
-    /// Notes that the answer was read, and returns it if the client does not have it.
+    /// Records that the response was read, and returns it if the client does not have it yet.
     fn news(&mut self, answer: Complete) -> Option<Complete> {
         self.is_due = false;
         self.retry = RETRY;
@@ -337,7 +341,7 @@ impl Between {
     }
 }
 
-/// The answer as an event. Its JSON has no line breaks.
+/// Encodes a response as a server-sent event. Its JSON has no line breaks.
 fn event(answer: Complete) -> Vec<Bytes> {
     let head = format!("id: {}\ndata: ", answer.index);
     let mut chunks = vec![Bytes::from(head)];

@@ -93,8 +93,7 @@ impl HttpMetrics {
         self.stalled.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Writes the metrics. `building` and `bytes` are the number and memory of long responses, `cached` is the
-    /// memory of the cache.
+    /// Encodes the metrics. `builds_in_progress` and `pool_bytes` are the number and the memory of large responses.
     pub(super) fn show(&self, page: &mut Page, building: usize, bytes: usize, cached: usize) {
         self.show_requests(page);
         page.counter(

@@ -1,4 +1,4 @@
-//! Tests that cached answers equal freshly built ones, and that the cache stays within its limits.
+//! Tests that cached responses equal freshly built ones, and that the cache stays within its limits.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -81,7 +81,6 @@ impl World {
         CacheQuery::new(listing, &self.db, pending, self.now)
     }
 
-    /// Builds an answer and keeps it.
     fn build(&self, cache: &AnswerCache, listing: &Listing, pending: &Pending) -> Option<Vec<u8>> {
         let (body, validity) = listing.at_once(&self.db, pending, self.lifetimes())?;
         if let Some(validity) = validity {
@@ -195,7 +194,7 @@ impl Source for Changing<'_> {
     }
 }
 
-/// Builds a long answer while the registry changes, and keeps it.
+/// Builds a large response while the registry changes, and caches it.
 fn build_while_changing(
     world: &mut World,
     random: &mut StdRng,
@@ -251,7 +250,7 @@ async fn a_cached_answer_equals_a_fresh_one() {
     assert!(hits > 5_000 && hits_with_pending > 2_000, "{hits} hits");
 }
 
-/// A world in which producer 0 has the topic `a`, and producer 1 the topic `b`.
+/// Producer 0 has the topic `a`, and producer 1 has the topic `b`.
 fn two_topics() -> World {
     let mut world = World::default();
     for (host, topic) in [(0, "a"), (1, "b")] {
@@ -314,9 +313,9 @@ fn short_and_long_answers_have_separate_limits() {
         let query = world.query(&listing, &none);
         cache.keep_short(&query, validity(), &short);
         assert!(cache.get(&query).is_some() && cache.get(&nodes).is_some());
-        assert!(lock(&cache.short).bytes <= MAX_SHORT_BYTES);
+        assert!(cache.short.lock().bytes <= MAX_SHORT_BYTES);
     }
     cache.keep_long(&nodes, validity(), &body(MAX_LONG_BYTES / 2));
     assert!(cache.get(&nodes).is_none(), "it is too long");
-    assert_eq!(lock(&cache.long).bytes, 0);
+    assert_eq!(cache.long.lock().bytes, 0);
 }

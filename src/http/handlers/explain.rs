@@ -24,7 +24,6 @@ use crate::http::error::HttpError;
 use crate::http::explanation::{Around, sentence};
 use crate::http::long_answers::{AnswerPool, Page};
 use crate::http::pages;
-use crate::http::pages::Sizes;
 use crate::http::read::{BARRIER, Consistency, begin_read};
 use crate::nsqd::keeper::Keeper;
 use crate::nsqd::owner::{Pending, Scope};
@@ -44,7 +43,8 @@ pub(in crate::http) async fn explain(
     let read = begin_read(&context, Consistency::of(&arguments)?, BARRIER).await?;
     let keeper = context.keeper.clone();
     let long = read.long_with_pending(
-        (&context, &client),
+        &context,
+        &client,
         AnswerPool::Topic,
         Some(Scope::Lookup(topic.as_str().into())),
         move |registry, pending, page, lifetimes| {
@@ -58,14 +58,7 @@ pub(in crate::http) async fn explain(
                 .map(|explained| page.json(&explained))
             } else {
                 let heard = |producer: &ProducerId| keeper.silence(producer);
-                pages::explain(
-                    registry,
-                    pending,
-                    Sizes::default(),
-                    (&topic, lifetimes),
-                    (heard, &around),
-                    page,
-                )?
+                pages::explain(registry, pending, &topic, lifetimes, heard, &around, page)?
             };
             found.ok_or_else(|| not_found(registry, &topic, &around))
         },

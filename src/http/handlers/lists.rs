@@ -1,5 +1,5 @@
-//! Answers GET /lookup, which consumers poll for the producers of a topic, /watch, which follows them, and the
-//! listings: /topics, /channels, /nodes, /debug, /nsqds, /pinned, and /prometheus/targets.
+//! Serves GET /lookup, which consumers poll for the producers of a topic, /watch, which streams changes of the
+//! producers, and the listings: /topics, /channels, /nodes, /debug, /nsqds, /pinned, and /prometheus/targets.
 
 use std::time::Duration;
 
@@ -19,8 +19,8 @@ use crate::http::read::{BARRIER, Consistency, begin_read};
 use crate::http::watching::{Events, LongPoll, Watcher};
 use crate::nsqd::owner::Scope;
 
-/// Deadline of the barrier for /channels. nsqd requests the channels of a new topic before it
-/// accepts the topic's first message, and continues without those it does not receive in time.
+/// nsqd requests the channels of a new topic before it accepts the topic's first message, and continues without the
+/// channels if it does not receive them in time.
 const CHANNELS_BARRIER: Duration = Duration::from_millis(400);
 
 /// GET /lookup.
@@ -32,7 +32,7 @@ pub(in crate::http) async fn lookup(
 ) -> Result<Answer, HttpError> {
     let topic = arguments.require("topic", "TOPIC")?;
     let read = begin_read(&context, Consistency::of(&arguments)?, BARRIER).await?;
-    poll.answer((&context, &client), Listing::Lookup(topic), read)
+    poll.answer(&context, &client, Listing::Lookup(topic), read)
         .await
 }
 
@@ -44,8 +44,7 @@ pub(in crate::http) async fn topics(
     poll: LongPoll,
 ) -> Result<Answer, HttpError> {
     let read = begin_read(&context, consistency, BARRIER).await?;
-    poll.answer((&context, &client), Listing::Topics, read)
-        .await
+    poll.answer(&context, &client, Listing::Topics, read).await
 }
 
 /// GET /channels.
@@ -57,7 +56,7 @@ pub(in crate::http) async fn channels(
 ) -> Result<Answer, HttpError> {
     let topic = arguments.require("topic", "TOPIC")?;
     let read = begin_read(&context, Consistency::of(&arguments)?, CHANNELS_BARRIER).await?;
-    poll.answer((&context, &client), Listing::Channels(topic), read)
+    poll.answer(&context, &client, Listing::Channels(topic), read)
         .await
 }
 
@@ -68,7 +67,7 @@ pub(in crate::http) async fn nodes(
     consistency: Consistency,
 ) -> Result<Answer, HttpError> {
     let read = begin_read(&context, consistency, BARRIER).await?;
-    Ok(read.list((&context, &client), &Listing::Nodes).await)
+    Ok(read.list(&context, &client, &Listing::Nodes).await)
 }
 
 /// GET /nsqds.
@@ -80,7 +79,8 @@ pub(in crate::http) async fn nsqds(
     let read = begin_read(&context, consistency, BARRIER).await?;
     let keeper = context.keeper.clone();
     let long = read.long_with_pending(
-        (&context, &client),
+        &context,
+        &client,
         AnswerPool::Registry,
         Some(Scope::Connections),
         move |registry, pending, page, lifetimes| {
@@ -106,14 +106,17 @@ pub(in crate::http) async fn scrape_targets(
     client: ClientSocket,
     arguments: Arguments,
 ) -> Result<Answer, HttpError> {
-    let port = arguments.get("port").map(|port| match port.parse() {
-        Ok(0) | Err(_) => Err(HttpError::InvalidArg("PORT")),
-        Ok(port) => Ok(port),
-    });
-    let port = port.transpose()?;
+    let port = arguments
+        .get("port")
+        .map(|port| match port.parse() {
+            Ok(0) | Err(_) => Err(HttpError::InvalidArg("PORT")),
+            Ok(port) => Ok(port),
+        })
+        .transpose()?;
     let read = begin_read(&context, Consistency::of(&arguments)?, BARRIER).await?;
     let long = read.long(
-        (&context, &client),
+        &context,
+        &client,
         AnswerPool::Registry,
         move |registry, page, lifetimes| {
             let sizes = Sizes::default();
@@ -134,7 +137,8 @@ pub(in crate::http) async fn pinned(
     let set = arguments.name("set", "SET")?;
     let read = begin_read(&context, Consistency::of(&arguments)?, BARRIER).await?;
     let long = read.long(
-        (&context, &client),
+        &context,
+        &client,
         AnswerPool::Registry,
         move |registry, page, _| {
             let sizes = Sizes::default();
@@ -151,14 +155,14 @@ pub(in crate::http) async fn debug(
     consistency: Consistency,
 ) -> Result<Answer, HttpError> {
     let read = begin_read(&context, consistency, BARRIER).await?;
-    Ok(read.list((&context, &client), &Listing::Debug).await)
+    Ok(read.list(&context, &client, &Listing::Debug).await)
 }
 
 /// The header with which browsers resume a stream.
 const LAST_EVENT_ID: &str = "last-event-id";
 
-/// GET /watch?topic=TOPIC[&index=INDEX]. Without a quorum there is an error, unless the client
-/// accepts stale answers: it may have newer ones from another member.
+/// GET /watch?topic=TOPIC[&index=INDEX]. Without a quorum it fails, unless the client accepts stale responses, because
+/// the client may already have a newer response from another member.
 pub(in crate::http) async fn watch(
     State(context): State<Shared>,
     client: ClientSocket,
@@ -172,8 +176,9 @@ pub(in crate::http) async fn watch(
     };
     let read = begin_read(&context, consistency, BARRIER).await?;
     // A browser that reconnects repeats the query, so the header is newer.
-    let resumed = headers.get(LAST_EVENT_ID);
-    let resumed = resumed.and_then(|index| Index::parse(index.to_str().ok()?));
+    let resumed = headers
+        .get(LAST_EVENT_ID)
+        .and_then(|index| Index::parse(index.to_str().ok()?));
     let seen = resumed.or_else(|| Index::parse(&arguments.get("index")?));
     let watcher = Watcher::new(
         &context,

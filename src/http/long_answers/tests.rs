@@ -54,7 +54,7 @@ fn pool(chunks: usize) -> Arc<Pool> {
     Arc::new(Pool::new(chunks, WATCHDOG))
 }
 
-/// Builds an answer of this length.
+/// Builds a response of this length.
 async fn fill(pool: &Pool, bytes: usize) -> Result<BuiltBody, NotBuilt> {
     let caller = Caller::new().await;
     let build = move |page: &mut PooledPage| {
@@ -71,7 +71,7 @@ async fn fill(pool: &Pool, bytes: usize) -> Result<BuiltBody, NotBuilt> {
 /// The result at the end of each page.
 type Pages = mpsc::UnboundedReceiver<Result<(), NotBuilt>>;
 
-/// Builds pages until it is interrupted.
+/// Builds pages until the build is cancelled.
 fn endless(pool: &Arc<Pool>, caller: &Caller) -> (JoinHandle<Result<(), NotBuilt>>, Pages) {
     let (pages, written) = mpsc::unbounded_channel();
     let (pool, client) = (pool.clone(), caller.client.clone());
@@ -89,7 +89,7 @@ fn endless(pool: &Arc<Pool>, caller: &Caller) -> (JoinHandle<Result<(), NotBuilt
     (task, written)
 }
 
-/// Returns why a build has ended.
+/// Returns the error that has ended a build.
 async fn end_of(written: &mut Pages) -> NotBuilt {
     watched(async {
         loop {

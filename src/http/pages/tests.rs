@@ -1,4 +1,4 @@
-//! Tests that answers do not depend on the size of pages, and stay valid while the registry changes.
+//! Tests that responses do not depend on the page size, and stay valid while the registry changes.
 
 use std::cell::{Cell, RefCell};
 
@@ -65,8 +65,11 @@ impl Changing {
         let mut db = self.db.borrow_mut();
         apply(&mut db, 1, sequence, events);
         for topic in TOPICS {
-            let listed = db.producers(topic, LIFETIMES).into_iter().flatten();
-            let listed = listed.map(|view| (topic.into(), view.id.broadcast_address.clone()));
+            let listed = db
+                .producers(topic, LIFETIMES)
+                .into_iter()
+                .flatten()
+                .map(|view| (topic.into(), view.id.broadcast_address.clone()));
             self.listed.borrow_mut().extend(listed);
         }
     }
@@ -102,7 +105,7 @@ fn apply(db: &mut RegistrationDb, member: u64, sequence: u64, events: Vec<Event>
     .unwrap();
 }
 
-/// A producer with a few claims.
+/// Appends the events that attach a producer with a few claims.
 fn attach(random: &mut StdRng, events: &mut Vec<Event>, producer: ProducerId, member: u64) {
     let host = producer.broadcast_address.clone();
     events.push(Event::Attach {
@@ -150,7 +153,7 @@ fn random_registry(seed: u64) -> RegistrationDb {
     db
 }
 
-/// The answer, written in pages of this size; `None` if the topic is not listed.
+/// Returns `None` if the topic is not listed.
 fn paged(listing: &Listing, source: &impl Source, size: usize) -> Option<String> {
     let sizes = Sizes {
         names: size,
@@ -163,7 +166,7 @@ fn paged(listing: &Listing, source: &impl Source, size: usize) -> Option<String>
     Some(String::from_utf8(body).unwrap())
 }
 
-/// The answer, which must be the same for all sizes of pages, and exactly the JSON of its declared type.
+/// Parses the response, which must be the same for all page sizes, and exactly the JSON of its declared type.
 fn answer<T>(listing: &Listing, db: &RegistrationDb) -> Option<T>
 where
     T: serde::Serialize + serde::de::DeserializeOwned,
@@ -212,7 +215,7 @@ fn answers_do_not_depend_on_the_size_of_pages() {
     }
 }
 
-/// An answer must be well-formed, and must not contain anything that was never true.
+/// A response must be well-formed, and must not contain anything that was never true.
 #[test]
 fn answers_stay_valid_if_the_registry_changes_between_pages() {
     for seed in 0..60 {
