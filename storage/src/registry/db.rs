@@ -3,18 +3,17 @@
 //! The counterpart of nsqlookupd's `registration_db.go`, with all its rules in one place:
 //!
 //! - A claim of a channel also claims its topic; releasing a topic releases its channels.
-//! - A topic or channel stays listed when its last claim is removed; an `#ephemeral` one is removed
-//!   with it, whatever removed the claim. (nsqlookupd keeps it on disconnect.)
+//! - A topic or channel stays listed when its last claim is removed. An `#ephemeral` one is removed with its last
+//!   claim, whatever removed the claim. (nsqlookupd keeps it on disconnect.)
 //! - Deleting a topic or channel removes every claim on it; only a new claim brings it back.
-//! - A tombstone belongs to (topic, producer) and ends with the producer's last claim on the topic,
-//!   if not before.
+//! - A tombstone belongs to (topic, producer), and ends when it expires or with the producer's last claim on the topic.
 //! - A topic or channel that has had no producer for too long is removed, unless it is pinned.
-//! - Names are literal; `*` is not a wildcard. (In nsqlookupd it is: one request wipes all.)
+//! - Names are literal; `*` is not a wildcard. (In nsqlookupd it is, so one request can delete everything.)
 //!
 //! # States
 //!
-//! A member's *attachment* to a producer means that it has a session of it; its *claims* are the names
-//! registered there. Lookups list a producer if any of its attachments is listed and claims the topic.
+//! A member's *attachment* to a producer means that the member has a session of the producer. Its *claims* are the
+//! names registered in that session. Lookups list a producer if any of its attachments is listed and claims the topic.
 //!
 //! | state | of | meaning | listed | ends with |
 //! |---|---|---|---|---|
@@ -32,14 +31,14 @@
 //! | tombstoned | topic of a producer | an operator has hidden the producer there | no | its lifetime, or the last claim |
 //! | idle | name | it has no producers | | a claim; removal after a while, unless it is pinned |
 //!
-//! Absent attachments stay listed, since their nsqds are most likely alive. A release at a present
-//! member also removes the name from them.
+//! Absent attachments stay listed, because their nsqds are most likely alive. A release at a present member also
+//! removes the name from the absent attachments.
 //!
 //! # Invariants
 //! - Deterministic: no clock, no randomness, ordered maps wherever order is visible. Time comes
 //!   from events, stamped by the proposer, or from the `now` of a query.
 //! - A batch is applied once: the (incarnation, sequence) of a member only ever grows.
-//! - Every claim of a channel belongs to a claim of its topic, and that to an attachment.
+//! - Every claim of a channel belongs to a claim of its topic, which belongs to an attachment.
 //! - The work of one step is bounded, whatever the event and however large the topic or session.
 //!   What is left over is ignored by queries and removed by [`Event::Sweep`]s.
 //! - [`RegistrationDb::state_hash`] is the sum of the hashes of all [rows](crate::registry::rows).
@@ -108,12 +107,12 @@ pub struct RegistrationDb {
     attachment_numbers: NumberPool,
     /// Attachments that have ended but still have claims to be removed.
     leaving: BTreeSet<AttachmentNumber>,
-    /// Live attachments without a session, each with the end of the last one.
+    /// Live attachments without a session, each with the time at which its last session ended.
     vacant: BTreeMap<AttachmentNumber, UnixMillis>,
     /// Claims of topics that are being removed step by step, while their attachments are live.
     releasing: BTreeSet<(Arc<str>, AttachmentNumber)>,
     topics: HashedMap<Arc<str>, Topic>,
-    /// Topics with remembered releases.
+    /// Topics that have recorded releases.
     given_up: BTreeSet<Arc<str>>,
     deleted: DeletedChannels,
     history: History,
@@ -125,7 +124,7 @@ pub struct RegistrationDb {
     state_hash: u128,
     /// Local to this process, and not part of the replicated state.
     applied_events: u64,
-    /// Local as well.
+    /// Also local to this process.
     revisions: Revisions,
 }
 
@@ -161,7 +160,7 @@ struct Attachment {
     topics: BTreeSet<Arc<str>>,
 }
 
-/// Reports the effect of an applied event to the member that collects notes.
+/// Reports the effect of an applied event to the member that observes notifications.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Note {
     /// A batch of the member was applied, with these refusals.
@@ -215,7 +214,7 @@ impl RegistrationDb {
     }
 }
 
-/// Whether an event was accepted.
+/// Whether an event was accepted or refused.
 type Outcome = std::result::Result<(), Refusal>;
 
 /// The origin of an event, and the member to notify.
@@ -225,7 +224,7 @@ struct Source<'a> {
     origin: Option<Origin>,
     /// The HTTP client that requested the event, if the batch says so.
     client: Option<&'a Requester>,
-    /// The member for which notes are collected.
+    /// The member for which notifications are collected.
     noted: Option<MemberId>,
 }
 
@@ -234,19 +233,19 @@ struct Source<'a> {
 struct Origin {
     member: MemberId,
     incarnation: u64,
-    /// When the batch was made.
+    /// When the batch was created.
     at: UnixMillis,
 }
 
 impl Source<'_> {
-    /// Records a note, if notes are collected for the member concerned.
+    /// Records a notification, if notifications are collected for the affected member.
     fn note(self, of: MemberId, log: &mut RowLog, note: impl FnOnce() -> Note) {
         if self.noted == Some(of) {
             log.note(note());
         }
     }
 
-    /// Records a note, if notes are collected.
+    /// Records a notification, if notifications are collected for any member.
     fn note_own(self, log: &mut RowLog, note: impl FnOnce() -> Note) {
         if self.noted.is_some() {
             log.note(note());
@@ -254,7 +253,7 @@ impl Source<'_> {
     }
 }
 
-/// The value of a key that is known to exist.
+/// Returns the value of a key that must exist.
 fn present<'a, K, Q, V>(map: &'a BTreeMap<K, V>, key: &Q, what: &str) -> Result<&'a V>
 where
     K: Borrow<Q> + Ord,
@@ -263,7 +262,7 @@ where
     found(map.get(key), key, what)
 }
 
-/// As [`present`], mutable.
+/// The mutable variant of [`expect_entry`].
 fn present_mut<'a, K, Q, V>(map: &'a mut BTreeMap<K, V>, key: &Q, what: &str) -> Result<&'a mut V>
 where
     K: Borrow<Q> + Ord,
@@ -272,7 +271,7 @@ where
     found(map.get_mut(key), key, what)
 }
 
-/// The entry that was found for a key that is known to exist.
+/// Turns a missing entry, for a key that must exist, into an error about a violated invariant.
 fn found<T>(entry: Option<T>, key: &(impl Debug + ?Sized), what: &str) -> Result<T> {
     let missing = || Error::invariant(format!("{what} {key:?} is indexed but missing"));
     entry.ok_or_else(missing)

@@ -1,9 +1,9 @@
-//! Answers long queries in pages. Making a page takes bounded time, so that neither the state
-//! machine nor other readers wait while a long answer is built.
+//! Paginates large queries. Reading a page takes bounded time, so that neither the state machine nor other readers wait
+//! while a large response is built.
 //!
-//! Every fact on a page was true when the page was made. A page ends with the position where the
-//! next one starts. Producer numbers are reused, so a number from an earlier page may belong to
-//! another producer by now: every lookup by number is validated again.
+//! Everything on a page was true when the page was read. A page ends with the cursor for the next page. Producer
+//! numbers are reused, so a number from an earlier page may belong to another producer by now; every lookup by number
+//! is therefore validated again.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -63,14 +63,14 @@ pub struct NodePage {
 }
 
 impl RegistrationDb {
-    /// The topics after this one, in order.
+    /// Returns the topics after `topic`, in order.
     pub fn topics_after(&self, topic: Option<&str>, most: usize) -> Vec<Arc<str>> {
         let from = topic.map_or(Unbounded, Excluded);
         let topics = self.topics.range::<str, _>((from, Unbounded));
         topics.take(most).map(|(name, _)| name.clone()).collect()
     }
 
-    /// The topic's channels after this one, in order; `None` if the topic is not listed.
+    /// Returns the topic's channels after `channel`, in order; `None` if the topic is not listed.
     pub fn channels_after(
         &self,
         topic: &str,
@@ -89,8 +89,8 @@ impl RegistrationDb {
             .map_or(0, |topic| topic.channels.len() + topic.claims.len())
     }
 
-    /// The active producers after this number, with their topics, and the number to continue after,
-    /// if there are more. Only the last producer can have further topics.
+    /// Returns the active producers after the cursor, with their topics, and the next cursor if there are more
+    /// producers. Only the last producer can have further topics.
     pub fn nodes_after(
         &self,
         behind: Option<ProducerNumber>,
@@ -118,7 +118,7 @@ impl RegistrationDb {
         (pages, None)
     }
 
-    /// An active producer with its topics after this one; `None` if the producer is not listed.
+    /// Returns an active producer with its topics after `topic`; `None` if the producer is not listed.
     pub fn node_topics_after(
         &self,
         number: ProducerNumber,
@@ -132,8 +132,10 @@ impl RegistrationDb {
         listed.peek()?;
         let mut names = BTreeSet::new();
         for (attachment_number, attachment) in listed {
-            let topics = attachment.topics.range::<str, _>((from, Unbounded));
-            let topics = topics.filter(|name| !self.is_releasing(name, attachment_number));
+            let topics = attachment
+                .topics
+                .range::<str, _>((from, Unbounded))
+                .filter(|name| !self.is_releasing(name, attachment_number));
             names.extend(topics.take(most + 1).cloned());
         }
         let more = names.len() > most;
@@ -150,8 +152,8 @@ impl RegistrationDb {
         })
     }
 
-    /// The next producers after this number, and the number to continue after, if there are more. With lifetimes,
-    /// without inactive ones.
+    /// Returns the producers after the cursor, and the next cursor if there are more producers. If `active_only` is
+    /// set, inactive producers are skipped.
     pub fn producers_after(
         &self,
         behind: Option<ProducerNumber>,
@@ -159,8 +161,7 @@ impl RegistrationDb {
         most: usize,
     ) -> (Vec<ProducerCopy>, Option<ProducerNumber>) {
         let from = behind.map_or(Unbounded, Excluded);
-        let page = self.producers.range((from, Unbounded)).take(most);
-        let page: Vec<_> = page.collect();
+        let page: Vec<_> = self.producers.range((from, Unbounded)).take(most).collect();
         let next = page.last().filter(|_| page.len() == most);
         let is_wanted = |producer: &Producer| {
             active.is_none_or(|lifetimes| {
@@ -176,16 +177,19 @@ impl RegistrationDb {
 
     /// The members that have a session of a producer.
     pub fn members_of(&self, producer: &ProducerId) -> Vec<MemberId> {
-        let producer = self.numbers.get(producer);
-        let producer = producer.and_then(|number| self.producers.get(number));
-        let attachments = producer.into_iter().flat_map(|found| &found.attachments);
-        let present = attachments.filter(|(_, number)| self.is_present(**number));
-        present.map(|(member, _)| *member).collect()
+        self.numbers
+            .get(producer)
+            .and_then(|number| self.producers.get(number))
+            .into_iter()
+            .flat_map(|found| &found.attachments)
+            .filter(|(_, number)| self.is_present(**number))
+            .map(|(member, _)| *member)
+            .collect()
     }
 
-    /// The producers registered for a topic, or for one of its channels, inactive ones included, in
-    /// order of attachments after this one; and the attachment to continue after, if there are
-    /// more. `None` if the topic is not listed.
+    /// Returns the producers that have registered a topic or one of its channels, including inactive producers, in the
+    /// order of their attachments after the cursor. Also returns the next cursor if there are more. Returns `None` if
+    /// the topic is not listed.
     pub fn claimants_after(
         &self,
         topic: &str,
@@ -196,15 +200,16 @@ impl RegistrationDb {
         let topic = self.topics.get(topic)?;
         let (claims, next) = topic.claims_after(behind.as_ref(), most);
         let includes = topic.includes(channel);
-        let claims = claims.filter(|(_, claim)| !claim.releasing && includes(claim));
-        let attachments = claims.filter_map(|(number, _)| self.attachments.get(number));
-        let attachments = attachments.filter(|attachment| !attachment.row.leaving);
-        let numbers = attachments.map(|attachment| attachment.row.producer);
+        let numbers = claims
+            .filter(|(_, claim)| !claim.releasing && includes(claim))
+            .filter_map(|(number, _)| self.attachments.get(number))
+            .filter(|attachment| !attachment.row.leaving)
+            .map(|attachment| attachment.row.producer);
         Some((numbers.collect(), next))
     }
 
-    /// The given producers that are registered for a topic, or for one of its channels, inactive
-    /// ones included, each with the time of its tombstone.
+    /// Returns those of the given producers that have registered a topic or one of its channels, including inactive
+    /// producers, each with the time of its tombstone.
     pub fn debug_copies(
         &self,
         topic: &str,
@@ -224,8 +229,8 @@ impl RegistrationDb {
         claimants.filter_map(copy).collect()
     }
 
-    /// The producers that a topic lists, in order of attachments after this one, and the attachment
-    /// to continue after, if there are more. `None` if the topic is not listed.
+    /// Returns the producers that a topic lists, in the order of their attachments after the cursor, and the next
+    /// cursor if there are more. Returns `None` if the topic is not listed.
     pub fn listed_after(
         &self,
         topic: &str,
@@ -240,7 +245,7 @@ impl RegistrationDb {
         Some((numbers, next))
     }
 
-    /// The given producers that a topic lists.
+    /// Returns those of the given producers that a topic lists.
     pub fn listed_among(
         &self,
         topic: &str,

@@ -1,8 +1,8 @@
-//! Answers queries. Each takes time proportional to the size of its result; those that count all producers are made in
-//! bounded steps, so that other readers and the state machine continue in between.
+//! Implements the queries. Each takes time proportional to the size of its result. Queries that count all producers run
+//! in bounded steps, so that other readers and the state machine continue in between.
 //!
-//! Queries and [explanations](super::explain) decide with the same functions whether a topic lists a producer, so they
-//! cannot disagree.
+//! Queries and [explanations](super::explain) use the same functions to decide whether a topic lists a producer, so
+//! they cannot disagree.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -144,10 +144,11 @@ impl RegistrationDb {
         producer: &'a Producer,
         lifetimes: Lifetimes,
     ) -> impl Iterator<Item = (AttachmentNumber, &'a Attachment)> {
-        let attachments = producer.attachments.values();
-        let attachments =
-            attachments.filter_map(|number| Some((*number, self.attachments.get(number)?)));
-        attachments.filter(move |(_, attachment)| self.is_listed(attachment, lifetimes))
+        producer
+            .attachments
+            .values()
+            .filter_map(|number| Some((*number, self.attachments.get(number)?)))
+            .filter(move |(_, attachment)| self.is_listed(attachment, lifetimes))
     }
 
     /// Whether no member is away.
@@ -165,8 +166,8 @@ impl RegistrationDb {
                 .is_some_and(|topic| !topic.is_claimed_by(number, None))
     }
 
-    /// A producer as described by its newest session. Of equal times, the higher member id wins, so
-    /// that every member gives the same answer. `None` if no attachment is live.
+    /// Returns a producer as described by its newest session; `None` if no attachment is live. Ties are broken by the
+    /// higher member id, so that every member returns the same result.
     pub(super) fn view<'a>(&'a self, producer: &'a Producer) -> Option<ProducerView<'a>> {
         let attachments = producer.attachments.values();
         let rows = attachments.filter_map(|number| Some(&self.attachments.get(number)?.row));
@@ -201,9 +202,10 @@ impl RegistrationDb {
 
     /// The reason why a live attachment makes no topic list its producer, if there is one.
     pub(super) fn hidden(&self, row: &AttachmentRow, lifetimes: Lifetimes) -> Option<Hidden> {
-        match row.active {
-            true => self.hidden_with_member(row.member, lifetimes),
-            false => Some(Hidden::Inactive),
+        if row.active {
+            self.hidden_with_member(row.member, lifetimes)
+        } else {
+            Some(Hidden::Inactive)
         }
     }
 
@@ -266,8 +268,9 @@ impl RegistrationDb {
         for attachment in self.changed_attachments(broad) {
             // An nsqd may have far more topics than are watched.
             if attachment.topics.len() <= watched.len() {
-                let topics = attachment.topics.iter();
-                topics
+                attachment
+                    .topics
+                    .iter()
                     .filter_map(|name| watched.get(name))
                     .for_each(&mut wake);
             } else {
@@ -286,8 +289,8 @@ impl RegistrationDb {
         })
     }
 
-    /// The next time at which the topic's producers may change without an event: a tombstone ends,
-    /// or a member has been away for too long.
+    /// The next time at which the topic's producers may change without an event: a tombstone expires, or a member has
+    /// been away for too long.
     pub fn next_expiry(&self, topic: &str, lifetimes: Lifetimes) -> Option<UnixMillis> {
         let topic = self.topics.get(topic)?;
         // A time in the far future, set by a wrong clock, has no effect until it comes close.
@@ -295,9 +298,11 @@ impl RegistrationDb {
             let begins = at.saturating_sub(lifetimes.tombstone).saturating_add(1);
             [begins, at.saturating_add(lifetimes.tombstone)]
         });
-        let absences = self.members.values().filter_map(|member| member.row.away);
-        let absences = absences.map(|away| away.since.saturating_add(lifetimes.away));
-        let hidden = absences.map(|last_listed| last_listed.saturating_add(1));
+        let hidden = self
+            .members
+            .values()
+            .filter_map(|member| member.row.away)
+            .map(|away| away.since.saturating_add(lifetimes.away).saturating_add(1));
         let later = tombstones.chain(hidden);
         later
             .filter(|at| (lifetimes.now + 1..UnixMillis::MAX).contains(at))
@@ -307,13 +312,12 @@ impl RegistrationDb {
     /// The attachments of the changed producers, including those that have just ended and still
     /// have claims.
     pub(super) fn changed_attachments(&self, broad: &Broad) -> impl Iterator<Item = &Attachment> {
-        let producers = broad.producers.iter();
-        let producers = producers.filter_map(|number| self.producers.get(number));
-        let live = producers.flat_map(|producer| producer.attachments.values());
-        let ended = match broad.producers.is_empty() {
-            true => None,
-            false => Some(&self.leaving),
-        };
+        let live = broad
+            .producers
+            .iter()
+            .filter_map(|number| self.producers.get(number))
+            .flat_map(|producer| producer.attachments.values());
+        let ended = (!broad.producers.is_empty()).then_some(&self.leaving);
         let numbers = live.chain(ended.into_iter().flatten());
         numbers.filter_map(|number| self.attachments.get(number))
     }
@@ -337,7 +341,7 @@ pub struct ProducerStates {
     pub inactive: usize,
 }
 
-/// A count that is being made.
+/// Counts the producers by state, in bounded steps.
 #[derive(Debug, Default)]
 pub struct ProducerCount {
     states: ProducerStates,
@@ -387,8 +391,10 @@ impl ProducerCount {
         let from = last.map_or(Unbounded, Excluded);
         let mut left = STEP;
         for (name, topic) in db.topics.range((from, Unbounded)) {
-            let hidden = topic.tombstones.keys();
-            let hidden = hidden.filter(|number| topic.is_tombstoned(**number, lifetimes));
+            let hidden = topic
+                .tombstones
+                .keys()
+                .filter(|number| topic.is_tombstoned(**number, lifetimes));
             self.tombstoned.extend(hidden);
             left = left.saturating_sub(1 + topic.tombstones.len());
             if left == 0 {
@@ -419,7 +425,7 @@ impl ProducerCount {
         last.filter(|_| examined == STEP)
     }
 
-    /// The count to which a producer belongs.
+    /// Returns the counter for the state of a producer.
     fn state_of(
         &mut self,
         db: &RegistrationDb,

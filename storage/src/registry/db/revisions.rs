@@ -1,7 +1,9 @@
-//! Numbers the steps that change the registry, so that a reader can tell whether a topic has changed since it was read.
+//! Numbers the steps that change the registry, so that a reader can tell whether a topic has changed since the last
+//! read.
 //!
-//! Revisions are local to a process, and not part of the replicated state. Unlike hashes, they never return to an earlier
-//! value: a reader that has seen a change between two of its pages cannot mistake its result for the state before.
+//! Revisions are local to a process, and not part of the replicated state. Unlike hashes, they never return to an
+//! earlier value, so a reader that has seen a change between two of its pages cannot mistake its result for the earlier
+//! state.
 
 use std::sync::Arc;
 
@@ -33,7 +35,8 @@ impl RegistrationDb {
         })
     }
 
-    /// Replaces this registry with one from a snapshot, which continues the revisions. Returns the old registry.
+    /// Replaces this registry with one from a snapshot, whose revisions continue after the current revision. Returns
+    /// the old registry.
     pub fn replace(&mut self, mut new: RegistrationDb) -> RegistrationDb {
         let current = self.revision().max(new.revision()) + 1;
         new.revisions = Revisions {
@@ -43,7 +46,7 @@ impl RegistrationDb {
         std::mem::replace(self, new)
     }
 
-    /// Gives the next revision to the topics that a step may have changed.
+    /// Assigns the next revision to the topics that a step may have changed.
     pub(super) fn revise(&mut self, changes: &[Change], broad: &Broad) {
         self.revisions.current += 1;
         let current = self.revisions.current;

@@ -1,5 +1,5 @@
-//! Collects the effects of applying events: rows to write, topics to rewrite, the state hash,
-//! notes, memory to free, and the amount of work.
+//! Collects the effects of applying events: rows to write, topics to rewrite, the state hash, notifications, memory to
+//! free, and the amount of work.
 
 use std::sync::Arc;
 
@@ -8,12 +8,12 @@ use super::topic::{Topic, TopicClaim};
 use crate::error::Result;
 use crate::registry::rows::{ProducerNumber, Row, RowChange, TopicFact, row_hash};
 
-/// The most rows that one event may add or remove individually, about a millisecond of work. The
-/// rest is left to [`Sweep`](crate::registry::event::Event::Sweep)s. Where an event stops is part of
-/// the registry's state, so every member must count the same.
+/// The maximum number of rows that one event may add or remove individually, about a millisecond of work. The rest is
+/// left to [`Sweep`](crate::registry::event::Event::Sweep)s. Where an event stops is part of the replicated state, so
+/// every member must count rows in the same way.
 const LARGEST_STEP: usize = 2048;
 
-/// The effects since the log was last [taken](RowLog::take).
+/// The effects since the last call of [`ChangeSet::take`].
 #[derive(Debug, Default)]
 pub(super) struct RowLog {
     /// The registry's state hash, while it is being changed.
@@ -37,7 +37,7 @@ pub(super) struct RowLog {
 pub enum Change {
     /// A row that belongs to no topic.
     Row(RowChange),
-    /// A topic whose channels, claims or other facts changed.
+    /// A topic whose channels, claims or other rows changed.
     Topic {
         /// Its name.
         name: Arc<str>,
@@ -49,8 +49,8 @@ pub enum Change {
 /// Changes that may affect the lookups of many topics at once.
 #[derive(Debug, Default)]
 pub struct Broad {
-    /// Producers with a changed attachment. Lookups show their newest session, even if another one
-    /// has registered the topic.
+    /// Producers with a changed attachment. Lookups show a producer's newest session, even if another session has
+    /// registered the topic.
     pub(super) producers: Vec<ProducerNumber>,
     /// Whether a member was found to be away, returned, or was removed.
     pub(super) members: bool,
@@ -71,7 +71,7 @@ impl Discarded {
 }
 
 impl RowLog {
-    /// Grants the next event the work of one step.
+    /// Resets the budget of rows for the next event.
     pub(super) fn begin_event(&mut self) {
         self.room = LARGEST_STEP;
     }
@@ -81,7 +81,7 @@ impl RowLog {
         self.room > 0
     }
 
-    /// The number of rows changed since the log was taken.
+    /// The number of rows changed since the last call of `take`.
     pub(super) fn work(&self) -> usize {
         self.work
     }
@@ -120,19 +120,19 @@ impl RowLog {
         self.insert(new)
     }
 
-    /// Counts a fact of a topic that is added or removed, and returns its hash.
+    /// Charges the budget for a row of a topic that is added or removed, and returns the row's hash.
     pub(super) fn fact(&mut self, topic: &str, fact: TopicFact<'_>) -> u128 {
         self.worked();
         self.hash_of(topic, fact)
     }
 
-    /// Counts rows that are removed together.
+    /// Charges the budget for rows that are removed together.
     pub(super) fn charge(&mut self, rows: usize) {
         self.work += rows;
         self.room = self.room.saturating_sub(rows);
     }
 
-    /// The hash of a fact of a topic.
+    /// The hash of a row of a topic.
     pub(super) fn hash_of(&mut self, topic: &str, fact: TopicFact<'_>) -> u128 {
         fact.hash(topic, &mut self.scratch)
     }
