@@ -1,6 +1,6 @@
-//! Measures serializing lookup answers as JSON.
-#![allow(missing_docs)] // criterion's macros make items without
-#![allow(clippy::expect_used)] // a benchmark says what it expects
+//! Measures serializing lookup responses as JSON.
+#![allow(missing_docs)] // criterion's macros generate undocumented items
+#![allow(clippy::expect_used)] // a benchmark may panic
 
 use std::hint::black_box;
 
@@ -66,10 +66,10 @@ fn lookup(criterion: &mut Criterion) {
         let db = registry(nsqds, 1);
         let lookup = Listing::Lookup("topic-00000".into());
         let answer = || {
-            black_box(&lookup)
+            let (body, _) = black_box(&lookup)
                 .at_once(&db, &Pending::default(), LIFETIMES)
-                .expect("a topic")
-                .0
+                .expect("a topic");
+            body
         };
         group.throughput(Throughput::Bytes(answer().len() as u64));
         group.bench_function(BenchmarkId::new("producers", nsqds), |bencher| {
@@ -84,10 +84,10 @@ fn nodes(criterion: &mut Criterion) {
     for topics in [10, 1_000, 20_000] {
         let db = registry(10, topics);
         let answer = || {
-            Listing::Nodes
+            let (body, _) = Listing::Nodes
                 .at_once(&db, &Pending::default(), LIFETIMES)
-                .expect("a list")
-                .0
+                .expect("a list");
+            body
         };
         group.throughput(Throughput::Bytes(answer().len() as u64));
         group.bench_function(BenchmarkId::new("topics", topics), |bencher| {

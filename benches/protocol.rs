@@ -1,13 +1,13 @@
 //! Measures parsing the commands of an nsqd.
-#![allow(missing_docs)] // criterion's macros make items without
-#![allow(clippy::expect_used)] // a benchmark says what it expects
+#![allow(missing_docs)] // criterion's macros generate undocumented items
+#![allow(clippy::expect_used)] // a benchmark may panic
 
 use std::hint::black_box;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use raftlookupd::nsqd::protocol::Session;
 
-/// About one read of a connection.
+/// About as many lines as one read of a connection returns.
 const LINES: usize = 256;
 
 /// The first bytes of a session.

@@ -1,5 +1,5 @@
-//! Does the least that a lookupd on this machine must do: answers each HTTP request with the same bytes,
-//! and syncs one small write for each V1 command. What raftlookupd takes beyond this is its own work.
+//! Does the least that a lookupd on this machine must do: responds to each HTTP request with the same bytes, and syncs
+//! one small write for each V1 command. Any time that raftlookupd needs beyond this baseline is its own work.
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -18,20 +18,20 @@ use tokio::runtime::Runtime;
 
 use crate::error::{Error, Result};
 
-/// The length of raftlookupd's answer to /lookup in a small registry.
+/// The length of raftlookupd's response to /lookup in a small registry.
 const LOOKUP_BYTES: usize = 2062;
 
-/// The length of one nsqd in the answer for a fleet, which is requested with `?nsqds=N`.
+/// The length of one nsqd in the response for a fleet, which is requested with `?nsqds=N`.
 const NSQD_BYTES: usize = 208;
 
-/// The longest answer, for a fleet of 100,000.
+/// The length of the response for a fleet of 100,000 nsqds.
 const MAX_LOOKUP_BYTES: usize = 100_000 * NSQD_BYTES;
 
 /// The length of a log entry with one registration.
 const ENTRY_BYTES: usize = 100;
 
-/// The file is written from the beginning again after this many entries, which keeps its blocks
-/// allocated, as raftlookupd's log does.
+/// The file is overwritten from the beginning after this many entries, which keeps its blocks allocated, as
+/// raftlookupd's WAL does.
 const ENTRIES: u64 = 10_000;
 
 /// Serves until the process is killed.
@@ -47,7 +47,7 @@ pub(crate) fn serve(tcp: SocketAddr, http: SocketAddr, folder: &Path) -> Result<
     thread::spawn(move || {
         for client in listener.incoming().flatten() {
             if let Ok(file) = file.try_clone() {
-                // The connection ends with its client.
+                // The thread exits when its client disconnects.
                 thread::spawn(|| serve_nsqd(client, file));
             }
         }
@@ -57,8 +57,9 @@ pub(crate) fn serve(tcp: SocketAddr, http: SocketAddr, folder: &Path) -> Result<
 }
 
 async fn serve_http(address: SocketAddr) -> Result<()> {
-    let listener = tokio::net::TcpListener::bind(address).await;
-    let listener = listener.map_err(Error::io(format!("listen on {address}")))?;
+    let listener = tokio::net::TcpListener::bind(address)
+        .await
+        .map_err(Error::io(format!("listen on {address}")))?;
     let body = Bytes::from(vec![b'x'; MAX_LOOKUP_BYTES]);
     loop {
         let (stream, _) = listener.accept().await.map_err(Error::io("accept"))?;

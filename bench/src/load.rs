@@ -4,10 +4,11 @@
 //! measures throughput and service times. It hides queueing: if a target stalls for a second, each
 //! worker sees one slow operation, where independent clients would have seen thousands.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 use crate::error::{Error, Result};
@@ -24,7 +25,7 @@ pub(crate) trait Worker: Send + 'static {
 pub(crate) enum Done {
     /// It succeeded.
     Ok,
-    /// The target refused it for the moment.
+    /// The target refused it temporarily.
     Refused,
 }
 
@@ -89,7 +90,7 @@ impl Run {
     }
 
     fn note(&self, done: Done, took: Duration) {
-        let mut tally = lock(&self.tally);
+        let mut tally = self.tally.lock();
         tally.latencies.record(took);
         match done {
             Done::Ok => tally.ok += 1,
@@ -115,7 +116,8 @@ pub(crate) async fn run<W: Worker>(workers: Vec<W>, duration: Duration) -> Resul
     let finished = tokio::time::timeout(waited, together(work)).await;
     let what = "the workers to end".to_string();
     let workers = finished.map_err(|_| Error::Waited { what, waited })??;
-    Ok((workers, lock(&run.tally).clone()))
+    let tally = run.tally.lock().clone();
+    Ok((workers, tally))
 }
 
 /// Runs futures concurrently, and returns their results in order.
@@ -137,20 +139,18 @@ where
     Ok(ended.into_iter().map(|(_, result)| result).collect())
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     /// Takes 200 ms for the first operation, and no time for the others.
-    struct Hesitant(bool);
+    struct Hesitant {
+        is_first: bool,
+    }
 
     impl Worker for Hesitant {
         async fn operate(&mut self) -> Result<Done> {
-            if std::mem::take(&mut self.0) {
+            if std::mem::take(&mut self.is_first) {
                 tokio::time::sleep(Duration::from_millis(200)).await;
                 return Ok(Done::Refused);
             }
@@ -162,7 +162,8 @@ mod tests {
     #[tokio::test]
     async fn a_stall_is_one_slow_operation() {
         let duration = Duration::from_millis(400);
-        let (_, measured) = run(vec![Hesitant(true)], duration).await.unwrap();
+        let workers = vec![Hesitant { is_first: true }];
+        let (_, measured) = run(workers, duration).await.unwrap();
         assert_eq!(measured.refused, 1);
         assert!(measured.latencies.millis_at(0.5) < 100.0);
         assert!(measured.latencies.millis_at(1.0) > 190.0);

@@ -125,7 +125,7 @@ fn main() -> ExitCode {
 fn raise_file_limit() {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
-    // If this fails, only a large fleet fails, and says why.
+    // If this fails, only a large fleet is affected, and its error explains why.
     let _ = setrlimit(Resource::Nofile, limit);
 }
 
@@ -211,8 +211,8 @@ async fn measure(args: &Args, scenarios: &[Scenario<'_>]) -> Result<()> {
             "figures": figures,
             "goals": verdicts,
         });
-        let written = std::fs::write(path, format!("{report:#}\n"));
-        written.map_err(Error::io(format!("write {}", path.display())))?;
+        std::fs::write(path, format!("{report:#}\n"))
+            .map_err(Error::io(format!("write {}", path.display())))?;
     }
     match failures {
         0 => Ok(()),

@@ -19,8 +19,8 @@ use relay::Relay;
 /// Limit of started members, because all share one machine.
 const MOST_MEMBERS: usize = 7;
 
-/// Deadline for starting a target, and for other conditions. A million registrations take time, and
-/// the machine may be busy.
+/// Timeout for starting a target, and for other conditions. A million registrations take time, and the machine may be
+/// busy.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Interval between checks of a condition.
@@ -36,7 +36,7 @@ pub(crate) enum Kind {
     Nsqlookupd,
     /// For comparison with puts and gets.
     Etcd,
-    /// The least work that answers the same requests.
+    /// A baseline server that does the least possible work for the same requests.
     Floor,
 }
 
@@ -132,7 +132,7 @@ pub(crate) struct Member {
     /// The HTTP address, or etcd's client address.
     pub(crate) http: SocketAddr,
     pub(crate) process: Process,
-    /// Delays what the other members send to it.
+    /// Delays the traffic between the other members and this member.
     _relay: Option<Relay>,
 }
 
@@ -238,7 +238,7 @@ impl Target {
         self.largest("VmRSS:")
     }
 
-    /// Returns the most resident memory that a member has had.
+    /// Returns the highest resident memory that any member has reached.
     pub(crate) fn peak_megabytes(&self) -> Result<f64> {
         self.largest("VmHWM:")
     }

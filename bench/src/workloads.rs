@@ -60,8 +60,11 @@ impl<'a> Scenario<'a> {
     /// Returns the workloads that are possible with a program.
     pub(crate) fn workloads(self, kind: Kind) -> Vec<&'static str> {
         match (self, kind) {
-            // The floor's writes share no sync, so it is a lower bound only for one session.
-            (Scenario::Registrations, Kind::Floor) => vec![REGISTRATIONS[0].0],
+            // The floor has no group commit, so it is a lower bound only for one session.
+            (Scenario::Registrations, Kind::Floor) => {
+                let (single_session, ..) = REGISTRATIONS[0];
+                vec![single_session]
+            }
             (Scenario::Registrations, _) => REGISTRATIONS.map(|(workload, ..)| workload).to_vec(),
             (Scenario::Registry(size), _) => registry::workloads(kind, size),
             (Scenario::Fleet(_), _) => fleet::workloads(kind),
@@ -157,9 +160,11 @@ async fn register_new_names(stage: &mut Stage<'_>) -> Result<()> {
         };
         let name = |number| format!("{workload}-{number}");
         if stage.target.kind == Kind::Etcd {
-            let clients = etcd_clients(&stage.target, sessions, first).await?;
-            let clients = clients.into_iter().enumerate();
-            let workers = clients.map(|(number, client)| Putter::new(client, name(number)));
+            let workers = etcd_clients(&stage.target, sessions, first)
+                .await?
+                .into_iter()
+                .enumerate()
+                .map(|(number, client)| Putter::new(client, name(number)));
             stage.measure(workload, workers.collect()).await?;
         } else {
             let mut workers = Vec::new();

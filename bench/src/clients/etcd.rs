@@ -60,7 +60,7 @@ struct ResponseHeader {
 pub(crate) struct Client {
     requests: SendRequest<Bytes>,
     authority: String,
-    /// In gRPC's format.
+    /// The timeout of each call, in gRPC's format.
     deadline: &'static str,
 }
 
@@ -68,7 +68,7 @@ impl Client {
     pub(crate) async fn open(address: SocketAddr) -> Result<Client> {
         let stream = connect(address).await?;
         let (requests, connection) = h2::client::handshake(stream).await.map_err(broken)?;
-        // Ends with the last client, or when the connection breaks, which the calls report.
+        // The task exits with the last client, or when the connection breaks, which the calls report.
         tokio::spawn(connection);
         Ok(Client {
             requests,
@@ -115,8 +115,7 @@ impl Client {
             .header("grpc-timeout", self.deadline)
             .body(())
             .map_err(|error| Error::Answer(error.to_string()))?;
-        let ready = self.requests.clone().ready().await;
-        let mut requests = ready.map_err(broken)?;
+        let mut requests = self.requests.clone().ready().await.map_err(broken)?;
         let (response, mut body) = requests.send_request(request, false).map_err(broken)?;
         body.send_data(frame(message), true).map_err(broken)?;
         let response = response.await.map_err(broken)?;
@@ -125,8 +124,9 @@ impl Client {
         let mut answer = BytesMut::new();
         while let Some(data) = body.data().await {
             let data = data.map_err(broken)?;
-            let capacity = body.flow_control().release_capacity(data.len());
-            capacity.map_err(broken)?;
+            body.flow_control()
+                .release_capacity(data.len())
+                .map_err(broken)?;
             answer.extend_from_slice(&data);
         }
         if let Some(trailers) = body.trailers().await.map_err(broken)? {

@@ -35,12 +35,17 @@ impl Connection {
     }
 
     async fn exchange(&mut self, request: &[u8], keep_body: bool) -> Result<&Response> {
-        let wrote = self.stream.write_all(request).await;
-        wrote.map_err(Error::io("send a request"))?;
+        self.stream
+            .write_all(request)
+            .await
+            .map_err(Error::io("send a request"))?;
         self.response.begin(keep_body);
         loop {
-            let count = self.stream.read(&mut self.input).await;
-            let count = count.map_err(Error::io("read an answer"))?;
+            let count = self
+                .stream
+                .read(&mut self.input)
+                .await
+                .map_err(Error::io("read an answer"))?;
             if count == 0 {
                 return Err(Error::Closed);
             }
@@ -61,7 +66,7 @@ pub(crate) fn get(target: &str) -> Vec<u8> {
     format!("GET {target} HTTP/1.1\r\nHost: bench\r\n\r\n").into_bytes()
 }
 
-/// Gets one answer on a new connection, for requests that are not measured.
+/// Sends a GET request on a new connection, for requests that are not measured.
 pub(crate) async fn fetch_once(address: SocketAddr, target: &str) -> Result<(u16, Vec<u8>)> {
     send_once(address, &get(target)).await
 }
@@ -73,7 +78,7 @@ pub(crate) async fn send_once(address: SocketAddr, request: &[u8]) -> Result<(u1
     Ok((response.status(), response.body().to_vec()))
 }
 
-/// Size limit of a response head, in bytes. Those of lookups have about two hundred.
+/// The head of a lookup response has about two hundred bytes.
 const LONGEST_HEAD: usize = 16 * 1024;
 
 /// How far a response has been read.
@@ -169,8 +174,9 @@ impl Response {
             self.pending.extend_from_slice(bytes);
             &self.pending
         };
-        let parsed = response.parse(whole);
-        let parsed = parsed.map_err(|error| bad(&error.to_string()))?;
+        let parsed = response
+            .parse(whole)
+            .map_err(|error| bad(&error.to_string()))?;
         let httparse::Status::Complete(end) = parsed else {
             if whole.len() > LONGEST_HEAD {
                 return Err(bad("an endless head"));
@@ -184,8 +190,9 @@ impl Response {
         let mut state = State::Length(0);
         for header in response.headers {
             if header.name.eq_ignore_ascii_case("content-length") {
-                let length = std::str::from_utf8(header.value).ok();
-                let length = length.and_then(|length| length.trim().parse().ok());
+                let length = std::str::from_utf8(header.value)
+                    .ok()
+                    .and_then(|length| length.trim().parse().ok());
                 state = State::Length(length.ok_or_else(|| bad("a bad Content-Length"))?);
             } else if header.name.eq_ignore_ascii_case("transfer-encoding") {
                 state = State::ChunkSize;
@@ -236,7 +243,7 @@ impl Response {
         &bytes[1..]
     }
 
-    /// Consumes bytes of the body, of which this many are missing.
+    /// Consumes up to `remaining` bytes of the body.
     fn data<'a>(
         &mut self,
         bytes: &'a [u8],

@@ -9,7 +9,7 @@ use crate::clients::connect;
 use crate::error::{Error, Result};
 use crate::load::Done;
 
-/// Size limit of a response, in bytes.
+/// A longer frame is taken for a protocol error.
 const LONGEST_ANSWER: usize = 1 << 20;
 
 /// Number of commands in flight when pipelining.
@@ -41,8 +41,8 @@ impl Session {
             "tcp_port": 4150,
             "http_port": 4151,
             "version": "1.3.0",
-        });
-        let body = body.to_string();
+        })
+        .to_string();
         session.output.extend_from_slice(b"  V1IDENTIFY\n");
         let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
         session.output.extend_from_slice(&length.to_be_bytes());
@@ -62,7 +62,7 @@ impl Session {
         self.outcome().await
     }
 
-    /// Sends the commands pipelined. Returns how many were answered `E_UNAVAILABLE`.
+    /// Sends the commands pipelined. Returns the number of `E_UNAVAILABLE` responses.
     pub(crate) async fn pipeline(&mut self, lines: impl Iterator<Item = String>) -> Result<usize> {
         let mut lines = lines.peekable();
         let (mut waiting, mut unavailable) = (0, 0);

@@ -16,16 +16,18 @@ use crate::error::{Error, Result};
 
 /// Starts the members of a new cluster, without waiting for them.
 pub(super) fn start_members(program: &Program, folder: &Path) -> Result<Vec<Member>> {
-    let peers = (1..=program.members).map(|number| Ok((format!("n{number}"), free_address()?)));
-    let peers = peers.collect::<Result<Vec<_>>>()?;
+    let peers = (1..=program.members)
+        .map(|number| Ok((format!("n{number}"), free_address()?)))
+        .collect::<Result<Vec<_>>>()?;
     let scheme = match program.kind {
         Kind::Etcd => "http://",
         _ => "",
     };
     let list = peers
         .iter()
-        .map(|(name, peer)| format!("{name}={scheme}{peer}"));
-    let list = list.collect::<Vec<_>>().join(",");
+        .map(|(name, peer)| format!("{name}={scheme}{peer}"))
+        .collect::<Vec<_>>()
+        .join(",");
     let mut members = Vec::new();
     for (name, listed) in &peers {
         let (peer, relay) = match program.delay {
@@ -153,15 +155,18 @@ impl Process {
     }
 
     pub(crate) fn start(&mut self) -> Result<()> {
-        let log = File::options().create(true).append(true).open(&self.log);
-        let log = log.map_err(Error::io(format!("open {}", self.log.display())))?;
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(&self.log)
+            .map_err(Error::io(format!("open {}", self.log.display())))?;
         let child = Command::new(&self.program)
             .args(&self.args)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log)
-            .spawn();
-        let child = child.map_err(Error::io(format!("start {}", self.program.display())))?;
+            .spawn()
+            .map_err(Error::io(format!("start {}", self.program.display())))?;
         self.child = Some(child);
         Ok(())
     }
@@ -175,12 +180,12 @@ impl Process {
     }
 
     pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
-        let id = self.child.as_ref().map(Child::id);
-        let id = id.and_then(|id| Pid::from_raw(id.try_into().ok()?));
-        let sent = id
+        self.child
+            .as_ref()
+            .and_then(|child| Pid::from_raw(child.id().try_into().ok()?))
             .ok_or(Errno::SRCH)
-            .and_then(|id| kill_process(id, signal));
-        sent.map_err(|error| Error::io("signal a process")(error.into()))
+            .and_then(|id| kill_process(id, signal))
+            .map_err(|error| Error::io("signal a process")(error.into()))
     }
 
     /// Returns a field of the kernel's `status` of the process, in bytes.

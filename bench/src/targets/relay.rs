@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 /// Size of one read.
 const READ_BYTES: usize = 64 * 1024;
 
-/// Limit of reads that are under way in one direction of a connection.
+/// Limit of reads that are in transit in one direction of a connection.
 const MAX_QUEUED_READS: usize = 256;
 
 /// Forwards connections to one member, until it is dropped.
@@ -52,7 +52,7 @@ impl Relay {
 impl Drop for Relay {
     fn drop(&mut self) {
         self.stopped.store(true, Ordering::Release);
-        // Wakes the thread that accepts.
+        // Wakes the thread that is blocked in `accept`.
         let _ = TcpStream::connect(self.address);
     }
 }
@@ -77,7 +77,7 @@ fn forward(mut from: TcpStream, mut to: TcpStream, delay: Duration) -> io::Resul
                 break;
             }
         }
-        // Also ends the thread that reads in the other direction.
+        // This also stops the thread that reads in the other direction.
         let _ = to.shutdown(Shutdown::Both);
     });
     Ok(())

@@ -22,7 +22,7 @@ pub(crate) enum Departure {
     Stopped,
     /// SIGSTOP: it hangs, but its port accepts connections.
     Paused,
-    /// It hands over the leadership, and continues.
+    /// The leader transfers its leadership, and keeps running.
     Transferred,
 }
 
@@ -34,7 +34,7 @@ impl Departure {
         Departure::Transferred,
     ];
 
-    /// The names of the gaps, by [`Clients`].
+    /// The names of the workloads, in the order of [`ClientKind`].
     pub(crate) fn workloads(self) -> [&'static str; 3] {
         match self {
             Departure::Killed => [
@@ -81,10 +81,10 @@ enum Clients {
     ReadStale,
 }
 
-/// Time before the leader departs.
+/// How long the clients run before the fault.
 const BEFORE: Duration = Duration::from_secs(1);
 
-/// Time afterwards: longer than any election.
+/// How long the clients run after the fault: longer than any election.
 const AFTER: Duration = Duration::from_secs(8);
 
 /// Pause between two operations of a client, so that the clients do not delay the election.
@@ -103,12 +103,17 @@ pub(super) async fn run(stage: &mut Stage<'_>, departure: Departure) -> Result<(
     let watching = tokio::spawn(load::together(watches));
     tokio::time::sleep(BEFORE).await;
     departure.happen(stage, leader).await?;
-    let gaps = watching.await;
-    let gaps = gaps.map_err(|error| Error::io("a task")(error.into()))??;
+    let gaps = watching
+        .await
+        .map_err(|error| Error::io("a task")(error.into()))??;
     let of = [Clients::Write, Clients::Read, Clients::ReadStale];
     for (name, clients) in departure.workloads().into_iter().zip(of) {
-        let longest = gaps.iter().filter(|(of, _)| *of == clients);
-        if let Some(longest) = longest.map(|(_, gap)| *gap).max() {
+        let longest = gaps
+            .iter()
+            .filter(|(kind, _)| *kind == clients)
+            .map(|(_, gap)| *gap)
+            .max();
+        if let Some(longest) = longest {
             stage.note(name, "ms", longest.as_secs_f64() * 1e3);
         }
     }

@@ -25,7 +25,7 @@ const CONNECTIONS: usize = 8;
 /// Each nsqd has the topics and channels of a small registry.
 const SIZE: Size = Size::Small;
 
-/// The time between joining and leaving: 20 of each in a second.
+/// The time between a connect and a disconnect, which gives 20 of each per second.
 const CHURN_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Returns the workloads that are possible with a program, in the order in which they run.
@@ -65,7 +65,8 @@ pub(super) async fn run(stage: &mut Stage<'_>, nsqds: usize) -> Result<()> {
     Ok(())
 }
 
-/// Connects an nsqd and registers its names one by one, like nsqd. Also returns how many were refused for the moment.
+/// Connects an nsqd and registers its names one by one, like nsqd. Also returns how many registrations were temporarily
+/// refused.
 async fn join(address: SocketAddr, host: String) -> Result<(Session, usize)> {
     let mut session = Session::open(address, &host).await?;
     let mut refused = 0;
@@ -75,7 +76,7 @@ async fn join(address: SocketAddr, host: String) -> Result<(Session, usize)> {
     Ok((session, refused))
 }
 
-/// Lets all nsqds join at once, spread over the members. Ends when every member lists all of them, because refused
+/// Connects all nsqds at once, spread over the members. Returns when every member lists all nsqds, because refused
 /// registrations take effect later.
 async fn connect(stage: &mut Stage<'_>, nsqds: usize) -> Result<Vec<Session>> {
     let began = Instant::now();
@@ -101,8 +102,8 @@ async fn wait_until_listed(address: SocketAddr, path: &str, nsqds: usize) -> Res
     .await
 }
 
-/// Lets one nsqd join all topics and leave again, until the future is dropped. Its commands are pipelined, so that it
-/// keeps its rate beside the lookups.
+/// Repeatedly connects one nsqd that registers all topics and disconnects, until the future is dropped. Its commands
+/// are pipelined, so that it keeps its rate during the lookups.
 async fn churn(address: SocketAddr, joins: &mut u32) -> Result<()> {
     let mut ticks = tokio::time::interval(CHURN_INTERVAL);
     loop {

@@ -1,5 +1,5 @@
-//! Measures the start of a real nsqd with many channels. It registers them one by one at each of its lookupds in turn,
-//! so it multiplies the latency of a registration.
+//! Measures the start of a real nsqd with many channels. nsqd registers the channels one by one at each of its lookupds
+//! in turn, so the start multiplies the latency of a registration.
 
 use std::path::Path;
 use std::time::Instant;
@@ -24,8 +24,8 @@ struct Channels {
     channels: Vec<String>,
 }
 
-/// Measures the time until all channels are listed, and until a topic that is created at that moment is listed too: it
-/// waits behind the registrations at the other members.
+/// Measures the time until all channels are listed, and until a topic that is created at that moment is listed too. The
+/// new topic is queued behind the registrations at the other members.
 pub(super) async fn run(stage: &mut Stage<'_>, program: &Path) -> Result<()> {
     let address = stage.target.members[stage.target.follower().await?].http;
     let channels: Vec<_> = (0..CHANNELS)

@@ -156,8 +156,8 @@ pub(super) fn registrations(size: Size) -> impl Iterator<Item = String> + Send {
     (0..size.registrations_of_an_nsqd()).map(move |number| register(size, number))
 }
 
-/// Connects all nsqds, spread over the members, and registers everything, pipelined. Ends when
-/// every member lists all of it, because refused registrations take effect later.
+/// Connects all nsqds, spread over the members, and registers everything, pipelined. Returns when every member lists
+/// all registrations, because refused registrations take effect later.
 async fn fill(stage: &mut Stage<'_>, size: Size) -> Result<Vec<Nsqd>> {
     let mut nsqds = Vec::new();
     for number in 0..NSQDS {
@@ -277,7 +277,7 @@ async fn get_key(stage: &mut Stage<'_>) -> Result<()> {
     stage.measure(LOOKUP, workers).await.map(drop)
 }
 
-/// Measures the time from the restart of a killed follower until it answers a complete lookup.
+/// Measures the time from the restart of a killed follower until it serves a complete lookup.
 async fn cold_start(stage: &mut Stage<'_>, size: Size) -> Result<()> {
     let follower = stage.target.follower().await?;
     let member = &mut stage.target.members[follower];

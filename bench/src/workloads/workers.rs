@@ -51,13 +51,13 @@ impl Worker for Registering {
     }
 }
 
-/// Sends requests one by one.
+/// Sends lookups one by one.
 #[derive(Debug)]
 pub(super) struct Asking {
     connection: Connection,
     requests: Arc<[Box<[u8]>]>,
     next: usize,
-    /// Whether stale answers count as successes.
+    /// Whether stale responses count as successes.
     stale: bool,
 }
 
@@ -82,7 +82,7 @@ impl Asking {
         Ok(workers)
     }
 
-    /// Looks up one topic repeatedly. Stale answers count as successes.
+    /// Looks up one topic repeatedly. Stale responses count as successes.
     pub(super) async fn one_topic(address: SocketAddr, topic: &str, stale: bool) -> Result<Self> {
         let consistency = if stale { STALE } else { "" };
         let request = get(&(lookup_path(topic) + consistency));
