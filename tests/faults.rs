@@ -1,11 +1,10 @@
-//! Injects faults while nsqds, operators and consumers use a cluster, and checks that their
-//! observations were possible with one nsqlookupd. Members die, hang, lose their connections and
-//! disks, and are removed, replaced, moved and copied. After that history, two healthy members must accept writes
-//! while the third or its links stay broken.
+//! Injects faults while nsqds, operators and consumers use a cluster, and checks that their observations were possible
+//! with one nsqlookupd. Members die, hang, lose their connections and disks, and are removed, replaced, moved and
+//! copied. Afterwards, two healthy members must accept writes while the third member or its links stay broken.
 //!
 //! `FAULT_SECONDS` sets the duration, `FAULT_SEED` repeats a schedule of faults, and `FAULT_ONLY`
 //! selects the faults whose names contain it. With odd seeds, members use `--read-lease`.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test says what it expects
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
 
 mod support;
 
@@ -35,7 +34,7 @@ const LONG: u64 = 600;
 /// Longer runs end with more checks that a majority accepts writes.
 const SECONDS_PER_MAJORITY_CHECK: u64 = 60;
 
-/// Ends the run when dropped, so that a failed check does not wait indefinitely.
+/// Stops the run when dropped, so that a failed check does not wait indefinitely.
 struct Ending<'a>(&'a Run);
 
 impl Drop for Ending<'_> {
@@ -92,12 +91,13 @@ fn clients_see_one_nsqlookupd_during_faults() {
         }
         {
             let _ending = Ending(run);
-            // Every fault once, then at random.
+            // Inject every fault once, and then choose faults at random.
             let mut next = faults.clone();
             next.shuffle(&mut random);
             while began.elapsed() < Duration::from_secs(seconds) {
-                let fault = next.pop();
-                let fault = fault.unwrap_or_else(|| *faults.choose(&mut random).unwrap());
+                let fault = next
+                    .pop()
+                    .unwrap_or_else(|| *faults.choose(&mut random).unwrap());
                 let lasting =
                     fault.longer() + Duration::from_millis(random.random_range(300..2_500));
                 let at = began.elapsed();
@@ -111,8 +111,10 @@ fn clients_see_one_nsqlookupd_during_faults() {
                 std::thread::sleep(Duration::from_millis(random.random_range(100..1_000)));
             }
         }
-        let ended = writers.into_iter().map(|writer| writer.join().unwrap());
-        ended.collect()
+        writers
+            .into_iter()
+            .map(|writer| writer.join().unwrap())
+            .collect()
     });
 
     let violations = run.violations();

@@ -64,7 +64,7 @@ fn a_clone_of_a_running_member_exits_and_changes_nothing() {
     agree(&cluster);
 }
 
-/// The original, which leads, dials the other member's address and finds the copy there.
+/// The original is the leader. It dials the other member's address, and finds the clone there.
 #[test]
 fn a_clone_on_the_machine_of_another_member_does_not_end_the_original() {
     let mut cluster = Cluster::start(3, &[]);
@@ -90,7 +90,7 @@ fn a_clone_on_the_machine_of_another_member_does_not_end_the_original() {
     assert_eq!(topics(&cluster.members[other]), ["after", "before"]);
 }
 
-/// The copy and the original are indistinguishable, so the one at the member's address stays.
+/// The clone and the original are indistinguishable, so the process at the member's address stays.
 #[test]
 fn only_one_of_a_clone_and_its_original_takes_part() {
     let mut cluster = Cluster::start(3, &[]);
@@ -119,14 +119,14 @@ fn only_one_of_a_clone_and_its_original_takes_part() {
     agree(&cluster);
 }
 
-/// Restores a member from a copy that is older than its last starts and writes, while the others
-/// run or together with them.
+/// Restores a member from a copy that is older than its last starts and writes. The other members keep running, or are
+/// all restarted with it.
 fn put_back(together: bool) {
     let mut cluster = Cluster::start(3, &[]);
     let old = (cluster.leader() + 1) % 3;
     let other = (old + 1) % 3;
     cluster.members[old].terminate();
-    // An nsqd uses the same folder.
+    // An nsqd uses the same directory.
     let queue = cluster.members[old]
         .data_path
         .join("orders.diskqueue.000000.dat");
@@ -153,7 +153,7 @@ fn put_back(together: bool) {
     cluster.wait_ready_supervised();
     assert_eq!(id(&cluster.members[other]), was);
     let log = cluster.members[old].log();
-    // If the others take long to elect a leader, it stays the same member.
+    // If the other members take long to elect a leader, the restored member keeps its id.
     if !(together && log.contains("continuing from the newest data")) {
         assert!(log.contains("set aside"), "{log}");
         assert!(cluster.members[old].data_path.join("set-aside-1").is_dir());
@@ -180,7 +180,7 @@ fn a_restored_member_rejoins_if_all_start_together() {
     put_back(true);
 }
 
-/// The copies are of different ages, so each newer one remembers what the older ones have forgotten.
+/// The copies have different ages, so each newer copy has data that the older copies lack.
 #[test]
 fn members_that_are_all_restored_accept_one_another() {
     let mut cluster = Cluster::start(3, &[]);
@@ -215,7 +215,7 @@ fn members_that_are_all_restored_accept_one_another() {
     agree(&cluster);
 }
 
-/// The copy was taken from the running member, during its current start.
+/// The copy was taken from the running member, during its current boot.
 #[test]
 fn a_restored_copy_of_the_same_start_is_detected() {
     let mut cluster = Cluster::start(3, &[]);
@@ -258,7 +258,7 @@ fn an_identity_without_log_and_votes_is_refused() {
     assert!(log.contains("empty --data-path"), "{log}");
 }
 
-/// The vote is on disk but the first entry is not, and the others do not know the cluster yet.
+/// The vote is on disk but the first entry is not, and the other members do not know the cluster yet.
 #[test]
 fn a_cluster_forms_after_a_power_failure_during_forming() {
     let mut cluster = Cluster::prepare(3, &[]);
@@ -300,7 +300,7 @@ fn a_cluster_forms_after_a_power_failure_during_forming() {
     agree(&cluster);
 }
 
-/// Clusters of one that later get a common list report that they stay separate.
+/// Single-member clusters that later get the same `--initial-cluster` report that they stay separate.
 #[test]
 fn a_list_that_differs_from_the_recorded_members_is_reported() {
     let mut cluster = Cluster::prepare(2, &[]);
@@ -311,7 +311,7 @@ fn a_list_that_differs_from_the_recorded_members_is_reported() {
         member.terminate();
         member.args.push(list);
     }
-    // A member asks the listed ones only once, at its start, so the other must be running by then.
+    // A member contacts the listed members only once, at its start, so the other member must be running by then.
     cluster.members[1].start();
     cluster.members[1].wait_ready();
     for member in &mut cluster.members {
@@ -343,8 +343,7 @@ impl Random {
 }
 
 fn runs(variable: &str) -> u64 {
-    let given = std::env::var(variable).ok();
-    given.map_or(3, |given| given.parse().unwrap())
+    std::env::var(variable).map_or(3, |given| given.parse().unwrap())
 }
 
 /// One or two members lose their disks, and all start in any order. `WIPED_RUNS` sets the number of
@@ -377,7 +376,7 @@ fn wiped_members_never_form_a_second_cluster() {
             random.pause(400);
         }
         if two {
-            // The cluster has no quorum left, and no second one forms.
+            // The cluster has no quorum left, and no second cluster is bootstrapped.
             wait_until("the survivor has loaded", || {
                 cluster.members[survivor].status().is_some()
             });

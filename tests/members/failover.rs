@@ -9,7 +9,7 @@ use crate::support::member::Member;
 use crate::support::nsqd::Nsqd;
 use crate::support::{free_port, http, wait_for, wait_until};
 
-/// The ports of a member, which the load uses while the test kills it.
+/// The ports of a member, which the workload uses while the test kills the member.
 #[derive(Clone, Copy)]
 struct Ports {
     tcp: u16,
@@ -20,7 +20,7 @@ struct Ports {
 #[derive(Default)]
 struct Load {
     stop: AtomicBool,
-    /// Topics whose REGISTER was answered `OK`.
+    /// Topics whose REGISTER got the response `OK`.
     acknowledged: Mutex<Vec<String>>,
     refused: AtomicUsize,
     lookups: AtomicUsize,
@@ -28,7 +28,7 @@ struct Load {
     violations: Mutex<Vec<String>>,
 }
 
-/// Ends the load when dropped, so that a failed test does not wait for it indefinitely.
+/// Stops the workload when dropped, so that a failed test does not wait for it indefinitely.
 struct Ending<'a>(&'a Load);
 
 impl Drop for Ending<'_> {
@@ -235,7 +235,7 @@ fn a_graceful_stop_detaches_nothing_and_hands_leadership_on() {
     assert_eq!(cluster.members[survivor].lookup("orders").unwrap(), ["h1"]);
 }
 
-/// Returns the longest time between two writes at one member while another one stops.
+/// Returns the longest time between two writes at one member while another member stops.
 fn write_gap(at: Ports, stopped: &mut Member) -> Duration {
     std::thread::scope(|threads| {
         let (mut number, mut last) = (0, None);
@@ -265,7 +265,7 @@ fn write_gap(at: Ports, stopped: &mut Member) -> Duration {
     })
 }
 
-/// The others do not have to detect the loss of the leader, which would take at least 400 ms.
+/// The other members do not have to detect the loss of the leader, which would take at least 400 ms.
 #[test]
 fn a_leader_that_is_stopped_leaves_a_short_gap() {
     let mut cluster = Cluster::start(3, &[]);
@@ -326,7 +326,7 @@ fn a_member_that_lost_its_disk_rejoins_as_a_new_one() {
     });
     assert_ne!(cluster.members[lost].status().unwrap()["id"], old_id);
     for member in &cluster.members {
-        // Nothing is wrong: the others looked for it under its old id at first.
+        // It is not an error that the other members first looked for it under its old id.
         assert!(!member.log().contains("ERROR"), "{}", member.log());
     }
     // Its vote counts: the cluster survives the loss of another member.
@@ -341,7 +341,7 @@ fn a_member_that_lost_its_disk_rejoins_as_a_new_one() {
     drop(status);
 }
 
-/// Kills a member, and restarts it at an address that the others do not know.
+/// Kills a member, and restarts it at an address that the other members do not know.
 fn is_found_at_another_address(cluster: &mut Cluster, moved: usize) {
     let present = (moved + 1) % 3;
     cluster.members[moved].kill();
@@ -370,7 +370,7 @@ fn a_member_that_returns_at_another_address_is_found() {
     is_found_at_another_address(&mut cluster, moved);
 }
 
-/// No member tells it about the new leader.
+/// No member tells the old leader about the new leader.
 #[test]
 fn a_leader_that_returns_at_another_address_is_found() {
     let mut cluster = Cluster::start(3, &[]);
@@ -378,7 +378,7 @@ fn a_leader_that_returns_at_another_address_is_found() {
     is_found_at_another_address(&mut cluster, moved);
 }
 
-/// The third one knows neither address, and is not needed for a quorum.
+/// The third member knows neither new address, and is not needed for a quorum.
 #[test]
 fn two_members_that_return_at_other_addresses_are_accepted_by_the_third() {
     let mut cluster = Cluster::start(3, &[]);
@@ -400,7 +400,7 @@ fn two_members_that_return_at_other_addresses_are_accepted_by_the_third() {
     });
 }
 
-/// Enough registrations, one log entry each, to have the log purged a few times.
+/// Makes enough registrations, one log entry each, to have the log purged a few times.
 fn fill(member: &Member) {
     let mut nsqd = member.nsqd("h1");
     for number in 0..200 {

@@ -1,4 +1,4 @@
-//! Tests that long answers delay neither other requests nor writes, and that their memory is freed.
+//! Tests that large responses delay neither other requests nor writes, and that their memory is freed.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -13,17 +13,17 @@ use socket2::{Domain, Socket, Type};
 
 const TOPICS: usize = 20_000;
 
-/// Enough for a lookup to be a long answer.
+/// Enough to make a lookup a large response.
 const CHANNELS: usize = 600;
 
-/// Number of clients that request long answers at the same time.
+/// Number of clients that request large responses at the same time.
 const READERS: usize = 40;
 
-/// Much longer than a short answer takes on a busy machine. Without the limits, forty clients
-/// blocked a member for twelve seconds.
+/// Much longer than a small response takes on a busy machine. Without the limits, forty clients blocked a member for
+/// twelve seconds.
 const PROMPT: Duration = Duration::from_secs(3);
 
-/// More than an answer to /nodes takes. The last one is kept.
+/// More than the size of a response to /nodes. The last such response stays in the cache.
 const LAST_LIST: u64 = 2 * 1024 * 1024;
 
 /// The minimum, so that unread data stays at the member.
@@ -124,7 +124,7 @@ fn slow_readers_do_not_delay_others() {
     let mut nsqd = register_topics(member);
     let term = member.status().unwrap()["term"].clone();
     let path = |number: usize| ["/debug", "/nodes"][number % 2];
-    // On a busy machine, only the first one has its turn in time.
+    // On a busy machine, only the first request gets the build permit in time.
     let mut readers = vec![ask(member, path(0))];
     wait_until("a long answer is being built", || bytes_held(member) > 0);
     readers.extend((1..READERS).map(|number| ask(member, path(number))));
@@ -140,8 +140,8 @@ fn slow_readers_do_not_delay_others() {
     }
     assert_eq!(member.status().unwrap()["term"], term);
 
-    // Every other pair disconnects without reading anything. The others get a complete answer, or
-    // are asked to retry.
+    // Every other pair of readers disconnects without reading anything. The remaining readers get a complete response,
+    // or are asked to retry.
     let mut numbers = 0..READERS;
     readers.retain(|_| numbers.next().unwrap() % 4 < 2);
     let mut served = 0;
@@ -176,7 +176,7 @@ fn a_long_answer_is_complete() {
         let answer = http::request_patiently(member.http, path).unwrap();
         assert_eq!(answer.status, 200);
         is_whole(path, &answer.json());
-        // The client has closed its sending side, but still waits for the answer.
+        // The client has closed its sending side, but still waits for the response.
         let half_closed = ask(member, path);
         half_closed.shutdown(Shutdown::Write).unwrap();
         let same = read(half_closed);
@@ -187,7 +187,7 @@ fn a_long_answer_is_complete() {
     assert!(stale.is_stale());
     assert_eq!(stale.json()["topics"].as_array().unwrap().len(), TOPICS);
 
-    // Repeated lists are not those from before a change.
+    // After a change, a listing is not served from the cache.
     nsqd.registered("a_new_topic", "");
     let topics = http::request_patiently(member.http, "/topics").unwrap();
     assert!(topics.body.contains("a_new_topic"));

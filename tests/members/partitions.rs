@@ -22,7 +22,7 @@ fn start() -> (Faulty, usize) {
     (faulty, leader)
 }
 
-/// Sends a default lookup, which must be answered within a second.
+/// Sends a default lookup, which must get a response within a second.
 #[track_caller]
 fn look(member: &Member, topic: &str, host: &str) -> Seen {
     let started = Instant::now();
@@ -30,10 +30,12 @@ fn look(member: &Member, topic: &str, host: &str) -> Seen {
     let took = started.elapsed();
     assert!(took < Duration::from_millis(1_500), "{took:?}");
     assert!([200, 404].contains(&answer.status), "{}", answer.head);
-    match answer.is_stale() {
-        true => Seen::Stale,
-        false if lists(&answer, host) => Seen::Listed,
-        false => Seen::Hidden,
+    if answer.is_stale() {
+        Seen::Stale
+    } else if lists(&answer, host) {
+        Seen::Listed
+    } else {
+        Seen::Hidden
     }
 }
 
@@ -46,7 +48,7 @@ enum Seen {
     Stale,
 }
 
-/// Measures how long a new nsqd takes to register a topic here.
+/// Measures how long a new nsqd takes to register a topic at this member.
 fn time_to_register(member: &Member, host: &str, topic: &str) -> (Nsqd, Duration) {
     let started = Instant::now();
     let mut nsqd = member.nsqd(host);
@@ -75,7 +77,7 @@ fn a_paused_leader_is_replaced_and_serves_no_wrong_reads_afterwards() {
         assert!(took < FAILOVER, "round {round}: {took:?}");
         assert_eq!(before.command("UNREGISTER before").unwrap(), "OK");
         faulty.resume(leader);
-        // At first it still believes it is the leader.
+        // At first, the resumed member still believes that it is the leader.
         for _ in 0..50 {
             let during = look(&members[leader], "during", "h2");
             assert_ne!(during, Seen::Hidden, "round {round}");
@@ -90,8 +92,8 @@ fn a_paused_leader_is_replaced_and_serves_no_wrong_reads_afterwards() {
     }
 }
 
-/// Deletes a topic at a member that is cut off just then, until the outcome is unknown to the client, and
-/// the topic still exists.
+/// Deletes a topic at a member that is isolated during the request. Retries until the outcome is unknown to the client,
+/// and the topic still exists.
 fn delete_in_vain(faulty: &Faulty, lonely: usize, leader: usize, topic: &str) {
     const DELAY: Duration = Duration::from_millis(80);
     let members = &faulty.cluster.members;
@@ -137,7 +139,7 @@ fn a_delete_that_no_client_waits_for_is_not_repeated() {
     assert_eq!(look(&members[leader], "orders", "h1"), Seen::Listed);
 }
 
-/// Returns how often the member has logged that another one is away.
+/// Returns how often `member` has logged that `other` is away.
 fn away(member: &Member, other: &Member) -> usize {
     let log = member.log();
     let lines = log.lines().filter(|line| line.contains("member away: "));
@@ -183,12 +185,13 @@ fn a_resumed_member_does_not_report_others_as_away() {
     (0..3).for_each(|member| faulty.resume(member));
     let started = Instant::now();
     while started.elapsed() < STOPPED {
-        time_to_register(&members[one], "h1", "orders").0.leave();
+        let (nsqd, _) = time_to_register(&members[one], "h1", "orders");
+        nsqd.leave();
     }
     assert_eq!(all(), before);
 }
 
-/// A member resends its batch to the new leader as soon as it knows it.
+/// A member resends its batch as soon as it learns of the new leader.
 #[test]
 fn batches_sent_to_a_hanging_leader_go_to_the_next_one() {
     for round in 0..3 {
@@ -223,14 +226,15 @@ fn an_isolated_leader_reports_no_quorum_and_the_others_continue() {
     let mut old = members[leader].nsqd("h1");
     old.registered("before", "");
     faulty.links.around(leader, Link::Cut, Link::Cut);
-    // An answer that is not marked stale must include writes that were acknowledged elsewhere.
+    // A response that is not marked stale must include writes that were acknowledged elsewhere.
     let (_nsqd, took) = time_to_register(&members[(leader + 1) % 3], "h2", "during");
     assert!(took < FAILOVER, "{took:?}");
     for _ in 0..5 {
         assert_eq!(look(&members[leader], "during", "h2"), Seen::Stale);
     }
-    let strict = members[leader].get("/lookup?topic=before&consistency=linearizable");
-    let strict = strict.unwrap();
+    let strict = members[leader]
+        .get("/lookup?topic=before&consistency=linearizable")
+        .unwrap();
     assert_eq!(strict.status, 503, "{}", strict.body);
     let refused = members[leader].post("/topic/create?topic=refused").unwrap();
     assert_eq!(refused.status, 503, "{}", refused.body);
@@ -369,7 +373,7 @@ fn slow_links_only_add_latency() {
     }
 }
 
-/// Asserts that this member answers every command in time, and PING at once.
+/// Asserts that this member responds to every command in time, and to PING immediately.
 #[track_caller]
 fn answers_in_time(member: &Member, established: &mut Nsqd, state: &str) {
     let in_time = |what: &str, most: Duration, started: Instant| {

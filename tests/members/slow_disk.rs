@@ -1,7 +1,8 @@
-//! Tests slow disks: if every sync takes 150 ms, writes take longer, but the leader stays. A leader whose
-//! disk is the only slow one resigns. And failed ones: a start reads the disk, not the page cache.
+//! Tests slow and failed disks. If every fsync takes 150 ms, writes take longer, but the leader stays. A leader whose
+//! disk is the only slow one steps down. After a failed fsync, a start must read the disk, not the page cache.
 //!
-//! strace delays the calls, or lists them. Skipped if it is not on `PATH`, or tracing is not permitted.
+//! strace delays or lists the system calls. The tests are skipped if strace is not on `PATH`, or tracing is not
+//! permitted.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -17,16 +18,17 @@ const SYNC: Duration = Duration::from_millis(150);
 /// Many election timeouts.
 const LASTING: Duration = Duration::from_secs(12);
 
-/// A slow leader resigns within about four seconds. The rest allows for a busy machine.
+/// A slow leader steps down within about four seconds. The rest allows for a busy machine.
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Returns the command that slows down the syncs of the following program, which keeps its process
-/// id.
+/// Returns a command prefix that delays the fsyncs of a program. The program keeps its process id.
 fn strace(sync: Duration) -> Vec<String> {
     let delay = format!("inject=fsync,fdatasync:delay_exit={}", sync.as_micros());
-    let words = "strace -D -f --seccomp-bpf -qq -o /dev/null -e trace=fsync,fdatasync -e";
-    let words = words.split(' ').map(String::from);
-    words.chain([delay]).collect()
+    "strace -D -f --seccomp-bpf -qq -o /dev/null -e trace=fsync,fdatasync -e"
+        .split(' ')
+        .map(String::from)
+        .chain([delay])
+        .collect()
 }
 
 fn can_trace() -> bool {
@@ -38,7 +40,7 @@ fn can_trace() -> bool {
     traced.is_ok_and(|traced| traced.status.success() && traced.stderr.is_empty())
 }
 
-/// After a failed sync, the page cache has data that the disk has not.
+/// After a failed fsync, the page cache has data that is not on the disk.
 #[test]
 fn a_start_drops_cached_data_before_it_reads_a_file() {
     if !can_trace() {
@@ -90,8 +92,8 @@ fn a_start_drops_cached_data_before_it_reads_a_file() {
     }
 }
 
-/// The traced calls, in the order in which they ended. strace writes a call as two lines if another thread
-/// made one in between.
+/// Returns the traced system calls, in the order in which they returned. strace splits a call into two lines if another
+/// thread made a call in between.
 fn whole_calls(trace: &str) -> Vec<String> {
     let mut begun = BTreeMap::new();
     let calls = trace.lines().filter_map(|line| {
@@ -125,12 +127,12 @@ fn a_slow_disk_delays_writes_but_does_not_depose_the_leader() {
         member.start();
     }
     cluster.wait_ready();
-    let leads = (cluster.leader(), term(&cluster));
-    let follower = (leads.0 + 1) % 3;
+    let (leader, initial_term) = (cluster.leader(), term(&cluster));
+    let follower = (leader + 1) % 3;
     let (mut took, began) = (Vec::new(), Instant::now());
     while began.elapsed() < LASTING {
         let (asked, number) = (Instant::now(), took.len());
-        let member = &cluster.members[[leads.0, follower][number % 2]];
+        let member = &cluster.members[[leader, follower][number % 2]];
         let created = member.post(&format!("/topic/create?topic=t{number}"));
         assert_eq!(created.unwrap().status, 200);
         took.push(asked.elapsed());
@@ -141,7 +143,8 @@ fn a_slow_disk_delays_writes_but_does_not_depose_the_leader() {
             looked.head
         );
     }
-    assert_eq!((cluster.leader(), term(&cluster)), leads, "nobody else led");
+    let leads = (cluster.leader(), term(&cluster));
+    assert_eq!(leads, (leader, initial_term), "nobody else led");
     took.sort();
     let (least, median) = (took[0], took[took.len() / 2]);
     println!(

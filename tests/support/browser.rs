@@ -22,13 +22,13 @@ pub struct Browser {
     answers: Receiver<Value>,
     session: Option<String>,
     sent: u64,
-    /// Errors of the page: exceptions, and what its own policy forbids.
+    /// Errors of the page: exceptions, and violations of its content security policy.
     pub problems: Vec<String>,
     _folder: TempDir,
 }
 
 impl Browser {
-    /// Starts it; `None` if this machine has none.
+    /// Starts the browser; `None` if Chromium is not installed.
     pub fn start() -> Option<Browser> {
         let found = Command::new("chromium").arg("--version").output();
         if !found.is_ok_and(|found| found.status.success()) {
@@ -131,7 +131,7 @@ fn start(profile: &Path, commands: &Path, answers: &Path) -> Child {
     browser.stderr(Stdio::null()).spawn().unwrap()
 }
 
-/// Reads messages that end with a zero byte, until the browser ends.
+/// Reads zero-terminated messages until the browser exits.
 fn read(answers: File) -> Receiver<Value> {
     let (sender, received) = channel();
     std::thread::spawn(move || {

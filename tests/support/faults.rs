@@ -26,7 +26,7 @@ pub enum Fault {
     /// Isolated in both directions.
     IsolateLeader,
     IsolateFollower,
-    /// The others cannot dial the member, but it can dial them.
+    /// The other members cannot dial the member, but the member can dial them.
     CutTowards,
     CutFrom,
     /// All data to and from the member is lost, but connections stay open.
@@ -39,12 +39,12 @@ pub enum Fault {
     Wipe,
     /// Down long enough to be recorded as away.
     Away,
-    /// Down for longer than the claims of stopped nsqds are kept at it.
+    /// Down for longer than the member keeps the claims of stopped nsqds.
     Absent,
     Change(Change),
 }
 
-/// A member is found away 3 s after its last keep-alive.
+/// A member is recorded as away 3 s after its last keep-alive.
 const AWAY: Duration = Duration::from_secs(4);
 
 /// Claims that only an absent member holds are removed 45 s after the nsqd has stopped.
@@ -125,7 +125,7 @@ impl Fault {
         }
     }
 
-    /// Returns the state of the links to the victim, and of those on which it dials.
+    /// Returns the states of the victim's inbound and outbound links.
     fn links(self, random: &mut StdRng) -> Option<(Link, Link)> {
         match self {
             Fault::IsolateLeader | Fault::IsolateFollower => Some((Link::Cut, Link::Cut)),
@@ -155,7 +155,7 @@ pub struct Faulty {
     args: Vec<String>,
     /// Counter for unique names.
     given: usize,
-    /// How often a member was started.
+    /// The number of member starts so far.
     starts: usize,
 }
 
@@ -186,7 +186,7 @@ impl Faulty {
         format!("127.0.0.1:{}", self.proxies[member])
     }
 
-    /// Updates the member lists for the next starts.
+    /// Updates `--initial-cluster` of all members for their next starts.
     pub fn relist(&mut self) {
         let members = self.cluster.members.iter().enumerate();
         let list: Vec<String> = members
@@ -195,20 +195,20 @@ impl Faulty {
         for number in 0..3 {
             let mut args = self.args.clone();
             args.push(format!("--initial-cluster={}", list.join(",")));
-            // The last one takes precedence.
+            // This flag overrides an earlier one.
             let address = self.address(number);
             args.push(format!("--peer-broadcast-address={address}"));
             self.cluster.members[number].args = args;
         }
     }
 
-    /// Moves the member to a new address. Nothing answers at the old one.
+    /// Moves the member to a new address, and closes the old address.
     pub fn give_address(&mut self, member: usize) {
         let before = self.give_another_address(member);
         self.links.leave(before);
     }
 
-    /// Moves the member to a new address, but keeps the old one in use, and returns it.
+    /// Moves the member to a new address, but keeps the old address open, and returns its port.
     pub fn give_another_address(&mut self, member: usize) -> u16 {
         let peer = self.cluster.members[member].peer;
         let proxy = free_port();
@@ -265,7 +265,7 @@ impl Faulty {
         let victim = fault.victim(self.cluster.leader(), random);
         let links = fault.links(random);
         let starts = self.starts;
-        // The victim's own gaps do not count.
+        // Gaps in the victim's own service do not count.
         let disturbed: Vec<usize> = match fault {
             Fault::RestartAll => vec![0, 1, 2],
             Fault::Change(Change::Clone | Change::TransferLeader) => Vec::new(),
@@ -315,8 +315,8 @@ impl Faulty {
         run.end_fault();
     }
 
-    /// Restarts a member without its data, as a new one. Until the old one is removed, its claims
-    /// would count in addition to those at the new one, so the nsqds wait.
+    /// Restarts a member without its data, so that it rejoins as a new member. Until the old member is removed, its
+    /// claims would count in addition to those at the new member, so the nsqds are blocked meanwhile.
     fn wipe(&mut self, victim: usize, lasting: Duration, run: &Run) {
         self.kill(victim);
         std::thread::sleep(lasting);

@@ -14,14 +14,15 @@ use super::proxy::Link;
 /// The time in which a member of the majority must begin to accept writes.
 const LIMIT: Duration = Duration::from_secs(10);
 
-/// For how long it must then accept every write. A single one proves nothing: a leader takes three seconds to notice that
-/// it has no quorum.
+/// How long the member must then accept every write. A single write proves nothing, because a leader takes three
+/// seconds to notice that it has no quorum.
 const STEADY: Duration = Duration::from_secs(4);
 
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Faulty {
-    /// Breaks one member or its links, most often the leader's, requires writes at the other two, and heals the fault.
+    /// Breaks one member or its links, usually the leader, checks that the other two members accept writes, and heals
+    /// the fault.
     pub fn check_majority(&mut self, random: &mut StdRng) {
         let leader = self.cluster.leader();
         let victim = *[leader, leader, (leader + 1) % 3].choose(random).unwrap();
@@ -47,7 +48,7 @@ impl Faulty {
         self.cluster.wait_ready();
     }
 
-    /// Breaks each direction of each link of a member, or does not. Returns a description.
+    /// Randomly cuts, stalls or keeps each direction of each link of a member. Returns a description of the result.
     fn break_links(&self, victim: usize, others: [usize; 2], random: &mut StdRng) -> String {
         let mut links = Vec::new();
         for other in others {
@@ -86,7 +87,7 @@ pub fn steady_writes(members: [&Member; 2]) -> Option<Duration> {
         }
         None
     };
-    // A member that hangs must not delay the other.
+    // One thread per member, so that a hanging member does not delay the other.
     std::thread::scope(|threads| {
         let writers = members.map(|member| threads.spawn(move || write(member)));
         writers

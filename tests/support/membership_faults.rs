@@ -38,7 +38,7 @@ const REMOVED: i32 = 77;
 /// Exit status of a command for an unknown member.
 const NOT_FOUND: i32 = 5;
 
-/// Logged by both sides about a copy.
+/// Logged by both sides of a connection when one side runs on a copied data path.
 const COPY: &str = "copy of the other's data path";
 
 /// Logged by a member that was restored from an older copy.
@@ -88,18 +88,19 @@ impl Faulty {
     /// addresses.
     pub fn wait_expected_members(&self) {
         let members = self.cluster.members.iter().enumerate();
-        let expected = members.map(|(number, member)| {
-            let (name, address) = (&member.name, self.address(number));
-            format!("{name} {address} voter")
-        });
-        let mut expected: Vec<String> = expected.collect();
+        let mut expected: Vec<String> = members
+            .map(|(number, member)| {
+                let (name, address) = (&member.name, self.address(number));
+                format!("{name} {address} voter")
+            })
+            .collect();
         expected.sort();
         wait_until(&format!("the members are {expected:?}"), || {
             self.members() == Some(expected.clone())
         });
     }
 
-    /// Returns name, address and role of each member, according to any of them.
+    /// Returns the name, address and role of each member, as reported by any member.
     fn members(&self) -> Option<Vec<String>> {
         let shown = operator::command(&self.endpoints(), &["members", "--output=json"]);
         if shown.code != Some(0) {
@@ -120,14 +121,13 @@ impl Faulty {
         members.map(|member| member.http).collect()
     }
 
-    /// Repeats a command until it succeeds, because members on a busy machine sometimes respond too
-    /// late.
+    /// Retries a command until it succeeds, because members on a busy machine sometimes respond too late.
     fn insist(&self, words: &[&str]) {
         let mut attempts = 0;
         wait_until(&words.join(" "), || {
             let done = operator::command(&self.endpoints(), words);
             attempts += 1;
-            // An earlier attempt without a response may have removed it.
+            // An earlier attempt that got no response may have removed the member.
             let is_gone = attempts > 1 && words[0] == "remove" && done.code == Some(NOT_FOUND);
             if done.code == Some(0) || is_gone {
                 return true;
@@ -235,7 +235,7 @@ impl Faulty {
         self.release(victim, run);
     }
 
-    /// Starts the replacement of this member, and waits until it is a voter.
+    /// Starts the replacement of this member, and waits until the new member is a voter.
     fn replace(&mut self, victim: usize, before: &str) {
         let (name, address) = (
             self.cluster.members[victim].name.clone(),
@@ -246,7 +246,7 @@ impl Faulty {
         self.start_member(victim);
         let done = operator::finish(replacing);
         if done.code != Some(0) {
-            // It is a voter, but the last step was refused because a member responded too late.
+            // The new member is a voter, but the last step was refused because a member responded too late.
             println!("         {words:?}: {done:?}");
             self.insist(&["remove", before]);
         }
@@ -291,7 +291,7 @@ impl Faulty {
         assert!(original.is_running(), "{}", original.log());
     }
 
-    /// Restores a copy from the current start, or from the previous one.
+    /// Restores a copy of the data path from the member's current boot, or from its previous boot.
     fn restore(&mut self, victim: usize, lasting: Duration, run: &Run, restarts: bool) {
         let number = self.next();
         let copy = self.cluster.members[victim].copy_data(&format!("older{number}"));

@@ -41,7 +41,7 @@ impl Real {
 
     /// Starts an nsqadmin for these lookupds.
     pub fn nsqadmin(program: &Path, lookupd_http_ports: &[u16]) -> Real {
-        Real::run(program, (0, free_port()), lookupd_flags(lookupd_http_ports))
+        Real::run(program, 0, free_port(), lookupd_flags(lookupd_http_ports))
     }
 
     pub fn start(program: &Path, flags: impl IntoIterator<Item = String>) -> Real {
@@ -51,21 +51,17 @@ impl Real {
     /// Starts a program at the given TCP and HTTP ports.
     pub fn start_at(
         program: &Path,
-        ports: (u16, u16),
-        flags: impl IntoIterator<Item = String>,
-    ) -> Real {
-        let own = [
-            format!("--tcp-address=127.0.0.1:{}", ports.0),
-            "--broadcast-address=127.0.0.1".to_string(),
-        ];
-        Real::run(program, ports, own.into_iter().chain(flags))
-    }
-
-    fn run(
-        program: &Path,
         (tcp, http): (u16, u16),
         flags: impl IntoIterator<Item = String>,
     ) -> Real {
+        let own = [
+            format!("--tcp-address=127.0.0.1:{tcp}"),
+            "--broadcast-address=127.0.0.1".to_string(),
+        ];
+        Real::run(program, tcp, http, own.into_iter().chain(flags))
+    }
+
+    fn run(program: &Path, tcp: u16, http: u16, flags: impl IntoIterator<Item = String>) -> Real {
         let process = Command::new(program)
             .arg(format!("--http-address=127.0.0.1:{http}"))
             .args(flags)

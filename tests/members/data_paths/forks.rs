@@ -7,7 +7,7 @@ use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::{wait_for, wait_until};
 
-/// The topics, if the member answers as current.
+/// Returns the topics, if the member serves a linearizable read.
 fn current_topics(member: &Member) -> Option<serde_json::Value> {
     let answer = member.get("/topics?consistency=linearizable")?;
     (answer.status == 200).then(|| answer.json()["topics"].clone())
@@ -17,7 +17,7 @@ fn kill_all(cluster: &mut Cluster) {
     cluster.members.iter_mut().for_each(Member::kill);
 }
 
-/// Waits until each member has met all others, and so remembers their starts.
+/// Waits until each member has contacted all other members, and so has recorded their boots.
 fn wait_until_all_have_met(cluster: &Cluster) {
     for member in &cluster.members {
         wait_until("all have met", || {
@@ -30,15 +30,16 @@ fn wait_until_all_have_met(cluster: &Cluster) {
     }
 }
 
-/// Returns a cluster whose first members run, and have written `restored` after they were restored. The others are down,
-/// and have `lost` instead. Both histories begin with an election among the first members, so their terms are equal.
+/// Returns a cluster whose first members are running, and have written the topic `restored` after they were restored.
+/// The other members are down, and have the topic `lost` instead. Both histories begin with an election among the first
+/// members, so their terms are equal.
 fn forked(size: usize) -> Cluster {
     let majority = size / 2 + 1;
     let mut cluster = Cluster::start(size, &[]);
     must_create(&cluster.members[0], "common");
     kill_all(&mut cluster);
-    let copies = cluster.members[..majority].iter();
-    let copies: Vec<PathBuf> = copies
+    let copies: Vec<PathBuf> = cluster.members[..majority]
+        .iter()
         .map(|member| member.copy_data(&format!("copy-{}", member.name)))
         .collect();
     cluster.members[..majority]
@@ -59,7 +60,7 @@ fn forked(size: usize) -> Cluster {
     cluster
 }
 
-/// Starts the members that are down, and waits until all vote with the registry of the restored ones.
+/// Starts the members that are down, and waits until all members are voters with the registry of the restored members.
 fn check_that_the_others_rejoin(mut cluster: Cluster) {
     let size = cluster.members.len();
     for member in &mut cluster.members {
@@ -99,7 +100,7 @@ fn a_fork_is_still_recognised_after_all_members_have_restarted() {
     check_that_the_others_rejoin(cluster);
 }
 
-/// Waits until a member says that it is fenced. It must not answer as current before or after that.
+/// Waits until a member logs that it is fenced. It must not serve a linearizable read before or after that.
 fn wait_until_fenced(member: &Member, times: usize) {
     wait_until("it is fenced", || {
         let said = member.log().matches("recover --set-aside").count();
@@ -115,7 +116,7 @@ fn a_member_that_remembers_nothing_against_the_others_is_fenced_at_every_start()
     std::fs::remove_file(outlier.data_path.join("peers")).unwrap();
     outlier.start();
     wait_until_fenced(outlier, 1);
-    // Its log may be the longest, and still it must not lead.
+    // The fenced member may have the longest log, but it must not become the leader.
     kill_all(&mut cluster);
     let said = cluster.members[2]
         .log()
