@@ -21,7 +21,7 @@ pub(crate) enum Error {
     #[error("the connection was closed by the other side")]
     Closed,
     /// The other side sent an unexpected response.
-    #[error("unexpected answer: {0}")]
+    #[error("unexpected response: {0}")]
     Answer(String),
     /// An expected condition did not occur in time.
     #[error("timed out after {} s waiting for {what}", waited.as_secs())]

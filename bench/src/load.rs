@@ -42,7 +42,7 @@ pub(crate) struct Latencies(Histogram<u64>);
 impl Latencies {
     #[expect(clippy::expect_used, reason = "the bounds are constant")]
     pub(crate) fn new() -> Self {
-        Latencies(Histogram::new_with_bounds(SHORTEST, LONGEST, 3).expect("sound bounds"))
+        Latencies(Histogram::new_with_bounds(SHORTEST, LONGEST, 3).expect("valid bounds"))
     }
 
     pub(crate) fn record(&mut self, duration: Duration) {
@@ -114,7 +114,7 @@ pub(crate) async fn run<W: Worker>(workers: Vec<W>, duration: Duration) -> Resul
     let work = workers.into_iter().map(|worker| run.clone().work(worker));
     let waited = duration + PATIENCE;
     let finished = tokio::time::timeout(waited, together(work)).await;
-    let what = "the workers to end".to_string();
+    let what = "the workers to finish".to_string();
     let workers = finished.map_err(|_| Error::Waited { what, waited })??;
     let tally = run.tally.lock().clone();
     Ok((workers, tally))

@@ -58,7 +58,7 @@ struct Args {
     /// Also measure the start of this nsqd
     #[arg(long, value_name = "PATH")]
     nsqd: Option<PathBuf>,
-    /// Only workloads whose names contain one of these words
+    /// Run only workloads whose names contain one of these words
     #[arg(long, value_name = "WORD", value_delimiter = ',')]
     only: Vec<String>,
     /// List all workloads and exit
@@ -73,11 +73,11 @@ struct Args {
     /// Also write the results to this file as JSON
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Data folder of the started members, on the disk to be measured
+    /// Data directory of the started members, on the disk to be measured
     #[arg(long, value_name = "FOLDER", default_value_os_t = std::env::temp_dir())]
     folder: PathBuf,
 
-    /// Be the target "floor" at this TCP and this HTTP address, until killed
+    /// Run the target "floor" at these TCP and HTTP addresses, until killed
     #[arg(
         long,
         value_name = "IP:PORT,IP:PORT",

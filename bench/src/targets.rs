@@ -187,10 +187,13 @@ impl Target {
         let folder = tempfile::Builder::new()
             .prefix("raftlookupd-bench-")
             .tempdir_in(folder)
-            .map_err(Error::io(format!("make a folder in {}", folder.display())))?;
+            .map_err(Error::io(format!(
+                "create a directory in {}",
+                folder.display()
+            )))?;
         let kind = program.kind;
         let members = process::start_members(program, folder.path())?;
-        let what = format!("a member of {} to answer", program.name);
+        let what = format!("a member of {} to respond", program.name);
         for member in &members {
             wait_until(&what, || async {
                 member.is_ready(kind).await.unwrap_or(false)

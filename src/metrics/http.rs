@@ -115,17 +115,17 @@ impl HttpMetrics {
         .value(self.stalled.load(Ordering::Relaxed));
         page.gauge(
             "nsqlookup_http_long_answers_building",
-            "Long HTTP responses being built",
+            "Large HTTP responses being built",
         )
         .value(building);
         page.gauge(
             "nsqlookup_http_long_answer_bytes",
-            "Memory held by long HTTP responses being built, sent or cached, in bytes",
+            "Memory used by large HTTP responses being built, sent or cached, in bytes",
         )
         .value(bytes);
         page.gauge(
             "nsqlookup_http_cache_bytes",
-            "Memory held by cached HTTP responses, short and long, in bytes",
+            "Memory used by cached HTTP responses, small and large, in bytes",
         )
         .value(cached);
     }
@@ -146,7 +146,7 @@ impl HttpMetrics {
         }
         let mut durations = page.histogram(
             "nsqlookup_http_request_duration_seconds",
-            "Time from a request to the head of its response, by endpoint",
+            "Time from a request to the headers of its response, by endpoint",
         );
         for (path, endpoint) in endpoints() {
             let counts = endpoint.durations.counts();

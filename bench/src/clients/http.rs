@@ -45,7 +45,7 @@ impl Connection {
                 .stream
                 .read(&mut self.input)
                 .await
-                .map_err(Error::io("read an answer"))?;
+                .map_err(Error::io("read a response"))?;
             if count == 0 {
                 return Err(Error::Closed);
             }
@@ -158,7 +158,7 @@ impl Response {
                 State::Chunk(left) => self.chunk(bytes, left),
                 State::ChunkSize => self.chunk_size(bytes)?,
                 State::Trailer => self.trailer(bytes)?,
-                State::Done => return Err(bad("bytes behind the end of the response")),
+                State::Done => return Err(bad("bytes after the end of the response")),
             };
         }
         Ok(self.state == State::Done)
@@ -179,7 +179,7 @@ impl Response {
             .map_err(|error| bad(&error.to_string()))?;
         let httparse::Status::Complete(end) = parsed else {
             if whole.len() > LONGEST_HEAD {
-                return Err(bad("an endless head"));
+                return Err(bad("headers that exceed the size limit"));
             }
             if known == 0 {
                 self.pending.extend_from_slice(bytes);
@@ -193,7 +193,7 @@ impl Response {
                 let length = std::str::from_utf8(header.value)
                     .ok()
                     .and_then(|length| length.trim().parse().ok());
-                state = State::Length(length.ok_or_else(|| bad("a bad Content-Length"))?);
+                state = State::Length(length.ok_or_else(|| bad("an invalid Content-Length"))?);
             } else if header.name.eq_ignore_ascii_case("transfer-encoding") {
                 state = State::ChunkSize;
             } else if header
@@ -226,7 +226,7 @@ impl Response {
             }
             // Incomplete, unless it is longer than any chunk size.
             Ok(httparse::Status::Partial) if bytes.len() <= 32 => Ok(&[]),
-            _ => Err(bad("a bad chunk size")),
+            _ => Err(bad("an invalid chunk size")),
         }
     }
 
@@ -267,7 +267,7 @@ impl Response {
         match self.pending.as_slice() {
             b"\r" => {}
             b"\r\n" => self.state = State::Done,
-            _ => return Err(bad("a trailer behind the last chunk")),
+            _ => return Err(bad("a trailer after the last chunk")),
         }
         Ok(&bytes[1..])
     }

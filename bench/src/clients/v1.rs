@@ -112,7 +112,7 @@ impl Session {
             self.input.drain(..self.taken);
             self.taken = 0;
             let count = self.stream.read_buf(&mut self.input).await;
-            if count.map_err(Error::io("read an answer"))? == 0 {
+            if count.map_err(Error::io("read a response"))? == 0 {
                 return Err(Error::Closed);
             }
         }
@@ -126,7 +126,7 @@ fn frame_length(bytes: &[u8]) -> Result<Option<usize>> {
     };
     let length = u32::from_be_bytes(*length) as usize;
     if length > LONGEST_ANSWER {
-        return Err(Error::Answer(format!("one of {length} bytes")));
+        return Err(Error::Answer(format!("a frame of {length} bytes")));
     }
     Ok((rest.len() >= length).then_some(length))
 }
