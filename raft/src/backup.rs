@@ -20,7 +20,6 @@ use crate::error::{Error, Result};
 use crate::node::runtime::blocking;
 use crate::types::{LogId, Raft};
 
-/// Deadline for taking the snapshot.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Interval between requests for the snapshot: openraft ignores one while it takes another.

@@ -6,10 +6,10 @@ use std::time::Duration;
 use raftlookupd_storage::registry::values::MemberId;
 use serde::{Deserialize, Serialize};
 
-/// A membership change that an operator requests, at any member. Displayed as its command.
+/// A membership change that an operator can request at any member. It is displayed as its CLI command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MembershipChange {
-    /// Admits a member of this name. Repeating it changes the address.
+    /// Announces a new member. Repeating the change updates the address.
     Add {
         /// The member's name.
         name: String,
@@ -20,7 +20,7 @@ pub enum MembershipChange {
     Remove {
         /// Its name or node id.
         member: String,
-        /// Removes it even if the cluster loses its quorum or its failure tolerance.
+        /// Removes the member even if the cluster loses its quorum or its failure tolerance.
         force: bool,
     },
     /// Transfers leadership to another voter.
@@ -28,7 +28,7 @@ pub enum MembershipChange {
         /// Its name or node id; `None` for the most up-to-date one.
         to: Option<String>,
     },
-    /// Changes the address of a member that does not answer.
+    /// Changes the address of a member that is unreachable.
     Move {
         /// Its name or node id.
         member: String,
@@ -53,7 +53,7 @@ impl fmt::Display for MembershipChange {
     }
 }
 
-/// The result of a change.
+/// The member that a change has affected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Changed {
     /// The node id of the member that was announced or removed, or that leads now.
@@ -62,13 +62,13 @@ pub struct Changed {
     pub name: String,
 }
 
-/// How up to date a member is, as seen by the leader.
+/// The replication progress of a member, as seen by the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
     /// The member.
     pub id: MemberId,
-    /// The number of log entries it lacks; `None` if it was never reached.
+    /// The number of log entries that the member lacks; `None` if the leader has never reached it.
     pub lag: Option<u64>,
-    /// Time since the leader last sent it a message that it accepted.
+    /// The time since the leader sent the last message that the member has acknowledged.
     pub heard: Option<Duration>,
 }

@@ -1,4 +1,4 @@
-//! Implements all that openraft calls: stores the Raft log, sends it to peers, and applies it to the registry.
+//! Implements everything that openraft calls: stores the Raft log, sends it to peers, and applies it to the registry.
 //!
 //! - `log_store`: openraft's log trait over storage's log, whose end it also keeps in memory.
 //!   Steps that need durable entries wait for `durable_index`.

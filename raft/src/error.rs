@@ -1,4 +1,4 @@
-//! Defines this crate's error, and carries the reason for a fatal one to the member's caller.
+//! Defines this crate's error type, and the channel that reports a fatal error to the caller.
 
 use raftlookupd_storage::event::Refusal;
 use raftlookupd_storage::feature_level::TooNew;
@@ -6,15 +6,15 @@ use tokio::sync::watch;
 
 /// The error of all fallible calls in this crate.
 ///
-/// Three outcomes of a write must never be confused: [`Error::Refused`] (committed, changed
-/// nothing), [`Error::NoQuorum`] (certainly not proposed) and [`Error::OutcomeUnknown`] (may or may
-/// not take effect, now or later).
+/// Three outcomes of a write must never be confused: [`Error::EventRejected`] (committed, but changed nothing),
+/// [`Error::NoQuorum`] (certainly not proposed) and [`Error::OutcomeUnknown`] (may or may not take effect, now or
+/// later).
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The disk failed, or its contents are damaged. The member must stop.
     #[error(transparent)]
     Storage(#[from] raftlookupd_storage::Error),
-    /// The event was committed, and the registry refused it.
+    /// The event was committed, but the registry rejected it.
     #[error("refused: {0:?}")]
     Refused(Refusal),
     /// No leader with a quorum is known. Nothing was proposed.
@@ -42,10 +42,10 @@ pub enum Error {
     /// remedy.
     #[error("{0}")]
     Membership(String),
-    /// The data path of the running member is an older copy. The next start corrects that.
+    /// The data path of the running member was rolled back to an older copy. The next start recovers from the rollback.
     #[error("{0}")]
     Outdated(String),
-    /// This member was removed from the cluster. A restart does not change that.
+    /// This member was removed from the cluster. Restarting it does not help.
     #[error("{0}")]
     Removed(String),
     /// An operator's change names an unknown member.
@@ -65,7 +65,7 @@ pub enum Error {
 /// The result of this crate's fallible calls.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// The innermost cause names the actual problem; the outer ones only the libraries that passed it
+/// Returns the innermost cause, which names the actual problem. The outer errors only name the libraries that passed it
 /// on.
 pub(crate) fn innermost<'a>(
     error: &'a (dyn std::error::Error + 'static),
@@ -77,17 +77,17 @@ pub(crate) fn innermost<'a>(
     cause
 }
 
-/// The reason why the member cannot continue; `None` while it can.
+/// Publishes the error that stops the member. The value is `None` while the member is healthy.
 pub(crate) type Failure = watch::Sender<Option<Ending>>;
 
-/// The reason why Raft stopped.
+/// The reason why the member must stop.
 #[derive(Debug, Clone)]
 pub(crate) enum Ending {
     /// The disk failed, or its contents are damaged.
     Storage(String),
     /// The member no longer belongs to the cluster.
     Member(String),
-    /// The data path turned out to be an older copy. A restart corrects that.
+    /// The data path was rolled back to an older copy. A restart recovers from the rollback.
     Outdated(String),
     /// The member was removed from the cluster.
     Removed(String),
@@ -96,7 +96,7 @@ pub(crate) enum Ending {
 }
 
 impl Ending {
-    /// The ending of a removed member, with instructions.
+    /// The error of a removed member, with instructions for the operator.
     pub(crate) fn removed(name: &str) -> Ending {
         Ending::Removed(format!(
             "this member was removed from the cluster, or replaced by another of the same name; to admit it \
@@ -105,7 +105,7 @@ impl Ending {
     }
 }
 
-/// Waits for the member's failure, and returns it as an error.
+/// Waits for a fatal error, and converts it to an [`Error`].
 pub(crate) async fn failed(failure: &Failure) -> Error {
     let mut failures = failure.subscribe();
     let ending = failures.wait_for(Option::is_some).await;

@@ -86,7 +86,7 @@ fn stored_values() {
     ]);
 }
 
-/// Up to format 8 of the data path, promises had no candidate.
+/// Up to format 8 of the data path, watermarks had no candidate.
 #[test]
 fn earlier_promises() {
     let stored = b"\x02\x01\x05\x02\n";

@@ -9,16 +9,16 @@ use raftlookupd_storage::feature_level::Level;
 use raftlookupd_storage::registry::values::MemberId;
 use serde::{Deserialize, Serialize};
 
-/// A peer that was not heard from for longer than this is silent: it counts as not answering, is recorded as away, and
-/// is no part of a quorum. Followers send their leader a keep-alive every second, and all members request each other's
-/// reports every two seconds.
+/// A peer that was not heard from for longer than this counts as unreachable, is recorded as away, and is not part of a
+/// quorum. Followers send their leader a keep-alive every second, and all members request each other's reports every
+/// two seconds.
 pub const SILENT: Duration = Duration::from_secs(3);
 
 /// A member that lacks more entries than this counts as behind. A burst of registrations stays far
 /// below it, since one entry carries the events of many sessions.
 pub const FAR_BEHIND: u64 = 10_000;
 
-/// Formats a duration for people: its largest unit, and no more digits than they need.
+/// Formats a duration for humans, in its largest unit and without needless digits.
 pub fn for_people(duration: Duration) -> String {
     const UNITS: [(u64, u64, &str); 4] = [
         (2 * 86_400, 86_400, "days"),
@@ -35,7 +35,7 @@ pub fn for_people(duration: Duration) -> String {
     }
 }
 
-/// Formats a number of bytes for people.
+/// Formats a number of bytes for humans.
 fn size(bytes: u64) -> String {
     match bytes {
         0..0x400 => format!("{bytes} bytes"),
@@ -85,7 +85,7 @@ pub struct CommonSetting {
     pub value: String,
 }
 
-/// A setting with another value at another member.
+/// A setting that has a different value at another member.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OtherSetting {
     /// The flag, with dashes.
@@ -124,19 +124,19 @@ pub enum Alarm {
     DiskHangs,
     /// These members have a different registry at the same log index.
     StateDiffers(Vec<String>),
-    /// Settings that must be the same at all members have other values at these.
+    /// Settings that must be the same at all members have different values.
     SettingsDiffer(Vec<OtherSetting>),
     /// This member's writes are not committed in time, although there is a leader.
     WritesSlow {
-        /// How long the slowest of the last ones took, or has been waiting.
+        /// How long the slowest recent write took, or has been waiting.
         slowest: Duration,
         /// The leader's name.
         leader: String,
     },
     /// Scheduled backups of this member cannot be written, for this reason.
     BackupsFail(String),
-    /// The file of a setting was changed, and cannot be used: the member goes on with its previous content, but would
-    /// not start again.
+    /// The file of a setting was changed and cannot be loaded. The member continues with the previous contents, but
+    /// would not start again.
     FileUnusable {
         /// The setting.
         flag: String,
@@ -229,8 +229,8 @@ impl Alarm {
     }
 }
 
-/// An alarm with the member that raised it, as members report it to each other and in
-/// `/cluster/health`. It is in words, so that members can also show the alarms of newer versions.
+/// An alarm with the member that raised it, as members report it to each other and in `/cluster/health`. It consists of
+/// strings, so that members can also show the alarms of newer versions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaisedAlarm {
     /// The member's name.
@@ -258,10 +258,10 @@ pub struct MemberHealth {
     pub name: String,
     /// The address of its peer interface.
     pub address: String,
-    /// Whether it answers this member.
+    /// Whether it responds to the local member.
     pub answers: bool,
-    /// Why the process at its address refuses this member, and what to do; `None` if it does not, or if there is
-    /// none.
+    /// Why the process at its address rejects the local member, and what to do. `None` if it does not, or if no process
+    /// runs there.
     pub refuses: Option<String>,
     /// Its role.
     pub role: Role,
@@ -286,7 +286,7 @@ impl MemberHealth {
 /// How long the last writes of a member took.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriteTimes {
-    /// The slowest of the last ones, including the one that is waiting.
+    /// The latency of the slowest recent write, including a write that is still waiting.
     pub slowest: Duration,
     /// How long writes have been slow; `None` if they are not.
     pub slow_for: Option<Duration>,
@@ -302,7 +302,8 @@ pub struct VoterChange {
 }
 
 impl VoterChange {
-    /// Until it is complete, a quorum needs a majority of the voters before and after it.
+    /// Describes the change as a problem. Until it is complete, a quorum needs a majority of both the old and the new
+    /// voters.
     fn complaint(&self) -> String {
         let list = |what: &str, names: &[String]| {
             (!names.is_empty()).then(|| format!("{what}: {}", names.join(", ")))
@@ -359,7 +360,7 @@ impl Health {
                 complaints.push("the leader did not report the members' progress in time".into());
             }
             (Some(_), true) => {
-                // A member whose disk is full answers, but accepts no entries. It says so itself.
+                // A member whose disk is full responds, but accepts no entries. Its own alarm explains that.
                 let says_why = |member: &MemberHealth| {
                     let mut alarms = self.alarms.iter();
                     member.answers && alarms.any(|alarm| alarm.member == member.name)

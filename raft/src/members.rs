@@ -12,13 +12,14 @@
 //! # Rules
 //! - An operator announces a new name. The announcement is a learner without an instance, so it is replicated, listed,
 //!   and has a fixed node id.
-//! - A learner becomes a voter once it has caught up. One that was never reached is never promoted.
-//! - A member that has lost its disk is admitted under a new node id, and replaces its former self as a voter: a voter
-//!   that has forgotten its votes could split the cluster.
-//! - A removed member first loses its vote. Then the registry records the removal, so that its node id is never reused.
-//!   Last, it leaves the membership.
+//! - A learner becomes a voter once it has caught up (thesis, 4.2.1). A learner that was never reached is never
+//!   promoted.
+//! - A member that has lost its disk is admitted under a new node id, and replaces its old node as a voter. A voter
+//!   that has lost its votes but kept its id could split the cluster.
+//! - A removed member is first demoted to a learner. Then the registry records the removal, so that the node id is
+//!   never reused. Last, the member leaves the membership.
 //! - A member that has moved may only ask for its new address to be recorded, until the leader has checked that nothing
-//!   answers at the old one: it may be a copy that was started before its original.
+//!   responds at the old address. The process may be a copy that was started before its original.
 
 pub(crate) mod change_link;
 pub(crate) mod handover;

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipnet::{IpNet, Ipv4Net};
 
-/// Some networks, in CIDR notation. IPv4 addresses in IPv6 form count as IPv4.
+/// A list of networks in CIDR notation. IPv4-mapped IPv6 addresses count as IPv4.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Networks(Vec<IpNet>);
 
@@ -24,7 +24,7 @@ impl Networks {
         networks.collect::<Result<_, _>>().map(Networks)
     }
 
-    /// Whether one of the networks has this address.
+    /// Whether one of the networks contains this address.
     pub fn contains(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
         self.0.iter().any(|network| network.contains(&address))

@@ -1,4 +1,5 @@
-//! Holds the parts of a member in one struct, [`Node`], and connects them. It may use all other folders; only the registry handle uses it.
+//! Holds the components of a member in one struct, [`Node`], and connects them. This module may use all other modules,
+//! and only `NodeHandle` uses it.
 //!
 //! - `runtime`: the threads that all of it runs on.
 //! - `opening`: opens the data path, and builds those parts.
@@ -54,7 +55,7 @@ use departures::Departures;
 pub(crate) struct Node {
     pub(crate) config: Arc<MemberConfig>,
 
-    // Who this member is, and its peers.
+    // This member's identity, and its peers.
     pub(crate) own: OwnMembership,
     pub(crate) hello: Hello,
     pub(crate) me: Arc<Me>,
@@ -93,7 +94,7 @@ pub(crate) struct Node {
     pub(crate) leader_contact: Arc<LeaderContact>,
     pub(crate) reports: Arc<Reports>,
 
-    // Its start and its end.
+    // Startup and shutdown.
     /// Becomes true when this member has the data of its cluster.
     pub(crate) has_data: watch::Sender<bool>,
     pub(crate) failure: Failure,

@@ -1,9 +1,8 @@
-//! Defines the interface to this member's sessions: they propose events and learn what was applied; and how long
-//! their nsqds have to return.
+//! Defines the interface to this member's sessions, which propose events and are notified of applied events.
 //!
-//! The component that tracks the sessions, their *owner*, is outside this crate, in `src/nsqd/`. It
-//! compares what the sessions want with what the registry records. `batcher` asks it for the
-//! difference, and `state_machine` reports what was applied.
+//! The component that tracks the sessions, their *owner*, is outside this crate, in `src/nsqd/`. It compares what the
+//! sessions want with what the registry records. The batcher requests the difference from the owner, and the state
+//! machine tells the owner what was applied.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -15,7 +14,7 @@ use raftlookupd_storage::registry::db::{Note, RegistrationDb};
 use raftlookupd_storage::registry::values::{MemberId, ProducerId, UnixMillis};
 use tokio::sync::Notify;
 
-/// Nsqds without a session, each with the time at which its last one ended.
+/// The nsqds that have no session, each with the time at which its last session ended.
 pub type Departed = BTreeMap<Arc<ProducerId>, UnixMillis>;
 
 /// The space left in a batch.
@@ -23,9 +22,9 @@ pub type Departed = BTreeMap<Arc<ProducerId>, UnixMillis>;
 pub struct Room {
     /// The position in the batch of the next event.
     pub first: usize,
-    /// The number of events.
+    /// The number of events that still fit.
     pub events: usize,
-    /// The size of their names in bytes, roughly.
+    /// The approximate total size that the names in these events may have.
     pub bytes: usize,
     /// Whether the member is read-only, and accepts only events that unlist an nsqd or one of its names.
     pub removals_only: bool,
@@ -33,13 +32,14 @@ pub struct Room {
 
 /// Tracks the sessions of one member.
 ///
-/// Calls are made with the registry as it is at that moment: no entry is applied between a change
-/// of the registry and the call that reports it.
+/// Each call receives the current registry: no entry is applied between a change of the registry and the call that
+/// reports the change.
 pub trait SessionOwner: Send {
-    /// What an earlier process of this member could not record. Called before [`loaded`](Self::loaded).
+    /// Restores the disconnects that an earlier process of this member could not commit. Called before
+    /// [`on_loaded`](Self::on_loaded).
     fn remember(&mut self, _departed: Departed) {}
 
-    /// Whose last session has ended without a record of it.
+    /// Returns the nsqds whose last session has ended, but whose disconnect is not committed yet.
     fn departed(&self) -> Departed {
         Departed::new()
     }
@@ -47,12 +47,11 @@ pub trait SessionOwner: Send {
     /// The registry has loaded. Sessions that are already open stay open.
     fn loaded(&mut self, member: MemberId, incarnation: u64, db: &RegistrationDb);
 
-    /// A snapshot has replaced the registry. The events in between are unknown, so this is like a
-    /// restart: sessions end, and what is recorded belongs to earlier incarnations.
+    /// A snapshot has replaced the registry. The skipped events are unknown, so this is like a restart: sessions end,
+    /// and everything recorded belongs to earlier incarnations.
     fn replaced(&mut self, member: MemberId, incarnation: u64, db: &RegistrationDb);
 
-    /// Returns the events of the next batch, which has this sequence number; none if there is
-    /// nothing to propose.
+    /// Returns the events for the batch with this sequence number. The result is empty if there is nothing to propose.
     fn propose(
         &mut self,
         incarnation: u64,
@@ -65,11 +64,12 @@ pub trait SessionOwner: Send {
     /// Whether there is more to propose, even though the last call returned nothing.
     fn has_more(&self) -> bool;
 
-    /// The batch is committed, except for the refused events. It may not be applied here yet.
+    /// The batch is committed, and the registry has refused the listed events. The batch may not be applied locally
+    /// yet.
     fn committed(&mut self, incarnation: u64, sequence: u64, refused: &[(u32, Refusal)]);
 
-    /// Entries were applied here, with these effects on the member. Returns whether there is
-    /// something to propose now.
+    /// Entries were applied locally, with these effects on this member. Returns whether there is something to propose
+    /// now.
     fn applied(&mut self, notes: Vec<Note>, db: &RegistrationDb) -> bool;
 }
 
@@ -81,8 +81,8 @@ pub struct SharedOwner {
 }
 
 impl SharedOwner {
-    /// Shares an owner, which its creator may also keep, and notifies `waker` whenever there is
-    /// something to propose.
+    /// Wraps an owner, of which the caller may keep a reference. `waker` is notified whenever there is something to
+    /// propose.
     pub fn new(owner: Arc<Mutex<dyn SessionOwner>>, waker: Arc<Notify>) -> Self {
         SharedOwner { owner, waker }
     }
@@ -134,28 +134,28 @@ impl SessionOwner for NoSessions {
     }
 }
 
-/// How long an nsqd has to attach again after its last session has ended, or its member has
-/// restarted. nsqd 1.3.0 notices a closed connection at its next PING and reconnects at the one
-/// after that: 29 s as measured, and later if other lookupds are slow.
+/// How long an nsqd has to reconnect after its last session has ended or its member has restarted. nsqd 1.3.0 notices a
+/// closed connection at its next PING and reconnects at the following PING. That took 29 s when measured, and takes
+/// longer if other lookupds are slow.
 const GRACE: Duration = Duration::from_secs(45);
 
-/// A longer interval between two checks counts as time without a quorum: the process was suspended.
+/// A longer gap between two checks means that the process was suspended, and counts as time without a quorum.
 const SUSPENDED: Duration = Duration::from_millis(2_500);
 
-/// The grace period that ends now. PURE.
+/// Computes the start of the reconnect grace period that ends now. PURE.
 ///
-/// Only time with a quorum counts: without one, no member can record that an nsqd has returned.
+/// Only time with a quorum counts, because without a quorum no member can record that an nsqd has reconnected.
 #[derive(Debug, Default)]
 pub struct GracePeriod {
-    /// Times without a quorum within it, in order.
+    /// The intervals without a quorum within the grace period, oldest first.
     outages: VecDeque<Range<Duration>>,
     checked: Duration,
 }
 
 impl GracePeriod {
-    /// Notes whether there is a quorum, and returns how long ago the period began: an nsqd that
-    /// disconnected before that has had its time. `None` if this process has not had a quorum for
-    /// long enough. `now` is the time since a fixed start of the process.
+    /// Records whether there is a quorum, and returns how long ago the grace period began: an nsqd that disconnected
+    /// earlier has had enough time to reconnect. Returns `None` if this process has not had a quorum for long enough.
+    /// `now` is the time since a fixed point in the life of the process.
     pub fn check(&mut self, now: Duration, has_quorum: bool) -> Option<Duration> {
         let checked = std::mem::replace(&mut self.checked, now);
         if !has_quorum || now.saturating_sub(checked) > SUSPENDED {
@@ -174,7 +174,7 @@ impl GracePeriod {
             begun = outage.start;
         }
         let begun = begun.checked_sub(left)?;
-        // This bounds the number of outages: there is a check with a quorum between any two.
+        // This bounds the number of outages, because a check with a quorum lies between any two.
         self.outages.retain(|outage| outage.end > begun);
         Some(now.saturating_sub(begun))
     }
@@ -203,7 +203,7 @@ mod tests {
         assert_eq!(length_at(44, &[]), None);
         assert_eq!(length_at(45, &[]), Some(45));
         assert_eq!(length_at(500, &[]), Some(45));
-        // The first second without a quorum began with the check before it.
+        // An outage is counted from the check before its first second.
         assert_eq!(length_at(100, &[(70, 80)]), Some(55));
         assert_eq!(
             length_at(100, &[(60, 61), (70, 80), (99, 101)]),

@@ -11,11 +11,12 @@
 //! - `server`: answers peers, and limits the number of connections.
 //!
 //! # Rules
-//! - Anybody may ask who is there; all other requests are reserved for members. A process whose data path belongs to a
-//!   cluster says so from its first handshake, before it has loaded. So a wiped member never founds a second cluster.
-//! - A connection carries one request at a time. Long messages (entries, batches, snapshots) and short ones have
+//! - Any process may request a member's identity; all other requests are reserved for members. A process whose data
+//!   path belongs to a cluster reports that cluster from its first handshake, before it has loaded. So a wiped member
+//!   never bootstraps a second cluster.
+//! - A connection carries one request at a time. Large messages (entries, batches, snapshots) and small ones use
 //!   separate connections, so a vote or a read never waits behind a snapshot.
-//! - A call ends at its deadline, and every request may be repeated safely.
+//! - Every call has a timeout, and every request is safe to retry.
 
 pub(crate) mod client;
 pub(crate) mod connection;

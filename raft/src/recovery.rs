@@ -1,9 +1,8 @@
 //! Inspects a data path that is not in use, and makes a new cluster from it after a lost quorum.
 //!
-//! The new cluster has another id, so that the remaining members of the old one can never take part
-//! in it. It has one member, with its whole log: everything acknowledged is there if this member had
-//! received it. The member keeps its node id, unless it was being removed. The others must be added
-//! again, with empty data paths.
+//! The new cluster has a different id, so that the remaining members of the old cluster can never take part in it. Its
+//! only member keeps its whole log, so every acknowledged write that this member had received survives. The member
+//! keeps its node id, unless it was being removed. The other members must be added again, with empty data paths.
 //!
 //! This is also the way to upgrade a cluster whose data paths must be converted (`format_3`).
 
@@ -48,8 +47,8 @@ pub struct Contents {
     pub voted_in: u64,
     /// The size of the registry once the whole log is applied.
     pub totals: Totals,
-    /// The time of the last batch in the log, on the cluster's clock. Files say less: a copy may be newer
-    /// than what it holds.
+    /// The time of the last batch in the log, by the cluster's clock. File times are less reliable, because a copy is
+    /// newer than its contents.
     pub last_change: Option<UnixMillis>,
 }
 
@@ -60,7 +59,7 @@ struct Found {
     membership: StoredMembership,
     last: Option<LogId>,
     voted_in: u64,
-    /// Another node id for the member if the registry has recorded its removal, and refuses its batches.
+    /// A new node id for the member if the registry has recorded its removal, and so refuses its batches.
     usable_id: Option<MemberId>,
     totals: Totals,
     last_change: Option<UnixMillis>,
@@ -160,7 +159,7 @@ impl Found {
         }
     }
 
-    /// Records what the registry says after the whole log.
+    /// Records the state of the registry after the whole log is applied.
     fn note_registry(&mut self, db: &RegistrationDb) {
         self.totals = db.totals();
         let own = self.identity.membership.as_ref();
@@ -259,8 +258,8 @@ fn replay(store: &Store, machine: &StateMachine, found: &mut Found) -> Result<()
 /// Free bytes that the records of a new cluster may need: the log grows in steps of a megabyte.
 const SPACE: u64 = 4 << 20;
 
-/// Refuses a full disk before anything is changed: a member that left its cluster but has no other one cannot
-/// start.
+/// Refuses a full disk before anything is changed. A member that has left its old cluster but not created the new one
+/// cannot start.
 fn check_space(data_path: &Path, needed: u64) -> Result<()> {
     let free = measure(data_path)?.free;
     if free >= needed {

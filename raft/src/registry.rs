@@ -1,4 +1,4 @@
-//! Offers the interface that the rest of the program uses: write, barrier, read, status.
+//! Provides the interface that the rest of the program uses: write, barrier, read and status.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -24,11 +24,12 @@ use crate::status::{Measures, MemberStatus, Status};
 use crate::write::requests::Pending;
 use crate::write::space::SpaceLevel;
 
-/// The Raft node of a running member. Cheap to clone.
+/// A handle to the Raft node of a running member. Cheap to clone.
 #[derive(Clone)]
 pub struct Registry {
     node: Arc<Node>,
-    /// Closed by the last handle at the latest, while connections of peers may still hold the node.
+    /// Owned by the handles, so that the store is closed with the last handle even if peer connections still hold the
+    /// node.
     store: Arc<Mutex<Option<Store>>>,
     runtime: Arc<RaftRuntime>,
 }
@@ -43,14 +44,13 @@ impl std::fmt::Debug for Registry {
 }
 
 impl Registry {
-    /// Opens the data path, forms or rejoins the cluster, and loads what is stored. Waits
-    /// indefinitely for the other members; dropping the future cancels it. The events that this
-    /// member's sessions need are obtained from `owner`. Wait for [`caught_up`](Self::caught_up)
-    /// before reading.
+    /// Opens the data path, bootstraps or rejoins the cluster, and loads the stored state. Waits indefinitely for the
+    /// other members; dropping the future cancels the start. `owner` provides the events of this member's sessions.
+    /// Call [`wait_until_caught_up`](Self::wait_until_caught_up) before reading.
     ///
     /// # Errors
-    /// [`Error::Storage`] if the data path cannot be used, [`Error::Membership`] if the cluster
-    /// cannot be formed as configured, [`Error::Fatal`] if Raft does not start.
+    /// [`Error::Storage`] if the data path cannot be used, [`Error::Membership`] if the cluster cannot be bootstrapped
+    /// as configured, [`Error::Fatal`] if Raft does not start.
     pub async fn start(config: MemberConfig, owner: SharedOwner) -> Result<Registry> {
         let runtime = RaftRuntime::start()?;
         let handle = runtime.handle()?;
@@ -63,8 +63,8 @@ impl Registry {
         })
     }
 
-    /// Waits until this member has the data that its cluster had when it started, or only older data
-    /// and no leader. A new member may wait indefinitely.
+    /// Waits until this member has applied what its cluster had committed when the member started. A voter with older
+    /// data stops waiting if there is no leader. A new member may wait indefinitely.
     pub async fn caught_up(&self) {
         self.node.caught_up().await;
     }
@@ -74,8 +74,8 @@ impl Registry {
         self.node.own.id
     }
 
-    /// Queues a single event, as requested over HTTP; never waits. It is retried until it is
-    /// committed, or the result is dropped. The history remembers the client.
+    /// Queues a single event from an HTTP request, without waiting. The event is retried until it is committed or the
+    /// returned future is dropped. `client` is recorded in the history.
     ///
     /// # Errors
     /// [`Error::TooNew`], [`Error::QueueFull`] or [`Error::Stopping`]. The event was not queued.
@@ -84,7 +84,7 @@ impl Registry {
         self.node.batcher.submit(event, client)
     }
 
-    /// Queues the record of a change that has already happened; never waits. It is retried until it
+    /// Queues an event that records a change which has already happened, without waiting. The event is retried until it
     /// is committed.
     ///
     /// # Errors
@@ -97,8 +97,8 @@ impl Registry {
     /// Submits an event and waits for its outcome. `client` is as for [`submit`](Self::submit).
     ///
     /// # Errors
-    /// [`Error::DiskFull`] or [`Error::NoQuorum`] if it was not proposed, [`Error::OutcomeUnknown`]
-    /// if the deadline passed, [`Error::Refused`] if the registry refused it.
+    /// [`Error::DiskFull`] or [`Error::NoQuorum`] if the event was not proposed, [`Error::OutcomeUnknown`] after the
+    /// timeout, [`Error::EventRejected`] if the registry rejected the event.
     pub async fn write(
         &self,
         event: Event,
@@ -120,11 +120,11 @@ impl Registry {
         }
     }
 
-    /// After `Ok`, [`read`](Self::read) includes everything acknowledged by any member before this
-    /// call. Concurrent callers share rounds.
+    /// Makes the next [`read`](Self::read) linearizable: after `Ok`, it includes everything that any member
+    /// acknowledged before this call. Concurrent callers share ReadIndex rounds.
     ///
     /// # Errors
-    /// [`Error::NoQuorum`] after the deadline, or at once if there has been none for seconds.
+    /// [`Error::NoQuorum`] after the timeout, or immediately if there has been no quorum for seconds.
     pub async fn barrier(&self, deadline: Duration) -> Result<()> {
         self.node.barrier.wait(deadline).await
     }
@@ -135,15 +135,14 @@ impl Registry {
         self.node.state.read(query)
     }
 
-    /// Starts to wait for changes of what lookups of a topic return, or of the list of topics. Read
-    /// the registry after this call, and again whenever [`Watch::changed`] resolves: then no change
-    /// is missed.
+    /// Subscribes to changes of a topic's lookup result or, with `None`, of the list of topics. To miss no change, read
+    /// the registry after this call, and again whenever [`TopicWatch::changed`] resolves.
     pub fn watch(&self, topic: Option<&str>) -> Watch {
         self.node.state.watch(topic)
     }
 
-    /// The cluster's time, in milliseconds since the Unix epoch. It stamps events, and tombstones
-    /// expire by it. After a [`barrier`](Self::barrier), it is the leader's.
+    /// The cluster's time, in milliseconds since the Unix epoch. Events are stamped with this time, and tombstones
+    /// expire by it. After a [`barrier`](Self::barrier), it equals the leader's time.
     pub fn now(&self) -> UnixMillis {
         self.node.clock.now()
     }
@@ -164,13 +163,15 @@ impl Registry {
         self.node.view.leader().is_some()
     }
 
-    /// For how long this member may have missed changes: the time since its registry last included
-    /// everything that a leader with a quorum had committed or, if it leads, since it last heard
-    /// from a quorum. Before that, the time since the registry last recorded one.
+    /// For how long this member may have missed changes.
+    ///
+    /// On a follower, this is the time since its registry last included everything that a leader with a quorum had
+    /// committed. On the leader, it is the time since a quorum last acknowledged a message. If neither has happened
+    /// since the start, it is the age of the last time recorded in the registry.
     pub fn staleness(&self) -> Duration {
         let confirmed = self.node.barrier.confirmed();
         let since = confirmed.max(self.node.leader_contact.current());
-        // Also of a former leader: nothing was committed without it then.
+        // This also holds for a former leader, since nothing was committed without it while it had a quorum.
         let quorum_age = self.node.view.quorum_age();
         let age = since.map(|since| since.elapsed());
         let known = match self.node.view.leads() {
@@ -187,9 +188,8 @@ impl Registry {
     /// Changes the membership. The request is forwarded to the leader.
     ///
     /// # Errors
-    /// [`Error::UnknownMember`] and [`Error::ChangeRefused`] if nothing was changed, with the
-    /// reason; [`Error::NoQuorum`] if no leader was found in time; [`Error::OutcomeUnknown`] if it
-    /// did not answer.
+    /// [`Error::UnknownMember`] or [`Error::ChangeRejected`], with the reason, if nothing was changed;
+    /// [`Error::NoQuorum`] if no leader was found in time; [`Error::OutcomeUnknown`] if the leader did not respond.
     pub async fn change_membership(
         &self,
         change: MembershipChange,
@@ -198,18 +198,18 @@ impl Registry {
         self.node.changes().change(change, deadline).await
     }
 
-    /// The progress of all members, as seen by the leader; `None` if no leader answers.
+    /// The progress of all members, as seen by the leader; `None` if no leader responds.
     pub async fn progress(&self) -> Option<Vec<Progress>> {
         self.node.changes().progress().await
     }
 
-    /// Takes a backup of everything that this member has applied; after a
-    /// [`barrier`](Self::barrier), that includes everything acknowledged before. `stale` records
-    /// that there was no barrier. `software` is the version that takes it.
+    /// Takes a backup of everything that this member has applied. After a [`barrier`](Self::barrier), the backup
+    /// includes every acknowledged write. `stale` records that there was no barrier, and `software` is the version of
+    /// this program.
     ///
     /// # Errors
-    /// [`Error::Loading`] if nothing was ever applied here, [`Error::DiskFull`] or
-    /// [`Error::StorageFailed`] if the backup could not be taken.
+    /// [`Error::Loading`] if this member has never applied an entry, [`Error::DiskFull`] or [`Error::StorageFailed`] if
+    /// the backup could not be taken.
     pub async fn backup(&self, software: &'static str, stale: bool) -> Result<ReadyBackup> {
         let node = &self.node;
         let wanted = node.state.applied_log_id().ok_or(Error::Loading)?;
@@ -226,7 +226,7 @@ impl Registry {
         }
     }
 
-    /// Whether this member leads, and a quorum followed it within this time.
+    /// Whether this member leads, and a quorum has acknowledged one of its messages within this time.
     pub fn leads_with_quorum(&self, within: Duration) -> bool {
         self.node.view.leads_with_quorum(within)
     }
@@ -282,16 +282,16 @@ impl Registry {
         Measures::of(&self.node)
     }
 
-    /// The health of the cluster, as far as this member can tell. The leader has this long to
-    /// report the others' progress.
+    /// The health of the cluster, as far as this member can tell. `timeout` limits the wait for the leader's report of
+    /// the members' progress.
     pub async fn health(&self, deadline: Duration) -> Health {
-        // Checked before asking: without a leader that has a quorum, there is no one to ask.
+        // Without a leader that has a quorum, there is nobody to ask.
         let asked = async {
             self.status().leader?;
             self.progress().await
         };
         let progress = tokio::time::timeout(deadline, asked).await.ok().flatten();
-        // The leader may be further away than that.
+        // A distant leader may not respond in time, so fall back to its last periodic report.
         let progress = progress.or_else(|| self.node.reports.progress());
         let status = self.status();
         let progress = progress.filter(|_| status.leader.is_some());
@@ -364,12 +364,12 @@ impl Registry {
         self.node.reports.own_alarms()
     }
 
-    /// Adds this member's security settings to what it reports to the others, replacing earlier ones.
+    /// Sets the security settings that this member reports to its peers.
     pub fn report_security_settings(&self, settings: Vec<CommonSetting>) {
         *self.node.reports.settings.security() = settings;
     }
 
-    /// The name and the last reported settings of each member, this one included.
+    /// The name and the last reported settings of each member, including this one.
     pub fn settings_by_member(&self) -> Vec<(String, Vec<CommonSetting>)> {
         let settings = &self.node.reports.settings;
         let mut members = vec![(self.node.config.name.clone(), settings.for_peers())];
@@ -377,7 +377,7 @@ impl Registry {
         members
     }
 
-    /// Shows why scheduled backups fail; `None` if they do not.
+    /// Sets the reason why scheduled backups fail; `None` clears the alarm.
     pub fn report_backups(&self, problem: Option<String>) {
         *self.node.reports.backups() = problem;
     }
@@ -388,7 +388,7 @@ impl Registry {
         error::failed(&self.node.failure).await
     }
 
-    /// Tells the others that this member is about to stop, so that none makes it the leader.
+    /// Marks this member as shutting down, so that no leader transfers its leadership to it.
     pub fn announce_shutdown(&self) {
         self.node.peers.leaving.cancel();
     }

@@ -1,15 +1,14 @@
 //! Creates the data path of one member of a new cluster from a backup.
 //!
-//! This is done at each member, with the same backup, member list and token. Everything that the
-//! members must agree on is derived from these: the cluster's id, the node ids, the instances, and
-//! where the log begins. So they need not communicate, and the first start is an ordinary election.
+//! The operator restores each member with the same backup, member list and token. Everything that the members must
+//! agree on is derived from these inputs: the cluster id, the node ids, the instances, and where the log begins. So the
+//! members need not communicate, and the first start is an ordinary election.
 //!
 //! - The new id always differs from that of the backed-up cluster, so that its members, should they
 //!   still run, can never take part.
-//! - A member that had the same name in the old cluster keeps its node id, and with it the
-//!   attachments of its nsqds: they stay listed, as after a restart. Those of other members are
-//!   removed by the new leader. A member that was being removed gets a new id like all others: the registry
-//!   refuses batches of the old one.
+//! - A member that had the same name in the old cluster keeps its node id, and with it the attachments of its nsqds,
+//!   which stay listed as after a restart. The new leader removes the attachments of other members. A member that was
+//!   being removed gets a new id, because the registry refuses batches with the old id.
 //! - Other names get node ids that no member ever had.
 //!
 //! The identity is written last. A data path without it is refused, so an interrupted restore never
@@ -137,7 +136,7 @@ pub(crate) fn write_new(
 ) -> Result<()> {
     let log = store.log();
     // The vote comes first: a data path with a vote but no identity is refused, should the restore
-    // be interrupted. Like every vote, it is of a later term than the log.
+    // be interrupted. Like every vote, it has a later term than the log.
     log.save_vote(StoredVote {
         term: last.leader_id.term.saturating_add(1),
         node_id: id,
@@ -384,7 +383,7 @@ mod tests {
     fn nothing_is_overwritten() {
         let folder = tempfile::tempdir().unwrap();
         assert!(check_unused(&folder.path().join("missing")).is_ok());
-        // A new disk has this folder, and nsqd its files.
+        // A new disk has this directory, and nsqd its files.
         std::fs::create_dir(folder.path().join("lost+found")).unwrap();
         std::fs::write(folder.path().join("nsqd.dat"), "").unwrap();
         assert!(check_unused(folder.path()).is_ok());

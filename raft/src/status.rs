@@ -18,21 +18,21 @@ use crate::write::proposer::ProposalCounts;
 /// A member's view of the cluster and of itself.
 #[derive(Debug, Clone)]
 pub struct Status {
-    /// 32 hexadecimal digits, chosen at random when the cluster was formed.
+    /// 32 hexadecimal digits, chosen at random when the cluster was bootstrapped.
     pub cluster_id: String,
     /// This member's Raft node id.
     pub id: MemberId,
     /// This member's name.
     pub name: String,
-    /// The initial members that it was started with, each with its peer address.
+    /// The names and peer addresses in this member's `--initial-cluster`.
     pub initial: Vec<(String, String)>,
     /// The leader, if one is known and has a quorum.
     pub leader: Option<MemberId>,
     /// The current Raft term.
     pub term: u64,
-    /// Index of the last log entry here, committed or not.
+    /// Index of the last entry in the local log, committed or not.
     pub last_log_index: u64,
-    /// Index of the last entry applied to the registry here.
+    /// Index of the last entry applied to the local registry.
     pub applied_index: u64,
     /// Index of the last entry in the newest snapshot.
     pub snapshot_index: u64,
@@ -44,7 +44,7 @@ pub struct Status {
     pub pending_events: usize,
     /// The number of this member's events committed since it started.
     pub committed_events: u64,
-    /// Size of the log here, in bytes.
+    /// Size of the local log, in bytes.
     pub log_bytes: u64,
     /// Whether the registry's tables were damaged when this member started, and were rebuilt.
     pub registry_rebuilt: bool,
@@ -56,13 +56,13 @@ pub struct Status {
     pub read_only: bool,
     /// Free bytes on the disk.
     pub disk_free_bytes: u64,
-    /// The lowest feature level of all members, as far as this one knows; 0 if unknown.
+    /// The lowest feature level of all members, as far as this member knows; 0 if unknown.
     pub feature_level: Level,
     /// All members, learners included.
     pub members: Vec<MemberStatus>,
 }
 
-/// A member, as seen by another one.
+/// One member of the cluster, as seen by the local member.
 #[derive(Debug, Clone)]
 pub struct MemberStatus {
     /// Its Raft node id.
@@ -71,7 +71,7 @@ pub struct MemberStatus {
     pub name: String,
     /// The address of its peer interface.
     pub peer_address: String,
-    /// `host:port` at which nsqds reach it; `None` if it has not said so yet.
+    /// `host:port` at which nsqds reach the member; `None` if it has not reported the address yet.
     pub tcp_address: Option<String>,
     /// Whether it votes; a learner does not.
     pub voter: bool,
@@ -81,7 +81,7 @@ pub struct MemberStatus {
     pub version: Option<String>,
     /// Its feature level, which determines the events it can read; 0 if it has not reported one.
     pub feature_level: Level,
-    /// Time since it last answered this member; `None` if it never did, or was never called.
+    /// The time since the member last responded to the local member; `None` if it never has.
     pub last_contact: Option<Duration>,
 }
 
@@ -90,21 +90,21 @@ pub struct MemberStatus {
 pub struct Measures {
     /// How often this member saw a new leader.
     pub leader_changes: u64,
-    /// The number of reads that a lease spared a round.
+    /// The number of reads that skipped the ReadIndex round because of a read lease.
     pub leased_reads: u64,
-    /// The outcomes of its proposals.
+    /// The outcomes of this member's proposals.
     pub proposals: ProposalCounts,
     /// Time to apply each entry, in microseconds.
     pub applied: Counts,
-    /// Its snapshots.
+    /// Snapshot statistics.
     pub snapshots: SnapshotCounts,
-    /// The size of its files; `None` if it cannot be measured.
+    /// The size of the member's files; `None` if it cannot be measured.
     pub disk: Option<DiskBytes>,
     /// How many more voters may fail; `None` if this member does not lead.
     pub failure_tolerance: Option<usize>,
-    /// The comparisons of its registry with those of other members.
+    /// The results of comparing the local registry with those of other members.
     pub comparisons: StateComparisons,
-    /// The connections to the peer port that were closed for newer ones, or not allowed.
+    /// The connections to the peer port that were evicted by newer ones or not allowed, by reason.
     pub denied_peers: [(&'static str, u64); 2],
     /// The other members.
     pub peers: Vec<PeerMeasures>,
@@ -117,7 +117,7 @@ pub struct PeerMeasures {
     pub name: String,
     /// How many entries the peer is behind; `None` if this member does not lead, or never reached it.
     pub lag: Option<u64>,
-    /// Calls without an answer.
+    /// The number of calls that got no response.
     pub lost: u64,
     /// Round trips of heartbeats and keep-alives, in microseconds.
     pub round_trips: Option<Counts>,

@@ -1,5 +1,5 @@
-//! Keeps track of background tasks, so that a member stops instead of running on without one of them. Without its
-//! barrier, for example, it would return stale responses indefinitely while its probes succeed.
+//! Supervises background tasks, so that a member stops when one of them fails. Without its barrier task, for example, a
+//! member would return stale responses indefinitely while its probes succeed.
 
 use std::any::type_name;
 use std::collections::HashMap;
@@ -48,7 +48,7 @@ impl Tasks {
         self.running.shutdown().await;
     }
 
-    /// Waits until a task panics or ends although it must not, and says which one. Cancel safe.
+    /// Waits until a task panics or ends unexpectedly, and returns a description of the failure. Cancel safe.
     pub async fn failed(&mut self) -> String {
         let (id, outcome) = match self.running.join_next_with_id().await {
             Some(Ok((id, ()))) => (id, "ended"),

@@ -42,7 +42,7 @@ pub(crate) fn run(test: impl Future<Output = ()> + Send + 'static) {
     });
 }
 
-/// The same in real time, with a single thread for blocking work.
+/// Like [`run`], but in real time and with a single thread for blocking work.
 pub(crate) fn run_in_real_time(test: impl Future<Output = ()> + Send + 'static) {
     run_on(|builder| builder.max_blocking_threads(1), test);
 }
@@ -80,7 +80,7 @@ pub(crate) async fn settle() {
 pub(crate) struct FakeMetrics(watch::Sender<ServerMetrics>);
 
 impl FakeMetrics {
-    /// Creates members 1 to 9, of which these vote. Several sets make a joint configuration.
+    /// Creates members 1 to 9, with `configs` as the voters. Several sets make a joint configuration.
     pub(crate) fn new(configs: &[&[MemberId]], leader: Option<MemberId>) -> Self {
         let configs = configs.iter().map(|ids| ids.iter().copied().collect());
         let nodes: BTreeMap<MemberId, PeerNode> = (1..=9).map(|id| (id, node(id))).collect();
@@ -140,14 +140,14 @@ fn instance(id: MemberId) -> u128 {
     u128::from(id) * 10
 }
 
-/// A member, as it introduces itself.
+/// The identity that a member presents in the handshake.
 pub(crate) fn me(id: MemberId) -> Me {
     let me = Me::new(&node(id).name, instance(id)).unwrap();
     me.take_place(Place { cluster: 7, id });
     me
 }
 
-/// A client of member 1, whose calls to the others are answered by this function.
+/// A client of member 1, whose calls to the other members are handled by this function.
 pub(crate) fn peers<A>(
     answer: impl Fn(MemberId, Request) -> A + Send + Sync + 'static,
 ) -> PeerClient
@@ -206,7 +206,7 @@ where
     }
 }
 
-/// A member 1 that knows nothing about its peers and reaches none.
+/// A verifier for member 1 that knows no peers and reaches none.
 pub(crate) fn speakers() -> Arc<Speakers> {
     let unreachable = |_, _| -> Connecting { Box::pin(std::future::pending()) };
     Arc::new(Speakers::forgetful(Arc::new(me(1)), Arc::new(unreachable)))

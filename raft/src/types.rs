@@ -8,8 +8,7 @@ use raftlookupd_storage::registry::values::MemberId;
 use serde::{Deserialize, Serialize};
 
 openraft::declare_raft_types!(
-    /// One Raft log entry carries a [`Proposal`], shared by all that read it; applying it gives
-    /// [`ProposalResult`].
+    /// A log entry carries a [`Proposal`], shared between its readers. Applying the entry returns a [`ProposalResult`].
     pub TypeConfig:
         D = Arc<Proposal>,
         R = ProposalResult,
@@ -25,10 +24,10 @@ openraft::declare_raft_types!(
 pub struct PeerNode {
     /// The member's name. A replacement keeps the name, but not the id.
     pub name: String,
-    /// `host:port` of its peer interface; resolved at every dial.
+    /// `host:port` of the member's peer interface. The host name is resolved for every new connection.
     pub address: String,
-    /// Chosen at random when its data path was first used, so a member that lost its disk is a
-    /// different member with the same name.
+    /// Chosen at random when the member's data path is first used. So a member that has lost its disk is a different
+    /// instance with the same name.
     pub instance: u128,
 }
 
@@ -48,7 +47,8 @@ impl PeerNode {
     }
 }
 
-/// The instance of a member that has not joined. A data path draws it with a probability of 2^-128.
+/// The instance of a member that has not joined. A real instance is random, and has this value with a probability of
+/// 2^-128.
 const NOT_JOINED: u128 = 0;
 
 /// The result of applying one log entry: one result per batch, none for Raft's own entries.

@@ -4,7 +4,7 @@
 //! - `verification`: compares the registry with a quorum after a start, before any read is answered as current.
 //! - `liveness`: sends keep-alives to the leader, which records absent members by the rules of
 //!   `absence`.
-//! - `leadership`: decides when this member stands for election, and when it resigns as leader.
+//! - `leadership`: decides when this member stands for election, and when it steps down as leader.
 //! - `elections`: carries that out.
 //! - `cleanup`: removes obsolete claims, records the leader's time, and marks names without producers.
 //! - `transitions`: logs one line for each change.

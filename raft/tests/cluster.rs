@@ -1,4 +1,4 @@
-//! Tests three members: what one of them acknowledges, all of them show.
+//! Tests a cluster of three: every member shows what any member has acknowledged.
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -130,7 +130,7 @@ fn a_write_that_was_proposed_before_its_deadline_has_an_unknown_outcome() {
             drop(held);
             match written {
                 Err(Error::OutcomeUnknown) => break,
-                // An entry of the cluster's own was held before it, so it was not proposed.
+                // An earlier entry of the leader's own was blocked, so the write was not proposed.
                 Err(Error::NoQuorum) if started.elapsed() < DEADLINE => {}
                 written => panic!("{written:?}"),
             }

@@ -198,7 +198,7 @@ fn a_leader_transfers_leadership_before_it_stops() {
         let (_place, _) = members.remove(place.unwrap());
         leader.shutdown().await;
         for (_, member) in &members {
-            // The heir's first message may reach the third member a little later.
+            // The transferee's first message may reach the third member a little later.
             let another = || {
                 let led_by = member.status().leader;
                 led_by.is_some_and(|id| id != leader.member_id())

@@ -1,11 +1,10 @@
-//! Forms a cluster, or joins one, with an empty data path.
+//! Bootstraps a cluster, or joins an existing one, with an empty data path.
 //!
-//! With `--initial-cluster`, exactly one member (the first by name) forms the cluster, and only
-//! when every listed member answers and none belongs to a cluster yet. The members' instances are
-//! part of the first membership. So a member that lost its disk and is restarted with the same
-//! flags finds a cluster that has recorded another instance under its name: it joins under a new
-//! Raft node id and replaces its former self. (Raft breaks if a voter forgets its votes and keeps
-//! its id.)
+//! With `--initial-cluster`, exactly one member (the first by name) bootstraps the cluster, and only when every listed
+//! member responds and none belongs to a cluster yet. The members' instances are part of the first membership. So a
+//! member that lost its disk and is restarted with the same flags finds a cluster that has recorded another instance
+//! under its name. It joins under a new node id and replaces the old node, because Raft is unsafe if a voter loses its
+//! votes but keeps its id (thesis, 3.8).
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,22 +16,22 @@ use crate::peer::client::{CallError, FIRST_ANSWER, PeerClient};
 use crate::peer::message::{Declined, FormedCluster, Hello, HelloAnswer, Join, JoinAnswer};
 use crate::types::PeerNode;
 
-/// Interval between attempts to reach the others.
+/// Interval between attempts to reach the other members.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// The same, once all are present and only the first member has yet to form the cluster.
+/// The shorter interval once all members are present, and only wait for the first one to bootstrap the cluster.
 const SOON: Duration = Duration::from_millis(10);
 
 /// Interval between log lines that name the missing members.
 const REMIND: Duration = Duration::from_secs(5);
 
-/// Deadline for a membership change.
+/// Timeout for a join request, which includes a membership change.
 const CHANGE: Duration = Duration::from_secs(15);
 
-/// The other members' answers, by name.
+/// The other members' responses, by name.
 type Answers = BTreeMap<String, std::result::Result<HelloAnswer, CallError>>;
 
-/// The membership of a cluster of one, formed by this call.
+/// Creates the membership of a new cluster of one.
 pub(crate) fn alone(me: PeerNode) -> OwnMembership {
     OwnMembership {
         cluster: rand::random(),
@@ -41,8 +40,8 @@ pub(crate) fn alone(me: PeerNode) -> OwnMembership {
     }
 }
 
-/// Waits for the other members and forms a cluster with them, or joins the cluster that they belong
-/// to. Waits indefinitely, and shows the reason.
+/// Waits for the other members and bootstraps a cluster with them, or joins the cluster that they belong to. Waits
+/// indefinitely, and reports the reason in `startup`.
 pub(crate) async fn with_others(
     me: &Hello,
     address: &str,
@@ -76,7 +75,7 @@ pub(crate) async fn with_others(
         {
             return Ok(found(me, &fresh));
         }
-        // A refusal says what to do, so it is logged at once, and repeated.
+        // A rejection says what to do, so it is logged immediately, and then periodically.
         if reminded.elapsed() > REMIND || refused.is_some() && refused != logged {
             reminded = Instant::now();
             match &refused {
@@ -94,8 +93,10 @@ pub(crate) async fn with_others(
     }
 }
 
-/// The answers of the other members, if all of them are there and none belongs to a cluster.
-/// A member that belongs to a cluster may have been restarted with any list, and those beside it are about to join it.
+/// The responses of the other members, if all have responded and none belongs to a cluster.
+///
+/// The lists are compared only if no member belongs to a cluster. Such a member may have been restarted with any list,
+/// and the fresh members are about to join it.
 fn all_fresh<'a>(me: &Hello, answers: &'a Answers) -> Result<Option<Vec<&'a HelloAnswer>>> {
     let there = answers.iter().filter_map(|(name, answer)| {
         let answer = answer.as_ref().ok()?;
@@ -112,7 +113,7 @@ fn all_fresh<'a>(me: &Hello, answers: &'a Answers) -> Result<Option<Vec<&'a Hell
     Ok(all.then(|| there.into_iter().map(|(_, answer)| answer).collect()))
 }
 
-/// The members that keep this one from forming or joining a cluster, with their addresses and the
+/// Describes the members that keep this one from bootstrapping or joining a cluster, with their addresses and the
 /// reasons.
 fn missing(me: &Hello, answers: &Answers) -> String {
     let missing = me.initial.iter().filter_map(|(name, address)| {
@@ -130,7 +131,7 @@ fn missing(me: &Hello, answers: &Answers) -> String {
     });
     let missing = missing.collect::<Vec<_>>().join(", ");
     match me.initial.first() {
-        // Every member answers.
+        // Every member responds.
         Some((first, address)) if missing.is_empty() => {
             format!("{first} at {address}: as the first by name, it has yet to form the cluster")
         }
@@ -138,7 +139,7 @@ fn missing(me: &Hello, answers: &Answers) -> String {
     }
 }
 
-/// What to do about members that do not answer. The reasons of the others say it themselves.
+/// Describes what to do about members that do not respond. The other reasons already include a remedy.
 fn next_step(answers: &Answers) -> String {
     let silent = answers.iter().filter_map(|(name, answer)| {
         matches!(answer, Err(CallError::Refused | CallError::Lost(_))).then_some(&**name)
@@ -155,8 +156,7 @@ fn next_step(answers: &Answers) -> String {
     format!(". Start {}, or check the network{why}", silent.join(", "))
 }
 
-/// What else to do about a refusal, if the cluster has only one member: its first start may have lacked
-/// --initial-cluster.
+/// An additional hint for a rejection by a cluster of one, whose first start may have lacked `--initial-cluster`.
 fn if_alone(formed: &FormedCluster) -> String {
     match &*formed.members {
         [(_, only)] => format!(
@@ -184,7 +184,7 @@ async fn ask_all(me: &Hello, peers: &PeerClient) -> Answers {
     questions.join_all().await.into_iter().collect()
 }
 
-/// Our membership, if the cluster was formed with this instance.
+/// This member's membership, if the cluster was bootstrapped with this instance.
 fn place_in(formed: &FormedCluster, me: &Hello) -> Option<OwnMembership> {
     let (id, _) = formed
         .members
@@ -197,10 +197,10 @@ fn place_in(formed: &FormedCluster, me: &Hello) -> Option<OwnMembership> {
     })
 }
 
-/// The answer of a cluster to a member that wants to join it.
+/// The outcome of a request to join a cluster.
 enum Admission {
     Joined(OwnMembership),
-    /// Not yet, for this reason.
+    /// Not admitted yet, for this reason.
     Refused(String),
     NoLeader,
 }
@@ -247,7 +247,8 @@ async fn join(
     }
 }
 
-/// Ids follow the order of the names, so every member would assign the same ones.
+/// Creates the membership of a new cluster. Node ids follow the order of the names, so every member would assign the
+/// same ids.
 fn found(me: &Hello, others: &[&HelloAnswer]) -> OwnMembership {
     let instance = |name: &str| {
         let other = others.iter().find(|answer| answer.me.name == name);
@@ -303,14 +304,14 @@ fn check_list(name: &str, me: &Hello, answer: &HelloAnswer) -> Result<()> {
     )))
 }
 
-/// Whether a member can be reached at its recorded address. One that was started alone has none until it has recorded
-/// the port that it has since been given.
+/// Whether a member can be reached at its recorded address. A member that was started alone has port 0 until it has
+/// recorded the port that it was given later.
 fn has_port(node: &PeerNode) -> bool {
     !node.address.ends_with(":0")
 }
 
-/// Refuses a cluster that has recorded other addresses than our list: one wrong address must not
-/// make us join another cluster.
+/// Refuses a cluster whose recorded addresses differ from the local list. One wrong address must not make this member
+/// join another cluster.
 fn check_addresses(me: &Hello, formed: &FormedCluster) -> Result<()> {
     for (name, address) in me.initial.iter().filter(|(name, _)| *name != me.name) {
         let known = formed.members.iter().find(|(_, node)| node.name == *name);

@@ -23,7 +23,7 @@ use crate::types::{LeaderId, PeerNode};
 /// Name of the identity's file.
 pub(crate) const FILE: &str = own_files::IDENTITY;
 
-/// The contents of the file that records the starts.
+/// Names the boot history in error messages.
 const LINEAGE: &str = "the starts of a member";
 
 /// The identity of the member that owns a data path.
@@ -40,20 +40,20 @@ pub(crate) struct Identity {
     pub(crate) membership: Option<OwnMembership>,
 }
 
-/// A member's place in a cluster.
+/// A member's cluster and node id.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OwnMembership {
     /// The cluster.
     pub(crate) cluster: u128,
     /// The Raft node id.
     pub(crate) id: MemberId,
-    /// The first members, at the member that forms the cluster. Kept because the process may die
-    /// between writing this and the first log entry.
+    /// The initial members, only at the member that bootstraps the cluster. They are stored because the process may die
+    /// before it writes the first log entry.
     pub(crate) founding: Option<BTreeMap<MemberId, PeerNode>>,
 }
 
 impl OwnMembership {
-    /// The place as sent in the handshake.
+    /// The cluster and node id, as sent in the handshake.
     pub(crate) fn place(&self) -> Place {
         Place {
             cluster: self.cluster,
@@ -111,13 +111,13 @@ impl Incarnation {
     }
 }
 
-/// Records this start, and any evidence of earlier ones. Durable when this returns, and before any
-/// peer learns of the start.
+/// Records this boot, with the watermark that earlier boots have left on disk. The record is durable when this returns,
+/// before any peer learns the boot id.
 pub(crate) fn begin_start(store: &Store) -> raftlookupd_storage::Result<Lineage> {
     let log = store.log();
     let (file, mut lineage) = lineage_in(store.data_path())?;
     let purged = log.purge_point()?.map(|(index, _)| index);
-    // A snapshot is confirmed before the log's purge up to it is durable.
+    // A snapshot is acknowledged before the purge of the log up to it is durable.
     let last = log.last_index().max(purged).max(store.snapshots().newest());
     let vote = log.vote()?;
     let found = Promises {
@@ -139,16 +139,15 @@ fn lineage_in(data_path: &Path) -> raftlookupd_storage::Result<(RecordFile, Line
     let Some(bytes) = file.load()? else {
         return Ok((file, Lineage::default()));
     };
-    // The values of format 8 have fewer numbers, so none of them can be read as one of today's.
+    // The values of format 8 have fewer fields, so none of them can be mistaken for a current value.
     let lineage = decode(LINEAGE, &bytes).or_else(|error| {
         decode(LINEAGE, &bytes).map_or(Err(error), |starts| Ok(Lineage::of_format_8(starts)))
     });
     Ok((file, lineage?))
 }
 
-/// Makes a data path that was restored from an older copy remember its promises again, as the next start
-/// will find them: see [`Lineage::relearn`]. `logs` are those of all voters that share its history, this one
-/// included.
+/// Repairs a rolled-back data path, so that the next boot covers the records of its peers: see
+/// [`BootHistory::relearn`]. `logs` are the logs of all voters that share this member's history, including its own.
 pub(crate) fn relearn(
     store: &Store,
     own: MemberId,
@@ -168,7 +167,7 @@ pub(crate) fn relearn(
         .max(Some(identity.incarnation))
         .unwrap_or(0);
     file.save(&identity)?;
-    // Last, since the peers accept this member from then on.
+    // The boot history is written last, since the peers accept this member from then on.
     let (file, mut lineage) = lineage_in(store.data_path())?;
     let vote = Promises::to(LeaderId::new(vote.term, own), 0);
     let newest = logs.iter().filter_map(|log| log.last).max();
@@ -177,8 +176,8 @@ pub(crate) fn relearn(
     Ok(())
 }
 
-/// Checks that a member of this name can use the data path. Changes nothing.
-/// A cluster of one keeps its name, whatever is configured: the default is the host's name, which may change.
+/// Checks that a member of this name can use the data path, without changing anything. A cluster of one keeps its
+/// stored name whatever is configured, because the default name is the host name, which may change.
 pub(crate) fn check(data_path: &Path, name: &str, forming: &Forming) -> Result<()> {
     stored_or_new(data_path, name, forming)?;
     lineage_in(data_path)?;
@@ -216,8 +215,8 @@ fn stored_or_new(data_path: &Path, name: &str, forming: &Forming) -> Result<Iden
     Ok(identity)
 }
 
-/// Whether a data path is empty, or belongs to a member of a cluster that it formed alone. Of format 3, only
-/// the data of such members can be used.
+/// Whether a data path is empty, or belongs to a member that bootstrapped a cluster of one. A data path of format 3
+/// counts too, since only those of such members can be used.
 ///
 /// # Errors
 /// [`Error::Storage`] if it cannot be read.
@@ -234,7 +233,7 @@ pub fn is_alone(data_path: &Path) -> Result<bool> {
 }
 
 impl IdentityFile {
-    /// Reads the identity, or creates one for an empty data path, and counts this start.
+    /// Reads the identity, or creates one for an empty data path, and advances the incarnation.
     pub(crate) fn open(
         data_path: &Path,
         name: &str,

@@ -1,6 +1,5 @@
-//! Tracks what a follower has learnt from its leader: whether its registry is current, and whether the leader has
-//! announced its departure. And whether this member has resigned as leader, and stays silent until the others have
-//! elected another one.
+//! Tracks what a follower has learned from its leader: whether the local registry is up to date, and whether the leader
+//! is stepping down. Also tracks whether this member is stepping down itself.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -14,7 +13,7 @@ use tokio::sync::Notify;
 pub(crate) struct Goodbye {
     /// The departing leader.
     pub(crate) leader: MemberId,
-    /// The member that should stand for election first.
+    /// The member that should campaign first.
     pub(crate) heir: Option<MemberId>,
 }
 
@@ -40,7 +39,7 @@ impl LeaderContact {
         *current = current.max(Some(at));
     }
 
-    /// The leader, if it has last said that it has lost its quorum.
+    /// The leader, if its last status said that it has lost its quorum.
     pub(crate) fn isolated(&self) -> Option<MemberId> {
         *self.isolated.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -51,7 +50,7 @@ impl LeaderContact {
         *isolated = is_isolated.then_some(leader);
     }
 
-    /// Waits until a leader announces its departure.
+    /// Waits until a leader announces that it is stepping down.
     pub(crate) async fn goodbye(&self) -> Goodbye {
         loop {
             let leaving = self
@@ -83,14 +82,14 @@ impl LeaderContact {
     }
 }
 
-/// Whether this member has given up its leadership.
+/// Whether this member is stepping down as the leader.
 #[derive(Debug, Default)]
 pub(crate) struct Resignation {
     is_silent: AtomicBool,
     stands_last: Period,
 }
 
-/// Some time from now.
+/// A timer that runs for a given duration.
 #[derive(Debug, Default)]
 struct Period(Mutex<Option<Instant>>);
 
@@ -107,28 +106,28 @@ impl Period {
 }
 
 impl Resignation {
-    /// Stops all AppendEntries and snapshots. Stopping only the heartbeats would not be enough: openraft repeats
-    /// entries that were not acknowledged, and each of them counts as a heartbeat.
+    /// Stops all AppendEntries requests and snapshots. Stopping only the heartbeats would not be enough, because
+    /// openraft retries unacknowledged entries, and each retry counts as a heartbeat.
     pub(crate) fn begin(&self) {
         self.is_silent.store(true, Ordering::Release);
     }
 
-    /// Sends them again: another member leads, or none wants to.
+    /// Allows requests again, because another member leads or none has taken over.
     pub(crate) fn end(&self) {
         self.is_silent.store(false, Ordering::Release);
     }
 
-    /// Whether this leader sends no AppendEntries.
+    /// Whether this leader is stepping down, and sends no AppendEntries requests.
     pub(crate) fn is_silent(&self) -> bool {
         self.is_silent.load(Ordering::Acquire)
     }
 
-    /// Lets all other voters stand for election before this member.
+    /// Lets all other voters campaign before this member, for this duration.
     pub(crate) fn stand_last_for(&self, duration: Duration) {
         self.stands_last.begin(duration);
     }
 
-    /// Whether all other voters stand first.
+    /// Whether all other voters campaign before this member.
     pub(crate) fn stands_last(&self) -> bool {
         self.stands_last.lasts()
     }

@@ -1,9 +1,10 @@
 //! Tracks the software versions of the members, and checks whether all of them can read an event.
 //!
-//! Members exchange versions in the handshake. Two followers make one, too, since they ask each other for reports.
+//! Members exchange their versions in the handshake. Followers also connect to each other, to request reports.
 //!
-//! A member that is down or only announced has not reported a level. It counts as [`MIN_PEER_LEVEL`], since it could not
-//! connect with a lower one. A level that the registry uses stays: members below it could not read the registry.
+//! A member that is down or only announced has not reported a level. It counts as [`MIN_PEER_LEVEL`], since it could
+//! not connect with a lower level. A level that the registry already uses stays allowed, because members below that
+//! level could not read the registry anyway.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,8 +17,8 @@ use crate::cluster::view::View;
 use crate::error::{Error, Result};
 use crate::peer::speakers::{Software, Speakers};
 
-/// The level of the oldest release that this one talks to: see
-/// [`OLDEST_FORMAT`](crate::peer::identity::handshake::OLDEST_FORMAT).
+/// The level of the oldest release that this release communicates with: see
+/// [`MIN_PROTOCOL_VERSION`](crate::peer::identity::handshake::MIN_PROTOCOL_VERSION).
 const MIN_PEER_LEVEL: Level = feature_level::SETS;
 
 /// The software versions of the cluster, as far as this member knows them.

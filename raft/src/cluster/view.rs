@@ -1,8 +1,8 @@
 //! Provides this member's view of the cluster: the leader, the voters, the members' addresses.
 //!
-//! Everything that depends on the leader or on a majority uses this view. It follows openraft's
-//! metrics, which are published slightly after the fact. What must be exact is in
-//! [`LogFacts`](crate::consensus::log_facts::LogFacts).
+//! Everything that depends on the leader or on a majority uses this view. It follows openraft's metrics, which are
+//! published slightly after the fact. State that must be exact is in
+//! [`ReadState`](crate::consensus::log_facts::LogFacts).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use tokio::sync::watch;
 use crate::peer::contacts::Contacts;
 use crate::types::{PeerNode, ServerMetrics, StoredMembership};
 
-/// A leader counts as lost after this many (lower) election timeouts without contact.
+/// A leader counts as lost after this many minimum election timeouts without contact.
 const LOST_AFTER: u32 = 3;
 
-/// The shortest deadline for a question that a member answers at once.
+/// The lower bound of [`ClusterView::rpc_timeout`].
 const ROUND: Duration = Duration::from_millis(250);
 
 /// One member's view. Clones share it.
@@ -33,7 +33,7 @@ pub(crate) struct View {
     leader_changes: Arc<AtomicU64>,
 }
 
-/// A change of voters that is not complete. Until it is, a quorum needs a majority of both sets.
+/// A joint configuration (thesis, 4.3). Until the change is complete, a quorum needs a majority of both sets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct JointVoters {
     pub(crate) before: BTreeSet<MemberId>,
@@ -89,8 +89,8 @@ impl View {
         self.leader().filter(|_| confirmed)
     }
 
-    /// Deadline for a question that a member answers at once. It normally takes a round trip, which
-    /// operators allow for in `--election-timeout`; it is better to repeat a slower one.
+    /// Timeout for a request to which a member responds immediately. Such a request normally takes one round trip,
+    /// which operators allow for in `--election-timeout`. A slower request is better retried.
     pub(crate) fn round(&self) -> Duration {
         self.round
     }
@@ -111,15 +111,14 @@ impl View {
         Some((leader, self.node(leader)?))
     }
 
-    /// Whether this member leads, and a majority followed it within this time. With long heartbeat
-    /// intervals, it is given the time after which it would count as lost.
+    /// Whether this member leads, and a majority has acknowledged it within this time. The time is at least the leader
+    /// loss timeout, to allow for long heartbeat intervals.
     pub(crate) fn leads_with_quorum(&self, within: Duration) -> bool {
         let within = within.max(self.lost_after);
         self.leads() && self.quorum_age().is_some_and(|age| age < within)
     }
 
-    /// The longest time for which this leader may have been without a quorum; `None` if it never
-    /// had one.
+    /// The time since a quorum last acknowledged a message of this leader; `None` if no quorum ever has.
     pub(crate) fn quorum_age(&self) -> Option<Duration> {
         let metrics = self.metrics.borrow();
         let membership = metrics.membership_config.membership();
@@ -165,7 +164,7 @@ impl View {
         })
     }
 
-    /// The voters; while they change, those before and after the change.
+    /// The voters. In a joint configuration, these are the voters of both sets.
     pub(crate) fn voters(&self) -> BTreeSet<MemberId> {
         self.with_membership(|membership| membership.voter_ids().collect())
     }
@@ -181,7 +180,7 @@ impl View {
         change.map_or_else(|| self.voters(), |change| change.before)
     }
 
-    /// The change of voters that is under way, if there is one.
+    /// The joint configuration, if a change of the voters is in progress.
     pub(crate) fn voter_change(&self) -> Option<JointVoters> {
         self.with_membership(
             |membership| match &membership.membership().get_joint_config()[..] {
@@ -250,7 +249,7 @@ impl View {
         let _ = tokio::time::timeout(at_most, changed).await;
     }
 
-    /// Waits until a leader other than `than` is known.
+    /// Waits until a leader other than `previous` is known.
     pub(crate) async fn another_leader(&self, than: Option<MemberId>) {
         let mut metrics = self.metrics.clone();
         let another = |leader: Option<MemberId>| leader.is_some() && leader != than;

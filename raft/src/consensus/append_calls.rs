@@ -1,14 +1,13 @@
-//! Makes openraft's AppendEntries calls to one follower, with other deadlines than openraft 0.9.
+//! Makes openraft's AppendEntries calls to one follower, with different timeouts than openraft 0.9.
 //!
-//! - **Entries** get more time. openraft gives a follower one heartbeat interval to answer, then
-//!   drops the call and repeats it, so a follower with a slower disk or link could never answer.
-//!   Here a call continues when its caller gives up, and the repeated call waits for the same
-//!   answer.
-//! - **Heartbeats** delay nothing. openraft sends a follower one message at a time, and a heartbeat
-//!   after each commit to announce it: the next entries would wait for the answer to that. While there are writes,
-//!   the next entries announce the commit as well, so heartbeats wait for a moment and are dropped if entries follow:
-//!   without them, every write costs half as many messages. If a follower's reads wait for the commit index, they do
-//!   not. They also continue while entries take long, or the follower would stand for election.
+//! - **Entries** get more time. openraft gives a follower one heartbeat interval to respond, then drops the call and
+//!   retries it, so a follower with a slower disk or link could never respond. Here a call continues after its caller
+//!   has timed out, and the retry waits for the same response.
+//! - **Heartbeats** delay nothing. openraft sends a follower one message at a time, and announces each commit with a
+//!   heartbeat, so the next entries would wait for the response to that heartbeat. But entries carry the commit index
+//!   too. So a heartbeat is delayed briefly and dropped if entries follow, which halves the messages per write. It is
+//!   not delayed if the follower's reads wait for the commit index. Heartbeats also continue while entries take long,
+//!   since the follower would campaign otherwise.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -25,7 +24,7 @@ use tokio::time::Instant;
 
 use crate::types::{LogId, TypeConfig, Vote};
 
-/// The calls to one follower. Dropping this cancels them.
+/// The AppendEntries calls to one follower. Dropping the stream cancels them.
 pub(crate) struct AppendCalls<E> {
     caller: Arc<Caller<E>>,
     read_signal: Arc<Notify>,
@@ -33,8 +32,8 @@ pub(crate) struct AppendCalls<E> {
     pending: Option<Pending<E>>,
     /// The last entry that the follower has acknowledged.
     acknowledged: Option<LogId>,
-    /// Set by the first entries. Before that, openraft may be using the connection to check whether
-    /// it still leads, and only the follower can answer that.
+    /// Created with the first entries. Before that, openraft may be using the connection to confirm its leadership,
+    /// which needs a real response from the follower.
     heartbeats: Option<Heartbeats>,
 }
 
@@ -62,14 +61,14 @@ impl Range {
         }
     }
 
-    /// Whether this range is a prefix of `other`, so that an answer to one applies to the other.
+    /// Whether this range is a prefix of `other`, so that a response to this range also applies to `other`.
     fn begins(&self, other: &Range) -> bool {
         self.vote == other.vote && self.previous == other.previous && self.last <= other.last
     }
 }
 
 impl<E: Send + 'static> AppendCalls<E> {
-    /// `read_signal` tells when the follower's reads wait for the commit index.
+    /// `read_signal` is notified when the follower's reads wait for the commit index.
     pub(crate) fn new(caller: Arc<Caller<E>>, read_signal: Arc<Notify>) -> Self {
         AppendCalls {
             caller,
@@ -80,9 +79,8 @@ impl<E: Send + 'static> AppendCalls<E> {
         }
     }
 
-    /// Returns the answer to this request. If a call for the same entries, or a part of them, is
-    /// still in progress, its answer is used; otherwise a new call is made. Dropping the future
-    /// leaves the call in progress.
+    /// Returns the response to this request. If a call for the same entries or a prefix of them is still in flight, its
+    /// response is used; otherwise a new call is made. Dropping the future leaves the call in flight.
     pub(crate) async fn append(&mut self, request: Append) -> Result<Appended, E> {
         if request.entries.is_empty() {
             return match &self.heartbeats {
@@ -124,8 +122,8 @@ impl<E: Send + 'static> AppendCalls<E> {
         }
     }
 
-    /// Sends a heartbeat and answers it at once: the follower has already acknowledged everything
-    /// that it claims. Only a follower of another leader would answer differently.
+    /// Schedules a heartbeat and reports success immediately, since the follower has already acknowledged everything
+    /// that the heartbeat claims. Only a follower of another leader would respond differently.
     fn beat(&self, heartbeats: &Heartbeats, request: Append) -> Appended {
         match heartbeats.higher_vote() {
             Some(vote) => Appended::HigherVote(vote),
@@ -147,7 +145,7 @@ fn heartbeat_before(request: &Append) -> Append {
     }
 }
 
-/// Derives the answer for `wanted` from the answer to `asked`, which is a part of it.
+/// Derives the response for `wanted_range` from the response to `sent_range`, which is a prefix of it.
 fn answer_to(wanted: &Range, asked: &Range, answer: Appended) -> Appended {
     match answer {
         Appended::Success if asked.last < wanted.last => Appended::PartialSuccess(asked.last),
@@ -155,7 +153,7 @@ fn answer_to(wanted: &Range, asked: &Range, answer: Appended) -> Appended {
     }
 }
 
-/// Polls the pending call, and clears it when it is complete. Pending if there is none.
+/// Polls the call in flight, and clears it when it is complete. Pending if there is no call.
 fn poll<E>(
     pending: &mut Option<Pending<E>>,
     context: &mut Context<'_>,
@@ -182,14 +180,14 @@ pub(crate) type Appended = AppendEntriesResponse<MemberId>;
 /// An AppendEntries request.
 pub(crate) type Append = AppendEntriesRequest<TypeConfig>;
 
-/// The most concurrent calls. If there are more, the follower or the link is slow or gone.
+/// If this many heartbeats are in flight, the follower or the link is slow or down.
 const MOST: usize = 4;
 
-/// How long a heartbeat waits for entries, unless the follower's reads wait for the commit index.
+/// How long a heartbeat waits for entries that would replace it, unless the follower's reads wait for the commit index.
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// At least one heartbeat is sent in this time, even if there are always entries: only heartbeats
-/// measure the round trip without the disk.
+/// At least one heartbeat is sent in this time, even under constant writes, because only heartbeats measure the round
+/// trip without the disk.
 const MEASURED: Duration = Duration::from_millis(100);
 
 /// The next heartbeat.
@@ -198,7 +196,7 @@ struct Next {
     request: Option<Append>,
     /// Whether a task is waiting to send it.
     awaited: bool,
-    /// When the last one was sent.
+    /// When the last heartbeat was sent.
     sent: Option<Instant>,
 }
 
@@ -220,7 +218,7 @@ pub(crate) struct Heartbeats {
 }
 
 impl Heartbeats {
-    /// `read_signal` tells when the follower's reads wait for the commit index.
+    /// `read_signal` is notified when the follower's reads wait for the commit index.
     pub(crate) fn new(read_signal: Arc<Notify>) -> Self {
         Heartbeats {
             calls: Mutex::default(),
@@ -230,8 +228,7 @@ impl Heartbeats {
         }
     }
 
-    /// Sends a heartbeat soon, or when an earlier one is answered. Only the latest waiting one is
-    /// sent.
+    /// Sends a heartbeat soon, or when an earlier one completes. Of the waiting heartbeats, only the latest is sent.
     pub(crate) fn beat<E: Send + 'static>(&self, request: Append, caller: &Arc<Caller<E>>) {
         let mut calls = locked(&self.calls);
         while calls.try_join_next().is_some() {}
@@ -264,7 +261,7 @@ impl Heartbeats {
         });
     }
 
-    /// Drops the waiting heartbeat: entries are about to be sent that say the same.
+    /// Drops the waiting heartbeat, because entries that carry the same information are about to be sent.
     fn supersede(&self) {
         let mut next = locked(&self.next);
         if next.sent.is_some_and(|sent| sent.elapsed() < MEASURED) {
@@ -277,7 +274,7 @@ impl Heartbeats {
         *self.higher.borrow()
     }
 
-    /// Waits for such a vote.
+    /// Waits until the follower reports a higher vote.
     pub(crate) async fn refused(&self) -> Vote {
         let mut higher = self.higher.subscribe();
         loop {
@@ -296,12 +293,13 @@ fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// One signal per follower. Clones share them.
+/// One signal per follower, which is notified when the follower's reads wait for the commit index. Clones share the
+/// signals.
 #[derive(Clone, Default)]
 pub(crate) struct ReadSignals(Arc<Mutex<BTreeMap<MemberId, Arc<Notify>>>>);
 
 impl ReadSignals {
-    /// The signal of one follower. It is kept until a task waits for it.
+    /// The signal of one follower. A notification is kept until a task waits for it.
     pub(crate) fn of(&self, follower: MemberId) -> Arc<Notify> {
         let mut signals = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         signals.entry(follower).or_default().clone()
@@ -323,7 +321,7 @@ mod tests {
 
     type Outcome = Result<Appended, String>;
 
-    /// A follower whose answers the test controls, and its caller.
+    /// A follower whose responses the test controls, and its caller.
     struct Scene {
         asked: Arc<Mutex<Vec<Asked>>>,
         calls: AppendCalls<String>,
@@ -357,7 +355,7 @@ mod tests {
             }
         }
 
-        /// Drops the request if it is not answered at once.
+        /// Drops the request unless it completes immediately.
         fn ask(&mut self, request: Append) -> Option<Outcome> {
             let mut asked = std::pin::pin!(self.calls.append(request));
             let mut context = Context::from_waker(Waker::noop());
@@ -367,7 +365,7 @@ mod tests {
             }
         }
 
-        /// The same. Then time passes, so that heartbeats are sent.
+        /// Like `poll_append`, and then lets time pass, so that heartbeats are sent.
         async fn attempt(&mut self, request: Append) -> Option<Outcome> {
             let outcome = self.ask(request);
             self.pass_time().await;

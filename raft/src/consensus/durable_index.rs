@@ -1,18 +1,16 @@
 //! Tracks how much of the log is durable, and lets callers wait for an index.
 //!
-//! openraft 0.9 blocks while an append waits for the disk, and replicates the entries only
-//! afterwards: a write takes the leader's sync plus a follower's. So we report entries to openraft
-//! as flushed as soon as they can be read, and everything that depends on the disk waits here
-//! instead:
+//! openraft 0.9 blocks while an append waits for the disk, and replicates the entries only afterwards, so a write would
+//! take the leader's fsync plus a follower's. Instead, entries are reported to openraft as flushed as soon as they can
+//! be read, and everything that depends on the disk waits here:
 //!
-//! - a follower's acknowledgement of entries (`peer_service`),
+//! - a follower's acknowledgement of entries (`RpcHandler`),
 //! - a leader's announcement that entries are committed (`network`),
 //! - the application of entries, and with it every acknowledgement to clients (`state_machine`).
 //!
-//! openraft may count a leader's own copy too early, but nothing is announced before that copy is
-//! durable (Ongaro's thesis, 10.2.1, does the same). One consequence: a leader that crashed may
-//! have lost entries that its followers have. It must never continue in the same term, where it
-//! would write different entries at those indexes. See
+//! openraft may count the leader's own copy too early, but nothing is announced before that copy is durable (compare
+//! the thesis, 10.2.1). As a consequence, a leader that crashed may have lost entries that its followers have. It must
+//! never continue in the same term, because it would write different entries at those indexes. See
 //! [`LogStore`](crate::consensus::log_store::LogStore)'s `read_vote`.
 
 use std::collections::BTreeMap;
@@ -29,7 +27,7 @@ use tokio::time::Instant;
 #[error("{0}")]
 pub(crate) struct SyncFailed(String);
 
-/// The durable index of one log, and the log that times the syncs. Clones share it.
+/// The durable index of one log, and the WAL that measures the syncs. Clones share the index.
 #[derive(Clone)]
 pub(crate) struct DurableIndex(Arc<watch::Sender<End>>, Option<RaftLog>);
 
@@ -39,10 +37,8 @@ struct End {
     written: u64,
     /// Entries before this index survive a crash.
     durable: u64,
-    /// The syncs that are awaited, by number. Each makes the entries before an index durable: fewer, if
-    /// some were truncated meanwhile.
+    /// The pending syncs, by id. Each makes the entries before an index durable. A truncation lowers that index.
     awaited: BTreeMap<u64, u64>,
-    /// The number of the next sync.
     next: u64,
     failed: Option<String>,
     /// The time since which entries have been waiting for the disk.
@@ -60,7 +56,7 @@ impl DurableIndex {
         DurableIndex(Arc::new(watch::Sender::new(end)), None)
     }
 
-    /// The same index, with the sync times of this log.
+    /// Makes [`sync_time`](Self::sync_time) include the usual sync time of this WAL.
     pub(crate) fn timed_by(self, log: RaftLog) -> Self {
         DurableIndex(self.0, Some(log))
     }

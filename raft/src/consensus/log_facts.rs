@@ -1,7 +1,7 @@
-//! Holds what reads must know of this member's log without delay: its vote, the committed index, the read leases. Votes
-//! and entries wait here for those leases.
+//! Holds the parts of the Raft state that reads need without delay: the vote, the commit index and the read leases.
+//! Votes and entries wait here for the leases to expire.
 //!
-//! openraft's metrics show such facts slightly later, and in that gap a deposed leader could answer a read.
+//! openraft's metrics show the same state slightly later, and in that gap a deposed leader could serve a read.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::consensus::read_lease::ReadLeases;
 use crate::types::{LeaderId, Vote};
 
-/// Written by the log store and the network, read by the read authority.
+/// Written by the log store and the network, and read by `ReadIndexSource`.
 #[derive(Debug, Default)]
 pub(crate) struct LogFacts {
     vote: Mutex<Option<Vote>>,
@@ -70,9 +70,9 @@ impl LogFacts {
             });
     }
 
-    /// Pledges to keep the vote for this leader, if that is the vote.
+    /// Holds the vote for the duration of a read lease, if the vote is for this leader. Returns whether it is.
     pub(crate) fn pledge(&self, leader: LeaderId) -> bool {
-        // Stays locked, so that a change of the vote either comes first or sees the pledge.
+        // The vote stays locked, so that a change of the vote either comes first or sees the hold.
         let vote = self.lock();
         let follows = vote.is_some_and(|vote| vote.leader_id == leader);
         if follows {
@@ -90,8 +90,8 @@ impl LogFacts {
         }
     }
 
-    /// Records that a follower has this leader's entries before `next`. A late answer to an earlier leadership ends no
-    /// lease: those entries may have been replaced.
+    /// Records that a follower has this leader's entries before `next_index`. A late response from an earlier
+    /// leadership ends no lease, because those entries may have been replaced.
     pub(crate) fn acknowledged(&self, leader: LeaderId, follower: MemberId, next: u64) {
         let vote = self.lock();
         let is_current = vote.is_some_and(|vote| vote.leader_id == leader);

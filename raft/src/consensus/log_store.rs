@@ -1,4 +1,4 @@
-//! Implements openraft's log trait over storage's [`RaftLog`], whose end it also keeps in memory.
+//! Implements openraft's log trait over the WAL ([`RaftLog`]), and caches the most recent entries in memory.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
@@ -23,8 +23,8 @@ use crate::error::Error;
 use crate::peer::message::LogReport;
 use crate::types::{Entry, LogId, PeerNode, StorageError, TypeConfig, Vote};
 
-/// The most bytes in one AppendEntries message, unless a single entry is longer. Even a slow link
-/// and a slow disk must handle that much in a fraction of `APPEND_INTERVALS`.
+/// Limits the size of one AppendEntries request, unless a single entry is larger. Even a slow link and a slow disk must
+/// handle that much in a fraction of `APPEND_TIMEOUT_INTERVALS`.
 const APPEND_BYTES: usize = 512 * 1024;
 
 /// The log of one member. Clones share it.
@@ -39,7 +39,7 @@ pub struct LogStore {
     behind: Option<Behind>,
 }
 
-/// The registry and the files that must include an entry before it is purged.
+/// The registry and the snapshot files, both of which must include an entry before it is purged.
 #[derive(Clone)]
 struct Behind {
     registry: Arc<RegistryState>,
@@ -47,7 +47,7 @@ struct Behind {
 }
 
 impl LogStore {
-    /// Opens the log in this table.
+    /// Opens the log in this WAL.
     ///
     /// # Errors
     /// As [`RaftLog::purge_point`].
@@ -57,7 +57,7 @@ impl LogStore {
         let end = table.last_index().max(purged);
         let facts = LogFacts::default();
         facts.leases().appended(end.unwrap_or(0));
-        // An earlier process may have pledged.
+        // An earlier process may have been holding its vote for a read lease.
         facts
             .leases()
             .pledge(tokio::time::Instant::now().into_std());
@@ -71,8 +71,7 @@ impl LogStore {
         })
     }
 
-    /// The same log, purged on disk only up to the last entry that this registry has applied and these
-    /// files include.
+    /// Limits purges on disk to the entries that this registry has applied and a snapshot file includes.
     pub(crate) fn purged_behind(
         self,
         registry: Arc<RegistryState>,
@@ -95,9 +94,9 @@ impl LogStore {
         self.durable.clone()
     }
 
-    /// Writes the first entry of a new cluster, with its members, unless the log has entries.
-    /// Returns whether it was written; it is durable then. The entry is always the same, so writing
-    /// it again after a power loss is safe, whatever the other members have.
+    /// Writes the first entry of a new cluster, with its initial members, unless the log has entries. Returns whether
+    /// the entry was written; if so, it is durable. The entry is always the same, so writing it again after a power
+    /// loss is safe, whatever the other members have.
     pub(crate) async fn found(
         &self,
         members: &BTreeMap<MemberId, PeerNode>,
@@ -291,9 +290,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Err(StorageIOError::write_vote(error).into())
     }
 
-    /// Called once, at startup. The vote is never reported as committed: this member must hear from
-    /// that leader again. If it was the leader itself, it must be elected again, since it may have
-    /// lost entries that its followers have.
+    /// Called once, at startup. The vote is never reported as committed, so this member must hear from the leader
+    /// again. If it was the leader itself, it must be re-elected, since it may have lost entries that its followers
+    /// have.
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
         let vote = self.table.vote();
         let vote =
@@ -306,8 +305,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(vote)
     }
 
-    /// Not synced: if it is lost, the next start applies fewer entries until it hears from the
-    /// leader.
+    /// Not synced. If the commit index is lost, the next start applies fewer entries until it hears from the leader.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         let bytes = encode("a commit point", &committed);
         bytes
@@ -359,10 +357,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .map_err(|error| failed(ErrorVerb::Delete, error))
     }
 
-    /// openraft requests the purge while the snapshot that replaces the entries is still being installed.
-    /// It must not wait for that, since it would neither answer the leader nor anyone else meanwhile. So
-    /// the purge and everything after it are held back from the disk, and count as not durable, until
-    /// registry and files have the entries.
+    /// openraft requests the purge while the snapshot that replaces the entries is still being installed. This call
+    /// must not wait for the installation, since openraft would handle no messages meanwhile. So the purge and all
+    /// later writes are held back from the disk, and count as not durable, until the registry and a snapshot file
+    /// include the entries.
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
         let index = log_id.index;
         let behind = self.behind.clone().filter(|behind| !behind.has(index));
@@ -407,12 +405,12 @@ fn failed(verb: ErrorVerb, error: raftlookupd_storage::Error) -> StorageError {
     StorageIOError::new(ErrorSubject::Logs, verb, openraft::AnyError::error(&error)).into()
 }
 
-/// The most entries kept, in bytes as encoded. Longer ones are not kept: in memory, they take several
-/// times as much.
+/// Limits the cache, by the encoded size of its entries. Larger entries are not cached, because they take several times
+/// as much memory when decoded.
 const MOST_BYTES: usize = 1024 * 1024;
 
-/// The last entries, without gaps. Every entry is read several times right after it was appended: to send it to each
-/// follower, and to apply it. Without this, each of them would read and decode it again.
+/// Caches the last entries, without gaps. Every entry is read several times right after it was appended: once for each
+/// follower, and once to apply it. Without the cache, each reader would read and decode the entry again.
 #[derive(Default)]
 pub(super) struct RecentEntries {
     /// Each with its encoded length.
@@ -435,8 +433,8 @@ impl RecentEntries {
         }
     }
 
-    /// The entries from `start` to before `end`: as many as fit into `most_bytes`, but at least one.
-    /// `None` if the first one is not kept.
+    /// The entries in `start..end` that fit into `max_bytes`, but at least one. `None` if the first entry is not
+    /// cached.
     pub(super) fn read(&self, start: u64, end: u64, most_bytes: usize) -> Option<Vec<Entry>> {
         let (_, first) = self.entries.front()?;
         let skipped = usize::try_from(start.checked_sub(index(first))?).ok()?;

@@ -26,35 +26,34 @@ use crate::peer::message::{AskState, Call, RaftAnswer};
 use crate::peer::speakers::Speakers;
 use crate::types::{Entry, LogId, PeerNode, Snapshot, TypeConfig, Vote};
 
-/// Pause in replication to a peer that could not be reached.
+/// Pause in the replication to a peer that could not be reached.
 const BACKOFF: Duration = Duration::from_millis(100);
 
-/// The same while the peer is probably restarting: the pause also delays its first entries.
+/// The shorter pause while the peer is probably restarting. The pause also delays the peer's first entries.
 const SHORT_BACKOFF: Duration = Duration::from_millis(20);
 
-/// The number of these pauses. Together they take ten seconds, longer than most restarts.
+/// The number of short pauses. Together they take ten seconds, which is longer than most restarts.
 const SHORT_BACKOFFS: usize = 500;
 
-/// The pause for a member that is only announced. Each attempt reads entries from the disk, and openraft starts the
-/// replication anew when the member joins. The pause is not endless because it delays purges of the log.
+/// The pause for a member that is only announced. Each attempt reads entries from the disk, and openraft restarts the
+/// replication when the member joins. The pause is finite because it delays purges of the log.
 const ANNOUNCED_BACKOFF: Duration = Duration::from_secs(10);
 
-/// Deadline of an AppendEntries call, in heartbeat intervals. It allows for a slow disk, or a link
-/// across half the world. A follower that hangs for longer is dialled again.
+/// Timeout of an AppendEntries call, in heartbeat intervals. It allows for a slow disk, or a link across half the
+/// world. A follower that hangs for longer is dialled again.
 const APPEND_INTERVALS: u32 = 10;
 
-/// The same for a heartbeat, which does not wait for the disk.
+/// Timeout of a heartbeat, which does not wait for the disk, in heartbeat intervals.
 const HEARTBEAT_INTERVALS: u32 = 5;
 
-/// openraft drops a call at its deadline. We give up slightly earlier, so that the call counts as
-/// lost.
+/// openraft drops a call at its deadline. Calls time out this much earlier, so that they are recorded as failed.
 const MARGIN: Duration = Duration::from_millis(2);
 
-/// How long an open snapshot is kept for a follower that does not answer. Afterwards, there may be a
-/// newer one.
+/// How long an open snapshot is kept for a follower that does not respond. After that time, there may be a newer
+/// snapshot.
 const KEPT: Duration = Duration::from_secs(1);
 
-/// Pause before such a follower is asked again.
+/// Interval between pings to such a follower.
 const CHECK: Duration = Duration::from_millis(200);
 
 /// Interval between log lines about the progress of a snapshot.
@@ -70,11 +69,11 @@ pub(crate) struct Network {
     pub(crate) facts: Arc<LogFacts>,
     /// Interval between two heartbeats.
     pub(crate) heartbeat_interval: Duration,
-    /// Records the peers' promises.
+    /// Records what the peers have acknowledged.
     pub(crate) speakers: Arc<Speakers>,
-    /// Tell when followers' reads wait for the commit index.
+    /// Notified when a follower's reads wait for the commit index.
     pub(crate) read_signals: ReadSignals,
-    /// Whether this leader has resigned, and must not be heard.
+    /// Whether this leader is stepping down, and must send nothing.
     pub(crate) resignation: Arc<Resignation>,
 }
 
@@ -86,7 +85,7 @@ pub(crate) struct PeerConnection {
     speakers: Arc<Speakers>,
     resignation: Arc<Resignation>,
     heartbeat_interval: Duration,
-    /// The last entry that was announced as committed.
+    /// The last commit index that was sent to the peer.
     announced: Option<LogId>,
     target: MemberId,
     node: PeerNode,
@@ -101,7 +100,7 @@ type AppendError = RpcError<RaftError<MemberId>>;
 struct Sending {
     bytes: u64,
     begun: Instant,
-    /// `None` until the peer has accepted the beginning: it may be away.
+    /// `None` until the peer has accepted the first chunk. The peer may be down.
     logged: Option<Instant>,
 }
 
@@ -161,8 +160,9 @@ impl PeerConnection {
         call(&self.client, self.target, &self.node, request, deadline).await
     }
 
-    /// Announces only what this leader has on disk, and no lease holds back. Heartbeats wait for that, since openraft
-    /// sends one to announce a commit, but not for long: followers must hear a leader whose disk is slow.
+    /// Caps the request's commit index at what is durable on this leader and not held back by a read lease. A heartbeat
+    /// waits for the cap to rise, since openraft sends it to announce a commit. It does not wait long, because
+    /// followers must still hear from a leader whose disk is slow.
     async fn limit_announcement(&mut self, request: &mut Append) -> Result<(), AppendError> {
         let Some(committed) = request.leader_commit else {
             return Ok(());
@@ -204,7 +204,7 @@ impl PeerConnection {
         })
     }
 
-    /// Waits until the follower answers. It has to be asked: openraft sends it no heartbeats meanwhile.
+    /// Pings the follower until it responds. openraft sends no heartbeats to a follower that needs a snapshot.
     async fn answers(&self) {
         let ask = || self.client.call(self.target, &self.node, AskState, ANSWER);
         while ask().await.is_err() {
@@ -256,22 +256,22 @@ impl Network {
     }
 }
 
-/// Whether the membership entry at `index` must not be sent to a member yet: the member is no voter in it, and it is not
-/// committed.
+/// Whether the membership entry at `index` must not be sent to a member yet, because the member is not a voter in it
+/// and the entry is not committed.
 ///
 /// Otherwise the last entry of a removal could reach only the leaving member. If the leader then died, the others would
-/// need that member's vote; it would refuse their shorter logs, and could not stand itself. Its acknowledgement does not
-/// count for the entry anyway.
+/// need that member's vote, but it would reject their shorter logs, and could not campaign itself. Its acknowledgement
+/// does not count towards the entry's quorum anyway.
 ///
-/// Membership entries before the `latest` one are committed, even if a new leader does not know that yet. It may need the
-/// vote of a member that was a learner in them.
+/// Membership entries before the `latest` one are committed, even if a new leader does not know that yet. The new
+/// leader may need the vote of a member that was a learner in those entries.
 pub(crate) fn must_withhold(index: u64, is_voter: bool, committed: u64, latest: u64) -> bool {
     !is_voter && index > committed && index >= latest
 }
 
-/// A peer's higher vote, as openraft may adopt it. A leader that was restored from an older copy can be told of a later
-/// term of its own, which it has forgotten. openraft would resume that term without an election, and write other entries
-/// under the same log ids. A vote for the peer in that term makes it step down instead.
+/// Converts a peer's higher vote into one that openraft may adopt. A leader that was restored from an older copy can
+/// learn of a later term of its own, which it has lost. openraft would resume that term without an election, and write
+/// different entries under the same log ids. A vote for the peer in that term makes the leader step down instead.
 fn adoptable_vote(higher: Vote, me: MemberId, peer: MemberId) -> Vote {
     if higher.leader_id.node_id == me {
         Vote::new(higher.leader_id.term, peer)
@@ -309,8 +309,8 @@ where
 {
     match client.call(target, node, request, deadline).await {
         Ok(Ok(answer)) => Ok(answer),
-        // openraft pauses only after this error. After any other it retries at once, indefinitely:
-        // a proxy that accepts and closes connections would keep a processor busy.
+        // openraft backs off only after this error. After any other error it retries immediately and indefinitely, so a
+        // proxy that accepts and closes connections would keep a CPU busy.
         Err(error) => Err(RPCError::Unreachable(Unreachable::new(&error))),
     }
 }
@@ -326,7 +326,7 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
             rpc.entries.truncate(position);
         }
         if withheld == Some(0) {
-            // What is left is a heartbeat, and openraft repeats the request as soon as it is answered.
+            // The remaining request is a heartbeat, and openraft retries as soon as it gets the response.
             tokio::time::sleep(self.heartbeat_interval / 4).await;
         }
         let (last, me) = (last_log_id(&rpc), rpc.vote.leader_id.node_id);
@@ -353,7 +353,7 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         RpcError<RaftError<MemberId, InstallSnapshotError>>,
     > {
         let arrived = rpc.offset.saturating_add(rpc.data.len() as u64);
-        // A piece counts as a heartbeat at the follower. The transfer continues if this member leads on.
+        // A chunk counts as a heartbeat at the follower. The transfer continues if this member stays the leader.
         while self.resignation.is_silent() {
             tokio::time::sleep(BACKOFF).await;
         }
@@ -370,8 +370,8 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         Ok(answer)
     }
 
-    /// Sends the snapshot in pieces, each with an `install_snapshot` call, as soon as the follower
-    /// answers. openraft would try again and again, and each attempt reads the whole file.
+    /// Waits until the follower responds, then sends the snapshot in chunks with `install_snapshot`. openraft would
+    /// retry continuously, and each attempt reads the whole file.
     async fn full_snapshot(
         &mut self,
         vote: Vote,
@@ -453,13 +453,13 @@ mod tests {
         connection_to_disk(log, Duration::ZERO).await
     }
 
-    /// The same to a follower whose disk takes this long.
+    /// Like `connection`, but to a follower whose syncs take this long.
     async fn connection_to_disk(log: &DurableIndex, sync: Duration) -> (PeerConnection, Announced) {
         let (mut network, announced) = network(log, sync);
         (network.new_client(2, &node(2)).await, announced)
     }
 
-    /// For how long member 2 is away, apart from log entries.
+    /// For how long member 2 fails pings. It accepts log entries all the time.
     const AWAY: Duration = Duration::from_secs(3600);
 
     fn network(log: &DurableIndex, sync: Duration) -> (Network, Announced) {
@@ -517,7 +517,7 @@ mod tests {
         }
     }
 
-    /// How long openraft waits for an answer: a heartbeat interval.
+    /// How long openraft waits for a response: a heartbeat interval.
     const PATIENCE: Duration = Duration::from_millis(100);
 
     fn option() -> RPCOption {

@@ -1,9 +1,9 @@
-//! Refuses messages that no correct leader or candidate sends. PURE.
+//! Rejects messages that no correct leader or candidate sends. PURE.
 //!
-//! Raft trusts its peers. A term near the largest number would be stored and prevent all future
-//! elections; entries in place of applied ones would be written, and look like a damaged log at the
-//! next start; and a missing entry would stop this member, and those that it replicates its log to. So
-//! such a message is refused before openraft sees it.
+//! Raft trusts its peers. A term near the maximum would be stored, and prevent all future elections. Entries in place
+//! of applied ones would be written, and look like a damaged log at the next start. A gap between entries would stop
+//! this member, and every member to which it replicates its log. So such messages are rejected before openraft sees
+//! them.
 
 use openraft::raft::AppendEntriesRequest;
 use raftlookupd_storage::registry::values::MemberId;
@@ -14,7 +14,7 @@ use crate::types::{LogId, SnapshotMeta, TypeConfig, Vote};
 /// thirty years.
 const MOST_TERMS_AHEAD: u64 = 1 << 32;
 
-/// The reason why a message is refused.
+/// The reason why a message is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Implausible {
     /// The term is impossibly high.
@@ -22,7 +22,7 @@ pub(crate) enum Implausible {
     Term {
         /// The term of the message.
         term: u64,
-        /// The term known here.
+        /// The local term.
         ours: u64,
     },
     /// The message claims to come from another member than its sender.
@@ -31,7 +31,7 @@ pub(crate) enum Implausible {
         /// The claimed member.
         id: MemberId,
     },
-    /// The message has a different entry in place of one that is applied here.
+    /// The message has an entry that differs from the one that this member has applied at the same index.
     #[error("it has entry {index} of term {term}, but another entry is applied there")]
     Contradiction {
         /// The position in the log.
@@ -48,8 +48,8 @@ pub(crate) enum Implausible {
 }
 
 impl Implausible {
-    /// Whether two different entries are committed at one index, given the last entry that the sender has committed.
-    /// Entries after that one prove nothing: a former leader may have some that were replaced since.
+    /// Whether two different entries are committed at one index, given the sender's last committed entry. Later entries
+    /// prove nothing, because a former leader may have entries that were replaced since.
     pub(crate) fn proves_fork(self, committed: LogId) -> bool {
         matches!(self, Implausible::Contradiction { index, .. } if index <= committed.index)
     }
@@ -67,8 +67,8 @@ pub(crate) fn check_vote(vote: &Vote, from: MemberId, ours: u64) -> Result<(), I
     }
 }
 
-/// Checks that entries follow each other, and checks them against the applied log. `at` returns the log id
-/// at an index, unless it is purged.
+/// Checks that the entries are consecutive, and consistent with the applied log. `log_id_at` returns the log id at an
+/// index, unless the entry is purged.
 pub(crate) fn check_entries(
     request: &AppendEntriesRequest<TypeConfig>,
     applied: Option<LogId>,

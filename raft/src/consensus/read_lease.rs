@@ -1,31 +1,34 @@
-//! Decides when a member may read without a round, and what must wait for that. PURE.
+//! Decides when a member may read without a ReadIndex round, and what must wait for such reads (compare the thesis,
+//! 6.4.1). PURE.
 //!
-//! With `--read-lease`, a round that finds the log at rest also proves the reads of the next five milliseconds. No other
-//! leader can be elected meanwhile, and the leader shows no new entry that the holder does not know of.
+//! With `--read-lease`, a round that finds the log idle also covers the reads of the next five milliseconds. During
+//! that time, no other leader can be elected, and the leader exposes no new entry that the lease holder does not know
+//! of.
 //!
 //! | member | rule |
 //! |---|---|
-//! | each of the quorum that confirms the round | *pledges* to keep its vote for [`RESPECTED`]. So does a process that starts: it may have pledged before |
-//! | the leader | *grants* a lease only if the read index is the end of its log: a later entry may be shown already. So no grant prolongs the wait of an entry, either |
-//! | the leader | neither applies a later entry nor announces its commit until the holder has acknowledged one, or [`RESPECTED`] has passed |
-//! | the holder, which may be the leader | reads without a round for [`LEASE`] from before it asked, while it has applied the read index and has no later entry |
+//! | each member of the quorum that confirms the round | *holds its vote* for [`LEASE_GUARD_DURATION`]. So does a process that starts, because its predecessor may have held the vote |
+//! | the leader | *grants* a lease only if the read index is the end of its log, because a later entry may already be visible. So no grant prolongs the wait of an entry, either |
+//! | the leader | neither applies a later entry nor announces its commit until the holder has acknowledged a later entry, or [`LEASE_GUARD_DURATION`] has passed |
+//! | the holder, which may be the leader | reads without a round for [`LEASE_DURATION`], counted from before its request, while it has applied the read index and has no later entry |
 //!
-//! Each member measures durations on its own monotonic clock. The rates may differ by a fifth. A clock that stops, as in a
-//! paused virtual machine, makes the rest of a lease serve old answers: that is why leases are off by default. The model
-//! below shows this, and refutes shorter rules. It has no restarts, truncations, snapshots or changes of the members.
+//! Each member measures durations on its own monotonic clock, and the clock rates may differ by a fifth. If a clock
+//! stops, as in a paused virtual machine, the rest of a lease serves stale reads. That is why leases are off by
+//! default. The model in the tests shows this, and that weaker rules fail. It has no restarts, truncations, snapshots
+//! or membership changes.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use raftlookupd_storage::registry::values::MemberId;
 
-/// Many round trips in a data centre, and short enough for a write to wait for a holder that has died.
+/// Long enough for many round trips in a data centre, and short enough for a write to wait for a holder that has died.
 const LEASE: Duration = Duration::from_millis(5);
 
-/// How long the other members respect a lease: longer, because their clocks may be faster.
+/// How long the other members respect a lease. It is longer than the lease, because their clocks may be faster.
 const RESPECTED: Duration = Duration::from_millis(7);
 
-/// The leases that one member holds, has granted, and has pledged to respect.
+/// The lease that a member holds, the leases that it has granted, and the hold on its vote.
 #[derive(Debug, Default)]
 pub(crate) struct ReadLeases {
     /// The index of the last entry in this member's log.
@@ -40,7 +43,7 @@ pub(crate) struct ReadLeases {
 struct Lease {
     /// The read index.
     index: u64,
-    /// When it was asked for, or granted.
+    /// When the lease was requested (at the holder) or granted (at the leader).
     since: Instant,
 }
 
@@ -50,7 +53,7 @@ impl ReadLeases {
         self.last = last;
     }
 
-    /// Records that this member keeps its vote.
+    /// Keeps this member's vote from changing while a lease may depend on it.
     pub(crate) fn pledge(&mut self, now: Instant) {
         self.pledged_until = Some(now + RESPECTED);
     }
@@ -60,7 +63,7 @@ impl ReadLeases {
         self.pledged_until.filter(|until| now < *until)
     }
 
-    /// Grants a lease, unless an entry is in flight. A quorum must have pledged since the holder asked.
+    /// Grants a lease, unless an entry is in flight. A quorum must have held its votes since the holder's request.
     pub(crate) fn grant(&mut self, holder: MemberId, index: u64, now: Instant) -> bool {
         let is_at_rest = self.last <= index;
         if is_at_rest {
@@ -70,21 +73,21 @@ impl ReadLeases {
         is_at_rest
     }
 
-    /// Records that a follower has the entries before `next`. Returns whether that has ended a lease.
+    /// Records that a follower has the entries before `next_index`. Returns whether that has ended a lease.
     pub(crate) fn acknowledged(&mut self, follower: MemberId, next: u64) -> bool {
         let is_behind = |lease: &Lease| lease.index + 1 < next;
         self.granted.get(&follower).is_some_and(is_behind)
             && self.granted.remove(&follower).is_some()
     }
 
-    /// Until when a committed entry must not be shown, unless the holders acknowledge it; `None` if it may be.
+    /// Until when a committed entry must stay invisible, unless the holders acknowledge it; `None` if it need not wait.
     pub(crate) fn entry_waits(&self, index: u64, now: Instant) -> Option<Instant> {
         let earlier = self.granted.values().filter(|lease| lease.index < index);
         let until = earlier.map(|lease| lease.since + RESPECTED).max();
         until.filter(|until| now < *until)
     }
 
-    /// Records this member's own lease, for which it asked at that time.
+    /// Records this member's own lease, which it requested at `requested_at`.
     pub(crate) fn hold(&mut self, index: u64, asked: Instant) {
         self.held = Some(Lease {
             index,
@@ -92,7 +95,8 @@ impl ReadLeases {
         });
     }
 
-    /// Whether the quorum of this member's own lease has pledged after that time.
+    /// Whether this member's own lease was requested at or after `time`, so that a quorum has held its votes since
+    /// then.
     pub(crate) fn is_pledged_since(&self, time: Instant) -> bool {
         self.held.is_some_and(|lease| lease.since >= time)
     }
@@ -147,7 +151,7 @@ mod tests {
         Pledged { round: Instant },
     }
 
-    /// A leader's question to the others, for itself or for a follower that has asked at that time.
+    /// A leader's confirmation round, for itself or for a follower that sent its request at the given time.
     struct Round {
         begun: Instant,
         index: u64,
@@ -160,7 +164,7 @@ mod tests {
         now: Instant,
         rate: f64,
         vote: Vote,
-        /// The vote that waits for the end of a pledge.
+        /// The vote that waits until the current vote is no longer held.
         next_vote: Option<Vote>,
         votes: BTreeSet<usize>,
         /// The index of its first entry, while it leads.

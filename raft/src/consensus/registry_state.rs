@@ -1,6 +1,6 @@
 //! Holds the registry in memory, with the state hashes after the latest entries, by which members are compared. The
-//! state machine changes it; everything else reads it, or waits for a topic to change. Without watchers, that costs
-//! one atomic load for each applied step.
+//! state machine changes the registry; all other components read it, or watch a topic for changes. Without watchers,
+//! notifications cost one atomic load per applied step.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -66,7 +66,7 @@ impl RegistryState {
         change(&mut self.db.write().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Starts to wait for changes of a topic, or of the list of topics.
+    /// Subscribes to changes of a topic, or of the list of topics.
     pub(crate) fn watch(&self, topic: Option<&str>) -> Watch {
         self.watched.watch(topic)
     }
@@ -99,12 +99,13 @@ impl RegistryState {
         self.trail().note(index, point.state_hash);
     }
 
-    /// Returns whether the state hash after this entry was the same; `None` if it is not remembered.
+    /// Returns whether the local state hash after this entry equals `state_hash`; `None` if it is no longer in the
+    /// history.
     pub(crate) fn agrees(&self, index: u64, state_hash: u128) -> Option<bool> {
         self.trail().agrees(index, state_hash)
     }
 
-    /// Whether the comparisons have shown that this is not the cluster's registry.
+    /// Whether the comparisons have shown that this registry has diverged from the cluster's.
     pub(crate) fn is_diverged(&self) -> bool {
         self.diverged.load(Ordering::Relaxed)
     }
@@ -151,7 +152,7 @@ impl Trail {
         self.0.push_back((index, state_hash));
     }
 
-    /// Returns whether the state hash after this entry was the same; `None` if it is not remembered.
+    /// Returns whether the state hash after this entry equals `state_hash`; `None` if it is not in the history.
     pub(crate) fn agrees(&self, index: u64, state_hash: u128) -> Option<bool> {
         let mut newest_first = self.0.iter().rev();
         let (_, ours) = newest_first.find(|(noted, _)| *noted == index)?;
@@ -159,16 +160,16 @@ impl Trail {
     }
 }
 
-/// The topics that tasks wait for.
+/// The subscriptions to topics and to the list of topics.
 #[derive(Debug, Default)]
 pub(crate) struct Watched {
-    /// The number of [`Watch`]es. A task that is counted too late for a step reads the registry
-    /// after it: the registry's lock orders the two.
+    /// The number of [`TopicWatch`]es. A task that is counted too late for a step reads the registry after that step,
+    /// because the registry's lock orders the two.
     watches: AtomicUsize,
     names: Mutex<Names>,
 }
 
-/// The channels carry no values; each has a version.
+/// The channels carry no values, only versions.
 #[derive(Debug, Default)]
 struct Names {
     /// Only topics that a task waits for.
@@ -177,7 +178,7 @@ struct Names {
     list: watch::Sender<()>,
 }
 
-/// Waits for changes of a topic, or of the list of topics.
+/// A subscription to changes of a topic, or of the list of topics.
 #[derive(Debug)]
 pub struct Watch {
     watched: Arc<Watched>,
@@ -186,7 +187,7 @@ pub struct Watch {
 }
 
 impl Watched {
-    /// Starts to wait for changes of this topic, or of the list of topics.
+    /// Subscribes to changes of this topic, or of the list of topics.
     pub(crate) fn watch(self: &Arc<Self>, topic: Option<&str>) -> Watch {
         let topic: Option<Arc<str>> = topic.map(Arc::from);
         let mut names = self.names();

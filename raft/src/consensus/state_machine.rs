@@ -1,8 +1,8 @@
 //! Implements openraft's state machine trait over the registry in memory, its tables and
 //! [`SnapshotFiles`].
 //!
-//! A snapshot is a file, copied from the tables in the background. It allows the log up to it to be
-//! purged, and it is what peers are sent.
+//! A snapshot is a file that is copied from the tables in the background (thesis, 5.1). It allows the log to be purged
+//! up to its index, and is sent to peers that lag behind the log.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -55,7 +55,7 @@ pub struct StateMachine {
     scrubbed: Arc<ScrubReport>,
 }
 
-/// The sessions of this member, and the incarnation that a snapshot replaces.
+/// The sessions of this member, and its incarnation, which advances when a snapshot is installed.
 struct Served {
     member: MemberId,
     owner: SharedOwner,
@@ -187,7 +187,7 @@ impl StateMachine {
         }
     }
 
-    /// Locks the owner during the step, so that it never sees a change before the notes on it.
+    /// Locks the owner during the step, so that the owner never sees a change before its notifications.
     fn step(&self, applying: &mut Applying<'_>) -> Result<Step> {
         let mut owner = self.served.as_ref().map(|served| served.owner.lock());
         let mut step = self.state.write(|db| applying.step(db))?;
@@ -225,7 +225,7 @@ impl StateMachine {
                 reason: "its position differs from the announced one".into(),
             });
         };
-        // The file first: from then on, a start rebuilds the tables if they are older, or incomplete.
+        // The file comes first. Once it exists, a restart rebuilds the tables if they are older or incomplete.
         let mut shortage = Shortage::default();
         while let Err(error) = aside(|| self.snapshots.adopt(&mut file, last.index)) {
             shortage.wait(error).await?;
@@ -243,9 +243,9 @@ impl StateMachine {
         })
     }
 
-    /// Begins a new incarnation if the registry has a later one of this member, or the same one of another
-    /// process: the data path was restored from an older copy, and no peer that remembers more was there to
-    /// notice.
+    /// Begins a new incarnation if the registry has recorded a later incarnation of this member, or the same one from
+    /// another process. That happens if the data path was restored from an older copy, and no peer with a newer record
+    /// was there to detect the rollback.
     fn outgrow_recorded(&mut self) -> Result<()> {
         let Some(served) = &mut self.served else {
             return Ok(());
@@ -280,9 +280,9 @@ impl StateMachine {
         Ok(replaced)
     }
 
-    /// The newest snapshot, after a check: a damaged one would stop the peer that installs it. A new one
-    /// is taken if the file cannot be used, or if all files were damaged: openraft stops the member if a
-    /// peer needs a snapshot and there is none.
+    /// Opens the newest snapshot after verifying it, since a damaged snapshot would stop the peer that installs it.
+    /// Takes a new snapshot if the file cannot be used or all files were damaged, because openraft stops the member if
+    /// a peer needs a snapshot and there is none.
     fn export(&self) -> Result<Option<Snapshot>> {
         let opened = match self.snapshots.newest() {
             Some(newest) => match self.snapshots.open_whole(newest) {
@@ -374,7 +374,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let durable = self.durable.reaches(last.log_id.index).await;
             durable.map_err(|error| StorageIOError::write_logs(AnyError::error(&error)))?;
             self.facts.leases_end_before(last.log_id.index).await;
-            // Before any session is answered because of these entries.
+            // This must happen before any session gets a response because of these entries.
             self.facts.committed(last.log_id.index);
         }
         let applied = self.apply_entries(entries).await;
@@ -489,8 +489,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     }
 }
 
-/// Waits for the end of a [shortage](ErrorClass::Shortage). openraft stops the member at any error of the state
-/// machine, so a call that cannot report "later" has to wait.
+/// Waits for the end of a [resource shortage](ErrorClass::Shortage). openraft stops the member at any error of the
+/// state machine, so a call that cannot report a temporary failure has to wait.
 #[derive(Default)]
 struct Shortage {
     is_logged: bool,
@@ -612,8 +612,8 @@ mod tests {
         }
     }
 
-    /// A session is answered while its entry is being applied. A read that begins then, at any
-    /// member, must see the entry.
+    /// A session gets its response while its entry is being applied. A read that begins then, at any member, must see
+    /// the entry.
     #[tokio::test]
     async fn an_entry_counts_as_committed_before_its_sessions_are_answered() {
         let folder = tempfile::tempdir().unwrap();
@@ -660,7 +660,7 @@ mod tests {
         );
     }
 
-    /// The data path was restored from an older copy, and the cluster remembers later starts.
+    /// The data path was restored from an older copy, and the cluster has recorded later incarnations.
     #[tokio::test]
     async fn an_incarnation_that_another_process_has_used_is_left() {
         for (later, proposed, expected) in [(0, true, 0), (0, false, 1), (3, false, 4)] {
@@ -701,7 +701,7 @@ mod tests {
         }
     }
 
-    /// A peer may need it at once, when nothing new can be applied.
+    /// A peer may need a snapshot immediately, even when nothing new can be applied.
     #[tokio::test]
     async fn a_snapshot_is_taken_if_all_files_were_damaged() {
         let folder = tempfile::tempdir().unwrap();

@@ -1,5 +1,4 @@
-//! Opens a data path if this version can read its log, writes the registry to its tables with the position up to which
-//! it has applied the log, and rewrites damaged tables.
+//! Writes the registry to its tables in sled, together with the applied position, and rewrites damaged tables.
 //!
 //! The registry is also in memory, so damaged tables cost nothing while the member runs. Damage surfaces
 //! when a write needs a page that cannot be read, or when the tables are copied for a snapshot.
@@ -25,7 +24,7 @@ use crate::types::{Entry, LogId, StoredMembership};
 /// Interval between checks whether a snapshot still holds the tables frozen.
 pub(super) const FREEZE_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The tables of the registry that the state machine changes.
+/// Writes the state machine's changes to the registry's tables.
 pub(super) struct Tables {
     store: RegistrationStore,
     state: Arc<RegistryState>,
@@ -48,8 +47,8 @@ impl Tables {
         }
     }
 
-    /// Collects changes; `mark` is the position in the log after them. Once there are enough, they are
-    /// written in the background.
+    /// Collects changes, and writes them in the background once there are enough. `applied_state` is the position in
+    /// the log after the changes.
     pub(super) async fn note(&mut self, changes: Vec<Change>, mark: &[u8]) -> Result<()> {
         if !self.state.read(|db| self.store.note(db, changes, mark)) {
             return Ok(());
@@ -70,14 +69,14 @@ impl Tables {
         written.or_else(|error| note_damage(&self.report, error))
     }
 
-    /// Freezes the tables for a snapshot; `None` if they are frozen already.
-    /// [`settle`](Self::settle) comes first.
+    /// Freezes the tables for a snapshot; `None` if they are frozen already. Call
+    /// [`wait_for_write`](Self::wait_for_write) first.
     pub(super) fn freeze(&self, mark: &[u8]) -> Result<Option<Frozen>> {
         self.with_intact(mark, |db| self.store.freeze(db, mark))
     }
 
-    /// Replaces the registry in the tables durably, once no snapshot holds them frozen. [`settle`](Self::settle)
-    /// comes first.
+    /// Durably replaces the registry in the tables, once no snapshot holds them frozen. Call
+    /// [`wait_for_write`](Self::wait_for_write) first.
     pub(super) async fn install(&self, db: &RegistrationDb, mark: &[u8]) -> Result<()> {
         while self.store.is_frozen() {
             tokio::time::sleep(FREEZE_INTERVAL).await;
@@ -88,8 +87,8 @@ impl Tables {
         })
     }
 
-    /// Calls `call` with the registry while the tables are intact: if they are damaged, or the call finds
-    /// that they are, they are rewritten first. Frozen tables are left alone: the call does nothing then.
+    /// Runs `call` with the registry, on intact tables. If the tables are known to be damaged, or `call` finds damage,
+    /// they are rewritten first. Frozen tables are left alone, and `call` does nothing to them.
     fn with_intact<T>(
         &self,
         mark: &[u8],
@@ -129,7 +128,7 @@ pub(super) fn note_damage(report: &ScrubReport, error: Error) -> Result<()> {
     Ok(())
 }
 
-/// Runs long work without blocking the other tasks of this thread, if there is another thread.
+/// Runs blocking work without stalling the other tasks of this thread, if the runtime has more than one thread.
 pub(super) fn aside<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
@@ -149,14 +148,14 @@ impl AppliedMark {
         encoding::encode("an applied mark", self)
     }
 
-    /// The log's purge point at an encoded mark; `None` if nothing was applied.
+    /// The log's encoded purge point for an encoded state; `None` if nothing was applied.
     pub(crate) fn purge_point(bytes: &[u8]) -> Result<Option<Vec<u8>>> {
         let last = AppliedMark::decode(bytes)?.last_applied;
         let point = last.map(|last| encoding::encode("a purge point", &last));
         point.transpose()
     }
 
-    /// The index of the last applied entry in an encoded mark.
+    /// The index of the last applied entry in an encoded state.
     pub(crate) fn index_in(bytes: &[u8]) -> Result<Option<u64>> {
         Ok(AppliedMark::decode(bytes)?.last_applied.map(|id| id.index))
     }
@@ -166,12 +165,12 @@ impl AppliedMark {
     }
 }
 
-/// Opens a data path. One with a log that this version cannot read is refused, and stays as it is.
+/// Opens a data path. A data path whose log this version cannot read is refused, and left unchanged.
 pub(crate) fn open(data_path: &Path) -> Result<Store> {
     Store::open_checked(data_path, AppliedMark::purge_point, check)
 }
 
-/// Opens a data path for a member to run on, and converts one of an earlier format.
+/// Opens a data path for a running member, and converts it if it has an earlier format.
 pub(crate) fn open_to_run(data_path: &Path) -> Result<Store> {
     let store = open(data_path)?;
     store.convert(AppliedMark::index_in)?;
@@ -268,7 +267,7 @@ mod tests {
             loaded.db.state_hash(),
             state.read(RegistrationDb::state_hash)
         );
-        // A disk that fails is another matter.
+        // An I/O error, unlike damage, is fatal.
         let failure = Error::io("write to", folder.path())(std::io::Error::from_raw_os_error(5));
         tables.writing = Some(tokio::spawn(async { Err(failure) }));
         assert!(tables.note(apply(4), b"4").await.is_err());

@@ -26,13 +26,13 @@ use crate::types::{LogId, Raft, RaftMetrics};
 /// Interval between checks of the store.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A disk sync that takes longer than this counts as hanging.
+/// An fsync that takes longer than this counts as hanging.
 const HANGS_AFTER: Duration = Duration::from_secs(3);
 
 /// Interval between checks of the log's length.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// Deadline for a snapshot before it is requested again, and the pause after a failed one.
+/// How long to wait for a snapshot before requesting it again, which is also the pause after a failed snapshot.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Up to this size, a snapshot is taken as soon as there are enough new entries.
@@ -42,14 +42,14 @@ const SMALL_SNAPSHOT: u64 = 1024 * 1024;
 /// snapshot I/O stays proportional to log I/O.
 const GROWTH: u64 = 4;
 
-/// Rate limit for reading: a small part of a disk's throughput.
+/// The rate limit for reading, which is a small part of a disk's throughput.
 const BYTES_PER_SECOND: u64 = 16 << 20;
 
-/// Pause before a check is repeated that a shortage has interrupted.
+/// Pause before retrying a check that a resource shortage has interrupted.
 const SCRUB_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Stops the member as soon as the store refuses writes, even if there is nothing to write. Reports
-/// a hanging sync after one, two, four seconds and so on, and tells `hangs` whether one hangs.
+/// Stops the member as soon as the store refuses writes, even if there is nothing to write. Logs a hanging sync after
+/// one, two, four seconds and so on, and reports it to `set_hanging`.
 pub(crate) async fn watch_store(log: RaftLog, failure: Failure, hangs: impl Fn(bool)) {
     let mut reported = WATCH_INTERVAL;
     loop {
@@ -75,7 +75,7 @@ pub(crate) async fn watch_store(log: RaftLog, failure: Failure, hangs: impl Fn(b
     }
 }
 
-/// Everything needed to compact the log.
+/// Takes snapshots and purges the log.
 pub(crate) struct Compaction {
     pub(crate) raft: Raft,
     pub(crate) log: RaftLog,
@@ -187,7 +187,7 @@ pub struct ScrubCounts {
 }
 
 impl ScrubCounts {
-    /// The total number of damages found.
+    /// How often damage was found, in total.
     pub fn damage(&self) -> u64 {
         self.snapshots + self.log + self.tables
     }
@@ -255,13 +255,13 @@ impl ScrubReport {
         self.tables_damaged.store(false, Ordering::Release);
     }
 
-    /// Whether the tables must be rewritten. Clears the flag: the caller does it.
+    /// Returns whether the tables must be rewritten, and clears the flag. The caller must then rewrite them.
     pub(crate) fn take_tables_damaged(&self) -> bool {
         self.tables_damaged.swap(false, Ordering::AcqRel)
     }
 }
 
-/// Everything needed to check the data on disk.
+/// Checks the snapshot files and the log for damage.
 #[derive(Clone)]
 pub(crate) struct Scrub {
     pub(crate) log: RaftLog,

@@ -19,7 +19,7 @@ const RETRY: Duration = Duration::from_millis(100);
 /// Without a leader for this long, or for several elections if that is longer, there is no quorum.
 const HOPELESS: Duration = Duration::from_secs(5);
 
-/// Reaches the leader, local or remote.
+/// Sends membership changes to the leader, local or remote.
 pub(crate) struct ChangeLink {
     pub(crate) view: View,
     pub(crate) membership: Arc<Membership>,
@@ -28,9 +28,10 @@ pub(crate) struct ChangeLink {
 }
 
 impl ChangeLink {
-    /// Retries the change until a leader reports its outcome. It is sent only once a leader has proved that it has a
-    /// quorum, so [`Error::NoQuorum`] means that it was never sent. After that, it may be in the log whatever became
-    /// of the request: a leader that declines it as [`Declined::NotLeader`] may have lost its quorum halfway.
+    /// Retries the change until a leader reports its outcome. The change is sent only after a leader has confirmed its
+    /// quorum, so [`Error::NoQuorum`] means that it was never sent. Once sent, the change may be in the log whatever
+    /// the response was, because a leader that responds with [`RemoteError::NotLeader`] may have lost its quorum
+    /// halfway.
     pub(crate) async fn change(
         &self,
         change: MembershipChange,
@@ -52,7 +53,7 @@ impl ChangeLink {
                 Some(Ok(changed)) => return Ok(changed),
                 Some(Err(Declined::Refused(reason))) => return Err(Error::ChangeRefused(reason)),
                 Some(Err(Declined::UnknownMember(reason))) => {
-                    // An earlier attempt removed it, but the answer was lost, or another leader
+                    // An earlier attempt removed it, but the response was lost, or another leader
                     // completed the removal.
                     let removed = to_remove.filter(|_| repeated);
                     return removed.ok_or(Error::UnknownMember(reason));
@@ -81,7 +82,7 @@ impl ChangeLink {
         found.map(|(id, PeerNode { name, .. })| Changed { id, name })
     }
 
-    /// Sends the change to the leader. `None` if it does not answer.
+    /// Sends the change to the leader. `None` if it does not respond.
     async fn ask(&self, change: MembershipChange, deadline: Duration) -> Option<Reply<Changed>> {
         if self.view.leads() {
             let changed = self.membership.change_for_operator(change);
@@ -100,7 +101,7 @@ impl ChangeLink {
         }
     }
 
-    /// Returns how far all members are; `None` if this member does not lead.
+    /// The progress of all members; `None` if this member does not lead.
     pub(crate) fn local_progress(&self) -> Option<Vec<Progress>> {
         self.membership.progress().ok()
     }

@@ -1,13 +1,12 @@
-//! Transfers leadership to a follower that has caught up.
+//! Transfers leadership to a follower that has caught up (thesis, 3.10).
 //!
-//! The leader stops proposing, waits until the heir has the whole log, stops sending AppendEntries, and
-//! announces the transfer to all members. Of three voters, the heir is elected within a round trip,
-//! since the leader votes for it; of more, when the lease that the others respect has expired.
-//! Until then the leader still answers reads. If no member takes over in time, it continues to
-//! lead.
+//! The leader stops proposing, waits until the transferee has the whole log, stops sending AppendEntries requests, and
+//! announces the transfer to all members. With three voters, the transferee is elected within a round trip, since the
+//! leader votes for it. With more voters, it is elected when the leader lease has expired at the other followers. Until
+//! then, the leader still serves reads. If no member takes over in time, the leader resumes.
 //!
-//! A leader that stops does the same, with one exception: often all members stop together. Then none can take over,
-//! and to wait for an heir would only delay the end.
+//! A leader that shuts down does the same, with one exception. Often all members stop together, so none can take over,
+//! and waiting for a transferee would only delay the shutdown.
 
 mod transferee;
 
@@ -27,20 +26,20 @@ use crate::types::{Raft, RaftMetrics};
 use crate::write::proposer::Proposer;
 use transferee::choose_transferee;
 
-/// Deadline for the entry in flight. Until it is in the log, the heir may seem to have everything,
+/// How long to wait for the entry in flight. Until that entry is in the log, the transferee may seem to be up to date,
 /// but would not get this member's vote.
 const DECISION: Duration = Duration::from_millis(250);
 
-/// Deadline for the heir to receive the last entries.
+/// How long the transferee has to receive the last entries.
 const CATCH_UP: Duration = Duration::from_secs(1);
 
-/// Deadline for the election, after the lease.
+/// How long to wait for the election, after the leader lease has expired.
 const ELECTION: Duration = Duration::from_secs(2);
 
-/// Interval between checks of the heir's progress.
+/// Interval between checks of the transferee's progress.
 const LOOK: Duration = Duration::from_millis(2);
 
-/// Interval between checks whether the heir stops as well.
+/// Interval between checks whether the transferee is shutting down too.
 const STOPPING: Duration = Duration::from_millis(50);
 
 /// Transfers the leadership of this member.
@@ -53,25 +52,26 @@ pub(crate) struct Handover {
     pub(crate) resignation: Arc<Resignation>,
     /// How long a follower refuses to vote for another member after it last heard from the leader.
     pub(crate) lease: Duration,
-    /// The number of attempts in progress: an operator may ask for one while the member stops or resigns.
+    /// The number of attempts in progress. An operator may request a transfer while the member shuts down or steps
+    /// down.
     pub(crate) attempts: AtomicUsize,
 }
 
-/// The reason why this member still leads.
+/// The reason why a transfer failed. This member still leads.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Stayed {
     /// No other voter can take over.
     #[error("no other voter answers and can take writes")]
     NoHeir,
-    /// The heir did not receive the last entries in time.
+    /// The transferee did not receive the last entries in time.
     #[error("{0} misses entries")]
     Behind(String),
-    /// The heir was not elected.
+    /// The transferee was not elected.
     #[error("{0} was not elected in time")]
     NotElected(String),
 }
 
-/// Resumes proposals and AppendEntries when the last one is dropped.
+/// Resumes proposals and AppendEntries requests when the last guard is dropped.
 struct Held<'a>(&'a Handover);
 
 impl<'a> Held<'a> {
@@ -91,8 +91,7 @@ impl Drop for Held<'_> {
 }
 
 impl Handover {
-    /// Transfers leadership to this follower, or to the [best one](transferee). Returns when another
-    /// member leads.
+    /// Transfers leadership to this follower, or to the [best one](transferee). Returns when another member leads.
     pub(crate) async fn hand_over(&self, to: Option<MemberId>) -> Result<MemberId, Stayed> {
         let heir = match to {
             Some(named) => named,
@@ -100,7 +99,7 @@ impl Handover {
         };
         let node = self.view.node(heir).ok_or(Stayed::NoHeir)?;
         self.wait_for_lease().await;
-        // Also resumes if the caller gives up.
+        // The guard also resumes if the caller is cancelled.
         let _held = Held::by(self);
         // An entry that is not decided by then waits for a disk. It is in the log, and `lag` counts it.
         let _ = tokio::time::timeout(DECISION, self.proposer.hold()).await;
@@ -126,7 +125,7 @@ impl Handover {
         }
     }
 
-    /// Gives up leadership without an heir. Returns whether another member leads within this time.
+    /// Steps down without a transferee. Returns whether another member leads within the timeout.
     pub(crate) async fn resign(&self, patience: Duration) -> bool {
         let _held = Held::by(self);
         self.proposer.decline();
@@ -136,15 +135,14 @@ impl Handover {
         tokio::time::timeout(patience, replaced).await.is_ok()
     }
 
-    /// Waits until this leader may vote for another member: after an election, its lease forbids
-    /// that.
+    /// Waits until this leader may vote for another member. Right after an election, its own lease forbids that.
     async fn wait_for_lease(&self) {
         if let Some(voted) = self.facts.voted() {
             tokio::time::sleep_until(voted + self.lease + LOOK).await;
         }
     }
 
-    /// Deadline for a question to another member. One that has just died must not delay this one's end for
+    /// Timeout for a request to another member. A member that has just died must not delay this member's shutdown for
     /// long.
     fn round(&self) -> Duration {
         self.view.round().min(ANSWER)
@@ -164,7 +162,7 @@ impl Handover {
         Some(last.saturating_sub(matched.index))
     }
 
-    /// Announces this leader's departure to all members.
+    /// Announces to all members that this leader is stepping down.
     async fn announce_departure(&self, heir: Option<MemberId>) {
         let (mut goodbyes, round) = (JoinSet::new(), self.round());
         for (id, node) in self.view.nodes() {
@@ -183,7 +181,7 @@ impl Handover {
     }
 }
 
-/// Transfers leadership to a voter that stays, if there is one.
+/// Transfers leadership to a voter that is not shutting down, if there is one.
 pub(crate) async fn leave(handover: &Handover) {
     loop {
         let Some(heir) = handover.choose_heir().await else {
@@ -202,7 +200,7 @@ pub(crate) async fn leave(handover: &Handover) {
     handover.announce_departure(None).await;
 }
 
-/// Resolves when a member stops, or does not answer.
+/// Resolves when a member is shutting down, or does not respond.
 async fn stops(handover: &Handover, heir: MemberId) {
     while let Some(node) = handover.view.node(heir)
         && handover

@@ -1,9 +1,9 @@
-//! Transfers leadership while this member's disk or memory is almost full, its disk hangs, or its registry is
-//! not the cluster's. Also asks the leader about its disk.
+//! Transfers leadership while this member's disk or memory is almost full, its disk hangs, or its registry has
+//! diverged. On a follower, polls the state of the leader's disk.
 //!
-//! Every write goes through the leader: one full disk would make the whole cluster read-only, and
-//! one hanging disk would make every write time out. A follower that knows that the leader has little
-//! space refuses writes at once, instead of sending events that the leader must decline.
+//! Every write goes through the leader, so one full disk would make the whole cluster read-only, and one hanging disk
+//! would make every write time out. A follower that knows that the leader is low on space refuses writes immediately,
+//! instead of sending events that the leader must reject.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,7 +79,7 @@ impl LowDisk {
                 tracing::info!("transferred leadership: {reason}");
                 Duration::ZERO
             }
-            // The others decline until they have found that they agree with each other.
+            // The other voters reject the transfer until they have found that their registries match.
             Err(Stayed::NoHeir) if self.state.is_diverged() => Duration::ZERO,
             Err(Stayed::NoHeir) => {
                 tracing::debug!("no other voter can take writes");

@@ -1,4 +1,5 @@
-//! Changes the membership, as members and operators request. The leader decides, one change at a time.
+//! Changes the membership at the request of members and operators. The leader makes one change at a time, through joint
+//! consensus (thesis, 4.3).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,10 +28,10 @@ use crate::write::proposer::Proposer;
 /// A learner that lags by at most this many entries may become a voter.
 const READY_LAG: u64 = 100;
 
-/// Deadline for one membership change. The requester then retries it.
+/// Timeout for one membership change. The requester then retries.
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// How long a change waits for the one before it. The requester then asks again.
+/// How long a change waits for the previous change. The requester then retries.
 const TURN: Duration = Duration::from_millis(500);
 
 /// The leader's side of membership changes.
@@ -45,7 +46,7 @@ pub(crate) struct Membership {
     pub(super) handover: Arc<Handover>,
     pub(super) rounds: Arc<ReadRound>,
     pub(super) changing: Mutex<()>,
-    /// Whether this member accepts connections from others.
+    /// Whether this member listens for connections from other members.
     reachable: bool,
 }
 
@@ -73,8 +74,8 @@ impl Membership {
         }
     }
 
-    /// Admits a member with an empty data path as a learner: one that was announced, or one that
-    /// replaces its former self after losing its disk. A repeated request returns the same id.
+    /// Admits a member with an empty data path as a learner. The member must have been announced, or replace a member
+    /// of the same name that has lost its disk. A retried request returns the same id.
     pub(crate) async fn admit(&self, node: PeerNode) -> Reply<JoinAnswer> {
         let _one_at_a_time = self.changing.lock().await;
         let members = self.view.nodes();
@@ -131,7 +132,7 @@ impl Membership {
     }
 
     /// Checks that a member may be replaced by another of its name. If the old instance still
-    /// answers, it has not lost its disk: the new member was started with the wrong name.
+    /// responds, it has not lost its disk: the new member was started with the wrong name.
     async fn check_name_is_free(
         &self,
         node: &PeerNode,
@@ -237,7 +238,7 @@ impl Membership {
         settled(tokio::time::timeout(DEADLINE, changed).await)
     }
 
-    /// As [`change`](Self::change), but voters that are removed stay as learners.
+    /// Like [`change`](Self::change), but removed voters stay as learners.
     pub(super) async fn change_keeping(
         &self,
         change: ChangeMembers<MemberId, PeerNode>,
@@ -246,8 +247,8 @@ impl Membership {
         settled(tokio::time::timeout(DEADLINE, changed).await)
     }
 
-    /// Makes a change. [`Declined::NotLeader`] leaves the outcome open: nothing was done, or the change is in
-    /// the log and undecided. The caller repeats it at the leader.
+    /// Applies an operator's change. After [`RemoteError::NotLeader`], the outcome is unknown: either nothing was done,
+    /// or the change is in the log and undecided. The caller retries it at the leader.
     pub(crate) async fn change_for_operator(&self, change: MembershipChange) -> Reply<Changed> {
         // Without a quorum, the change before this one may never end.
         let turn = tokio::time::timeout(TURN, self.changing.lock()).await;
@@ -327,8 +328,8 @@ impl Membership {
         Ok(Changed { id, name })
     }
 
-    /// Changes the address of a member that cannot report it itself, because it is stopped or
-    /// cannot reach the others. A member that answers would restore its old address at once.
+    /// Changes the address of a member that cannot report the address itself, because it is stopped or cannot reach the
+    /// other members. A running member would immediately restore its old address.
     async fn relocate(&self, member: &str, address: String) -> Reply<Changed> {
         let members = self.view.nodes();
         let (id, node) = find(&members, member)?;
@@ -367,7 +368,7 @@ impl Membership {
         Ok(Changed { id, name })
     }
 
-    /// The instance of the process that answers at an address.
+    /// The instance of the process that responds at an address.
     async fn found_at(&self, address: &str) -> Option<u128> {
         let answer = self.peers.ask(address, self.me.clone(), FIRST_ANSWER).await;
         answer.ok().map(|answer| answer.me.instance)
@@ -396,8 +397,8 @@ impl Membership {
         }
         self.take_out(id).await?;
         tracing::info!(id, name = node.name, force, "removed a member");
-        // The member verifies this with the others. If it is not reached, it finds out by polling
-        // them.
+        // The member verifies the notification with its peers. If the notification is lost, the member finds out by
+        // polling them.
         if let Err(error) = self.peers.call(id, &node, Removed, ANSWER).await {
             tracing::debug!(name = node.name, %error, "could not notify the removed member");
         }
@@ -405,7 +406,7 @@ impl Membership {
         Ok(Changed { id, name })
     }
 
-    /// Removes a member: it loses its vote, and is then erased.
+    /// Demotes a member to a learner, and then removes it.
     async fn take_out(&self, id: MemberId) -> Reply<()> {
         if self.view.voters().contains(&id) {
             let voter = ChangeMembers::RemoveVoters(BTreeSet::from([id]));
@@ -435,7 +436,7 @@ impl Membership {
         })
     }
 
-    /// Finds out which members answer, as the instances recorded in the membership.
+    /// Finds out which members respond with the instance that is recorded in the membership.
     async fn probe_members(&self, members: &Members) -> Vec<ProbedMember> {
         let voters = self.view.voters();
         let mut asked = JoinSet::new();
@@ -464,7 +465,7 @@ impl Membership {
 type Written = Result<ClientWriteResponse<TypeConfig>, RaftError<MemberId, WriteError>>;
 type WriteError = ClientWriteError<MemberId, PeerNode>;
 
-/// Translates openraft's result of a change. Only a change that is certainly not in the log is refused.
+/// Translates openraft's result of a change. Only a change that is certainly not in the log is reported as rejected.
 fn settled(written: Result<Written, Elapsed>) -> Reply<()> {
     match written {
         Ok(Ok(_)) => Ok(()),

@@ -32,17 +32,16 @@ use crate::types::PeerNode;
 /// Interval between requests.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Interval between checks whether this member still votes.
+/// Interval between checks whether this member is still a voter.
 const REVIEW: Duration = Duration::from_secs(5);
 
 /// Interval between log lines.
 const REMIND: Duration = Duration::from_secs(5);
 
-/// Deadline for reporting this member's address to one peer, which then dials the new and the old
-/// address.
+/// Timeout for reporting this member's address to one peer, which then dials the new and the old address.
 const REPORT: Duration = Duration::from_secs(4);
 
-/// Deadline for a membership change.
+/// Timeout for a promotion request, which includes a membership change.
 const CHANGE: Duration = Duration::from_secs(15);
 
 /// Interval between checks for interrupted changes.
@@ -63,7 +62,7 @@ const NOTIFIED: Duration = Duration::from_millis(100);
 /// Interval between checks for a removal.
 const REMOVAL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Requests this member's place among the voters.
+/// Makes this member a voter at its current address.
 pub(crate) struct Placement {
     pub(crate) hello: Hello,
     pub(crate) wanted: Promote,
@@ -73,8 +72,8 @@ pub(crate) struct Placement {
 }
 
 impl Placement {
-    /// Keeps this member among the voters, for as long as it runs. It loses its vote if its removal is
-    /// interrupted and not repeated.
+    /// Keeps this member a voter for as long as it runs. A member is left as a learner if its removal is interrupted
+    /// and not retried.
     pub(crate) async fn keep(self) {
         loop {
             self.take().await;
@@ -129,8 +128,8 @@ impl Placement {
         done.map_err(|error| error.to_string())
     }
 
-    /// Reports this member's address to all others. Without a leader it cannot be recorded, but the
-    /// members need each other's votes.
+    /// Reports this member's address to all other members. Without a leader, the address cannot be recorded in the log,
+    /// but the members need each other's votes to elect one.
     async fn report_to_all(&self) {
         let mut reports = JoinSet::new();
         for (id, node) in self.view.nodes() {
@@ -138,7 +137,7 @@ impl Placement {
                 continue;
             }
             let (peers, wanted) = (self.peers.clone(), self.wanted.clone());
-            // The answers do not matter: there is no leader to record the address.
+            // The responses do not matter: there is no leader to record the address.
             reports.spawn(async move { drop(peers.ask_at((id, &node), wanted, REPORT).await) });
         }
         reports.join_all().await;
@@ -165,8 +164,8 @@ impl Placement {
         None
     }
 
-    /// Whether this member votes, is recorded at its address, and is the only one of its name. While
-    /// the voters change, it does not count as one yet: the leader may die before it completes that.
+    /// Whether this member is a voter, is recorded at its address, and is the only member with its name. In a joint
+    /// configuration it does not count as a voter yet, because the leader may die before it completes the change.
     fn is_settled(&self) -> bool {
         let mut others = self.view.nodes();
         let Some(node) = others.remove(&self.wanted.id) else {
@@ -179,7 +178,7 @@ impl Placement {
 }
 
 impl Membership {
-    /// Runs for as long as the member does.
+    /// Completes interrupted changes while this member leads. Runs for as long as the member does.
     pub(crate) async fn complete_interrupted_changes(self: Arc<Self>) {
         loop {
             tokio::time::sleep(INTERVAL).await;
@@ -187,7 +186,7 @@ impl Membership {
             if !incomplete || !self.view.leads_with_quorum(QUORUM) {
                 continue;
             }
-            // Whoever makes a change holds this until it is complete.
+            // Every change holds this lock until it is complete.
             let _one_at_a_time = self.changing.lock().await;
             if let Err(declined) = self.complete_change().await {
                 tracing::debug!(%declined, "an interrupted change of members is not complete yet");
@@ -200,7 +199,7 @@ impl Membership {
         let mut gone = self.leaving();
         if let Some(change) = self.view.voter_change() {
             if !change.after.contains(&self.view.me()) {
-                // A leader cannot remove itself: the next one completes the change.
+                // A leader cannot remove itself, so the next leader completes the change (compare the thesis, 4.2.2).
                 let handed = self.handover.hand_over(None).await;
                 let stayed = handed.map_err(|stayed| Declined::Refused(stayed.to_string()));
                 return stayed.and(Err(Declined::NotLeader));
@@ -218,8 +217,7 @@ impl Membership {
         Ok(())
     }
 
-    /// Members without a vote whose removal is recorded in the registry, but that are still in the
-    /// membership.
+    /// Learners whose removal is recorded in the registry, but that are still in the membership.
     fn leaving(&self) -> BTreeSet<MemberId> {
         let (members, voters) = (self.view.nodes(), self.view.voters());
         let others = members.into_keys().filter(|id| !voters.contains(id));
@@ -229,8 +227,7 @@ impl Membership {
         })
     }
 
-    /// Removes a member that has no vote. The registry records it first, so that its id is never
-    /// reused.
+    /// Removes a learner. The registry records the removal first, so that the id is never reused.
     pub(super) async fn erase(&self, member: MemberId) -> Reply<()> {
         let removal = vec![Event::RemoveMember { member }];
         self.proposer.submit_own(removal).await?;
@@ -239,7 +236,8 @@ impl Membership {
     }
 }
 
-/// Compares until both agree, and reports a difference that will not go away by itself.
+/// Compares `--initial-cluster` with the membership until they match, and logs a difference that will not go away by
+/// itself.
 pub(crate) async fn report_difference(me: Hello, cluster: u128, view: View, peers: PeerClient) {
     if me.initial.is_empty() {
         return;
@@ -294,8 +292,8 @@ fn shown(members: &BTreeMap<String, String>) -> String {
     members.collect::<Vec<_>>().join(",")
 }
 
-/// Stops the member when a majority of the voters it knows have a leader and do not list it as a
-/// member. One of them may lag behind; a majority cannot, since it agreed to every change.
+/// Stops the member when a majority of the voters that it knows have a leader and do not list it as a member. A single
+/// voter may lag behind, but a majority cannot, since a majority has accepted every change.
 pub(crate) async fn watch_removal(
     me: Hello,
     cluster: u128,
@@ -313,8 +311,8 @@ pub(crate) async fn watch_removal(
         }
         let was_notified = notified.is_some_and(|notified| notified.elapsed() < SUSPICIOUS);
         if was_notified {
-            // This member may still have to answer the operator's request, and the others to learn
-            // of the change.
+            // This member may still have to respond to the operator's request, and the other members have to learn of
+            // the change.
             tokio::time::sleep(NOTIFIED).await;
         }
         // A learner keeps its last leader indefinitely, even if that no longer sends heartbeats.
@@ -335,7 +333,8 @@ pub(crate) async fn watch_removal(
 }
 
 async fn is_removed(me: &Hello, cluster: u128, view: &View, peers: &PeerClient) -> bool {
-    // Only the others count: a leaving member does not get the last entry of its removal, and still sees itself as a voter.
+    // Only the other voters count. A leaving member does not get the last entry of its removal, and still sees itself
+    // as a voter.
     let others = view.other_voters();
     let voters = others.len();
     let mut strangers = 0;
@@ -381,10 +380,10 @@ mod tests {
 
     const CLUSTER: u128 = 7;
 
-    /// A member's answer: its cluster, its leader and its members. `None` if it hangs.
+    /// A member's response: its cluster, its leader and its members. `None` if it hangs.
     type Answer = Option<(u128, Option<MemberId>, Vec<MemberId>)>;
 
-    /// The answers of members that list this one, and of members that do not.
+    /// The responses of members that list this one, and of members that do not.
     fn lists_us() -> Answer {
         Some((CLUSTER, Some(2), vec![1, 2, 3]))
     }
@@ -411,7 +410,7 @@ mod tests {
     }
 
     impl Scene {
-        /// Creates a cluster in which members 2 and 3 also vote, and give these answers.
+        /// Creates a cluster in which members 2 and 3 also vote, and give these responses.
         fn new(answers: [Answer; 2]) -> Scene {
             let asked = Arc::<Mutex<usize>>::default();
             let count = asked.clone();

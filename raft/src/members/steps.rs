@@ -1,14 +1,13 @@
 //! Decides whether a membership change is safe. PURE.
 //!
-//! Safety depends on the voters that answer, not on those that are listed. If the third of three
-//! voters is dead, removing it costs nothing; if it is alive, the remaining two can no longer
-//! tolerate a failure.
+//! Safety depends on the voters that are reachable, not on those that are listed. If one of three voters is dead,
+//! removing it costs nothing. If it is alive, the remaining two can no longer tolerate a failure.
 
 use raftlookupd_storage::registry::values::MemberId;
 
 use crate::cluster::view::majority;
 
-/// A member, as the leader has just found it.
+/// A member, as the leader has just probed it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ProbedMember {
     /// Its Raft node id.
@@ -17,7 +16,7 @@ pub(crate) struct ProbedMember {
     pub(crate) name: String,
     /// Whether it votes.
     pub(crate) voter: bool,
-    /// Whether it has just answered, as the instance recorded in the membership.
+    /// Whether it has just responded, with the instance that is recorded in the membership.
     pub(crate) answers: bool,
 }
 
@@ -42,10 +41,10 @@ pub(crate) enum Objection {
     /// No voter would be left.
     #[error("{0} is the only voter: to end the cluster, stop it")]
     Last(String),
-    /// The learner does not answer. It cannot become a voter even with `--force`.
+    /// The learner is unreachable. It cannot become a voter even with `--force`.
     #[error("{0} does not answer, and only a member that answers becomes a voter: start it first")]
     Silent(String),
-    /// The remaining voters that answer would not be a majority.
+    /// The remaining reachable voters would not be a majority.
     #[error(
         "without {leaves}, {answering} of {voters} voters would answer, and {needed} are needed; \
          these do not: {silent}. Bring them back or remove them first, or repeat it with --force"
@@ -69,7 +68,7 @@ pub(crate) enum Objection {
     },
 }
 
-/// The number of voters, and of those that answer.
+/// The number of all voters, and of the reachable ones.
 #[derive(Clone, Copy)]
 struct Voters {
     all: usize,
@@ -93,7 +92,7 @@ impl Voters {
         majority(self.all)
     }
 
-    /// The number of voters that may fail; `None` if too many have.
+    /// The number of voters that may still fail; `None` if there is no quorum.
     fn tolerance(self) -> Option<usize> {
         self.answering.checked_sub(self.needed())
     }
@@ -156,7 +155,7 @@ pub(crate) fn check(
 mod tests {
     use super::*;
 
-    /// `a b -c (d) (-e)`: c does not answer, d and e are learners.
+    /// `a b -c (d) (-e)`: c does not respond, d and e are learners.
     fn members(text: &str) -> Vec<ProbedMember> {
         let ids = 1..;
         let words = ids.zip(text.split(' ').filter(|word| !word.is_empty()));
@@ -222,7 +221,7 @@ mod tests {
             ("a b c d -e", "remove d", "tolerance", "taken"),
             ("a b c -d -e", "remove c", "quorum", "taken"),
             ("a b c d e -f", "remove e", "taken", "taken"),
-            // Learners never count, whether they answer or not.
+            // Learners never count, whether they are reachable or not.
             ("a b c (d)", "remove d", "taken", "taken"),
             ("a b c (-d)", "remove d", "taken", "taken"),
             ("a b c (d)", "remove c", "tolerance", "taken"),

@@ -1,7 +1,8 @@
-//! Keeps what this member could not record: the end of an nsqd's last session, heard without a quorum.
+//! Stores the disconnects that this member could not commit: the ends of nsqds' last sessions while there was no
+//! quorum.
 //!
-//! The nsqd cannot be asked again. Without this record, a member that restarts before there is a quorum would give each
-//! nsqd that it once had the time to return, and list those that are gone meanwhile.
+//! A disconnected nsqd cannot be asked again. Without this file, a member that restarts before the quorum returns would
+//! give all of its former nsqds the full grace period, and would list those that are already gone.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,10 +17,10 @@ use crate::error::Result;
 use crate::node::runtime::blocking;
 use crate::owner::{Departed, SharedOwner};
 
-/// What errors call it.
+/// Names the file in error messages.
 const WHAT: &str = "the nsqds that have ended";
 
-/// How long an end may be unrecorded before it is stored. With a quorum, it takes milliseconds.
+/// How long a disconnect may stay uncommitted before it is stored. With a quorum, the commit takes milliseconds.
 const LATE: Duration = Duration::from_millis(250);
 
 /// Pause after a failure. The disk is full, or about to stop the member.
@@ -28,7 +29,7 @@ const RETRY: Duration = Duration::from_secs(10);
 /// The stored form.
 pub(crate) type EndedNsqds = Vec<(ProducerId, UnixMillis)>;
 
-/// The record, and the sessions that it is about.
+/// Keeps the file in sync with the owner's uncommitted disconnects.
 pub(crate) struct Departures {
     owner: SharedOwner,
     file: RecordFile,
@@ -36,14 +37,14 @@ pub(crate) struct Departures {
 }
 
 struct Seen {
-    /// What the record has.
+    /// The contents of the file.
     stored: Departed,
-    /// What was unrecorded at the last look.
+    /// The disconnects that were uncommitted at the previous check.
     before: Departed,
 }
 
 impl Departures {
-    /// Tells the owner what an earlier process could not record. Called before the registry has loaded.
+    /// Restores the disconnects that an earlier process could not commit. Called before the registry has loaded.
     pub(crate) fn load(data_path: &Path, owner: SharedOwner) -> Departures {
         let file = RecordFile::new(data_path.join(own_files::DEPARTED));
         let stored = file.load().and_then(|bytes| match bytes {
@@ -64,7 +65,7 @@ impl Departures {
         Departures { owner, file, seen }
     }
 
-    /// Stores unrecorded ends for as long as the member runs.
+    /// Stores uncommitted disconnects for as long as the member runs.
     pub(crate) async fn keep(self: Arc<Self>) {
         loop {
             let departures = self.clone();
@@ -80,13 +81,13 @@ impl Departures {
         }
     }
 
-    /// Stores all unrecorded ends, when the member stops.
+    /// Stores all uncommitted disconnects, when the member stops.
     pub(crate) fn store_last(&self) -> Result<()> {
         self.store(false)
     }
 
     fn store(&self, only_late: bool) -> Result<()> {
-        // Held while writing: the last call has the last word.
+        // Held while writing, so that an older state never overwrites a newer one.
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         let departed = self.owner.lock().departed();
         let mut wanted = departed.clone();
@@ -99,7 +100,7 @@ impl Departures {
         let ended: EndedNsqds = ended.collect();
         let saved = encode(WHAT, &ended).and_then(|bytes| self.file.save(&bytes));
         if let Err(error) = saved {
-            // An old record may name an nsqd that has returned since. A full disk still allows to remove it.
+            // The old file may name an nsqd that has reconnected since. Removing it works even on a full disk.
             seen.stored.clear();
             self.file.remove()?;
             return Err(error.into());

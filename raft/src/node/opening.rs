@@ -1,5 +1,5 @@
-//! Opens the data path, listens for peers, finds this member's place in a cluster, loads the log and the registry, and
-//! starts Raft over them.
+//! Opens the data path, listens for peers, bootstraps or joins a cluster, loads the log and the registry, and starts
+//! Raft.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -56,13 +56,13 @@ use crate::write::space::DiskSpace;
 /// members, but at least [`FEWEST_GUESTS`].
 const GUESTS: usize = 4;
 
-/// Members also begin as guests, and query each other while a cluster forms.
+/// Members also begin as guests, and query each other while a cluster bootstraps.
 const FEWEST_GUESTS: usize = 8;
 
 /// A member that has read its data path, but may not belong to a cluster yet.
 pub(super) struct Opened {
     pub(super) config: Arc<MemberConfig>,
-    /// Whether this member accepts connections from others.
+    /// Whether this member listens for connections from other members.
     pub(super) reachable: bool,
     file: IdentityFile,
     pub(super) identity: Identity,
@@ -78,7 +78,7 @@ pub(super) struct Opened {
     pub(super) stop: CancellationToken,
 }
 
-/// Who may connect to the peer port.
+/// Derives the limits and the access rules of the peer port.
 fn doors(config: &MemberConfig, listener: TcpListener) -> Doors {
     let guests = (config.most_peer_connections / GUESTS).max(FEWEST_GUESTS);
     Doors {
@@ -91,7 +91,7 @@ fn doors(config: &MemberConfig, listener: TcpListener) -> Doors {
 }
 
 impl Opened {
-    /// Opens the data path. From here on, the member answers the Hello of its peers.
+    /// Opens the data path. From here on, the member responds to `Hello` requests.
     pub(super) async fn open(
         config: Arc<MemberConfig>,
         listener: Option<&std::net::TcpListener>,
@@ -168,8 +168,8 @@ impl Opened {
         })
     }
 
-    /// Returns this member's place in a cluster: the recorded one, or a new one in a cluster that
-    /// it forms or joins. Waits for the other members indefinitely.
+    /// Returns this member's cluster and node id: the stored ones, or new ones in a cluster that it bootstraps or
+    /// joins. Waits indefinitely for the other members.
     pub(super) async fn join(&mut self) -> Result<OwnMembership> {
         if let Some(own) = &self.identity.membership {
             return Ok(own.clone());
@@ -194,8 +194,9 @@ impl Opened {
         Ok(own)
     }
 
-    /// Loads the log and the registry, starts Raft, and builds each part from those before it. From here on, the owner
-    /// is notified and peers get all answers. Returns the tasks that run so far as well.
+    /// Loads the log and the registry, starts Raft, and builds the components in the order of their dependencies. From
+    /// here on, the owner is notified and all peer requests are handled. Also returns the tasks that were started so
+    /// far.
     pub(super) async fn load(
         self,
         own: OwnMembership,
@@ -395,9 +396,8 @@ fn share(listener: &std::net::TcpListener) -> Result<TcpListener> {
     TcpListener::from_std(listener).map_err(unusable)
 }
 
-/// Writes the first entry if this member forms the cluster. This happens before Raft starts: Raft
-/// would store a vote first, and a vote that survives a power loss without that entry belongs to no
-/// cluster.
+/// Writes the first entry if this member bootstraps the cluster. This happens before Raft starts, because Raft would
+/// store a vote first, and a vote that survives a power loss without that entry belongs to no cluster.
 async fn found(log: &LogStore, own: &OwnMembership) -> Result<()> {
     let Some(founding) = &own.founding else {
         return Ok(());
@@ -409,7 +409,8 @@ async fn found(log: &LogStore, own: &OwnMembership) -> Result<()> {
     Ok(())
 }
 
-/// Reports slow writes. Without a leader they wait as well, but that is another problem.
+/// Returns a function that raises an alarm for slow writes. Writes also wait while there is no leader, but that is
+/// reported as a different problem.
 fn slow_writes(link: LeaderLink, view: View) -> OwnWrites {
     Box::new(move || {
         let leader = view.node(view.confirmed_leader()?)?;

@@ -1,5 +1,5 @@
-//! Answers the requests of peers, by passing them to Raft, the proposer or the membership. Entries are acknowledged
-//! when they are durable.
+//! Handles the requests of peers, by passing them to Raft, the proposer or the membership coordinator. Entries are
+//! acknowledged when they are durable.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -33,12 +33,13 @@ use crate::watch::liveness::missed_absence;
 use crate::write::requests::is_late;
 use crate::write::space::SpaceLevel;
 
-/// Answers for one member. Before [`PeerService::run_as`], it only answers Hello.
+/// Handles the peer requests of one member. Before [`RpcHandler::set_node`], it only reports its identity and the end
+/// of its log.
 pub(crate) struct PeerService {
     me: Arc<Me>,
     hello: Hello,
     speakers: Arc<Speakers>,
-    /// The log as this start found it.
+    /// The end of the log at startup.
     found: LogReport,
     running: OnceLock<Arc<Node>>,
     refusals: RateLimit,
@@ -61,7 +62,7 @@ impl PeerService {
         }
     }
 
-    /// Starts to answer all requests. Only the first call has an effect.
+    /// Starts to handle all requests. Only the first call has an effect.
     pub(crate) fn run_as(&self, running: Arc<Node>) {
         let state = running.state.clone();
         self.speakers.ask_registry(move |id| {
@@ -132,7 +133,7 @@ impl PeerService {
         self.running.get().map(Arc::as_ref).ok_or(Declined::Loading)
     }
 
-    /// Logs a message that no correct member sends, and refuses it.
+    /// Logs a message that no correct member sends, and returns the error that rejects it.
     fn refuse(&self, running: &Node, from: MemberId, implausible: Implausible) -> Declined {
         let reason = implausible.to_string();
         if self.refusals.allows(&from.to_string(), Instant::now()) {
@@ -244,7 +245,7 @@ impl PeerService {
         })
     }
 
-    /// Votes for a candidate, unless this member must not.
+    /// Passes a vote request to Raft, unless this member must not vote for the candidate.
     async fn vote(
         &self,
         running: &Node,
@@ -274,8 +275,8 @@ impl PeerService {
             false => running.check_space().err(),
         };
         if full.is_some() {
-            // What is left is a heartbeat. Without any, this member would campaign, and its higher term would
-            // depose the leader as soon as there is space again.
+            // The remaining request is a heartbeat. Without heartbeats, this member would campaign, and its higher term
+            // would depose the leader as soon as there is space again.
             request.entries.clear();
         }
         // A leader has everything on disk that it announces as committed.
@@ -365,8 +366,7 @@ impl Service for PeerService {
 
     fn is_current(&self, sender: Sender) -> bool {
         match sender {
-            // While this member loads, it may not know the other's address, so it cannot verify the
-            // process.
+            // While this member loads, it may not know the caller's address, so it cannot verify the process.
             Sender::Member { id, start, known } => {
                 self.speakers.speaks(id, start) || !(known || self.node(id).is_some())
             }
@@ -403,7 +403,7 @@ impl Node {
         }
     }
 
-    /// Declines a request that would need disk space if there is none.
+    /// Rejects a request that needs disk space if there is none.
     fn check_space(&self) -> Reply<()> {
         match self.space.level() {
             SpaceLevel::Enough | SpaceLevel::Low => Ok(()),
@@ -421,8 +421,8 @@ impl Node {
         if batch.member != from {
             return Err(Declined::Refused("the batch is another member's".into()));
         }
-        // A member that knows that space is low here does not send events that need any. What it
-        // proposed before that must not block its later batches.
+        // A member that knows that the leader is low on space sends no events that need space. A batch that it built
+        // earlier must not block its later batches.
         self.check_space()?;
         let now = self.clock.now();
         let missed = |db: &RegistrationDb| missed_absence(self.view.contacts(), &batch, db, now);
@@ -444,8 +444,8 @@ impl Node {
         check_vote(vote, from, self.view.term())
     }
 
-    /// Whether this is the vote of a former leader, which may still have entries that were replaced
-    /// since. openraft refuses its messages, whatever they contain.
+    /// Whether this is the vote of a former leader, which may still have entries that were replaced since. openraft
+    /// rejects its messages, whatever they contain.
     fn is_outdated(&self, vote: &Vote) -> bool {
         vote.leader_id.term < self.view.term()
     }
@@ -461,7 +461,8 @@ impl Node {
             return Ok(());
         };
         match request.leader_commit {
-            // Also if this member has the higher term: it is no reason to depose the leader of another history.
+            // This applies even if this member has the higher term, which is no reason to depose the leader of another
+            // history.
             Some(committed) if implausible.proves_fork(committed) => {
                 let has_quorum = committed.leader_id == request.vote.leader_id;
                 let compared = &self.reports.compared;
@@ -490,7 +491,7 @@ impl Node {
             tracing::info!(peer, bytes, "snapshot received, installing it");
         }
         let answer = self.raft.install_snapshot(request).await?;
-        // A refused snapshot is answered with another vote.
+        // The response to a rejected snapshot has a different vote.
         if answer.vote == vote {
             self.view.contacts().record_leader_heard();
         }
@@ -503,7 +504,7 @@ impl Node {
         let index = authority.index(leader)?;
         self.read_signals.of(from).notify_one();
         if self.view.contacts().take_missed(from) {
-            // It has probably restarted, and serves nsqds after the next heartbeat.
+            // The follower has probably restarted, and serves nsqds after the next heartbeat.
             let _ = self.raft.trigger().heartbeat().await;
         }
         if !self.barrier.is_verified() {
@@ -517,7 +518,7 @@ impl Node {
         })
     }
 
-    /// Provides a read index, with a lease if a quorum has pledged since the follower asked.
+    /// Provides a read index, with a lease if a quorum has held its votes since the follower's request.
     async fn lease(&self, from: MemberId, leader: LeaderId) -> Option<LeasePoint> {
         let (facts, arrived) = (&self.read_authority.facts, Instant::now());
         let point = self.read_index(from, leader).await?;
@@ -547,8 +548,8 @@ impl Node {
     }
 }
 
-/// Appends these entries. [`Declined::Refused`] if they could not be appended, or not be made
-/// durable.
+/// Appends entries, and waits until they are durable. Fails with [`RemoteError::Rejected`] if they could not be
+/// appended or synced.
 async fn append(
     raft: &Raft,
     durable: &DurableIndex,

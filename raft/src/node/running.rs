@@ -30,14 +30,14 @@ use crate::watch::reports::ReportCollection;
 use crate::watch::transitions::log_transitions;
 use crate::watch::verification::Verification;
 
-/// Deadline for a new Raft to publish the membership that it has loaded.
+/// How long a new Raft node may take to publish the membership that it has loaded.
 const MEMBERSHIP: Duration = Duration::from_secs(5);
 
 /// How long the cause of a failed task may take to be reported. The store is checked once a second.
 const CAUSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Node {
-    /// Opens the data path, joins or forms a cluster, and starts to participate.
+    /// Opens the data path, bootstraps or joins a cluster, and starts to participate.
     pub(crate) async fn start(
         config: MemberConfig,
         owner: SharedOwner,
@@ -101,13 +101,13 @@ impl Node {
                 facts.appended_membership(id.index);
             }
         });
-        // If Raft has stopped, others report that.
+        // If Raft has stopped, another task reports that.
         let _ = recorded.await;
     }
 
     /// Checks that a member that accepts no connections is the only one.
     async fn check_alone(&self) -> Result<()> {
-        // Raft publishes the membership only once it runs. If it fails, others report that.
+        // Raft publishes the membership only once it runs. If it fails, another task reports that.
         let mut metrics = self.raft.metrics();
         let known = metrics.wait_for(|metrics| metrics.membership_config.nodes().next().is_some());
         let _ = tokio::time::timeout(MEMBERSHIP, known).await;
@@ -121,7 +121,7 @@ impl Node {
         Ok(())
     }
 
-    /// Starts to compare the registry with those of the others.
+    /// Starts to compare the registry with those of the other members.
     fn verify(&self, tasks: &mut Tasks) {
         let (log, barrier) = (self.log_store.clone(), self.barrier.clone());
         let verification = Verification {
@@ -326,7 +326,7 @@ async fn supervise(mut tasks: Tasks, failure: Failure, stop: CancellationToken) 
             failure.send_replace(Some(Ending::Other(reason)));
         }
     };
-    // The other tasks keep running until the member stops: they are needed to hand the leadership over.
+    // The other tasks keep running until the member stops, because they are needed to transfer the leadership.
     stop.run_until_cancelled(supervision).await;
     stop.cancelled().await;
 }

@@ -1,5 +1,5 @@
-//! Runs Raft and the peer protocol on threads of their own, so that neither client sockets nor long
-//! answers delay heartbeats, and applying entries delays no client.
+//! Runs Raft and the peer protocol on their own threads, so that neither client sockets nor large responses delay
+//! heartbeats, and applying entries delays no client.
 
 use std::num::NonZero;
 

@@ -1,12 +1,13 @@
-//! Prevents a process from speaking for its member if its data path is a copy: of a running process's, or an older one
-//! of its own.
+//! Fences a process whose data path is a copy: either a duplicate of a running member's data path, or a rolled-back
+//! version of its own.
 //!
-//! If all members are put back to copies at once, each has forgotten what newer ones remember, and none can
-//! lead without the others. So if no leader is known, and all other voters answer, a member asks them for
-//! what they know of it, and continues with that.
+//! A rolled-back member normally sets its data aside and rejoins as a new member. But if all members are restored at
+//! once, each lacks something that the newer copies have recorded, and none can lead without the others. So if no
+//! leader is known and all other voters respond, a member collects their records of it, and relearns its history from
+//! them.
 //!
-//! Restored members that are a majority may also continue without the others. Their history has then forked, and one
-//! side rejoins as new members: see [`forks`].
+//! Restored members that are a majority may also continue without the other members. The history has then forked, and
+//! one side rejoins as new members: see [`forks`].
 
 pub(super) mod forks;
 
@@ -35,24 +36,24 @@ use crate::peer::speakers::Speakers;
 /// Interval between attempts to find a cluster with a leader.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// Interval between log lines while there is none.
+/// Interval between log lines while there is no leader.
 const REMIND: Duration = Duration::from_secs(5);
 
-/// The others may be about to elect a leader. Only if they cannot, they need this member's vote.
+/// The other members may be about to elect a leader. They need this member's vote only if they cannot.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Interval at which this member's address is reported to peers that do not know it.
 const REPORTS: Duration = Duration::from_secs(1);
 
-/// Deadline for such a report. The peer then dials the new and the old address.
+/// Timeout for such a report. The peer dials the new and the old address before it responds.
 const REPORT: Duration = Duration::from_secs(4);
 
-/// Interval at which the promises of peers are stored. If this member stops before that, it may
-/// miss that a peer was restored from an older copy, provided that copy lacks nothing else.
+/// If this member stops before it has stored the watermarks of its peers, it may fail to detect the rollback of a peer
+/// whose copy lacks nothing else.
 const STORE: Duration = Duration::from_secs(2);
 
-/// Opens the data path, and finds this member's place. If the data path is older than what the
-/// others remember of it, the member learns that from them, or it sets the data path aside and starts over.
+/// Opens the data path, and bootstraps or joins a cluster. If the peers' records show that the data path was rolled
+/// back, the member relearns its history from them, or sets the data aside and starts over.
 pub(super) async fn join(mut config: MemberConfig) -> Result<(Opened, OwnMembership)> {
     // Taken out, so that the port is closed with the server.
     let listener = config.peer_listener.take();
@@ -74,7 +75,7 @@ pub(super) async fn join(mut config: MemberConfig) -> Result<(Opened, OwnMembers
 }
 
 impl Opened {
-    /// Stops answering peers, and returns the store.
+    /// Stops serving peers, and returns the store.
     async fn close(mut self) -> Store {
         self.stop.cancel();
         self.tasks.shutdown().await;
@@ -92,8 +93,8 @@ impl Opened {
         .await
     }
 
-    /// Asks the members, at their addresses and at this member's own, whether this process may act
-    /// for it. Slow answers are not waited for: every later connection begins with the same check.
+    /// Performs a handshake with every known address, including this member's own, to find out whether this process is
+    /// fenced. Slow peers are not waited for, because every later connection begins with the same check.
     async fn verdict(&self) -> Option<SpeakerBan> {
         self.identity.membership.as_ref()?;
         let mut addresses = vec![self.config.peer_broadcast_address.clone()];
@@ -106,10 +107,10 @@ impl Opened {
         let mut greetings = tokio::task::JoinSet::new();
         for address in addresses {
             let speakers = self.speakers.clone();
-            // A peer that has forgotten this says whether a majority has continued without it.
+            // A peer that does not cover this record reports whether a majority has continued after its rollback.
             let known = met.get(&address).and_then(|id| speakers.known(*id));
             greetings.spawn(async move {
-                // The client records the answer's meaning for this process while reading it.
+                // The handshake itself fences this process if the response calls for it.
                 if let Err(error) = speakers.greet(&address, known).await {
                     tracing::debug!(address, %error, "could not ask about this member");
                 }
@@ -121,9 +122,8 @@ impl Opened {
     }
 }
 
-/// Waits until there is a leader that can readmit this member, and sets the data path aside. Or until all
-/// others are there but have no leader, as when all data paths were restored, and learns from them what this
-/// one lacks.
+/// Recovers from a rollback. If there is a leader that can readmit this member, sets the data aside. If instead all
+/// other voters respond but have no leader, as when all data paths were restored, relearns the history from them.
 async fn catch_up(opened: Opened, by: &str) -> Result<()> {
     let shown = opened.config.data_path.display().to_string();
     if opened.config.forming == Forming::Alone {
@@ -171,7 +171,7 @@ async fn catch_up(opened: Opened, by: &str) -> Result<()> {
         );
         return Ok(());
     };
-    // Members of a history that this one has left are no source: they rejoin once this one has a leader.
+    // Ignore members of a history from which this member has forked. They rejoin once this member has a leader.
     found.retain(|_, other| {
         !other
             .known
@@ -195,7 +195,7 @@ async fn catch_up(opened: Opened, by: &str) -> Result<()> {
     Ok(())
 }
 
-/// Whether a listed member knows a leader.
+/// Whether a member in `--initial-cluster` knows a leader.
 async fn has_leader(me: &Hello, peers: &PeerClient) -> bool {
     for (name, address) in &me.initial {
         if *name == me.name {
@@ -209,7 +209,7 @@ async fn has_leader(me: &Hello, peers: &PeerClient) -> bool {
     false
 }
 
-/// Stops the member when a peer finds that this process must not speak for it.
+/// Stops the member when this process is fenced.
 pub(crate) async fn watch_standing(me: Arc<Me>, failure: Failure) {
     let mut verdict = me.verdict();
     let verdict = verdict.wait_for(Option::is_some).await;
@@ -222,8 +222,8 @@ pub(crate) async fn watch_standing(me: Arc<Me>, failure: Failure) {
     }
 }
 
-/// Reports this member's address to peers that cannot verify this process. After a move, that is also true
-/// for the leader: a peer that was not told of it refuses the log in which the new address is recorded.
+/// Reports this member's address to peers that cannot verify this process. After a move, even the leader has to do
+/// that, because a peer that does not know the new address rejects the connection that would replicate it.
 pub(crate) async fn report_moves(view: View, peers: PeerClient, own: Promote) {
     loop {
         tokio::time::sleep(REPORTS).await;
@@ -232,7 +232,7 @@ pub(crate) async fn report_moves(view: View, peers: PeerClient, own: Promote) {
         for (id, node) in view.nodes() {
             if contacts.get(id).is_some_and(|contact| contact.unknown_here) {
                 let (peers, own) = (peers.clone(), own.clone());
-                // The answer does not matter: the peer accepts this process once it has verified the address.
+                // The response does not matter: the peer accepts this process once it has verified the address.
                 reports.spawn(async move { drop(peers.ask_at((id, &node), own, REPORT).await) });
             }
         }
@@ -240,7 +240,7 @@ pub(crate) async fn report_moves(view: View, peers: PeerClient, own: Promote) {
     }
 }
 
-/// Stores the promises of peers regularly, for as long as the member runs.
+/// Stores the watermarks of the peers periodically, for as long as the member runs.
 pub(crate) async fn keep_speakers(speakers: Arc<Speakers>) {
     loop {
         tokio::time::sleep(STORE).await;
@@ -271,15 +271,15 @@ fn explain(verdict: &SpeakerBan) -> String {
     }
 }
 
-/// What another member knows.
+/// What another member knows that helps to recover from a rollback.
 pub(crate) struct Testimony {
-    /// What it remembers of this member, if they have met.
+    /// Its record of this member, if they have met.
     pub(crate) known: Option<Known>,
     /// The end of its log.
     pub(crate) log: LogReport,
 }
 
-/// Asks the members at all known addresses. Returns what the other voters know, by id; `None` if one of them
+/// Queries the members at all known addresses. Returns the evidence of the other voters, by id; `None` if one of them
 /// is missing, or none has loaded.
 async fn ask_all_voters(opened: &Opened) -> Option<BTreeMap<MemberId, Testimony>> {
     let listed = opened.hello.initial.iter();
@@ -291,7 +291,7 @@ async fn ask_all_voters(opened: &Opened) -> Option<BTreeMap<MemberId, Testimony>
         let newest = loaded.max_by_key(|one| one.log.last);
         newest.map(|newest| newest.log.voters.clone())
     };
-    // Some may be known to the others only.
+    // Some voters may be known only to the other members.
     let more = voters(&found)?.into_iter().map(|(_, address)| address);
     let more: BTreeSet<String> = more.filter(|it| !addresses.contains(it)).collect();
     found.extend(ask_at(opened, &more).await);

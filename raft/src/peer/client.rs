@@ -1,12 +1,12 @@
-//! Calls peers with a deadline, over connections that it keeps open, and records which peers answer.
+//! Calls peers over pooled connections, with a timeout, and records which peers respond.
 //!
-//! A call has a connection to itself, so that only the task that waits for the answer is woken. It
-//! takes an idle connection, or waits for a new one to be dialled. Dialling outlives its caller:
-//! openraft gives a follower one heartbeat interval, and if connecting, the handshake and the
-//! entries all had to fit into that, a distant peer could never be reached again.
+//! Each call has exclusive use of a connection, so that a response wakes only the task that waits for it. A call takes
+//! an idle connection, or waits for a new one. Dialling continues after its caller has timed out. openraft gives a
+//! follower only one heartbeat interval, and if connecting, the handshake and the entries all had to fit into that
+//! interval, a distant peer could never be reached again.
 //!
-//! A peer that does not answer at its recorded address may have moved, so its listed address is
-//! tried as well.
+//! A peer that does not respond at its recorded address may have moved, so its address in `--initial-cluster` is tried
+//! as well.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -27,47 +27,47 @@ use crate::peer::rate_limit::RateLimit;
 use crate::peer::speakers::Speakers;
 use crate::types::PeerNode;
 
-/// Deadline for a [call](PeerClient::call) that the peer answers at once. The connection is usually open, so
-/// it takes a round trip. Members do not work at round trips this long: they cannot connect in time.
+/// Timeout for a [call](PeerClient::call) to which the peer responds immediately. The connection is usually open, so
+/// the call takes one round trip. A cluster cannot work with round trips this long, because its members could not
+/// connect in time.
 pub(crate) const ANSWER: Duration = Duration::from_millis(500);
 
-/// The same for a [question](PeerClient::ask) over a connection of its own. Connecting, the handshake and the
-/// question take three round trips, in any network that members may work in. A machine that is down fails
-/// sooner.
+/// Timeout for a [call on a new connection](PeerClient::call_address). Connecting, the handshake and the request take
+/// three round trips, which fit into this time in any supported network. A call to a machine that is down fails sooner.
 pub(crate) const FIRST_ANSWER: Duration = Duration::from_secs(2);
 
-/// A single lost call is normal; this many in a row are logged.
+/// A single failed call is normal; this many in a row are logged.
 const LOST_AFTER: u64 = 3;
 
-/// A connection that was idle for longer may lead to a dead peer, so a new one is dialled, which
-/// also resolves the name again. The server's timeout is longer.
+/// A connection that was idle for longer may lead to a dead peer. It is replaced by a new connection, which also
+/// resolves the host name again. The server's timeout is longer.
 const IDLE: Duration = Duration::from_secs(5);
 
-/// The most idle connections to one peer, for each class.
+/// Limits the idle connections per peer and class.
 const MOST_IDLE: usize = 4;
 
-/// If all idle connections still owe answers and there are fewer than this, a new one is dialled:
-/// another request would have to wait behind those answers.
+/// If all idle connections have outstanding responses and there are fewer than this, a new connection is dialled, so
+/// that the next request need not wait behind those responses.
 const ENOUGH: usize = 2;
 
-/// The reason why a call has no answer.
+/// The reason why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CallError {
     /// The peer's process is not running. The call had no effect, unless it had already been sent
     /// on a connection that broke.
     #[error("connection refused")]
     Refused,
-    /// No answer in time, or a broken connection. The call may have had an effect.
+    /// The call timed out, or the connection broke. The call may have had an effect.
     #[error("{0}")]
     Lost(String),
-    /// The two do not understand each other, as when only one of them uses TLS or has the cluster's secret. The
-    /// call had no effect.
+    /// The two ends are incompatible, for example because only one of them uses TLS or has the cluster secret. The call
+    /// had no effect.
     #[error("{0}")]
     Mismatch(String),
-    /// The peer did not accept the connection. The call had no effect.
+    /// The peer rejected the handshake. The call had no effect.
     #[error("{peer} does not accept the connection: {refusal}")]
     Unwelcome {
-        /// The name of the peer that answered.
+        /// The name of the peer that responded.
         peer: String,
         /// The reason.
         refusal: ConnectionRefusal,
@@ -78,7 +78,7 @@ pub(crate) enum CallError {
     /// The peer's version does not know the request. Nothing was sent.
     #[error("it runs an older version, which does not know this request")]
     Older,
-    /// The peer declined to answer, with a reason. The call had no effect.
+    /// The peer responded with an error. The call had no effect.
     #[error("{0}")]
     Declined(Declined),
 }
@@ -106,12 +106,13 @@ pub(crate) struct PeerClient {
     pool: Pool,
     contacts: Arc<Contacts>,
     refusals: Arc<RateLimit>,
-    /// Cancelled when this member is about to stop. Often the others stop as well, which is no problem.
+    /// Cancelled when this member is about to stop. Failed calls are then no longer logged, because the other members
+    /// often stop too.
     pub(crate) leaving: CancellationToken,
 }
 
 impl PeerClient {
-    /// Creates a client that introduces itself as this process.
+    /// Creates a client that presents this identity in its handshakes.
     pub(crate) fn new(me: Arc<Me>, connector: Arc<Connector>, speakers: Arc<Speakers>) -> Self {
         PeerClient {
             pool: Pool::new(me.clone(), connector.clone(), speakers),
@@ -123,7 +124,7 @@ impl PeerClient {
         }
     }
 
-    /// The same client with its own connections, driven by the runtime that dials them.
+    /// Returns a client with a separate pool. Its connections are driven by the runtime that dials them.
     pub(crate) fn with_own_connections(&self) -> Self {
         PeerClient {
             pool: self.pool.emptied(),
@@ -138,7 +139,7 @@ impl PeerClient {
         PeerClient::new(me, connector, speakers)
     }
 
-    /// This process.
+    /// The identity of this process.
     pub(crate) fn me(&self) -> &Me {
         &self.me
     }
@@ -167,7 +168,7 @@ impl PeerClient {
         answer
     }
 
-    /// Calls the process at an address, which need not be a member of our cluster.
+    /// Calls the process at an address over a new connection. The process need not be a member of our cluster.
     pub(crate) async fn ask<Q: Call>(
         &self,
         address: &str,
@@ -193,8 +194,7 @@ impl PeerClient {
         answer::<Q>(asked?)
     }
 
-    /// Calls the process at a member's recorded address, or at the listed one if that does not
-    /// answer.
+    /// Calls a member over a new connection, trying each address at which it may be until one responds.
     pub(crate) async fn ask_at<Q: Call + Clone>(
         &self,
         (id, node): (MemberId, &PeerNode),
@@ -222,8 +222,8 @@ impl PeerClient {
         &self.contacts
     }
 
-    /// Logs one line when a peer is lost, and one when it is back. A refusal is an error, since the
-    /// address may lead to another process.
+    /// Records the outcome of a call. Logs one line when a peer stops responding, and one when it responds again. A
+    /// rejected handshake is logged as an error, since the address may lead to another process.
     fn note(&self, peer: MemberId, node: &PeerNode, error: Option<&CallError>) {
         let name = node.name.as_str();
         let address = node.address.as_str();
@@ -298,7 +298,7 @@ fn answer<Q: Call>(response: Response) -> Result<Q::Answer, CallError> {
     Q::answer(response).ok_or_else(other)
 }
 
-/// The outcome of dialling: a connection is idle now, or the reason why there is none.
+/// The outcome of dialling. After `Ok`, the new connection is in the pool.
 type Dialled = Result<(), DialError>;
 
 #[derive(Default)]
@@ -307,7 +307,7 @@ struct Connections {
     idle: BTreeMap<(MemberId, Class), Vec<Connection>>,
     /// Dialling attempts, at most one for each peer and class.
     dialling: BTreeMap<(MemberId, Class), watch::Receiver<Option<Dialled>>>,
-    /// Those whose last connection was given up because an answer was late: perhaps long packets are lost.
+    /// The peers and classes whose last connection timed out. The network may be dropping large packets.
     late: BTreeSet<(MemberId, Class)>,
 }
 
@@ -320,7 +320,7 @@ struct Pool {
     connections: Arc<Mutex<Connections>>,
 }
 
-/// A borrowed connection. Returned to the pool when this is dropped, if it is still usable.
+/// A connection that is checked out of the pool. It returns to the pool when dropped, if it is still usable.
 struct Loan<'a> {
     pool: &'a Pool,
     to: MemberId,
@@ -328,7 +328,7 @@ struct Loan<'a> {
 }
 
 impl Loan<'_> {
-    /// Checks that the peer knows a request that exists since this protocol version.
+    /// Checks that the peer supports a request that was introduced in this protocol version.
     fn check(&self, since: u8) -> Result<(), DialError> {
         match &self.connection {
             Some(connection) if connection.format < since => Err(DialError::Older),
@@ -340,15 +340,15 @@ impl Loan<'_> {
         let connection = self.connection.as_mut();
         let connection = connection.ok_or(io::ErrorKind::NotConnected)?;
         let response = connection.ask(frame).await?;
-        // Another process may speak for the member by now, which makes this one's promises
-        // worthless.
+        // Another process may have been verified for the member meanwhile. The acknowledgements of this process are
+        // then worthless.
         match self.pool.speakers.speaks(self.to, connection.start) {
             true => Ok(response),
             false => Err(io::ErrorKind::ConnectionAborted.into()),
         }
     }
 
-    /// Returns the connection to the pool although its answer is still due.
+    /// Returns the connection to the pool although its response is still outstanding.
     fn keep(&mut self) {
         if let Some(connection) = self.connection.take().filter(Connection::is_intact) {
             if connection.class != Class::Small {
@@ -358,7 +358,7 @@ impl Loan<'_> {
         }
     }
 
-    /// Closes the connection of a peer that did not answer in time.
+    /// Closes the connection of a peer that did not respond in time.
     fn discard(&mut self) {
         if let Some(connection) = self.connection.take() {
             self.pool.note_late(self.to, connection.class);
@@ -378,8 +378,7 @@ impl Drop for Loan<'_> {
     }
 }
 
-/// An attempt to dial a peer. The next caller begins another one after this is dropped, even if the task
-/// panics.
+/// Marks a dial as in progress until dropped, so that the next caller can start a new dial even if the task panics.
 struct Attempt {
     pool: Pool,
     key: (MemberId, Class),
@@ -392,7 +391,7 @@ impl Drop for Attempt {
 }
 
 impl Pool {
-    /// Creates an empty pool for a process that introduces itself like this.
+    /// Creates an empty pool whose connections present this identity.
     fn new(me: Arc<Me>, connector: Arc<Connector>, speakers: Arc<Speakers>) -> Self {
         Pool {
             me,
@@ -414,10 +413,11 @@ impl Pool {
         &self.speakers
     }
 
-    /// Sends a request to a member, until this deadline, or a little longer if the member has to be dialled.
-    /// `since` is the first protocol version that has the request. All requests may be repeated safely, so a
-    /// connection that turns out to be broken is replaced once.
-    /// After an error, the request may have had an effect, unless the peer refused the connection.
+    /// Sends a request to a member, and waits until the deadline, or a little longer if the member has to be dialled
+    /// first. `min_version` is the first protocol version that has the request.
+    ///
+    /// All requests are safe to retry, so a connection that turns out to be broken is replaced once. After an error,
+    /// the request may have had an effect, unless the peer refused the connection.
     async fn ask(
         &self,
         id: MemberId,
@@ -430,7 +430,7 @@ impl Pool {
             loan.check(since)?;
             match tokio::time::timeout_at(deadline, loan.ask(frame)).await {
                 Ok(Ok(response)) => return Ok(response),
-                // The connection was just closed, or cut off.
+                // The connection was closed or broke just now: retry on a new one.
                 Ok(Err(_)) => {}
                 Err(late) => {
                     loan.discard();
@@ -443,7 +443,7 @@ impl Pool {
             let dialled = self.dialled(id, node, class);
             let dialled = tokio::time::timeout_at(deadline, dialled).await;
             dialled.unwrap_or_else(|late| Err(io::Error::from(late).into()))?;
-            // An answer takes less than dialling, which shows how far away the peer is.
+            // A response takes less time than dialling, so allow as much time as dialling took.
             let deadline = deadline.max(Instant::now() + begun.elapsed());
             // Another caller may have taken the connection.
             if let Some(mut loan) = self.take(id, class, node) {
@@ -487,8 +487,8 @@ impl Pool {
         outcome
     }
 
-    /// Dials a member at each address where it may be, and records the process that answers for it.
-    /// Any other process refuses the connection.
+    /// Dials each address at which a member may be, and records the process that responds as verified. Any process
+    /// other than the member rejects the handshake.
     async fn dial_member(
         &self,
         id: MemberId,
@@ -538,7 +538,7 @@ impl Pool {
         Ok(connection)
     }
 
-    /// The next connection sends short packets.
+    /// Makes the next connection to this peer use a reduced MSS.
     fn note_late(&self, to: MemberId, class: Class) {
         self.connections().late.insert((to, class));
     }

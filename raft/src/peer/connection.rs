@@ -1,11 +1,11 @@
-//! Resolves a peer's address, dials it, performs the handshake, and sends requests over the connection.
+//! Dials a peer, performs the handshake, and sends requests over the connection.
 //!
-//! [`Security`] protects connections between members: first it requires a proof of the cluster's secret, then
-//! it encrypts them. Both are optional, and without them connections are plain TCP. To the peer protocol, each
-//! is a stream of bytes.
+//! [`Security`] protects the connections between members: it first authenticates both ends with the cluster secret, and
+//! then encrypts the stream with TLS. Both steps are optional; without them, connections are plain TCP. The peer
+//! protocol sees a byte stream either way.
 //!
-//! The proof comes first because it costs almost nothing: a stranger can neither make this process
-//! compute TLS handshakes, on the threads that Raft needs, nor read the names in its certificate.
+//! Authentication comes first because it is cheap. An unauthenticated client can neither make this process compute TLS
+//! handshakes on the threads that Raft needs, nor read the names in its certificate.
 
 use std::collections::HashMap;
 use std::fmt::Debug;
@@ -31,47 +31,46 @@ use crate::peer::message::{Class, Response};
 use crate::peer::secret;
 use crate::peer::secret::ClusterSecret;
 
-/// The most unanswered requests on one connection. The peer answers in order.
+/// Limits the pipelined requests on one connection. The peer responds in order.
 const MOST_UNREAD: u32 = 64;
 
-/// A peer that leaves a request unanswered for longer than this may hang.
+/// A peer whose response is outstanding for longer than this may be hanging.
 const OWED: Duration = Duration::from_millis(100);
 
-/// Deadline for connecting to a peer.
 const DIAL: Duration = Duration::from_millis(500);
 
-/// Deadline for protecting the connection: up to four round trips.
+/// Timeout for authentication and the TLS handshake, which take up to four round trips.
 const SECURE: Duration = Duration::from_millis(1500);
 
-/// Deadline for the answer to the introduction. The peer may have to dial back before it answers.
+/// Timeout for the handshake response. The peer may have to dial back before it responds.
 const WELCOME: Duration = Duration::from_secs(3);
 
-/// The payload of TCP in 576 bytes, which every network carries.
+/// The TCP payload of a 576-byte packet, which every network carries.
 const SHORT_SEGMENT: u32 = 536;
 
-/// A query that takes longer than this continues, but the dialling side uses the last answer:
-/// callers give up on a peer after a few hundred milliseconds.
+/// A DNS query that takes longer than this continues in the background, and the caller uses the cached addresses. Calls
+/// to peers time out after a few hundred milliseconds.
 const SLOW_QUERY: Duration = Duration::from_millis(100);
 
-/// The most names remembered: those of members, and of processes that ask to join.
+/// Limits the cached host names, which are those of members and of processes that ask to join.
 const MOST_NAMES: usize = 64;
 
-/// How the connections between members are protected. All members must use the same.
+/// How the connections between members are protected. All members must use the same settings.
 #[derive(Debug, Clone, Default)]
 pub struct Security {
     /// Encrypts connections.
     pub transport: Option<Arc<dyn Transport>>,
-    /// The secret that both ends must prove. A new value counts for new connections.
+    /// The secret with which both ends authenticate. A new value applies to new connections.
     pub secret: Option<watch::Receiver<ClusterSecret>>,
 }
 
 impl Security {
-    /// Whether a process that has connected has proved anything.
+    /// Whether clients must authenticate, with the secret or a certificate.
     pub(crate) fn is_on(&self) -> bool {
         self.transport.is_some() || self.secret.is_some()
     }
 
-    /// Protects a connection to this address.
+    /// Authenticates and encrypts an outgoing connection to this address.
     pub(crate) async fn dialled(
         &self,
         stream: TcpStream,
@@ -87,7 +86,7 @@ impl Security {
         }
     }
 
-    /// Protects a connection from another process.
+    /// Authenticates and encrypts an incoming connection.
     pub(crate) async fn accepted(&self, stream: TcpStream) -> io::Result<Box<dyn Stream>> {
         let stream: Box<dyn Stream> = match self.secret() {
             Some(secret) => Box::new(secret::accepted(stream, &secret).await?),
@@ -114,28 +113,28 @@ pub type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn Stream>>> +
 
 /// Encrypts the connections between members.
 pub trait Transport: Debug + Send + Sync {
-    /// Secures a connection to this `host:port`. Fails unless the process there proves that it may
-    /// use the address.
+    /// Secures an outgoing connection to this `host:port`. Fails unless the server's certificate is valid for the
+    /// address.
     fn dialled(&self, stream: Box<dyn Stream>, address: &str) -> Connecting;
 
-    /// Secures a connection from another process. Fails unless it proves that it may connect.
+    /// Secures an incoming connection. Fails unless the client authenticates.
     fn accepted(&self, stream: Box<dyn Stream>) -> Connecting;
 }
 
-/// How much of a message goes into one packet.
+/// The maximum segment size of a TCP connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Segments {
-    /// As much as the network says.
+    /// The size that the operating system negotiates.
     Long,
-    /// So little that it passes everywhere. Some tunnels and VPNs drop longer packets without telling the sender:
-    /// heartbeats still arrive, but entries never do.
+    /// A size that passes every network. Some tunnels and VPNs silently drop larger packets, so that heartbeats still
+    /// arrive but entries never do.
     Short,
 }
 
 /// Connects to an address.
 pub(crate) type Connector = dyn Fn(String, Segments) -> Connecting + Send + Sync;
 
-/// Connects by TCP, and protects the connections like this.
+/// Returns a connector that uses TCP with these security settings.
 pub(crate) fn tcp(security: Security) -> Arc<Connector> {
     let names = Names::of_the_system();
     Arc::new(move |address, segments| {
@@ -160,7 +159,7 @@ async fn connect(addresses: &[SocketAddr], segments: Segments) -> io::Result<Tcp
             SocketAddr::V6(_) => TcpSocket::new_v6()?,
         };
         if segments == Segments::Short {
-            // It also tells the other end. Where the system refuses, packets are as long as usual.
+            // The MSS is also announced to the other end. If the system rejects the option, the default applies.
             let _ = SockRef::from(&socket).set_tcp_mss(SHORT_SEGMENT);
         }
         match socket.connect(*address).await {
@@ -174,10 +173,10 @@ async fn connect(addresses: &[SocketAddr], segments: Segments) -> io::Result<Tcp
 /// The reason why no connection was made.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum DialError {
-    /// The peer does not accept it.
+    /// The peer rejected the handshake.
     #[error("{} does not accept the connection: {refusal}", .peer)]
     Refused {
-        /// The name of the peer that answered.
+        /// The name of the peer that responded.
         peer: String,
         /// The reason.
         refusal: ConnectionRefusal,
@@ -210,14 +209,14 @@ pub(crate) struct Connection {
     pub(super) frames: Frames<Box<dyn Stream>>,
     pub(super) class: Class,
     pub(super) address: String,
-    /// The start id of the process at the other end.
+    /// The boot id of the process at the other end.
     pub(super) start: u64,
     /// The protocol version that both ends speak.
     pub(super) format: u8,
     next_number: u32,
-    /// The number of responses that are due, including those that no caller waits for any more.
+    /// The number of outstanding responses, including those that no caller waits for any more.
     pub(super) unread: u32,
-    /// The time since which responses have been due.
+    /// Since when responses have been outstanding.
     unread_since: Instant,
     /// A request may have been sent partially, or the peer has failed.
     broken: bool,
@@ -244,14 +243,13 @@ impl Connection {
         response
     }
 
-    /// Whether the peer can be expected to answer soon, given the responses that it still owes.
+    /// Whether the peer can be expected to respond soon, given its outstanding responses.
     pub(super) fn is_prompt(&self) -> bool {
         self.unread < MOST_UNREAD && self.unread_since.elapsed() < OWED
     }
 
-    /// Whether another request may use this connection. A long request was given up because the
-    /// peer hangs, so another connection is tried; the answer to a short one may simply not have
-    /// been needed.
+    /// Whether another request may use this connection. A bulk request is abandoned only because the peer hangs, so
+    /// another connection is tried. The response to a small request may simply not have been needed.
     pub(super) fn is_reusable(&self) -> bool {
         self.is_intact() && (self.unread == 0 || self.class == Class::Small)
     }
@@ -262,17 +260,17 @@ impl Connection {
     }
 }
 
-/// The process at an address.
+/// What a handshake reveals about the process at an address.
 pub(crate) struct Greeted {
-    /// How it introduced itself.
+    /// The identity that the process presented.
     pub(crate) party: Party,
-    /// The reason why it does not accept this process, if any.
+    /// The reason why it rejects this process, if it does.
     pub(crate) refused: Option<ConnectionRefusal>,
-    /// What it remembers of this process's member.
+    /// Its record of this process's member.
     pub(crate) known: Option<Known>,
 }
 
-/// Dials a peer and introduces this process. `known` is what the peer must remember.
+/// Dials a peer and performs the handshake. `record` is what the peer's data path must cover.
 pub(crate) async fn dial(
     connector: &Connector,
     me: &Me,
@@ -316,7 +314,7 @@ pub(crate) async fn dial(
     Ok((connection, greeted))
 }
 
-/// Connects and sends an introduction in this format. Returns the welcome and its format.
+/// Connects and sends a handshake request in this protocol version. Returns the response and its version.
 async fn introduce(
     connector: &Connector,
     (address, segments): (&str, Segments),
@@ -336,8 +334,8 @@ async fn introduce(
     Ok((stream, format, welcome))
 }
 
-/// Evaluates the peer's judgement of this process, which may no longer be allowed to speak for its
-/// member. It may still ask for the identity of a peer.
+/// Fences this process if the peer's response shows that it is rolled back, forked or a duplicate. A fenced process may
+/// still request the identity of a peer.
 fn judge(me: &Me, welcome: &Welcome, address: &str, as_member: bool) -> Result<(), DialError> {
     let by = || welcome.from.name.clone();
     let ours = me.place().map(|place| place.cluster);
@@ -371,7 +369,7 @@ fn judge(me: &Me, welcome: &Welcome, address: &str, as_member: bool) -> Result<(
     }
 }
 
-/// Asks for the identity of the process at an address.
+/// Requests the identity of the process at an address.
 pub(crate) async fn greet(
     connector: &Connector,
     me: &Me,
@@ -387,7 +385,7 @@ pub(crate) async fn greet(
 type Query = dyn Fn(String) -> Querying + Send + Sync;
 type Querying = Pin<Box<dyn Future<Output = io::Result<Vec<SocketAddr>>> + Send>>;
 
-/// The result of a query. An error is kept as text, so that all waiting callers get it.
+/// The result of a query. An error is kept as text, so that it can be cloned for all waiting callers.
 type Resolved = Result<Vec<SocketAddr>, (io::ErrorKind, String)>;
 
 /// Receives the result of a query.
@@ -396,19 +394,19 @@ type Answer = watch::Receiver<Option<Resolved>>;
 #[derive(Default)]
 struct Name {
     last: Vec<SocketAddr>,
-    /// The query in progress. Each one occupies a thread until the system gives up on it.
+    /// The query in progress. Each query occupies a thread until the system's resolver times out.
     query: Option<Answer>,
 }
 
-/// Resolves the addresses of peers, with one query per name at a time. While the name service is slow or silent, its
-/// last answer is used.
+/// Resolves the host names of peers, with at most one query per name in progress. While DNS is slow or unavailable, the
+/// cached addresses are used.
 struct Names {
     query: Box<Query>,
     names: Mutex<HashMap<String, Name>>,
 }
 
 impl Names {
-    /// Names resolved by the operating system.
+    /// Uses the operating system's resolver.
     fn of_the_system() -> Arc<Self> {
         Names::asking(|address| {
             Box::pin(async move { Ok(tokio::net::lookup_host(address).await?.collect()) })
@@ -422,7 +420,7 @@ impl Names {
         })
     }
 
-    /// The addresses of `host:port`. They may change, so each call makes a new query.
+    /// Resolves `host:port`. Addresses may change, so each call makes a new query.
     async fn resolve(self: &Arc<Self>, address: &str) -> io::Result<Vec<SocketAddr>> {
         if let Ok(literal) = address.parse() {
             return Ok(vec![literal]);
@@ -447,7 +445,7 @@ impl Names {
         }
     }
 
-    /// Starts a query unless one is in progress. Also returns the last answer.
+    /// Starts a query unless one is in progress. Also returns the cached addresses.
     fn ask(self: &Arc<Self>, address: &str) -> io::Result<(Answer, Vec<SocketAddr>)> {
         let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
         if !names.contains_key(address) && names.len() >= MOST_NAMES {
@@ -495,7 +493,7 @@ mod tests {
         SocketAddr::from(([127, 0, 0, last], 4162))
     }
 
-    /// Answers one query after the other, each after the given milliseconds.
+    /// A resolver whose queries return these results in order, each after the given milliseconds.
     fn script(answers: Vec<(u64, io::Result<u8>)>) -> (Arc<Names>, Arc<AtomicUsize>) {
         let asked = Arc::new(AtomicUsize::new(0));
         let count = asked.clone();

@@ -1,8 +1,8 @@
-//! Tracks the last contact with each peer, in both directions. Elections, absences, health and metrics all read it
-//! here. A peer counts as silent after [`SILENT`].
+//! Tracks the last contact with each peer, in both directions. Elections, the failure detector, health and metrics all
+//! read it here. A peer counts as silent after [`PEER_SILENCE_TIMEOUT`].
 //!
-//! openraft reports an age as of when the metrics were published; a process suspended for an hour still reads
-//! milliseconds. We keep the instant.
+//! openraft's metrics report an age as of their publication, so a process that was suspended for an hour would still
+//! read milliseconds. This module stores instants instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -17,7 +17,7 @@ use crate::health::SILENT;
 /// When a peer was last in contact with this member.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct LastContact {
-    /// When this member sent the last message that the peer has accepted from it as the leader.
+    /// When this member, as the leader, sent the last message that the peer has acknowledged.
     pub(crate) accepted: Option<Instant>,
     /// When the peer last responded to any request.
     pub(crate) responded: Option<Instant>,
@@ -36,18 +36,18 @@ pub(crate) struct ContactSnapshot {
 #[derive(Debug, Clone)]
 pub(crate) struct Contact {
     pub(crate) last: LastContact,
-    /// The last period in which it sent no request for longer than [`SILENT`].
+    /// The last period longer than [`PEER_SILENCE_TIMEOUT`] in which the peer sent no request.
     pub(crate) silence: Option<Range<Instant>>,
-    /// Whether it has not answered a message of this leader since the last one that it accepted.
+    /// Whether an AppendEntries call to the peer has failed since its last acknowledgement.
     missed: bool,
     /// The number of failed calls since its last response.
     pub(crate) failures: u64,
-    /// All calls without an answer since the start.
+    /// The number of failed calls since this process started.
     pub(crate) lost: u64,
-    /// The peer refuses this process because it does not know the member's address.
+    /// Whether the peer rejects this process because it cannot dial back to the member's recorded address.
     pub(crate) unknown_here: bool,
-    /// Why the process at the peer's address does not accept this one, and what to do; `None` if it does, or if
-    /// there is none.
+    /// Why the process at the peer's address rejects this process, and what to do. `None` if it does not, or if no
+    /// process runs there.
     pub(crate) refuses: Option<String>,
     /// Round trips of calls that do not wait for a disk, in microseconds.
     pub(crate) round_trips: Arc<Histogram>,
@@ -80,7 +80,7 @@ struct Table {
 }
 
 impl Contacts {
-    /// Changes what is known about a peer. Every call and request takes the lock, so `change` must be short.
+    /// Updates the contact with a peer. Every call and request takes the lock, so `change` must be short.
     pub(super) fn update<T>(&self, peer: MemberId, change: impl FnOnce(&mut Contact) -> T) -> T {
         change(self.table().peers.entry(peer).or_default())
     }
@@ -97,7 +97,7 @@ impl Contacts {
         });
     }
 
-    /// Records that a peer has accepted a message that this leader sent at that moment.
+    /// Records that a peer has acknowledged a message that this leader sent at `sent`.
     pub(crate) fn record_accepted(&self, peer: MemberId, sent: Instant) {
         self.update(peer, |contact| {
             contact.last.accepted = contact.last.accepted.max(Some(sent));
@@ -105,12 +105,12 @@ impl Contacts {
         });
     }
 
-    /// Records that a peer has not answered a message of this leader.
+    /// Records that an AppendEntries call to a peer has failed.
     pub(crate) fn record_missed(&self, peer: MemberId) {
         self.update(peer, |contact| contact.missed = true);
     }
 
-    /// Whether a peer has not answered the last message. Tells so once for each message.
+    /// Returns whether the last AppendEntries call to a peer has failed, and clears that flag.
     pub(crate) fn take_missed(&self, peer: MemberId) -> bool {
         self.update(peer, |contact| std::mem::take(&mut contact.missed))
     }
@@ -157,7 +157,7 @@ impl Contacts {
         }
     }
 
-    /// The longest time for which this leader may have been without a quorum; `None` if it never had one.
+    /// The time since a quorum last acknowledged a message of this leader; `None` if no quorum ever has.
     pub(crate) fn quorum_age(
         &self,
         me: MemberId,
@@ -221,7 +221,7 @@ mod tests {
         assert!(age(&[1, 2, 3]).unwrap() >= hour);
         assert_eq!(age(&[1, 2, 3, 4, 5]), None);
         contact.record_accepted(3, ago(minute));
-        // Answers may arrive out of order.
+        // Responses may arrive out of order.
         contact.record_accepted(3, ago(hour));
         assert!((minute..hour).contains(&age(&[1, 2, 3]).unwrap()));
         assert!(age(&[1, 2, 3, 4, 5]).unwrap() >= hour);

@@ -1,7 +1,7 @@
-//! Sends and receives frames: length, number, and the encoded request or response.
+//! Sends and receives frames. A frame has a length, a request id, and the encoded request or response.
 //!
-//! A response has the number of its request. Responses arrive in the order of the requests, so if a
-//! caller gives up on a request, its response is simply skipped.
+//! A response has the id of its request. Responses arrive in the order of the requests, so if a caller abandons a
+//! request, its response is simply skipped.
 
 use std::io;
 use std::pin::Pin;
@@ -12,10 +12,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 
-/// Size of the length and the number.
+/// Size of the length and the request id.
 const HEADER: usize = 8;
 
-/// The most memory that a connection keeps between two frames, whatever their length.
+/// Limits the buffer that a connection keeps between two frames, however large they were.
 const KEPT: usize = 16 * 1024;
 
 /// One end of a connection after the handshake.
@@ -26,7 +26,7 @@ pub(crate) struct Frames<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Frames<S> {
-    /// Wraps a connection. Frames longer than `longest` are refused.
+    /// Wraps a connection. Frames longer than `max_frame_bytes` are rejected.
     pub(crate) fn new(stream: S, longest: usize) -> Self {
         Frames {
             stream,
@@ -41,8 +41,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Frames<S> {
         self.stream.flush().await
     }
 
-    /// Receives the next frame. Dropping the future early loses nothing.
-    /// After an error, the connection is broken.
+    /// Receives the next frame. Cancel safe. After an error, the connection is broken.
     pub(crate) async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<(u32, T)> {
         loop {
             if let Some((number, end)) = self.first_frame()? {
@@ -55,8 +54,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Frames<S> {
         }
     }
 
-    /// Receives the response with this number, the last of the unread ones, and skips those before
-    /// it. Dropping the future early loses nothing; `unread` is kept up to date.
+    /// Receives the response to the last outstanding request, which has this id, and skips the responses before it.
+    /// Cancel safe; `outstanding` is kept up to date.
     pub(crate) async fn receive_numbered<T: DeserializeOwned>(
         &mut self,
         wanted: u32,
@@ -76,7 +75,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Frames<S> {
         }
     }
 
-    /// Skips responses that have already arrived, until only `left` are unread.
+    /// Skips responses that have already arrived, until only `remaining` are outstanding.
     fn skip_arrived(&mut self, unread: &mut u32, left: u32) -> io::Result<()> {
         while *unread > left
             && let Some((_, end)) = self.first_frame()?
@@ -107,8 +106,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Frames<S> {
         }
     }
 
-    /// Waits until the other end closes, buffering what it sends meanwhile. Dropping the future
-    /// early loses nothing.
+    /// Waits until the other end closes the connection, and buffers what it sends meanwhile. Cancel safe.
     pub(crate) async fn closed(&mut self) -> io::Error {
         while self.arrived.len() < KEPT {
             if let Err(error) = self.fill().await {
@@ -119,7 +117,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Frames<S> {
         std::future::pending().await
     }
 
-    /// The number and the end of the first frame, if it has arrived completely.
+    /// The request id and the end offset of the first frame, if it has arrived completely.
     fn first_frame(&self) -> io::Result<Option<(u32, usize)>> {
         let Some((&[l0, l1, l2, l3, n0, n1, n2, n3], _)) = self.arrived.split_first_chunk() else {
             return Ok(None);
@@ -147,7 +145,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Frames<S> {
     }
 }
 
-/// Encodes a value as a frame, still without a number.
+/// Encodes a value as a frame. The request id is set later.
 pub(crate) fn to_frame<T: Serialize>(value: &T, longest: usize) -> io::Result<Vec<u8>> {
     let mut frame = vec![0; HEADER];
     encode_onto(&mut frame, "a peer message", value).map_err(io::Error::other)?;
@@ -162,7 +160,6 @@ pub(crate) fn to_frame<T: Serialize>(value: &T, longest: usize) -> io::Result<Ve
     Ok(frame)
 }
 
-/// Sets the number of a frame.
 pub(crate) fn set_number(frame: &mut [u8], number: u32) {
     if let Some(bytes) = frame.get_mut(4..HEADER) {
         bytes.copy_from_slice(&number.to_be_bytes());

@@ -1,5 +1,5 @@
-//! Describes what a process claims to be, and what its peers remember of it. Connections depend on this folder;
-//! [`speakers`](crate::peer::speakers) uses both to verify a claim.
+//! Describes the identity that a process presents, and the records that its peers keep of it. Connections depend on
+//! this module, and [`PeerVerifier`](crate::peer::speakers::PeerVerifier) uses both to verify an identity.
 //!
 //! - `handshake`: identifies both ends of a connection before anything else is read.
 //! - `lineage`: detects a data path that has lost promises it once made; pure.

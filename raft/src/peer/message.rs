@@ -1,8 +1,8 @@
 //! Defines the requests and responses between members, as one type each.
 //!
-//! Variants are only appended, and every change to a type in here raises
-//! [`FORMAT`](crate::peer::identity::handshake::FORMAT). A request that the previous release does not know is marked
-//! with that version, as in `Name(Request) -> Response, Small since 10;`.
+//! Variants are only appended, and every change to a type in this file raises
+//! [`PROTOCOL_VERSION`](crate::peer::identity::handshake::PROTOCOL_VERSION). A request that the previous release does
+//! not know is marked with that version, as in `Name(Request) -> Response, Small since 10;`.
 
 use openraft::error::{Infallible, RaftError};
 use openraft::raft::{
@@ -18,11 +18,11 @@ use crate::change::{Changed, MembershipChange, Progress};
 use crate::health::{CommonSetting, RaisedAlarm};
 use crate::types::{LeaderId, LogId, PeerNode, TypeConfig, Vote};
 
-/// The two kinds of connections between members. Long messages have connections of their own, so
-/// that a vote or a read never waits behind one.
+/// The two kinds of connections between members. Large messages have their own connections, so that a vote or a read
+/// never waits behind them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Class {
-    /// Log entries, batches, pieces of a snapshot.
+    /// Log entries, batches and snapshot chunks.
     Bulk,
     /// Everything else.
     Small,
@@ -32,27 +32,26 @@ impl Class {
     /// The longest frame accepted on such a connection.
     pub(crate) fn longest_frame(self) -> usize {
         match self {
-            // Several times the longest valid message: a piece of a snapshot, or an AppendEntries
-            // with one large entry.
+            // Several times the largest valid message, which is a snapshot chunk or an AppendEntries request with one
+            // large entry.
             Class::Bulk => 8 * 1024 * 1024,
-            // The longest valid message is the answer to Hello, with a few hundred bytes per
-            // member.
+            // The largest valid message is a `HelloResponse`, with a few hundred bytes per member.
             Class::Small => 64 * 1024,
         }
     }
 }
 
-/// A request with its own type of answer.
+/// A request, with the type of its response.
 pub(crate) trait Call: Send {
-    /// The type of the answer.
+    /// The type of the response.
     type Answer: Send;
     /// The kind of connection it is sent on.
     const CLASS: Class;
-    /// The first protocol version that has it, or 0 for all. It is not sent to older members.
+    /// The first protocol version that has the request, or 0 if all have it. It is not sent to older members.
     const SINCE: u8 = 0;
     /// Wraps the request for sending.
     fn into_request(self) -> Request;
-    /// Unwraps the answer; `None` if the response is to another kind of request.
+    /// Unwraps the response; `None` if it belongs to another kind of request.
     fn answer(response: Response) -> Option<Self::Answer>;
 }
 
@@ -67,7 +66,7 @@ macro_rules! calls {
         /// The response to the [`Request`] of the same name.
         #[derive(Debug, Serialize, Deserialize)]
         pub(crate) enum Response {
-            /// The request was declined, and had no effect.
+            /// The request failed, and had no effect.
             Declined(Declined),
             $($(#[$doc])* $name($answer),)*
         }
@@ -96,26 +95,25 @@ calls! {
     Append(AppendEntriesRequest<TypeConfig>) -> RaftAnswer<AppendEntriesResponse<MemberId>>, Bulk;
     /// No supported version sends this.
     Submit(RetiredSubmit) -> (), Bulk;
-    /// A piece of a snapshot.
+    /// Raft's InstallSnapshot, with one chunk.
     Snapshot(InstallSnapshotRequest<TypeConfig>) -> RaftAnswer<InstallSnapshotResponse<MemberId>>, Bulk;
     /// Raft's RequestVote.
     Vote(VoteRequest<MemberId>) -> RaftAnswer<VoteResponse<MemberId>>, Small;
     /// A follower requests a read index from the leader.
     ReadIndex(ReadIndex) -> Option<ReadPoint>, Small;
-    /// A leader checks whether it is still followed.
+    /// A leader confirms its leadership for a read.
     Following(Following) -> bool, Small;
     /// A follower reports that it is alive.
     KeepAlive(KeepAlive) -> LeaderStatus, Small;
     /// The leader is about to step down.
     LeaderLeaves(LeaderLeaves) -> (), Small;
-    /// Any process asks for the receiver's identity.
+    /// Any process requests the receiver's identity.
     Hello(Hello) -> HelloAnswer, Small;
     /// A member with an empty data path asks to be admitted.
     Join(Join) -> JoinAnswer, Small;
     /// A member asks to become a voter, and reports its address.
     Promote(Promote) -> (), Small;
-    /// An operator's change, for the leader to carry out. Only release 0.2.0 sends it, until it knows the leader's
-    /// version.
+    /// An operator's change, forwarded to the leader. Only release 0.2.0 sends it, until it knows the leader's version.
     Change(MembershipChange) -> Changed, Small;
     /// Asks for the progress of all members.
     Progress(AskProgress) -> Vec<Progress>, Small;
@@ -129,31 +127,31 @@ calls! {
     Alarms(RetiredAlarms) -> (), Small;
     /// Asks for the receiver's problems and settings.
     Report(AskReport) -> MemberReport, Small;
-    /// An operator's change, for the leader to carry out unless it arrives too late.
+    /// An operator's change, forwarded to the leader, which rejects it if it arrives too late.
     TimedChange(TimedChange) -> Changed, Small;
     /// Any process asks for the end of the receiver's log.
     Log(AskLog) -> LogReport, Small;
-    /// A member that hears no leader asks a voter whether it may stand for election.
+    /// A member without a leader asks a voter whether it would get its vote.
     PreVote(PreVote) -> PreVoteAnswer, Small;
     /// Raft's RequestVote, but the sender has not voted for itself yet.
     EarlyVote(EarlyVote) -> VoteResponse<MemberId>, Small;
-    /// A leader with slow writes asks how many entries the receiver could commit.
+    /// A leader with slow writes asks the receiver to run a commit probe.
     TryCommits(TryCommits) -> u32, Small;
-    /// An entry of such a trial.
+    /// A dummy entry of a commit probe.
     TrialEntry(TrialEntry) -> (), Bulk;
     /// A member's batch with its age, for the leader to propose.
     SubmitAged(SubmitAged) -> BatchResult, Bulk;
     /// A follower requests a read index with a lease.
     Lease(AskLease) -> Option<LeasePoint>, Small;
-    /// A leader checks whether it is still followed, for a lease.
+    /// A leader confirms its leadership for a read lease.
     Pledge(AskPledge) -> bool, Small;
 }
 
-/// An answer of openraft, never an error. Its errors can be nested to any depth, so decoding one could
-/// exhaust the stack: they are sent as [`Declined`].
+/// A response of openraft, which is never an error. openraft's errors can be nested to any depth, so decoding one could
+/// exhaust the stack. They are sent as [`RemoteError`] instead.
 pub(crate) type RaftAnswer<T> = Result<T, Infallible>;
 
-/// The reason why a member declines a request. The request had no effect.
+/// The error with which a member responds to a request. The request had no effect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum Declined {
     /// The member belongs to the cluster, but is not ready yet.
@@ -162,14 +160,14 @@ pub(crate) enum Declined {
     /// The request needs a leader with a quorum.
     #[error("it is not the leader, or has no quorum")]
     NotLeader,
-    /// A living member already has this name.
+    /// A running member already has this name.
     #[error(
         "a member called {name} is running at {address}: stop it, or start this one with another --name"
     )]
     NameTaken {
         /// The name.
         name: String,
-        /// The address of the living member.
+        /// The address of the running member.
         address: String,
     },
     /// The request cannot be fulfilled, for this reason.
@@ -189,26 +187,26 @@ impl<E: std::error::Error> From<RaftError<MemberId, E>> for Declined {
     }
 }
 
-/// An answer, or the reason why the request was declined.
+/// The result of handling a request.
 pub(crate) type Reply<T> = Result<T, Declined>;
 
-/// Keeps the position of a request that [`SubmitAged`] has replaced: variants are numbered by position.
+/// A placeholder for the request that [`SubmitBatchRequest`] has replaced, because variants are encoded by position.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct RetiredSubmit;
 
-/// Asks a voter whether it would agree to another leader. Changes nothing there.
+/// Asks a voter whether it would vote for the sender (Pre-Vote; thesis, 9.6). It changes nothing at the voter.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct PreVote {
     /// The sender's last log entry.
     pub(crate) last_log: Option<LogId>,
 }
 
-/// The answer to [`PreVote`].
+/// The response to [`PreVote`].
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct PreVoteAnswer {
-    /// Whether it agrees.
+    /// Whether the voter would vote for the sender.
     pub(crate) agrees: bool,
-    /// Its vote.
+    /// The voter's current vote.
     pub(crate) vote: Vote,
 }
 
@@ -216,14 +214,14 @@ pub(crate) struct PreVoteAnswer {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct EarlyVote(pub(crate) VoteRequest<MemberId>);
 
-/// Asks how many entries the receiver could commit if it led.
+/// Asks the receiver to measure how many entries it could commit as the leader.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct TryCommits {
-    /// The duration of the trial.
+    /// The duration of the probe.
     pub(crate) duration: Duration,
 }
 
-/// An entry of a trial: as long as a real one, and without meaning.
+/// A dummy entry of a commit probe. It has the size of a real entry, but no meaning.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct TrialEntry(pub(crate) Vec<u8>);
 
@@ -236,15 +234,15 @@ pub(crate) struct SubmitAged {
     pub(crate) waited: Duration,
 }
 
-/// Requests the index that a read starting now must see applied. It also confirms that the sender
-/// follows this leader.
+/// Requests the read index: the log index that must be applied before a read that starts now. The request also confirms
+/// that the sender follows this leader.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct ReadIndex {
     /// The leader that the sender follows.
     pub(crate) leader: LeaderId,
 }
 
-/// The answer to [`ReadIndex`]; `None` from a member that does not lead.
+/// The response to a [`ReadIndexRequest`]. A member that does not lead responds with `None` instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReadPoint {
     /// The index that must be applied.
@@ -260,14 +258,14 @@ pub(crate) struct Following {
     pub(crate) leader: LeaderId,
 }
 
-/// The same as [`ReadIndex`], from a sender that has pledged to keep its vote.
+/// Like [`ReadIndexRequest`], but from a sender that holds its vote and wants a read lease.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct AskLease {
     /// The leader that the sender follows.
     pub(crate) leader: LeaderId,
 }
 
-/// The answer to [`AskLease`].
+/// The response to [`AskLease`].
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct LeasePoint {
     pub(crate) point: ReadPoint,
@@ -275,7 +273,8 @@ pub(crate) struct LeasePoint {
     pub(crate) is_leased: bool,
 }
 
-/// The same as [`Following`]. A receiver that does also pledges to keep its vote.
+/// Like [`ConfirmLeaderRequest`]. A receiver that confirms the leader also holds its vote for the duration of a read
+/// lease.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct AskPledge {
     /// The vote by which the sender leads.
@@ -286,22 +285,22 @@ pub(crate) struct AskPledge {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct KeepAlive;
 
-/// The answer to [`KeepAlive`], sent only by a leader.
+/// The response to [`KeepAlive`], sent only by a leader.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct LeaderStatus {
     /// The cluster's time.
     pub(crate) time: UnixMillis,
     /// The leader's read index.
     pub(crate) index: u64,
-    /// The longest time for which the leader may have been without a quorum, while others may have
-    /// led and committed more.
+    /// The time since a quorum last acknowledged the leader. Another leader may have committed entries in that time.
     pub(crate) without_quorum: Duration,
 }
 
-/// Announces that the sender is about to step down, so that its followers stand for election.
+/// Announces that the sender is about to step down, so that its followers campaign. It serves as the TimeoutNow request
+/// of a leadership transfer (thesis, 3.10).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LeaderLeaves {
-    /// The follower that stands first, since it has the leader's whole log.
+    /// The follower that campaigns first. It has the leader's whole log.
     pub(crate) heir: Option<MemberId>,
 }
 
@@ -316,12 +315,12 @@ pub(crate) struct Hello {
     pub(crate) initial: Vec<(String, String)>,
 }
 
-/// The answer to [`Hello`].
+/// The response to [`Hello`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HelloAnswer {
     /// The same information about the receiver.
     pub(crate) me: Hello,
-    /// The cluster that its data path belongs to. Known before the member has loaded.
+    /// The cluster that the receiver's data path belongs to. Known before the member has loaded.
     pub(crate) belongs_to: Option<u128>,
     /// Whether it has loaded, and can vote.
     pub(crate) votes: bool,
@@ -329,10 +328,10 @@ pub(crate) struct HelloAnswer {
     pub(crate) formed: Option<FormedCluster>,
 }
 
-/// A cluster that has been formed.
+/// A cluster that has been bootstrapped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FormedCluster {
-    /// Random; chosen when it was formed.
+    /// The cluster id, chosen at random during the bootstrap.
     pub(crate) cluster: u128,
     /// Its members, as far as the receiver knows them.
     pub(crate) members: Vec<(MemberId, PeerNode)>,
@@ -347,7 +346,7 @@ pub(crate) struct Join {
     pub(crate) node: PeerNode,
 }
 
-/// The answer to [`Join`].
+/// The response to [`Join`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct JoinAnswer {
     /// The cluster.
@@ -356,8 +355,8 @@ pub(crate) struct JoinAnswer {
     pub(crate) id: MemberId,
 }
 
-/// A member reports its current address, and asks to become a voter in place of any other member of
-/// its name. Declined with [`Declined::Refused`] while it lags behind.
+/// A member reports its current address, and asks to become a voter in place of any other member with its name. Fails
+/// with [`RemoteError::Rejected`] while the member lags behind.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Promote {
     /// The member.
@@ -378,7 +377,7 @@ pub(crate) struct AskDisk;
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct AskState;
 
-/// Keeps the position of a request that [`AskReport`] has replaced.
+/// A placeholder for the request that [`ReportRequest`] has replaced.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct RetiredAlarms;
 
@@ -389,22 +388,22 @@ pub(crate) struct TimedChange {
     pub(crate) sent: UnixMillis,
 }
 
-/// Asks what the receiver reports about itself.
+/// Requests the receiver's alarms, settings and state hash.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct AskReport;
 
-/// The answer to [`AskReport`].
+/// The response to [`AskReport`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MemberReport {
     pub(crate) alarms: Vec<RaisedAlarm>,
-    /// Those that must be the same at all members.
+    /// The settings that must be the same at all members.
     pub(crate) settings: Vec<CommonSetting>,
-    /// An nsqd whose last session ended up to this time has had its
-    /// [time to return](crate::owner::GracePeriod); `None` if the member has not run for long enough to tell.
+    /// The [grace period](crate::owner::GracePeriod) has expired for every nsqd whose last session ended up to this
+    /// time. `None` if the member has not run for long enough to tell.
     pub(crate) returned_by: Option<UnixMillis>,
     /// `host:port` at which nsqds reach the member.
     pub(crate) tcp_address: String,
-    /// Its registry, for comparison.
+    /// The state hash of the member's registry, for comparison.
     pub(crate) state: Option<StatePoint>,
     /// The progress of all members, if it leads.
     pub(crate) progress: Option<Vec<Progress>>,
@@ -414,7 +413,7 @@ pub(crate) struct MemberReport {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct AskLog;
 
-/// The answer to [`AskLog`].
+/// The response to [`AskLog`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LogReport {
     /// The receiver's term.
@@ -425,7 +424,7 @@ pub(crate) struct LogReport {
     pub(crate) voters: Vec<(MemberId, String)>,
 }
 
-/// The answer to [`AskState`].
+/// The response to [`AskState`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StatePoint {
     /// The last applied entry.
@@ -434,7 +433,7 @@ pub(crate) struct StatePoint {
     pub(crate) state_hash: u128,
 }
 
-/// The answer to [`AskDisk`].
+/// The response to [`AskDisk`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DiskState {
     /// Whether there is space for writes.
@@ -450,7 +449,7 @@ impl DiskState {
     }
 }
 
-/// Reports that the leader has removed the receiver, which should verify it with the others.
+/// Notifies the receiver that the leader has removed it. The receiver verifies that with the other members.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Removed;
 

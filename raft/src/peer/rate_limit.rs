@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 /// Interval between two lines with the same key.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// The most keys remembered. While there are as many, lines with new keys are dropped.
+/// Limits the remembered keys. At the limit, lines with new keys are dropped.
 const MOST_KEYS: usize = 64;
 
-/// The time when each key was last logged.
+/// Remembers when each key was last logged.
 #[derive(Debug, Default)]
 pub struct RateLimit(Mutex<BTreeMap<String, Instant>>);
 

@@ -1,5 +1,5 @@
-//! Proves that both ends of a connection know the cluster's secret, before the introductions, and authenticates what
-//! they send afterwards.
+//! Authenticates both ends of a connection with the cluster secret, before the handshake, and authenticates all bytes
+//! that they send afterwards.
 //!
 //! ```text
 //! client                                server
@@ -10,14 +10,13 @@
 //!   numbered records   <------------>   numbered records
 //! ```
 //!
-//! All keys are derived from the secret and both nonces, so nothing recorded on one connection is
-//! valid on another. Each proof and each direction has its own key, so nothing can be reflected.
-//! Whoever relays the messages of two members can only deliver or withhold them: it has no key to
-//! make a record. The client proves first, so a process that merely connects receives nothing that
-//! depends on the secret: it learns only that this process requires one.
+//! All keys are derived from the secret and both nonces, so nothing recorded on one connection is valid on another.
+//! Each proof and each direction has its own key, so nothing can be reflected. An attacker who relays the messages of
+//! two members has no key, and can only deliver or withhold them. The client authenticates first, so a process that
+//! merely connects receives nothing that depends on the secret. It learns only that a secret is required.
 //!
-//! After the proofs, the stream is cut into records: length, content, tag. Content is passed on only once its tag is
-//! verified. It is not encrypted.
+//! After the proofs, the stream is split into records, each with a length, content and an HMAC tag. Content is passed
+//! on only after its tag is verified. It is not encrypted.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -42,15 +41,15 @@ pub(crate) type Nonce = [u8; SIZE];
 /// Proves the secret, or authenticates a record.
 pub(crate) type Tag = [u8; SIZE];
 
-/// The shortest secret. Whoever records a connection can try out short ones offline.
+/// An attacker who records a connection could guess a shorter secret offline.
 const SHORTEST: usize = 32;
 
 /// The secret that all members of a cluster share.
 #[derive(Clone)]
 pub struct ClusterSecret {
-    /// For this member's proofs.
+    /// The secret with which this member authenticates.
     current: Key,
-    /// Also accepted from others, while the secret changes.
+    /// A second secret that is accepted from peers during a rotation.
     other: Option<Key>,
 }
 
@@ -61,7 +60,7 @@ impl fmt::Debug for ClusterSecret {
 }
 
 impl ClusterSecret {
-    /// Reads a secret from the text of its file: one line, or two while the secret changes.
+    /// Parses the contents of a secret file: one line, or two during a rotation.
     ///
     /// # Errors
     /// What is wrong with the text, without quoting it.
@@ -100,13 +99,12 @@ impl ClusterSecret {
         }
     }
 
-    /// The session of a client that has received the server's nonce.
+    /// The session key of a client that has received the server's nonce.
     pub(crate) fn dialled(&self, client: &Nonce, server: &Nonce) -> BoundSecret {
         BoundSecret::new(&self.current, client, server)
     }
 
-    /// The session of a server that has received this proof; `None` if the client does not know the
-    /// secret.
+    /// The session key of a server that has received this proof; `None` if the client does not know the secret.
     pub(crate) fn accepted(
         &self,
         client: &Nonce,
@@ -143,7 +141,7 @@ impl End {
     }
 }
 
-/// The secret, bound to both nonces of a connection.
+/// A key derived from the secret and both nonces of a connection.
 pub(crate) struct BoundSecret(Key);
 
 impl BoundSecret {
@@ -151,17 +149,17 @@ impl BoundSecret {
         BoundSecret(derive(secret, &[b"raftlookupd peers", client, server]))
     }
 
-    /// This end's proof that it knows the secret.
+    /// The proof that this side knows the secret.
     pub(crate) fn proof(&self, end: End) -> Tag {
         sign(&self.0, proof_of(end))
     }
 
-    /// Whether this is that end's proof. Takes the same time for all wrong ones.
+    /// Verifies the proof of one side, in constant time.
     pub(crate) fn is_proof(&self, end: End, proof: &Tag) -> bool {
         hmac::verify(&self.0, proof_of(end), proof).is_ok()
     }
 
-    /// Authenticates what this end sends and receives from now on.
+    /// Derives the keys that authenticate the records of this side from now on.
     pub(crate) fn into_seal(self, end: End) -> Seal {
         let records_of = |end| {
             let what: &[u8] = match end {
@@ -193,8 +191,8 @@ pub(crate) struct Seal {
     received: Records,
 }
 
-/// The records of one direction. Their numbers are not sent, so none can be left out, repeated or
-/// moved.
+/// The records of one direction. Each tag covers an implicit sequence number, so no record can be dropped, replayed or
+/// reordered.
 struct Records {
     key: Key,
     next: u64,
@@ -218,7 +216,7 @@ impl Seal {
         sign(&self.sent.key, digest.as_ref())
     }
 
-    /// Whether this is the next record of the other end.
+    /// Verifies the tag of the next record from the other side.
     pub(crate) fn is_next(&mut self, record: &[u8], tag: &[u8]) -> bool {
         let digest = self.received.digest(record);
         hmac::verify(&self.received.key, digest.as_ref(), tag).is_ok()
@@ -231,15 +229,15 @@ fn sign(key: &Key, message: &[u8]) -> Tag {
     tag
 }
 
-/// Derives a key. All parts but the first have a fixed length, so no two lists are the same bytes.
+/// Derives a key. All parts but the first have a fixed length, so the concatenation is unambiguous.
 fn derive(key: &Key, parts: &[&[u8]]) -> Key {
     Key::new(HMAC_SHA256, &sign(key, &parts.concat()))
 }
 
-/// The name in the answer to a client without a secret.
+/// The name that a client without a secret is told.
 const UNNAMED: &str = "a member with a cluster secret";
 
-/// The reason why the other end has not proved the secret.
+/// The reason why authentication failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ProofError {
     /// The connection broke.
@@ -260,7 +258,7 @@ impl From<HandshakeError> for ProofError {
     fn from(error: HandshakeError) -> Self {
         match error {
             HandshakeError::Io(error) => ProofError::Io(error),
-            // It would prove the secret before it begins TLS.
+            // A peer with a secret would authenticate before it begins TLS.
             HandshakeError::Tls => ProofError::None(HandshakeError::Secret),
             other => ProofError::None(other),
         }
@@ -276,7 +274,7 @@ impl From<ProofError> for io::Error {
     }
 }
 
-/// Proves the secret to a process that this one has dialled, and has it proved.
+/// Authenticates an outgoing connection. The client sends its proof first.
 pub(crate) async fn dialled<S: AsyncRead + AsyncWrite + Unpin>(
     mut stream: S,
     secret: &ClusterSecret,
@@ -299,7 +297,7 @@ pub(crate) async fn dialled<S: AsyncRead + AsyncWrite + Unpin>(
     }
 }
 
-/// Has the secret proved by a process that has connected, and proves it then.
+/// Authenticates an incoming connection. The server sends its proof only after it has verified the client's.
 pub(crate) async fn accepted<S: AsyncRead + AsyncWrite + Unpin>(
     mut stream: S,
     secret: &ClusterSecret,
@@ -331,7 +329,7 @@ async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<[u8; SIZE]
     Ok(bytes)
 }
 
-/// Answers the introduction of a member without a secret, without naming this one.
+/// Responds to the handshake of a member without a secret, without revealing this member's name.
 async fn refuse(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     length: usize,
@@ -349,17 +347,17 @@ async fn refuse(
         refused: Some(ConnectionRefusal::OneSecret),
         known: None,
     };
-    // Every supported version reads the oldest format.
+    // Every supported release reads the oldest protocol version.
     send(stream, OLDEST_FORMAT, &welcome).await
 }
 
-/// The longest content of a record. Also limits the memory of a connection.
+/// Limits the content of a record, and with it the memory of a connection.
 const LONGEST: usize = 16 * 1024;
 
-/// Size of the length.
+/// Size of a record's length field.
 const HEADER: usize = 2;
 
-/// A byte stream between two ends that have proved the secret.
+/// A byte stream between two authenticated ends.
 pub(crate) struct Sealed<S> {
     stream: S,
     seal: Seal,

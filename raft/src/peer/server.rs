@@ -1,15 +1,13 @@
-//! Answers peers, with one task per connection that handles one request after the other.
+//! Serves the peer port, with one task per connection that handles one request at a time.
 //!
-//! The memory that one connection can occupy is limited: to an introduction of a kilobyte at first,
-//! then to one frame and its response. So is the number of connections, in a way that unknown clients can never
-//! lock out a member.
+//! The memory of a connection is limited, at first to a handshake of one kilobyte, and then to one frame and its
+//! response. The number of connections is limited too, in a way that unknown clients can never lock out a member.
 //!
-//! Every connection begins as a guest. Guests share a fixed number of seats, and when all are
-//! taken, a new one evicts the oldest of the address that has the most: a member, which introduces
-//! itself at once, gets through however many others are connected. If members must prove a secret
-//! first, which takes longer, those that have done so compete only with each other. A member then
-//! moves to seats reserved for it, where the newest connection evicts the oldest, since a crashed
-//! member leaves connections behind.
+//! Every connection begins as a guest. Guests share a fixed number of slots. When all are taken, a new guest evicts the
+//! oldest connection of the address that has the most. So a member, which sends its handshake immediately, gets through
+//! however many other clients are connected. Authentication takes longer, so authenticated connections compete only
+//! with each other. After the handshake, a member's connection moves to the slots reserved for that member. There the
+//! newest connection evicts the oldest, since a crashed member leaves connections behind.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -35,38 +33,37 @@ use crate::peer::identity::lineage::Known;
 use crate::peer::message::{Class, Request, Response};
 use crate::peer::rate_limit::RateLimit;
 
-/// Timeout for idle connections, and for receiving, answering and sending the answer to one
-/// request. Longer than a peer keeps an idle connection, and than the slowest answer: that to the
-/// last piece of a snapshot.
+/// Timeout for an idle connection, and for each of receiving a request, handling it and sending the response. It is
+/// longer than a peer keeps an idle connection, and longer than the slowest request takes: the last chunk of a
+/// snapshot.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Pause after a failed accept, most likely for lack of file descriptors.
+/// Pause after a failed accept, which is most likely caused by a lack of file descriptors.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The most connections of one member for long messages: replication, snapshots, its batches.
+/// Bulk connections carry replication, snapshots and the member's batches.
 const BULK: usize = 4;
 
-/// The most connections of one member for short messages.
 const SMALL: usize = 8;
 
-/// Answers the requests of peers.
+/// Handles the requests of peers.
 pub(crate) trait Service: Send + Sync + 'static {
-    /// How this member introduces itself.
+    /// The identity that this member presents in handshakes.
     fn introduce(&self) -> Party;
 
-    /// Decides whether a connection is accepted, and as whose.
+    /// Decides whether to accept a connection, and identifies its caller.
     fn admit(
         &self,
         introduction: &Introduction,
     ) -> impl Future<Output = Result<Sender, ConnectionRefusal>> + Send;
 
-    /// What this member remembers of the member that has connected.
+    /// This member's record of the member that has connected.
     fn known(&self, introduction: &Introduction) -> Option<Known>;
 
-    /// Whether the sender still speaks for its member. If not, its connection is closed.
+    /// Whether the caller is still the verified process of its member. If not, its connection is closed.
     fn is_current(&self, sender: Sender) -> bool;
 
-    /// Answers a request.
+    /// Handles a request.
     fn answer(&self, from: Sender, request: Request) -> impl Future<Output = Response> + Send;
 }
 
@@ -77,7 +74,7 @@ pub(crate) struct Server<S> {
     denied: Arc<DeniedPeers>,
 }
 
-/// Counts the connections to the peer port that were closed for newer ones, or not allowed.
+/// Counts the connections to the peer port that were evicted by newer ones, or not allowed.
 #[derive(Debug, Default)]
 pub(crate) struct DeniedPeers {
     displaced: AtomicU64,
@@ -94,17 +91,17 @@ impl DeniedPeers {
     }
 }
 
-/// Who may connect to a peer port.
+/// The listener of a peer port, and the rules for who may connect.
 pub(crate) struct Doors {
     pub(crate) listener: TcpListener,
-    /// The most connections. Further ones wait in the listen backlog, so that those that were evicted
-    /// meanwhile cannot use up the file descriptors.
+    /// Further connections wait in the listen backlog, so that evicted connections that are not closed yet cannot use
+    /// up the file descriptors.
     pub(crate) most: usize,
-    /// The most connections of clients that are not known to be members.
+    /// Limits the connections of clients that are not known to be members.
     pub(crate) guests: usize,
     /// The networks that may connect; `None` for all.
     pub(crate) allowed: Option<Networks>,
-    /// What they must prove.
+    /// How clients must authenticate.
     pub(crate) security: Security,
 }
 
@@ -118,7 +115,7 @@ impl<S: Service> Server<S> {
         })
     }
 
-    /// The service that answers.
+    /// The service that handles the requests.
     pub(crate) fn service(&self) -> &S {
         &self.service
     }
@@ -189,7 +186,7 @@ impl<S: Service> Server<S> {
         }
     }
 
-    /// Protects a connection, then serves it.
+    /// Authenticates a connection, then serves it.
     async fn serve_socket(
         &self,
         stream: TcpStream,
@@ -235,7 +232,7 @@ impl<S: Service> Server<S> {
         }
         let class = match sender {
             Sender::Member { .. } => introduction.class,
-            // Its requests are short. Some long ones take a hundred times their size once decoded.
+            // A guest's requests are small. Some bulk requests take a hundred times their size once decoded.
             Sender::Guest => Class::Small,
         };
         let longest = class.longest_frame();
@@ -280,8 +277,8 @@ impl<S: Service> Server<S> {
                 Ok(Some((introduction, sender)))
             }
             Err(refusal) => {
-                // A peer that looks for this member as it was before it lost its disk. If it wants another
-                // one, it logs that itself.
+                // The peer is looking for this member as it was before it lost its disk. If the peer wanted a different
+                // member, it logs the refusal itself.
                 let replaced = matches!(
                     (&refusal, introduction.to),
                     (ConnectionRefusal::OtherMember { id }, Some(to)) if *id > to.id
@@ -343,8 +340,7 @@ impl<S: Service> Server<S> {
             let response = tokio::select! {
                 biased;
                 response = tokio::time::timeout(PATIENCE, self.service.answer(sender, request)) => response?,
-                // The caller has given up and will dial again: without this, abandoned requests
-                // would pile up.
+                // The caller has timed out and will dial again. Without this branch, abandoned requests would pile up.
                 error = frames.closed() => return Err(error),
             };
             let mut frame = to_frame(&response, longest)?;
@@ -354,8 +350,7 @@ impl<S: Service> Server<S> {
     }
 }
 
-/// Whether the other process has not proved what it must. Otherwise the connection just broke, as
-/// those of port scanners do.
+/// Whether the client failed to authenticate. Otherwise the connection just broke, as those of port scanners do.
 fn is_refusal(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -370,18 +365,18 @@ fn replaced() -> io::Error {
     )
 }
 
-/// The group of seats that a connection competes for.
+/// The group of slots that a connection competes for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SeatGroup {
     /// Clients that are not known to be members.
     Guests,
-    /// The same, once they have proved the cluster's secret, or their certificate.
+    /// Such clients, once they have authenticated with the cluster secret or a certificate.
     Proven,
     /// One member's connections of one class.
     Member(MemberId, Class),
 }
 
-/// The seats of one peer port.
+/// Limits the connections to one peer port.
 #[derive(Debug)]
 pub(crate) struct Seats {
     guests: usize,
@@ -392,11 +387,11 @@ pub(crate) struct Seats {
 #[derive(Debug, Default)]
 struct Taken {
     next: u64,
-    /// The taken seats, the oldest first.
+    /// The occupied slots of each group, oldest first.
     rows: BTreeMap<SeatGroup, VecDeque<Sitting>>,
 }
 
-/// A connection, as others see it.
+/// A connection's entry in the table.
 #[derive(Debug, Clone)]
 struct Sitting {
     number: u64,
@@ -404,7 +399,7 @@ struct Sitting {
     evicted: Arc<Notify>,
 }
 
-/// A connection's seat, freed when this is dropped.
+/// A connection's slot, which is freed when dropped.
 #[derive(Debug)]
 pub(crate) struct Seat {
     seats: Arc<Seats>,
@@ -413,7 +408,7 @@ pub(crate) struct Seat {
 }
 
 impl Seats {
-    /// Creates seats with room for this many guests.
+    /// Creates a limiter with this many slots for guests.
     pub(crate) fn new(guests: usize) -> Arc<Self> {
         Arc::new(Seats {
             guests,
@@ -422,7 +417,7 @@ impl Seats {
         })
     }
 
-    /// Gives a new connection from this address a seat among the guests.
+    /// Gives a new connection from this address a guest slot.
     pub(crate) fn enter(self: &Arc<Self>, client: IpAddr) -> Seat {
         let mut taken = self.taken();
         taken.next += 1;
@@ -468,7 +463,7 @@ impl Seats {
 }
 
 impl Taken {
-    /// Takes a seat. Returns the address of the connection that has lost it, if any.
+    /// Occupies a slot. Returns the address of the connection that was evicted, if any.
     fn push(&mut self, row: SeatGroup, most: usize, sitting: Sitting) -> Option<IpAddr> {
         let seats = self.rows.entry(row).or_default();
         seats.push_back(sitting);
@@ -494,7 +489,7 @@ impl Taken {
     }
 }
 
-/// The position of the oldest seat of the address that has the most. Guests are few.
+/// The position of the oldest slot of the address that has the most. A linear search is enough, because guests are few.
 fn oldest_of_heaviest(seats: &VecDeque<Sitting>) -> usize {
     let mut shares: BTreeMap<IpAddr, usize> = BTreeMap::new();
     for sitting in seats {
@@ -506,7 +501,7 @@ fn oldest_of_heaviest(seats: &VecDeque<Sitting>) -> usize {
 }
 
 impl Seat {
-    /// Moves to a seat in another row.
+    /// Moves the connection to another group.
     pub(crate) fn move_to(&mut self, row: SeatGroup) {
         let mut taken = self.seats.taken();
         taken.remove(self.row, self.sitting.number);
@@ -514,7 +509,7 @@ impl Seat {
         self.row = row;
     }
 
-    /// Waits until a newer connection takes the seat.
+    /// Waits until a newer connection takes the slot.
     pub(crate) async fn evicted(&self) {
         self.sitting.evicted.notified().await;
     }
@@ -554,7 +549,7 @@ mod seat_tests {
         assert!(seats.taken().rows.is_empty());
     }
 
-    /// A member that is about to introduce itself is not evicted by a flood from one address.
+    /// A member that has not sent its handshake yet is not evicted by a flood from one address.
     #[test]
     fn one_address_evicts_only_its_own_guests() {
         let seats = Seats::new(3);

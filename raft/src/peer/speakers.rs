@@ -1,24 +1,24 @@
-//! Determines which process speaks for each member, and remembers that on disk.
+//! Verifies which process may act for each member, and stores the result.
 //!
-//! A client claims to be a certain member; only the member's address can confirm that. So it is
-//! dialled back, once for each start of a process: the process that answers there with the same
-//! start id is the member. The first row that applies decides:
+//! A client claims to be a certain member, and only the member's address can confirm that claim. So the server dials
+//! back, once for each boot of the client: the process that responds there with the same boot id is the member. The
+//! first row that applies decides:
 //!
 //! | the client | result | decided by |
 //! |---|---|---|
-//! | is another process of this very member | refused: `Copy` | [`Me::is_twin`] |
-//! | remembers promises that this member has lost | refused: `ReceiverForgot`, or `Forked` if a majority has continued without them | [`Me::admit`] |
+//! | is another process of the local member | refused: `DuplicateNode` | [`LocalIdentity::is_duplicate`] |
+//! | has a record that the local member does not cover | refused: `ReceiverRolledBack`, or `Forked` if a majority has continued after the rollback | [`LocalIdentity::admit`] |
 //! | names no recipient | a guest | |
 //! | is not of this cluster, or expects another member or data path here | refused | |
 //! | has another data path than its member | refused: `UnknownInstance` | |
-//! | is the process that was last reached for its member | speaks | [`Speakers::check`] |
+//! | is the process that was last verified for its member | verified | [`PeerVerifier::verify`] |
 //! | has no known address: it has just joined | accepted until the membership lists it | |
-//! | names a member that answers at none of its addresses | refused: `NotAtItsAddress` | `dial_back` |
-//! | is not the process that answers there for the member | refused: `Copy` | |
-//! | answers there, but has lost promises that it made | refused: `SenderForgot` | |
-//! | answers there | speaks, in place of its predecessor | |
+//! | names a member that responds at none of its addresses | refused: `DialBackFailed` | `dial_back` |
+//! | is not the process that responds there for the member | refused: `DuplicateNode` | |
+//! | responds there, but was rolled back | refused: `SenderRolledBack` | |
+//! | responds there | verified, in place of its predecessor | |
 //!
-//! A member that has moved reports its new address as a guest: see [`Speakers::check_moved`].
+//! A member that has moved reports its new address as a guest: see [`PeerVerifier::verify_move`].
 
 use std::collections::BTreeMap;
 use std::io;
@@ -39,18 +39,18 @@ use crate::peer::identity::lineage::{Known, Promises};
 use crate::peer::message::Class;
 use crate::types::PeerNode;
 
-/// Deadline for dialling back: five round trips across half the world, if connections are protected.
-/// The client waits meanwhile, a little longer.
+/// Allows for five round trips across half the world, which an authenticated and encrypted connection needs. The client
+/// waits a little longer than this.
 const DIAL_BACK: Duration = Duration::from_millis(2500);
 
-/// A member at another address than the listed one counts as moved only after this time: it may be
+/// A move to an address that is not in `--initial-cluster` is accepted only after this time, because the process may be
 /// a copy that was started before its original.
 const MOVES_AFTER: Duration = Duration::from_secs(3);
 
 /// Returns a member's incarnation in the registry; 0 if it has none.
 type Incarnations = dyn Fn(MemberId) -> u64 + Send + Sync;
 
-/// The processes that speak for the other members.
+/// Verifies the processes of the other members.
 pub(crate) struct Speakers {
     me: Arc<Me>,
     connector: Arc<Connector>,
@@ -87,9 +87,9 @@ struct Peers {
     met: Acquaintances,
     /// The software that each member last reported to this process.
     software: BTreeMap<MemberId, Software>,
-    /// Whether something is not stored yet.
+    /// Whether there are changes that are not stored yet.
     changed: bool,
-    /// Processes that claim that their member has moved, each with the time of the first claim.
+    /// The boot id of each process that claims that its member has moved, with the time of the first claim.
     moving: BTreeMap<MemberId, (u64, Instant)>,
 }
 
@@ -142,7 +142,8 @@ impl Speakers {
         }
     }
 
-    /// Also compares members with the registry from now on. Only the first call has an effect.
+    /// From now on, includes each member's incarnation from the registry in its record. Only the first call has an
+    /// effect.
     pub(crate) fn ask_registry(
         &self,
         incarnations: impl Fn(MemberId) -> u64 + Send + Sync + 'static,
@@ -150,13 +151,13 @@ impl Speakers {
         let _ = self.incarnations.set(Box::new(incarnations));
     }
 
-    /// The facts that a member must remember.
+    /// The record that a member's data path must cover.
     pub(crate) fn known(&self, id: MemberId) -> Option<Known> {
         let recorded = self.incarnations.get().map_or(0, |recorded| recorded(id));
         self.peers().met.known(id, recorded)
     }
 
-    /// Whether this process speaks for the member.
+    /// Whether the process with this boot id is the verified process of the member.
     pub(crate) fn speaks(&self, id: MemberId, start: u64) -> bool {
         self.peers().met.speaks(id, start)
     }
@@ -166,7 +167,7 @@ impl Speakers {
         self.peers().software.clone()
     }
 
-    /// Records the software of the process that speaks for a member.
+    /// Records the software version of a member's verified process.
     fn note_software(&self, id: MemberId, party: &Party) {
         let software = Software {
             version: party.software.clone(),
@@ -182,16 +183,15 @@ impl Speakers {
         addresses.collect()
     }
 
-    /// Records the promises of the process that speaks for a member. They are stored a little
-    /// later.
+    /// Raises the watermark of a member's verified process. The watermark is stored a little later.
     pub(crate) fn promised(&self, id: MemberId, promised: Promises) {
         let mut peers = self.peers();
         let grows = peers.met.promised(id, promised);
         peers.changed |= grows;
     }
 
-    /// Records the process that was reached at a member's address. Durable when this returns, since
-    /// none of its promises may be forgotten.
+    /// Records the process that was reached at a member's address as verified. The record is durable when this returns,
+    /// since a later rollback of that process must be detectable.
     pub(crate) async fn met(
         self: &Arc<Self>,
         id: MemberId,
@@ -235,8 +235,8 @@ impl Speakers {
         saved
     }
 
-    /// Checks whether a client speaks for the member that it claims to be. `recorded` is the
-    /// member's address, if this member knows it.
+    /// Verifies that a client is the member that it claims to be. `recorded` is the member's address, if this member
+    /// knows it.
     pub(crate) async fn check(
         self: &Arc<Self>,
         id: MemberId,
@@ -247,8 +247,8 @@ impl Speakers {
             self.note_software(id, from);
             return Ok(());
         }
-        // All at once, so that the second address costs no time. The first one decides if it
-        // answers.
+        // Dial all addresses concurrently, so that the second address costs no time. The first address that responds,
+        // in their order, decides.
         let addresses = self.addresses_of(id, &from.name, recorded.as_deref());
         let answers: Vec<_> = addresses
             .into_iter()
@@ -274,8 +274,8 @@ impl Speakers {
         failed.map_or(Ok(()), Err)
     }
 
-    /// Checks whether a member has moved to this address: the process there claims so, and none
-    /// answers for the member at its old address.
+    /// Verifies that a member has moved to this address: the process there claims to be the member, and the member does
+    /// not respond at its old address.
     pub(crate) async fn check_moved(
         self: &Arc<Self>,
         place: Place,
@@ -321,9 +321,9 @@ impl Speakers {
         since.1.elapsed()
     }
 
-    /// The addresses at which a member may be reached, in the order to try them: the one where it
-    /// was last reached, which differs while a move is not recorded yet; the recorded one; the
-    /// listed one.
+    /// The addresses at which a member may be reached, in the order to try them: where it was last reached (which
+    /// differs while a move is not recorded yet), the address in the membership, and the address in
+    /// `--initial-cluster`.
     pub(crate) fn addresses_of(
         &self,
         id: MemberId,

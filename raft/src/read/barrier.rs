@@ -1,23 +1,15 @@
-//! Guarantees that the next local read is at least as new as the request.
+//! Makes the next local read linearizable, with the ReadIndex protocol (thesis, 6.4).
 //!
-//! Requests share rounds: one that arrives during a round joins the next one. A round
-//! obtains the read index and waits until this member has applied it.
+//! Requests share rounds: a request that arrives during a round joins the next one. A round obtains the read index from
+//! [`read_index`], and waits until this member has applied it.
 //!
-//! A leader may provide it if a majority of the voters has not voted for a newer one since the read began:
-//! the next leader needs the vote of one of them, and commits nothing before. The entries that the
-//! leader then knows to be committed include every acknowledged write: those of earlier leaders,
-//! because they precede its own first entry, which it has applied; its own, because an entry is
-//! recorded as committed before any session or follower learns of it. The applied index would not
-//! be enough: sessions are answered while their entry is being applied.
+//! This assumes that the member has applied the leader's entries and no others, with the same result. That is not true
+//! after data paths were restored from older copies and the history has forked, or after a hardware fault. So a member
+//! confirms no reads before its registry is [verified](crate::watch::verification), or after it has detected a
+//! difference.
 //!
-//! The follower that asks is usually a voter as well. Its request confirms that it follows this
-//! leader, and two of three members are a majority, so one request is enough.
-//!
-//! All of this assumes that this member has applied the leader's entries and no others, with the same result. That is
-//! not so after data paths were restored from older copies and histories have forked, or after a hardware fault. A member
-//! confirms no reads before its registry is [verified](crate::watch::verification), or after it has noticed a difference.
-//!
-//! With `--read-lease`, a round also asks for a lease, under which the next reads need none: see `consensus::read_lease`.
+//! With `--read-lease`, a round also requests a lease, under which the next reads need no round: see
+//! `consensus::read_lease`.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -42,35 +34,36 @@ use crate::read::clock::ClusterClock;
 use crate::tasks::Tasks;
 use crate::types::{LeaderId, PeerNode};
 
-/// Pause after the first failed round. A handover takes a few milliseconds, so the pause grows with the time of failure.
+/// Pause after the first failed round. A leadership transfer takes only a few milliseconds, so the pause starts short
+/// and grows while rounds fail.
 const FIRST_RETRY: Duration = Duration::from_millis(2);
 
 /// The longest pause after a failed round, while callers wait.
 const RETRY: Duration = Duration::from_millis(20);
 
-/// A member that has not applied the read index by then is too far behind to answer.
+/// A member that has not applied the read index within this time is too far behind to serve the read.
 const CATCH_UP: Duration = Duration::from_millis(500);
 
-/// After this long without a successful round, requests are refused at once. Longer than an
-/// election takes.
+/// After this long without a successful round, requests fail immediately. It is longer than an election takes.
 const HOPELESS: Duration = Duration::from_secs(3);
 
-/// Pause between rounds without callers, which continue until one succeeds again.
+/// Interval between rounds without callers, which continue after a failure until a round succeeds.
 const PROBE: Duration = Duration::from_millis(100);
 
-/// How long the members that answered last time are asked alone. Every request costs two processes
-/// a context switch, and one answer of two is enough. Several times the duration of a round.
+/// How long to wait for the members that responded last time, before the other voters are asked too. Every request
+/// costs a context switch in two processes, and with three voters one response is enough. The delay is several times
+/// the duration of a round.
 const ALONE: Duration = Duration::from_millis(5);
 
 /// Obtains read indexes from the cluster.
 pub(crate) trait Rounds: Send + Sync + 'static {
-    /// The index that a read starting now must see applied; `None` if no leader confirmed one.
+    /// The index that must be applied before a read that starts now; `None` if no leader has confirmed one.
     fn index(&self) -> impl Future<Output = Option<u64>> + Send;
 }
 
-/// Confirms reads for one member.
+/// The read barrier of one member.
 pub(crate) struct Barrier {
-    /// When this member began to answer reads.
+    /// When this member began to serve reads.
     started: Instant,
     authority: ReadAuthority,
     is_verified: AtomicBool,
@@ -89,8 +82,8 @@ struct Progress {
 }
 
 impl Barrier {
-    /// Starts the task that makes the rounds. It runs on the runtime of the callers: waking a
-    /// thread of another runtime takes longer than asking the leader.
+    /// Starts the task that runs the rounds. The task runs on the callers' runtime, because waking a thread of another
+    /// runtime takes longer than asking the leader.
     pub(crate) fn start(
         rounds: impl Rounds,
         authority: ReadAuthority,
@@ -113,7 +106,7 @@ impl Barrier {
         barrier
     }
 
-    /// Records that the cluster has the registry that this member started with. Until then, every round fails.
+    /// Records that the registry with which this member started matches the cluster's. Until then, every round fails.
     pub(crate) fn record_verified(&self) {
         self.is_verified.store(true, Ordering::Relaxed);
     }
@@ -135,7 +128,7 @@ impl Barrier {
         self.next_round(deadline).await
     }
 
-    /// The same, by a round that begins after this call.
+    /// Like [`wait`](Self::wait), but ignores leases and waits for a round that begins after this call.
     pub(crate) async fn next_round(&self, deadline: Duration) -> Result<()> {
         let failing_since = self.progress().failing_since;
         if failing_since.is_some_and(|since| since.elapsed() > HOPELESS) {
@@ -160,7 +153,7 @@ impl Barrier {
         self.leased.load(Ordering::Relaxed)
     }
 
-    /// The time since this member began to answer reads.
+    /// The time since this member began to serve reads.
     pub(crate) fn age(&self) -> Duration {
         self.started.elapsed()
     }
@@ -223,14 +216,14 @@ impl Barrier {
 
 type Asked<'a> = Pin<Box<dyn Future<Output = Option<MemberId>> + Send + 'a>>;
 
-/// Makes the rounds of one member.
+/// Obtains read indexes for one member, whether it leads or follows.
 pub(crate) struct ReadRound {
     authority: ReadAuthority,
     clock: Arc<ClusterClock>,
     peers: PeerClient,
-    /// The members that answered in the last round that this member led.
+    /// The members that responded in the last round that this member ran as the leader.
     prompt: Mutex<BTreeSet<MemberId>>,
-    /// Whether this member asks for leases.
+    /// Whether this member requests read leases.
     leases: bool,
 }
 
@@ -243,7 +236,7 @@ impl Rounds for ReadRound {
         let (index, is_leased) = match leader.node_id == self.authority.view.me() {
             true => (self.lead(leader, wants_lease).await?, wants_lease),
             false if self.authority.leader().is_some() => self.follow(leader, wants_lease).await?,
-            // It may have been replaced while this member was away.
+            // The leader may have been replaced while this member was down.
             false => tokio::select! {
                 answer = self.follow(leader, false) => answer?,
                 () = self.authority.view.another_leader(Some(leader.node_id)) => return None,
@@ -277,13 +270,13 @@ impl ReadRound {
         }
     }
 
-    /// The same, with or without leases.
+    /// Enables or disables read leases.
     pub(crate) fn with_leases(self, leases: bool) -> Self {
         ReadRound { leases, ..self }
     }
 
-    /// Whether this member leads, and a quorum followed it after this call. openraft can tell as well, but
-    /// gives the others only one heartbeat interval to answer, which may be shorter than a round trip.
+    /// Whether this member leads, and a quorum has confirmed that after this call. openraft can check this too, but
+    /// gives the followers only one heartbeat interval to respond, which may be shorter than a round trip.
     pub(crate) async fn leads(&self) -> bool {
         match self.authority.leader() {
             Some(leader) if leader.node_id == self.authority.view.me() => {
@@ -326,7 +319,8 @@ impl ReadRound {
         }
     }
 
-    /// Returns the read index once a quorum follows, and has pledged to if `wants_lease`.
+    /// Returns the read index once a quorum has confirmed this leader. With `wants_lease`, the quorum also holds its
+    /// votes.
     async fn lead(&self, leader: LeaderId, wants_lease: bool) -> Option<u64> {
         let index = self.authority.index(leader)?;
         let mut following = BTreeSet::from([self.authority.view.me()]);
@@ -392,8 +386,8 @@ impl ReadRound {
     }
 }
 
-/// Moves the members that answered last time to the front. Returns how many of them make a quorum,
-/// together with the members that are already known to follow.
+/// Moves the members that responded last time to the front. Returns how many members from the front make a quorum,
+/// together with the members that have already confirmed the leader.
 fn ask_first<T>(
     others: &mut [(MemberId, T)],
     prompt: &BTreeSet<MemberId>,
@@ -409,7 +403,7 @@ fn ask_first<T>(
     enough.map_or(others.len(), |last| last + 1)
 }
 
-/// The authority of one member.
+/// The local state from which a member computes a read index.
 #[derive(Clone)]
 pub(crate) struct ReadAuthority {
     pub(crate) view: View,
@@ -424,8 +418,8 @@ impl ReadAuthority {
         vote.committed.then_some(vote.leader_id)
     }
 
-    /// The leader or candidate that this member last voted for. After a restart, only that one can tell
-    /// whether it leads.
+    /// The leader or candidate that this member last voted for. After a restart, only that member can tell whether it
+    /// leads.
     pub(crate) fn voted_for(&self) -> Option<LeaderId> {
         self.facts.vote().map(|vote| vote.leader_id)
     }
@@ -436,9 +430,8 @@ impl ReadAuthority {
         vote.is_some_and(|vote| vote.leader_id == leader)
     }
 
-    /// The index that a read starting now must see applied, provided that a majority still follows
-    /// this leader. `None` if this member is not that leader, or does not know yet what earlier
-    /// leaders have committed.
+    /// The index that must be applied before a read that starts now, provided that a majority still follows this
+    /// leader. `None` if this member is not that leader, or does not know yet what earlier leaders have committed.
     pub(crate) fn index(&self, leader: LeaderId) -> Option<u64> {
         let applied = self.state.applied_log_id()?;
         let leads = leader.node_id == self.view.me() && self.leader() == Some(leader);
@@ -446,7 +439,7 @@ impl ReadAuthority {
         (leads && applied.leader_id == leader).then_some(index)
     }
 
-    /// Whether a lease proves a read that starts now.
+    /// Whether a lease covers a read that starts now.
     fn has_lease(&self) -> bool {
         let (applied, now) = (self.state.applied(), Instant::now().into_std());
         self.facts.leases().covers_read(applied, now)
@@ -463,7 +456,7 @@ impl ReadAuthority {
 #[cfg(test)]
 mod tests {
 
-    //! Tests the barrier with rounds that the test ends.
+    //! Tests the barrier with rounds whose results the test controls.
 
     use tokio::sync::{mpsc, watch};
     use tokio::task::JoinHandle;
@@ -769,7 +762,7 @@ mod tests {
 
 #[cfg(test)]
 mod round_tests {
-    //! Tests the rounds of a leader, with scripted answers from its followers.
+    //! Tests the rounds of a leader, with scripted responses from its followers.
 
     use std::collections::BTreeMap;
 
@@ -783,7 +776,7 @@ mod round_tests {
         node_id: 1,
     };
 
-    /// A follower's answer, and the delay before it. `None` if it hangs.
+    /// For each follower, the delay and the value of its response; `None` if it hangs.
     type Script = BTreeMap<MemberId, Option<(Duration, bool)>>;
 
     /// The rounds of member 1, which leads these voters.
@@ -865,7 +858,7 @@ mod round_tests {
             assert_eq!((index, asked), (Some(5), vec![2, 3]));
             let alone = ALONE.as_millis();
             assert!((alone..alone + 5).contains(&took), "{took} ms");
-            // The next round begins with the member that answered.
+            // The next round begins with the member that responded.
             let (index, asked, took) = scene.make().await;
             assert_eq!((index, asked), (Some(5), vec![3]));
             assert!(took < alone, "{took} ms");
@@ -971,7 +964,7 @@ mod round_tests {
         });
     }
 
-    /// A member that has just started does not know whether its leader still leads, but that one does.
+    /// A member that has just started does not know whether its leader still leads, but the leader itself does.
     #[test]
     fn a_member_that_has_started_asks_the_leader_it_voted_for() {
         run(async {
@@ -997,7 +990,8 @@ mod round_tests {
                 ReadRound::new(authority, clock, peers.clone())
             };
             assert_eq!(round(Some(Vote::new(1, 2))).index().await, Some(7));
-            // Nobody confirms its own leadership, which has ended with its last process.
+            // A member never confirms its own leadership from a stored vote, since the leadership ended with its last
+            // process.
             assert_eq!(round(Some(Vote::new(1, 1))).index().await, None);
             assert_eq!(round(None).index().await, None);
         });
@@ -1006,7 +1000,7 @@ mod round_tests {
 
 #[cfg(test)]
 mod authority_tests {
-    //! Tests the authority of member 1, given its vote, log and view.
+    //! Tests the read index of member 1, given its vote, log and view.
 
     use super::*;
     use crate::testing::{FakeMetrics, applied, registry};
@@ -1017,7 +1011,7 @@ mod authority_tests {
         node_id: 1,
     };
 
-    /// The facts that member 1 bases a read index on.
+    /// The state that member 1 bases a read index on.
     struct Facts {
         vote: Option<Vote>,
         /// The last applied entry, which belongs to the first leader.
@@ -1057,7 +1051,7 @@ mod authority_tests {
             committed: 9,
             ..leading()
         };
-        // A session may already have been answered because of an entry that is still being applied.
+        // A session may already have got its response because of an entry that is still being applied.
         assert_eq!(ahead.authority().index(FIRST), Some(9));
         let unknown = Facts {
             committed: 0,

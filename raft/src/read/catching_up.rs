@@ -1,10 +1,10 @@
 //! Waits, after a start, until this member has the data of its cluster.
 //!
-//! A member that answers earlier does harm: nsqd takes an empty list of channels for the truth, and
-//! its first messages miss the channels. So a member answers once it has applied everything that a
-//! leader had committed when it first reached one:
+//! A member that serves reads earlier does harm: nsqd trusts an empty list of channels, and its first messages miss the
+//! channels. So a member serves reads only once it has applied everything that was committed when it first reached a
+//! leader:
 //!
-//! | member | leader | answers |
+//! | member | leader | serves reads |
 //! |---|---|---|
 //! | new, or with an empty data path | any | once it has caught up |
 //! | voter with older data | reached | once it has caught up |
@@ -27,7 +27,7 @@ const RETRY: Duration = Duration::from_millis(10);
 /// Interval between requests that show whether the leader is still there.
 const CHECK: Duration = Duration::from_millis(250);
 
-/// A leader that gives no read index for this long has no quorum.
+/// A leader that provides no read index for this long has no quorum.
 const HOPELESS: Duration = Duration::from_secs(5);
 
 /// Interval between log lines.
@@ -38,12 +38,12 @@ pub(crate) struct CatchingUp<R> {
     pub(crate) rounds: R,
     pub(crate) view: View,
     pub(crate) state: Arc<RegistryState>,
-    /// A voter does without a leader after this time.
+    /// A voter stops waiting after this long without contact with a leader.
     pub(crate) patience: Duration,
 }
 
 impl<R: Rounds> CatchingUp<R> {
-    /// Returns when this member may answer.
+    /// Returns when this member may serve reads.
     pub(crate) async fn run(self) {
         let begun = Instant::now();
         let (mut confirmed, mut reminded) = (begun, begun);
@@ -83,7 +83,7 @@ impl<R: Rounds> CatchingUp<R> {
         }
     }
 
-    /// Whether this index is applied soon.
+    /// Waits briefly for this index to be applied, and returns whether it is.
     async fn applies(&self, index: u64) -> bool {
         let applied = self.state.wait_applied(index);
         tokio::time::timeout(CHECK, applied).await == Ok(true)
@@ -97,7 +97,7 @@ impl<R: Rounds> CatchingUp<R> {
 
 #[cfg(test)]
 mod tests {
-    //! Tests when a member begins to answer, with a leader that the test controls.
+    //! Tests when a member begins to serve reads, with a leader that the test controls.
 
     use std::sync::Mutex;
 
@@ -110,7 +110,7 @@ mod tests {
 
     const PATIENCE: Duration = Duration::from_secs(1);
 
-    /// Gives this read index.
+    /// A leader that provides this read index.
     #[derive(Clone, Default)]
     struct Leader(Arc<Mutex<Option<u64>>>);
 
@@ -150,7 +150,7 @@ mod tests {
             *self.leader.0.lock().unwrap() = index;
         }
 
-        /// Whether the member answers after this time.
+        /// Whether the member serves reads after this time.
         async fn answers_after(&self, time: Duration) -> bool {
             tokio::time::sleep(time).await;
             self.running.is_finished()

@@ -1,11 +1,11 @@
-//! Keeps the cluster's time, which tombstones expire by. It is the same at all members, even if
-//! their wall clocks differ by minutes or jump.
+//! Keeps the cluster's time, by which tombstones expire. The time is the same at all members, even if their wall clocks
+//! differ by minutes or jump.
 //!
-//! The leader's time is the cluster's. The others adopt it with every keep-alive and every read
-//! index, and the next leader continues from there. The leader's time approaches its wall clock
-//! slowly: it runs faster or slower by one part in [`SLEW`], so it never goes back, and no timeout
-//! changes by more. A member reads its wall clock directly only when it starts, and not even then if
-//! its registry has recorded a later time: see [`start_time`].
+//! The leader's time is the cluster's time. Followers adopt it with every keep-alive and every read index, and the next
+//! leader continues from there. The leader slews its time towards its wall clock: the time runs faster or slower by one
+//! part in [`SLEW_DIVISOR`], so it never goes back, and no timeout changes by more than that fraction. A member reads
+//! its wall clock directly only when it starts, and not even then if its registry has recorded a later time: see
+//! [`start_time`].
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -16,11 +16,11 @@ use raftlookupd_storage::registry::values::UnixMillis;
 /// The leader's time changes its speed by at most one part in this many.
 const SLEW: u64 = 50;
 
-/// A recorded time that is further ahead of the wall clock than this came from a wrong clock. Approaching the wall clock
-/// from there would take more than two days.
+/// A recorded time that is further ahead of the wall clock than this came from a wrong clock. Slewing back from there
+/// would take more than two days.
 const MAX_START_AHEAD: Duration = Duration::from_secs(60 * 60);
 
-/// The cluster's time as known to this member: behind by the network delay from the leader.
+/// The cluster's time as known to this member. It lags by the network delay from the leader.
 #[derive(Debug)]
 pub(crate) struct ClusterClock(Mutex<Reading>);
 
@@ -28,7 +28,7 @@ pub(crate) struct ClusterClock(Mutex<Reading>);
 struct Reading {
     time: UnixMillis,
     at: Instant,
-    /// What the wall clock showed at that moment, if this time approaches it.
+    /// The wall clock at that moment, towards which the time slews. Equal to `time` at a follower.
     wall: UnixMillis,
 }
 
@@ -70,7 +70,7 @@ impl ClusterClock {
         *self.reading() = Reading::of(leaders);
     }
 
-    /// Lets the time approach the wall clock until the next call. Only the leader's does.
+    /// Slews the time towards the wall clock until the next call. Only the leader calls this.
     pub(crate) fn approach(&self, wall: UnixMillis) {
         let mut reading = self.reading();
         let time = reading.after(reading.at.elapsed());

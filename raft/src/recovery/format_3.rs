@@ -1,8 +1,8 @@
 //! Converts the data path of a member of format 3, which commit 2cfbf0c wrote.
 //!
-//! A member that was alone is converted when it starts. In a cluster, another member may have a newer log,
-//! and this version cannot join members of that one: there, the operator chooses the data path that becomes
-//! a new cluster.
+//! The only member of a cluster is converted when it starts. In a larger cluster, another member may have a newer log,
+//! and this version cannot communicate with members of the old version. So the operator chooses the data path that
+//! becomes a new cluster.
 
 use std::path::Path;
 

@@ -1,8 +1,7 @@
 //! Decides at the leader which members are away. PURE.
 //!
-//! Only monotonic time counts, and only while the leader itself was running: a suspended process
-//! receives nothing, which is not the members' fault. A new leader first grants every member the
-//! full timeout.
+//! Only monotonic time counts, and only while the leader itself was running, because a suspended leader receives
+//! nothing through no fault of the members. A new leader first gives every member the full timeout.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -31,11 +30,11 @@ pub(crate) struct ObservedMember {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Absent {
     pub(crate) member: MemberId,
-    /// The minimum time since it was last heard.
+    /// A lower bound of the time since the last contact.
     pub(crate) silence: Duration,
 }
 
-/// The leader's decisions.
+/// The leader's failure detector.
 #[derive(Debug, Default)]
 pub(crate) struct Absence {
     leading: Option<Leading>,
@@ -46,8 +45,7 @@ pub(crate) struct Absence {
 struct Leading {
     since: Instant,
     looked: Instant,
-    /// When this member last heard the previous leader, which would have recorded any earlier
-    /// absence.
+    /// When this member last heard from the previous leader, which would have recorded any earlier absence.
     led_before: Option<Instant>,
 }
 
@@ -57,7 +55,7 @@ impl Absence {
         self.leading = None;
     }
 
-    /// Finds the other members that are newly away. `led_before` is when this member last heard the
+    /// Returns the other members that are newly away. `previous_leader_contact` is when this member last heard from the
     /// previous leader.
     pub(crate) fn judge(
         &mut self,
@@ -100,8 +98,7 @@ impl Absence {
 mod tests {
     use super::*;
 
-    /// Checks once a second. The member is heard in the given seconds, and recorded as away as soon
-    /// as the check says so, unless the record was refused.
+    /// A detector that observes one member.
     struct Story {
         absence: Absence,
         begin: Instant,

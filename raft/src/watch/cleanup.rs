@@ -1,8 +1,9 @@
-//! Removes obsolete data, at the leader and step by step: claims of ended attachments, and attachments held only by
-//! absent members of producers whose sessions elsewhere have ended.
+//! Removes obsolete data at the leader, in small steps: the claims of ended attachments, and the attachments at absent
+//! members of producers whose sessions at the other members have ended.
 //!
-//! The leader also records its time in the registry, and marks topics and channels without producers, which the registry
-//! removes when enough time has passed. The first record starts the history, as soon as all members can read it.
+//! The leader also records its time in the registry, and marks topics and channels without producers as idle. The
+//! registry removes idle names when their retention has passed. The first `Time` event starts the history, as soon as
+//! all members can read it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +23,7 @@ use crate::read::clock::{ClusterClock, millis};
 use crate::watch::reports::Reports;
 use crate::write::proposer::Proposer;
 
-/// Interval between checks for something to sweep. The remains are invisible in the meantime.
+/// Interval between checks for rows to sweep. Such rows are invisible in the meantime.
 const SWEEP: Duration = Duration::from_millis(100);
 
 /// The number of sweeps in one log entry.
@@ -34,23 +35,22 @@ const EXPIRE: Duration = Duration::from_secs(1);
 /// The number of rows examined in one read of the registry.
 const PAGE: usize = 1000;
 
-/// The most events in one log entry.
 const AT_ONCE: usize = 256;
 
-/// The longest interval between two records, and between two searches for names without producers.
+/// The longest interval between two `Time` events, and between two scans for names without producers.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// The shortest, for short retentions and while many names expire.
+/// The shortest such interval, for short retentions and while many names expire.
 const SHORTEST: Duration = Duration::from_millis(100);
 
-/// Interval between attempts to start the history: a script that starts a member and creates topics wants to find
-/// them there.
+/// Interval between attempts to start the history. A script that starts a member and creates topics expects to find
+/// them in the history.
 const START: Duration = Duration::from_millis(5);
 
 /// Interval between comparisons of the leader's time with its wall clock.
 const COMPARE: Duration = Duration::from_secs(1);
 
-/// The most names that one event marks. Applying it looks for each in all claims of its topic.
+/// Applying an `Idle` event searches all claims of a topic for each of its names.
 const MOST_MARKED: usize = 64;
 
 /// Sweeps until the member stops.
@@ -73,7 +73,7 @@ pub(crate) struct Expiry {
     pub(crate) state: Arc<RegistryState>,
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) contact: Arc<LeaderContact>,
-    /// Also has what the other members say about nsqds' time to return.
+    /// Also has the grace cutoffs that the other members report.
     pub(crate) reports: Arc<Reports>,
     pub(crate) proposer: Arc<Proposer>,
 }
@@ -150,7 +150,8 @@ impl Expiry {
         }
     }
 
-    /// Returns the number of events, or `None` if one was not committed. The next check finds it again.
+    /// Proposes the events, and returns their number. Returns `None` if some were not committed; the next check finds
+    /// them again.
     async fn propose(&self, events: Vec<Event>) -> Option<usize> {
         for some in events.chunks(AT_ONCE) {
             if let Err(error) = self.proposer.submit_own(some.to_vec()).await {
@@ -162,7 +163,7 @@ impl Expiry {
     }
 }
 
-/// Lets the cluster's time approach this member's wall clock while it leads.
+/// Slews the cluster's time towards this member's wall clock while it leads.
 pub(crate) async fn approach_wall_clock(
     view: View,
     clock: Arc<ClusterClock>,
@@ -176,7 +177,7 @@ pub(crate) async fn approach_wall_clock(
     }
 }
 
-/// Records the time while this member leads.
+/// Records the time and marks idle names while this member leads.
 pub(crate) struct Timekeeping {
     pub(crate) view: View,
     pub(crate) levels: Levels,
@@ -218,7 +219,7 @@ impl Timekeeping {
             .any(RaisedAlarm::is_read_only)
     }
 
-    /// Until the next record: names are removed on time.
+    /// The time until the next `Time` event, chosen so that names are removed on time.
     fn pause(&self, interval: Duration, is_paused: bool) -> Duration {
         let next =
             |db: &RegistrationDb| (db.keeps_history(), db.next_removal().filter(|_| !is_paused));
@@ -229,7 +230,7 @@ impl Timekeeping {
         }
     }
 
-    /// Records the time. At most `longest` of the time since the last record counts towards the retention.
+    /// Records the time. At most `max_elapsed` of the time since the last `Time` event counts towards the retention.
     async fn record(&self, longest: Duration) {
         let time = Event::Time {
             at: self.clock.now(),
@@ -251,7 +252,7 @@ impl Timekeeping {
         }
     }
 
-    /// Proposes to examine all names that a search finds. Returns `false` if it was interrupted.
+    /// Proposes `Idle` events for all names that a scan finds. Returns `false` if the scan was interrupted.
     async fn search<C>(
         &self,
         find: impl Fn(&RegistrationDb, Option<&C>, usize) -> (Vec<Listed>, Option<C>),
@@ -283,7 +284,7 @@ impl Timekeeping {
     }
 }
 
-/// The interval for a retention: short enough to be precise to a tenth.
+/// The interval between `Time` events, short enough that a retention is accurate to a tenth.
 fn interval(retention: Duration) -> Duration {
     match retention {
         Duration::ZERO => INTERVAL,

@@ -1,5 +1,5 @@
-//! Carries out what [`leadership`] decides: elections, resignations, and the trials by which a leader with
-//! slow writes finds out whether another member could do better.
+//! Carries out the decisions of [`ElectionPolicy`]: campaigns, step-downs, and the commit probes by which a leader with
+//! slow writes finds out whether another member would be faster.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -31,32 +31,32 @@ use crate::watch::reports::StateReport;
 use crate::write::proposer::Proposer;
 use crate::write::space::DiskSpace;
 
-/// A leader that was not heard for this many heartbeat intervals may be gone, so its port is dialled.
-/// openraft sends heartbeats every 1.5 intervals.
+/// After this many heartbeat intervals without a message, the leader may be down, so its port is probed. openraft sends
+/// heartbeats every 1.5 intervals.
 const MISSED: u32 = 3;
 
 /// Interval between checks of the leader's quorum and writes.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// Size of an entry in a trial: longer than a packet, since long packets may be lost on their own.
+/// A probe entry is larger than a packet, since a network may drop only large packets.
 const TRIAL_ENTRY: usize = 2048;
 
-/// The shortest time between two entries of a trial, so that it costs little.
+/// Keeps a commit probe cheap.
 const TRIAL_PAUSE: Duration = Duration::from_millis(20);
 
-/// Time for the others' results to arrive.
+/// How long to wait for the results of the other members after the end of a probe.
 const TRIAL_ANSWER: Duration = Duration::from_secs(1);
 
-/// The longest trial that a leader may ask for.
+/// The longest probe that a leader may request.
 const LONGEST_TRIAL: Duration = Duration::from_secs(30);
 
-/// Raft, as the elections use it.
+/// The operations of Raft that elections use.
 pub(crate) trait Core: Send + Sync + 'static {
-    /// What this member knows, after all messages that have arrived; `None` if Raft has stopped.
+    /// This member's state after all messages that have arrived; `None` if Raft has stopped.
     fn situation(&self) -> impl Future<Output = Option<Situation>> + Send;
 
-    /// Starts an election. Returns when it has begun: further ones would queue up behind a slow disk,
-    /// each in a higher term.
+    /// Starts an election, and returns when it has begun. Otherwise further elections would queue up behind a slow
+    /// disk, each in a higher term.
     fn elect(&self) -> impl Future<Output = ()> + Send;
 }
 
@@ -118,7 +118,7 @@ pub(crate) struct Elections<C> {
     pub(crate) collecting: Collecting,
 }
 
-/// The vote for which this member collects votes, if any.
+/// The vote for which this member is collecting early votes, if any.
 #[derive(Debug, Default)]
 pub(crate) struct Collecting(Mutex<Option<LeaderId>>);
 
@@ -128,11 +128,11 @@ impl Collecting {
     }
 }
 
-/// What is known about the leader that this member followed last.
+/// A leader that has stepped down, or whose process has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Gone {
     leader: LeaderId,
-    /// Whether this member is its heir.
+    /// Whether this member is its transferee.
     is_heir: bool,
     since: Instant,
 }
@@ -148,15 +148,15 @@ impl Gone {
     }
 }
 
-/// A voter's answer.
+/// A voter's response.
 enum Answer {
-    /// It agrees, and has this vote.
+    /// It grants the pre-vote, and has this vote.
     Agrees(MemberId, Vote),
-    /// It does not agree, or did not answer.
+    /// It denies the pre-vote, or did not respond.
     Disagrees(MemberId),
     /// It has voted for this member.
     Votes(MemberId),
-    /// It has not.
+    /// It has not voted for this member.
     Refuses,
 }
 
@@ -167,7 +167,7 @@ impl<C: Core> Elections<C> {
         let mut gone: Option<Gone> = None;
         while let Some(situation) = self.core.situation().await {
             let leader = situation.vote.leader_id;
-            // A leader that is heard again has stayed: no other member took over.
+            // A leader that is heard from again has stayed, because no other member took over.
             let is_silent = |gone: &Gone| {
                 gone.since.elapsed() < situation.silence.saturating_add(self.rules.lease)
             };
@@ -196,7 +196,7 @@ impl<C: Core> Elections<C> {
             let dials = has_leader && gone.is_none() && after.is_some();
             tokio::select! {
                 goodbye = self.contact.goodbye() => {
-                    // Its voters decide how the heir is elected, and may have changed since.
+                    // The voters decide how the transferee is elected, and they may have changed during the wait.
                     let Some(situation) = self.core.situation().await else {
                         break;
                     };
@@ -207,14 +207,14 @@ impl<C: Core> Elections<C> {
                         gone = Some(Gone::now(leader, false));
                     }
                 }
-                // The wait may shrink meanwhile, as when the disk recovers.
+                // The timeout may shrink meanwhile, for example when the disk recovers.
                 () = tokio::time::sleep(left.unwrap_or(Duration::MAX).min(self.rules.lease)) => {}
             }
         }
     }
 
-    /// Reacts to a leader's goodbye. Returns what is known about it if this member must still wait for its
-    /// turn.
+    /// Handles a leader's announcement that it steps down. Returns the departed leader if this member must still wait
+    /// for its election timeout.
     async fn on_goodbye(&self, goodbye: Goodbye, situation: &Situation) -> Option<Gone> {
         let leader = situation.vote.leader_id;
         let has_leader = situation.vote.committed && !situation.leads;
@@ -223,7 +223,7 @@ impl<C: Core> Elections<C> {
         }
         let is_heir = goodbye.heir == Some(situation.me);
         if is_heir && situation.needs_only(goodbye.leader) {
-            // The leader votes for its heir at once.
+            // The leader votes for its transferee at once.
             tracing::info!("taking over leadership");
             self.core.elect().await;
             return None;
@@ -242,7 +242,7 @@ impl<C: Core> Elections<C> {
         matches!(answer.await, Err(CallError::Refused))
     }
 
-    /// Makes one attempt to be elected.
+    /// Runs one campaign: pre-votes, early votes, and then openraft's election.
     async fn stand(&self, mut situation: Situation) {
         if !self.peers.me().may_elect(situation.last_log) {
             // It lacks entries that it may have acknowledged.
@@ -312,7 +312,7 @@ impl<C: Core> Elections<C> {
             .collect()
     }
 
-    /// Asks a voter whether it agrees.
+    /// Requests a pre-vote.
     fn ask(
         &self,
         id: MemberId,
@@ -330,7 +330,7 @@ impl<C: Core> Elections<C> {
         }
     }
 
-    /// Requests a vote. The answer may wait for the voter's disk.
+    /// Requests an early vote. The response may wait for the voter's disk.
     fn request(
         &self,
         id: MemberId,
@@ -352,7 +352,7 @@ impl<C: Core> Elections<C> {
         }
     }
 
-    /// Answers a candidate; `None` if Raft has stopped.
+    /// Handles a candidate's pre-vote request; `None` if Raft has stopped.
     pub(crate) async fn answer(
         &self,
         candidate: MemberId,
@@ -369,14 +369,14 @@ impl<C: Core> Elections<C> {
         })
     }
 
-    /// Whether this member must refuse its vote to a candidate, since it collects votes for a higher
-    /// one of its own.
+    /// Whether this member must deny its vote to a candidate, because it is collecting early votes for a higher vote of
+    /// its own.
     pub(crate) fn opposes(&self, candidate: LeaderId) -> bool {
         *self.collecting.vote() > Some(candidate)
     }
 }
 
-/// Tries how many entries this member could commit if it led.
+/// Measures how many entries this member could commit as the leader.
 #[derive(Clone)]
 pub(crate) struct CommitTrial {
     pub(crate) view: View,
@@ -385,8 +385,8 @@ pub(crate) struct CommitTrial {
 }
 
 impl CommitTrial {
-    /// Sends entries to all voters for this long, each when a majority has acknowledged the last one.
-    /// Returns how many were.
+    /// Sends dummy entries to all voters for this long, each after a majority has acknowledged the previous one.
+    /// Returns how many entries a majority has acknowledged.
     pub(crate) async fn run(&self, duration: Duration) -> u32 {
         let end = Instant::now() + duration.min(LONGEST_TRIAL);
         let (mut calls, mut called) = (JoinSet::new(), BTreeSet::new());
@@ -395,13 +395,13 @@ impl CommitTrial {
             let next = Instant::now() + TRIAL_PAUSE.max(self.durable.sync_time());
             let mut acknowledged = BTreeSet::from([self.view.me()]);
             while !self.view.is_quorum(&acknowledged) {
-                // Like openraft, it sends a follower one message at a time.
+                // Like openraft, send a follower one message at a time.
                 for (id, node) in self.view.other_voters() {
                     if !acknowledged.contains(&id) && called.insert(id) {
                         let peers = self.peers.clone();
                         calls.spawn(async move {
                             let entry = TrialEntry(vec![0; TRIAL_ENTRY]);
-                            // Longer than the trial, whose end is no failure of the peer.
+                            // The timeout is longer than the probe, whose end must not count as a failure of the peer.
                             let answer = peers.call(id, &node, entry, LONGEST_TRIAL).await;
                             (id, answer.is_ok().then_some(number))
                         });
@@ -413,7 +413,7 @@ impl CommitTrial {
                         if answered == Some(number) {
                             acknowledged.insert(id);
                         } else if answered.is_none() {
-                            // It does not answer, so it need not be asked in a loop.
+                            // The peer does not respond, so avoid a busy loop.
                             tokio::time::sleep(TRIAL_PAUSE).await;
                         }
                     }
@@ -429,13 +429,13 @@ impl CommitTrial {
         }
     }
 
-    /// Acknowledges an entry of a trial when a sync would have made it durable.
+    /// Acknowledges a probe entry after the time that an fsync would take.
     pub(crate) async fn acknowledge(&self) {
         tokio::time::sleep(self.durable.sync_time()).await;
     }
 }
 
-/// Watches the quorum and the writes of this member while it leads.
+/// Monitors the quorum and the write latency of this member while it leads.
 pub(crate) struct LeaderWatch {
     pub(crate) rules: Rules,
     pub(crate) trial: CommitTrial,
@@ -448,7 +448,7 @@ impl LeaderWatch {
     pub(crate) async fn run(self) {
         let (view, resignation) = (&self.trial.view, &self.handover.resignation);
         let mut check = LeaderCheck::new(now());
-        // While the cluster has no quorum, its leader may resign every few seconds.
+        // While the cluster has no quorum, its leader may step down every few seconds.
         let warnings = RateLimit::default();
         loop {
             tokio::time::sleep(INTERVAL).await;
@@ -535,7 +535,7 @@ mod tests {
         }
     }
 
-    /// Raft, as far as the elections know it.
+    /// A fake of the Raft operations that elections use.
     struct FakeCore {
         heard: Mutex<Instant>,
         leads: Mutex<bool>,
@@ -564,7 +564,7 @@ mod tests {
         }
     }
 
-    /// How the other voters answer.
+    /// How the other voters respond.
     #[derive(Clone, Copy)]
     struct Others {
         agree: bool,
@@ -660,7 +660,7 @@ mod tests {
             }
         }
 
-        /// The leader says goodbye after 50 ms. Its last heartbeat arrives a little later.
+        /// The leader announces its step-down after 50 ms. Its last heartbeat arrives a little later.
         async fn is_left(&self, heir: Option<MemberId>) {
             tokio::time::sleep(Duration::from_millis(50)).await;
             let goodbye = Goodbye { leader: 2, heir };
@@ -685,7 +685,7 @@ mod tests {
         });
     }
 
-    /// It would get the votes of two, and raise the term of the others.
+    /// An immediate election would get only two votes, and raise the term of the other voters.
     #[test]
     fn the_heir_waits_if_a_fourth_voter_has_just_joined() {
         run(async {
@@ -750,7 +750,7 @@ mod tests {
         });
     }
 
-    /// It may have given its vote to the heir.
+    /// The member may have given its vote to the transferee.
     #[test]
     fn a_member_that_hands_over_does_not_stand() {
         run(async {

@@ -1,35 +1,35 @@
-//! Decides when a member stands for election, and when a leader resigns. PURE.
+//! Decides when a member campaigns, and when a leader steps down. PURE.
 //!
-//! openraft stands for election as soon as its timer expires. A follower that was away then deposes
-//! a leader that all others follow; a cluster with slow disks never elects one, since openraft drops
-//! a vote that takes longer than an election timeout; and a leader that sends heartbeats but cannot
-//! commit stays. So openraft's timer is off, and these rules start every election. **S** is the upper
-//! bound of `--election-timeout`: openraft's lease.
+//! openraft 0.9 campaigns as soon as its election timer expires. This has three problems. A follower that was
+//! partitioned deposes a leader that all others follow. A cluster with slow disks never elects a leader, since openraft
+//! drops a vote response that takes longer than an election timeout. And a leader that sends heartbeats but cannot
+//! commit stays in office. So openraft's timer is off, and these rules start every election. **S** is the leader lease:
+//! the upper bound of `--election-timeout`.
 //!
 //! | situation | behaviour |
 //! |---|---|
-//! | a member hears no leader | it asks all voters (pre-vote), after [`Rules::stands_after`]: S, and a little longer if the leader may be alive. Each voter before it adds some time, so that votes are not split |
-//! | no quorum has called a member for three seconds, or it cannot take writes | it stands after all others. That is no veto: a voter that has never met the member never calls it |
-//! | a voter is asked | it agrees if it has heard no leader for S either, and the candidate's log is as new as its own. Its own list of voters may be out of date, and does not count. A leader refuses, unless it has resigned |
-//! | disks are slow | S is at least four times the duration of a sync, so that nobody interrupts an election that waits for one |
-//! | a quorum agrees | the member collects their votes first, however long their disks take, and then starts openraft's election: it repeats the requests, which no longer need the disk. Meanwhile it refuses its own vote to a lower candidate |
-//! | a voter that agrees has a higher term | the member starts the election at once: it will fail, and raise its term |
-//! | nobody has ever led, or there is only one voter | S is zero |
-//! | a leader lacks a quorum of voters that *each* accept its messages and send it requests | it resigns (check-quorum), but only while a voter still hears it: otherwise it blocks no election |
-//! | writes are slow at the leader for two seconds, also right after a transfer | each voter tries how many entries it could commit. The leader resigns if another one is clearly better, and stands last for a minute |
-//! | a leader has resigned | for three seconds, it sends its followers nothing, and accepts no batches. If nobody takes over, it leads on and checks again: it may have the longest log |
-//! | a leader hands over | the heir stands at once; without asking if its vote and the leader's are a majority. Until another member leads, or the attempt ends, the leader does not stand |
+//! | a member hears from no leader | it requests pre-votes from all voters (thesis, 9.6) after [`ElectionPolicy::election_timeout`]: S, and a little longer if the leader may be alive. Each voter with a higher priority adds some time, so that votes are not split |
+//! | no quorum has called a member for three seconds, or it cannot accept writes | it campaigns after all other voters. It is not barred from campaigning, because a voter that has never met the member never calls it |
+//! | a voter receives a pre-vote request | it grants the pre-vote if it has not heard from a leader for S either (thesis, 4.2.3), and the candidate's log is at least as up to date as its own. Its own list of voters may be outdated, and is ignored. A leader denies the pre-vote, unless it is stepping down |
+//! | disks are slow | S is at least four times the duration of an fsync, so that nobody interrupts an election that waits for the disk |
+//! | a quorum grants the pre-vote | the member first collects their votes (*early votes*), however long their disks take. Then it starts openraft's election, whose repeated requests no longer need the disk. Meanwhile it denies its own vote to a lower candidate |
+//! | a voter that grants the pre-vote has a higher term | the member starts the election immediately. The election fails, and raises the member's term |
+//! | there has never been a leader, or there is only one voter | S is zero |
+//! | a leader lacks a quorum of voters that *each* acknowledge its messages and send it requests | it steps down (check-quorum; thesis, 6.2), but only while a voter still hears from it. Otherwise it blocks no election |
+//! | writes are slow at the leader for two seconds, even right after a transfer | each voter measures how many entries it could commit (*commit probe*). The leader steps down if another voter is clearly faster, and campaigns last for a minute |
+//! | a leader steps down | for three seconds, it sends its followers nothing, and accepts no batches. If nobody takes over, it resumes and checks again, since it may have the longest log |
+//! | a leader transfers its leadership | the transferee campaigns first, and skips the pre-vote if it and the leader are a majority. The old leader does not campaign until another member leads or the attempt ends |
 //!
 //! The goal is liveness: if a majority of the voters run, have healthy disks and reach each other, one of them accepts
-//! writes within ten seconds, whatever happened before and whatever the others do. That also takes a
-//! [sync estimate](raftlookupd_storage::log::SyncEstimate) that forgets past stalls, and
+//! writes within ten seconds, whatever happened before and whatever the other members do. That also requires a [sync
+//! estimate](raftlookupd_storage::log::SyncEstimate) that forgets past stalls, and
 //! [`must_withhold`](crate::consensus::network::must_withhold).
 //!
-//! Some wordings that are shorter were refuted by [`simulation`]. If members agreed before S, openraft
-//! would refuse their votes. If a leader resigned whenever its writes are slow, or in favour of the member
-//! with the best connection, a cluster in which all are slow would never settle. If it only stopped its
-//! heartbeats, repeated entries would keep its followers. The simulation's `scripts` have the counterexamples
-//! to shorter wordings of the other rules.
+//! The [`simulation`] refutes several simpler rules. If voters granted pre-votes before S, openraft would still deny
+//! their votes. If a leader stepped down whenever its writes are slow, or in favour of the member with the best
+//! connection, a cluster in which all members are slow would never settle. If a leader only stopped its heartbeats,
+//! retried entries would keep its followers from campaigning. The simulation's `scripts` have the counterexamples to
+//! simpler versions of the other rules.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -44,32 +44,32 @@ use crate::types::{LeaderId, LogId, Vote};
 #[cfg(test)]
 mod simulation;
 
-/// How much longer than a sync a voter must be without a leader before it agrees to another one. An
-/// election takes three.
+/// A voter must be without a leader for this many times the duration of an fsync before it grants a pre-vote. An
+/// election takes three syncs.
 const SYNCS: u32 = 4;
 
-/// The time from the end of the lease until the first member asks, if the leader is gone. The voters'
-/// leases end at slightly different moments.
+/// The time from the end of the leader lease until the first member campaigns, if the leader is gone. The lease ends at
+/// slightly different moments at each voter.
 const AFTER_LEASE: Duration = Duration::from_millis(30);
 
-/// A voter that has accepted no message of its leader for this long does not count for check-quorum.
+/// A voter that has acknowledged no message of its leader for this long does not count for check-quorum.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A leader whose writes were slow for this long compares itself with the others.
+/// A leader whose writes were slow for this long starts a commit probe.
 const SLOW_FOR: Duration = Duration::from_secs(2);
 
-/// Pause between two comparisons.
+/// Pause between two commit probes.
 const COMPARES_AGAIN: Duration = Duration::from_secs(3);
 
-/// A voter that could commit no more entries than this in a trial is not worth an election, unless the
-/// leader could commit none.
+/// A voter that could commit no more entries than this in a probe is not worth an election, unless the leader could
+/// commit none.
 const FEWEST: u32 = 4;
 
-/// For this long, a leader that has resigned because of slow writes stands last.
+/// For this long, a leader that has stepped down because of slow writes campaigns last.
 pub(crate) const STANDS_LAST: Duration = Duration::from_secs(60);
 
-/// What a member knows at one moment. Must be read behind all messages that openraft has queued:
-/// otherwise, a member that was busy would miss that its leader is alive.
+/// A member's state at one moment. It must be read after all messages that openraft has queued. Otherwise, a busy
+/// member would miss that its leader is alive.
 #[derive(Debug, Clone)]
 pub(crate) struct Situation {
     pub(crate) me: MemberId,
@@ -91,7 +91,7 @@ impl Situation {
         self.voters.iter().any(|voters| voters.contains(&member))
     }
 
-    /// Whether this member needs no other vote than that of the leader.
+    /// Whether this member and the leader are a quorum by themselves.
     pub(crate) fn needs_only(&self, leader: MemberId) -> bool {
         is_quorum(&self.voters, |id| id == self.me || id == leader)
     }
@@ -122,15 +122,15 @@ impl ContactSnapshot {
     }
 }
 
-/// The rules, with their times for one S.
+/// The election rules, with all timeouts derived from the leader lease.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Rules {
-    /// S.
+    /// S in the table above.
     pub(crate) lease: Duration,
 }
 
 impl Rules {
-    /// The silence after which a member agrees to another leader.
+    /// How long a member must be without a leader before it grants pre-votes.
     fn patience(&self, situation: &Situation) -> Duration {
         let is_alone = situation
             .voters
@@ -143,8 +143,8 @@ impl Rules {
         }
     }
 
-    /// The silence after which a member asks the voters, or `None` if it may not stand. `gone`: the
-    /// leader's process has ended, or it has resigned.
+    /// How long a member must be without a leader before it campaigns; `None` if it may not campaign. `is_leader_gone`
+    /// means that the leader's process has ended, or that the leader has stepped down.
     pub(crate) fn stands_after(
         &self,
         situation: &Situation,
@@ -162,7 +162,7 @@ impl Rules {
         let before = match turn {
             Turn::First => 0,
             Turn::ById => lower,
-            // Several members may stand last, so these take turns as well.
+            // Several members may have the lowest priority, so they are staggered too.
             Turn::Last | Turn::Never => others.count() + 1 + lower,
         };
         let before = u32::try_from(before).unwrap_or(u32::MAX);
@@ -177,8 +177,8 @@ impl Rules {
         })
     }
 
-    /// Whether a quorum has called this member recently, or has had no time to since the member started. As a leader
-    /// that followers cannot call, it would get no writes.
+    /// Whether a quorum has called this member recently, or has had no time to do so since the member started. A leader
+    /// that its followers cannot call would get no writes.
     pub(crate) fn is_called(
         &self,
         situation: &Situation,
@@ -196,7 +196,7 @@ impl Rules {
         contacts.is_recent(peer, |last| last.requested, self.request_timeout())
     }
 
-    /// Whether a peer accepts the messages of this leader.
+    /// Whether a peer acknowledges the messages of this leader.
     fn follows(&self, contacts: &ContactSnapshot, peer: MemberId) -> bool {
         contacts.is_recent(peer, |last| last.accepted, self.accept_timeout())
     }
@@ -210,8 +210,8 @@ impl Rules {
         SILENT.max(self.accept_timeout())
     }
 
-    /// Whether a voter agrees that a candidate with this log stands for election. A removed member cannot disturb the
-    /// cluster this way: the voters hear their leader, and have entries that it lacks.
+    /// Whether a voter grants a pre-vote to a candidate with this log. A removed member cannot disrupt the cluster,
+    /// because the voters hear from their leader, and have entries that the removed member lacks.
     pub(crate) fn agrees(
         &self,
         situation: &Situation,
@@ -230,7 +230,7 @@ impl Rules {
         !situation.leads && situation.silence >= self.patience(situation)
     }
 
-    /// Pause before the voters are asked again.
+    /// Interval between pre-vote requests to a voter.
     pub(crate) fn asks_again(&self, situation: &Situation) -> Duration {
         match self.patience(situation) {
             Duration::ZERO => Duration::from_millis(10),
@@ -238,7 +238,7 @@ impl Rules {
         }
     }
 
-    /// Deadline for one attempt: the voters' disks may be as slow as this member's.
+    /// Timeout for one campaign. The voters' disks may be as slow as this member's.
     pub(crate) fn attempt(&self, situation: &Situation) -> Duration {
         (2 * self.patience(situation)).max(Duration::from_secs(1))
     }
@@ -248,37 +248,37 @@ impl Rules {
         self.lease / 2
     }
 
-    /// The duration of a trial: long enough for some round trips.
+    /// The duration of a commit probe, which is long enough for several round trips.
     pub(crate) fn trial(&self) -> Duration {
         self.lease * 5 / 4
     }
 
-    /// How long a leader that has resigned waits for another one.
+    /// How long a leader that is stepping down waits for a successor.
     pub(crate) fn resignation(&self) -> Duration {
         (4 * self.lease).max(Duration::from_secs(3))
     }
 }
 
-/// When a member stands, compared with the other voters.
+/// When a member campaigns, compared with the other voters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Turn {
-    /// It is the leader's heir.
+    /// It is the leader's transferee.
     First,
     ById,
     /// Any other voter would probably be a better leader.
     Last,
-    /// It is handing over, and may have given its vote to the heir.
+    /// It is stepping down, and may have given its vote to the transferee.
     Never,
 }
 
-/// What decides a member's [`Turn`].
+/// The inputs that decide a member's [`Priority`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Candidacy {
-    /// Whether the leader has named it as its heir.
+    /// Whether the leader has named it as its transferee.
     pub(crate) is_heir: bool,
-    /// Whether it is handing over, or resigning.
+    /// Whether it is transferring its leadership, or stepping down.
     pub(crate) is_silent: bool,
-    /// Whether it has resigned because of slow writes, within [`STANDS_LAST`].
+    /// Whether it has stepped down because of slow writes within [`LOW_PRIORITY_PERIOD`].
     pub(crate) was_slow: bool,
     /// Whether its disk and its memory have space, and its disk does not hang.
     pub(crate) takes_writes: bool,
@@ -303,13 +303,13 @@ impl Candidacy {
 /// The next step of a candidate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ElectionStep {
-    /// Wait for more answers.
+    /// Wait for more responses.
     Wait,
-    /// Request the votes of these members.
+    /// Request early votes from these members.
     Request(Vec<MemberId>),
     /// Start the election.
     Elect,
-    /// Wait for another turn: there is a leader, or this member has voted for another candidate.
+    /// End the campaign, because there is a leader or this member has voted for another candidate.
     GiveUp,
 }
 
@@ -322,7 +322,7 @@ pub(crate) struct Attempt {
     agreed: BTreeSet<MemberId>,
     requested: BTreeSet<MemberId>,
     granted: BTreeSet<MemberId>,
-    /// Whether a voter that agrees has a higher vote.
+    /// Whether a voter that granted the pre-vote has a higher vote than the one that this member asks for.
     is_behind: bool,
 }
 
@@ -344,13 +344,13 @@ impl Attempt {
         }
     }
 
-    /// The voters that have not agreed yet.
+    /// The voters that have not granted a pre-vote yet.
     pub(crate) fn missing(&self) -> BTreeSet<MemberId> {
         let voters = self.voters.iter().flatten().copied();
         voters.filter(|id| !self.agreed.contains(id)).collect()
     }
 
-    /// Records that a voter agrees.
+    /// Records that a voter has granted a pre-vote.
     pub(crate) fn agreed(&mut self, voter: MemberId, its_vote: Vote) {
         self.agreed.insert(voter);
         self.is_behind |= its_vote.leader_id >= self.vote.leader_id;
@@ -361,7 +361,7 @@ impl Attempt {
         self.granted.insert(voter);
     }
 
-    /// The next step after the answers so far.
+    /// The next step after the responses so far.
     pub(crate) fn next(&mut self, rules: Rules, situation: &Situation) -> ElectionStep {
         let own = situation.vote.leader_id;
         if own >= self.vote.leader_id || !(self.collects().is_some() || rules.may_stand(situation))
@@ -382,8 +382,8 @@ impl Attempt {
         }
     }
 
-    /// The vote that it collects votes for, if it does. Meanwhile, the member must refuse its own vote to a
-    /// lower candidate.
+    /// The vote for which the member is collecting early votes, if it is. Meanwhile, the member must deny its own vote
+    /// to a lower candidate.
     pub(crate) fn collects(&self) -> Option<LeaderId> {
         (self.requested.len() > 1).then_some(self.vote.leader_id)
     }
@@ -408,13 +408,13 @@ pub(crate) struct LeaderState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LeaderAction {
     Lead,
-    /// Run a trial, and resign if [`resigns`] says so.
+    /// Run a commit probe, and step down if [`should_step_down`] says so.
     Compare,
-    /// Resign without a trial: it has no quorum.
+    /// Step down without a probe, because the leader has no quorum.
     Resign,
 }
 
-/// Decides whether a leader goes on. It begins anew at the election, and at the end of each silence.
+/// Decides whether a leader steps down. It is reset at the election, and after each failed attempt to step down.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LeaderCheck {
     /// Since when the voters have had the chance to get in contact with this leader.
@@ -447,7 +447,7 @@ impl LeaderCheck {
         LeaderAction::Lead
     }
 
-    /// Whether this leader has no quorum, but keeps a voter from agreeing to another leader.
+    /// Whether this leader has no quorum, but keeps a voter from granting pre-votes to other candidates.
     fn blocks_without_quorum(&mut self, rules: Rules, state: &LeaderState) -> bool {
         let contacts = &state.contacts;
         let voters = state.voters.iter().flatten().copied();
@@ -456,7 +456,8 @@ impl LeaderCheck {
             // The first follower that returns needs time to send a request.
             self.since = contacts.now;
         }
-        // The time of an accepted message is when it was sent, which over a slow link is more than a lease ago.
+        // An acknowledgement is dated by when its message was sent, which over a slow link is more than a lease ago. So
+        // use the time of the last response.
         let hears = |id: &MemberId| contacts.is_recent(*id, |last| last.responded, rules.lease);
         let is_in_contact = |id| {
             (followers.contains(&id) || contacts.is_within(self.since, rules.accept_timeout()))
@@ -468,8 +469,8 @@ impl LeaderCheck {
     }
 }
 
-/// Decides whether a leader's writes are slow. It grows while they are, and shrinks while they are not:
-/// with lost packets, some are fast by chance.
+/// Decides whether a leader's writes are persistently slow. The slow time grows while writes are slow, and shrinks
+/// while they are not, because with packet loss some writes are fast by chance.
 #[derive(Debug, Clone, Copy)]
 struct Slowness {
     lasts: Duration,
@@ -494,14 +495,13 @@ impl Slowness {
         };
     }
 
-    /// Whether writes have been slow for so long that the leader compares itself with the others.
+    /// Whether writes have been slow for so long that the leader starts a commit probe.
     fn is_lasting(&self) -> bool {
         self.lasts >= SLOW_FOR
     }
 }
 
-/// Whether a leader resigns, given the number of entries that it and the best other voter could commit
-/// in a trial.
+/// Whether a leader steps down, given the number of entries that it and the best other voter could commit in a probe.
 pub(crate) fn resigns(own: u32, best: u32) -> bool {
     match own {
         0 => best > 1,
@@ -602,8 +602,8 @@ mod tests {
         assert!(!agrees(&leader) && RULES.agrees(&leader, true, None));
     }
 
-    /// After how many milliseconds leader 1 of three resigns, if it does within a minute. The function returns how many
-    /// milliseconds ago, at a given time, a peer has accepted a message, responded, and sent a request.
+    /// After how many milliseconds leader 1 of three steps down, if it does within a minute. `ages` returns how many
+    /// milliseconds before a given time a peer last acknowledged a message, responded, and sent a request.
     fn resigns_after(rules: Rules, ages: impl Fn(MemberId, u64) -> [u64; 3]) -> Option<u64> {
         let elected = Instant::now();
         let mut check = LeaderCheck::new(elected);
@@ -640,10 +640,10 @@ mod tests {
             ([0, 0, 0], [NEVER; 3], None),
             ([0, 0, NEVER], [0, 0, NEVER], Some(3_000)),
             ([0, 0, NEVER], [NEVER, NEVER, 0], Some(3_000)),
-            // Nobody hears it, or only a member that is loading.
+            // Nobody hears from the leader, or only a member that is loading.
             ([NEVER, NEVER, 0], [NEVER; 3], None),
             ([NEVER, 0, 0], [NEVER; 3], None),
-            // It is heard over a link whose round trip exceeds the lease.
+            // The leader is heard over a link whose round trip exceeds the lease.
             ([500, 0, NEVER], [NEVER; 3], Some(3_400)),
         ] {
             let ages = |id, _| if id == 2 { second } else { third };

@@ -30,16 +30,16 @@ const QUORUM: Duration = Duration::from_secs(1);
 /// Interval between keep-alives.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Interval between checks while no leader is known. The answer to the first keep-alive carries the
+/// Interval between checks while no leader is known. The response to the first keep-alive carries the
 /// cluster's time.
 const NO_LEADER: Duration = Duration::from_millis(50);
 
-/// How long after a silence the first batch of a restarted member may come.
+/// How long after a silent period the first batch of a restarted member may arrive.
 const STARTS: Duration = Duration::from_secs(10);
 
-/// The absence before this batch, if it ended with a restart and was not recorded: a leader without a quorum
-/// records none. Otherwise, the registry would take the member to have been alive until shortly before, and
-/// nsqds that stopped meanwhile would have to be waited for.
+/// Returns the `Away` event for the absence before this batch, if the absence ended with a restart and was not recorded
+/// because the leader had no quorum. Without the event, the registry would assume that the member was alive until
+/// shortly before the restart, and would wait for nsqds that stopped during the absence.
 pub(crate) fn missed_absence(
     contacts: &Contacts,
     batch: &MemberBatch,
@@ -126,7 +126,7 @@ impl Liveness {
                 self.clock.adopt(word.time);
                 let is_isolated = word.without_quorum > SILENT;
                 self.leader_contact.record_isolation(leader, is_isolated);
-                // While others write, the newest entries arrive a little later than the answer.
+                // While other members write, the newest entries arrive a little later than the response.
                 let applied = tokio::time::timeout(ANSWER, self.state.wait_applied(word.index));
                 if applied.await == Ok(true)
                     && let Some(at) = asked.checked_sub(word.without_quorum)
@@ -285,7 +285,7 @@ mod tests {
         tasks: Tasks,
     }
 
-    /// The leader's answer to a keep-alive.
+    /// The leader's response to a keep-alive.
     const STATUS: LeaderStatus = LeaderStatus {
         time: 5_000_000,
         index: 3,
@@ -352,7 +352,7 @@ mod tests {
             }
         }
 
-        /// Makes member 3 accept a message from this leader.
+        /// Makes member 3 acknowledge this leader's messages from now on.
         fn follow(&mut self) {
             let view = self.view.clone();
             self.tasks.spawn(async move {

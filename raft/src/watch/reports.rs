@@ -1,13 +1,14 @@
-//! Collects what the members report: their problems, so that every member can show all of them, their settings, where
-//! nsqds reach them, and until when nsqds have had their time to return; from the leader also the progress of all.
+//! Polls the other members for their reports: their alarms (so that every member can show all alarms), their settings,
+//! their addresses for nsqds, and their grace cutoffs. The leader also reports the progress of all members.
 //!
-//! That happens in advance: a health probe has no time to wait for distant members. The handshakes of these requests
-//! also show each member the versions of all others.
+//! Reports are collected in advance, because a health probe has no time to wait for distant members. The handshakes of
+//! these requests also tell each member the versions of all other members.
 //!
-//! It also compares what must be the same everywhere: the state hash at the same log index, and some settings.
-//! Members that have applied the same entries must have the same registry. Otherwise lookups depend on the member
-//! that answers them, and nothing else would show it. So do timeouts, which apply where a lookup is answered.
-//! Of two members with different registries, at least one stops answering as current: see [`is_diverged`].
+//! This module also compares what must be equal everywhere: the state hash at the same log index, and some settings.
+//! Members that have applied the same entries must have the same registry. Otherwise the result of a lookup would
+//! depend on the member that serves it, and nothing else would reveal that. The same goes for timeouts, which apply at
+//! the member that serves a lookup. Of two members with different registries, at least one stops serving linearizable
+//! reads: see [`is_diverged`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -32,7 +33,7 @@ use crate::write::space::DiskSpace;
 /// Interval between requests to each member.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// The same while the version of a member is unknown, as after a start.
+/// The shorter interval while the version of a member is unknown, for example after a start.
 const SOON: Duration = Duration::from_millis(500);
 
 /// How long a comparison waits for entries that the peer has applied. It delays the next reports.
@@ -52,11 +53,12 @@ pub(crate) struct Reports {
     files: UnusableFiles,
     pub(crate) compared: Arc<StateReport>,
     pub(crate) settings: SettingsReport,
-    /// Those of members that do not answer are missing.
+    /// Members that do not respond have no entry.
     others: Mutex<BTreeMap<MemberId, Vec<RaisedAlarm>>>,
-    /// An nsqd whose last session ended up to this time has had its time to return, as each member last said.
+    /// The last grace cutoff of each member. The grace period has expired for every nsqd whose last session ended up to
+    /// that time.
     returned_by: Mutex<BTreeMap<MemberId, UnixMillis>>,
-    /// Where nsqds reach each member, as it last said.
+    /// The address at which nsqds reach each member, as last reported.
     tcp_addresses: Mutex<BTreeMap<MemberId, String>>,
     /// What the leader has last reported, and when.
     progress: Mutex<Option<(Instant, Vec<Progress>)>>,
@@ -125,15 +127,15 @@ impl Reports {
         self.backups.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The problems of this member, for the others. The leader reports its own disk itself.
+    /// The alarms that this member reports to its peers. The leader reports its own disk.
     pub(crate) fn alarms_for_peers(&self) -> Vec<RaisedAlarm> {
         let own = self.own_alarms().into_iter();
         let own = own.filter(|alarm| *alarm != Alarm::LeaderNoSpace);
         own.map(|alarm| alarm.raised_by(&self.name)).collect()
     }
 
-    /// The problems of all members; this one's first. Both sides report settings that differ: one report is
-    /// enough, since it names all members with other values.
+    /// The alarms of all members, beginning with this member's. Both sides report settings that differ, but one alarm
+    /// is enough, since it names all members with other values.
     pub(crate) fn all_alarms(&self) -> Vec<RaisedAlarm> {
         let own = self.own_alarms().into_iter();
         let own = own.map(|alarm| alarm.raised_by(&self.name));
@@ -165,21 +167,21 @@ impl Reports {
         }
     }
 
-    /// Records until when a member has given nsqds their time to return. If it cannot tell, because it has just
-    /// started, what it said before still holds.
+    /// Records a member's grace cutoff. A member that has just started reports none, and its previous cutoff still
+    /// holds.
     pub(crate) fn note_returned(&self, member: MemberId, by: Option<UnixMillis>) {
         if let Some(by) = by {
             self.returned().insert(member, by);
         }
     }
 
-    /// The latest such time that this member knows. One that has just started cannot know for itself whether there
-    /// was a quorum.
+    /// The latest grace cutoff of any member. A member that has just started cannot know by itself whether there was a
+    /// quorum.
     pub(crate) fn returned_by(&self) -> Option<UnixMillis> {
         self.returned().values().max().copied()
     }
 
-    /// What this member says.
+    /// This member's own grace cutoff.
     pub(crate) fn own_returned_by(&self, me: MemberId) -> Option<UnixMillis> {
         self.returned().get(&me).copied()
     }
@@ -191,7 +193,7 @@ impl Reports {
         }
     }
 
-    /// `host:port` at which nsqds reach a member; `None` if it has not said so yet.
+    /// `host:port` at which nsqds reach a member; `None` if it has not reported the address yet.
     pub(crate) fn tcp_address(&self, member: MemberId) -> Option<String> {
         self.tcp_addresses().get(&member).cloned()
     }
@@ -225,7 +227,7 @@ impl Reports {
     }
 }
 
-/// Asks the other members.
+/// Polls the other members for their reports.
 #[derive(Clone)]
 pub(crate) struct ReportCollection {
     pub(crate) levels: Levels,
@@ -256,7 +258,7 @@ impl ReportCollection {
         members.remove(&me);
         self.reports
             .retain(|id| id == me || members.contains_key(&id));
-        // All at once, since some may not answer.
+        // Poll concurrently, since some members may not respond.
         let mut asked = JoinSet::new();
         for (id, node) in members {
             let collection = self.clone();
@@ -275,7 +277,8 @@ impl ReportCollection {
     }
 
     async fn note(&self, id: MemberId, node: &PeerNode) {
-        // Members that this one has not met are asked as well: that shows their version, or why they refuse it.
+        // Members that this one has not met are polled too. The handshake reveals their version, or why they reject
+        // this member.
         let Ok(report) = self.peers.call(id, node, AskReport, ANSWER).await else {
             self.reports.others().remove(&id);
             return;
@@ -286,7 +289,7 @@ impl ReportCollection {
         self.reports.note_returned(id, report.returned_by);
         self.reports.note_tcp_address(id, report.tcp_address);
         self.reports.others().insert(id, report.alarms);
-        // A former leader may not know yet that it is one.
+        // A former leader may not know yet that it was replaced.
         let leader = self.levels.view.other_leader();
         if let Some(progress) = report.progress
             && leader.is_some_and(|(leader, _)| leader == id)
@@ -301,7 +304,7 @@ impl ReportCollection {
     }
 
     /// Whether a peer runs another version, which may encode rows differently and so have another hash. The version of
-    /// each peer that has answered is known.
+    /// each peer that has responded is known.
     pub(super) fn has_other_version(&self, id: MemberId) -> bool {
         let software = self.levels.software();
         software.get(&id).is_some_and(|its| *its != Software::own())
@@ -359,8 +362,9 @@ impl StateComparisons {
     }
 }
 
-/// Whether this member must not answer as current: so many voters differ from it that no majority can have its
-/// registry, or the leader differs and no majority is known to have it. The second rule decides while members are down.
+/// Whether this member must stop serving linearizable reads. That is the case if so many voters differ from it that no
+/// majority can have its registry, or if the leader differs and no majority is known to have this member's registry.
+/// The second rule decides while members are down.
 fn is_diverged(comparisons: &StateComparisons, view: &View) -> bool {
     let differs = |id: &MemberId| comparisons.differing.contains_key(id);
     if comparisons.differing.is_empty() {
@@ -375,7 +379,7 @@ fn is_diverged(comparisons: &StateComparisons, view: &View) -> bool {
     !view.is_quorum(&same)
 }
 
-/// Shares the results with metrics and health.
+/// Shares the results of the comparisons with elections, metrics and health.
 #[derive(Debug, Default)]
 pub(crate) struct StateReport(Mutex<StateComparisons>);
 
@@ -390,8 +394,8 @@ impl StateReport {
         self.lock().differing.contains_key(&id)
     }
 
-    /// Records that a peer has committed other entries than this member has applied. The hashes of two such members may
-    /// never be comparable. `has_quorum`: a quorum has accepted that peer's log.
+    /// Records that a peer has committed different entries than this member has applied. The hashes of two such members
+    /// may never be comparable. `has_quorum` means that a quorum has accepted the peer's log.
     pub(crate) fn record_fork(&self, id: MemberId, peer: &str, has_quorum: bool) {
         let mut comparisons = self.lock();
         if has_quorum {
@@ -408,7 +412,7 @@ impl StateReport {
         }
     }
 
-    /// Makes this member stop answering as current if the comparisons demand that, or resume.
+    /// Marks the registry as diverged, or no longer diverged, according to the comparisons.
     pub(crate) fn fence_if_diverged(&self, state: &RegistryState, view: &View) {
         let diverged = is_diverged(&self.lock(), view);
         if !state.set_diverged(diverged) {
@@ -429,8 +433,8 @@ impl StateReport {
     }
 }
 
-/// Records whether a peer has the same registry, unless the two are too far apart to tell. Returns whether it
-/// is known to have it.
+/// Records whether a peer has the same registry, unless the two members are too far apart to tell. Returns whether the
+/// registries are known to match.
 fn judge(
     state: &RegistryState,
     report: &StateReport,
@@ -455,7 +459,7 @@ fn judge(
     agrees
 }
 
-/// The settings of this member, and where others have other values.
+/// The settings of this member, and how those of the other members differ.
 #[derive(Debug)]
 pub(crate) struct SettingsReport {
     own: Vec<CommonSetting>,

@@ -39,7 +39,7 @@ pub(crate) async fn log_transitions(
         let leader = view.leader();
         if leader != seen.leader {
             led_since = Instant::now();
-            // A planned handover has no leader either, for milliseconds.
+            // A planned leadership transfer has no leader either, for a few milliseconds.
             warn_at = leader.is_none().then(|| led_since + election_timeout);
         }
         if warn_at.take_if(|at| *at <= Instant::now()).is_some() {

@@ -1,9 +1,9 @@
-//! Verifies, after a start, that this member has the registry of its cluster. Until then, it answers no read as current,
-//! and provides no read index as the leader.
+//! Verifies, after a start, that this member's registry matches the cluster's. Until then, the member serves no
+//! linearizable reads, and provides no read index as the leader.
 //!
 //! After members were restored from older copies, two logs can have different entries with equal log ids. Raft cannot
-//! notice that, and the handshake only notices it if a peer remembers the lost history. So each start compares state
-//! hashes first. That also keeps a member fenced across restarts, without a record on disk.
+//! detect that, and the handshake detects it only if a peer has a record of the lost history. So each start compares
+//! state hashes first. That also keeps a diverged member fenced across restarts, without a record on disk.
 //!
 //! | situation | result |
 //! |---|---|
@@ -30,7 +30,7 @@ use crate::watch::reports::ReportCollection;
 /// Pause before a peer is asked for the second time. It usually lacks only the announcement of the last commit.
 const MIN_BACKOFF: Duration = Duration::from_millis(5);
 
-/// The longest pause, and the pause for a peer that does not answer.
+/// The longest pause, and the pause for a peer that does not respond.
 const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
 /// How long a comparison waits for entries that the peer has applied. It delays no other comparison.

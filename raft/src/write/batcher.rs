@@ -1,10 +1,10 @@
-//! Sends this member's events to the leader, which may be this member: one ordered batch in flight, retried until its
-//! outcome is known.
+//! Sends this member's events to the leader, which may be this member. One ordered batch is in flight at a time, and it
+//! is retried until its outcome is known. The incarnation and the sequence number of a batch make retries idempotent,
+//! like the client sessions of the thesis (6.3).
 //!
-//! A batch is made when the outcome of the previous one is known, from the events that the
-//! sessions' owner finds missing in the registry at that moment, and from the waiting requests.
-//! So an event that is no longer wanted is never proposed. A retry leaves out the requests whose
-//! clients have stopped waiting (`requests`).
+//! A batch is built when the outcome of the previous batch is known. It contains the queued requests, and the events
+//! that the sessions' owner finds missing in the registry at that moment. So an event that is no longer wanted is never
+//! proposed. A retry leaves out the requests whose clients have stopped waiting (see `requests`).
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -43,21 +43,21 @@ const ROOM: Room = Room {
 /// Pause before a batch is retried, unless the leader changes.
 const RETRY: Duration = Duration::from_millis(20);
 
-/// The sequence number of the first batch of an incarnation. Once that batch is applied, those of
-/// earlier incarnations are no longer accepted.
+/// The sequence number of the first batch of an incarnation. Once that batch is applied, the registry rejects the
+/// batches of earlier incarnations.
 const FENCE: u64 = 1;
 
-/// Deadline for one attempt to learn the cluster's time and state.
+/// Timeout for one attempt to learn the cluster's time and state.
 const CATCH_UP: Duration = Duration::from_secs(1);
 
 /// Time allowed for the removal of this member to appear in the local registry.
 const REMOVAL: Duration = Duration::from_secs(2);
 
-/// Deadline for the leader's answer, in round trips. The batch needs two, and perhaps a third behind another
-/// one. It is then sent again, to the leader known at that time.
+/// Timeout for the leader's response, in round trips. A batch needs two round trips, and perhaps a third if it waits
+/// behind another entry. After the timeout, the batch is sent again to the leader known at that time.
 const ANSWER: u32 = 4;
 
-/// The longest deadline. The leader drops requests that were sent longer ago than this and a little more.
+/// The upper bound of that timeout. The leader drops requests that are a little older than this.
 const LONGEST_ANSWER: Duration = Duration::from_secs(4);
 
 /// Sends batches to the leader.
@@ -66,7 +66,7 @@ pub(crate) trait Link: Send + Sync + 'static {
     fn submit(&self, batch: &MemberBatch) -> impl Future<Output = Option<BatchResult>> + Send;
 }
 
-/// The parts that the batcher uses.
+/// The components that the batcher uses.
 pub(crate) struct Parts<L> {
     pub(crate) member: MemberId,
     /// Raised when the process starts, and when a snapshot replaces the registry.
@@ -96,13 +96,13 @@ pub(crate) struct Batcher {
 /// A batch in flight, and the callers that wait for its requests.
 struct Flight {
     batch: MemberBatch,
-    /// Each with the position of its event.
+    /// Each waiter has the position of its event in the batch.
     waiters: Vec<(usize, Waiter)>,
 }
 
 impl Flight {
-    /// Prepares the batch to be sent, again or for the first time: withdraws the requests that no
-    /// caller waits for any longer. The time shows the leader that the others are still awaited.
+    /// Prepares the batch for its first transmission or a retry: withdraws the requests whose callers have stopped
+    /// waiting, and refreshes the timestamp, which shows the leader that the other callers still wait.
     fn renew(&mut self, clock: &ClusterClock) {
         let events = &mut self.batch.events;
         self.waiters.retain(|(position, waiter)| {
@@ -118,8 +118,8 @@ impl Flight {
 }
 
 impl Batcher {
-    /// Starts the task that sends batches. It ends with [`Batcher::close`], or when another process
-    /// turns out to speak for this member.
+    /// Starts the task that sends batches. The task ends with [`Batcher::close`], or when another process turns out to
+    /// act for this member.
     pub(crate) fn start(parts: Parts<impl Link>, tasks: &mut Tasks) -> Arc<Self> {
         let batcher = Arc::new(Batcher {
             requests: Requests::default(),
@@ -132,7 +132,7 @@ impl Batcher {
         batcher
     }
 
-    /// Queues an event behind earlier requests. The history remembers the client.
+    /// Queues an event after the earlier requests. `client` is recorded in the history.
     pub(crate) fn submit(&self, event: Event, client: Option<Requester>) -> Result<Pending> {
         let pending = self.requests.push(event, client)?;
         self.arrived.notify_one();
@@ -246,7 +246,7 @@ impl Batcher {
         }
     }
 
-    /// Stops the member: another process speaks for it, or it was removed.
+    /// Stops the member, because another process acts for it or it was removed.
     async fn superseded(&self, parts: &Parts<impl Link>) -> bool {
         self.close();
         // The leader may have applied the removal before this member does.
@@ -338,7 +338,7 @@ impl Batcher {
             if self.requests.is_closed() {
                 return None;
             }
-            // The refusal may arrive together with the news of the next leader.
+            // The rejection may arrive together with the news of the next leader.
             if parts.view.leader() == leader {
                 parts.view.leader_changed(RETRY).await;
             }
@@ -364,7 +364,7 @@ impl Batcher {
     }
 }
 
-/// Reaches the leader, local or remote.
+/// Submits batches to the leader, local or remote.
 #[derive(Clone)]
 pub(crate) struct LeaderLink {
     view: View,
@@ -463,7 +463,7 @@ mod link_tests {
         }
     }
 
-    /// The answer of another leader.
+    /// The response of another leader.
     #[derive(Clone, Copy)]
     enum Other {
         Commits,

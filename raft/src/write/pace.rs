@@ -1,7 +1,7 @@
-//! Judges whether the writes of one member are slow, by its own batches. PURE.
+//! Detects slow writes at one member, from the latency of its own batches. PURE.
 //!
-//! Heartbeats are short and wait for no disk: a leader may be followed by all and still commit nothing.
-//! Only a committed batch proves that writes work.
+//! Heartbeats are small and wait for no disk, so a leader may be followed by all members and still commit nothing. Only
+//! a committed batch proves that writes work.
 
 use std::time::{Duration, Instant};
 
@@ -9,35 +9,35 @@ use raftlookupd_storage::registry::values::MemberId;
 
 use crate::health::WriteTimes;
 
-/// How long a registration may take, at least and at most, before nsqd is told that it is delayed. nsqd gives
-/// up after a second, in which the command and the answer travel as well.
+/// The lower and upper bound of [`registration_timeout`]. nsqd times out after a second, which must also cover the
+/// transmission of the command and the response.
 const PATIENCE: [Duration; 2] = [Duration::from_millis(500), Duration::from_millis(700)];
 
-/// How long a registration may take before nsqd is told that it is delayed, if members may be this far from
-/// each other: a follower's takes two round trips.
+/// How long a registration may take before nsqd is told that it is delayed, given the round trip time between members.
+/// A registration at a follower takes two round trips.
 pub fn registration_patience(round_trip: Duration) -> Duration {
     let [shortest, longest] = PATIENCE;
     (2 * round_trip).clamp(shortest, longest)
 }
 
-/// An election takes less: writes that are slow for a shorter time recover by themselves.
+/// An election takes less time than this, so shorter periods of slow writes end by themselves.
 const SUSTAINED: Duration = Duration::from_secs(2);
 
 /// Writes have recovered when none was slow for this long.
 const CALM: Duration = Duration::from_secs(5);
 
-/// The duration of the slowest batch is remembered for this long, or until the one after it.
+/// The latency of the slowest batch is remembered for this long, and then until the next batch.
 const MEMORY: Duration = Duration::from_secs(10);
 
-/// A batch that follows the one before it this soon had to wait for it.
+/// A batch that starts this soon after the previous batch had to wait for it.
 const FOLLOWS: Duration = Duration::from_millis(5);
 
-/// The batches of one member.
+/// The latency of one member's batches.
 #[derive(Debug)]
 pub(crate) struct WritePace {
     /// A batch that takes longer is slow.
     patience: Duration,
-    /// The leader that commits them, if one has a quorum.
+    /// The leader that commits the batches, if there is one with a quorum.
     leader: Option<MemberId>,
     /// When the batch in flight was first sent.
     begun: Option<Instant>,
@@ -45,7 +45,7 @@ pub(crate) struct WritePace {
     last: Option<(Duration, Instant)>,
     /// The slowest of the last batches, and when it was committed.
     slowest: Option<(Duration, Instant)>,
-    /// The beginning and the last moment of a period in which batches were slow.
+    /// The start and the latest moment of a period in which batches were slow.
     slow: Option<(Instant, Instant)>,
 }
 
@@ -61,7 +61,8 @@ impl WritePace {
         }
     }
 
-    /// Begins anew under another leader. It is not to blame for an earlier one, nor for the time without any.
+    /// Resets the measurements when the leader changes. A new leader is not to blame for its predecessor, or for the
+    /// time without a leader.
     pub(crate) fn follow(&mut self, leader: Option<MemberId>, now: Instant) {
         if leader.is_none() || leader != self.leader {
             *self = WritePace {
@@ -93,8 +94,8 @@ impl WritePace {
         }
     }
 
-    /// The longest time that a write of the batch in flight may have waited: those that arrive during a
-    /// batch wait for the next one.
+    /// The longest time that a write in the current batch may have waited. Writes that arrive during a batch wait for
+    /// the next one.
     pub(crate) fn waited(&self, now: Instant) -> Duration {
         let Some(begun) = self.begun else {
             return Duration::ZERO;
@@ -104,7 +105,7 @@ impl WritePace {
         now.duration_since(begun) + before.unwrap_or_default()
     }
 
-    /// Extends the slow period, or begins one, if a batch begun at `begun` is or was slow.
+    /// Extends or begins the slow period if the batch that started at `started_at` is slow.
     fn note(&mut self, begun: Instant, now: Instant) {
         if now.duration_since(begun) <= self.patience {
             return;
@@ -116,7 +117,7 @@ impl WritePace {
         self.slow = Some((since, now));
     }
 
-    /// Judges the last writes; `None` if there was none yet.
+    /// Summarizes the latest writes; `None` if there has been none yet.
     pub(crate) fn judge(&mut self, now: Instant) -> Option<WriteTimes> {
         if let Some(begun) = self.begun {
             self.note(begun, now);

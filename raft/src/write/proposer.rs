@@ -1,8 +1,8 @@
 //! Merges the members' batches and the leader's own events into one log entry at a time, and counts the entries by
 //! outcome. Runs at the leader.
 //!
-//! An entry costs each member one sync, however many events it carries, so throughput comes from
-//! large entries. The batches that arrive while an entry is in flight form the next one.
+//! An entry costs each member one fsync, however many events it carries, so throughput comes from large entries
+//! (thesis, 10.2.2). The batches that arrive while an entry is in flight form the next entry.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,14 +22,14 @@ use crate::tasks::Tasks;
 use crate::types::Raft;
 use crate::write::requests::{withdraw, withdraw_late};
 
-/// Deadline for one entry: without a quorum, openraft may never answer. Members retry their
-/// batches, and repeated ones are recognised, so giving up is safe.
+/// Without a quorum, openraft may never respond. Giving up is safe, because members retry their batches and the
+/// registry recognizes duplicates.
 const GIVE_UP: Duration = Duration::from_secs(2);
 
 /// Bucket bounds for the number of events in an entry: up to 4096 of each member.
 const EVENTS: &[u64] = &[1, 4, 16, 64, 256, 1_024, 4_096, 16_384];
 
-/// How long the slowest write counts.
+/// How long the latency of the slowest write is remembered.
 const REMEMBERED: Duration = Duration::from_secs(1);
 
 type Waiter<T> = oneshot::Sender<Reply<T>>;
@@ -51,7 +51,7 @@ struct Waiting {
     batches: BTreeMap<MemberId, (MemberBatch, Waiter<BatchResult>)>,
     /// When the oldest write began to wait.
     since: Option<Instant>,
-    /// Its length is limited by the number of callers, each of which waits for the answer.
+    /// Bounded by the number of callers, each of which waits for its response.
     own: Vec<(Vec<Event>, Waiter<()>)>,
 }
 
@@ -60,7 +60,7 @@ impl Waiting {
         let now = Instant::now();
         let since = now.checked_sub(waited).unwrap_or(now);
         self.since = Some(self.since.map_or(since, |oldest| oldest.min(since)));
-        // A repeated batch replaces the one that its member has given up on.
+        // A retried batch replaces the copy for which its member has stopped waiting.
         self.batches.insert(batch.member, (batch, waiter));
     }
 }
@@ -75,7 +75,7 @@ pub(crate) struct Proposer {
     /// Locked while an entry is in flight.
     proposing: tokio::sync::Mutex<()>,
     outcomes: Outcomes,
-    /// The retention that records of the time carry, in milliseconds.
+    /// The retention that `Time` events carry, in milliseconds.
     retention: OnceLock<u64>,
 }
 
@@ -101,9 +101,9 @@ impl Proposer {
         proposer
     }
 
-    /// Submits a batch, whose oldest write has waited for this long at its member, and waits until it is
-    /// committed. [`Declined::NotLeader`]: the outcome is unknown, and the batch should be retried, here
-    /// or at another member.
+    /// Submits a batch, and waits until it is committed. `waited` is how long its oldest write has waited at its
+    /// member. After [`RemoteError::NotLeader`], the outcome is unknown, and the batch should be retried here or at
+    /// another member.
     pub(crate) async fn submit(
         &self,
         mut batch: MemberBatch,
@@ -117,15 +117,15 @@ impl Proposer {
         answer.await.unwrap_or(Err(Declined::NotLeader))
     }
 
-    /// Proposes the leader's own events, and waits until they are committed. After
-    /// [`Declined::NotLeader`], they most likely never will be.
+    /// Proposes the leader's own events, and waits until they are committed. After [`RemoteError::NotLeader`], they
+    /// will most likely never be committed.
     pub(crate) async fn submit_own(&self, mut events: Vec<Event>) -> Reply<()> {
         let is_dated =
             |event: &Event| matches!(event, Event::RemoveMember { .. } | Event::Expire { .. });
         if let Some(&retention) = self.retention.get()
             && events.iter().any(is_dated)
         {
-            // Only the regular records know whether their time may count towards the retention.
+            // Only the periodic `Time` events know whether the elapsed time may count towards the retention.
             events.insert(
                 0,
                 Event::Time {
@@ -142,14 +142,14 @@ impl Proposer {
         answer.await.unwrap_or(Err(Declined::NotLeader))
     }
 
-    /// From now on, precedes the leader's own events with a record of the time if the history shows them. The history
-    /// dates them by the last record, which may otherwise be a minute old.
+    /// From now on, puts a `Time` event before those of the leader's events that appear in the history. The history
+    /// dates them by the last `Time` event, which may otherwise be a minute old.
     pub(crate) fn date_own_events(&self, retention: u64) {
         self.retention.get_or_init(|| retention);
     }
 
-    /// Withdraws the requests of HTTP clients that a member could not read. Otherwise, the registrations in the same
-    /// batch would wait with them.
+    /// Withdraws the HTTP requests that an older member could not read. Otherwise, they would hold up the registrations
+    /// in the same batch.
     fn withdraw_too_new(&self, events: &mut [Event]) {
         for position in 0..events.len() {
             if let Err(error) = self.levels.check(&events[position])
@@ -170,14 +170,14 @@ impl Proposer {
         })
     }
 
-    /// Declines all batches until [`resume`](Self::resume), since another member is about to lead.
-    /// Their members will send them there.
+    /// Rejects all batches until [`resume`](Self::resume), since another member is about to lead. The members will
+    /// retry their batches at the new leader.
     pub(crate) fn decline(&self) {
         self.held.store(true, Ordering::Release);
         self.arrived.notify_one();
     }
 
-    /// The same, and waits until the entry in flight is decided.
+    /// Like [`pause`](Self::pause), and also waits until the entry in flight is decided.
     pub(crate) async fn hold(&self) {
         self.decline();
         drop(self.proposing.lock().await);
@@ -220,7 +220,7 @@ impl Proposer {
         }
     }
 
-    /// Drops requests that arrived, or waited here, for so long that their clients have given up.
+    /// Drops requests that are so old that their clients have given up.
     fn withdraw_late(&self, taken: &mut Waiting) {
         let now = self.clock.now();
         for (batch, _) in taken.batches.values_mut() {
@@ -232,8 +232,8 @@ impl Proposer {
         }
     }
 
-    /// Declines batches while there is no quorum. A proposal would stay in the log, and each retry
-    /// of its batches would add another one.
+    /// Rejects the waiting batches while there is no quorum. A proposal would stay in the log, and each retry of its
+    /// batches would add another entry.
     async fn decline_all(&self) {
         let arrived = self.arrived.notified();
         let turned_away = std::mem::take(&mut *self.waiting());
@@ -253,8 +253,7 @@ impl Proposer {
     }
 }
 
-/// Proposes the collected batches as one entry, and answers the callers. Returns whether it was
-/// committed.
+/// Proposes the collected batches as one entry, and responds to the callers. Returns whether the entry was committed.
 async fn propose(log: &impl EntryWriter, taken: Waiting, outcomes: &Outcomes) -> bool {
     let (batches, waiters): (Vec<_>, Vec<_>) = taken.batches.into_values().unzip();
     let (own, own_waiters): (Vec<_>, Vec<_>) = taken.own.into_iter().unzip();
@@ -279,7 +278,7 @@ async fn propose(log: &impl EntryWriter, taken: Waiting, outcomes: &Outcomes) ->
     committed
 }
 
-/// The replicated log.
+/// Writes entries through openraft.
 pub(crate) struct SharedLog {
     pub(crate) raft: Raft,
     pub(crate) rounds: Arc<ReadRound>,
@@ -306,9 +305,9 @@ impl EntryWriter for SharedLog {
 pub struct ProposalCounts {
     /// Entries that were committed and applied.
     pub committed: u64,
-    /// Batches declined before they were proposed, because this member had no quorum.
+    /// Batches that were rejected without being proposed, because this member had no quorum.
     pub refused: u64,
-    /// Entries without an outcome before the deadline.
+    /// Entries that timed out without an outcome.
     pub unknown: u64,
     /// Time from the proposal of an entry until it was applied here, in microseconds.
     pub durations: Counts,
@@ -323,9 +322,9 @@ pub(crate) struct SlowestWrite {
     waits_since: Option<Instant>,
     /// Whether an entry is in progress.
     is_proposed: bool,
-    /// When writes were last refused, or had no outcome. Their members repeat them at once.
+    /// When writes were last rejected or timed out. Their members retry them immediately.
     undecided: Option<Instant>,
-    /// How long the slowest one took, and when it was committed.
+    /// How long the slowest write took, and when it was committed.
     slowest: Option<(Duration, Instant)>,
 }
 
@@ -421,7 +420,7 @@ impl Outcomes {
         }
     }
 
-    /// Counts declined batches.
+    /// Counts rejected batches.
     fn refused(&self, batches: usize) {
         if batches > 0 {
             self.slowest_write().undecided(Instant::now());
@@ -520,7 +519,7 @@ mod tests {
             self.leads.store(leads, Ordering::Release);
         }
 
-        /// Submits a member's batch. The answer appears in the returned slot.
+        /// Submits a member's batch. The response appears in the returned slot.
         async fn submit(&mut self, member: MemberId, sequence: u64) -> Slot<BatchResult> {
             let (slot, proposer) = (Slot::default(), self.proposer.clone());
             let answer = slot.clone();
@@ -554,7 +553,7 @@ mod tests {
         }
     }
 
-    /// The answer to a caller, once there is one.
+    /// The response to a caller, once there is one.
     struct Slot<T>(Arc<Mutex<Option<Reply<T>>>>);
 
     impl<T> Default for Slot<T> {

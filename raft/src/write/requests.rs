@@ -1,18 +1,18 @@
-//! Queues single events, as requested over HTTP, in order and each with its own outcome.
+//! Queues the single events of HTTP requests, in order and each with its own outcome.
 //!
-//! A request whose client has stopped waiting leaves the queue. If it is already in a batch, it is taken out: a client
-//! that was told that the outcome of its change is unknown may repeat the change elsewhere, and nsqds may register
-//! again. The first request must not take effect after that. So it reaches the leader's log within seconds, or never:
+//! A request whose client has stopped waiting is withdrawn from the queue, or from its batch. A client that was told
+//! that the outcome is unknown may retry the change elsewhere, and nsqds may register again, and the first request must
+//! not take effect after that. So a request reaches the leader's log within seconds, or never:
 //!
-//! - The member resends its batch without it. Of the versions of a batch, the first one that is
-//!   committed counts, since they have the same sequence number.
-//! - The leader drops it from a batch that was sent too long ago: the batch may have waited in a
-//!   socket buffer or in the leader's own queue. Changes of the membership are dropped in the same way.
+//! - The member resends its batch without the request. All versions of a batch have the same sequence number, so only
+//!   the first one that is committed counts.
+//! - The leader drops the request from a batch that was sent too long ago, because the batch may have waited in a
+//!   socket buffer or in the leader's own queue. Membership changes are dropped in the same way.
 //!
-//! A request that is in the log cannot be taken back. Without a quorum it stays undecided, and may take effect when the
+//! A request that is in the log cannot be withdrawn. Without a quorum it stays undecided. It may take effect when the
 //! quorum returns, but always before any later write.
 //!
-//! The positions in a batch never change, since its sessions' outcomes are matched by position.
+//! The positions in a batch never change, since the outcomes of its events are matched by position.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -25,10 +25,9 @@ use tokio::sync::oneshot;
 
 use crate::error::{Error, Result};
 
-/// The most bytes that may wait for a leader. Requests beyond that are refused.
+/// Limits the requests that wait for a leader. Further requests are rejected.
 const QUEUE_BYTES: usize = 4 * 1024 * 1024;
 
-/// The most requests in one batch.
 const BATCH_REQUESTS: usize = 256;
 
 /// The approximate size of a request without its names, in bytes.
@@ -40,14 +39,14 @@ pub(crate) type Waiter = oneshot::Sender<std::result::Result<(), Refusal>>;
 /// The requests of a batch.
 #[derive(Debug, Default)]
 pub(crate) struct BatchRequests {
-    /// The requested events, each behind the one that names its client.
+    /// The requested events, each preceded by the event that names its client.
     pub(crate) events: Vec<Event>,
     /// For each request with a waiter, its position in `events`.
     pub(crate) waiters: Vec<(usize, Waiter)>,
 }
 
-/// The outcome of a request, as a future: `Ok` when it is committed. If this is dropped, the request
-/// is not proposed any more.
+/// A future for the outcome of a request, which is `Ok` once the request is committed. Dropping the future withdraws
+/// the request.
 #[derive(Debug)]
 pub struct Pending {
     outcome: oneshot::Receiver<std::result::Result<(), Refusal>>,
@@ -110,7 +109,7 @@ struct Waiting {
     event: Event,
     /// The HTTP client, for the history.
     client: Option<Requester>,
-    /// `None` for what has already happened: it is proposed until it is committed.
+    /// `None` for an event that records what has already happened. Such an event is retried until it is committed.
     waiter: Option<Waiter>,
 }
 
@@ -218,16 +217,16 @@ fn size_of(event: &Event) -> usize {
     names + OVERHEAD
 }
 
-/// Replaces a withdrawn event. Only a leader may propose it for itself, so every version refuses it
-/// in a member's batch.
+/// Takes the place of a withdrawn event. Only the leader may propose this event, so every version refuses it in a
+/// member's batch.
 const NOTHING: Event = Event::Sweep;
 
-/// The refusal of [`NOTHING`]. The registry must not refuse a request in this way, or its client would be told that
-/// there is no quorum; a test checks that.
+/// The refusal of [`WITHDRAWN_EVENT`]. The registry must never refuse a real request in this way, or its client would
+/// be told that there is no quorum. A test checks that.
 const WITHDRAWN: Refusal = Refusal::NotAttached;
 
-/// Changes that were sent longer ago, in milliseconds, are not carried out. While a client waits, members resend
-/// their requests earlier.
+/// Older requests are dropped. While a client waits, its member resends the request with a new timestamp before it gets
+/// this old.
 const OLDEST: UnixMillis = 5_000;
 
 /// Whether a request was sent so long ago that its client has given up, by the cluster's clock.
@@ -251,7 +250,7 @@ pub(crate) fn withdraw(events: &mut [Event], position: usize) -> bool {
     true
 }
 
-/// Withdraws all requests of a late batch. Returns their number.
+/// Withdraws all requests of an expired batch. Returns their number.
 pub(crate) fn withdraw_late(batch: &mut MemberBatch, now: UnixMillis) -> usize {
     if !is_late(batch.at, now) {
         return 0;
@@ -261,8 +260,8 @@ pub(crate) fn withdraw_late(batch: &mut MemberBatch, now: UnixMillis) -> usize {
     withdrawn.count()
 }
 
-/// Whether a client waits for the outcome of this kind of event. What an operator has already done
-/// is recorded however late.
+/// Whether a client waits for the outcome of this kind of event. The record of what an operator has already done is
+/// proposed however late it is.
 fn is_awaited(event: &Event) -> bool {
     match event {
         Event::CreateTopic { .. }

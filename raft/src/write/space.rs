@@ -1,13 +1,13 @@
 //! Makes a member read-only while its disk or memory is almost full, before it is actually full.
 //!
-//! A full disk stops the member, and disks of equal size fill up together. Below the limit,
-//! registrations are refused, but whatever unlists a name or an nsqd is accepted, and so are the leader's entries at a
-//! follower. Below a quarter of the limit, nothing is appended. Followers refuse the same writes as
-//! a leader whose disk is almost full.
+//! A full disk stops the member, and disks of equal size fill up together. Below the limit, registrations are refused.
+//! Events that unlist a name or an nsqd are still accepted, and a follower still accepts the leader's entries. Below a
+//! quarter of the limit, nothing is appended. If the leader's disk is almost full, its followers refuse the same writes
+//! as the leader.
 //!
-//! A member that runs out of memory is killed, and again after each start, because its registry is still
-//! as large. Anybody who may register could cause that. So a member whose memory is almost full refuses
-//! the same writes as one with little disk space.
+//! A member that runs out of memory is killed, and killed again after each start, because its registry is still as
+//! large. Any client that may register could cause that. So a member whose memory is almost full refuses the same
+//! writes as a member that is low on disk space.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -25,15 +25,15 @@ use crate::peer::message::DiskState;
 /// Interval between measurements.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// The default limit: this many bytes, or one part in [`SHARE`] of the disk if that is less.
+/// The default limit is this many bytes, or one part in [`DEFAULT_MIN_FREE_DIVISOR`] of the disk if that is less.
 const DEFAULT: u64 = 64 << 20;
 const SHARE: u64 = 20;
 
-/// The default limit of memory, in quarters of what there is. The rest is for answers and snapshots.
+/// The default memory limit, in quarters of the available memory. The rest is for responses and snapshots.
 const MEMORY_QUARTERS: u64 = 3;
 
-/// Hysteresis: the member leaves a level only when the free space exceeds the limit by one part in
-/// this many, or when it uses so much less memory.
+/// Hysteresis: the member leaves a level only when the free space exceeds the limit by one part in this many, or when
+/// its memory use is that much below the limit.
 const MARGIN: u64 = 8;
 
 /// One part in this many of the limit is never used.
@@ -49,7 +49,7 @@ pub(crate) enum SpaceLevel {
     Exhausted,
 }
 
-/// The free space of this member's disk.
+/// Tracks this member's free disk space and memory use against their limits.
 pub(crate) struct DiskSpace {
     data_path: PathBuf,
     /// The configured limit; `None` for the default.
@@ -58,7 +58,7 @@ pub(crate) struct DiskSpace {
     free: AtomicU64,
     /// The free bytes below which the member is read-only.
     needed: AtomicU64,
-    /// The memory that this process may use, in bytes; `None` for any amount.
+    /// The memory that this process may use, in bytes; `None` for no limit.
     most_memory: Option<u64>,
     memory_full: AtomicBool,
     /// Whether the leader, if it is another member, has little space.
@@ -68,8 +68,8 @@ pub(crate) struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// Creates the state for the disk of this data path, on which `limit` bytes are to stay free, and
-    /// for a process that is to use at most `most_memory` bytes. Without limits, it uses the defaults.
+    /// `limit` is the number of bytes that must stay free on the disk of the data path, and `max_memory_bytes` is the
+    /// memory that the process may use. `None` selects the default.
     pub(crate) fn new(
         data_path: PathBuf,
         limit: Option<u64>,
@@ -91,8 +91,7 @@ impl DiskSpace {
         space
     }
 
-    /// Measures regularly until the member stops. Calls `eased` when more events are accepted
-    /// again.
+    /// Measures periodically until the member stops. Calls `on_recovery` when more kinds of events are accepted again.
     pub(crate) async fn watch(self: Arc<Self>, eased: impl Fn()) {
         loop {
             tokio::time::sleep(INTERVAL).await;
@@ -248,7 +247,7 @@ impl DiskSpace {
     }
 }
 
-/// Whether a process uses too much memory, given whether it did `before`.
+/// Whether a process uses too much memory. `before` is the previous result, for hysteresis.
 fn exceeds(used: u64, most: u64, before: bool) -> bool {
     used > if before { most - most / MARGIN } else { most }
 }
@@ -271,8 +270,8 @@ fn next(before: SpaceLevel, free: u64, limit: u64) -> SpaceLevel {
     }
 }
 
-/// Whether an event unlists something, or only keeps the records of such events. A read-only member must accept them all,
-/// because consumers would otherwise keep dialling nsqds that have gone.
+/// Whether an event unlists something, or only does the bookkeeping for such events. A read-only member must accept all
+/// of them, because consumers would otherwise keep dialling nsqds that are gone.
 fn is_removal(event: &Event) -> bool {
     matches!(
         event,

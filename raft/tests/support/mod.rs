@@ -54,7 +54,7 @@ pub fn run(test: impl Future<Output = ()> + Send + 'static) {
     }
 }
 
-/// Repeats the question until the answer is `Some`.
+/// Polls until the condition returns `Some`.
 pub async fn wait_for<T>(what: &str, mut question: impl FnMut() -> Option<T>) -> T {
     let begun = Instant::now();
     loop {
@@ -66,13 +66,13 @@ pub async fn wait_for<T>(what: &str, mut question: impl FnMut() -> Option<T>) ->
     }
 }
 
-/// Repeats the question until the answer is true.
+/// Polls until the condition is true.
 pub async fn wait_until(what: &str, mut question: impl FnMut() -> bool) {
     wait_for(what, || question().then_some(())).await;
 }
 
-/// Repeats a barrier until it succeeds: on a busy machine, rounds may have been failing for
-/// seconds, and then it fails at once.
+/// Retries a barrier until it succeeds. On a busy machine, rounds may have been failing for seconds, and the barrier
+/// then fails immediately.
 pub async fn barrier(member: &Registry) {
     let begun = Instant::now();
     while let Err(error) = member.barrier(DEADLINE).await {

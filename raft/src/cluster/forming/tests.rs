@@ -1,4 +1,4 @@
-//! Tests how a member forms or joins a cluster, with scripted answers from the others.
+//! Tests how a member bootstraps or joins a cluster, with scripted responses from the other members.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -16,7 +16,7 @@ use crate::peer::server::{Seats, Server, Service};
 const CLUSTER: u128 = 7;
 const REMOTE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
 
-/// Another member, with its answers to Hello and Join.
+/// Another member, with its responses to Hello and Join.
 struct Other {
     me: Me,
     hello: Mutex<HelloAnswer>,
@@ -90,7 +90,7 @@ fn node(name: &str) -> PeerNode {
     }
 }
 
-/// The answer of a member of a cluster that c leads, in which a has this instance.
+/// The response of a member of a cluster that c leads, in which a has this instance.
 fn formed(name: &str, instance_of_a: u128) -> HelloAnswer {
     let a = PeerNode {
         instance: instance_of_a,
@@ -108,7 +108,7 @@ fn formed(name: &str, instance_of_a: u128) -> HelloAnswer {
     }
 }
 
-/// Members b and c (or whatever answers at their addresses), as reached by a.
+/// Members b and c (or whatever responds at their addresses), as reached by a.
 struct World(BTreeMap<String, Arc<Server<Other>>>);
 
 impl World {
@@ -204,7 +204,7 @@ async fn a_member_recovers_its_place_in_the_cluster_it_helped_to_form() {
     assert_eq!((own.cluster, own.id), (CLUSTER, 1));
 }
 
-/// Beside a cluster, the lists of new members need not be the same: each is admitted by itself.
+/// If a cluster exists, the lists of new members may differ, because each member is admitted separately.
 #[tokio::test(start_paused = true)]
 async fn new_members_of_a_cluster_may_have_different_lists() {
     let mut other_list = fresh("b");
@@ -244,7 +244,7 @@ async fn the_reason_for_waiting_is_shown() {
     }
 }
 
-/// It was first started without --initial-cluster, so it had no peer port.
+/// The member was first started without `--initial-cluster`, so it had no peer port.
 #[tokio::test(start_paused = true)]
 async fn a_member_that_was_started_alone_can_be_corrected() {
     let mut alone = formed("c", 99);

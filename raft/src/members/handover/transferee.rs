@@ -1,8 +1,9 @@
 //! Chooses the next leader, for every transfer whose target no operator has named.
 //!
-//! All other voters are probed at once. Those that are stopping, are fenced, lack space, or have a hanging disk are left
-//! out. Of the others, the first to acknowledge a trial entry wins: that takes a round trip and the usual time of its disk
-//! sync. So the choice waits neither for dead members nor for slow ones, unless there is no better one.
+//! All other voters are probed concurrently. Voters that are shutting down, fenced, low on space, or have a hanging
+//! disk are left out. Of the remaining voters, the first to acknowledge a probe entry wins, which takes a round trip
+//! plus its usual fsync time. So the choice waits neither for dead members nor for slow ones, unless there is no better
+//! one.
 
 use std::time::Duration;
 
@@ -19,8 +20,8 @@ const MAX_LAG: u64 = 16;
 /// Voters whose disks take longer than this are considered equally slow.
 const TRIAL_ENTRY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the voter that should lead next; `None` if none can take writes. `timeout` is the deadline for a request that
-/// needs no disk, and `lag` tells how many entries a member lacks.
+/// Returns the voter that should lead next; `None` if none can accept writes. `timeout` applies to requests that need
+/// no disk, and `lag` returns how many entries a member lacks.
 pub(super) async fn choose_transferee(
     view: &View,
     peers: &PeerClient,
@@ -38,7 +39,7 @@ pub(super) async fn choose_transferee(
         }
         let peers = peers.clone();
         probes.spawn(async move {
-            // A member that is stopping or fenced declines this.
+            // A member that is shutting down or fenced rejects this request.
             let disk = peers.call(id, &node, AskDisk, timeout).await;
             if !disk.is_ok_and(DiskState::takes_writes) {
                 return None;

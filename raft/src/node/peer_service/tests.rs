@@ -1,4 +1,4 @@
-//! Tests when a follower answers, with a real log on a disk that syncs only when the test lets it.
+//! Tests when a follower responds, with a real log on a disk that syncs only when the test lets it.
 
 use std::pin::pin;
 use std::sync::mpsc::{self, Receiver, Sender};
@@ -18,7 +18,7 @@ use crate::consensus::state_machine::StateMachine;
 use crate::testing::{node, peers, run_in_real_time, speakers};
 use crate::types::{Entry, LeaderId, LogId, Vote};
 
-/// Longer than any answer takes that does not wait for the disk.
+/// Longer than any response takes that does not wait for the disk.
 const MOMENT: Duration = Duration::from_millis(100);
 
 /// Member 1 of three, which follows member 2 and has entry 1.
@@ -126,7 +126,7 @@ fn entries_are_acknowledged_when_they_are_durable() {
         let early = tokio::time::timeout(MOMENT, answer.as_mut()).await;
         assert!(early.is_err(), "answered before the sync: {early:?}");
         assert_eq!(scene.store.log().last_index(), Some(3), "they can be read");
-        // A repeated request is not answered earlier either.
+        // A retried request gets no earlier response either.
         let repeated = scene.append(entries(1, 2));
         tokio::time::timeout(MOMENT, repeated).await.unwrap_err();
         drop(disk);

@@ -1,9 +1,10 @@
 //! Decides which side continues after the history of a cluster has forked. The other side rejoins as new members.
 //!
-//! Members that were restored from older copies may elect a leader while those that remember more are away. From that
-//! election on, the two logs cannot be merged: see
-//! [`Lineage::has_forked`](crate::peer::identity::lineage::Lineage::has_forked). A member that has forked and a peer that
-//! remembers its earlier history refuse each other's connections. The first row that applies ends that:
+//! Members that were restored from older copies may elect a leader while the members with newer records are down. From
+//! that election on, the two logs cannot be merged: see
+//! [`BootHistory::has_forked`](crate::peer::identity::lineage::Lineage::has_forked). A member that has forked and a
+//! peer with a record of its earlier history reject each other's connections. The first row that applies resolves the
+//! conflict:
 //!
 //! | the member that has forked | result |
 //! |---|---|
@@ -11,9 +12,9 @@
 //! | has no leader, and the peer leads | it rejoins |
 //! | otherwise | both wait: neither side may have a quorum yet |
 //!
-//! A member that rejoins keeps its data in a directory of the data path. If only members meet that remember nothing
-//! against each other, a fork is not noticed here. Then the [verification](crate::watch::verification) after each
-//! start keeps the side without a majority from answering as current, and an operator has to set its data aside.
+//! A member that rejoins keeps its old data in a directory of the data path. A fork is not detected here if no member
+//! has a conflicting record of another. The [verification](crate::watch::verification) after each start then keeps the
+//! side without a majority from serving linearizable reads, and an operator has to set its data aside.
 
 use std::collections::BTreeSet;
 use std::sync::Weak;
@@ -34,8 +35,9 @@ use crate::peer::message::Hello;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Whether the cluster continues with this member's history, and the client has one that it has forked from. A
-    /// client that is no member here is never told so: it may belong to a majority that this one knows nothing of.
+    /// Whether the cluster continues with this member's history, and the client has the history from which this member
+    /// has forked. A client that is not in the local membership is never told so, because it may belong to a majority
+    /// that this member knows nothing of.
     pub(in crate::node) fn supersedes(&self, introduction: &Introduction) -> bool {
         let (Some(client), Some(known)) = (introduction.from.place, &introduction.known) else {
             return false;
@@ -64,7 +66,7 @@ pub(in crate::node) async fn watch_forks(node: Weak<Node>) {
     }
 }
 
-/// Bans this process if it has forked from a peer that leads.
+/// Fences this process if it has forked from a peer that leads.
 pub(super) async fn yield_to_leader(hello: &Hello, peers: &PeerClient) {
     for ForkedPeer { party, address } in peers.me().take_forked_peers() {
         let answer = peers.ask(&address, hello.clone(), FIRST_ANSWER).await.ok();

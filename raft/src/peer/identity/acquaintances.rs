@@ -1,8 +1,8 @@
-//! Remembers which processes speak for the other members, and what they have promised. PURE.
+//! Records, for each other member, which process was verified and what that process has acknowledged. PURE.
 //!
-//! Of two processes with the same node id, at most one may vote, acknowledge or lead. A member
-//! accepts only the process that answers at the member's address, and only if that process
-//! remembers everything that this member remembers of it.
+//! Of two processes with the same node id, at most one may vote, acknowledge entries or lead. A member accepts only the
+//! process that responds at the peer's address, and only if that process's data path covers everything that this member
+//! has recorded of the peer.
 
 use std::collections::BTreeMap;
 
@@ -19,9 +19,9 @@ pub(crate) struct Acquaintance {
     pub(crate) name: String,
     /// The address at which it was reached.
     pub(crate) address: String,
-    /// The start id of the process that was reached there.
+    /// The boot id of the process that was reached there.
     pub(crate) start: u64,
-    /// The promises of that process to this member.
+    /// What that process has acknowledged to this member.
     pub(crate) promised: Promises,
 }
 
@@ -30,8 +30,8 @@ pub(crate) struct Acquaintance {
 pub(crate) struct Stored(BTreeMap<MemberId, Acquaintance>);
 
 impl Stored {
-    /// Decodes the members as stored now, or up to format 8 of the data path: without the candidate of each
-    /// promise, so that indexes of one term cannot be compared.
+    /// Decodes the current format, or the format that was used up to format 8 of the data path. The old watermarks have
+    /// no candidate, so their indexes cannot be compared within a term.
     pub(crate) fn decode(bytes: &[u8]) -> raftlookupd_storage::Result<Stored> {
         type Earlier = BTreeMap<MemberId, (String, String, u64, u64, u64)>;
         let what = "the peers of a member";
@@ -58,7 +58,7 @@ impl Stored {
     }
 }
 
-/// Those members, and the processes that were reached since this process started.
+/// The stored peers, and the processes that were verified since this process started.
 #[derive(Debug, Default)]
 pub(crate) struct Acquaintances {
     stored: Stored,
@@ -89,7 +89,7 @@ impl Acquaintances {
         self.stored.0.iter().map(|(id, met)| (*id, met))
     }
 
-    /// The facts that a member must remember, given its incarnation in the registry.
+    /// The record that a member's data path must cover. `incarnation` is the member's incarnation in the registry.
     pub(crate) fn known(&self, id: MemberId, incarnation: u64) -> Option<Known> {
         let met = self.get(id)?;
         Some(Known {
@@ -100,13 +100,13 @@ impl Acquaintances {
         })
     }
 
-    /// Whether this process speaks for the member.
+    /// Whether the process with this boot id is the verified process of the member.
     pub(crate) fn speaks(&self, id: MemberId, start: u64) -> bool {
         self.reached.get(&id) == Some(&start)
     }
 
-    /// Records the process that was reached at a member's address and passed the memory check.
-    /// Returns whether it is new, and must be stored before the process is accepted.
+    /// Records the process that was reached at a member's address and passed the rollback check. Returns whether the
+    /// record is new. A new record must be stored before the process is accepted.
     pub(crate) fn note(&mut self, id: MemberId, start: u64, name: &str, address: &str) -> bool {
         let met = self.get(id);
         let same = met.filter(|met| met.start == start);
@@ -123,12 +123,12 @@ impl Acquaintances {
         true
     }
 
-    /// Accepts a recorded process. Its predecessor no longer speaks for the member.
+    /// Marks a recorded process as verified. Its predecessor is no longer accepted.
     pub(crate) fn reached(&mut self, id: MemberId, start: u64) {
         self.reached.insert(id, start);
     }
 
-    /// Records the promises of the process that speaks for a member. Returns whether they are new.
+    /// Raises the watermark of a member's verified process. Returns whether the watermark has changed.
     pub(crate) fn promised(&mut self, id: MemberId, promised: Promises) -> bool {
         let Some(met) = self.stored.0.get_mut(&id) else {
             return false;

@@ -1,13 +1,12 @@
 //! Identifies the two ends of a connection to each other, before anything else is exchanged.
 //!
-//! The client sends an [`Introduction`], the server answers with a [`Welcome`]. Each consists of a
-//! magic number, the protocol version, a length and an encoded value, together at most [`LONGEST`]
-//! bytes. So an unknown client can make this member read and hold only that much, and after the
-//! handshake messages need no addresses: sender and recipient are known.
+//! The client sends a [`HandshakeRequest`], and the server replies with a [`HandshakeResponse`]. Each consists of a
+//! magic number, the protocol version, a length and an encoded value, together at most [`MAX_HANDSHAKE_BYTES`]. So an
+//! unknown client can make this member buffer only that much. After the handshake, messages need no addresses, because
+//! sender and recipient are known.
 //!
-//! Members of neighbouring versions can talk to each other during a rolling upgrade: the client
-//! first tries its newest format, and tries again with the server's if that is an older one it
-//! supports.
+//! Members of adjacent releases can communicate during a rolling upgrade. The client first tries its newest protocol
+//! version, and retries with the server's version if that is an older one that it supports.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -48,28 +47,28 @@ const SECRET_REFUSAL_FORMAT: u8 = 5;
 const UPGRADE_ADVICE: &str = "Upgrade a cluster one release at a time: all members must run 0.2.0 before one of them \
     runs a later release";
 
-/// The longest introduction or welcome.
+/// Limits the size of a handshake request or response.
 pub(crate) const LONGEST: usize = 1024;
 
-/// Stands in the place of the format when a process asks for a proof of the cluster's secret, which
-/// comes before the introductions. Members without a secret refuse it with
-/// [`ConnectionRefusal::OneSecret`], earlier versions as another format.
+/// Takes the place of the protocol version in the messages that authenticate with the cluster secret, which precede the
+/// handshake. Members without a secret reject it with [`ConnectionRefusal::SecretOnOneSide`], and earlier releases as
+/// an unsupported version.
 pub(crate) const PROOF: u8 = 129;
 
-/// Size of the magic, the format and the length.
+/// Size of the magic number, the protocol version and the length.
 const PRELUDE: usize = MAGIC.len() + 1 + 2;
 
-/// The longest name of a member, so that an introduction has room for it.
+/// Limits the name of a member, so that it fits into a handshake request.
 const LONGEST_NAME: usize = 255;
 
-/// The longest address and reason in a refusal, so that a welcome has room for them.
+/// Limit the address and the reason in a refusal, so that they fit into a handshake response.
 const LONGEST_ADDRESS: usize = 300;
 const LONGEST_REASON: usize = 200;
 
-/// Deadline for the handshake, after which the connection is closed.
+/// Timeout for the handshake, after which the connection is closed.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(5);
 
-/// A member's place in a cluster.
+/// Identifies a member by its cluster and its node id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Place {
     /// The cluster's id.
@@ -78,7 +77,7 @@ pub(crate) struct Place {
     pub(crate) id: MemberId,
 }
 
-/// One end of a connection. The name comes early, so that a packet capture shows the sender.
+/// The identity of one end of a connection. The name comes early, so that a packet capture shows the sender.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Party {
     /// Its feature level.
@@ -87,10 +86,10 @@ pub(crate) struct Party {
     pub(crate) name: String,
     /// Random; chosen once for each data path.
     pub(crate) instance: u128,
-    /// Chosen at each start of the process: see [`start_id`](super::lineage::start_id).
+    /// Chosen at each start of the process: see [`new_boot_id`](super::lineage::new_boot_id).
     pub(crate) start: u64,
-    /// Its place in a cluster, if any. Sent as soon as the identity is read, before the member has
-    /// loaded.
+    /// The member's cluster and node id, if it has joined one. Sent as soon as the identity file is read, before the
+    /// member has loaded.
     pub(crate) place: Option<Place>,
     /// The version of its software.
     pub(crate) software: String,
@@ -114,18 +113,18 @@ pub(crate) struct Introduction {
     pub(crate) to: Option<Recipient>,
     /// The kind of messages that the connection is for.
     pub(crate) class: Class,
-    /// What the client remembers of the member that it expects.
+    /// The client's record of the intended recipient.
     pub(crate) known: Option<Known>,
 }
 
-/// The answer to an [`Introduction`].
+/// The server's response to a [`HandshakeRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Welcome {
     /// The server.
     pub(crate) from: Party,
     /// The reason why the connection is refused; `None` if it is accepted.
     pub(crate) refused: Option<ConnectionRefusal>,
-    /// What the server remembers of the client.
+    /// The server's record of the client.
     pub(crate) known: Option<Known>,
 }
 
@@ -149,7 +148,7 @@ pub(crate) enum ConnectionRefusal {
          with `raftlookupd recover --set-aside`, and start it again"
     )]
     ForeignCluster,
-    /// The address leads to another member than the intended one.
+    /// The address leads to a different member than the intended one.
     #[error("the address leads to member {id}")]
     OtherMember {
         /// The member at that address.
@@ -164,19 +163,19 @@ pub(crate) enum ConnectionRefusal {
         /// The client's node id.
         id: MemberId,
     },
-    /// The client's data path lacks something that the server remembers of it.
+    /// The client's data path was rolled back: it does not cover the server's record of it.
     #[error(
         "its data path is an older copy: it has forgotten votes or log entries that this member \
          remembers"
     )]
     SenderForgot,
-    /// The server's data path lacks something that the client remembers of it.
+    /// The server's data path was rolled back: it does not cover the client's record of it.
     #[error(
         "the data path there is an older copy: it has forgotten votes or log entries that its peers \
          remember"
     )]
     ReceiverForgot,
-    /// Another process with the client's node id and data path answers at the member's address.
+    /// Another process with the client's node id and instance responds at the member's address.
     #[error(
         "another process of member {id} answers at {address}: one of the two runs on a copy of the \
          other's data path, and must be stopped"
@@ -184,11 +183,10 @@ pub(crate) enum ConnectionRefusal {
     Copy {
         /// The node id of both processes.
         id: MemberId,
-        /// The address at which the other one answers.
+        /// The address at which the other process responds.
         address: String,
     },
-    /// No process answers at the member's address, so the client cannot be verified to be the
-    /// member.
+    /// The server could not reach the member at its address, so it cannot verify that the client is that member.
     #[error(
         "member {id} is recorded at {address}, but cannot be reached there: {reason}. If it has \
          moved, that is recorded once the leader has reached it"
@@ -207,7 +205,7 @@ pub(crate) enum ConnectionRefusal {
          --cluster-secret-file"
     )]
     OneSecret,
-    /// The server has forgotten what the client remembers of it, and continues with a majority that does not mind.
+    /// The server does not cover the client's record of it, but continues with a majority that has no such record.
     #[error(
         "their histories have forked: a majority was restored from older copies and has continued from there. \
          The member that was not restored rejoins as a new one"
@@ -215,10 +213,10 @@ pub(crate) enum ConnectionRefusal {
     Forked,
 }
 
-/// The reason why this process must not speak for its member.
+/// The reason why this process is fenced, and must not act for its member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum SpeakerBan {
-    /// Its data path is older than a peer remembers.
+    /// Its data path was rolled back: it does not cover a peer's record of it.
     Forgotten {
         /// The name of that peer.
         by: String,
@@ -228,7 +226,7 @@ pub(crate) enum SpeakerBan {
         /// The name of that peer.
         from: String,
     },
-    /// Another process answers at the member's address.
+    /// Another process responds at the member's address.
     Copy {
         /// The name of the peer that reports it.
         by: String,
@@ -238,7 +236,7 @@ pub(crate) enum SpeakerBan {
 }
 
 impl ConnectionRefusal {
-    /// Whether the refusal is normal while a cluster forms, and not worth a log line.
+    /// Whether the refusal is normal while a cluster bootstraps, and not worth a log line.
     pub(crate) fn is_passing(&self) -> bool {
         matches!(self, ConnectionRefusal::NoCluster)
     }
@@ -251,7 +249,7 @@ impl ConnectionRefusal {
         }
     }
 
-    /// The refusal with texts that fit into a welcome.
+    /// Truncates the texts in the refusal, so that they fit into a handshake response.
     pub(crate) fn shortened(mut self) -> Self {
         match &mut self {
             ConnectionRefusal::NotAtItsAddress {
@@ -267,7 +265,7 @@ impl ConnectionRefusal {
     }
 }
 
-/// Cuts a text off after at most this many bytes.
+/// Truncates a text to at most this many bytes, at a character boundary.
 fn shorten(text: &mut String, most: usize) {
     let end = (0..=most).rev().find(|end| text.is_char_boundary(*end));
     if text.len() > most {
@@ -282,16 +280,17 @@ pub(crate) enum Sender {
     Member {
         /// Its Raft node id.
         id: MemberId,
-        /// The start id of its process.
+        /// The boot id of its process.
         start: u64,
-        /// Whether this member knows it. It may have joined just now, or have been removed.
+        /// Whether the client is in the local membership. If not, it has just joined or was removed.
         known: bool,
     },
-    /// Any process: it may only ask for this member's identity.
+    /// Any other process. It may only send the requests that are open to non-members.
     Guest,
 }
 
-/// A peer that remembers a history of this member which [has forked](Lineage::has_forked) from its present one.
+/// A peer whose record of this member belongs to a history from which this member [has
+/// forked](BootHistory::has_forked).
 #[derive(Debug, Clone)]
 pub(crate) struct ForkedPeer {
     pub(crate) party: Party,
@@ -302,7 +301,7 @@ pub(crate) struct ForkedPeer {
 /// Returns the vote of the running member.
 type CurrentVote = dyn Fn() -> Option<LeaderId> + Send + Sync;
 
-/// This process, as it introduces itself.
+/// The identity of this process, and whether it is fenced.
 pub(crate) struct Me {
     name: String,
     instance: u128,
@@ -327,7 +326,7 @@ impl Me {
         Me::remembering(name, instance, lineage)
     }
 
-    /// A process that has just started on a data path with these recorded starts.
+    /// A process that has just started on a data path with this boot history.
     pub(crate) fn remembering(name: &str, instance: u128, lineage: Lineage) -> Result<Self> {
         if name.len() > LONGEST_NAME {
             return Err(Error::Membership(format!(
@@ -353,7 +352,7 @@ impl Me {
         self.incarnation.fetch_max(incarnation, Ordering::AcqRel);
     }
 
-    /// Whether the data path has everything that a peer remembers of this member.
+    /// Whether the data path has everything that a peer has recorded of this member.
     pub(crate) fn remembers(&self, known: &Known) -> bool {
         let other = self.place().is_none_or(|place| place.id != known.id);
         other
@@ -366,8 +365,8 @@ impl Me {
         let _ = self.vote.set(Box::new(vote));
     }
 
-    /// Whether the data path lacks something that a peer remembers, and has continued without it: see
-    /// [`Lineage::has_forked`].
+    /// Whether the data path lacks something that a peer has recorded, and has continued without it: see
+    /// [`BootHistory::has_forked`].
     pub(crate) fn has_forked(&self, known: &Known) -> bool {
         let vote = self.vote.get().and_then(|vote| vote());
         !self.remembers(known) && self.lineage.has_forked(known, vote)
@@ -391,13 +390,13 @@ impl Me {
         std::mem::take(&mut *peers).into_values().collect()
     }
 
-    /// Whether this member may vote for a candidate whose log ends here: see [`Lineage::may_elect`].
+    /// Whether this member may vote for a candidate whose log ends at `last`: see [`BootHistory::may_vote_for`].
     pub(crate) fn may_elect(&self, last: Option<LogId>) -> bool {
         self.lineage.may_elect(last)
     }
 
-    /// Records that this process must not speak for its member. The first reason is kept, except
-    /// that a running original takes precedence over the others.
+    /// Fences this process. The first reason is kept, except that a duplicate node takes precedence over the other
+    /// reasons.
     pub(crate) fn condemn(&self, verdict: SpeakerBan) {
         self.verdict.send_if_modified(|known| {
             let counts = match known {
@@ -414,12 +413,12 @@ impl Me {
         });
     }
 
-    /// The reason why this process must not speak for its member, once it is known.
+    /// Subscribes to the reason why this process is fenced.
     pub(crate) fn verdict(&self) -> watch::Receiver<Option<SpeakerBan>> {
         self.verdict.subscribe()
     }
 
-    /// Starts to introduce itself as this member. Only the first call has an effect.
+    /// Sets the cluster and node id that handshakes report. Only the first call has an effect.
     pub(crate) fn take_place(&self, place: Place) {
         let _ = self.place.set(place);
     }
@@ -429,20 +428,20 @@ impl Me {
         let _ = self.addresses.set(addresses);
     }
 
-    /// Whether a peer's judgement of this process counts. A copy of its data path that runs on another member's
-    /// machine judges as well, but it is the copy that is wrong there.
+    /// Whether a peer's response may fence this process. A duplicate of this member that runs at another member's
+    /// address rejects this process too, but in that case the duplicate is the one at fault.
     pub(crate) fn is_judged_by(&self, peer: &Party, address: &str) -> bool {
         let own = self.addresses.get();
         !self.is_twin(peer) || own.is_some_and(|own| own.iter().any(|own| own == address))
     }
 
-    /// Its place in a cluster, if any.
+    /// This member's cluster and node id, if it has joined a cluster.
     pub(crate) fn place(&self) -> Option<Place> {
         self.place.get().copied()
     }
 
-    /// Decides whether a connection is accepted, and as whose. `known` returns the instance that
-    /// the cluster has recorded for a member.
+    /// Decides whether to accept a connection, and identifies its caller. `known` returns the instance that the cluster
+    /// has recorded for a member.
     pub(crate) fn admit(
         &self,
         introduction: &Introduction,
@@ -487,7 +486,7 @@ impl Me {
             && other.start != me.start
     }
 
-    /// How this process introduces itself.
+    /// The identity that this process presents in handshakes.
     pub(crate) fn party(&self) -> Party {
         Party {
             name: self.name.clone(),
@@ -512,7 +511,7 @@ pub(crate) enum HandshakeError {
     /// The other side speaks TLS.
     #[error("only one of the two uses TLS: start all members with --peer-tls-cert, or none")]
     Tls,
-    /// The other side asks for a proof of a secret, and this process has none.
+    /// The other side wants to authenticate with a cluster secret, and this process has none.
     #[error("{}", ConnectionRefusal::OneSecret)]
     Secret,
     /// The other side speaks another version of the protocol.
@@ -525,7 +524,7 @@ pub(crate) enum HandshakeError {
     Garbled(String),
 }
 
-/// Sends an introduction or a welcome in this format.
+/// Sends a handshake request or response in this protocol version.
 pub(crate) async fn send(
     stream: &mut (impl AsyncWrite + Unpin),
     format: u8,
@@ -551,10 +550,10 @@ pub(crate) async fn send_bytes(
     stream.flush().await
 }
 
-/// The first byte of TLS: of a handshake, and of an alert.
+/// The first byte of a TLS handshake record, and of a TLS alert.
 const TLS: [u8; 2] = [0x16, 0x15];
 
-/// Receives the beginning of a message: its format, and the length of the rest.
+/// Receives the beginning of a message: its protocol version, and the length of its body.
 pub(crate) async fn receive_prelude(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> std::result::Result<(u8, usize), HandshakeError> {
@@ -571,8 +570,7 @@ pub(crate) async fn receive_prelude(
     Ok((format, usize::from(u16::from_be_bytes([high, low]))))
 }
 
-/// Reads the rest of a message that will be refused: closing a socket with unread bytes could
-/// discard the answer.
+/// Reads the body of a message that will be refused. Closing a socket with unread bytes could discard the response.
 pub(crate) async fn skip(stream: &mut (impl AsyncRead + Unpin), length: usize) -> io::Result<()> {
     let mut ignored = [0; LONGEST];
     match ignored.get_mut(..length) {
@@ -581,7 +579,7 @@ pub(crate) async fn skip(stream: &mut (impl AsyncRead + Unpin), length: usize) -
     }
 }
 
-/// Receives an introduction or a welcome, and its format. Reads no byte beyond it.
+/// Receives a handshake request or response, and its protocol version. Reads no byte beyond the message.
 pub(crate) async fn receive<T: DeserializeOwned>(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> std::result::Result<(u8, T), HandshakeError> {
@@ -611,7 +609,7 @@ pub(crate) async fn receive<T: DeserializeOwned>(
     Ok((format, value))
 }
 
-/// Whether these bytes are a welcome in [`SECRET_REFUSAL_FORMAT`] that asks for a cluster secret.
+/// Whether these bytes are a handshake response of [`SECRET_REFUSAL_VERSION`] that demands a cluster secret.
 fn is_secret_refusal(body: &[u8]) -> bool {
     type PartyWithoutLevel = (String, u128, u64, Option<Place>, String);
     let welcome = decode::<(PartyWithoutLevel, _, Option<Known>)>("a handshake", body);

@@ -1,53 +1,54 @@
-//! Detects a data path that was restored from an older copy, by the starts that it remembers. PURE.
+//! Detects a data path that was rolled back to an older copy, by the history of its boots. PURE.
 //!
-//! A member makes promises: votes that it has granted, entries that it has acknowledged. A data
-//! path restored from an older copy has forgotten some of them, but looks intact. So every start
-//! chooses a unique id, and records it with the promises found on disk. Peers remember the id of
-//! the process that they last talked to, and what it promised them. If a data path does not know of
-//! these, it has forgotten them.
+//! Raft requires that a member never loses a vote that it has granted or an entry that it has acknowledged (thesis,
+//! 3.8). A data path that was restored from an older copy has lost some of them, but looks intact. So every boot
+//! chooses a unique id, and records the id with the [watermark](AckWatermark) that it finds on disk. Peers record the
+//! boot id of the process that they last talked to, and what that process acknowledged. A data path that does not cover
+//! such a record was rolled back.
 //!
-//! Two cases go unnoticed: promises of the last two seconds before the only witness crashed, and promises made only to
-//! members that are lost.
+//! Two cases go undetected: acknowledgements in the last two seconds before their only witness crashed, and
+//! acknowledgements made only to members that are lost.
 //!
-//! A data path can learn its promises again if all other voters are there: see [`Lineage::relearn`]. That is only safe
-//! while its log is a part of theirs, which ends with its first election: see [`Lineage::has_forked`].
+//! A rolled-back data path can recover if all other voters are reachable: see [`BootHistory::relearn`]. That is safe
+//! only while its log is a part of their logs, which is no longer true after its first election: see
+//! [`BootHistory::has_forked`].
 
 use raftlookupd_storage::registry::values::{MemberId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
 use crate::types::{LeaderId, LogId};
 
-/// The most starts remembered. A peer that has been out of contact for all of them takes the data
-/// path for a copy.
+/// Limits the length of the history. A peer that was out of contact for this many boots mistakes the data path for a
+/// rolled-back one.
 const MOST_STARTS: usize = 20_000;
 
-/// The number of random bits in a start id.
+/// The number of random bits in a boot id.
 const RANDOM_BITS: u32 = 20;
 
-/// The id of a start: the wall clock, followed by random bits. A data path that was restored has forgotten the start
-/// that a peer remembers, and only this order tells which of its own starts came after that one. Ids of release 0.2.0
-/// are entirely random.
+/// Returns a boot id: the wall clock, followed by random bits. A restored data path lacks the boot that a peer has
+/// recorded, and only the order of the ids tells which of its own boots came later. The ids of release 0.2.0 are
+/// entirely random.
 pub(crate) fn start_id(wall_clock: UnixMillis, random: u64) -> u64 {
     (wall_clock << RANDOM_BITS) | (random % (1 << RANDOM_BITS))
 }
 
-/// A member's promises, ordered by age. The index is only compared under the same leader, since every
-/// later one may have replaced entries. One term can have several leaders, one after the other:
-/// openraft's `single-term-leader` is off.
+/// The latest vote and log position that a member has acknowledged. The log index is compared only under the same
+/// leader, since a later leader may have replaced entries. One term can have several successive leaders, because
+/// openraft's `single-term-leader` feature is off.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub(crate) struct Promises {
     /// The term of the last vote.
     pub(crate) term: u64,
-    /// The candidate that it was for.
+    /// The candidate that got the vote.
     pub(crate) candidate: MemberId,
     /// The log has all entries before this index.
     pub(crate) next: u64,
 }
 
 impl Promises {
-    /// The promise to support this candidate or leader, which includes all entries before an index.
+    /// The watermark of a vote for this candidate or leader, with all entries before `next_index`.
     pub(crate) fn to(candidate: LeaderId, next: u64) -> Promises {
         Promises {
             term: candidate.term,
@@ -60,36 +61,36 @@ impl Promises {
 /// One start of a process on this data path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Start {
-    /// See [`start_id`].
+    /// See [`new_boot_id`].
     id: u64,
-    /// The promises of earlier starts, as found on disk.
+    /// The watermark that earlier boots had left on disk.
     found: Promises,
 }
 
-/// The starts on a data path. The last one is this process.
+/// The boots of a data path. The last one is this process.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Lineage {
     starts: Vec<Start>,
-    /// The end of the newest log that there was when this data path learnt its promises again.
+    /// The end of the newest log among the voters when this data path relearned its history.
     relearnt: Option<LogId>,
 }
 
-/// What a peer remembers of a member.
+/// A peer's record of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Known {
     /// The member's id.
     pub(crate) id: MemberId,
-    /// The start that the peer last talked to.
+    /// The boot id of the process that the peer last talked to.
     pub(crate) start: u64,
-    /// The promises that this start made to the peer.
+    /// What that process acknowledged to the peer.
     pub(crate) promised: Promises,
     /// The member's incarnation in the registry.
     pub(crate) incarnation: u64,
 }
 
 impl Lineage {
-    /// The lineage stored up to format 8 of the data path: for each start its id, and the term and the next
-    /// index that it found. The candidates are unknown, so any promise of the same term counts as kept.
+    /// Converts the history that was stored up to format 8 of the data path: for each boot, its id and the term and
+    /// next index that it found. The candidates are unknown, so any watermark of the same term counts as covered.
     pub(crate) fn of_format_8(starts: Vec<(u64, u64, u64)>) -> Lineage {
         let starts = starts.into_iter().map(|(id, term, next)| {
             let candidate = MemberId::MAX;
@@ -106,7 +107,7 @@ impl Lineage {
         }
     }
 
-    /// Records a start, and the promises that it found.
+    /// Records a boot, and the watermark that it found on disk.
     pub(crate) fn begin(&mut self, id: u64, found: Promises) {
         self.starts.push(Start { id, found });
         if self.starts.len() > MOST_STARTS {
@@ -114,15 +115,14 @@ impl Lineage {
         }
     }
 
-    /// The id of the last start.
     pub(crate) fn current(&self) -> Option<u64> {
         self.starts.last().map(|start| start.id)
     }
 
-    /// Whether the data path has everything that a peer remembers of it. The promises of a start
-    /// must be on disk when the next one begins.
+    /// Whether the data path has everything that a peer has recorded of it. What one boot has acknowledged must be on
+    /// disk when the next boot begins.
     pub(crate) fn remembers(&self, known: &Known) -> bool {
-        // The last one: a start is repeated if its later promises were learnt again.
+        // Search from the end: relearning appends a boot id a second time.
         let position = self
             .starts
             .iter()
@@ -134,12 +134,12 @@ impl Lineage {
         later.take(1).all(|next| next.found >= known.promised)
     }
 
-    /// Whether this data path, which has forgotten something that a peer remembers, has voted since it was restored.
-    /// `vote` is that of the running member; `None` while it loads.
+    /// Whether this data path, which does not cover a peer's record, has voted since it was restored. `vote` is the
+    /// vote of the running member, or `None` while the member loads.
     ///
-    /// Every history that continues from a copy begins with an election, since a start ends any leadership. That
-    /// election may repeat a term of the forgotten history, with the same leader. The two logs then have different
-    /// entries with equal log ids, which Raft can neither notice nor repair.
+    /// Every history that continues from a copy begins with an election, since a restart ends any leadership. That
+    /// election may repeat a term of the lost history, with the same leader. The two logs then have different entries
+    /// with equal log ids, which Raft can neither detect nor repair.
     pub(crate) fn has_forked(&self, known: &Known, vote: Option<LeaderId>) -> bool {
         let Some(current) = self.starts.last() else {
             return false;
@@ -149,8 +149,8 @@ impl Lineage {
         (voted.term, voted.candidate) > (restored.found.term, restored.found.candidate)
     }
 
-    /// The earliest start that is known to lack what a peer remembers. `None` if the starts do not show it, as when the
-    /// wall clock was set back.
+    /// The earliest boot that is known not to cover a peer's record. `None` if the history does not show it, for
+    /// example because the wall clock was set back.
     fn first_start_after_restore(&self, known: &Known) -> Option<&Start> {
         if let Some(position) = self
             .starts
@@ -169,12 +169,12 @@ impl Lineage {
             .last()
     }
 
-    /// Learns again what was forgotten, from all other voters: the starts that they remember, and the end of
-    /// the newest log among them. The new vote must be for a later term than any of theirs.
+    /// Recovers from a rollback with what all other voters know: the boot ids that they have recorded, and the end of
+    /// the newest log among them. The new vote must have a later term than any of their votes.
     ///
-    /// Whatever this member had voted, its candidate knows a term as late. Whatever it had acknowledged for a
-    /// quorum, the newest log has. So it keeps its promises if it neither votes in those terms again, nor
-    /// [for a candidate](Self::may_elect) that lacks a part of that log.
+    /// Whichever vote this member has lost, the candidate knows a term at least as late. Whichever entry it has
+    /// acknowledged for a quorum, the newest log has the entry. So Raft stays safe if this member neither votes in
+    /// those terms again, nor votes [for a candidate](Self::may_vote_for) that lacks a part of that log.
     pub(crate) fn relearn(
         &mut self,
         starts: impl IntoIterator<Item = u64>,
@@ -187,7 +187,7 @@ impl Lineage {
         self.relearnt = self.relearnt.max(newest);
     }
 
-    /// Whether this member may vote for a candidate whose log ends here, itself included.
+    /// Whether this member may vote for a candidate, including itself, whose log ends at `last`.
     pub(crate) fn may_elect(&self, last: Option<LogId>) -> bool {
         last >= self.relearnt
     }
@@ -258,7 +258,7 @@ mod tests {
         let mut copy = Lineage::default();
         copy.begin(id(10), Promises::default());
         copy.begin(id(20), promises(1, 1, 5));
-        // The peer remembers a later start, or more of the start during which the copy was taken.
+        // The peer has recorded a later boot, or a later watermark of the boot during which the copy was taken.
         for known in [
             known(id(30), promises(3, 1, 9)),
             known(id(20), promises(2, 1, 9)),
@@ -284,7 +284,7 @@ mod tests {
         let mut lineage = Lineage::default();
         lineage.begin(11, promises(1, 1, 5));
         assert!(lineage.may_elect(None));
-        // One peer remembers a later promise of that start, another one a later start.
+        // One peer has recorded a later watermark of that boot, and another peer a later boot.
         lineage.begin(12, promises(1, 1, 5));
         let forgotten = [known(11, promises(6, 1, 90)), known(17, promises(7, 2, 95))];
         assert!(!forgotten.iter().any(|known| lineage.remembers(known)));
@@ -293,7 +293,7 @@ mod tests {
         assert!(forgotten.iter().all(|known| lineage.remembers(known)));
         assert!(!lineage.may_elect(id(1, 4)) && !lineage.may_elect(id(7, 93)));
         assert!(lineage.may_elect(id(7, 94)) && lineage.may_elect(id(8, 3)));
-        // A later, older one changes nothing.
+        // Relearning again from an older log changes nothing.
         lineage.relearn([], promises(9, 1, 0), id(2, 7));
         assert!(!lineage.may_elect(id(7, 93)));
     }

@@ -1,6 +1,6 @@
-//! Lets an attacker carry all messages between members that know the secret. It records, replays,
-//! reflects, reorders and changes them, and delivers them to any connection. It never makes an end
-//! accept what its counterpart has not sent at that place.
+//! Simulates an attacker who relays all messages between members that know the secret. The attacker records, replays,
+//! reflects, reorders and changes messages, and delivers them to any connection. No end may ever accept a record that
+//! its counterpart has not sent at that position.
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -15,7 +15,7 @@ fn secret(lines: &[&str]) -> ClusterSecret {
     ClusterSecret::parse(&lines.join("\n")).unwrap()
 }
 
-/// How far an end has come.
+/// The progress of one end through the protocol.
 enum State {
     /// The client has sent its nonce, or the server waits for one.
     Begun,
@@ -75,7 +75,7 @@ impl Party {
         Some(Wire::Record(record, tag))
     }
 
-    /// Handles a message as the real ends do, and returns the answer.
+    /// Handles a message as the real ends do, and returns the response.
     fn receive(&mut self, wire: Wire) -> Option<Wire> {
         let state = std::mem::replace(&mut self.state, State::Closed);
         match (self.end, state, wire) {
@@ -131,8 +131,8 @@ fn forge(said: &[Vec<Wire>], random: &mut StdRng) -> Wire {
     wire
 }
 
-/// Three clients dial three servers. The attacker mostly delivers what the other end has said, so
-/// that connections get somewhere. Returns the number of ends that have accepted a record.
+/// Three clients dial three servers. The attacker mostly delivers what the other end has sent, so that connections make
+/// progress. Returns the number of ends that have accepted a record.
 fn attack(seed: u64) -> usize {
     let mut random = StdRng::seed_from_u64(seed);
     let ends = [End::Client, End::Server].into_iter().cycle().take(6);
@@ -191,7 +191,7 @@ fn an_attacker_can_only_deliver_or_withhold() {
     );
 }
 
-/// Whether a member with these lines can dial one with those.
+/// Whether a client and a server with these secret files authenticate each other.
 fn reaches(client: &[&str], server: &[&str]) -> bool {
     let (ours, theirs) = ([1; SIZE], [2; SIZE]);
     let session = secret(client).dialled(&ours, &theirs);
@@ -261,7 +261,7 @@ fn a_file_with_a_comment_is_refused() {
 }
 
 mod proof {
-    //! Tests the proof between ends with the same, another, and no secret.
+    //! Tests authentication between ends with the same secret, different secrets, and no secret.
 
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 

@@ -36,12 +36,12 @@ fn instance(id: MemberId) -> u128 {
     u128::from(id) * 10
 }
 
-/// Answers at once, except for ReadIndex, which waits until the test releases it.
+/// Responds immediately, except to ReadIndex, which waits until the test releases it.
 struct Answers {
     me: Arc<Me>,
     released: Semaphore,
     answered: AtomicUsize,
-    /// Time that each answer takes.
+    /// Time that each response takes.
     latency: OnceLock<Duration>,
 }
 
@@ -311,7 +311,7 @@ async fn an_abandoned_short_request_keeps_its_connection() {
         let question = std::pin::pin!(call(&client, ReadIndex { leader: LEADER }));
         tokio::time::timeout(SOON / 2, question).await.unwrap_err();
     }
-    // While the answer is due, another connection is used, then the first one again.
+    // While the response is outstanding, another connection is used, and then the first one again.
     assert!(call(&client, FOLLOWING).await.unwrap());
     assert_eq!(world.dialled(), 2);
     world.server.service().released.add_permits(1);
@@ -334,7 +334,7 @@ async fn requests_share_few_connections_while_the_peer_is_prompt() {
     world.server.service().released.add_permits(50);
     assert!(call(&client, FOLLOWING).await.unwrap());
     assert_eq!(world.dialled(), 2);
-    // A connection whose peer owes an answer for longer is not used.
+    // A connection whose response is outstanding for too long is not used.
     for _ in 0..4 {
         call(&client, ReadIndex { leader: LEADER })
             .await
@@ -428,7 +428,7 @@ async fn dialling_outlives_the_call_that_began_it() {
     assert_eq!(world.dialled(), 1);
 }
 
-/// The network between them may lose long packets.
+/// The network between the members may drop large packets.
 #[tokio::test(start_paused = true)]
 async fn the_connection_after_a_late_answer_sends_short_packets() {
     let world = World::new();
@@ -453,11 +453,11 @@ async fn the_connection_after_a_late_answer_sends_short_packets() {
 async fn a_distant_peer_is_reached() {
     let distant = SOON * 3 / 5;
     reach(distant, SOON / 2, true).await;
-    // An answer that takes longer than dialling arrives when the peer is called again.
+    // If the response takes longer than dialling, the peer is reached by the next call.
     reach(distant, SOON * 9 / 10, false).await;
 }
 
-/// Connecting and an answer each fit into the deadline, but not both.
+/// Connecting and the response each fit into the timeout, but not both together.
 async fn reach(distant: Duration, latency: Duration, at_once: bool) {
     let world = World::new();
     let (server, seats) = (world.server.clone(), world.seats.clone());

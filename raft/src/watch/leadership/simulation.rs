@@ -56,7 +56,7 @@ struct Event {
 #[derive(Clone, Copy, PartialEq)]
 struct Entry {
     id: LogId,
-    /// Whether it needs a long packet.
+    /// Whether the entry needs a large packet.
     long: bool,
     /// The membership that is in effect with this entry.
     membership: Membership,
@@ -95,13 +95,13 @@ struct Process {
     /// What waits for the next sync of the log.
     unsynced: Vec<Act>,
     estimate: SyncEstimate,
-    /// The durable end of the log, as of the last write of the mark.
+    /// The durable end of the log, as of the last write of the hard state.
     marked: usize,
     contacts: BTreeMap<MemberId, LastContact>,
     matching: Vec<usize>,
     in_flight: Vec<Option<Time>>,
     committed: usize,
-    /// With the time at which it began.
+    /// The campaign, with the time at which it began.
     attempt: Option<(Time, Attempt)>,
     slowest: SlowestWrite,
     check: LeaderCheck,
@@ -144,7 +144,7 @@ struct Link {
     loss: f64,
     /// When it was cut.
     cut: Option<Time>,
-    /// Long packets disappear.
+    /// Large packets are dropped.
     is_narrow: bool,
     /// Connections that are opened in this direction carry nothing, as behind a firewall. Those that the other member
     /// opens still work.
@@ -164,9 +164,9 @@ struct World {
     load: Time,
     /// Whether the clients pause.
     is_idle: bool,
-    /// The share of entries that need a long packet.
+    /// The share of entries that need a large packet.
     long: f64,
-    /// Whether candidates ask first. Without that, the runs must fail.
+    /// Whether candidates use Pre-Vote. Without it, the runs must fail.
     asks: bool,
     committed: Vec<Entry>,
     /// What has happened: leaders, and each client's successes and failures.
@@ -407,7 +407,7 @@ impl World {
         });
     }
 
-    /// Writes the mark if it lags, or if the disk must be probed.
+    /// Writes the hard state if it lags, or if the disk must be probed.
     fn mark(&mut self, member: usize) {
         let Member {
             process, durable, ..
@@ -432,7 +432,7 @@ impl World {
         waiting.max(micros(process.estimate.get()))
     }
 
-    /// Whether messages do not arrive. A connection also breaks if its answers do not.
+    /// Whether messages do not arrive. A connection also breaks if its responses do not.
     fn is_cut(&self, from: usize, to: usize) -> bool {
         let back = self.links[to][from].cut;
         self.links[from][to].cut.is_some() || back.is_some_and(|cut| self.now - cut > SECOND / 2)

@@ -1,4 +1,4 @@
-//! Tests the batcher, with a leader whose answers the test controls.
+//! Tests the batcher, with a leader whose responses the test controls.
 
 use raftlookupd_storage::event::Proposal;
 use raftlookupd_storage::registry::db::Note;
@@ -245,7 +245,7 @@ fn a_request_that_no_client_waits_for_is_not_proposed_again() {
         // The first version was committed after all.
         outcome.send(Some(applied(&[]))).unwrap();
         awaited.await.unwrap();
-        // Nobody waits for the record of what has happened.
+        // No client waits for an event that records what has already happened.
         scene.batcher.record(create("recorded"), None).unwrap();
         let (_, outcome) = scene.next().await;
         outcome.send(None).unwrap();

@@ -1,14 +1,14 @@
-//! Models which process may speak for a member. Members are copied, restored, restarted and cut off
-//! at random, over a Raft that is simplified to whole logs.
+//! Models which process may act for a member. Members are copied, restored, restarted and partitioned at random, over a
+//! simplified Raft that replicates whole logs.
 //!
-//! At any time, at most one member is down, cut off or excluded. Only one member is ever restored
-//! from older copies (which have also forgotten what it knew of the others), except when several are
-//! at once. What members know of each other is stored at once (real members do that every two seconds).
-//! Under these conditions, no acknowledged write is lost, no term has two leaders, and nothing is accepted
-//! from a process that has forgotten a promise of its node.
+//! At any time, at most one member is down, partitioned or fenced. Only one particular member is restored from older
+//! copies, which also lack its records of the other members, except in the step that restores several members at once.
+//! Peer records are stored immediately, whereas real members store them every two seconds. Under these conditions, no
+//! acknowledged write is lost, no term has two leaders, and nothing is accepted from a process that has lost an
+//! acknowledgement of its node.
 //!
-//! If several members are restored at once, and meet before one of them leads, all of them serve again, and what
-//! a majority has is not lost. [`forks`] models those that do not meet first.
+//! If several members are restored at once and meet before one of them leads, all of them serve again, and no entry
+//! that a majority has is lost. [`forks`] models restored members that do not meet first.
 
 mod forks;
 
@@ -28,11 +28,11 @@ enum Rules {
     All,
     /// No member dials back.
     NoAddress,
-    /// No member checks what a process remembers.
+    /// No member checks for rollbacks.
     NoMemory,
-    /// A member that has learnt its promises again votes for anyone.
+    /// A member that has relearned its history votes for any candidate.
     AnyCandidate,
-    /// A member that has learnt its promises again may vote in an earlier term.
+    /// A member that has relearned its history may vote in an earlier term.
     AnyTerm,
 }
 
@@ -68,7 +68,7 @@ impl Disk {
     }
 }
 
-/// Promises in a term, which has only one leader here.
+/// A watermark in a term. In this model, a term has only one leader.
 fn promises(term: u64, next: u64) -> Promises {
     Promises {
         term,
@@ -81,7 +81,7 @@ struct Process {
     node: usize,
     address: usize,
     alive: bool,
-    /// It was found to have forgotten something, or to be a copy.
+    /// Whether the process was found to be rolled back or a duplicate.
     out: bool,
     disk: Disk,
     peers: Acquaintances,
@@ -103,7 +103,7 @@ struct World {
     copies: Vec<(usize, Disk)>,
     acknowledged: Vec<u64>,
     leaders: BTreeMap<u64, usize>,
-    /// The promises of each node to processes that accepted it.
+    /// What each node has acknowledged to processes that accepted it.
     promised: Vec<Promises>,
 }
 
@@ -134,7 +134,7 @@ impl World {
         self.next
     }
 
-    /// Starts a process. It checks with every member it can reach before it participates.
+    /// Starts a process. Before it participates, it checks for a rollback with every member that it can reach.
     fn start(&mut self, node: usize, address: usize, mut disk: Disk) -> usize {
         let found = disk.promises();
         disk.lineage.begin(self.draw(), found);
@@ -157,7 +157,7 @@ impl World {
         new
     }
 
-    /// Asks all members that can be reached whether this process has forgotten anything.
+    /// Fences a process if any reachable member has a record that the process does not cover.
     fn judge(&mut self, process: usize) {
         for other in self.others(process) {
             if let Some(target) = self.reached(process, other)
@@ -189,7 +189,7 @@ impl World {
         (self.processes[target].alive && self.linked(from, target)).then_some(target)
     }
 
-    /// Whether a process has everything that a peer remembers of it.
+    /// Whether a process covers a peer's record of it.
     fn remembers(&self, peer: usize, subject: usize) -> bool {
         let (peer, subject) = (&self.processes[peer], &self.processes[subject]);
         let known = peer.peers.known(subject.node as u64, 0);
@@ -206,7 +206,7 @@ impl World {
         self.processes[to].peers.speaks(node, self.id(from))
     }
 
-    /// Records a process as the one that speaks for its node, durably.
+    /// Durably records a process as the verified process of its node.
     fn note(&mut self, at: usize, of: usize) {
         let (node, start) = (self.processes[of].node, self.id(of));
         let peers = &mut self.processes[at].peers;
@@ -252,7 +252,7 @@ impl World {
         .filter(|to| !self.processes[*to].out)
     }
 
-    /// Records that a process has accepted another's promise.
+    /// Records that one process has accepted an acknowledgement of another.
     fn accept(&mut self, by: usize, of: usize, promised: Promises) {
         let node = self.processes[of].node;
         let had = self.processes[of].disk.promises();
@@ -363,7 +363,7 @@ impl World {
         alive.map(|(index, _)| index).collect()
     }
 
-    /// The process that speaks for a node: not a clone.
+    /// The process at a node's recorded address, as opposed to a clone.
     fn member(&self, node: usize) -> Option<usize> {
         let target = self.at.get(&node).copied();
         target.filter(|target| self.processes[*target].alive)
@@ -394,7 +394,7 @@ impl World {
             19 if whole => self.restore_several(),
             _ => {}
         }
-        // They try all the time.
+        // Real members retry this continuously.
         for node in 0..NODES {
             if let Some(member) = self.member(node) {
                 self.relearn(member);
@@ -402,7 +402,7 @@ impl World {
         }
     }
 
-    /// Puts some members back to copies at once, each to one of its own.
+    /// Restores several members at once, each from one of its own copies.
     fn restore_several(&mut self) {
         let restored: Vec<usize> = (0..NODES).filter(|_| self.random.below(4) > 0).collect();
         let mut disks = Vec::new();
@@ -445,7 +445,7 @@ impl World {
         assert_eq!(out.count(), 0, "a member is excluded");
     }
 
-    /// A member that has forgotten promises learns them again, if all others are there and none leads.
+    /// A rolled-back member relearns its history if all other members are reachable and none leads.
     fn relearn(&mut self, process: usize) {
         let others = self.others(process);
         let others: Vec<usize> = others
@@ -497,7 +497,7 @@ impl World {
         self.start(node, node, disk);
     }
 
-    /// Starts a clone at an address of its own. A clone that is excluded stops.
+    /// Starts a clone at an address of its own. A clone that is fenced stops.
     fn clone_of(&mut self, one: usize) {
         let (node, disk) = (self.processes[one].node, self.stored(one));
         let address = NODES + self.processes.len();

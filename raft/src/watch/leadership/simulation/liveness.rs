@@ -117,7 +117,7 @@ impl World {
                 self.restart(member);
             }
             (Step::HandOver, _) if member != leader && is_running(member) => {
-                // With more voters, the heir waits for its turn, as after a resignation.
+                // With more voters, the transferee waits for its election timeout, as after a step-down.
                 if voters.len() > 3 {
                     self.give_up(leader);
                 } else {

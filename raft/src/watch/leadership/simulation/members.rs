@@ -53,7 +53,7 @@ impl World {
         });
     }
 
-    /// Asks the voters if it is time. Returns when to check again.
+    /// Campaigns if the election timeout has expired. Returns when to check again.
     pub(super) fn stand(&mut self, member: usize) -> Time {
         let situation = self.situation(member);
         let vote = situation.vote;
@@ -93,7 +93,7 @@ impl World {
         micros(self.rules.asks_again(&situation))
     }
 
-    /// Asks the voters that have not agreed yet.
+    /// Requests pre-votes from the voters that have not granted one yet.
     pub(super) fn ask(&mut self, member: usize) {
         let last = self.last_log(member);
         let Some((begun, attempt)) = &self.of(member).attempt else {
@@ -174,7 +174,7 @@ impl World {
         }
     }
 
-    /// Lets all voters try to do better than the leader.
+    /// Runs a commit probe at all voters.
     fn compare(&mut self, leader: usize) {
         self.of(leader).trial = Some(BTreeMap::new());
         self.try_commits(leader, leader);
@@ -250,7 +250,7 @@ impl World {
         }
     }
 
-    /// Says nothing until another member leads, or nobody wants to.
+    /// Sends nothing until another member leads, or the step-down times out.
     pub(super) fn give_up(&mut self, leader: usize) {
         let duration = micros(self.rules.resignation());
         let process = &mut self.members[leader].process;
@@ -264,7 +264,7 @@ impl World {
         });
     }
 
-    /// Hands over to an heir, which stands without asking.
+    /// Transfers leadership to a follower, which campaigns without a pre-vote.
     pub(super) fn hand_over(&mut self, leader: usize, heir: usize) {
         if !self.of(leader).leads {
             return;

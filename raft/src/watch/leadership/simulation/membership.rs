@@ -112,7 +112,7 @@ impl World {
         }
     }
 
-    /// Begins to take a member's vote. It runs on as a learner.
+    /// Begins to demote a voter. It keeps running as a learner.
     pub(super) fn remove(&mut self, leader: usize, member: usize) {
         if !self.membership(leader).is_joint() {
             self.change_members(leader, |membership| membership.voters[1] &= !(1 << member));

@@ -1,5 +1,5 @@
-//! openraft's core, elections and replication. A member's core does one thing at a time, and takes notes
-//! (ticks, answers) before messages.
+//! Models openraft's core, elections and replication. A member's core does one thing at a time, and handles
+//! notifications (ticks and responses) before messages.
 
 use std::collections::BTreeSet;
 
@@ -86,7 +86,7 @@ impl World {
             for voter in world.other_voters(member) {
                 world.request(member, voter, false, move |world| {
                     world.request_vote(voter, vote, last, move |world, granted, its_vote| {
-                        // openraft drops answers that take longer.
+                        // openraft drops responses that take longer.
                         if world.now - sent < LEASE - MS {
                             let answer = move |world: &mut World| {
                                 world.voted(member, voter, vote, granted, its_vote)
@@ -99,7 +99,7 @@ impl World {
         });
     }
 
-    /// A voter receives a request. The answer arrives at the candidate.
+    /// A voter receives a request. The response arrives at the candidate.
     pub(super) fn request_vote(
         &mut self,
         voter: usize,

@@ -1,4 +1,4 @@
-//! The faults, and what they may cost.
+//! Injects lasting faults, and limits the downtime and the elections that they may cause.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ enum Trouble {
     /// It is far from the others, in one or both directions.
     Late,
     Loss,
-    /// Long packets disappear.
+    /// Large packets are dropped.
     Narrow,
     Cut,
     /// It is cut off again and again.
@@ -276,7 +276,7 @@ fn a_follower_that_returns_does_not_depose_the_leader() {
     assert!(deposed.count() > 10, "without asking, it does");
 }
 
-/// The longest time between two writes when the leader dies or hands over.
+/// The longest time between two writes when the leader dies or transfers its leadership.
 fn pause(seed: u64, dies: bool) -> Time {
     let mut world = World::new(3, seed, 1.0, 0.3);
     world.load = 10 * MS;

@@ -1,10 +1,10 @@
-//! Plays the histories in which a simpler rule loses liveness. Each test names the wording that it refutes.
+//! Plays the histories in which a simpler rule loses liveness. Each test quotes the rule that it refutes.
 
 use super::liveness::LIMIT;
 use super::scenarios::check_seeds;
 use super::*;
 
-/// The time in which writes resume if a leader has to resign first.
+/// The time in which writes resume if a leader has to step down first.
 const AFTER_RESIGNATION: Time = 5 * SECOND;
 
 /// The time in which writes resume if nothing but an election is needed.
@@ -21,7 +21,7 @@ fn play<const FOLLOWERS: usize>(
     });
 }
 
-/// "A leader resigns if no quorum accepts its messages."
+/// "A leader steps down if no quorum accepts its messages."
 #[test]
 fn a_leader_that_nobody_can_call_resigns() {
     play(|world, leader, [a, b]| {
@@ -31,7 +31,7 @@ fn a_leader_that_nobody_can_call_resigns() {
     });
 }
 
-/// "A leader resigns if no quorum calls it."
+/// "A leader steps down if no quorum calls it."
 #[test]
 fn a_leader_that_reaches_only_one_follower_resigns() {
     play(|world, leader, [dead, faithful, a, b]| {
@@ -52,7 +52,7 @@ fn a_leader_that_reaches_one_follower_and_is_called_by_the_other_resigns() {
     });
 }
 
-/// "A leader that has resigned is silent until another member leads."
+/// "A leader that has stepped down is silent until another member leads."
 #[test]
 fn a_leader_with_the_longest_log_leads_on_after_its_resignation() {
     play(|world, leader, [a, b, c, faithful]| {
@@ -69,7 +69,7 @@ fn a_leader_with_the_longest_log_leads_on_after_its_resignation() {
     });
 }
 
-/// "A leader without a quorum serves nobody, so it may as well resign."
+/// "A leader without a quorum serves nobody, so it may as well step down."
 #[test]
 fn a_leader_that_nobody_hears_is_ready_when_a_follower_returns() {
     for outage in [2_500, 4_000, 7_000] {
@@ -97,7 +97,7 @@ fn members_that_the_majority_cannot_call_stand_last() {
     });
 }
 
-/// "An heir keeps the leadership for a minute."
+/// "A transferee keeps the leadership for a minute."
 #[test]
 fn an_heir_whose_disk_turns_slow_resigns() {
     play(|world, leader, [heir, other]| {
@@ -109,7 +109,8 @@ fn an_heir_whose_disk_turns_slow_resigns() {
     });
 }
 
-/// "A voter agrees only to candidates that are voters in its own log." And: "A member that no quorum calls does not stand."
+/// "A voter grants pre-votes only to candidates that are voters in its own log." And: "A member that no quorum calls
+/// does not campaign."
 #[test]
 fn a_voter_agrees_to_a_candidate_that_it_has_never_heard_of() {
     play(|world, leader, [absent, old]| {

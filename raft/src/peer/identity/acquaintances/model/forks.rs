@@ -1,8 +1,8 @@
 //! Models clusters of three and five members, any of which are restored from copies and then run without the others.
 //!
-//! Members start, stop, campaign and write at random, before and after the restore. In the end all of them run. No
-//! member ever continues a log that has other entries under the same ids, all serve again with the same log, and no
-//! write that was acknowledged after the restore is lost.
+//! Members start, stop, campaign and write at random, before and after the restore. In the end, all of them run. No
+//! member ever continues a log that has different entries under the same log ids, all members serve again with the same
+//! log, and no write that was acknowledged after the restore is lost.
 
 use std::collections::BTreeSet;
 
@@ -79,7 +79,7 @@ impl World {
         count * 2 > self.members.len()
     }
 
-    /// What a peer remembers of a member, if the member has forgotten it.
+    /// A peer's record of a member, if the member does not cover it.
     fn forgotten(&self, member: usize, peer: usize) -> Option<Known> {
         let known = self.members[peer].peers.known(member as u64, 0)?;
         (!self.members[member].disk.lineage.remembers(&known)).then_some(known)
@@ -147,7 +147,7 @@ impl World {
         }
     }
 
-    /// Acts on what a peer remembers of a member.
+    /// Fences one side if a member does not cover a peer's record of it.
     fn judge(&mut self, member: usize, peer: usize) {
         if self.members[member].state != State::Serves || self.forgotten(member, peer).is_none() {
             return;
@@ -167,7 +167,7 @@ impl World {
         self.members[banned].leads = false;
     }
 
-    /// Lets a banned member rejoin or learn its promises again, if it can.
+    /// Lets a fenced member rejoin or relearn its history, if it can.
     fn recover(&mut self, member: usize) {
         let all_run = self.members.iter().all(|one| one.state != State::Down);
         match (self.members[member].state, self.leader()) {
@@ -334,7 +334,7 @@ fn run(seed: u64, notices_forks: bool) {
     for _ in 0..2 {
         world.all().for_each(|member| world.stop(member));
         world.run_at_random();
-        // All meet, so that those that are not restored can notice the others.
+        // All members meet, so that those that are not restored have records with which to detect a rollback.
         world.settle();
         let newer = world.random.below(2 * size);
         if newer < size {
