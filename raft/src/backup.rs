@@ -100,11 +100,12 @@ async fn snapshot_that_has(raft: &Raft, wanted: LogId, begun: Instant) -> Result
 }
 
 fn check_time(begun: Instant) -> Result<()> {
-    match begun.elapsed() > PATIENCE {
-        true => Err(Error::StorageFailed(
+    if begun.elapsed() > PATIENCE {
+        Err(Error::StorageFailed(
             "no snapshot could be taken for a backup".into(),
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 

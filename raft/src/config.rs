@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use raftlookupd_storage::registry::values::UnixMillis;
 
 use crate::error::{Error, Result};
@@ -106,7 +107,7 @@ pub struct UnusableFiles(Arc<Mutex<BTreeMap<String, String>>>);
 impl UnusableFiles {
     /// Records why the file of a flag cannot be loaded; `None` clears the error.
     pub fn note(&self, flag: &str, reason: Option<String>) {
-        let mut reasons = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reasons = self.0.lock();
         match reason {
             Some(reason) => drop(reasons.insert(flag.into(), reason)),
             None => drop(reasons.remove(flag)),
@@ -114,7 +115,7 @@ impl UnusableFiles {
     }
 
     pub(crate) fn alarms(&self) -> Vec<Alarm> {
-        let reasons = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let reasons = self.0.lock();
         let alarm = |(flag, reason): (&String, &String)| Alarm::FileUnusable {
             flag: flag.clone(),
             reason: reason.clone(),
@@ -164,7 +165,7 @@ struct Wait {
 impl Startup {
     /// Records why the member is waiting, in one sentence that includes what the operator can do.
     pub(crate) fn waits(&self, reason: &str) {
-        let mut wait = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut wait = self.0.lock();
         let since = wait.as_ref().map_or_else(Instant::now, |wait| wait.since);
         let reason = reason.into();
         *wait = Some(Wait { reason, since });
@@ -172,13 +173,13 @@ impl Startup {
 
     /// Returns why the member is waiting and for how long; `None` if it is not waiting.
     pub fn reason(&self) -> Option<(String, Duration)> {
-        let wait = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let wait = self.0.lock();
         let wait = wait.as_ref()?;
         Some((wait.reason.clone(), wait.since.elapsed()))
     }
 
     /// Records that the member is no longer waiting.
     pub(crate) fn proceeds(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.0.lock() = None;
     }
 }

@@ -196,21 +196,21 @@ impl Alarm {
                     let difference = (&other.flag, &other.own, &other.its);
                     peers.entry(difference).or_default().push(&other.peer);
                 }
-                let differences = peers.iter().map(|((flag, own, its), peers)| {
-                    let peers = peers.join(", ");
-                    format!("{flag} is {own} at {member}, but {its} at {peers}")
-                });
-                differences.collect::<Vec<_>>().join("; ")
+                peers
+                    .iter()
+                    .map(|((flag, own, its), peers)| {
+                        let peers = peers.join(", ");
+                        format!("{flag} is {own} at {member}, but {its} at {peers}")
+                    })
+                    .collect::<Vec<_>>()
+                    .join("; ")
             }
             Alarm::WritesSlow { slowest, leader } => {
                 let took = for_people(*slowest);
-                let suspects = match leader == member {
-                    true => {
-                        format!("the disk of {leader}, the leader, and its links to the others")
-                    }
-                    false => {
-                        format!("the disk of {leader}, the leader, and the link between the two")
-                    }
+                let suspects = if leader == member {
+                    format!("the disk of {leader}, the leader, and its links to the others")
+                } else {
+                    format!("the disk of {leader}, the leader, and the link between the two")
                 };
                 format!("writes at {member} take {took}: check {suspects}")
             }

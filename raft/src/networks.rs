@@ -14,14 +14,15 @@ impl Networks {
     /// # Errors
     /// The invalid entry and its expected form.
     pub fn parse(text: &str) -> Result<Networks, String> {
-        let networks = text.split(',').map(|entry| {
-            let entry = entry.trim();
-            let network = parse_network(entry);
-            network.ok_or_else(|| {
-                format!("{entry:?} must be a network like 10.0.0.0/8, or an address")
+        text.split(',')
+            .map(|entry| {
+                let entry = entry.trim();
+                parse_network(entry).ok_or_else(|| {
+                    format!("{entry:?} must be a network like 10.0.0.0/8, or an address")
+                })
             })
-        });
-        networks.collect::<Result<_, _>>().map(Networks)
+            .collect::<Result<_, _>>()
+            .map(Networks)
     }
 
     /// Whether one of the networks contains this address.
@@ -67,8 +68,9 @@ mod tests {
             ("0.0.0.0/0", "2001:db8::1", false),
             ("::/0", "2001:db8::1", true),
         ] {
-            let found = Networks::parse(networks).unwrap();
-            let found = found.contains(address.parse().unwrap());
+            let found = Networks::parse(networks)
+                .unwrap()
+                .contains(address.parse().unwrap());
             assert_eq!(found, expected, "{address} in {networks}");
         }
     }

@@ -1,9 +1,10 @@
 //! Provides the interface that the rest of the program uses: write, barrier, read and status.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::feature_level::UNKNOWN;
 use raftlookupd_storage::registry::db::RegistrationDb;
@@ -174,14 +175,17 @@ impl Registry {
         // This also holds for a former leader, since nothing was committed without it while it had a quorum.
         let quorum_age = self.node.view.quorum_age();
         let age = since.map(|since| since.elapsed());
-        let known = match self.node.view.leads() {
-            true => quorum_age.or(age),
-            false => age.into_iter().chain(quorum_age).min(),
+        let known = if self.node.view.leads() {
+            quorum_age.or(age)
+        } else {
+            age.into_iter().chain(quorum_age).min()
         };
         known.unwrap_or_else(|| {
-            let recorded = self.node.state.read(RegistrationDb::time);
-            let missed = recorded.map(|at| self.now().saturating_sub(at));
-            missed.map_or_else(|| self.node.barrier.age(), Duration::from_millis)
+            self.node
+                .state
+                .read(RegistrationDb::time)
+                .map(|at| self.now().saturating_sub(at))
+                .map_or_else(|| self.node.barrier.age(), Duration::from_millis)
         })
     }
 
@@ -236,18 +240,22 @@ impl Registry {
         let metrics = self.node.raft.metrics().borrow().clone();
         let (voters, contacts) = (self.node.view.settled_voters(), self.node.peers.contacts());
         let software = self.node.levels.software();
-        let members = self.node.view.nodes().into_iter();
-        let members = members.map(|(id, node)| MemberStatus {
-            id,
-            joined: !node.is_announced(),
-            name: node.name,
-            peer_address: node.address,
-            tcp_address: self.node.reports.tcp_address(id),
-            voter: voters.contains(&id),
-            version: software.get(&id).map(|its| its.version.clone()),
-            feature_level: software.get(&id).map_or(UNKNOWN, |its| its.level),
-            last_contact: contacts.last(id).responded.map(|at| at.elapsed()),
-        });
+        let members = self
+            .node
+            .view
+            .nodes()
+            .into_iter()
+            .map(|(id, node)| MemberStatus {
+                id,
+                joined: !node.is_announced(),
+                name: node.name,
+                peer_address: node.address,
+                tcp_address: self.node.reports.tcp_address(id),
+                voter: voters.contains(&id),
+                version: software.get(&id).map(|its| its.version.clone()),
+                feature_level: software.get(&id).map_or(UNKNOWN, |its| its.level),
+                last_contact: contacts.last(id).responded.map(|at| at.elapsed()),
+            });
         let (pending_events, committed_events) = self.node.batcher.counts();
         let applied = self.node.state.point();
         let contact = &self.node.leader_contact;
@@ -296,8 +304,11 @@ impl Registry {
         let status = self.status();
         let progress = progress.filter(|_| status.leader.is_some());
         let surveyed = progress.is_some();
-        let progress = progress.into_iter().flatten().map(|one| (one.id, one));
-        let progress: BTreeMap<MemberId, Progress> = progress.collect();
+        let progress: BTreeMap<MemberId, Progress> = progress
+            .into_iter()
+            .flatten()
+            .map(|one| (one.id, one))
+            .collect();
         let contacts = self.node.peers.contacts();
         let answers = |id| {
             let contact = contacts.get(id);
@@ -306,24 +317,30 @@ impl Registry {
                     contact.last.responded.is_some() && contact.failures == 0
                 })
         };
-        let members = status.members.into_iter().map(|member| {
-            let known = progress.get(&member.id);
-            MemberHealth {
-                id: member.id,
-                name: member.name,
-                address: member.peer_address,
-                answers: answers(member.id),
-                refuses: contacts.get(member.id).and_then(|contact| contact.refuses),
-                role: Role::of(member.joined, member.voter),
-                lag: known.and_then(|known| known.lag),
-                heard: known.and_then(|known| known.heard),
-                version: member.version,
-                feature_level: member.feature_level,
-            }
-        });
-        let members: Vec<MemberHealth> = members.collect();
-        let heard = members.iter().filter(|member| member.is_heard());
-        let heard: BTreeSet<MemberId> = heard.map(|member| member.id).collect();
+        let members: Vec<MemberHealth> = status
+            .members
+            .into_iter()
+            .map(|member| {
+                let known = progress.get(&member.id);
+                MemberHealth {
+                    id: member.id,
+                    name: member.name,
+                    address: member.peer_address,
+                    answers: answers(member.id),
+                    refuses: contacts.get(member.id).and_then(|contact| contact.refuses),
+                    role: Role::of(member.joined, member.voter),
+                    lag: known.and_then(|known| known.lag),
+                    heard: known.and_then(|known| known.heard),
+                    version: member.version,
+                    feature_level: member.feature_level,
+                }
+            })
+            .collect();
+        let heard: BTreeSet<MemberId> = members
+            .iter()
+            .filter(|member| member.is_heard())
+            .map(|member| member.id)
+            .collect();
         Health {
             id: status.id,
             leader: status.leader,
@@ -349,8 +366,8 @@ impl Registry {
     fn voter_change(&self) -> Option<VoterChange> {
         let (change, nodes) = (self.node.view.voter_change()?, self.node.view.nodes());
         let names = |ids: &BTreeSet<MemberId>, without: &BTreeSet<MemberId>| {
-            let ids = ids.difference(without);
-            ids.filter_map(|id| Some(nodes.get(id)?.name.clone()))
+            ids.difference(without)
+                .filter_map(|id| Some(nodes.get(id)?.name.clone()))
                 .collect()
         };
         Some(VoterChange {

@@ -88,10 +88,12 @@ pub fn restore<R: Read>(backup: Backup<R>, plan: &Plan) -> Result<Restored> {
     let origin = backup.origin().clone();
     let decoded = backup.load()?;
     let mark = AppliedMark::decode(&decoded.mark)?;
-    let last = mark.last_applied.filter(|last| last.index == origin.index);
-    let last = last.ok_or_else(|| {
-        Error::Membership("the backup's header names a different log entry".into())
-    })?;
+    let last = mark
+        .last_applied
+        .filter(|last| last.index == origin.index)
+        .ok_or_else(|| {
+            Error::Membership("the backup's header names a different log entry".into())
+        })?;
     let known = Known {
         membership: &mark.membership,
         last: decoded.db.last_member(),
@@ -266,8 +268,11 @@ mod tests {
         // An id that is neither in the membership nor in the registry was never used.
         let known = last_known.max(members.last_key_value().map(|(id, _)| *id));
         ever.retain(|id| Some(*id) <= known);
-        let removed = members.keys().copied();
-        let removed = removed.filter(|_| random.random_bool(0.2)).collect();
+        let removed = members
+            .keys()
+            .copied()
+            .filter(|_| random.random_bool(0.2))
+            .collect();
         Before {
             origin: Origin {
                 cluster: random.random(),
@@ -334,14 +339,16 @@ mod tests {
                 assert_eq!(made.id_of(name).unwrap(), *id);
                 assert_eq!(node.address, plan.members[name]);
                 assert!(instances.insert(node.instance), "seed {seed}");
-                let old = before.membership.nodes();
-                let old: Vec<MemberId> = old
+                let old: Vec<MemberId> = before
+                    .membership
+                    .nodes()
                     .filter(|(id, node)| node.name == name && !before.removed.contains(id))
                     .map(|(id, _)| *id)
                     .collect();
-                match old.is_empty() {
-                    true => assert!(!before.ever.contains(id), "seed {seed}: {name} is {id}"),
-                    false => assert!(old.contains(id), "seed {seed}: {name} is {id}"),
+                if old.is_empty() {
+                    assert!(!before.ever.contains(id), "seed {seed}: {name} is {id}")
+                } else {
+                    assert!(old.contains(id), "seed {seed}: {name} is {id}")
                 }
             }
         }

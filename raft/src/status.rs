@@ -128,8 +128,11 @@ impl Measures {
         let progress = node.changes().local_progress();
         let heard = |ago: Option<Duration>| ago.is_some_and(|ago| ago <= SILENT);
         let failure_tolerance = progress.as_ref().map(|progress| {
-            let heard = progress.iter().filter(|member| heard(member.heard));
-            let heard: BTreeSet<MemberId> = heard.map(|member| member.id).collect();
+            let heard: BTreeSet<MemberId> = progress
+                .iter()
+                .filter(|member| heard(member.heard))
+                .map(|member| member.id)
+                .collect();
             node.view.failure_tolerance(&heard)
         });
         let lag = |id| {

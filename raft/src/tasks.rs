@@ -83,8 +83,10 @@ mod tests {
         let mut tasks = Tasks::default();
         let mut failure = async |spawn: fn(&mut Tasks)| {
             spawn(&mut tasks);
-            let failed = timeout(Duration::from_secs(60), tasks.failed()).await;
-            failed.unwrap_or_default().replace(module_path!(), "")
+            timeout(Duration::from_secs(60), tasks.failed())
+                .await
+                .unwrap_or_default()
+                .replace(module_path!(), "")
         };
         assert_eq!(failure(|_| {}).await, "");
         assert_eq!(failure(|tasks| tasks.spawn(pending())).await, "");

@@ -19,9 +19,12 @@ fn remove(member: &str, force: bool) -> MembershipChange {
 }
 
 fn voters(at: &Registry) -> Vec<String> {
-    let members = at.status().members.into_iter();
-    let voters = members.filter(|member| member.voter);
-    voters.map(|member| member.name).collect()
+    at.status()
+        .members
+        .into_iter()
+        .filter(|member| member.voter)
+        .map(|member| member.name)
+        .collect()
 }
 
 #[test]
@@ -110,15 +113,18 @@ fn any_member_can_be_removed_and_its_id_is_not_reused() {
         let (leader, followers) = parted(&members);
         let name = |member: &Registry| member.status().name;
         let (first, second) = (name(&followers[0]), name(&leader));
-        let refused = change(&followers[1], remove(&first, false)).await;
-        let refused = refused.unwrap_err().to_string();
+        let refused = change(&followers[1], remove(&first, false))
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(
             refused.contains("Add a member first, or repeat it with --force"),
             "{refused}"
         );
         change(&followers[1], remove(&first, true)).await.unwrap();
-        let failed = tokio::time::timeout(DEADLINE, followers[0].failed()).await;
-        let failed = failed.unwrap();
+        let failed = tokio::time::timeout(DEADLINE, followers[0].failed())
+            .await
+            .unwrap();
         assert!(matches!(&failed, Error::Removed(_)), "{failed}");
 
         // The leader itself.
@@ -158,8 +164,11 @@ fn leadership_is_transferred_to_the_named_member() {
             let done = change(&followers[0], transfer).await.unwrap();
             assert_eq!(done.id, before.id);
             let heir_leads = || {
-                let leaders = members.iter().map(|(_, member)| member.status().leader);
-                leaders.into_iter().all(|leads| leads == Some(before.id))
+                members
+                    .iter()
+                    .map(|(_, member)| member.status().leader)
+                    .into_iter()
+                    .all(|leads| leads == Some(before.id))
             };
             wait_until("all follow the heir", heir_leads).await;
             barrier(&leader).await;
@@ -200,8 +209,10 @@ fn a_leader_transfers_leadership_before_it_stops() {
         for (_, member) in &members {
             // The transferee's first message may reach the third member a little later.
             let another = || {
-                let led_by = member.status().leader;
-                led_by.is_some_and(|id| id != leader.member_id())
+                member
+                    .status()
+                    .leader
+                    .is_some_and(|id| id != leader.member_id())
             };
             wait_until("another member leads", another).await;
             assert_eq!(member.status().term, term + 1, "there was one election");

@@ -98,11 +98,13 @@ pub(crate) async fn with_others(
 /// The lists are compared only if no member belongs to a cluster. Such a member may have been restarted with any list,
 /// and the fresh members are about to join it.
 fn all_fresh<'a>(me: &Hello, answers: &'a Answers) -> Result<Option<Vec<&'a HelloAnswer>>> {
-    let there = answers.iter().filter_map(|(name, answer)| {
-        let answer = answer.as_ref().ok()?;
-        Some((name, answer))
-    });
-    let there: Vec<_> = there.collect();
+    let there: Vec<_> = answers
+        .iter()
+        .filter_map(|(name, answer)| {
+            let answer = answer.as_ref().ok()?;
+            Some((name, answer))
+        })
+        .collect();
     if there.iter().any(|(_, answer)| answer.belongs_to.is_some()) {
         return Ok(None);
     }
@@ -116,20 +118,24 @@ fn all_fresh<'a>(me: &Hello, answers: &'a Answers) -> Result<Option<Vec<&'a Hell
 /// Describes the members that keep this one from bootstrapping or joining a cluster, with their addresses and the
 /// reasons.
 fn missing(me: &Hello, answers: &Answers) -> String {
-    let missing = me.initial.iter().filter_map(|(name, address)| {
-        let why = match answers.get(name)? {
-            Err(error) => error.to_string(),
-            Ok(answer) if answer.formed.is_some() => {
-                "its cluster has no leader: see `raftlookupd status` there".into()
-            }
-            Ok(answer) if answer.belongs_to.is_some() => {
-                "it belongs to a cluster, and is still loading".into()
-            }
-            Ok(_) => return None,
-        };
-        Some(format!("{name} at {address}: {why}"))
-    });
-    let missing = missing.collect::<Vec<_>>().join(", ");
+    let missing = me
+        .initial
+        .iter()
+        .filter_map(|(name, address)| {
+            let why = match answers.get(name)? {
+                Err(error) => error.to_string(),
+                Ok(answer) if answer.formed.is_some() => {
+                    "its cluster has no leader: see `raftlookupd status` there".into()
+                }
+                Ok(answer) if answer.belongs_to.is_some() => {
+                    "it belongs to a cluster, and is still loading".into()
+                }
+                Ok(_) => return None,
+            };
+            Some(format!("{name} at {address}: {why}"))
+        })
+        .collect::<Vec<_>>()
+        .join(", ");
     match me.initial.first() {
         // Every member responds.
         Some((first, address)) if missing.is_empty() => {
@@ -141,17 +147,20 @@ fn missing(me: &Hello, answers: &Answers) -> String {
 
 /// Describes what to do about members that do not respond. The other reasons already include a remedy.
 fn next_step(answers: &Answers) -> String {
-    let silent = answers.iter().filter_map(|(name, answer)| {
-        matches!(answer, Err(CallError::Refused | CallError::Lost(_))).then_some(&**name)
-    });
-    let silent: Vec<&str> = silent.collect();
+    let silent: Vec<&str> = answers
+        .iter()
+        .filter_map(|(name, answer)| {
+            matches!(answer, Err(CallError::Refused | CallError::Lost(_))).then_some(&**name)
+        })
+        .collect();
     if silent.is_empty() {
         return String::new();
     }
     let mut present = answers.values().flatten();
-    let why = match present.any(|answer| answer.belongs_to.is_some()) {
-        true => "",
-        false => ": the first start needs all members of --initial-cluster",
+    let why = if present.any(|answer| answer.belongs_to.is_some()) {
+        ""
+    } else {
+        ": the first start needs all members of --initial-cluster"
     };
     format!(". Start {}, or check the network{why}", silent.join(", "))
 }
@@ -251,8 +260,10 @@ async fn join(
 /// same ids.
 fn found(me: &Hello, others: &[&HelloAnswer]) -> OwnMembership {
     let instance = |name: &str| {
-        let other = others.iter().find(|answer| answer.me.name == name);
-        other.map_or(me.instance, |answer| answer.me.instance)
+        others
+            .iter()
+            .find(|answer| answer.me.name == name)
+            .map_or(me.instance, |answer| answer.me.instance)
     };
     let members = (1..).zip(&me.initial).map(|(id, (name, address))| {
         let node = PeerNode {
@@ -288,8 +299,9 @@ fn check_list(name: &str, me: &Hello, answer: &HelloAnswer) -> Result<()> {
         return Ok(());
     }
     let only_in = |whose: String, list: &[(String, String)], other: &[(String, String)]| {
-        let only = list.iter().filter(|listed| !other.contains(listed));
-        let only: Vec<_> = only
+        let only: Vec<_> = list
+            .iter()
+            .filter(|listed| !other.contains(listed))
             .map(|(name, address)| format!("{name}={address}"))
             .collect();
         (!only.is_empty()).then(|| format!(". Only {whose} has {}", only.join(",")))

@@ -2,9 +2,9 @@
 //! is stepping down. Also tracks whether this member is stepping down itself.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::Notify;
 
@@ -30,34 +30,30 @@ pub(crate) struct LeaderContact {
 impl LeaderContact {
     /// When the local registry last included everything that a leader with a quorum had committed.
     pub(crate) fn current(&self) -> Option<Instant> {
-        *self.current.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.current.lock()
     }
 
     /// Records that the local registry included everything committed at that moment.
     pub(crate) fn record_current(&self, at: Instant) {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock();
         *current = current.max(Some(at));
     }
 
     /// The leader, if its last status said that it has lost its quorum.
     pub(crate) fn isolated(&self) -> Option<MemberId> {
-        *self.isolated.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.isolated.lock()
     }
 
     /// Records whether a leader says that it has lost its quorum.
     pub(crate) fn record_isolation(&self, leader: MemberId, is_isolated: bool) {
-        let mut isolated = self.isolated.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut isolated = self.isolated.lock();
         *isolated = is_isolated.then_some(leader);
     }
 
     /// Waits until a leader announces that it is stepping down.
     pub(crate) async fn goodbye(&self) -> Goodbye {
         loop {
-            let leaving = self
-                .leaving
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .take();
+            let leaving = self.leaving.lock().take();
             if let Some(goodbye) = leaving {
                 return goodbye;
             }
@@ -67,7 +63,7 @@ impl LeaderContact {
 
     /// Records a leader's announcement that it is about to step down.
     pub(crate) fn record_goodbye(&self, goodbye: Goodbye) {
-        *self.leaving.lock().unwrap_or_else(PoisonError::into_inner) = Some(goodbye);
+        *self.leaving.lock() = Some(goodbye);
         self.goodbye.notify_one();
     }
 
@@ -96,11 +92,11 @@ struct Period(Mutex<Option<Instant>>);
 impl Period {
     fn begin(&self, duration: Duration) {
         let end = Instant::now().checked_add(duration);
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = end;
+        *self.0.lock() = end;
     }
 
     fn lasts(&self) -> bool {
-        let end = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let end = *self.0.lock();
         end.is_some_and(|end| Instant::now() < end)
     }
 }

@@ -50,8 +50,8 @@ impl Levels {
         if needed <= feature_level::FIRST || needed <= (self.used)() {
             return Ok(());
         }
-        let members = self.of_members();
-        let members = members
+        let known = self.of_members();
+        let members = known
             .iter()
             .map(|(name, level)| (name.as_str(), level.unwrap_or(MIN_PEER_LEVEL)));
         feature_level::check(needed, members).map_err(Error::TooNew)
@@ -61,15 +61,20 @@ impl Levels {
     fn of_members(&self) -> Vec<(String, Option<Level>)> {
         let software = self.software();
         let level = |id| software.get(&id).map(|software| software.level);
-        let nodes = self.view.nodes().into_iter();
-        nodes.map(|(id, node)| (node.name, level(id))).collect()
+        self.view
+            .nodes()
+            .into_iter()
+            .map(|(id, node)| (node.name, level(id)))
+            .collect()
     }
 
     /// Whether the version of every member that has joined is known.
     pub(crate) fn are_known(&self) -> bool {
         let software = self.software();
-        let mut nodes = self.view.nodes().into_iter();
-        nodes.all(|(id, node)| node.is_announced() || software.contains_key(&id))
+        self.view
+            .nodes()
+            .into_iter()
+            .all(|(id, node)| node.is_announced() || software.contains_key(&id))
     }
 }
 

@@ -82,9 +82,10 @@ impl View {
     /// (openraft keeps naming a leader until it learns of another.)
     pub(crate) fn confirmed_leader(&self) -> Option<MemberId> {
         let heard = self.contacts.leader_heard();
-        let confirmed = match self.leads() {
-            true => self.leads_with_quorum(self.lost_after),
-            false => heard.is_some_and(|heard| heard.elapsed() < self.lost_after),
+        let confirmed = if self.leads() {
+            self.leads_with_quorum(self.lost_after)
+        } else {
+            heard.is_some_and(|heard| heard.elapsed() < self.lost_after)
         };
         self.leader().filter(|_| confirmed)
     }
@@ -159,8 +160,10 @@ impl View {
     /// All members, learners included.
     pub(crate) fn nodes(&self) -> BTreeMap<MemberId, PeerNode> {
         self.with_membership(|membership| {
-            let nodes = membership.nodes();
-            nodes.map(|(id, node)| (*id, node.clone())).collect()
+            membership
+                .nodes()
+                .map(|(id, node)| (*id, node.clone()))
+                .collect()
         })
     }
 
@@ -220,12 +223,18 @@ impl View {
     /// they have none now.
     pub(crate) fn failure_tolerance(&self, members: &BTreeSet<MemberId>) -> usize {
         self.with_membership(|membership| {
-            let configs = membership.membership().get_joint_config().iter();
-            let spare = configs.map(|voters| {
-                let present = voters.intersection(members).count();
-                present.saturating_sub(majority(voters.len()))
-            });
-            spare.min().unwrap_or(0)
+            membership
+                .membership()
+                .get_joint_config()
+                .iter()
+                .map(|voters| {
+                    voters
+                        .intersection(members)
+                        .count()
+                        .saturating_sub(majority(voters.len()))
+                })
+                .min()
+                .unwrap_or(0)
         })
     }
 

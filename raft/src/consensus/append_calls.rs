@@ -12,11 +12,12 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use parking_lot::Mutex;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
@@ -230,9 +231,9 @@ impl Heartbeats {
 
     /// Sends a heartbeat soon, or when an earlier one completes. Of the waiting heartbeats, only the latest is sent.
     pub(crate) fn beat<E: Send + 'static>(&self, request: Append, caller: &Arc<Caller<E>>) {
-        let mut calls = locked(&self.calls);
+        let mut calls = self.calls.lock();
         while calls.try_join_next().is_some() {}
-        let mut next = locked(&self.next);
+        let mut next = self.next.lock();
         next.request = Some(request);
         if next.awaited || calls.len() == MOST {
             return;
@@ -244,7 +245,7 @@ impl Heartbeats {
         calls.spawn(async move {
             let signalled = tokio::time::timeout(PAUSE, read_signal.notified()).await;
             let mut request = {
-                let mut next = locked(&next);
+                let mut next = next.lock();
                 next.awaited = false;
                 next.take()
             };
@@ -256,14 +257,14 @@ impl Heartbeats {
                 if let Ok(Appended::HigherVote(vote)) = caller(heartbeat).await {
                     higher.send_replace(Some(vote));
                 }
-                request = locked(&next).take();
+                request = next.lock().take();
             }
         });
     }
 
     /// Drops the waiting heartbeat, because entries that carry the same information are about to be sent.
     fn supersede(&self) {
-        let mut next = locked(&self.next);
+        let mut next = self.next.lock();
         if next.sent.is_some_and(|sent| sent.elapsed() < MEASURED) {
             next.request = None;
         }
@@ -289,10 +290,6 @@ impl Heartbeats {
     }
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// One signal per follower, which is notified when the follower's reads wait for the commit index. Clones share the
 /// signals.
 #[derive(Clone, Default)]
@@ -301,7 +298,7 @@ pub(crate) struct ReadSignals(Arc<Mutex<BTreeMap<MemberId, Arc<Notify>>>>);
 impl ReadSignals {
     /// The signal of one follower. A notification is kept until a task waits for it.
     pub(crate) fn of(&self, follower: MemberId) -> Arc<Notify> {
-        let mut signals = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut signals = self.0.lock();
         signals.entry(follower).or_default().clone()
     }
 }
@@ -340,7 +337,7 @@ mod tests {
             let follower = asked.clone();
             let caller = move |request: Append| -> Calling<String> {
                 let (answer, answered) = oneshot::channel();
-                follower.lock().unwrap().push(Asked {
+                follower.lock().push(Asked {
                     entries: request.entries.len(),
                     committed: request.leader_commit,
                     answer: Some(answer),
@@ -378,22 +375,22 @@ mod tests {
 
         /// The number of entries in each call.
         fn calls(&self) -> Vec<usize> {
-            let asked = self.asked.lock().unwrap();
+            let asked = self.asked.lock();
             asked.iter().map(|asked| asked.entries).collect()
         }
 
         fn committed(&self, call: usize) -> Option<LogId> {
-            self.asked.lock().unwrap()[call].committed
+            self.asked.lock()[call].committed
         }
 
         async fn answers(&self, call: usize, outcome: Outcome) {
-            let answer = self.asked.lock().unwrap()[call].answer.take();
+            let answer = self.asked.lock()[call].answer.take();
             answer.unwrap().send(outcome).unwrap();
             self.pass_time().await;
         }
 
         fn is_dropped(&self, call: usize) -> bool {
-            let asked = self.asked.lock().unwrap();
+            let asked = self.asked.lock();
             asked[call].answer.as_ref().unwrap().is_closed()
         }
     }
@@ -487,7 +484,7 @@ mod tests {
         assert_eq!(scene.attempt(upto(7)).await, None);
         scene.answers(0, Ok(Appended::Success)).await;
         assert_eq!(scene.attempt(upto(7)).await, success());
-        scene.asked.lock().unwrap().clear();
+        scene.asked.lock().clear();
         assert_eq!(scene.attempt(upto(7)).await, None);
         scene
     }
@@ -517,7 +514,7 @@ mod tests {
         assert_eq!(scene.calls().len(), 6);
         drop(scene.calls);
         tokio::task::yield_now().await;
-        let asked = scene.asked.lock().unwrap();
+        let asked = scene.asked.lock();
         let mut waiting = asked.iter().filter_map(|asked| asked.answer.as_ref());
         assert!(waiting.all(oneshot::Sender::is_closed));
     }
@@ -527,7 +524,7 @@ mod tests {
         let mut scene = acknowledged().await;
         scene.answers(0, Ok(Appended::Success)).await;
         assert_eq!(scene.attempt(upto(7)).await, success());
-        scene.asked.lock().unwrap().clear();
+        scene.asked.lock().clear();
         assert_eq!(scene.ask(heartbeat(6)), success());
         assert_eq!(scene.ask(heartbeat(7)), success());
         settle().await;

@@ -29,7 +29,10 @@ pub(crate) struct SyncFailed(String);
 
 /// The durable index of one log, and the WAL that measures the syncs. Clones share the index.
 #[derive(Clone)]
-pub(crate) struct DurableIndex(Arc<watch::Sender<End>>, Option<RaftLog>);
+pub(crate) struct DurableIndex {
+    progress: Arc<watch::Sender<End>>,
+    wal: Option<RaftLog>,
+}
 
 #[derive(Default)]
 struct End {
@@ -53,17 +56,23 @@ impl DurableIndex {
             durable: next,
             ..End::default()
         };
-        DurableIndex(Arc::new(watch::Sender::new(end)), None)
+        DurableIndex {
+            progress: Arc::new(watch::Sender::new(end)),
+            wal: None,
+        }
     }
 
     /// Makes [`sync_time`](Self::sync_time) include the usual sync time of this WAL.
     pub(crate) fn timed_by(self, log: RaftLog) -> Self {
-        DurableIndex(self.0, Some(log))
+        DurableIndex {
+            wal: Some(log),
+            ..self
+        }
     }
 
     /// Waits until the log is durable up to and including this index.
     pub(crate) async fn reaches(&self, index: u64) -> Result<(), SyncFailed> {
-        let mut end = self.0.subscribe();
+        let mut end = self.progress.subscribe();
         let is_reached = |end: &End| {
             end.failed.is_some() || end.durable >= end.written.min(index.saturating_add(1))
         };
@@ -81,7 +90,7 @@ impl DurableIndex {
     pub(crate) fn written(&self, last: u64) -> impl FnOnce(IoResult<()>) + Send + 'static {
         let written = last.saturating_add(1);
         let mut number = 0;
-        self.0.send_if_modified(|end| {
+        self.progress.send_if_modified(|end| {
             end.written = end.written.max(written);
             end.waits_since.get_or_insert_with(Instant::now);
             number = end.next;
@@ -89,7 +98,7 @@ impl DurableIndex {
             end.awaited.insert(number, written);
             false
         });
-        let end = self.0.clone();
+        let end = self.progress.clone();
         move |synced| {
             end.send_modify(|end| {
                 let written = end.awaited.remove(&number).unwrap_or(0);
@@ -104,16 +113,19 @@ impl DurableIndex {
 
     /// How long a sync usually takes, or how long entries have been waiting for the current one if that is longer.
     pub(crate) fn sync_time(&self) -> Duration {
-        let end = self.0.borrow();
+        let end = self.progress.borrow();
         let waits_since = end.waits_since.filter(|_| end.durable < end.written);
         let waiting = waits_since.map(|since| since.elapsed());
-        let usual = self.1.as_ref().map(RaftLog::usual_sync_time);
-        usual.max(waiting).unwrap_or_default()
+        self.wal
+            .as_ref()
+            .map(RaftLog::usual_sync_time)
+            .max(waiting)
+            .unwrap_or_default()
     }
 
     /// Records that entries from this index on are removed.
     pub(crate) fn truncated(&self, from: u64) {
-        self.0.send_modify(|end| {
+        self.progress.send_modify(|end| {
             end.written = end.written.min(from);
             end.durable = end.durable.min(from);
             for awaited in end.awaited.values_mut() {
@@ -125,7 +137,7 @@ impl DurableIndex {
     /// Records that entries up to this index are no longer needed, whether they existed or not.
     pub(crate) fn purged(&self, upto: u64) {
         let next = upto.saturating_add(1);
-        self.0.send_modify(|end| {
+        self.progress.send_modify(|end| {
             end.written = end.written.max(next);
             end.durable = end.durable.max(next);
         });

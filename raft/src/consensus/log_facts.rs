@@ -4,8 +4,8 @@
 //! openraft's metrics show the same state slightly later, and in that gap a deposed leader could serve a read.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -28,17 +28,17 @@ pub(crate) struct LogFacts {
 impl LogFacts {
     /// The vote on disk; `None` while it is being replaced.
     pub(crate) fn vote(&self) -> Option<Vote> {
-        *self.lock()
+        *self.vote.lock()
     }
 
     pub(crate) fn set_vote(&self, vote: Option<Vote>) {
-        *self.voted.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
-        *self.lock() = vote;
+        *self.voted.lock() = Some(Instant::now());
+        *self.vote.lock() = vote;
     }
 
     /// When the vote was last set.
     pub(crate) fn voted(&self) -> Option<Instant> {
-        *self.voted.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.voted.lock()
     }
 
     /// The index of the last membership entry in the log; 0 if there is none, or it was truncated.
@@ -73,7 +73,7 @@ impl LogFacts {
     /// Holds the vote for the duration of a read lease, if the vote is for this leader. Returns whether it is.
     pub(crate) fn pledge(&self, leader: LeaderId) -> bool {
         // The vote stays locked, so that a change of the vote either comes first or sees the hold.
-        let vote = self.lock();
+        let vote = self.vote.lock();
         let follows = vote.is_some_and(|vote| vote.leader_id == leader);
         if follows {
             self.leases().pledge(Instant::now().into_std());
@@ -93,7 +93,7 @@ impl LogFacts {
     /// Records that a follower has this leader's entries before `next_index`. A late response from an earlier
     /// leadership ends no lease, because those entries may have been replaced.
     pub(crate) fn acknowledged(&self, leader: LeaderId, follower: MemberId, next: u64) {
-        let vote = self.lock();
+        let vote = self.vote.lock();
         let is_current = vote.is_some_and(|vote| vote.leader_id == leader);
         if is_current && self.leases().acknowledged(follower, next) {
             self.lease_ended.notify_waiters();
@@ -112,10 +112,6 @@ impl LogFacts {
     }
 
     pub(crate) fn leases(&self) -> MutexGuard<'_, ReadLeases> {
-        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Vote>> {
-        self.vote.lock().unwrap_or_else(PoisonError::into_inner)
+        self.leases.lock()
     }
 }

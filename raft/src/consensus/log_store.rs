@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
 use std::ops::{Bound, RangeBounds};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
 use openraft::{
     EntryPayload, ErrorSubject, ErrorVerb, LeaderId, Membership, OptionalSend, RaftLogId,
     RaftLogReader, StorageIOError,
 };
+use parking_lot::Mutex;
 use raftlookupd_storage::encoding::{decode, encode};
 use raftlookupd_storage::log::{RaftLog, StoredVote};
 use raftlookupd_storage::registry::values::MemberId;
@@ -123,31 +124,29 @@ impl LogStore {
         end: u64,
         bytes: usize,
     ) -> raftlookupd_storage::Result<Vec<Entry>> {
-        if let Some(entries) = self.recent().read(start, end, bytes) {
+        if let Some(entries) = self.recent.lock().read(start, end, bytes) {
             return Ok(entries);
         }
         // Heartbeats must not wait for the disk.
-        let stored = aside(|| self.table.read(start, end, bytes))?;
-        let entries = stored.iter().map(|(_, bytes)| decode("a log entry", bytes));
-        entries.collect()
-    }
-
-    fn recent(&self) -> MutexGuard<'_, RecentEntries> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
+        aside(|| self.table.read(start, end, bytes))?
+            .iter()
+            .map(|(_, bytes)| decode("a log entry", bytes))
+            .collect()
     }
 
     /// The last entry; `None` if there is none, or it cannot be read.
     pub(crate) fn last(&self) -> Option<LogId> {
         let last = self.table.last_index();
-        let last = last.and_then(|last| self.log_id_at(last));
-        last.or_else(|| self.purge_point().ok().flatten())
+        last.and_then(|last| self.log_id_at(last))
+            .or_else(|| self.purge_point().ok().flatten())
     }
 
     /// The log id at this index; `None` if there is no such entry, or it cannot be read.
     pub(crate) fn log_id_at(&self, index: u64) -> Option<LogId> {
-        let entries = self.entries(index, index.saturating_add(1), usize::MAX);
-        let entries = entries.ok()?;
-        entries.first().map(|entry| entry.log_id)
+        self.entries(index, index.saturating_add(1), usize::MAX)
+            .ok()?
+            .first()
+            .map(|entry| entry.log_id)
     }
 
     /// Skips entries that are purged, and truncates those that are replaced. openraft itself never
@@ -180,7 +179,7 @@ impl LogStore {
         self.facts.leases().appended(*last);
         let durable = self.durable.written(*last);
         self.table.append(encoded, durable)?;
-        let mut recent = self.recent();
+        let mut recent = self.recent.lock();
         for (entry, length) in entries.into_iter().skip(purged).zip(lengths) {
             recent.push(entry, length);
         }
@@ -190,7 +189,7 @@ impl LogStore {
     fn remove_from(&self, index: u64) -> raftlookupd_storage::Result<()> {
         self.facts.truncated(index);
         self.durable.truncated(index);
-        self.recent().truncate(index);
+        self.recent.lock().truncate(index);
         self.table.truncate(index)
     }
 
@@ -202,8 +201,9 @@ impl LogStore {
     }
 
     fn last_log_id(&self) -> Result<Option<LogId>, raftlookupd_storage::Error> {
-        let last = self.table.last()?;
-        let last: Option<Entry> = last
+        let last: Option<Entry> = self
+            .table
+            .last()?
             .map(|(_, bytes)| decode("a log entry", &bytes))
             .transpose()?;
         Ok(last.map(|entry| *entry.get_log_id()))
@@ -368,7 +368,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         encode("a purge point", &log_id)
             .and_then(|point| self.table.purge(index, &point))
             .map_err(|error| failed(ErrorVerb::Delete, error))?;
-        self.recent().purge(index);
+        self.recent.lock().purge(index);
         let Some((behind, hold, durable)) = held else {
             self.durable.purged(index);
             return Ok(());
@@ -378,14 +378,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 // The state machine has stopped. The next start finds the log as it was.
                 return;
             }
-            match behind.has(index) {
-                true => {
-                    durable(Ok(()));
-                    hold.release();
-                }
-                false => hold.fail(&format!(
+            if behind.has(index) {
+                durable(Ok(()));
+                hold.release();
+            } else {
+                hold.fail(&format!(
                     "entry {index} cannot be purged: no snapshot includes it"
-                )),
+                ))
             }
         });
         Ok(())
@@ -439,13 +438,17 @@ impl RecentEntries {
         let (_, first) = self.entries.front()?;
         let skipped = usize::try_from(start.checked_sub(index(first))?).ok()?;
         let mut bytes = 0;
-        let read = self.entries.iter().skip(skipped);
-        let read = read.take_while(|(length, entry)| {
-            let fits = bytes == 0 || bytes + length <= most_bytes;
-            bytes += length;
-            fits && index(entry) < end
-        });
-        let read: Vec<Entry> = read.map(|(_, entry)| entry.clone()).collect();
+        let read: Vec<Entry> = self
+            .entries
+            .iter()
+            .skip(skipped)
+            .take_while(|(length, entry)| {
+                let fits = bytes == 0 || bytes + length <= most_bytes;
+                bytes += length;
+                fits && index(entry) < end
+            })
+            .map(|(_, entry)| entry.clone())
+            .collect();
         (!read.is_empty()).then_some(read)
     }
 
@@ -545,8 +548,10 @@ mod tests {
             let mut log = log.purged_behind(Arc::new(registry), snapshots.clone());
             let take_snapshot = |index| {
                 let registrations = store.registrations();
-                let frozen = registrations.freeze(&RegistrationDb::new(), b"mark");
-                let frozen = frozen.unwrap().unwrap();
+                let frozen = registrations
+                    .freeze(&RegistrationDb::new(), b"mark")
+                    .unwrap()
+                    .unwrap();
                 frozen.write_to(&snapshots, index).unwrap();
             };
             take_snapshot(100);

@@ -1,6 +1,6 @@
 //! Implements openraft's network traits over [`PeerClient`].
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use openraft::EntryPayload;
@@ -14,6 +14,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
     SnapshotResponse, VoteRequest, VoteResponse,
 };
+use parking_lot::Mutex;
 use raftlookupd_storage::registry::values::MemberId;
 
 use crate::cluster::leader_contact::Resignation;
@@ -167,9 +168,10 @@ impl PeerConnection {
         let Some(committed) = request.leader_commit else {
             return Ok(());
         };
-        let patience = match request.entries.is_empty() {
-            true => self.heartbeat_interval / 2,
-            false => Duration::ZERO,
+        let patience = if request.entries.is_empty() {
+            self.heartbeat_interval / 2
+        } else {
+            Duration::ZERO
         };
         let ready = async {
             self.facts.leases_end_before(committed.index).await;
@@ -224,9 +226,10 @@ impl Network {
             let (client, node) = (client.clone(), node.clone());
             let (speakers, is_silent) = (speakers.clone(), resignation.is_silent());
             let facts = facts.clone();
-            let intervals = match request.entries.is_empty() {
-                true => HEARTBEAT_INTERVALS,
-                false => APPEND_INTERVALS,
+            let intervals = if request.entries.is_empty() {
+                HEARTBEAT_INTERVALS
+            } else {
+                APPEND_INTERVALS
             };
             let deadline = interval.saturating_mul(intervals);
             let is_heartbeat = request.entries.is_empty();
@@ -292,8 +295,11 @@ fn acknowledged(answer: &AppendEntriesResponse<MemberId>, sent: Option<LogId>) -
 
 /// The entry up to which a follower has the leader's log after it has accepted this request.
 fn last_log_id(request: &Append) -> Option<LogId> {
-    let last = request.entries.last();
-    last.map(|entry| entry.log_id).or(request.prev_log_id)
+    request
+        .entries
+        .last()
+        .map(|entry| entry.log_id)
+        .or(request.prev_log_id)
 }
 
 async fn call<Q, T, E>(
@@ -332,7 +338,6 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         let (last, me) = (last_log_id(&rpc), rpc.vote.leader_id.node_id);
         self.limit_announcement(&mut rpc).await?;
         let appends = self.appends.get_mut();
-        let appends = appends.unwrap_or_else(PoisonError::into_inner);
         Ok(match appends.append(rpc).await? {
             AppendEntriesResponse::Success if withheld.is_some() => {
                 AppendEntriesResponse::PartialSuccess(last)
@@ -470,7 +475,7 @@ mod tests {
                 let (answer, takes) = match request {
                     Request::Append(append) => {
                         let committed = append.leader_commit.map(|last| last.index);
-                        notes.lock().unwrap().push(committed);
+                        notes.lock().push(committed);
                         let writes = !append.entries.is_empty();
                         let takes = if writes { sync } else { Duration::ZERO };
                         let answer = Response::Append(Ok(AppendEntriesResponse::Success));
@@ -564,7 +569,7 @@ mod tests {
                 }
                 assert_eq!(!begun.elapsed().is_zero(), waits, "{holder}, term {term}");
                 tokio::time::sleep(PATIENCE).await;
-                let announced = std::mem::take(&mut *announced.lock().unwrap());
+                let announced = std::mem::take(&mut *announced.lock());
                 assert_eq!(announced, [None, Some(7)]);
             }
         });
@@ -576,7 +581,7 @@ mod tests {
             let log = DurableIndex::new(7);
             let (mut connection, announced) = connection(&log).await;
             let facts = connection.facts.clone();
-            let told = || (announced.lock().unwrap().clone(), facts.committed_index());
+            let told = || (announced.lock().clone(), facts.committed_index());
             let announce = connection.append_entries(committed(6), option());
             announce.await.unwrap();
             assert_eq!(told(), (vec![Some(6)], 6));
@@ -605,7 +610,7 @@ mod tests {
             network.resignation.begin();
             let heartbeat = connection.append_entries(committed(6), option());
             heartbeat.await.unwrap_err();
-            assert!(announced.lock().unwrap().is_empty());
+            assert!(announced.lock().is_empty());
             network.resignation.end();
             let heartbeat = connection.append_entries(committed(6), option());
             heartbeat.await.unwrap();
@@ -672,7 +677,7 @@ mod tests {
                 assert_eq!(response.unwrap(), expected);
                 tokio::time::sleep(PATIENCE).await;
             }
-            assert_eq!(announced.lock().unwrap().len(), 3, "heartbeats continue");
+            assert_eq!(announced.lock().len(), 3, "heartbeats continue");
         });
     }
 

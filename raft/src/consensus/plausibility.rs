@@ -61,9 +61,10 @@ pub(crate) fn check_vote(vote: &Vote, from: MemberId, ours: u64) -> Result<(), I
     if id != from {
         return Err(Implausible::OtherSender { id });
     }
-    match term.saturating_sub(ours) > MOST_TERMS_AHEAD {
-        true => Err(Implausible::Term { term, ours }),
-        false => Ok(()),
+    if term.saturating_sub(ours) > MOST_TERMS_AHEAD {
+        Err(Implausible::Term { term, ours })
+    } else {
+        Ok(())
     }
 }
 
@@ -111,13 +112,15 @@ pub(crate) fn check_snapshot(
         return Ok(());
     };
     let ahead = last.index > applied.index;
-    let contradicts = match ahead {
-        true => last.leader_id.term < applied.leader_id.term,
-        false => last.leader_id.term > applied.leader_id.term,
+    let contradicts = if ahead {
+        last.leader_id.term < applied.leader_id.term
+    } else {
+        last.leader_id.term > applied.leader_id.term
     };
-    match contradicts || (last.index == applied.index && last != applied) {
-        true => Err(contradiction(last)),
-        false => Ok(()),
+    if contradicts || (last.index == applied.index && last != applied) {
+        Err(contradiction(last))
+    } else {
+        Ok(())
     }
 }
 

@@ -305,9 +305,10 @@ mod tests {
             (member.vote, member.leads_from, member.round) = (vote, None, None);
             (member.votes, member.matched) = ([id].into(), BTreeMap::new());
             let last = member.last;
-            match vote.1 == id {
-                true => self.send(id, 0..all, Message::RequestVote { last }),
-                false => self.send(id, [vote.1], Message::Vote),
+            if vote.1 == id {
+                self.send(id, 0..all, Message::RequestVote { last })
+            } else {
+                self.send(id, [vote.1], Message::Vote)
             }
         }
 
@@ -377,8 +378,9 @@ mod tests {
                     self.isolated = (self.random.random_range(0..all), tick + 60);
                 }
                 let stops = self.flaw == Some(Flaw::ClockStops);
-                let running = (0..all).filter(|id| !(stops && self.is_isolated(*id)));
-                let running: Vec<usize> = running.collect();
+                let running: Vec<usize> = (0..all)
+                    .filter(|id| !(stops && self.is_isolated(*id)))
+                    .collect();
                 for id in &running {
                     let member = &mut self.members[*id];
                     member.now += TICK.mul_f64(member.rate);

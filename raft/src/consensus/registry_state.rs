@@ -3,9 +3,10 @@
 //! notifications cost one atomic load per applied step.
 
 use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
+use parking_lot::{Mutex, RwLock};
 use raftlookupd_storage::histogram::{Histogram, LATENCY_MICROS};
 use raftlookupd_storage::registry::db::{RegistrationDb, Step};
 use tokio::sync::watch;
@@ -59,11 +60,11 @@ impl RegistryState {
     /// Runs a query. It must be short: it blocks the state machine, and with it all other readers.
     pub(crate) fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T {
         // A panicking reader leaves the registry unchanged; a panicking writer stops the node.
-        query(&self.db.read().unwrap_or_else(PoisonError::into_inner))
+        query(&self.db.read())
     }
 
     pub(crate) fn write<T>(&self, change: impl FnOnce(&mut RegistrationDb) -> T) -> T {
-        change(&mut self.db.write().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.db.write())
     }
 
     /// Subscribes to changes of a topic, or of the list of topics.
@@ -96,13 +97,13 @@ impl RegistryState {
     /// Records the state hash at this point, for comparisons with other members.
     pub(crate) fn note(&self, point: AppliedPoint) {
         let index = point.log_id.map_or(0, |id| id.index);
-        self.trail().note(index, point.state_hash);
+        self.trail.lock().note(index, point.state_hash);
     }
 
     /// Returns whether the local state hash after this entry equals `state_hash`; `None` if it is no longer in the
     /// history.
     pub(crate) fn agrees(&self, index: u64, state_hash: u128) -> Option<bool> {
-        self.trail().agrees(index, state_hash)
+        self.trail.lock().agrees(index, state_hash)
     }
 
     /// Whether the comparisons have shown that this registry has diverged from the cluster's.
@@ -113,10 +114,6 @@ impl RegistryState {
     /// Records the result of the comparisons. Returns whether it has changed.
     pub(crate) fn set_diverged(&self, diverged: bool) -> bool {
         self.diverged.swap(diverged, Ordering::Relaxed) != diverged
-    }
-
-    fn trail(&self) -> MutexGuard<'_, Trail> {
-        self.trail.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The index of the last applied entry; 0 if there is none.
@@ -190,7 +187,7 @@ impl Watched {
     /// Subscribes to changes of this topic, or of the list of topics.
     pub(crate) fn watch(self: &Arc<Self>, topic: Option<&str>) -> Watch {
         let topic: Option<Arc<str>> = topic.map(Arc::from);
-        let mut names = self.names();
+        let mut names = self.names.lock();
         self.watches.fetch_add(1, Ordering::Relaxed);
         let changes = match &topic {
             Some(topic) => names.topics.entry(topic.clone()).or_default().subscribe(),
@@ -211,7 +208,7 @@ impl Watched {
 
     /// Wakes the tasks that wait for something that this step may have changed.
     pub(crate) fn applied(&self, step: &Step, db: &RegistrationDb) {
-        let names = self.names();
+        let names = self.names.lock();
         db.affected(&step.changes, &step.broad, &names.topics, |topic| {
             topic.send_replace(());
         });
@@ -222,14 +219,10 @@ impl Watched {
 
     /// Wakes all tasks: the registry was replaced.
     pub(crate) fn replaced(&self) {
-        let names = self.names();
+        let names = self.names.lock();
         for one in names.topics.values().chain([&names.list]) {
             one.send_replace(());
         }
-    }
-
-    fn names(&self) -> MutexGuard<'_, Names> {
-        self.names.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -246,7 +239,7 @@ impl Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        let mut names = self.watched.names();
+        let mut names = self.watched.names.lock();
         self.watched.watches.fetch_sub(1, Ordering::Relaxed);
         if let Some(topic) = &self.topic {
             let others = names
@@ -338,6 +331,6 @@ mod tests {
         watched.replaced();
         assert!(is_woken(&mut second));
         drop(second);
-        assert!(watched.is_idle() && watched.names().topics.is_empty());
+        assert!(watched.is_idle() && watched.names.lock().topics.is_empty());
     }
 }

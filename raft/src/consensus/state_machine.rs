@@ -377,8 +377,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             // This must happen before any session gets a response because of these entries.
             self.facts.committed(last.log_id.index);
         }
-        let applied = self.apply_entries(entries).await;
-        applied.map_err(|error| failed(ErrorSubject::StateMachine, ErrorVerb::Write, &error))
+        self.apply_entries(entries)
+            .await
+            .map_err(|error| failed(ErrorSubject::StateMachine, ErrorVerb::Write, &error))
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
@@ -415,8 +416,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     ) -> std::result::Result<Option<Snapshot>, StorageError> {
         let failed = |error| failed(ErrorSubject::Snapshot(None), ErrorVerb::Read, &error);
         self.tables.settle().await.map_err(failed)?;
-        let exported = Shortage::retry(|| aside(|| self.export())).await;
-        exported.map_err(failed)
+        Shortage::retry(|| aside(|| self.export()))
+            .await
+            .map_err(failed)
     }
 }
 

@@ -65,8 +65,10 @@ impl Tables {
             return Ok(());
         };
         let lost = |_| Error::invariant("the registry's changes were not written");
-        let written = writing.await.map_err(lost)?;
-        written.or_else(|error| note_damage(&self.report, error))
+        writing
+            .await
+            .map_err(lost)?
+            .or_else(|error| note_damage(&self.report, error))
     }
 
     /// Freezes the tables for a snapshot; `None` if they are frozen already. Call
@@ -81,9 +83,12 @@ impl Tables {
         while self.store.is_frozen() {
             tokio::time::sleep(FREEZE_INTERVAL).await;
         }
-        aside(|| match self.report.take_tables_damaged() {
-            true => self.replace(db, mark),
-            false => self.store.install(db, mark),
+        aside(|| {
+            if self.report.take_tables_damaged() {
+                self.replace(db, mark)
+            } else {
+                self.store.install(db, mark)
+            }
         })
     }
 
@@ -151,8 +156,8 @@ impl AppliedMark {
     /// The log's encoded purge point for an encoded state; `None` if nothing was applied.
     pub(crate) fn purge_point(bytes: &[u8]) -> Result<Option<Vec<u8>>> {
         let last = AppliedMark::decode(bytes)?.last_applied;
-        let point = last.map(|last| encoding::encode("a purge point", &last));
-        point.transpose()
+        last.map(|last| encoding::encode("a purge point", &last))
+            .transpose()
     }
 
     /// The index of the last applied entry in an encoded state.

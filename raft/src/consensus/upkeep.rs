@@ -10,10 +10,11 @@
 //! purged behind a new snapshot, and damaged tables are rewritten (see `tables`). The tables are
 //! read, and checked against the state hash, whenever a snapshot is taken.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use raftlookupd_storage::Result;
 use raftlookupd_storage::disk::pace::Pace;
 use raftlookupd_storage::log::RaftLog;
@@ -123,8 +124,9 @@ impl Compaction {
             return false;
         }
         let newest = self.snapshots.newest();
-        let size = newest.and_then(|newest| self.snapshots.bytes(newest).ok());
-        let size = size.unwrap_or(0);
+        let size = newest
+            .and_then(|newest| self.snapshots.bytes(newest).ok())
+            .unwrap_or(0);
         let worthwhile = size <= SMALL_SNAPSHOT || grown >= size / GROWTH;
         grown > self.bytes || (entries >= self.entries && worthwhile)
     }
@@ -206,11 +208,11 @@ pub(crate) struct ScrubReport {
 
 impl ScrubReport {
     pub(crate) fn counts(&self) -> ScrubCounts {
-        *self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.counts.lock()
     }
 
     fn count(&self, count: impl FnOnce(&mut ScrubCounts)) {
-        count(&mut self.counts.lock().unwrap_or_else(PoisonError::into_inner));
+        count(&mut self.counts.lock());
     }
 
     /// Records that a snapshot file was damaged and is no longer used.

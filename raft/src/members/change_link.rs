@@ -78,8 +78,9 @@ impl ChangeLink {
         let MembershipChange::Remove { member, .. } = change else {
             return None;
         };
-        let found = find(&self.view.nodes(), member).ok();
-        found.map(|(id, PeerNode { name, .. })| Changed { id, name })
+        find(&self.view.nodes(), member)
+            .ok()
+            .map(|(id, PeerNode { name, .. })| Changed { id, name })
     }
 
     /// Sends the change to the leader. `None` if it does not respond.
@@ -112,7 +113,6 @@ impl ChangeLink {
             return Some(progress);
         }
         let (id, leader) = self.view.other_leader()?;
-        let asked = self.peers.call(id, &leader, AskProgress, ANSWER).await;
-        asked.ok()
+        self.peers.call(id, &leader, AskProgress, ANSWER).await.ok()
     }
 }

@@ -179,9 +179,10 @@ impl Membership {
             .into_iter()
             .map(|member| Event::RemoveMember { member })
             .collect();
-        match removals.is_empty() {
-            true => Ok(()),
-            false => self.proposer.submit_own(removals).await,
+        if removals.is_empty() {
+            Ok(())
+        } else {
+            self.proposer.submit_own(removals).await
         }
     }
 
@@ -273,16 +274,19 @@ impl Membership {
         }
         let progress = self.view.nodes().into_keys().map(|id| Progress {
             id,
-            lag: match id == self.view.me() {
-                true => Some(0),
-                false => self.handover.lag(id),
+            lag: if id == self.view.me() {
+                Some(0)
+            } else {
+                self.handover.lag(id)
             },
-            heard: match id == self.view.me() {
-                true => Some(Duration::ZERO),
-                false => {
-                    let heard = self.view.contacts().last(id).accepted;
-                    heard.map(|at| at.elapsed())
-                }
+            heard: if id == self.view.me() {
+                Some(Duration::ZERO)
+            } else {
+                self.view
+                    .contacts()
+                    .last(id)
+                    .accepted
+                    .map(|at| at.elapsed())
             },
         });
         Ok(progress.collect())

@@ -122,7 +122,7 @@ impl Placement {
                     refusal: ConnectionRefusal::NotAtItsAddress { .. },
                     ..
                 },
-            ) => self.peers.ask_at((leader, &node), wanted, CHANGE).await,
+            ) => self.peers.ask_at(leader, &node, wanted, CHANGE).await,
             done => done,
         };
         done.map_err(|error| error.to_string())
@@ -138,7 +138,7 @@ impl Placement {
             }
             let (peers, wanted) = (self.peers.clone(), self.wanted.clone());
             // The responses do not matter: there is no leader to record the address.
-            reports.spawn(async move { drop(peers.ask_at((id, &node), wanted, REPORT).await) });
+            reports.spawn(async move { drop(peers.ask_at(id, &node, wanted, REPORT).await) });
         }
         reports.join_all().await;
     }
@@ -151,11 +151,13 @@ impl Placement {
                 continue;
             }
             let hello = self.hello.clone();
-            let answer = self.peers.ask_at((id, &node), hello, FIRST_ANSWER).await;
+            let answer = self.peers.ask_at(id, &node, hello, FIRST_ANSWER).await;
             let formed = answer.ok().and_then(|answer| answer.formed);
             let leader = formed.and_then(|formed| {
-                let mut members = formed.members.into_iter();
-                members.find(|(id, _)| Some(*id) == formed.leader)
+                formed
+                    .members
+                    .into_iter()
+                    .find(|(id, _)| Some(*id) == formed.leader)
             });
             if let Some(leader) = leader.filter(|(id, _)| *id != self.wanted.id) {
                 return Some(leader);
@@ -287,9 +289,11 @@ fn may_have_moved(listed: &BTreeMap<String, String>, recorded: &BTreeMap<String,
 }
 
 fn shown(members: &BTreeMap<String, String>) -> String {
-    let members = members.iter();
-    let members = members.map(|(name, address)| format!("{name}={address}"));
-    members.collect::<Vec<_>>().join(",")
+    members
+        .iter()
+        .map(|(name, address)| format!("{name}={address}"))
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 /// Stops the member when a majority of the voters that it knows have a leader and do not list it as a member. A single
@@ -339,7 +343,7 @@ async fn is_removed(me: &Hello, cluster: u128, view: &View, peers: &PeerClient) 
     let voters = others.len();
     let mut strangers = 0;
     for (id, node) in others {
-        let answer = peers.ask_at((id, &node), me.clone(), FIRST_ANSWER).await;
+        let answer = peers.ask_at(id, &node, me.clone(), FIRST_ANSWER).await;
         let formed = answer.ok().and_then(|answer| answer.formed);
         let unknown = formed.is_some_and(|formed| {
             formed.cluster == cluster

@@ -105,8 +105,10 @@ pub(crate) fn check(
     force: bool,
 ) -> Result<(), Objection> {
     let find = |id| {
-        let found = members.iter().find(|member| member.id == id);
-        found.ok_or(Objection::Unknown(id))
+        members
+            .iter()
+            .find(|member| member.id == id)
+            .ok_or(Objection::Unknown(id))
     };
     let (comes, goes) = match step {
         MembershipStep::Promote { learner, replaces } => {
@@ -132,8 +134,12 @@ pub(crate) fn check(
     if force {
         return Ok(());
     }
-    let silent = members.iter().filter(left).filter(|left| !left.answers);
-    let silent: Vec<&str> = silent.map(|member| member.name.as_str()).collect();
+    let silent: Vec<&str> = members
+        .iter()
+        .filter(left)
+        .filter(|left| !left.answers)
+        .map(|member| member.name.as_str())
+        .collect();
     match after.tolerance() {
         None => Err(Objection::LosesQuorum {
             leaves: goes.name.clone(),
@@ -158,24 +164,26 @@ mod tests {
     /// `a b -c (d) (-e)`: c does not respond, d and e are learners.
     fn members(text: &str) -> Vec<ProbedMember> {
         let ids = 1..;
-        let words = ids.zip(text.split(' ').filter(|word| !word.is_empty()));
-        let members = words.map(|(id, word)| {
-            let bare = word.trim_matches(['(', ')']);
-            ProbedMember {
-                id,
-                name: bare.trim_start_matches('-').into(),
-                voter: bare == word,
-                answers: !bare.starts_with('-'),
-            }
-        });
-        members.collect()
+        ids.zip(text.split(' ').filter(|word| !word.is_empty()))
+            .map(|(id, word)| {
+                let bare = word.trim_matches(['(', ')']);
+                ProbedMember {
+                    id,
+                    name: bare.trim_start_matches('-').into(),
+                    voter: bare == word,
+                    answers: !bare.starts_with('-'),
+                }
+            })
+            .collect()
     }
 
     fn outcome(text: &str, words: &str, force: bool) -> &'static str {
         let members = members(text);
         let id = |name: &str| {
-            let found = members.iter().find(|member| member.name == name);
-            found.map_or(99, |member| member.id)
+            members
+                .iter()
+                .find(|member| member.name == name)
+                .map_or(99, |member| member.id)
         };
         let step = match words.split(' ').collect::<Vec<_>>()[..] {
             ["remove", name] => MembershipStep::Remove(id(name)),
@@ -243,8 +251,9 @@ mod tests {
     #[test]
     fn objections_name_both_sides() {
         let reason_of = |text: &str, id| {
-            let objection = check(&members(text), MembershipStep::Remove(id), false).unwrap_err();
-            objection.to_string()
+            check(&members(text), MembershipStep::Remove(id), false)
+                .unwrap_err()
+                .to_string()
         };
         assert_eq!(
             reason_of("a b -c", 2),

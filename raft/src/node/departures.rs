@@ -5,9 +5,10 @@
 //! give all of its former nsqds the full grace period, and would list those that are already gone.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use raftlookupd_storage::disk::record_file::RecordFile;
 use raftlookupd_storage::encoding::{decode, encode};
 use raftlookupd_storage::registry::values::{ProducerId, UnixMillis};
@@ -47,16 +48,13 @@ impl Departures {
     /// Restores the disconnects that an earlier process could not commit. Called before the registry has loaded.
     pub(crate) fn load(data_path: &Path, owner: SharedOwner) -> Departures {
         let file = RecordFile::new(data_path.join(own_files::DEPARTED));
-        let stored = file.load().and_then(|bytes| match bytes {
+        let stored: Departed = file.load().and_then(|bytes| match bytes {
             Some(bytes) => decode::<EndedNsqds>(WHAT, &bytes),
             None => Ok(EndedNsqds::new()),
-        });
-        let stored = stored.unwrap_or_else(|error| {
+        }).unwrap_or_else(|error| {
             tracing::warn!(%error, "nsqds that ended before the restart may stay listed for a minute");
             EndedNsqds::new()
-        });
-        let stored = stored.into_iter().map(|(id, ended)| (Arc::new(id), ended));
-        let stored: Departed = stored.collect();
+        }).into_iter().map(|(id, ended)| (Arc::new(id), ended)).collect();
         owner.lock().remember(stored.clone());
         let seen = Mutex::new(Seen {
             stored,
@@ -88,7 +86,7 @@ impl Departures {
 
     fn store(&self, only_late: bool) -> Result<()> {
         // Held while writing, so that an older state never overwrites a newer one.
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.seen.lock();
         let departed = self.owner.lock().departed();
         let mut wanted = departed.clone();
         wanted.retain(|id, _| !only_late || seen.before.contains_key(id));
@@ -96,8 +94,10 @@ impl Departures {
         if seen.stored == wanted {
             return Ok(());
         }
-        let ended = wanted.iter().map(|(id, ended)| ((**id).clone(), *ended));
-        let ended: EndedNsqds = ended.collect();
+        let ended: EndedNsqds = wanted
+            .iter()
+            .map(|(id, ended)| ((**id).clone(), *ended))
+            .collect();
         let saved = encode(WHAT, &ended).and_then(|bytes| self.file.save(&bytes));
         if let Err(error) = saved {
             // The old file may name an nsqd that has reconnected since. Removing it works even on a full disk.

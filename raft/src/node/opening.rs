@@ -136,8 +136,11 @@ impl Opened {
             initial: config.forming.initial(),
         };
         let connector = tcp(config.security.clone());
-        let own = hello.initial.iter().filter(|(name, _)| *name == hello.name);
-        let own = own.map(|(_, address)| address.clone());
+        let own = hello
+            .initial
+            .iter()
+            .filter(|(name, _)| *name == hello.name)
+            .map(|(_, address)| address.clone());
         me.belongs_at(own.chain([config.peer_broadcast_address.clone()]).collect());
         let listed = hello.initial.iter().cloned().collect();
         let speakers = Speakers::load(me.clone(), connector.clone(), listed, &config.data_path)?;
@@ -232,8 +235,9 @@ impl Opened {
             resignation: resignation.clone(),
         };
         let (settings, election) = (config.openraft()?, config.election_timeout.start);
-        let raft = Raft::new(own.id, settings, network, log.clone(), state_machine).await;
-        let raft = raft.map_err(|error| Error::Fatal(error.to_string()))?;
+        let raft = Raft::new(own.id, settings, network, log.clone(), state_machine)
+            .await
+            .map_err(|error| Error::Fatal(error.to_string()))?;
         let contacts = peers.contacts().clone();
         let view = View::new(own.id, raft.server_metrics(), contacts, election);
         let leader_contact = Arc::<LeaderContact>::default();

@@ -120,8 +120,11 @@ impl PeerService {
             return self.found.clone();
         };
         let nodes = running.view.nodes();
-        let voters = running.view.voters().into_iter();
-        let voters = voters.filter_map(|id| Some((id, nodes.get(&id)?.address.clone())));
+        let voters = running
+            .view
+            .voters()
+            .into_iter()
+            .filter_map(|id| Some((id, nodes.get(&id)?.address.clone())));
         LogReport {
             term: running.view.term(),
             last: running.log_store.last(),
@@ -270,9 +273,10 @@ impl PeerService {
         let refuse = |implausible| self.refuse(running, from, implausible);
         running.check(from, &request.vote).map_err(refuse)?;
         running.check_entries(from, &request).map_err(refuse)?;
-        let full = match request.entries.is_empty() {
-            true => None,
-            false => running.check_space().err(),
+        let full = if request.entries.is_empty() {
+            None
+        } else {
+            running.check_space().err()
         };
         if full.is_some() {
             // The remaining request is a heartbeat. Without heartbeats, this member would campaign, and its higher term
@@ -299,8 +303,10 @@ impl PeerService {
             cluster: running.own.cluster,
             id,
         };
-        let moved = self.speakers.check_moved(place, &node, &promote.address);
-        moved.await.map_err(Declined::Refused)
+        self.speakers
+            .check_moved(place, &node, &promote.address)
+            .await
+            .map_err(Declined::Refused)
     }
 
     fn note_promise(&self, from: MemberId, vote: &Vote, next: u64) {
@@ -556,8 +562,11 @@ async fn append(
     contacts: &Contacts,
     request: AppendEntriesRequest<TypeConfig>,
 ) -> Reply<AppendEntriesResponse<MemberId>> {
-    let last = request.entries.last().map(|entry| entry.log_id);
-    let last = last.or(request.prev_log_id);
+    let last = request
+        .entries
+        .last()
+        .map(|entry| entry.log_id)
+        .or(request.prev_log_id);
     let answer = raft.append_entries(request).await?;
     if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
         contacts.record_leader_heard();

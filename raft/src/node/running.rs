@@ -1,8 +1,9 @@
 //! Starts a member and its tasks, and stops it.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use raftlookupd_storage::store::Store;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
@@ -78,14 +79,15 @@ impl Node {
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(%error, "raft did not stop cleanly");
         }
-        let store = store.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let store = store.lock().take();
         let Some(store) = store else { return };
         let (speakers, departures) = (self.speakers.clone(), self.departures.clone());
         let closed = blocking(move || {
-            let stored = (speakers.store(), departures.store_last());
+            let peers_stored = speakers.store();
+            let disconnects_stored = departures.store_last();
             store.close()?;
-            stored.0?;
-            stored.1
+            peers_stored?;
+            disconnects_stored
         })
         .await;
         if let Err(error) = closed {

@@ -46,10 +46,10 @@ impl RaftRuntime {
         handle: &Handle,
         work: impl Future<Output = T> + Send + 'static,
     ) -> Result<T> {
-        let task = AbortOnDrop(handle.spawn(work));
-        let mut task = task;
-        let ended = (&mut task.0).await;
-        ended.map_err(|error| Error::Fatal(error.to_string()))
+        let mut task = AbortOnDrop(handle.spawn(work));
+        (&mut task.0)
+            .await
+            .map_err(|error| Error::Fatal(error.to_string()))
     }
 
     pub(crate) fn handle(&self) -> Result<Handle> {
@@ -80,6 +80,7 @@ impl<T> Drop for AbortOnDrop<T> {
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|error| Err(Error::Fatal(error.to_string())))
+    tokio::task::spawn_blocking(work)
+        .await
+        .unwrap_or_else(|error| Err(Error::Fatal(error.to_string())))
 }

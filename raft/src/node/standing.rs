@@ -211,8 +211,8 @@ async fn has_leader(me: &Hello, peers: &PeerClient) -> bool {
 
 /// Stops the member when this process is fenced.
 pub(crate) async fn watch_standing(me: Arc<Me>, failure: Failure) {
-    let mut verdict = me.verdict();
-    let verdict = verdict.wait_for(Option::is_some).await;
+    let mut receiver = me.verdict();
+    let verdict = receiver.wait_for(Option::is_some).await;
     if let Some(verdict) = verdict.ok().and_then(|verdict| verdict.clone()) {
         let reason = explain(&verdict);
         failure.send_replace(Some(match verdict {
@@ -233,7 +233,7 @@ pub(crate) async fn report_moves(view: View, peers: PeerClient, own: Promote) {
             if contacts.get(id).is_some_and(|contact| contact.unknown_here) {
                 let (peers, own) = (peers.clone(), own.clone());
                 // The response does not matter: the peer accepts this process once it has verified the address.
-                reports.spawn(async move { drop(peers.ask_at((id, &node), own, REPORT).await) });
+                reports.spawn(async move { drop(peers.ask_at(id, &node, own, REPORT).await) });
             }
         }
         reports.join_all().await;
@@ -292,8 +292,11 @@ async fn ask_all_voters(opened: &Opened) -> Option<BTreeMap<MemberId, Testimony>
         newest.map(|newest| newest.log.voters.clone())
     };
     // Some voters may be known only to the other members.
-    let more = voters(&found)?.into_iter().map(|(_, address)| address);
-    let more: BTreeSet<String> = more.filter(|it| !addresses.contains(it)).collect();
+    let more: BTreeSet<String> = voters(&found)?
+        .into_iter()
+        .map(|(_, address)| address)
+        .filter(|it| !addresses.contains(it))
+        .collect();
     found.extend(ask_at(opened, &more).await);
     let own = opened.me.place()?.id;
     let mut voters: BTreeSet<MemberId> = voters(&found)?.into_iter().map(|(id, _)| id).collect();

@@ -10,9 +10,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -157,10 +158,11 @@ impl PeerClient {
         }
         let deadline = Instant::now() + deadline;
         let answer = async {
-            let frame = to_frame(&request.into_request(), Q::CLASS.longest_frame());
-            let mut frame = frame.map_err(|error| CallError::Lost(error.to_string()))?;
-            let kind = (Q::CLASS, Q::SINCE);
-            let asked = self.pool.ask(to, node, kind, &mut frame, deadline);
+            let mut frame = to_frame(&request.into_request(), Q::CLASS.longest_frame())
+                .map_err(|error| CallError::Lost(error.to_string()))?;
+            let asked = self
+                .pool
+                .ask(to, node, Q::CLASS, Q::SINCE, &mut frame, deadline);
             answer::<Q>(asked.await?)
         };
         let answer = answer.await;
@@ -175,12 +177,20 @@ impl PeerClient {
         request: Q,
         deadline: Duration,
     ) -> Result<Q::Answer, CallError> {
-        let frame = to_frame(&request.into_request(), Class::Small.longest_frame());
-        let mut frame = frame.map_err(|error| CallError::Lost(error.to_string()))?;
+        let mut frame = to_frame(&request.into_request(), Class::Small.longest_frame())
+            .map_err(|error| CallError::Lost(error.to_string()))?;
         let asked = async {
             let connector = &*self.connector;
-            let how = (Class::Small, Segments::Long);
-            let dialled = dial(connector, &self.me, None, None, address, how).await;
+            let dialled = dial(
+                connector,
+                &self.me,
+                None,
+                None,
+                address,
+                Class::Small,
+                Segments::Long,
+            )
+            .await;
             let (mut connection, greeted) = dialled?;
             if let Some(refusal) = greeted.refused {
                 let peer = greeted.party.name;
@@ -188,16 +198,17 @@ impl PeerClient {
             }
             Ok(connection.ask(&mut frame).await?)
         };
-        let asked = tokio::time::timeout(deadline, asked).await;
-        let asked: Result<Response, DialError> =
-            asked.unwrap_or_else(|late| Err(io::Error::from(late).into()));
+        let asked: Result<Response, DialError> = tokio::time::timeout(deadline, asked)
+            .await
+            .unwrap_or_else(|late| Err(io::Error::from(late).into()));
         answer::<Q>(asked?)
     }
 
     /// Calls a member over a new connection, trying each address at which it may be until one responds.
     pub(crate) async fn ask_at<Q: Call + Clone>(
         &self,
-        (id, node): (MemberId, &PeerNode),
+        id: MemberId,
+        node: &PeerNode,
         request: Q,
         deadline: Duration,
     ) -> Result<Q::Answer, CallError> {
@@ -337,14 +348,17 @@ impl Loan<'_> {
     }
 
     async fn ask(&mut self, frame: &mut [u8]) -> io::Result<Response> {
-        let connection = self.connection.as_mut();
-        let connection = connection.ok_or(io::ErrorKind::NotConnected)?;
+        let connection = self
+            .connection
+            .as_mut()
+            .ok_or(io::ErrorKind::NotConnected)?;
         let response = connection.ask(frame).await?;
         // Another process may have been verified for the member meanwhile. The acknowledgements of this process are
         // then worthless.
-        match self.pool.speakers.speaks(self.to, connection.start) {
-            true => Ok(response),
-            false => Err(io::ErrorKind::ConnectionAborted.into()),
+        if self.pool.speakers.speaks(self.to, connection.start) {
+            Ok(response)
+        } else {
+            Err(io::ErrorKind::ConnectionAborted.into())
         }
     }
 
@@ -386,7 +400,7 @@ struct Attempt {
 
 impl Drop for Attempt {
     fn drop(&mut self) {
-        self.pool.connections().dialling.remove(&self.key);
+        self.pool.connections.lock().dialling.remove(&self.key);
     }
 }
 
@@ -422,7 +436,8 @@ impl Pool {
         &self,
         id: MemberId,
         node: &PeerNode,
-        (class, since): (Class, u8),
+        class: Class,
+        since: u8,
         frame: &mut [u8],
         deadline: Instant,
     ) -> Result<Response, DialError> {
@@ -462,10 +477,12 @@ impl Pool {
     /// Dials a peer, or waits for the attempt in progress.
     async fn dialled(&self, id: MemberId, node: &PeerNode, class: Class) -> Dialled {
         let mut outcome = {
-            let mut connections = self.connections();
-            let dialling = connections.dialling.entry((id, class));
-            let dialling = dialling.or_insert_with(|| self.dial(id, node.clone(), class));
-            dialling.clone()
+            let mut connections = self.connections.lock();
+            connections
+                .dialling
+                .entry((id, class))
+                .or_insert_with(|| self.dial(id, node.clone(), class))
+                .clone()
         };
         let outcome = outcome.wait_for(Option::is_some).await;
         let outcome = outcome.ok().and_then(|outcome| outcome.clone());
@@ -479,8 +496,11 @@ impl Pool {
         let key = (id, class);
         tokio::spawn(async move {
             let attempt = Attempt { pool, key };
-            let dialled = attempt.pool.dial_member(id, &node, class).await;
-            let dialled = dialled.map(|connection| attempt.pool.put(id, connection));
+            let dialled = attempt
+                .pool
+                .dial_member(id, &node, class)
+                .await
+                .map(|connection| attempt.pool.put(id, connection));
             drop(attempt);
             done.send_replace(Some(dialled));
         });
@@ -522,29 +542,38 @@ impl Pool {
             id,
             instance: node.instance,
         };
-        let segments = match self.connections().late.contains(&(id, class)) {
-            true => Segments::Short,
-            false => Segments::Long,
+        let segments = if self.connections.lock().late.contains(&(id, class)) {
+            Segments::Short
+        } else {
+            Segments::Long
         };
-        let how = (class, segments);
-        let dialled = dial(&*self.connector, &self.me, known, Some(to), address, how).await;
+        let dialled = dial(
+            &*self.connector,
+            &self.me,
+            known,
+            Some(to),
+            address,
+            class,
+            segments,
+        )
+        .await;
         let (connection, Greeted { party, refused, .. }) = dialled?;
         if let Some(refusal) = refused {
             let peer = party.name;
             return Err(DialError::Refused { peer, refusal });
         }
         self.speakers.met(id, &party, address).await?;
-        self.connections().late.remove(&(id, class));
+        self.connections.lock().late.remove(&(id, class));
         Ok(connection)
     }
 
     /// Makes the next connection to this peer use a reduced MSS.
     fn note_late(&self, to: MemberId, class: Class) {
-        self.connections().late.insert((to, class));
+        self.connections.lock().late.insert((to, class));
     }
 
     fn take(&self, to: MemberId, class: Class, node: &PeerNode) -> Option<Loan<'_>> {
-        let mut connections = self.connections();
+        let mut connections = self.connections.lock();
         let idle = connections.idle.get_mut(&(to, class))?;
         idle.retain_mut(|connection| {
             self.speakers.may_be_at(to, node, &connection.address)
@@ -567,7 +596,7 @@ impl Pool {
 
     fn put(&self, to: MemberId, mut connection: Connection) {
         connection.idle_since = Instant::now();
-        let mut connections = self.connections();
+        let mut connections = self.connections.lock();
         connections.idle.retain(|_, idle| {
             idle.retain(|connection| connection.idle_since.elapsed() < IDLE);
             !idle.is_empty()
@@ -577,11 +606,5 @@ impl Pool {
             idle.remove(0);
         }
         idle.push(connection);
-    }
-
-    fn connections(&self) -> MutexGuard<'_, Connections> {
-        self.connections
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 }

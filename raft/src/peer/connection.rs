@@ -12,9 +12,10 @@ use std::fmt::Debug;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, TcpStream};
@@ -277,7 +278,8 @@ pub(crate) async fn dial(
     known: Option<Known>,
     to: Option<Recipient>,
     address: &str,
-    (class, segments): (Class, Segments),
+    class: Class,
+    segments: Segments,
 ) -> Result<(Connection, Greeted), DialError> {
     let introduction = Introduction {
         from: me.party(),
@@ -285,11 +287,11 @@ pub(crate) async fn dial(
         class,
         known,
     };
-    let introduced = introduce(connector, (address, segments), &introduction, FORMAT).await;
+    let introduced = introduce(connector, address, segments, &introduction, FORMAT).await;
     let (mut stream, format, mut welcome) = introduced?;
     if format < FORMAT && matches!(welcome.refused, Some(ConnectionRefusal::OtherFormat { .. })) {
         (stream, _, welcome) =
-            introduce(connector, (address, segments), &introduction, format).await?;
+            introduce(connector, address, segments, &introduction, format).await?;
     }
     if me.is_judged_by(&welcome.from, address) {
         judge(me, &welcome, address, to.is_some())?;
@@ -317,7 +319,8 @@ pub(crate) async fn dial(
 /// Connects and sends a handshake request in this protocol version. Returns the response and its version.
 async fn introduce(
     connector: &Connector,
-    (address, segments): (&str, Segments),
+    address: &str,
+    segments: Segments,
     introduction: &Introduction,
     format: u8,
 ) -> Result<(Box<dyn Stream>, u8, Welcome), DialError> {
@@ -360,12 +363,13 @@ fn judge(me: &Me, welcome: &Welcome, address: &str, as_member: bool) -> Result<(
         _ if forgotten => me.condemn(SpeakerBan::Forgotten { by: by() }),
         _ => {}
     }
-    match forgotten && as_member {
-        true => Err(DialError::Refused {
+    if forgotten && as_member {
+        Err(DialError::Refused {
             peer: by(),
             refusal: ConnectionRefusal::SenderForgot,
-        }),
-        false => Ok(()),
+        })
+    } else {
+        Ok(())
     }
 }
 
@@ -377,7 +381,7 @@ pub(crate) async fn greet(
     address: &str,
     class: Class,
 ) -> Result<Greeted, DialError> {
-    let (_, greeted) = dial(connector, me, known, None, address, (class, Segments::Long)).await?;
+    let (_, greeted) = dial(connector, me, known, None, address, class, Segments::Long).await?;
     Ok(greeted)
 }
 
@@ -430,12 +434,13 @@ impl Names {
             let resolved = query.wait_for(Option::is_some).await;
             resolved.ok().and_then(|resolved| resolved.clone())
         };
-        let resolved = match last.is_empty() {
-            true => answered.await,
-            false => tokio::time::timeout(SLOW_QUERY, answered)
+        let resolved = if last.is_empty() {
+            answered.await
+        } else {
+            tokio::time::timeout(SLOW_QUERY, answered)
                 .await
                 .ok()
-                .flatten(),
+                .flatten()
         };
         match resolved {
             Some(Ok(addresses)) => Ok(addresses),
@@ -447,7 +452,7 @@ impl Names {
 
     /// Starts a query unless one is in progress. Also returns the cached addresses.
     fn ask(self: &Arc<Self>, address: &str) -> io::Result<(Answer, Vec<SocketAddr>)> {
-        let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut names = self.names.lock();
         if !names.contains_key(address) && names.len() >= MOST_NAMES {
             names.retain(|_, name| name.query.is_some());
             if names.len() >= MOST_NAMES {
@@ -463,8 +468,9 @@ impl Names {
         let last = name.last.clone();
         let (this, address) = (self.clone(), address.to_string());
         tokio::spawn(async move {
-            let resolved = (this.query)(address.clone()).await;
-            let resolved = resolved.map_err(|error| (error.kind(), error.to_string()));
+            let resolved = (this.query)(address.clone())
+                .await
+                .map_err(|error| (error.kind(), error.to_string()));
             this.note(&address, &resolved);
             answer.send_replace(Some(resolved));
         });
@@ -472,7 +478,7 @@ impl Names {
     }
 
     fn note(&self, address: &str, resolved: &Resolved) {
-        let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut names = self.names.lock();
         if let Some(name) = names.get_mut(address) {
             name.query = None;
             if let Ok(addresses) = resolved {
@@ -500,7 +506,7 @@ mod tests {
         let answers = Mutex::new(VecDeque::from(answers));
         let names = Names::asking(move |_| {
             count.fetch_add(1, Ordering::Relaxed);
-            let next = answers.lock().unwrap().pop_front();
+            let next = answers.lock().pop_front();
             Box::pin(async move {
                 let (after, answer) = next.unwrap_or((3_600_000, Ok(0)));
                 tokio::time::sleep(Duration::from_millis(after)).await;

@@ -6,9 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use raftlookupd_storage::histogram::{Histogram, LATENCY_MICROS};
 use raftlookupd_storage::registry::values::MemberId;
 
@@ -164,8 +165,10 @@ impl Contacts {
         configs: &[BTreeSet<MemberId>],
     ) -> Option<Duration> {
         // A joint configuration needs a majority of each voter set.
-        let ages = configs.iter().map(|voters| self.age_among(me, voters));
-        ages.max_by_key(|age| age.unwrap_or(Duration::MAX))?
+        configs
+            .iter()
+            .map(|voters| self.age_among(me, voters))
+            .max_by_key(|age| age.unwrap_or(Duration::MAX))?
     }
 
     fn age_among(&self, me: MemberId, voters: &BTreeSet<MemberId>) -> Option<Duration> {
@@ -183,7 +186,7 @@ impl Contacts {
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

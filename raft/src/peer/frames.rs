@@ -66,9 +66,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Frames<S> {
             if *unread == 1 && self.first_frame()?.is_some() {
                 let (number, value) = self.receive().await?;
                 *unread = 0;
-                return match number == wanted {
-                    true => Ok(value),
-                    false => Err(io::ErrorKind::InvalidData.into()),
+                return if number == wanted {
+                    Ok(value)
+                } else {
+                    Err(io::ErrorKind::InvalidData.into())
                 };
             }
             self.fill().await?;

@@ -1,8 +1,9 @@
 //! Limits repeated log lines.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// Interval between two lines with the same key.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -17,7 +18,7 @@ pub struct RateLimit(Mutex<BTreeMap<String, Instant>>);
 impl RateLimit {
     /// Whether a line with this key may be logged now.
     pub fn allows(&self, key: &str, now: Instant) -> bool {
-        let mut logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.0.lock();
         logged.retain(|_, at| now.duration_since(*at) < INTERVAL);
         if logged.contains_key(key) || logged.len() >= MOST_KEYS {
             return false;

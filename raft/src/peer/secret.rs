@@ -111,9 +111,10 @@ impl ClusterSecret {
         server: &Nonce,
         proof: &Tag,
     ) -> Option<BoundSecret> {
-        let keys = std::iter::once(&self.current).chain(&self.other);
-        let mut sessions = keys.map(|key| BoundSecret::new(key, client, server));
-        sessions.find(|session| session.is_proof(End::Client, proof))
+        std::iter::once(&self.current)
+            .chain(&self.other)
+            .map(|key| BoundSecret::new(key, client, server))
+            .find(|session| session.is_proof(End::Client, proof))
     }
 }
 
@@ -291,9 +292,10 @@ pub(crate) async fn dialled<S: AsyncRead + AsyncWrite + Unpin>(
         (PROOF, SIZE) => receive(&mut stream).await?,
         _ => return Err(ProofError::Different),
     };
-    match session.is_proof(End::Server, &proof) {
-        true => Ok(Sealed::new(stream, session.into_seal(End::Client))),
-        false => Err(ProofError::Different),
+    if session.is_proof(End::Server, &proof) {
+        Ok(Sealed::new(stream, session.into_seal(End::Client)))
+    } else {
+        Err(ProofError::Different)
     }
 }
 

@@ -12,10 +12,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -419,7 +420,7 @@ impl Seats {
 
     /// Gives a new connection from this address a guest slot.
     pub(crate) fn enter(self: &Arc<Self>, client: IpAddr) -> Seat {
-        let mut taken = self.taken();
+        let mut taken = self.taken.lock();
         taken.next += 1;
         let sitting = Sitting {
             number: taken.next,
@@ -455,10 +456,6 @@ impl Seats {
             SeatGroup::Member(_, Class::Bulk) => BULK,
             SeatGroup::Member(_, Class::Small) => SMALL,
         }
-    }
-
-    fn taken(&self) -> MutexGuard<'_, Taken> {
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -503,7 +500,7 @@ fn oldest_of_heaviest(seats: &VecDeque<Sitting>) -> usize {
 impl Seat {
     /// Moves the connection to another group.
     pub(crate) fn move_to(&mut self, row: SeatGroup) {
-        let mut taken = self.seats.taken();
+        let mut taken = self.seats.taken.lock();
         taken.remove(self.row, self.sitting.number);
         taken.push(row, self.seats.most(row), self.sitting.clone());
         self.row = row;
@@ -517,7 +514,10 @@ impl Seat {
 
 impl Drop for Seat {
     fn drop(&mut self) {
-        self.seats.taken().remove(self.row, self.sitting.number);
+        self.seats
+            .taken
+            .lock()
+            .remove(self.row, self.sitting.number);
     }
 }
 
@@ -546,7 +546,7 @@ mod seat_tests {
         let evicted: Vec<bool> = all.iter().map(is_evicted).collect();
         assert_eq!(evicted, [true, true, false, false, false]);
         drop(all);
-        assert!(seats.taken().rows.is_empty());
+        assert!(seats.taken.lock().rows.is_empty());
     }
 
     /// A member that has not sent its handshake yet is not evicted by a flood from one address.

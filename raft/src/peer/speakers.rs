@@ -23,9 +23,10 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use raftlookupd_storage::encoding::encode;
 use raftlookupd_storage::feature_level::{LEVEL, Level};
 use raftlookupd_storage::record_file::RecordFile;
@@ -126,7 +127,7 @@ impl Speakers {
         let mut speakers = Speakers::forgetful(me, connector);
         speakers.listed = listed;
         speakers.file = Some(Mutex::new(file));
-        speakers.peers().met = met;
+        speakers.peers.lock().met = met;
         Ok(speakers)
     }
 
@@ -154,17 +155,17 @@ impl Speakers {
     /// The record that a member's data path must cover.
     pub(crate) fn known(&self, id: MemberId) -> Option<Known> {
         let recorded = self.incarnations.get().map_or(0, |recorded| recorded(id));
-        self.peers().met.known(id, recorded)
+        self.peers.lock().met.known(id, recorded)
     }
 
     /// Whether the process with this boot id is the verified process of the member.
     pub(crate) fn speaks(&self, id: MemberId, start: u64) -> bool {
-        self.peers().met.speaks(id, start)
+        self.peers.lock().met.speaks(id, start)
     }
 
     /// The software of the members that were reached since this process started.
     pub(crate) fn software(&self) -> BTreeMap<MemberId, Software> {
-        self.peers().software.clone()
+        self.peers.lock().software.clone()
     }
 
     /// Records the software version of a member's verified process.
@@ -173,19 +174,22 @@ impl Speakers {
             version: party.software.clone(),
             level: party.level,
         };
-        self.peers().software.insert(id, software);
+        self.peers.lock().software.insert(id, software);
     }
 
     /// The addresses at which members were reached, each with the latest member that was there.
     pub(crate) fn addresses(&self) -> BTreeMap<String, MemberId> {
-        let peers = self.peers();
-        let addresses = peers.met.all().map(|(id, met)| (met.address.clone(), id));
-        addresses.collect()
+        let peers = self.peers.lock();
+        peers
+            .met
+            .all()
+            .map(|(id, met)| (met.address.clone(), id))
+            .collect()
     }
 
     /// Raises the watermark of a member's verified process. The watermark is stored a little later.
     pub(crate) fn promised(&self, id: MemberId, promised: Promises) {
-        let mut peers = self.peers();
+        let mut peers = self.peers.lock();
         let grows = peers.met.promised(id, promised);
         peers.changed |= grows;
     }
@@ -202,16 +206,20 @@ impl Speakers {
         if self.speaks(id, party.start) {
             return Ok(());
         }
-        let noted = self.peers().met.note(id, party.start, &party.name, address);
+        let noted = self
+            .peers
+            .lock()
+            .met
+            .note(id, party.start, &party.name, address);
         if noted {
-            self.peers().changed = true;
+            self.peers.lock().changed = true;
             let speakers = self.clone();
             let stored = tokio::task::spawn_blocking(move || speakers.store()).await;
             stored
                 .map_err(io::Error::other)?
                 .map_err(io::Error::other)?;
         }
-        self.peers().met.reached(id, party.start);
+        self.peers.lock().met.reached(id, party.start);
         Ok(())
     }
 
@@ -220,9 +228,9 @@ impl Speakers {
         let Some(file) = &self.file else {
             return Ok(());
         };
-        let file = file.lock().unwrap_or_else(PoisonError::into_inner);
+        let file = file.lock();
         let stored = {
-            let mut peers = self.peers();
+            let mut peers = self.peers.lock();
             if !std::mem::take(&mut peers.changed) {
                 return Ok(());
             }
@@ -230,7 +238,7 @@ impl Speakers {
         };
         let saved = encode("the peers of a member", &stored).and_then(|bytes| file.save(&bytes));
         if saved.is_err() {
-            self.peers().changed = true;
+            self.peers.lock().changed = true;
         }
         saved
     }
@@ -289,8 +297,10 @@ impl Speakers {
         if before.as_ref().is_ok_and(is_member) && node.address != address {
             return Err(format!("{} answers at {}", node.name, node.address));
         }
-        let greeted = self.greet(address, self.known(place.id)).await;
-        let greeted = greeted.map_err(|error| format!("no answer at {address}: {error}"))?;
+        let greeted = self
+            .greet(address, self.known(place.id))
+            .await
+            .map_err(|error| format!("no answer at {address}: {error}"))?;
         if let Some(refusal) = &greeted.refused {
             return Err(refusal.to_string());
         }
@@ -306,19 +316,20 @@ impl Speakers {
             let before = &node.address;
             return Err(format!("{} may still come back at {before}", node.name));
         }
-        let met = self.met(place.id, &greeted.party, address).await;
-        met.map_err(|error| error.to_string())
+        self.met(place.id, &greeted.party, address)
+            .await
+            .map_err(|error| error.to_string())
     }
 
     /// For how long this process has claimed that its member has moved.
     fn moving_for(&self, id: MemberId, start: u64) -> Duration {
-        let mut peers = self.peers();
-        let now = (start, Instant::now());
-        let since = peers.moving.entry(id).or_insert(now);
-        if since.0 != start {
-            *since = now;
+        let mut peers = self.peers.lock();
+        let now = Instant::now();
+        let (claimant, since) = peers.moving.entry(id).or_insert((start, now));
+        if *claimant != start {
+            (*claimant, *since) = (start, now);
         }
-        since.1.elapsed()
+        since.elapsed()
     }
 
     /// The addresses at which a member may be reached, in the order to try them: where it was last reached (which
@@ -330,7 +341,7 @@ impl Speakers {
         name: &str,
         recorded: Option<&str>,
     ) -> Vec<String> {
-        let met = self.peers().met.get(id).map(|met| met.address.clone());
+        let met = self.peers.lock().met.get(id).map(|met| met.address.clone());
         let recorded = recorded.map(String::from);
         let listed = self.listed.get(name).cloned();
         let mut addresses: Vec<String> = Vec::new();
@@ -346,7 +357,8 @@ impl Speakers {
     pub(crate) fn may_be_at(&self, id: MemberId, node: &PeerNode, address: &str) -> bool {
         let is_listed = || self.listed.get(&node.name).is_some_and(|it| it == address);
         let is_met = || {
-            self.peers()
+            self.peers
+                .lock()
                 .met
                 .get(id)
                 .is_some_and(|met| met.address == address)
@@ -365,8 +377,10 @@ impl Speakers {
             address: address.into(),
             reason,
         };
-        let greeted = self.greet(address, self.known(id)).await;
-        let greeted = greeted.map_err(|error| unreachable(error.to_string()))?;
+        let greeted = self
+            .greet(address, self.known(id))
+            .await
+            .map_err(|error| unreachable(error.to_string()))?;
         let is_member =
             greeted.party.place == from.place && greeted.party.instance == from.instance;
         match greeted.refused {
@@ -378,10 +392,10 @@ impl Speakers {
             Some(ConnectionRefusal::ReceiverForgot | ConnectionRefusal::Forked) => {
                 Err(ConnectionRefusal::SenderForgot)
             }
-            _ => {
-                let met = self.met(id, &greeted.party, address).await;
-                met.map_err(|error| unreachable(error.to_string()))
-            }
+            _ => self
+                .met(id, &greeted.party, address)
+                .await
+                .map_err(|error| unreachable(error.to_string())),
         }
     }
 
@@ -392,11 +406,8 @@ impl Speakers {
         known: Option<Known>,
     ) -> Result<Greeted, DialError> {
         let greeted = greet(&*self.connector, &self.me, known, address, Class::Small);
-        let greeted = tokio::time::timeout(DIAL_BACK, greeted).await;
-        greeted.unwrap_or_else(|late| Err(io::Error::from(late).into()))
-    }
-
-    fn peers(&self) -> MutexGuard<'_, Peers> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
+        tokio::time::timeout(DIAL_BACK, greeted)
+            .await
+            .unwrap_or_else(|late| Err(io::Error::from(late).into()))
     }
 }

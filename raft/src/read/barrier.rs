@@ -14,11 +14,12 @@
 use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
@@ -130,12 +131,12 @@ impl Barrier {
 
     /// Like [`wait`](Self::wait), but ignores leases and waits for a round that begins after this call.
     pub(crate) async fn next_round(&self, deadline: Duration) -> Result<()> {
-        let failing_since = self.progress().failing_since;
+        let failing_since = self.progress.lock().failing_since;
         if failing_since.is_some_and(|since| since.elapsed() > HOPELESS) {
             return Err(Error::NoQuorum);
         }
         let (done, confirmed) = oneshot::channel();
-        self.waiting().push(done);
+        self.waiting.lock().push(done);
         self.arrived.notify_one();
         match tokio::time::timeout(deadline, confirmed).await {
             Ok(Ok(())) => Ok(()),
@@ -145,7 +146,7 @@ impl Barrier {
 
     /// The last time at which this member is known to have been up to date, since it started.
     pub(crate) fn confirmed(&self) -> Option<std::time::Instant> {
-        self.progress().confirmed.map(Instant::into_std)
+        self.progress.lock().confirmed.map(Instant::into_std)
     }
 
     /// The number of reads that needed no round.
@@ -161,8 +162,8 @@ impl Barrier {
     async fn run(self: Arc<Self>, rounds: impl Rounds) {
         let mut joined = Vec::new();
         loop {
-            let hopeless = self.progress().failing_since.is_some();
-            joined.append(&mut self.waiting());
+            let hopeless = self.progress.lock().failing_since.is_some();
+            joined.append(&mut self.waiting.lock());
             joined.retain(|waiter| !waiter.is_closed());
             if joined.is_empty() && !hopeless {
                 self.arrived.notified().await;
@@ -173,7 +174,7 @@ impl Barrier {
             }
             let started = Instant::now();
             if self.round(&rounds).await {
-                let mut progress = self.progress();
+                let mut progress = self.progress.lock();
                 progress.confirmed = Some(started);
                 progress.failing_since = None;
                 drop(progress);
@@ -184,10 +185,11 @@ impl Barrier {
             } else {
                 // Not the round's start: this process may have been suspended since.
                 let now = Instant::now();
-                let failing = now - *self.progress().failing_since.get_or_insert(now);
-                let pause = match joined.is_empty() {
-                    true => PROBE,
-                    false => failing.clamp(FIRST_RETRY, RETRY),
+                let failing = now - *self.progress.lock().failing_since.get_or_insert(now);
+                let pause = if joined.is_empty() {
+                    PROBE
+                } else {
+                    failing.clamp(FIRST_RETRY, RETRY)
                 };
                 self.authority.view.leader_changed(pause).await;
             }
@@ -203,14 +205,6 @@ impl Barrier {
         };
         let applied = self.authority.state.wait_applied(index);
         matches!(tokio::time::timeout(CATCH_UP, applied).await, Ok(true))
-    }
-
-    fn waiting(&self) -> MutexGuard<'_, Vec<oneshot::Sender<()>>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn progress(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -233,14 +227,16 @@ impl Rounds for ReadRound {
         let leader = self.authority.voted_for()?;
         let asked = Instant::now().into_std();
         let wants_lease = self.leases && self.authority.facts.pledge(leader);
-        let (index, is_leased) = match leader.node_id == self.authority.view.me() {
-            true => (self.lead(leader, wants_lease).await?, wants_lease),
-            false if self.authority.leader().is_some() => self.follow(leader, wants_lease).await?,
+        let (index, is_leased) = if leader.node_id == self.authority.view.me() {
+            (self.lead(leader, wants_lease).await?, wants_lease)
+        } else if self.authority.leader().is_some() {
+            self.follow(leader, wants_lease).await?
+        } else {
             // The leader may have been replaced while this member was down.
-            false => tokio::select! {
+            tokio::select! {
                 answer = self.follow(leader, false) => answer?,
                 () = self.authority.view.another_leader(Some(leader.node_id)) => return None,
-            },
+            }
         };
         // The leader's own entries begin at or before its read index. An earlier leader's entry there or after it
         // belongs to another history.
@@ -290,18 +286,15 @@ impl ReadRound {
     async fn follow(&self, leader: LeaderId, wants_lease: bool) -> Option<(u64, bool)> {
         let (id, node) = (leader.node_id, self.authority.view.node(leader.node_id)?);
         let (asked, deadline) = (std::time::Instant::now(), self.authority.view.round());
-        let answer = match wants_lease {
-            true => {
-                self.peers
-                    .call(id, &node, AskLease { leader }, deadline)
-                    .await
-            }
-            false => {
-                let answer = self.peers.call(id, &node, ReadIndex { leader }, deadline);
-                let is_leased = false;
-                let unleased = |point| LeasePoint { point, is_leased };
-                answer.await.map(|point| point.map(unleased))
-            }
+        let answer = if wants_lease {
+            self.peers
+                .call(id, &node, AskLease { leader }, deadline)
+                .await
+        } else {
+            let answer = self.peers.call(id, &node, ReadIndex { leader }, deadline);
+            let is_leased = false;
+            let unleased = |point| LeasePoint { point, is_leased };
+            answer.await.map(|point| point.map(unleased))
         };
         match answer {
             Ok(Some(LeasePoint { point, is_leased })) => {
@@ -328,7 +321,7 @@ impl ReadRound {
             return Some(index);
         }
         let mut others = self.authority.view.other_voters();
-        let prompt = self.prompt().clone();
+        let prompt = self.prompt.lock().clone();
         let is_quorum = |members: &BTreeSet<MemberId>| self.authority.is_quorum(members);
         let first = ask_first(&mut others, &prompt, &following, is_quorum);
         let mut asked = self.ask(&others[..first], leader, wants_lease);
@@ -356,9 +349,9 @@ impl ReadRound {
                     None => return Poll::Pending,
                 }
             }
-        });
-        let enough = enough.await;
-        *self.prompt() = following;
+        })
+        .await;
+        *self.prompt.lock() = following;
         enough.then_some(index)
     }
 
@@ -371,18 +364,15 @@ impl ReadRound {
         let (peers, deadline) = (&self.peers, self.authority.view.round());
         let ask = |(id, node): &'a (MemberId, PeerNode)| -> Asked<'a> {
             Box::pin(async move {
-                let follows = match wants_lease {
-                    true => peers.call(*id, node, AskPledge { leader }, deadline).await,
-                    false => peers.call(*id, node, Following { leader }, deadline).await,
+                let follows = if wants_lease {
+                    peers.call(*id, node, AskPledge { leader }, deadline).await
+                } else {
+                    peers.call(*id, node, Following { leader }, deadline).await
                 };
                 matches!(follows, Ok(true)).then_some(*id)
             })
         };
         others.iter().map(ask).collect()
-    }
-
-    fn prompt(&self) -> MutexGuard<'_, BTreeSet<MemberId>> {
-        self.prompt.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -396,11 +386,13 @@ fn ask_first<T>(
 ) -> usize {
     others.sort_by_key(|(id, _)| !prompt.contains(id));
     let mut members = follow.clone();
-    let enough = others.iter().position(|(id, _)| {
-        members.insert(*id);
-        is_quorum(&members)
-    });
-    enough.map_or(others.len(), |last| last + 1)
+    others
+        .iter()
+        .position(|(id, _)| {
+            members.insert(*id);
+            is_quorum(&members)
+        })
+        .map_or(others.len(), |last| last + 1)
 }
 
 /// The local state from which a member computes a read index.
@@ -798,8 +790,8 @@ mod round_tests {
                     request,
                     Request::Following(Following { leader: LEADER })
                 ));
-                notes.lock().unwrap().push(id);
-                let answer = answers.lock().unwrap().get(&id).copied().flatten();
+                notes.lock().push(id);
+                let answer = answers.lock().get(&id).copied().flatten();
                 async move {
                     let Some((after, follows)) = answer else {
                         return std::future::pending().await;
@@ -827,7 +819,7 @@ mod round_tests {
 
         fn answers(&self, id: MemberId, after_ms: u64, follows: bool) {
             let answer = Some((Duration::from_millis(after_ms), follows));
-            self.script.lock().unwrap().insert(id, answer);
+            self.script.lock().insert(id, answer);
         }
 
         /// The index of one round, the members asked, in order, and the duration in milliseconds.
@@ -835,7 +827,7 @@ mod round_tests {
             let begun = Instant::now();
             let index = self.round.index().await;
             let took = begun.elapsed().as_millis();
-            (index, std::mem::take(&mut self.asked.lock().unwrap()), took)
+            (index, std::mem::take(&mut self.asked.lock()), took)
         }
     }
 

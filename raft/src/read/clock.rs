@@ -7,9 +7,9 @@
 //! its wall clock directly only when it starts, and not even then if its registry has recorded a later time: see
 //! [`start_time`].
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use raftlookupd_storage::registry::db::{HistoryFilter, RegistrationDb};
 use raftlookupd_storage::registry::values::UnixMillis;
 
@@ -81,7 +81,7 @@ impl ClusterClock {
     }
 
     fn reading(&self) -> MutexGuard<'_, Reading> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -66,8 +66,8 @@ impl Member3 {
             .mark
             .as_deref()
             .map(AppliedMark::decode)
-            .transpose()?;
-        let mark = mark.unwrap_or_default();
+            .transpose()?
+            .unwrap_or_default();
         let applied = mark.last_applied.map(|id| id.index);
         if applied < stored.purged {
             // sled silently drops what it cannot read.
@@ -139,8 +139,8 @@ impl Member3 {
         let Totals {
             topics, channels, ..
         } = self.found.totals;
-        let old = self.conversion.complete()?;
-        let old = old.display();
+        let old_path = self.conversion.complete()?;
+        let old = old_path.display();
         tracing::info!(topics, channels, %old, "converted the data of an earlier version, and kept it");
         Ok(())
     }

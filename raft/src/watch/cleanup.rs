@@ -101,8 +101,9 @@ impl Expiry {
         if self.view.leads() {
             return self.view.leads_with_quorum(SILENT);
         }
-        let current = self.contact.current();
-        current.is_some_and(|at| at.elapsed() < SILENT)
+        self.contact
+            .current()
+            .is_some_and(|at| at.elapsed() < SILENT)
     }
 
     /// Expires producers whose last session ended up to this time.
@@ -110,8 +111,9 @@ impl Expiry {
         let mut behind = None;
         loop {
             let (found, next) = self.state.read(|db| db.expirable(until, behind, PAGE));
-            let events = found.into_iter();
-            let events = events.map(|(producer, ended)| Event::Expire { producer, ended });
+            let events = found
+                .into_iter()
+                .map(|(producer, ended)| Event::Expire { producer, ended });
             let Some(producers) = self.propose(events.collect()).await else {
                 return;
             };

@@ -2,11 +2,12 @@
 //! slow writes finds out whether another member would be faster.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::raft::VoteRequest;
+use parking_lot::{Mutex, MutexGuard};
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -70,23 +71,26 @@ pub(crate) struct RaftCore {
 impl Core for RaftCore {
     async fn situation(&self) -> Option<Situation> {
         let me = self.me;
-        let situation = self.raft.with_raft_state(move |state| {
-            let heard = state.vote_last_modified();
-            let voters = state.membership_state.effective().get_joint_config();
-            Situation {
-                me,
-                leads: state.server_state == ServerState::Leader,
-                vote: *state.vote_ref(),
-                silence: heard.map_or(Duration::MAX, |heard| heard.elapsed()),
-                last_log: None,
-                voters: voters
-                    .iter()
-                    .map(|ids| ids.iter().copied().collect())
-                    .collect(),
-                sync: Duration::ZERO,
-            }
-        });
-        let situation = situation.await.ok()?;
+        let situation = self
+            .raft
+            .with_raft_state(move |state| {
+                let heard = state.vote_last_modified();
+                let voters = state.membership_state.effective().get_joint_config();
+                Situation {
+                    me,
+                    leads: state.server_state == ServerState::Leader,
+                    vote: *state.vote_ref(),
+                    silence: heard.map_or(Duration::MAX, |heard| heard.elapsed()),
+                    last_log: None,
+                    voters: voters
+                        .iter()
+                        .map(|ids| ids.iter().copied().collect())
+                        .collect(),
+                    sync: Duration::ZERO,
+                }
+            })
+            .await
+            .ok()?;
         Some(Situation {
             last_log: self.raft.data_metrics().borrow().last_log,
             sync: self.durable.sync_time(),
@@ -124,7 +128,7 @@ pub(crate) struct Collecting(Mutex<Option<LeaderId>>);
 
 impl Collecting {
     fn vote(&self) -> MutexGuard<'_, Option<LeaderId>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -307,8 +311,8 @@ impl<C: Core> Elections<C> {
     }
 
     fn nodes<'a>(&self, ids: impl IntoIterator<Item = &'a MemberId>) -> Vec<(MemberId, PeerNode)> {
-        let ids = ids.into_iter();
-        ids.filter_map(|id| Some((*id, self.view.node(*id)?)))
+        ids.into_iter()
+            .filter_map(|id| Some((*id, self.view.node(*id)?)))
             .collect()
     }
 
@@ -548,19 +552,19 @@ mod tests {
         async fn situation(&self) -> Option<Situation> {
             Some(Situation {
                 me: 1,
-                leads: *self.leads.lock().unwrap(),
+                leads: *self.leads.lock(),
                 vote: vote(1, 2, true),
-                silence: self.heard.lock().unwrap().elapsed(),
+                silence: self.heard.lock().elapsed(),
                 last_log: None,
-                voters: vec![self.voters.lock().unwrap().clone()],
+                voters: vec![self.voters.lock().clone()],
                 sync: Duration::ZERO,
             })
         }
 
         async fn elect(&self) {
             let at = self.begun.elapsed().as_millis();
-            self.elections.lock().unwrap().push(at);
-            *self.leads.lock().unwrap() = true;
+            self.elections.lock().push(at);
+            *self.leads.lock() = true;
         }
     }
 
@@ -666,13 +670,13 @@ mod tests {
             let goodbye = Goodbye { leader: 2, heir };
             self.elections.contact.record_goodbye(goodbye);
             tokio::task::yield_now().await;
-            *self.core.heard.lock().unwrap() = Instant::now();
+            *self.core.heard.lock() = Instant::now();
         }
 
         /// When the member has started elections, in milliseconds.
         async fn elections(&self) -> Vec<u128> {
             tokio::time::sleep(Duration::from_secs(5)).await;
-            self.core.elections.lock().unwrap().clone()
+            self.core.elections.lock().clone()
         }
     }
 
@@ -690,7 +694,7 @@ mod tests {
     fn the_heir_waits_if_a_fourth_voter_has_just_joined() {
         run(async {
             let heir = Follower::start(3, GOOD).await;
-            heir.core.voters.lock().unwrap().insert(4);
+            heir.core.voters.lock().insert(4);
             heir.is_left(Some(1)).await;
             let elections = heir.elections().await;
             assert!(
@@ -735,7 +739,7 @@ mod tests {
                 follower.space.note_stuck(hangs);
                 for _ in 0..40 {
                     tokio::time::sleep(Duration::from_millis(100)).await;
-                    *follower.core.heard.lock().unwrap() = Instant::now();
+                    *follower.core.heard.lock() = Instant::now();
                     if is_called {
                         follower.elections.view.contacts().record_request(3);
                     }
@@ -771,9 +775,9 @@ mod tests {
             let led = Follower::start(3, GOOD).await;
             for _ in 0..20 {
                 tokio::time::sleep(Duration::from_millis(150)).await;
-                *led.core.heard.lock().unwrap() = Instant::now();
+                *led.core.heard.lock() = Instant::now();
             }
-            assert!(led.core.elections.lock().unwrap().is_empty());
+            assert!(led.core.elections.lock().is_empty());
         });
     }
 
@@ -801,7 +805,7 @@ mod tests {
             follower.is_left(None).await;
             for _ in 0..20 {
                 tokio::time::sleep(Duration::from_millis(100)).await;
-                *follower.core.heard.lock().unwrap() = Instant::now();
+                *follower.core.heard.lock() = Instant::now();
             }
             // After 2050 ms, it falls silent, but its process still runs.
             let elections = follower.elections().await;

@@ -137,9 +137,10 @@ impl Rules {
             .iter()
             .flatten()
             .all(|id| *id == situation.me);
-        match situation.vote.leader_id.term == 0 || is_alone {
-            true => Duration::ZERO,
-            false => self.lease.max(situation.sync * SYNCS),
+        if situation.vote.leader_id.term == 0 || is_alone {
+            Duration::ZERO
+        } else {
+            self.lease.max(situation.sync * SYNCS)
         }
     }
 
@@ -167,9 +168,10 @@ impl Rules {
         };
         let before = u32::try_from(before).unwrap_or(u32::MAX);
         let turn = self.lease * 3 / 10 * before;
-        let pause = match gone || !situation.vote.committed {
-            true => AFTER_LEASE,
-            false => self.lease * 5 / 8,
+        let pause = if gone || !situation.vote.committed {
+            AFTER_LEASE
+        } else {
+            self.lease * 5 / 8
         };
         Some(match self.patience(situation) {
             Duration::ZERO => turn,
@@ -218,9 +220,10 @@ impl Rules {
         resigned: bool,
         its_log: Option<LogId>,
     ) -> bool {
-        let has_no_leader = match situation.leads {
-            true => resigned,
-            false => situation.silence >= self.patience(situation),
+        let has_no_leader = if situation.leads {
+            resigned
+        } else {
+            situation.silence >= self.patience(situation)
         };
         has_no_leader && its_log >= situation.last_log
     }
@@ -346,8 +349,12 @@ impl Attempt {
 
     /// The voters that have not granted a pre-vote yet.
     pub(crate) fn missing(&self) -> BTreeSet<MemberId> {
-        let voters = self.voters.iter().flatten().copied();
-        voters.filter(|id| !self.agreed.contains(id)).collect()
+        self.voters
+            .iter()
+            .flatten()
+            .copied()
+            .filter(|id| !self.agreed.contains(id))
+            .collect()
     }
 
     /// Records that a voter has granted a pre-vote.
@@ -376,9 +383,10 @@ impl Attempt {
         }
         let voters: Vec<MemberId> = self.agreed.difference(&self.requested).copied().collect();
         self.requested.extend(&voters);
-        match voters.is_empty() {
-            true => ElectionStep::Wait,
-            false => ElectionStep::Request(voters),
+        if voters.is_empty() {
+            ElectionStep::Wait
+        } else {
+            ElectionStep::Request(voters)
         }
     }
 
@@ -489,9 +497,10 @@ impl Slowness {
     fn check(&mut self, now: Instant, is_slow: bool) {
         let passed = now.duration_since(self.checked);
         self.checked = now;
-        self.lasts = match is_slow {
-            true => (self.lasts + passed).min(SLOW_FOR),
-            false => self.lasts.saturating_sub(passed),
+        self.lasts = if is_slow {
+            (self.lasts + passed).min(SLOW_FOR)
+        } else {
+            self.lasts.saturating_sub(passed)
         };
     }
 

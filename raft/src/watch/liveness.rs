@@ -371,15 +371,17 @@ mod tests {
 
     /// The members recorded as away, with the seconds since they were last heard.
     fn away(events: &[Event]) -> Vec<(MemberId, u64)> {
-        let away = events.iter().filter_map(|event| match event {
-            Event::Away {
-                member,
-                last_heard,
-                at,
-            } => Some((*member, (at - last_heard) / 1000)),
-            _ => None,
-        });
-        away.collect()
+        events
+            .iter()
+            .filter_map(|event| match event {
+                Event::Away {
+                    member,
+                    last_heard,
+                    at,
+                } => Some((*member, (at - last_heard) / 1000)),
+                _ => None,
+            })
+            .collect()
     }
 
     async fn seconds(seconds: u64) {

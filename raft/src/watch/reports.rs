@@ -11,9 +11,10 @@
 //! reads: see [`is_diverged`].
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use raftlookupd_storage::registry::values::{MemberId, UnixMillis};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -89,13 +90,9 @@ impl Reports {
 
     /// The progress of all members, as the leader has reported it in the last seconds.
     pub(crate) fn progress(&self) -> Option<Vec<Progress>> {
-        let last = self.last_progress().clone();
+        let last = self.progress.lock().clone();
         last.filter(|(at, _)| at.elapsed() < SILENT)
             .map(|(_, progress)| progress)
-    }
-
-    fn last_progress(&self) -> MutexGuard<'_, Option<(Instant, Vec<Progress>)>> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The problems of this member.
@@ -105,8 +102,10 @@ impl Reports {
             (self.space.is_leader_low(), Alarm::LeaderNoSpace),
             (self.space.state().hangs, Alarm::DiskHangs),
         ];
-        let raised = raised.into_iter().filter(|(is_raised, _)| *is_raised);
-        let raised = raised.map(|(_, alarm)| alarm);
+        let raised = raised
+            .into_iter()
+            .filter(|(is_raised, _)| *is_raised)
+            .map(|(_, alarm)| alarm);
         let mut raised: Vec<Alarm> = self.space.shortage().into_iter().chain(raised).collect();
         let differing = self.compared.comparisons().differing;
         if !differing.is_empty() {
@@ -124,22 +123,26 @@ impl Reports {
 
     /// Why scheduled backups fail; `None` if they do not.
     pub(crate) fn backups(&self) -> MutexGuard<'_, Option<String>> {
-        self.backups.lock().unwrap_or_else(PoisonError::into_inner)
+        self.backups.lock()
     }
 
     /// The alarms that this member reports to its peers. The leader reports its own disk.
     pub(crate) fn alarms_for_peers(&self) -> Vec<RaisedAlarm> {
-        let own = self.own_alarms().into_iter();
-        let own = own.filter(|alarm| *alarm != Alarm::LeaderNoSpace);
-        own.map(|alarm| alarm.raised_by(&self.name)).collect()
+        self.own_alarms()
+            .into_iter()
+            .filter(|alarm| *alarm != Alarm::LeaderNoSpace)
+            .map(|alarm| alarm.raised_by(&self.name))
+            .collect()
     }
 
     /// The alarms of all members, beginning with this member's. Both sides report settings that differ, but one alarm
     /// is enough, since it names all members with other values.
     pub(crate) fn all_alarms(&self) -> Vec<RaisedAlarm> {
-        let own = self.own_alarms().into_iter();
-        let own = own.map(|alarm| alarm.raised_by(&self.name));
-        let others = self.others();
+        let own = self
+            .own_alarms()
+            .into_iter()
+            .map(|alarm| alarm.raised_by(&self.name));
+        let others = self.others.lock();
         let mut all: Vec<_> = own.chain(others.values().flatten().cloned()).collect();
         let differ = Alarm::SettingsDiffer(Vec::new());
         let mut reported = false;
@@ -171,59 +174,43 @@ impl Reports {
     /// holds.
     pub(crate) fn note_returned(&self, member: MemberId, by: Option<UnixMillis>) {
         if let Some(by) = by {
-            self.returned().insert(member, by);
+            self.returned_by.lock().insert(member, by);
         }
     }
 
     /// The latest grace cutoff of any member. A member that has just started cannot know by itself whether there was a
     /// quorum.
     pub(crate) fn returned_by(&self) -> Option<UnixMillis> {
-        self.returned().values().max().copied()
+        self.returned_by.lock().values().max().copied()
     }
 
     /// This member's own grace cutoff.
     pub(crate) fn own_returned_by(&self, me: MemberId) -> Option<UnixMillis> {
-        self.returned().get(&me).copied()
+        self.returned_by.lock().get(&me).copied()
     }
 
     /// Records where nsqds reach a member.
     pub(crate) fn note_tcp_address(&self, member: MemberId, address: String) {
         if !address.is_empty() {
-            self.tcp_addresses().insert(member, address);
+            self.tcp_addresses.lock().insert(member, address);
         }
     }
 
     /// `host:port` at which nsqds reach a member; `None` if it has not reported the address yet.
     pub(crate) fn tcp_address(&self, member: MemberId) -> Option<String> {
-        self.tcp_addresses().get(&member).cloned()
+        self.tcp_addresses.lock().get(&member).cloned()
     }
 
     /// Forgets what former members have reported.
     fn retain(&self, is_member: impl Fn(MemberId) -> bool) {
-        self.others().retain(|id, _| is_member(*id));
-        self.returned().retain(|id, _| is_member(*id));
-        self.tcp_addresses().retain(|id, _| is_member(*id));
+        self.others.lock().retain(|id, _| is_member(*id));
+        self.returned_by.lock().retain(|id, _| is_member(*id));
+        self.tcp_addresses.lock().retain(|id, _| is_member(*id));
         let mut compared = self.compared.lock();
         compared.differing.retain(|id, _| is_member(*id));
         compared.agreeing.retain(|id| is_member(*id));
         drop(compared);
         self.settings.retain(is_member);
-    }
-
-    fn tcp_addresses(&self) -> MutexGuard<'_, BTreeMap<MemberId, String>> {
-        self.tcp_addresses
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn returned(&self) -> MutexGuard<'_, BTreeMap<MemberId, UnixMillis>> {
-        self.returned_by
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn others(&self) -> MutexGuard<'_, BTreeMap<MemberId, Vec<RaisedAlarm>>> {
-        self.others.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -280,7 +267,7 @@ impl ReportCollection {
         // Members that this one has not met are polled too. The handshake reveals their version, or why they reject
         // this member.
         let Ok(report) = self.peers.call(id, node, AskReport, ANSWER).await else {
-            self.reports.others().remove(&id);
+            self.reports.others.lock().remove(&id);
             return;
         };
         self.reports
@@ -288,13 +275,13 @@ impl ReportCollection {
             .compare(id, &node.name, &report.settings);
         self.reports.note_returned(id, report.returned_by);
         self.reports.note_tcp_address(id, report.tcp_address);
-        self.reports.others().insert(id, report.alarms);
+        self.reports.others.lock().insert(id, report.alarms);
         // A former leader may not know yet that it was replaced.
         let leader = self.levels.view.other_leader();
         if let Some(progress) = report.progress
             && leader.is_some_and(|(leader, _)| leader == id)
         {
-            *self.reports.last_progress() = Some((Instant::now(), progress));
+            *self.reports.progress.lock() = Some((Instant::now(), progress));
         }
         if let Some(theirs) = report.state
             && !self.has_other_version(id)
@@ -306,8 +293,10 @@ impl ReportCollection {
     /// Whether a peer runs another version, which may encode rows differently and so have another hash. The version of
     /// each peer that has responded is known.
     pub(super) fn has_other_version(&self, id: MemberId) -> bool {
-        let software = self.levels.software();
-        software.get(&id).is_some_and(|its| *its != Software::own())
+        self.levels
+            .software()
+            .get(&id)
+            .is_some_and(|its| *its != Software::own())
     }
 
     /// Compares the registry with a peer's, and records the result. Returns whether they are known to be the same.
@@ -320,12 +309,7 @@ impl ReportCollection {
     ) -> bool {
         // The peer may be ahead. If it stays so, there is nothing to compare.
         let _ = tokio::time::timeout(timeout, self.state.wait_applied(theirs.index)).await;
-        judge(
-            &self.state,
-            &self.reports.compared,
-            (id, &node.name),
-            theirs,
-        )
+        judge(&self.state, &self.reports.compared, id, &node.name, theirs)
     }
 }
 
@@ -347,17 +331,14 @@ pub struct StateComparisons {
 impl StateComparisons {
     /// Counts a comparison. Returns whether the result for this member has changed.
     fn note(&mut self, id: MemberId, name: &str, agrees: bool) -> bool {
-        match agrees {
-            true => {
-                self.same += 1;
-                self.agreeing.insert(id);
-                self.differing.remove(&id).is_some()
-            }
-            false => {
-                self.different += 1;
-                self.agreeing.remove(&id);
-                self.differing.insert(id, name.into()).is_none()
-            }
+        if agrees {
+            self.same += 1;
+            self.agreeing.insert(id);
+            self.differing.remove(&id).is_some()
+        } else {
+            self.different += 1;
+            self.agreeing.remove(&id);
+            self.differing.insert(id, name.into()).is_none()
         }
     }
 }
@@ -429,7 +410,7 @@ impl StateReport {
     }
 
     fn lock(&self) -> MutexGuard<'_, StateComparisons> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -438,7 +419,8 @@ impl StateReport {
 fn judge(
     state: &RegistryState,
     report: &StateReport,
-    (id, peer): (MemberId, &str),
+    id: MemberId,
+    peer: &str,
     theirs: StatePoint,
 ) -> bool {
     let StatePoint { index, state_hash } = theirs;
@@ -446,15 +428,15 @@ fn judge(
         return false;
     };
     let changed = report.lock().note(id, peer, agrees);
-    match agrees {
-        false if changed => tracing::error!(
+    if changed && agrees {
+        tracing::info!(peer, index, "a peer has the same registry again");
+    } else if changed {
+        tracing::error!(
             peer,
             index,
             "the registry of a peer differs from this member's: compare state_hash in /cluster/status of \
              all members, and replace the member that differs from the others"
-        ),
-        true if changed => tracing::info!(peer, index, "a peer has the same registry again"),
-        _ => {}
+        );
     }
     agrees
 }
@@ -486,18 +468,18 @@ impl SettingsReport {
     }
 
     pub(crate) fn security(&self) -> MutexGuard<'_, Vec<CommonSetting>> {
-        self.security.lock().unwrap_or_else(PoisonError::into_inner)
+        self.security.lock()
     }
 
     pub(crate) fn reported(
         &self,
     ) -> MutexGuard<'_, BTreeMap<MemberId, (String, Vec<CommonSetting>)>> {
-        self.reported.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reported.lock()
     }
 
     /// The values of other members that differ from this member's.
     pub(crate) fn differing(&self) -> Vec<OtherSetting> {
-        self.others().values().flatten().cloned().collect()
+        self.others.lock().values().flatten().cloned().collect()
     }
 
     /// Compares the settings of a member, and logs what has changed. Either may have settings that the
@@ -508,15 +490,16 @@ impl SettingsReport {
             let their = theirs.iter().find(|their| their.flag == own.flag)?;
             Some((own, their))
         });
-        let differing = both.filter(|(own, their)| own.value != their.value);
-        let differing = differing.map(|(own, their)| OtherSetting {
-            flag: own.flag.clone(),
-            own: own.value.clone(),
-            peer: peer.into(),
-            its: their.value.clone(),
-        });
-        let differing: Vec<OtherSetting> = differing.collect();
-        let mut others = self.others();
+        let differing: Vec<OtherSetting> = both
+            .filter(|(own, their)| own.value != their.value)
+            .map(|(own, their)| OtherSetting {
+                flag: own.flag.clone(),
+                own: own.value.clone(),
+                peer: peer.into(),
+                its: their.value.clone(),
+            })
+            .collect();
+        let mut others = self.others.lock();
         let before = others.remove(&id).unwrap_or_default();
         for OtherSetting { flag, own, its, .. } in &differing {
             if !before.iter().any(|known| known.flag == *flag) {
@@ -537,12 +520,8 @@ impl SettingsReport {
 
     /// Forgets members that are no longer in the cluster.
     pub(crate) fn retain(&self, is_member: impl Fn(MemberId) -> bool) {
-        self.others().retain(|id, _| is_member(*id));
+        self.others.lock().retain(|id, _| is_member(*id));
         self.reported().retain(|id, _| is_member(*id));
-    }
-
-    fn others(&self) -> MutexGuard<'_, BTreeMap<MemberId, Vec<OtherSetting>>> {
-        self.others.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -576,10 +555,13 @@ mod tests {
         let differ = Alarm::SettingsDiffer(Vec::new());
         for (id, name) in [(2, "m2"), (3, "m3")] {
             let raised = [&differ, &Alarm::NoMemory].map(|alarm| alarm.raised_by(name));
-            reports.others().insert(id, raised.into());
+            reports.others.lock().insert(id, raised.into());
         }
-        let shown = reports.all_alarms().into_iter();
-        let shown: Vec<_> = shown.map(|alarm| (alarm.member, alarm.kind)).collect();
+        let shown: Vec<_> = reports
+            .all_alarms()
+            .into_iter()
+            .map(|alarm| (alarm.member, alarm.kind))
+            .collect();
         let expected = [
             ("m2", "settings_differ"),
             ("m2", "no_memory"),
@@ -718,7 +700,7 @@ mod tests {
             });
         }
         let compare = |index, state_hash| {
-            judge(&state, &report, (2, "b"), StatePoint { index, state_hash });
+            judge(&state, &report, 2, "b", StatePoint { index, state_hash });
             let seen = report.comparisons();
             (
                 seen.same,
@@ -735,12 +717,13 @@ mod tests {
     }
 
     fn settings(values: &[(&str, &str)]) -> Vec<CommonSetting> {
-        let values = values.iter();
-        let settings = values.map(|(flag, value)| CommonSetting {
-            flag: (*flag).into(),
-            value: (*value).into(),
-        });
-        settings.collect()
+        values
+            .iter()
+            .map(|(flag, value)| CommonSetting {
+                flag: (*flag).into(),
+                value: (*value).into(),
+            })
+            .collect()
     }
 
     #[test]

@@ -6,10 +6,11 @@
 //! that the sessions' owner finds missing in the registry at that moment. So an event that is no longer wanted is never
 //! proposed. A retry leaves out the requests whose clients have stopped waiting (see `requests`).
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Refusal};
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::{MemberId, Requester};
@@ -315,9 +316,10 @@ impl Batcher {
                 };
                 return Some(Flight { batch, waiters });
             }
-            match has_more {
-                true => tokio::task::yield_now().await,
-                false => self.arrived.notified().await,
+            if has_more {
+                tokio::task::yield_now().await
+            } else {
+                self.arrived.notified().await
             }
         }
     }
@@ -392,7 +394,7 @@ impl LeaderLink {
     fn with_pace<T>(&self, act: impl FnOnce(&mut WritePace, std::time::Instant) -> T) -> T {
         let leader = self.view.confirmed_leader();
         let now = Instant::now().into_std();
-        let mut pace = self.pace.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pace = self.pace.lock();
         pace.follow(leader, now);
         act(&mut pace, now)
     }

@@ -215,10 +215,8 @@ mod tests {
 
     #[test]
     fn nsqds_are_answered_within_their_second_wherever_members_are() {
-        let patience = |round_trip| {
-            let patience = registration_patience(Duration::from_millis(round_trip));
-            patience.as_millis()
-        };
+        let patience =
+            |round_trip| registration_patience(Duration::from_millis(round_trip)).as_millis();
         assert_eq!([1, 250, 290, 5_000].map(patience), [500, 500, 580, 700]);
     }
 

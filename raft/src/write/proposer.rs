@@ -6,9 +6,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
 use raftlookupd_storage::histogram::{Counts, Histogram, LATENCY_MICROS};
 use raftlookupd_storage::registry::values::MemberId;
@@ -112,7 +113,7 @@ impl Proposer {
         self.withdraw_too_new(&mut batch.events);
         self.check(&batch.events)?;
         let (waiter, answer) = oneshot::channel();
-        self.waiting().add(batch, waiter, waited);
+        self.waiting.lock().add(batch, waiter, waited);
         self.arrived.notify_one();
         answer.await.unwrap_or(Err(Declined::NotLeader))
     }
@@ -137,7 +138,7 @@ impl Proposer {
         }
         self.check(&events)?;
         let (waiter, answer) = oneshot::channel();
-        self.waiting().own.push((events, waiter));
+        self.waiting.lock().own.push((events, waiter));
         self.arrived.notify_one();
         answer.await.unwrap_or(Err(Declined::NotLeader))
     }
@@ -163,11 +164,13 @@ impl Proposer {
     /// Keeps events out of the log that a member could not read. The proposing member has already
     /// checked this, but a member with an older version may have joined since.
     fn check(&self, events: &[Event]) -> Reply<()> {
-        let checked = events.iter().try_for_each(|event| self.levels.check(event));
-        checked.map_err(|error| {
-            tracing::warn!(%error, "event not proposed");
-            Declined::Refused(error.to_string())
-        })
+        events
+            .iter()
+            .try_for_each(|event| self.levels.check(event))
+            .map_err(|error| {
+                tracing::warn!(%error, "event not proposed");
+                Declined::Refused(error.to_string())
+            })
     }
 
     /// Rejects all batches until [`resume`](Self::resume), since another member is about to lead. The members will
@@ -209,7 +212,7 @@ impl Proposer {
                 self.decline_all().await;
                 continue;
             }
-            let mut taken = std::mem::take(&mut *self.waiting());
+            let mut taken = std::mem::take(&mut *self.waiting.lock());
             if taken.batches.is_empty() && taken.own.is_empty() {
                 drop(proposing);
                 self.arrived.notified().await;
@@ -236,7 +239,7 @@ impl Proposer {
     /// batches would add another entry.
     async fn decline_all(&self) {
         let arrived = self.arrived.notified();
-        let turned_away = std::mem::take(&mut *self.waiting());
+        let turned_away = std::mem::take(&mut *self.waiting.lock());
         let count = turned_away.batches.len() + turned_away.own.len();
         self.outcomes.refused(count);
         for (_, waiter) in turned_away.batches.into_values() {
@@ -246,10 +249,6 @@ impl Proposer {
             let _ = waiter.send(Err(Declined::NotLeader));
         }
         arrived.await;
-    }
-
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -261,8 +260,10 @@ async fn propose(log: &impl EntryWriter, taken: Waiting, outcomes: &Outcomes) ->
     let entry = Proposal { batches, own };
     let begun = Instant::now();
     outcomes.proposed(&entry, taken.since.unwrap_or(begun));
-    let written = tokio::time::timeout(GIVE_UP, log.write(entry)).await;
-    let written = written.ok().flatten();
+    let written = tokio::time::timeout(GIVE_UP, log.write(entry))
+        .await
+        .ok()
+        .flatten();
     let committed = written.is_some();
     outcomes.decided(committed, begun.elapsed());
     let mut results = written.unwrap_or_default().into_iter().map(Ok);
@@ -339,8 +340,10 @@ impl SlowestWrite {
     /// Records that the entry is committed.
     pub(crate) fn committed(&mut self, now: Instant) {
         self.is_proposed = false;
-        let took = self.waits_since.take();
-        let took = took.map(|since| now.duration_since(since));
+        let took = self
+            .waits_since
+            .take()
+            .map(|since| now.duration_since(since));
         if took >= self.remembered(now) {
             self.slowest = took.map(|took| (took, now));
         }
@@ -355,9 +358,10 @@ impl SlowestWrite {
 
     /// How long the slowest write took, or has waited so far.
     pub(crate) fn get(&self, now: Instant) -> Duration {
-        let waits = self.waits_since(now);
-        let waits = waits.map(|since| now.duration_since(since));
-        waits.max(self.remembered(now)).unwrap_or_default()
+        self.waits_since(now)
+            .map(|since| now.duration_since(since))
+            .max(self.remembered(now))
+            .unwrap_or_default()
     }
 
     /// When the oldest write began to wait, unless its client has given up.
@@ -402,7 +406,7 @@ impl Outcomes {
     /// Counts the events of an entry that is about to be proposed. Its oldest write has waited since
     /// this time.
     fn proposed(&self, entry: &Proposal, since: Instant) {
-        self.slowest_write().proposed(since, Instant::now());
+        self.slowest.lock().proposed(since, Instant::now());
         let batches = entry.batches.iter().map(|batch| batch.events.len());
         let events = batches.sum::<usize>() + entry.own.len();
         self.events.observe(events as u64);
@@ -411,11 +415,11 @@ impl Outcomes {
     /// Counts an outcome: committed or unknown.
     fn decided(&self, committed: bool, took: Duration) {
         if committed {
-            self.slowest_write().committed(Instant::now());
+            self.slowest.lock().committed(Instant::now());
             self.committed.fetch_add(1, Ordering::Relaxed);
             self.durations.observe_micros(took);
         } else {
-            self.slowest_write().undecided(Instant::now());
+            self.slowest.lock().undecided(Instant::now());
             self.unknown.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -423,7 +427,7 @@ impl Outcomes {
     /// Counts rejected batches.
     fn refused(&self, batches: usize) {
         if batches > 0 {
-            self.slowest_write().undecided(Instant::now());
+            self.slowest.lock().undecided(Instant::now());
         }
         self.refused.fetch_add(batches as u64, Ordering::Relaxed);
     }
@@ -441,11 +445,7 @@ impl Outcomes {
 
     /// How long the slowest write of about the last second took, or has waited so far.
     fn slowest(&self) -> Duration {
-        self.slowest_write().get(Instant::now())
-    }
-
-    fn slowest_write(&self) -> MutexGuard<'_, SlowestWrite> {
-        self.slowest.lock().unwrap_or_else(PoisonError::into_inner)
+        self.slowest.lock().get(Instant::now())
     }
 }
 
@@ -570,11 +570,11 @@ mod tests {
 
     impl<T: Clone> Slot<T> {
         fn set(&self, answer: Reply<T>) {
-            *self.0.lock().unwrap() = Some(answer);
+            *self.0.lock() = Some(answer);
         }
 
         fn get(&self) -> Option<Reply<T>> {
-            self.0.lock().unwrap().clone()
+            self.0.lock().clone()
         }
     }
 
@@ -597,8 +597,9 @@ mod tests {
 
     /// The members and sequence numbers of an entry's batches.
     fn batches(entry: &Proposal) -> Vec<(MemberId, u64)> {
-        let batches = entry.batches.iter();
-        batches
+        entry
+            .batches
+            .iter()
             .map(|batch| (batch.member, batch.sequence))
             .collect()
     }

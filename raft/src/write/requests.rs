@@ -16,9 +16,10 @@
 
 use std::collections::VecDeque;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use parking_lot::{Mutex, MutexGuard};
 use raftlookupd_storage::event::{Event, MemberBatch, Refusal};
 use raftlookupd_storage::registry::values::{Requester, UnixMillis};
 use tokio::sync::oneshot;
@@ -192,7 +193,7 @@ impl Requests {
     }
 
     fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -256,8 +257,9 @@ pub(crate) fn withdraw_late(batch: &mut MemberBatch, now: UnixMillis) -> usize {
         return 0;
     }
     let positions = 0..batch.events.len();
-    let withdrawn = positions.filter(|position| withdraw(&mut batch.events, *position));
-    withdrawn.count()
+    positions
+        .filter(|position| withdraw(&mut batch.events, *position))
+        .count()
 }
 
 /// Whether a client waits for the outcome of this kind of event. The record of what an operator has already done is

@@ -108,9 +108,10 @@ impl DiskSpace {
     }
 
     pub(crate) fn level(&self) -> SpaceLevel {
-        match self.is_memory_full() {
-            true => self.disk_level().max(SpaceLevel::Low),
-            false => self.disk_level(),
+        if self.is_memory_full() {
+            self.disk_level().max(SpaceLevel::Low)
+        } else {
+            self.disk_level()
         }
     }
 

@@ -225,11 +225,14 @@ pub fn three_places() -> Vec<(Place, TcpListener)> {
         .into_iter()
         .zip(listeners.iter().map(address))
         .collect();
-    let places = names.into_iter().zip(listeners).map(|(name, listener)| {
-        let forming = Forming::Initial(members.clone());
-        (Place::new(name, address(&listener), forming), listener)
-    });
-    places.collect()
+    names
+        .into_iter()
+        .zip(listeners)
+        .map(|(name, listener)| {
+            let forming = Forming::Initial(members.clone());
+            (Place::new(name, address(&listener), forming), listener)
+        })
+        .collect()
 }
 
 fn address(listener: &TcpListener) -> String {

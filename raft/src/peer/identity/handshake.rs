@@ -10,10 +10,11 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use raftlookupd_storage::encoding::{decode, encode};
 use raftlookupd_storage::feature_level::{LEVEL, Level};
 use raftlookupd_storage::registry::values::MemberId;
@@ -354,8 +355,8 @@ impl Me {
 
     /// Whether the data path has everything that a peer has recorded of this member.
     pub(crate) fn remembers(&self, known: &Known) -> bool {
-        let other = self.place().is_none_or(|place| place.id != known.id);
-        other
+        let is_other_member = self.place().is_none_or(|place| place.id != known.id);
+        is_other_member
             || (self.lineage.remembers(known)
                 && known.incarnation <= self.incarnation.load(Ordering::Acquire))
     }
@@ -374,19 +375,13 @@ impl Me {
 
     /// Records a peer from whose history this member's has forked.
     pub(crate) fn record_forked_peer(&self, peer: ForkedPeer) {
-        let mut peers = self
-            .forked_peers
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.forked_peers.lock();
         peers.insert(peer.party.instance, peer);
     }
 
     /// Returns the peers that were recorded since the last call.
     pub(crate) fn take_forked_peers(&self) -> Vec<ForkedPeer> {
-        let mut peers = self
-            .forked_peers
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.forked_peers.lock();
         std::mem::take(&mut *peers).into_values().collect()
     }
 
@@ -562,9 +557,10 @@ pub(crate) async fn receive_prelude(
     let [m0, m1, m2, m3, format, high, low] = prelude;
     if [m0, m1, m2, m3] != MAGIC {
         let is_tls = TLS.contains(&m0) && m1 == 3;
-        return Err(match is_tls {
-            true => HandshakeError::Tls,
-            false => HandshakeError::Foreign,
+        return Err(if is_tls {
+            HandshakeError::Tls
+        } else {
+            HandshakeError::Foreign
         });
     }
     Ok((format, usize::from(u16::from_be_bytes([high, low]))))

@@ -130,8 +130,11 @@ impl Lineage {
         let Some(position) = position else {
             return false;
         };
-        let later = self.starts.iter().skip(position + 1);
-        later.take(1).all(|next| next.found >= known.promised)
+        self.starts
+            .iter()
+            .skip(position + 1)
+            .take(1)
+            .all(|next| next.found >= known.promised)
     }
 
     /// Whether this data path, which does not cover a peer's record, has voted since it was restored. `vote` is the
@@ -163,8 +166,9 @@ impl Lineage {
                 .filter(|next| next.found < known.promised);
         }
         let later = known.start..=self.current()?;
-        let newest_first = self.starts.iter().rev();
-        newest_first
+        self.starts
+            .iter()
+            .rev()
             .take_while(|start| later.contains(&start.id))
             .last()
     }

@@ -165,10 +165,12 @@ fn attack(seed: u64) -> usize {
 fn check(parties: &[Party], seed: u64) -> usize {
     let mut pairs = 0;
     for party in parties {
-        let counterparts = parties.iter().filter(|other| {
-            other.end != party.end && other.nonces.is_some() && other.nonces == party.nonces
-        });
-        let counterparts: Vec<&Party> = counterparts.collect();
+        let counterparts: Vec<&Party> = parties
+            .iter()
+            .filter(|other| {
+                other.end != party.end && other.nonces.is_some() && other.nonces == party.nonces
+            })
+            .collect();
         let proved = party.is_open() || !party.accepted.is_empty() || !party.sent.is_empty();
         if !proved {
             continue;
@@ -195,8 +197,9 @@ fn an_attacker_can_only_deliver_or_withhold() {
 fn reaches(client: &[&str], server: &[&str]) -> bool {
     let (ours, theirs) = ([1; SIZE], [2; SIZE]);
     let session = secret(client).dialled(&ours, &theirs);
-    let accepted = secret(server).accepted(&ours, &theirs, &session.proof(End::Client));
-    accepted.is_some_and(|theirs| session.is_proof(End::Server, &theirs.proof(End::Server)))
+    secret(server)
+        .accepted(&ours, &theirs, &session.proof(End::Client))
+        .is_some_and(|theirs| session.is_proof(End::Server, &theirs.proof(End::Server)))
 }
 
 #[test]

@@ -427,9 +427,11 @@ impl World {
             durable,
             ..
         } = &self.members[member];
-        let waits_since = process.syncing.filter(|_| *durable < log.len());
-        let waiting = waits_since.map_or(0, |begun| self.now - begun);
-        waiting.max(micros(process.estimate.get()))
+        process
+            .syncing
+            .filter(|_| *durable < log.len())
+            .map_or(0, |begun| self.now - begun)
+            .max(micros(process.estimate.get()))
     }
 
     /// Whether messages do not arrive. A connection also breaks if its responses do not.

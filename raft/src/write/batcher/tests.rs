@@ -373,8 +373,12 @@ async fn superseded(removed: bool) -> Ending {
         scene.state.write(|db| db.apply(&removal)).unwrap();
     }
     let mut ending = scene.failure.subscribe();
-    let ending = ending.wait_for(Option::is_some).await.unwrap();
-    ending.clone().unwrap()
+    ending
+        .wait_for(Option::is_some)
+        .await
+        .unwrap()
+        .clone()
+        .unwrap()
 }
 
 #[test]

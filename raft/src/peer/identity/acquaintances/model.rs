@@ -243,8 +243,10 @@ impl World {
                 && self.speaks(from, to)
                 && self.speaks(to, from)
         };
-        let open = self.connections.iter();
-        let mut open = open.filter(|(ours, to)| *ours == from && usable(*to));
+        let mut open = self
+            .connections
+            .iter()
+            .filter(|(ours, to)| *ours == from && usable(*to));
         match open.next() {
             Some((_, to)) => Some(*to),
             None => self.dial(from, node),
@@ -358,9 +360,12 @@ impl World {
     }
 
     fn alive(&self, node: usize) -> Vec<usize> {
-        let processes = self.processes.iter().enumerate();
-        let alive = processes.filter(|(_, process)| process.alive && process.node == node);
-        alive.map(|(index, _)| index).collect()
+        self.processes
+            .iter()
+            .enumerate()
+            .filter(|(_, process)| process.alive && process.node == node)
+            .map(|(index, _)| index)
+            .collect()
     }
 
     /// The process at a node's recorded address, as opposed to a clone.
@@ -407,8 +412,12 @@ impl World {
         let restored: Vec<usize> = (0..NODES).filter(|_| self.random.below(4) > 0).collect();
         let mut disks = Vec::new();
         for node in 0..NODES {
-            let copies = self.copies.iter().filter(|(of, _)| *of == node);
-            let copies: Vec<Disk> = copies.map(|(_, disk)| disk.clone()).collect();
+            let copies: Vec<Disk> = self
+                .copies
+                .iter()
+                .filter(|(of, _)| *of == node)
+                .map(|(_, disk)| disk.clone())
+                .collect();
             let now = self.member(node).map(|member| self.stored(member));
             let restored = restored.contains(&node) && !copies.is_empty();
             disks.push(match (restored, now) {
@@ -447,8 +456,8 @@ impl World {
 
     /// A rolled-back member relearns its history if all other members are reachable and none leads.
     fn relearn(&mut self, process: usize) {
-        let others = self.others(process);
-        let others: Vec<usize> = others
+        let others: Vec<usize> = self
+            .others(process)
             .into_iter()
             .filter_map(|node| self.reached(process, node))
             .collect();
@@ -465,11 +474,13 @@ impl World {
             disks.clone().map(|disk| disk.term).max().unwrap(),
             disks.map(Disk::last).max().unwrap(),
         );
-        let known = others.iter().filter_map(|other| {
-            let known = self.processes[*other].peers.known(node as u64, 0);
-            known.map(|known| known.start)
-        });
-        let known: Vec<u64> = known.collect();
+        let known: Vec<u64> = others
+            .iter()
+            .filter_map(|other| {
+                let known = self.processes[*other].peers.known(node as u64, 0);
+                known.map(|known| known.start)
+            })
+            .collect();
         let mut disk = self.stored(process);
         if self.rules != Rules::AnyTerm {
             disk.term = disk.term.max(term) + 1;
@@ -484,14 +495,19 @@ impl World {
         let Some(member) = self.member(node) else {
             return;
         };
-        let copies = self.copies.iter().filter(|(of, _)| *of == node);
-        let copies: Vec<Disk> = copies.map(|(_, disk)| disk.clone()).collect();
+        let copies: Vec<Disk> = self
+            .copies
+            .iter()
+            .filter(|(of, _)| *of == node)
+            .map(|(_, disk)| disk.clone())
+            .collect();
         if restored && copies.is_empty() {
             return;
         }
-        let disk = match restored {
-            true => copies[self.random.below(copies.len())].clone(),
-            false => self.stored(member),
+        let disk = if restored {
+            copies[self.random.below(copies.len())].clone()
+        } else {
+            self.stored(member)
         };
         self.stop(member);
         self.start(node, node, disk);
@@ -535,11 +551,13 @@ fn run(seed: u64, rules: Rules) -> usize {
 fn wrong(rules: Rules, most: usize) -> usize {
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| {}));
-    let failed = (1..=1000).filter(|seed| {
-        let seed = *seed;
-        std::panic::catch_unwind(move || run(seed, rules)).is_err()
-    });
-    let failed = failed.take(most).count();
+    let failed = (1..=1000)
+        .filter(|seed| {
+            let seed = *seed;
+            std::panic::catch_unwind(move || run(seed, rules)).is_err()
+        })
+        .take(most)
+        .count();
     std::panic::set_hook(hook);
     failed
 }

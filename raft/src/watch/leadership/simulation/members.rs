@@ -217,9 +217,10 @@ impl World {
                     world.judge(leader);
                 }
             };
-            match member == leader {
-                true => report(world),
-                false => world.respond(member, leader, report),
+            if member == leader {
+                report(world)
+            } else {
+                world.respond(member, leader, report)
             }
         });
     }
@@ -425,9 +426,10 @@ impl World {
     pub(super) fn answer(&mut self, leader: usize, batch: &Batch, committed: bool) {
         let (member, number) = (batch.from, batch.number);
         let answer = move |world: &mut World| world.answered(member, number, committed);
-        match member == leader {
-            true => self.at(0, Some(member), answer),
-            false => self.respond(leader, member, answer),
+        if member == leader {
+            self.at(0, Some(member), answer)
+        } else {
+            self.respond(leader, member, answer)
         }
     }
 

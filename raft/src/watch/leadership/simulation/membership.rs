@@ -79,8 +79,9 @@ impl World {
     }
 
     pub(super) fn other_voters(&self, member: usize) -> impl Iterator<Item = usize> + use<> {
-        let voters = self.membership(member).voters();
-        voters.filter(move |voter| *voter != member)
+        self.membership(member)
+            .voters()
+            .filter(move |voter| *voter != member)
     }
 
     /// Whether a member leads, and has committed its membership.
@@ -133,16 +134,17 @@ impl World {
         let Member { process, log, .. } = &self.members[leader];
         let committed = process.committed.saturating_sub(1) as u64;
         let latest = self.membership(leader).index as u64;
-        let withheld = (process.matching[follower]..log.len()).find(|index| {
-            let membership = log[*index].membership;
-            membership.index == *index
-                && must_withhold(
-                    *index as u64,
-                    membership.is_voter(follower),
-                    committed,
-                    latest,
-                )
-        });
-        withheld.unwrap_or(log.len())
+        (process.matching[follower]..log.len())
+            .find(|index| {
+                let membership = log[*index].membership;
+                membership.index == *index
+                    && must_withhold(
+                        *index as u64,
+                        membership.is_voter(follower),
+                        committed,
+                        latest,
+                    )
+            })
+            .unwrap_or(log.len())
     }
 }

@@ -283,12 +283,11 @@ fn pause(seed: u64, dies: bool) -> Time {
     world.run(5 * SECOND + seed % 150 * MS);
     let leader = world.leader().unwrap();
     let others: Vec<usize> = world.others(leader).collect();
-    match dies {
-        true => world.kill(leader),
-        false => {
-            let heir = world.choose(&others);
-            world.hand_over(leader, heir);
-        }
+    if dies {
+        world.kill(leader)
+    } else {
+        let heir = world.choose(&others);
+        world.hand_over(leader, heir);
     }
     world.run(8 * SECOND);
     let counts = |(at, member): &&(Time, usize)| *at > 4_500 * MS && !(dies && *member == leader);
@@ -298,12 +297,12 @@ fn pause(seed: u64, dies: bool) -> Time {
         .filter(counts)
         .map(|(at, _)| *at)
         .collect();
-    let pause = times
+    times
         .windows(2)
         .map(|pair| pair[1] - pair[0])
         .max()
-        .unwrap();
-    pause.max(8 * SECOND - times[times.len() - 1])
+        .unwrap()
+        .max(8 * SECOND - times[times.len() - 1])
 }
 
 #[test]

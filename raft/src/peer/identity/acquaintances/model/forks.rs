@@ -194,8 +194,11 @@ impl World {
     }
 
     fn relearn(&mut self, member: usize) {
-        let sources = self.all().filter(|peer| !self.has_forked(member, *peer));
-        let sources: Vec<&Member> = sources.map(|peer| &self.members[peer]).collect();
+        let sources: Vec<&Member> = self
+            .all()
+            .filter(|peer| !self.has_forked(member, *peer))
+            .map(|peer| &self.members[peer])
+            .collect();
         let term = sources.iter().map(|one| one.disk.vote.term).max().unwrap();
         let newest = sources.iter().filter_map(|one| one.last()).max();
         let known = sources
