@@ -99,8 +99,8 @@ impl Ending {
     /// The error of a removed member, with instructions for the operator.
     pub(crate) fn removed(name: &str) -> Ending {
         Ending::Removed(format!(
-            "this member was removed from the cluster, or replaced by another of the same name; to admit it \
-             again, give it an empty data path and run `raftlookupd cluster add {name} ADDRESS`"
+            "this member was removed from the cluster, or replaced by another member with the same name; to \
+             admit it again, give it an empty data path and run `raftlookupd cluster add {name} ADDRESS`"
         ))
     }
 }

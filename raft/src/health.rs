@@ -314,8 +314,7 @@ impl VoterChange {
         ];
         let lists: Vec<String> = lists.into_iter().flatten().collect();
         format!(
-            "a change of the voters is not complete ({}): the leader completes it once enough members \
-             answer",
+            "a change of the voters is not complete ({}): the leader completes it once enough members respond",
             lists.join("; ")
         )
     }
@@ -395,7 +394,7 @@ impl Health {
         let mut reasons = Vec::new();
         if !silent.is_empty() {
             reasons.push(format!(
-                "no answer from {}: start them again, or check the network",
+                "no response from {}: start them again, or check the network",
                 silent.join(", ")
             ));
         }
@@ -426,16 +425,18 @@ impl MemberHealth {
                 "{name} has not joined yet: start {place} with an empty data path"
             )),
             (_, heard, _) if self.answers && !self.is_heard() => Some(format!(
-                "{name} answers, but has not accepted log entries{}: check its log, and its link to the leader",
+                "{name} responds, but has not accepted log entries{}: check its log, and its link to the leader",
                 heard.map_or(String::new(), |ago| format!(" for {}", for_people(ago)))
             )),
             _ if !self.is_heard() && self.refuses.is_some() => Some(format!(
                 "{place} refuses the other members: {}",
                 self.refuses.as_deref().unwrap_or_default()
             )),
-            (_, None, _) => Some(format!("{name} does not answer the leader: start {place}")),
+            (_, None, _) => Some(format!(
+                "{name} does not respond to the leader: start {place}"
+            )),
             (_, Some(ago), _) if ago > SILENT => Some(format!(
-                "{name} has not answered for {}: start {place} again. If its disk is lost, start it with an \
+                "{name} has not responded for {}: start {place} again. If its disk is lost, start it with an \
                  empty data path",
                 for_people(ago)
             )),
@@ -521,11 +522,11 @@ mod tests {
         assert_eq!(
             health(members).complaints(),
             [
-                "m2 has not answered for 12 s: start m2 at host2:4162 again. If its disk is lost, start it \
+                "m2 has not responded for 12 s: start m2 at host2:4162 again. If its disk is lost, start it \
                  with an empty data path",
                 "m3 has not joined yet: start m3 at host3:4162 with an empty data path",
                 "m4 does not vote yet: it lacks 0 entries",
-                "m5 does not answer the leader: start m5 at host5:4162",
+                "m5 does not respond to the leader: start m5 at host5:4162",
                 "m6 is 10001 entries behind",
             ]
         );
@@ -543,7 +544,7 @@ mod tests {
         assert_eq!(
             health.complaints(),
             [
-                "there is no leader with a quorum, and changes of the last 40 s may be missing: no answer from \
+                "there is no leader with a quorum, and changes of the last 40 s may be missing: no response from \
                  m2 at host2:4162: start them again, or check the network. If the data of too many members is \
                  lost, see `raftlookupd recover --help`"
             ]
@@ -561,7 +562,7 @@ mod tests {
         assert_eq!(
             health.complaints(),
             [
-                "m2 answers, but has not accepted log entries for 12 s: check its log, and its link to the leader"
+                "m2 responds, but has not accepted log entries for 12 s: check its log, and its link to the leader"
             ]
         );
         health.alarms = vec![Alarm::DiskHangs.raised_by("m2")];
@@ -581,14 +582,14 @@ mod tests {
             health.complaints(),
             [
                 "m2 at host2:4162 refuses the other members: they differ. Mend it".into(),
-                format!("m3 has not answered for 12 s: {start}")
+                format!("m3 has not responded for 12 s: {start}")
             ]
         );
         health.leader = None;
         assert_eq!(
             health.complaints(),
             [
-                "there is no leader with a quorum: no answer from m3 at host3:4162: start them again, or check \
+                "there is no leader with a quorum: no response from m3 at host3:4162: start them again, or check \
                  the network. m2 at host2:4162 refuses this member: they differ. Mend it. If the data of too many \
                  members is lost, see `raftlookupd recover --help`"
             ]
@@ -607,7 +608,7 @@ mod tests {
             health.complaints(),
             [
                 "a change of the voters is not complete (joining: c; leaving: a, b): the leader completes \
-              it once enough members answer"
+              it once enough members respond"
             ]
         );
     }
@@ -643,7 +644,7 @@ mod tests {
             (differs, "a"),
             (slow("b"), "a"),
             (slow("b"), "b"),
-            (Alarm::BackupsFail("no such folder".into()), "c"),
+            (Alarm::BackupsFail("no such directory".into()), "c"),
             (unusable, "c"),
         ];
         let alarms = alarms.iter().map(|(alarm, member)| alarm.raised_by(member));
@@ -660,7 +661,7 @@ mod tests {
                 "the registry of a differs from that of b, c",
                 "writes at a take 2.3 s: check the disk of b, the leader, and the link between the two",
                 "writes at b take 2.3 s: check the disk of b, the leader, and its links to the others",
-                "c cannot write scheduled backups: no such folder",
+                "c cannot write scheduled backups: no such directory",
                 "c cannot use its changed --tls-cert, and would not start again: it has no certificate",
             ]
         );

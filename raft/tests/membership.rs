@@ -118,7 +118,7 @@ fn any_member_can_be_removed_and_its_id_is_not_reused() {
             .unwrap_err()
             .to_string();
         assert!(
-            refused.contains("Add a member first, or repeat it with --force"),
+            refused.contains("Add a member first, or repeat the command with --force"),
             "{refused}"
         );
         change(&followers[1], remove(&first, true)).await.unwrap();

@@ -200,7 +200,7 @@ fn members_need_a_network_that_may_connect() {
     for member in &mut cluster.members {
         member.start();
     }
-    let said = "--peer-allow does not have this address";
+    let said = "the address is not in --peer-allow";
     wait_until("a refusal is reported", || {
         cluster.members[2].log().contains(said)
     });

@@ -148,7 +148,7 @@ fn without_the_leader(cluster: &mut Cluster) {
     let unneeded = format!("[+]loaded ok\n[-]leader failed, but is not required: {lost}");
     assert_eq!(ready.status, 200, "{}", ready.body);
     assert!(ready.body.starts_with(&unneeded), "{}", ready.body);
-    assert!(ready.body.contains("no answer from "), "{}", ready.body);
+    assert!(ready.body.contains("no response from "), "{}", ready.body);
     assert_eq!(checked(member, "ready").expect(0).out, "ok\n");
     checked(member, "sync").expect(1);
 }

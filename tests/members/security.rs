@@ -71,9 +71,11 @@ fn only_processes_with_the_secret_become_members() {
     let right = write_secret(folder.path(), "right", &[OLD]);
     let cluster = Cluster::start(3, &[&secret_flag(&right)]);
     let wrong = write_secret(folder.path(), "wrong", &[NEW]);
-    let only_one = "only one of the two has a cluster secret: start all members with the same";
+    let only_one =
+        "only one of the two members has a cluster secret: start all members with the same";
     assert_kept_out(&cluster, "without", &[], only_one, only_one);
-    let different = "the two have different cluster secrets: start all members with the same";
+    let different =
+        "the two members have different cluster secrets: start all members with the same";
     let wrong = [secret_flag(&wrong)];
     assert_kept_out(&cluster, "wrong", &wrong, different, different);
 
@@ -94,7 +96,8 @@ fn a_member_with_a_secret_does_not_talk_to_a_cluster_without() {
     let folder = TempDir::new().unwrap();
     let secret = write_secret(folder.path(), "secret", &[OLD]);
     let cluster = Cluster::start(3, &[]);
-    let only_one = "only one of the two has a cluster secret: start all members with the same";
+    let only_one =
+        "only one of the two members has a cluster secret: start all members with the same";
     assert_kept_out(
         &cluster,
         "with",
@@ -112,7 +115,7 @@ fn only_processes_with_a_certificate_of_the_ca_become_members() {
     let flags = issued.for_peers(&ca.file);
     let cluster = Cluster::start(3, &flags.each_ref().map(String::as_str));
 
-    let only_one = "only one of the two uses TLS: start all members with --peer-tls-cert";
+    let only_one = "only one of the two members uses TLS: start all members with --peer-tls-cert";
     assert_kept_out(
         &cluster,
         "plain",

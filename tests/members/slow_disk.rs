@@ -183,7 +183,7 @@ fn a_member_with_a_slow_disk_resigns_also_right_after_a_transfer() {
         assert!(transferred.elapsed() < RESIGN_TIMEOUT, "{}", slow.log());
         number += 1;
         fast.post(&format!("/topic/create?topic=t{number}"));
-        slow.log().contains("could do better")
+        slow.log().contains("would be a faster leader")
     });
     wait_until("another member leads", || {
         cluster.members[cluster.leader()].name != slow.name

@@ -95,7 +95,7 @@ fn a_lack_of_file_descriptors_postpones_snapshots_and_checks() {
     register_until("both have to wait", &|| {
         let log = member.log();
         let is_postponed =
-            log.contains("no snapshot taken") || log.contains("a snapshot has to wait");
+            log.contains("no snapshot taken") || log.contains("a snapshot is delayed");
         is_postponed && log.contains("could not check the data on disk")
     });
     prlimit(pid, Resource::Nofile, usual).unwrap();

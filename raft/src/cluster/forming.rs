@@ -139,7 +139,9 @@ fn missing(me: &Hello, answers: &Answers) -> String {
     match me.initial.first() {
         // Every member responds.
         Some((first, address)) if missing.is_empty() => {
-            format!("{first} at {address}: as the first by name, it has yet to form the cluster")
+            format!(
+                "{first} at {address}: this member is the first by name, and has not formed the cluster yet"
+            )
         }
         _ => missing,
     }
@@ -288,8 +290,8 @@ fn check_name(name: &str, me: &Hello, answer: &HelloAnswer) -> Result<()> {
     let listed = me.initial.iter().find(|(listed, _)| listed == name);
     let address = listed.map_or("HOST:PORT", |(_, address)| address);
     Err(Error::Membership(format!(
-        "--initial-cluster: the address of {name} leads to a member called {found}: if it is the right one, \
-         write {found}={address}"
+        "--initial-cluster: the address of {name} leads to a member called {found}: if that is the right \
+         member, write {found}={address}"
     )))
 }
 
@@ -332,8 +334,8 @@ fn check_addresses(me: &Hello, formed: &FormedCluster) -> Result<()> {
             && has_port(node)
         {
             return Err(Error::Membership(format!(
-                "--initial-cluster: {name} is listed at {address}, but recorded at {} for the \
-                 cluster that answers there: correct the list",
+                "--initial-cluster: {name} is listed at {address}, but recorded at {} for the cluster that \
+                 responds there: correct the list",
                 node.address
             )));
         }

@@ -24,7 +24,7 @@ use crate::types::{LeaderId, PeerNode};
 pub(crate) const FILE: &str = own_files::IDENTITY;
 
 /// Names the boot history in error messages.
-const LINEAGE: &str = "the starts of a member";
+const LINEAGE: &str = "the boot history";
 
 /// The identity of the member that owns a data path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -437,7 +437,7 @@ mod tests {
         assert_eq!(
             scene.attempt(upto(7)).await,
             None,
-            "the answer is used once"
+            "the response is used once"
         );
         assert_eq!(scene.calls(), [2, 0, 0, 2]);
     }

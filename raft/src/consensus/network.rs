@@ -235,7 +235,7 @@ impl Network {
             let is_heartbeat = request.entries.is_empty();
             Box::pin(async move {
                 if is_silent {
-                    let resigned = CallError::Lost("this leader has resigned".into());
+                    let resigned = CallError::Lost("this leader is stepping down".into());
                     return Err(RPCError::Unreachable(Unreachable::new(&resigned)));
                 }
                 let sent = Instant::now();
@@ -394,7 +394,7 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
                     closed = &mut cancel => return Err(closed.into()),
                     () = self.answers() => {}
                 }
-                let returned = CallError::Lost("the follower has only returned now".into());
+                let returned = CallError::Lost("the follower was unreachable until now".into());
                 return Err(Unreachable::new(&returned).into());
             }
         }

@@ -18,7 +18,7 @@ const MOST_TERMS_AHEAD: u64 = 1 << 32;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Implausible {
     /// The term is impossibly high.
-    #[error("its term is {term}, the term here is {ours}")]
+    #[error("the message has term {term}, but the local term is {ours}")]
     Term {
         /// The term of the message.
         term: u64,
@@ -26,13 +26,15 @@ pub(crate) enum Implausible {
         ours: u64,
     },
     /// The message claims to come from another member than its sender.
-    #[error("it claims to come from member {id}, which did not send it")]
+    #[error("the message claims to come from member {id}, which did not send it")]
     OtherSender {
         /// The claimed member.
         id: MemberId,
     },
     /// The message has an entry that differs from the one that this member has applied at the same index.
-    #[error("it has entry {index} of term {term}, but another entry is applied there")]
+    #[error(
+        "the message has entry {index} of term {term}, but a different entry is applied at that index"
+    )]
     Contradiction {
         /// The position in the log.
         index: u64,
@@ -40,7 +42,7 @@ pub(crate) enum Implausible {
         term: u64,
     },
     /// The entries are not in order, or some are missing between them.
-    #[error("its entry {index} does not follow the one before it")]
+    #[error("entry {index} of the message does not follow the entry before it")]
     Gap {
         /// The position of the entry in the log.
         index: u64,

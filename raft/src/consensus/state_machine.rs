@@ -516,7 +516,7 @@ impl Shortage {
             return Err(error);
         }
         if !std::mem::replace(&mut self.is_logged, true) {
-            tracing::warn!(%error, "a snapshot has to wait; retrying");
+            tracing::warn!(%error, "a snapshot is delayed by a resource shortage; retrying");
         }
         tokio::time::sleep(SHORTAGE_RETRY_INTERVAL).await;
         Ok(())

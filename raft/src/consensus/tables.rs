@@ -150,7 +150,7 @@ pub(crate) struct AppliedMark {
 
 impl AppliedMark {
     pub(crate) fn encode(&self) -> Result<Vec<u8>> {
-        encoding::encode("an applied mark", self)
+        encoding::encode("the applied state", self)
     }
 
     /// The log's encoded purge point for an encoded state; `None` if nothing was applied.
@@ -166,7 +166,7 @@ impl AppliedMark {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<AppliedMark> {
-        encoding::decode("an applied mark", bytes)
+        encoding::decode("the applied state", bytes)
     }
 }
 

@@ -62,7 +62,7 @@ pub(crate) async fn watch_store(log: RaftLog, failure: Failure, hangs: impl Fn(b
                 let seconds = running.as_secs();
                 tracing::warn!(
                     seconds,
-                    "disk sync has not finished: nothing is acknowledged"
+                    "disk sync has not finished: no writes are acknowledged"
                 );
                 reported = 2 * running;
             }

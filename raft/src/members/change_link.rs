@@ -96,7 +96,7 @@ impl ChangeLink {
             Ok(changed) => Some(Ok(changed)),
             Err(CallError::Declined(declined)) => Some(Err(declined)),
             Err(error) => {
-                tracing::debug!(leader = leader.name, %error, "the leader did not answer");
+                tracing::debug!(leader = leader.name, %error, "the leader did not respond");
                 None
             }
         }

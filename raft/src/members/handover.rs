@@ -61,10 +61,10 @@ pub(crate) struct Handover {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Stayed {
     /// No other voter can take over.
-    #[error("no other voter answers and can take writes")]
+    #[error("no other voter responds and can accept writes")]
     NoHeir,
     /// The transferee did not receive the last entries in time.
-    #[error("{0} misses entries")]
+    #[error("{0} has not caught up")]
     Behind(String),
     /// The transferee was not elected.
     #[error("{0} was not elected in time")]
@@ -114,7 +114,7 @@ impl Handover {
             }
             tokio::time::sleep(LOOK).await;
         }
-        tracing::info!(heir = name, "handing leadership over");
+        tracing::info!(heir = name, "transferring leadership");
         self.resignation.begin();
         self.announce_departure(Some(heir)).await;
         let elected = self.view.another_leader(Some(self.view.me()));
@@ -173,7 +173,7 @@ impl Handover {
             goodbyes.spawn(async move {
                 let noted = peers.call(id, &node, LeaderLeaves { heir }, round).await;
                 if let Err(error) = noted {
-                    tracing::debug!(peer = node.name, %error, "the goodbye was not acknowledged");
+                    tracing::debug!(peer = node.name, %error, "the step-down announcement was not acknowledged");
                 }
             });
         }

@@ -65,7 +65,7 @@ impl LowDisk {
         if !self.space.state().takes_writes() {
             Some("this member's disk or memory is almost full, or its disk hangs")
         } else if self.state.is_diverged() {
-            Some("this member's registry is not the cluster's")
+            Some("this member's registry has diverged from the cluster's")
         } else {
             None
         }
@@ -82,7 +82,7 @@ impl LowDisk {
             // The other voters reject the transfer until they have found that their registries match.
             Err(Stayed::NoHeir) if self.state.is_diverged() => Duration::ZERO,
             Err(Stayed::NoHeir) => {
-                tracing::debug!("no other voter can take writes");
+                tracing::debug!("no other voter can accept writes");
                 PAUSE
             }
             Err(stayed) => {

@@ -298,7 +298,7 @@ impl Membership {
         if !self.reachable {
             return Err(Declined::Refused(format!(
                 "{} accepts no connections from other members: restart it with --peer-address=0.0.0.0:4162 and \
-                 --peer-broadcast-address=HOST:4162, where the others reach it; its data stays",
+                 --peer-broadcast-address=HOST:4162, where the other members reach it; its data is kept",
                 self.me.name
             )));
         }
@@ -349,8 +349,8 @@ impl Membership {
         }
         if id == self.view.me() || self.found_at(&node.address).await == Some(node.instance) {
             return Err(Declined::Refused(format!(
-                "{name} answers at {}: stop it, and start it with --peer-broadcast-address={address}; \
-                 it then records that itself",
+                "{name} responds at {}: stop it, and start it with --peer-broadcast-address={address}; it then \
+                 records the new address itself",
                 node.address
             )));
         }
@@ -358,7 +358,7 @@ impl Membership {
             && found != node.instance
         {
             return Err(Declined::Refused(format!(
-                "the process at {address} is not {name} (id {id}): check which one runs there"
+                "the process at {address} is not {name} (id {id}): check which member runs there"
             )));
         }
         tracing::info!(
@@ -519,7 +519,7 @@ pub(super) fn find(members: &Members, wanted: &str) -> Reply<(MemberId, PeerNode
         _ => {
             let ids: Vec<String> = named.iter().map(|(id, _)| id.to_string()).collect();
             return Err(Declined::Refused(format!(
-                "{wanted} is being replaced: give one of the node ids, {}",
+                "{wanted} is being replaced: specify one of the node ids, {}",
                 ids.join(" or ")
             )));
         }

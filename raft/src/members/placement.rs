@@ -191,7 +191,7 @@ impl Membership {
             // Every change holds this lock until it is complete.
             let _one_at_a_time = self.changing.lock().await;
             if let Err(declined) = self.complete_change().await {
-                tracing::debug!(%declined, "an interrupted change of members is not complete yet");
+                tracing::debug!(%declined, "an interrupted membership change is not complete yet");
             }
         }
     }

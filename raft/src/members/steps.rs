@@ -39,15 +39,17 @@ pub(crate) enum Objection {
     #[error("member {0} does not belong to this cluster")]
     Unknown(MemberId),
     /// No voter would be left.
-    #[error("{0} is the only voter: to end the cluster, stop it")]
+    #[error("{0} is the only voter: to shut the cluster down, stop it")]
     Last(String),
     /// The learner is unreachable. It cannot become a voter even with `--force`.
-    #[error("{0} does not answer, and only a member that answers becomes a voter: start it first")]
+    #[error(
+        "{0} does not respond, and only a member that responds can become a voter: start it first"
+    )]
     Silent(String),
     /// The remaining reachable voters would not be a majority.
     #[error(
-        "without {leaves}, {answering} of {voters} voters would answer, and {needed} are needed; \
-         these do not: {silent}. Bring them back or remove them first, or repeat it with --force"
+        "without {leaves}, {answering} of {voters} voters would respond, and {needed} are needed; not \
+         responding: {silent}. Bring them back or remove them first, or repeat the command with --force"
     )]
     LosesQuorum {
         leaves: String,
@@ -58,8 +60,8 @@ pub(crate) enum Objection {
     },
     /// The cluster would no longer tolerate a failure, although it does now.
     #[error(
-        "without {leaves}, the cluster has {voters} voters of which {answering} answer, and cannot \
-         lose another one; with {leaves} it can. Add a member first, or repeat it with --force"
+        "without {leaves}, the cluster has {voters} voters of which {answering} respond, and cannot lose \
+         another voter; with {leaves} it can. Add a member first, or repeat the command with --force"
     )]
     LosesTolerance {
         leaves: String,
@@ -257,13 +259,13 @@ mod tests {
         };
         assert_eq!(
             reason_of("a b -c", 2),
-            "without b, 1 of 2 voters would answer, and 2 are needed; these do not: c. \
-             Bring them back or remove them first, or repeat it with --force"
+            "without b, 1 of 2 voters would respond, and 2 are needed; not responding: c. \
+             Bring them back or remove them first, or repeat the command with --force"
         );
         assert_eq!(
             reason_of("a b c", 3),
-            "without c, the cluster has 2 voters of which 2 answer, and cannot lose another one; \
-             with c it can. Add a member first, or repeat it with --force"
+            "without c, the cluster has 2 voters of which 2 respond, and cannot lose another voter; \
+             with c it can. Add a member first, or repeat the command with --force"
         );
     }
 

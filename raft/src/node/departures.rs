@@ -19,7 +19,7 @@ use crate::node::runtime::blocking;
 use crate::owner::{Departed, SharedOwner};
 
 /// Names the file in error messages.
-const WHAT: &str = "the nsqds that have ended";
+const WHAT: &str = "the pending disconnects";
 
 /// How long a disconnect may stay uncommitted before it is stored. With a quorum, the commit takes milliseconds.
 const LATE: Duration = Duration::from_millis(250);
@@ -52,7 +52,7 @@ impl Departures {
             Some(bytes) => decode::<EndedNsqds>(WHAT, &bytes),
             None => Ok(EndedNsqds::new()),
         }).unwrap_or_else(|error| {
-            tracing::warn!(%error, "nsqds that ended before the restart may stay listed for a minute");
+            tracing::warn!(%error, "nsqds that disconnected before the restart may stay listed for a minute");
             EndedNsqds::new()
         }).into_iter().map(|(id, ended)| (Arc::new(id), ended)).collect();
         owner.lock().remember(stored.clone());
@@ -71,7 +71,7 @@ impl Departures {
             let pause = match stored {
                 Ok(()) => LATE,
                 Err(error) => {
-                    tracing::warn!(%error, "could not store which nsqds have ended");
+                    tracing::warn!(%error, "could not store which nsqds have disconnected");
                     RETRY
                 }
             };

@@ -141,7 +141,7 @@ impl PeerService {
         let reason = implausible.to_string();
         if self.refusals.allows(&from.to_string(), Instant::now()) {
             let peer = running.name(from);
-            tracing::error!(peer, reason, "refused a message from a peer");
+            tracing::error!(peer, reason, "rejected a message from a peer");
         }
         Declined::Refused(reason)
     }
@@ -206,7 +206,7 @@ impl PeerService {
             }
             Request::Disk(_) | Request::LeaderLeaves(_) if running.state.is_diverged() => {
                 // It must not take over, even if an operator has named it.
-                let reason = "its registry is not the cluster's";
+                let reason = "its registry has diverged from the cluster's";
                 return Err(Declined::Refused(reason.into()));
             }
             Request::LeaderLeaves(LeaderLeaves { heir }) => {
@@ -221,7 +221,7 @@ impl PeerService {
             }
             Request::TimedChange(TimedChange { change, sent }) => {
                 if is_late(sent, running.clock.now()) {
-                    let reason = "the change arrived too late: repeat it";
+                    let reason = "the change arrived too late: retry it";
                     return Err(Declined::Refused(reason.into()));
                 }
                 Response::TimedChange(running.membership.change_for_operator(change).await?)
@@ -257,7 +257,7 @@ impl PeerService {
         let reason = if !self.me.may_elect(request.last_log_id) {
             "the candidate lacks entries that this member may have acknowledged"
         } else if running.elections.opposes(request.vote.leader_id) {
-            "this member stands for election itself"
+            "this member is a candidate itself"
         } else {
             return Ok(running.raft.vote(request).await?);
         };
@@ -425,7 +425,9 @@ impl Node {
         waited: Duration,
     ) -> Reply<BatchResult> {
         if batch.member != from {
-            return Err(Declined::Refused("the batch is another member's".into()));
+            return Err(Declined::Refused(
+                "the batch belongs to another member".into(),
+            ));
         }
         // A member that knows that the leader is low on space sends no events that need space. A batch that it built
         // earlier must not block its later batches.

@@ -56,8 +56,8 @@ impl Node {
         node.verify(&mut tasks);
         node.catch_up(&mut tasks);
         node.config.startup.waits(
-            "the leader has not sent all data of the cluster yet. It cannot without a quorum, or while the disk \
-             here is full",
+            "the leader has not sent all data of the cluster yet. The leader cannot send it without a quorum, \
+             or while this member's disk is full",
         );
         tokio::spawn(supervise(tasks, node.failure.clone(), node.stop.clone()));
         Ok((node, store))

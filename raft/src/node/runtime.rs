@@ -37,7 +37,9 @@ impl RaftRuntime {
             .thread_name(THREAD_NAME)
             .enable_all()
             .build()
-            .map_err(|error| Error::Fatal(format!("no threads for raft: {error}")))?;
+            .map_err(|error| {
+                Error::Fatal(format!("could not start the threads for raft: {error}"))
+            })?;
         Ok(RaftRuntime(Some(runtime)))
     }
 

@@ -112,7 +112,7 @@ impl Opened {
             greetings.spawn(async move {
                 // The handshake itself fences this process if the response calls for it.
                 if let Err(error) = speakers.greet(&address, known).await {
-                    tracing::debug!(address, %error, "could not ask about this member");
+                    tracing::debug!(address, %error, "could not ask a peer whether this member is fenced");
                 }
             });
         }
@@ -128,9 +128,9 @@ async fn catch_up(opened: Opened, by: &str) -> Result<()> {
     let shown = opened.config.data_path.display().to_string();
     if opened.config.forming == Forming::Alone {
         return Err(Error::Membership(format!(
-            "{shown} was restored from an older copy: member {by} remembers votes or log entries of this \
-             member that it does not have. Start this member with an empty --data-path and the \
-             --initial-cluster of the others: it then rejoins as a new member"
+            "{shown} was restored from an older copy: member {by} remembers votes or log entries that this data \
+             path does not have. Start this member with an empty --data-path and the --initial-cluster of the \
+             other members: it then rejoins as a new member"
         )));
     }
     let begun = Instant::now();
@@ -150,11 +150,12 @@ async fn catch_up(opened: Opened, by: &str) -> Result<()> {
                 data_path = shown,
                 remembered_by = by,
                 "the data path was restored from an older copy: waiting for a leader, to rejoin as a new \
-                 member, or for all other members. If they are lost: raftlookupd recover --data-path {shown}"
+                 member, or for all other members. If the other members are lost, run raftlookupd recover \
+                 --data-path {shown}"
             );
             opened.config.startup.waits(&format!(
                 "the data path was restored from an older copy, so this member has to rejoin as a new one, but \
-                 there is no leader. If the others are lost: raftlookupd recover --data-path {shown}"
+                 there is no leader. If the other members are lost, run raftlookupd recover --data-path {shown}"
             ));
         }
         tokio::time::sleep(RETRY).await;
@@ -247,7 +248,7 @@ pub(crate) async fn keep_speakers(speakers: Arc<Speakers>) {
         let speakers = speakers.clone();
         let stored = blocking(move || Ok(speakers.store()?)).await;
         if let Err(error) = stored {
-            tracing::warn!(%error, "could not store the promises of peers");
+            tracing::warn!(%error, "could not store the known peers");
         }
     }
 }
@@ -255,18 +256,18 @@ pub(crate) async fn keep_speakers(speakers: Arc<Speakers>) {
 fn explain(verdict: &SpeakerBan) -> String {
     match verdict {
         SpeakerBan::Forgotten { by } => format!(
-            "the data path was restored from an older copy: member {by} remembers votes or log entries of \
-             this member that it does not have. It catches up when it starts again"
+            "the data path was restored from an older copy: member {by} remembers votes or log entries that \
+             this data path does not have. This member catches up when it starts again"
         ),
         SpeakerBan::Forked { from } => format!(
             "the history of this member has forked from that of member {from}, because data paths were restored \
-             from older copies, and the cluster continues with the other one. This member rejoins as a new one \
-             when it starts again"
+             from older copies, and the cluster continues with the other history. This member rejoins as a new \
+             one when it starts again"
         ),
         SpeakerBan::Copy { by, address } => format!(
-            "{by} reports another process of this member at {address}: one of the two runs on a \
-             copy of the other's data path. Stop the one that should not run; a new member needs an \
-             empty --data-path and a name of its own"
+            "{by} reports another process of this member at {address}: one of the two runs on a copy of the \
+             other's data path. Stop the process that should not run; a new member needs an empty --data-path \
+             and a name of its own"
         ),
     }
 }

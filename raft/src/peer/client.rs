@@ -245,10 +245,10 @@ impl PeerClient {
             .update(peer, |contact| record_call(contact, failure));
         match failure {
             None if earlier_failures >= LOST_AFTER => {
-                tracing::info!(peer = name, address, "peer answers again");
+                tracing::info!(peer = name, address, "peer responds again");
             }
             Some(error) if earlier_failures + 1 == LOST_AFTER && !self.leaving.is_cancelled() => {
-                tracing::warn!(peer = name, address, %error, "peer does not answer");
+                tracing::warn!(peer = name, address, %error, "peer does not respond");
             }
             _ => {}
         }

@@ -446,7 +446,7 @@ impl Names {
             Some(Ok(addresses)) => Ok(addresses),
             _ if !last.is_empty() => Ok(last),
             Some(Err((kind, text))) => Err(io::Error::new(kind, text)),
-            None => Err(io::Error::other("the name service did not answer")),
+            None => Err(io::Error::other("the DNS query got no response")),
         }
     }
 
@@ -539,7 +539,7 @@ mod tests {
         assert_eq!(asked.load(Ordering::Relaxed), 1, "one query at a time");
         let answer = within(&names, 600).await.expect("the query in progress");
         assert_eq!(answer.unwrap(), [address(1)]);
-        let answer = within(&names, 200).await.expect("the last answer");
+        let answer = within(&names, 200).await.expect("the cached addresses");
         assert_eq!(answer.unwrap(), [address(1)], "while the next is late");
     }
 

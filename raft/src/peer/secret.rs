@@ -249,8 +249,7 @@ pub(crate) enum ProofError {
     None(HandshakeError),
     /// The other end has another secret.
     #[error(
-        "the two have different cluster secrets: start all members with the same \
-         --cluster-secret-file"
+        "the two members have different cluster secrets: start all members with the same --cluster-secret-file"
     )]
     Different,
 }
@@ -505,7 +504,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Sealed<S> {
 fn forged() -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
-        "a message was changed on its way, or does not come from the member",
+        "a message was modified in transit, or does not come from the member",
     )
 }
 

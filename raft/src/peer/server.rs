@@ -158,11 +158,7 @@ impl<S: Service> Server<S> {
                     {
                         self.denied.not_allowed.fetch_add(1, Ordering::Relaxed);
                         let client = remote.ip().to_string();
-                        self.log_refusal(
-                            &client,
-                            remote,
-                            "--peer-allow does not have this address",
-                        );
+                        self.log_refusal(&client, remote, "the address is not in --peer-allow");
                         continue;
                     }
                     if let Err(error) = stream.set_nodelay(true) {
@@ -362,7 +358,7 @@ fn is_refusal(error: &io::Error) -> bool {
 fn replaced() -> io::Error {
     io::Error::new(
         io::ErrorKind::ConnectionAborted,
-        "another process speaks for the member now",
+        "another process acts for the member now",
     )
 }
 
@@ -439,8 +435,8 @@ impl Seats {
             tracing::warn!(
                 %client,
                 most = self.guests,
-                "PEERS: too many connections of clients that are not members, closing those of the \
-                 client that has the most"
+                "PEERS: too many connections of clients that are not members, closing connections of the client \
+                 that has the most"
             );
         }
         Seat {

@@ -97,7 +97,7 @@ struct Peers {
 /// Forgets all members, since a new cluster has different ones.
 pub(crate) fn forget_all(data_path: &Path) -> raftlookupd_storage::Result<()> {
     let none = Acquaintances::default().to_stored();
-    let bytes = encode("the peers of a member", &none)?;
+    let bytes = encode("the known peers", &none)?;
     RecordFile::new(data_path.join(own_files::PEERS)).save(&bytes)
 }
 
@@ -236,7 +236,7 @@ impl Speakers {
             }
             peers.met.to_stored()
         };
-        let saved = encode("the peers of a member", &stored).and_then(|bytes| file.save(&bytes));
+        let saved = encode("the known peers", &stored).and_then(|bytes| file.save(&bytes));
         if saved.is_err() {
             self.peers.lock().changed = true;
         }
@@ -295,17 +295,17 @@ impl Speakers {
         };
         let before = self.greet(&node.address, None).await;
         if before.as_ref().is_ok_and(is_member) && node.address != address {
-            return Err(format!("{} answers at {}", node.name, node.address));
+            return Err(format!("{} responds at {}", node.name, node.address));
         }
         let greeted = self
             .greet(address, self.known(place.id))
             .await
-            .map_err(|error| format!("no answer at {address}: {error}"))?;
+            .map_err(|error| format!("no response at {address}: {error}"))?;
         if let Some(refusal) = &greeted.refused {
             return Err(refusal.to_string());
         }
         if !is_member(&greeted) {
-            return Err(format!("{} answers at {address}", greeted.party.name));
+            return Err(format!("{} responds at {address}", greeted.party.name));
         }
         if self
             .listed
@@ -384,7 +384,10 @@ impl Speakers {
         let is_member =
             greeted.party.place == from.place && greeted.party.instance == from.instance;
         match greeted.refused {
-            _ if !is_member => Err(unreachable(format!("{} answers there", greeted.party.name))),
+            _ if !is_member => Err(unreachable(format!(
+                "{} responds there",
+                greeted.party.name
+            ))),
             _ if greeted.party.start != from.start => Err(ConnectionRefusal::Copy {
                 id,
                 address: address.into(),

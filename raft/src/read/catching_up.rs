@@ -63,9 +63,7 @@ impl<R: Rounds> CatchingUp<R> {
             let is_heard =
                 self.heard().max(Some(confirmed)) > Instant::now().checked_sub(self.patience);
             if self.view.voters().contains(&self.view.me()) && !(has_quorum && is_heard) {
-                tracing::warn!(
-                    "no leader yet: answering reads from local state, which may be stale"
-                );
+                tracing::warn!("no leader yet: serving reads from local state, which may be stale");
                 return;
             }
             if reminded.elapsed() >= REMIND {

@@ -264,7 +264,7 @@ impl<C: Core> Elections<C> {
                 ElectionStep::GiveUp => break,
                 ElectionStep::Elect => {
                     let silent_ms = situation.silence.as_millis();
-                    tracing::info!(silent_ms, "there is no leader: standing for election");
+                    tracing::info!(silent_ms, "there is no leader: starting an election");
                     self.core.elect().await;
                     break;
                 }
@@ -366,7 +366,7 @@ impl<C: Core> Elections<C> {
         let resigned = self.resignation.is_silent();
         let agrees = self.rules.agrees(&situation, resigned, asked.last_log)
             && !self.compared.differs(candidate);
-        tracing::trace!(candidate, agrees, "answered a pre-vote");
+        tracing::trace!(candidate, agrees, "responded to a pre-vote request");
         Some(PreVoteAnswer {
             agrees,
             vote: situation.vote,
@@ -470,15 +470,15 @@ impl LeaderWatch {
                         continue;
                     };
                     resignation.stand_last_for(STANDS_LAST);
-                    format!("writes are slow, and {better} could do better")
+                    format!("writes are slow, and {better} would be a faster leader")
                 }
             };
             let is_logged = warnings.allows(&format!("{} {reason}", view.term()), now());
             if is_logged {
-                tracing::warn!(reason, "resigning as leader");
+                tracing::warn!(reason, "stepping down as leader");
             }
             if !self.handover.resign(self.rules.resignation()).await && is_logged {
-                tracing::warn!("no other member has taken over: leading on");
+                tracing::warn!("no other member has taken over: continuing as leader");
             }
             check = LeaderCheck::new(now());
         }

@@ -387,8 +387,8 @@ impl StateReport {
         if is_new {
             tracing::error!(
                 peer,
-                "a peer has committed other log entries than this member: their histories have forked, probably \
-                 because data paths were restored from older copies"
+                "a peer has committed different log entries than this member: their histories have forked, \
+                 probably because data paths were restored from older copies"
             );
         }
     }
@@ -401,11 +401,11 @@ impl StateReport {
         }
         if diverged {
             tracing::error!(
-                "this member's registry is not the cluster's: it marks its answers as stale and refuses changes. \
-                 Stop it, run raftlookupd recover --set-aside, and start it again"
+                "this member's registry has diverged from the cluster's: the member marks its responses as \
+                 stale and refuses changes. Stop it, run raftlookupd recover --set-aside, and start it again"
             );
         } else {
-            tracing::info!("this member's registry counts as the cluster's again");
+            tracing::info!("this member's registry matches the cluster's again");
         }
     }
 

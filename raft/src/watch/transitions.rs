@@ -112,7 +112,7 @@ fn log_changes(
         }
     }
     match (before.quorum, now.quorum) {
-        (true, false) => tracing::warn!("quorum lost: the other members do not answer"),
+        (true, false) => tracing::warn!("quorum lost: the other members do not respond"),
         (false, true) => tracing::info!("quorum regained"),
         _ => {}
     }

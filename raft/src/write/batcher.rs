@@ -415,7 +415,7 @@ impl LeaderLink {
             .call(id, &leader, aged, deadline)
             .await
             .inspect_err(|error| {
-                tracing::debug!(leader = leader.name, %error, "the leader did not answer");
+                tracing::debug!(leader = leader.name, %error, "the leader did not respond");
             })
             .ok()
     }

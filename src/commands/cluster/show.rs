@@ -202,11 +202,11 @@ ID  NAME  ADDRESS  ROLE       BEHIND  HEARD      VERSION  LEVEL
         assert_eq!(
             wrong.complaints(),
             [
-                "b has not answered for 12 s: start b at b:4162 again. If its disk is lost, start it with an \
+                "b has not responded for 12 s: start b at b:4162 again. If its disk is lost, start it with an \
                  empty data path",
                 "c has not joined yet: start c at c:4162 with an empty data path",
                 "d does not vote yet: it lacks 0 entries",
-                "e does not answer the leader: start e at e:4162",
+                "e does not respond to the leader: start e at e:4162",
             ]
         );
     }

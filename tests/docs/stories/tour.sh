@@ -34,7 +34,7 @@ pid=$(grep -rhE "^ +$leader " "$world/output" | awk '{ print $5 }')
 kill() { builtin kill "${@/PID/$pid}"; }
 run 'kill -9 PID'
 shows 'raftlookupd lookup orders' '127.0.0.1:4250'
-shows 'raftlookupd status' "$leader does not answer the leader"
+shows 'raftlookupd status' "$leader does not respond to the leader"
 prints "raftlookupd --name=$leader"
 command[$host]=$(grep -rhE "raftlookupd --name=$leader" "$world/output")
 begin

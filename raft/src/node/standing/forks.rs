@@ -81,13 +81,13 @@ pub(super) async fn yield_to_leader(hello: &Hello, peers: &PeerClient) {
 pub(super) async fn rejoin(opened: Opened, forked_from: &str) -> Result<()> {
     let data_path = opened.config.data_path.display().to_string();
     let problem = format!(
-        "the history in {data_path} has forked from that of member {forked_from}, because data paths were restored \
-         from older copies, and the cluster continues with the other one"
+        "the history in {data_path} has forked from that of member {forked_from}, because data paths were \
+         restored from older copies, and the cluster continues with the other history"
     );
     if opened.config.forming == Forming::Alone {
         return Err(Error::Membership(format!(
-            "{problem}. Run raftlookupd recover --set-aside --data-path {data_path}, and start this member with the \
-             --initial-cluster of the others: it then rejoins as a new member"
+            "{problem}. Run raftlookupd recover --set-aside --data-path {data_path}, and start this member with \
+             the --initial-cluster of the other members: it then rejoins as a new member"
         )));
     }
     let mut reminded = Instant::now();

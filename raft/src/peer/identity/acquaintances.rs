@@ -34,7 +34,7 @@ impl Stored {
     /// no candidate, so their indexes cannot be compared within a term.
     pub(crate) fn decode(bytes: &[u8]) -> raftlookupd_storage::Result<Stored> {
         type Earlier = BTreeMap<MemberId, (String, String, u64, u64, u64)>;
-        let what = "the peers of a member";
+        let what = "the known peers";
         decode(what, bytes).or_else(|error| {
             let earlier: Earlier = decode(what, bytes).map_err(|_| error)?;
             let met = earlier

@@ -145,8 +145,8 @@ pub(crate) enum ConnectionRefusal {
     NoCluster,
     /// The two belong to different clusters.
     #[error(
-        "they belong to different clusters. If one of them has the wrong data, stop it, set its data aside \
-         with `raftlookupd recover --set-aside`, and start it again"
+        "the two members belong to different clusters. If one of them has the wrong data, stop it, set its data \
+         aside with `raftlookupd recover --set-aside`, and start it again"
     )]
     ForeignCluster,
     /// The address leads to a different member than the intended one.
@@ -166,20 +166,18 @@ pub(crate) enum ConnectionRefusal {
     },
     /// The client's data path was rolled back: it does not cover the server's record of it.
     #[error(
-        "its data path is an older copy: it has forgotten votes or log entries that this member \
-         remembers"
+        "its data path is an older copy: it lacks votes or log entries that this member remembers"
     )]
     SenderForgot,
     /// The server's data path was rolled back: it does not cover the client's record of it.
     #[error(
-        "the data path there is an older copy: it has forgotten votes or log entries that its peers \
-         remember"
+        "the data path there is an older copy: it lacks votes or log entries that its peers remember"
     )]
     ReceiverForgot,
     /// Another process with the client's node id and instance responds at the member's address.
     #[error(
-        "another process of member {id} answers at {address}: one of the two runs on a copy of the \
-         other's data path, and must be stopped"
+        "another process of member {id} responds at {address}: one of the two runs on a copy of the other's \
+         data path, and must be stopped"
     )]
     Copy {
         /// The node id of both processes.
@@ -189,8 +187,8 @@ pub(crate) enum ConnectionRefusal {
     },
     /// The server could not reach the member at its address, so it cannot verify that the client is that member.
     #[error(
-        "member {id} is recorded at {address}, but cannot be reached there: {reason}. If it has \
-         moved, that is recorded once the leader has reached it"
+        "member {id} is recorded at {address}, but cannot be reached there: {reason}. If the member has moved, \
+         its new address is recorded once the leader has reached it"
     )]
     NotAtItsAddress {
         /// The client's node id.
@@ -202,14 +200,13 @@ pub(crate) enum ConnectionRefusal {
     },
     /// One of the two members has a cluster secret, the other has none.
     #[error(
-        "only one of the two has a cluster secret: start all members with the same \
-         --cluster-secret-file"
+        "only one of the two members has a cluster secret: start all members with the same --cluster-secret-file"
     )]
     OneSecret,
     /// The server does not cover the client's record of it, but continues with a majority that has no such record.
     #[error(
-        "their histories have forked: a majority was restored from older copies and has continued from there. \
-         The member that was not restored rejoins as a new one"
+        "the histories of the two members have forked: a majority was restored from older copies and has \
+         continued from there. The member that was not restored rejoins as a new one"
     )]
     Forked,
 }
@@ -504,18 +501,20 @@ pub(crate) enum HandshakeError {
     #[error("it does not speak raftlookupd's peer protocol, or only an early version of it")]
     Foreign,
     /// The other side speaks TLS.
-    #[error("only one of the two uses TLS: start all members with --peer-tls-cert, or none")]
+    #[error(
+        "only one of the two members uses TLS: start all members with --peer-tls-cert, or none"
+    )]
     Tls,
     /// The other side wants to authenticate with a cluster secret, and this process has none.
     #[error("{}", ConnectionRefusal::OneSecret)]
     Secret,
     /// The other side speaks another version of the protocol.
     #[error(
-        "it speaks version {0} of the peer protocol, this member version {FORMAT}. {UPGRADE_ADVICE}"
+        "it speaks version {0} of the peer protocol, but this member speaks version {FORMAT}. {UPGRADE_ADVICE}"
     )]
     OtherFormat(u8),
     /// The message is too long, or cannot be decoded.
-    #[error("its introduction cannot be read: {0}")]
+    #[error("its handshake cannot be read: {0}")]
     Garbled(String),
 }
 
