@@ -78,7 +78,7 @@ pub use write::pace::registration_patience;
 pub use write::requests::Pending;
 
 pub use crate::config::Startup;
-pub use crate::consensus::upkeep::ScrubCounts;
+pub use crate::consensus::upkeep::scrub::ScrubCounts;
 pub use crate::watch::reports::StateComparisons;
 pub use crate::write::proposer::ProposalCounts;
 

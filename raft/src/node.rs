@@ -31,7 +31,7 @@ use crate::config::MemberConfig;
 use crate::consensus::append_calls::ReadSignals;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::registry_state::RegistryState;
-use crate::consensus::upkeep::ScrubReport;
+use crate::consensus::upkeep::scrub::ScrubReport;
 use crate::error::Failure;
 use crate::members::change_link::ChangeLink;
 use crate::members::handover::Handover;

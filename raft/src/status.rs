@@ -9,7 +9,7 @@ use raftlookupd_storage::registry::values::MemberId;
 use raftlookupd_storage::snapshots::SnapshotCounts;
 use raftlookupd_storage::store::DiskBytes;
 
-use crate::consensus::upkeep::ScrubCounts;
+use crate::consensus::upkeep::scrub::ScrubCounts;
 use crate::health::SILENT;
 use crate::node::Node;
 use crate::watch::reports::StateComparisons;

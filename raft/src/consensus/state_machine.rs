@@ -29,7 +29,7 @@ use crate::consensus::log_facts::LogFacts;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::registry_state::{AppliedPoint, RegistryState};
 use crate::consensus::tables::{AppliedMark, FREEZE_INTERVAL, Tables, aside, note_damage};
-use crate::consensus::upkeep::ScrubReport;
+use crate::consensus::upkeep::scrub::ScrubReport;
 use crate::owner::SharedOwner;
 use crate::types::{
     Entry, LogId, ProposalResult, Snapshot, SnapshotMeta, StorageError, StoredMembership,

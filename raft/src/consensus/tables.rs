@@ -18,7 +18,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::JoinHandle;
 
 use crate::consensus::registry_state::RegistryState;
-use crate::consensus::upkeep::ScrubReport;
+use crate::consensus::upkeep::scrub::ScrubReport;
 use crate::types::{Entry, LogId, StoredMembership};
 
 /// Interval between checks whether a snapshot still holds the tables frozen.

@@ -9,7 +9,9 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{LONGEST_LOG, MemberConfig};
-use crate::consensus::upkeep::{Compaction, Scrub, watch_store};
+use crate::consensus::upkeep::compaction::Compaction;
+use crate::consensus::upkeep::scrub::Scrub;
+use crate::consensus::upkeep::watch_store;
 use crate::error::{Ending, Error, Failure, Result};
 use crate::members::handover::leave;
 use crate::members::low_disk::LowDisk;

@@ -1,0 +1,123 @@
+//! Takes snapshots, and purges the log up to them (thesis, 5.1).
+//!
+//! The log is purged only up to the second newest snapshot. A member that was down briefly then needs no snapshot, and
+//! the registry survives damage to the newest file.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlookupd_storage::log::RaftLog;
+use raftlookupd_storage::snapshots::SnapshotFiles;
+
+use super::scrub::ScrubReport;
+use crate::types::{LogId, Raft, RaftMetrics};
+
+/// Interval between checks of the log's length.
+const INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long to wait for a snapshot before requesting it again, which is also the pause after a failed snapshot.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Up to this size, a snapshot is taken as soon as there are enough new entries.
+const SMALL_SNAPSHOT: u64 = 1024 * 1024;
+
+/// A larger snapshot is taken only after the log has grown by at least 1/4 of its size, so that
+/// snapshot I/O stays proportional to log I/O.
+const GROWTH: u64 = 4;
+
+/// Takes snapshots and purges the log.
+pub(crate) struct Compaction {
+    pub(crate) raft: Raft,
+    pub(crate) log: RaftLog,
+    pub(crate) snapshots: SnapshotFiles,
+    /// The number of entries between two snapshots.
+    pub(crate) entries: u64,
+    /// The number of log bytes between two snapshots.
+    pub(crate) bytes: u64,
+    /// Damage that calls for a snapshot.
+    pub(crate) scrubbed: Arc<ScrubReport>,
+}
+
+/// The number of entries applied since the last snapshot.
+fn applied_since_snapshot(metrics: &RaftMetrics) -> u64 {
+    let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
+    index(metrics.last_applied).saturating_sub(index(metrics.snapshot))
+}
+
+impl Compaction {
+    /// Takes snapshots until the member stops.
+    pub(crate) async fn run(self) {
+        // Size of the log that is kept after the newest snapshot.
+        let mut kept = 0;
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            if self.purge_damaged().await.is_none() {
+                return;
+            }
+            let bytes = self.log.live_bytes();
+            kept = bytes.min(kept);
+            let metrics = self.raft.metrics().borrow().clone();
+            if !self.replaces_damaged(&metrics) && !self.is_due(&metrics, bytes - kept) {
+                continue;
+            }
+            if self.compact(&metrics).await.is_none() {
+                return;
+            }
+            kept = self.log.live_bytes();
+        }
+    }
+
+    fn is_due(&self, metrics: &RaftMetrics, grown: u64) -> bool {
+        let entries = applied_since_snapshot(metrics);
+        if entries == 0 {
+            return false;
+        }
+        let newest = self.snapshots.newest();
+        let size = newest
+            .and_then(|newest| self.snapshots.bytes(newest).ok())
+            .unwrap_or(0);
+        let worthwhile = size <= SMALL_SNAPSHOT || grown >= size / GROWTH;
+        grown > self.bytes || (entries >= self.entries && worthwhile)
+    }
+
+    /// Whether a snapshot is needed to replace something damaged. openraft takes none if nothing
+    /// was applied since the last one.
+    fn replaces_damaged(&self, metrics: &RaftMetrics) -> bool {
+        let applied = metrics.last_applied.map(|id| id.index);
+        let frees_log = |upto| applied >= Some(upto) && !self.snapshots.contain(upto);
+        applied_since_snapshot(metrics) > 0
+            && (self.scrubbed.wants_snapshot()
+                || self.scrubbed.wants_purge().is_some_and(frees_log))
+    }
+
+    /// Purges a damaged part of the log as soon as a snapshot includes it. `None` if Raft has
+    /// stopped.
+    async fn purge_damaged(&self) -> Option<()> {
+        if let Some(upto) = self.scrubbed.wants_purge()
+            && self.snapshots.contain(upto)
+        {
+            self.raft.trigger().purge_log(upto).await.ok()?;
+            self.scrubbed.purged();
+        }
+        Some(())
+    }
+
+    /// Takes a snapshot, and purges the log up to the previous one. `None` if Raft has stopped.
+    async fn compact(&self, metrics: &RaftMetrics) -> Option<()> {
+        self.raft.trigger().snapshot().await.ok()?;
+        let waiting = self.raft.wait(Some(PATIENCE));
+        let applied = metrics.last_applied;
+        let taken = waiting.metrics(
+            |metrics| metrics.snapshot >= applied,
+            "the snapshot that shortens the log",
+        );
+        if taken.await.is_err() {
+            return Some(());
+        }
+        self.scrubbed.snapshot_taken();
+        if let Some(upto) = self.snapshots.second_newest() {
+            self.raft.trigger().purge_log(upto).await.ok()?;
+        }
+        Some(())
+    }
+}

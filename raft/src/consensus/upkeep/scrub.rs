@@ -1,0 +1,192 @@
+//! Checks the data on disk for damage, about once a day.
+//!
+//! A member rarely reads what it has written, so damage would otherwise surface too late: at the next start, or when a
+//! peer needs the entries. Until then nothing is lost, since the registry is also in memory. A damaged snapshot file is
+//! replaced by a new one, a damaged part of the log is purged after a new snapshot, and damaged tables are rewritten.
+//! The tables are read, and checked against the state hash, whenever a snapshot is taken.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, SystemTime};
+
+use parking_lot::Mutex;
+use raftlookupd_storage::Result;
+use raftlookupd_storage::disk::pace::Pace;
+use raftlookupd_storage::log::RaftLog;
+use raftlookupd_storage::snapshots::SnapshotFiles;
+use tokio_util::sync::CancellationToken;
+
+/// The rate limit for reading, which is a small part of a disk's throughput.
+const BYTES_PER_SECOND: u64 = 16 << 20;
+
+/// Pause before retrying a check that a resource shortage has interrupted.
+const SCRUB_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Damage found, and progress made, since the start.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ScrubCounts {
+    /// When the last full check ended, in seconds since the Unix epoch; 0 if there was none.
+    pub finished: u64,
+    /// Bytes read.
+    pub bytes: u64,
+    /// The number of damaged snapshot files.
+    pub snapshots: u64,
+    /// The number of times that the log was damaged.
+    pub log: u64,
+    /// The number of times that the registry's tables were damaged.
+    pub tables: u64,
+}
+
+impl ScrubCounts {
+    /// How often damage was found, in total.
+    pub fn damage(&self) -> u64 {
+        self.snapshots + self.log + self.tables
+    }
+}
+
+/// Counts damage, and records which repairs are pending.
+#[derive(Debug, Default)]
+pub(crate) struct ScrubReport {
+    counts: Mutex<ScrubCounts>,
+    /// Whether a new snapshot is needed.
+    snapshot_wanted: AtomicBool,
+    /// The last entry to purge, plus one; 0 for none.
+    purge: AtomicU64,
+    tables_damaged: AtomicBool,
+}
+
+impl ScrubReport {
+    pub(crate) fn counts(&self) -> ScrubCounts {
+        *self.counts.lock()
+    }
+
+    fn count(&self, count: impl FnOnce(&mut ScrubCounts)) {
+        count(&mut self.counts.lock());
+    }
+
+    /// Records that a snapshot file was damaged and is no longer used.
+    pub(crate) fn snapshot_damaged(&self) {
+        self.count(|counts| counts.snapshots += 1);
+        self.snapshot_wanted.store(true, Ordering::Release);
+    }
+
+    /// Whether a new snapshot is needed.
+    pub(crate) fn wants_snapshot(&self) -> bool {
+        self.snapshot_wanted.load(Ordering::Acquire)
+    }
+
+    /// Records that a snapshot was taken.
+    pub(crate) fn snapshot_taken(&self) {
+        self.snapshot_wanted.store(false, Ordering::Release);
+    }
+
+    /// The log was damaged.
+    pub(crate) fn log_damaged(&self) {
+        self.count(|counts| counts.log += 1);
+    }
+
+    /// The last entry of a damaged part of the log, which must be purged.
+    pub(crate) fn wants_purge(&self) -> Option<u64> {
+        self.purge.load(Ordering::Acquire).checked_sub(1)
+    }
+
+    /// Records that the damaged part of the log was purged.
+    pub(crate) fn purged(&self) {
+        self.purge.store(0, Ordering::Release);
+    }
+
+    /// Records that the tables cannot be read. They are rewritten before the next snapshot.
+    pub(crate) fn tables_damaged(&self) {
+        self.count(|counts| counts.tables += 1);
+        self.tables_damaged.store(true, Ordering::Release);
+    }
+
+    /// The tables were rewritten.
+    pub(crate) fn tables_replaced(&self) {
+        self.tables_damaged.store(false, Ordering::Release);
+    }
+
+    /// Returns whether the tables must be rewritten, and clears the flag. The caller must then rewrite them.
+    pub(crate) fn take_tables_damaged(&self) -> bool {
+        self.tables_damaged.swap(false, Ordering::AcqRel)
+    }
+}
+
+/// Checks the snapshot files and the log for damage.
+#[derive(Clone)]
+pub(crate) struct Scrub {
+    pub(crate) log: RaftLog,
+    pub(crate) snapshots: SnapshotFiles,
+    pub(crate) report: Arc<ScrubReport>,
+    /// Interval between two checks; zero disables them.
+    pub(crate) interval: Duration,
+    pub(crate) stop: CancellationToken,
+}
+
+impl Scrub {
+    /// Checks everything now, and again after each interval.
+    pub(crate) async fn run(self) {
+        while !self.interval.is_zero() {
+            let scrub = self.clone();
+            let read = tokio::task::spawn_blocking(move || scrub.read_all()).await;
+            let mut pause = self.interval;
+            if let Ok(Err(error)) = read {
+                tracing::warn!(%error, "could not check the data on disk");
+                if error.is_shortage() {
+                    pause = pause.min(SCRUB_RETRY_INTERVAL);
+                }
+            }
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    fn read_all(&self) -> Result<()> {
+        let stopped = || self.stop.is_cancelled();
+        let mut pace = Pace::new(BYTES_PER_SECOND, &stopped);
+        let read = self.read_files(&mut pace);
+        let bytes = pace.bytes();
+        self.report.count(|counts| counts.bytes += bytes);
+        if stopped() {
+            return Ok(());
+        }
+        read?;
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        self.report.count(|counts| counts.finished = now.as_secs());
+        tracing::debug!(bytes, "checked the data on disk");
+        Ok(())
+    }
+
+    fn read_files(&self, pace: &mut Pace<'_>) -> Result<()> {
+        for index in self.snapshots.newest_first() {
+            let Err(error) = self.snapshots.check(index, pace) else {
+                continue;
+            };
+            // The file may have been removed meanwhile, as the oldest one.
+            if !self.snapshots.newest_first().contains(&index) {
+                continue;
+            }
+            if !error.is_damage() {
+                return Err(error);
+            }
+            tracing::error!(
+                index,
+                %error,
+                "a snapshot file is damaged: taking a new one; check this member's disk"
+            );
+            self.snapshots.set_aside(index);
+            self.report.snapshot_damaged();
+        }
+        let Some(damage) = self.log.scrub(pace)? else {
+            return Ok(());
+        };
+        tracing::error!(
+            damage,
+            "the log is damaged: purging that part after a new snapshot; check this member's disk"
+        );
+        self.report.log_damaged();
+        let last = self.log.begin_segment()?;
+        let upto = last.map_or(0, |last| last.saturating_add(1));
+        self.report.purge.store(upto, Ordering::Release);
+        Ok(())
+    }
+}
