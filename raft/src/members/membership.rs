@@ -1,6 +1,8 @@
 //! Changes the membership at the request of members and operators. The leader makes one change at a time, through joint
 //! consensus (thesis, 4.3).
 
+mod interrupted;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
