@@ -9,8 +9,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, join, sink};
 
+use crate::consensus::applied_state::AppliedMark;
 use crate::consensus::plausibility::{check_entries, check_snapshot, check_vote};
-use crate::consensus::tables::AppliedMark;
 use crate::peer::frames::Frames;
 use crate::peer::identity::handshake::{Introduction, Welcome, receive, send};
 use crate::peer::message::{Class, Request, Response};

@@ -15,7 +15,7 @@ use raftlookupd_storage::disk::fs::NewFile;
 use raftlookupd_storage::registry::values::UnixMillis;
 use raftlookupd_storage::snapshots::SnapshotFiles;
 
-use crate::consensus::tables::AppliedMark;
+use crate::consensus::applied_state::AppliedMark;
 use crate::error::{Error, Result};
 use crate::node::runtime::blocking;
 use crate::types::{LogId, Raft};

@@ -13,6 +13,9 @@
 //! - `upkeep`: takes snapshots, purges the log, and checks the data on disk for damage.
 
 pub(crate) mod append_calls;
+pub(crate) mod applied_state;
+mod blocking;
+pub(crate) mod data_path;
 pub(crate) mod durable_index;
 pub(crate) mod log_facts;
 pub mod log_store;

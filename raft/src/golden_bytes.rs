@@ -20,7 +20,7 @@ use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
 use crate::change::{Changed, MembershipChange, Progress};
 use crate::cluster::identity::{Identity, OwnMembership};
 use crate::health::{CommonSetting, RaisedAlarm};
-use crate::consensus::tables::AppliedMark;
+use crate::consensus::applied_state::AppliedMark;
 use crate::node::departures;
 use crate::peer::identity::acquaintances::{Acquaintances, Stored};
 use crate::peer::identity::handshake::{ConnectionRefusal, Introduction, Party, Place, Recipient, Welcome, send};

@@ -21,9 +21,9 @@ use raftlookupd_storage::store::{FORMAT_FILE, Store};
 use tokio::sync::oneshot;
 
 use crate::cluster::identity::{self, Identity, IdentityFile};
+use crate::consensus::data_path;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::state_machine::StateMachine;
-use crate::consensus::tables;
 use crate::error::{Error, Result};
 use crate::peer::speakers;
 use crate::types::{Entry, LeaderId, LogId, PeerNode, StoredMembership};
@@ -199,7 +199,7 @@ impl Offline {
         if !there(identity::FILE) || !there(FORMAT_FILE) {
             return Err(nothing(data_path, "it does not contain a complete member"));
         }
-        let store = tables::open(data_path)?;
+        let store = data_path::open(data_path)?;
         let (file, identity) = IdentityFile::read(data_path)?;
         let log = LogStore::new(store.log())?;
         let machine = load(&store, &log)?;

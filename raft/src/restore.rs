@@ -28,7 +28,7 @@ use raftlookupd_storage::rows::row_hash;
 use raftlookupd_storage::store::{Store, own_files};
 
 use crate::cluster::identity::{Identity, IdentityFile, OwnMembership};
-use crate::consensus::tables::AppliedMark;
+use crate::consensus::applied_state::AppliedMark;
 use crate::error::{Error, Result};
 use crate::types::{LogId, PeerNode, StoredMembership};
 

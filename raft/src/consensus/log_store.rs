@@ -16,10 +16,10 @@ use raftlookupd_storage::log::{RaftLog, StoredVote};
 use raftlookupd_storage::registry::values::MemberId;
 use raftlookupd_storage::snapshots::SnapshotFiles;
 
+use crate::consensus::blocking::aside;
 use crate::consensus::durable_index::DurableIndex;
 use crate::consensus::log_facts::LogFacts;
 use crate::consensus::registry_state::RegistryState;
-use crate::consensus::tables::aside;
 use crate::error::Error;
 use crate::peer::message::LogReport;
 use crate::types::{Entry, LogId, PeerNode, StorageError, TypeConfig, Vote};

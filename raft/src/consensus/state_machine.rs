@@ -24,11 +24,13 @@ use tokio::fs::File;
 use tokio::sync::watch;
 
 use crate::cluster::identity::Incarnation;
+use crate::consensus::applied_state::AppliedMark;
+use crate::consensus::blocking::aside;
 use crate::consensus::durable_index::DurableIndex;
 use crate::consensus::log_facts::LogFacts;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::registry_state::{AppliedPoint, RegistryState};
-use crate::consensus::tables::{AppliedMark, FREEZE_INTERVAL, Tables, aside, note_damage};
+use crate::consensus::tables::{FREEZE_INTERVAL, Tables, note_damage};
 use crate::consensus::upkeep::scrub::ScrubReport;
 use crate::owner::SharedOwner;
 use crate::types::{

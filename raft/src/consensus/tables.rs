@@ -3,23 +3,17 @@
 //! The registry is also in memory, so damaged tables cost nothing while the member runs. Damage surfaces
 //! when a write needs a page that cannot be read, or when the tables are copied for a snapshot.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd_storage::encoding::decode;
-use raftlookupd_storage::log::Value;
 use raftlookupd_storage::registration_store::{Frozen, RegistrationStore};
 use raftlookupd_storage::registry::db::{Change, RegistrationDb};
-use raftlookupd_storage::store::Store;
-use raftlookupd_storage::{Error, Result, encoding};
-use serde::{Deserialize, Serialize};
-use tokio::runtime::{Handle, RuntimeFlavor};
+use raftlookupd_storage::{Error, Result};
 use tokio::task::JoinHandle;
 
+use crate::consensus::blocking::aside;
 use crate::consensus::registry_state::RegistryState;
 use crate::consensus::upkeep::scrub::ScrubReport;
-use crate::types::{Entry, LogId, StoredMembership};
 
 /// Interval between checks whether a snapshot still holds the tables frozen.
 pub(super) const FREEZE_INTERVAL: Duration = Duration::from_millis(20);
@@ -133,65 +127,9 @@ pub(super) fn note_damage(report: &ScrubReport, error: Error) -> Result<()> {
     Ok(())
 }
 
-/// Runs blocking work without stalling the other tasks of this thread, if the runtime has more than one thread.
-pub(super) fn aside<T>(work: impl FnOnce() -> T) -> T {
-    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
-        _ => work(),
-    }
-}
-
-/// The last applied log entry, and the membership at that point. Written atomically with the rows.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct AppliedMark {
-    pub(crate) last_applied: Option<LogId>,
-    pub(crate) membership: StoredMembership,
-}
-
-impl AppliedMark {
-    pub(crate) fn encode(&self) -> Result<Vec<u8>> {
-        encoding::encode("the applied state", self)
-    }
-
-    /// The log's encoded purge point for an encoded state; `None` if nothing was applied.
-    pub(crate) fn purge_point(bytes: &[u8]) -> Result<Option<Vec<u8>>> {
-        let last = AppliedMark::decode(bytes)?.last_applied;
-        last.map(|last| encoding::encode("a purge point", &last))
-            .transpose()
-    }
-
-    /// The index of the last applied entry in an encoded state.
-    pub(crate) fn index_in(bytes: &[u8]) -> Result<Option<u64>> {
-        Ok(AppliedMark::decode(bytes)?.last_applied.map(|id| id.index))
-    }
-
-    pub(crate) fn decode(bytes: &[u8]) -> Result<AppliedMark> {
-        encoding::decode("the applied state", bytes)
-    }
-}
-
-/// Opens a data path. A data path whose log this version cannot read is refused, and left unchanged.
-pub(crate) fn open(data_path: &Path) -> Result<Store> {
-    Store::open_checked(data_path, AppliedMark::purge_point, check)
-}
-
-/// Opens a data path for a running member, and converts it if it has an earlier format.
-pub(crate) fn open_to_run(data_path: &Path) -> Result<Store> {
-    let store = open(data_path)?;
-    store.convert(AppliedMark::index_in)?;
-    Ok(store)
-}
-
-fn check(value: Value<'_>) -> Result<()> {
-    match value {
-        Value::Entry(bytes) => decode::<Entry>("a log entry", bytes).map(drop),
-        Value::PurgePoint(bytes) => decode::<LogId>("a purge point", bytes).map(drop),
-        Value::CommitPoint(bytes) => decode::<Option<LogId>>("a commit point", bytes).map(drop),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use raftlookupd_storage::store::Store;
     use std::pin::pin;
 
     use raftlookupd_storage::event::{MemberBatch, Proposal};

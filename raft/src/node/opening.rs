@@ -19,10 +19,10 @@ use crate::cluster::view::View;
 use crate::cluster::{forming, identity};
 use crate::config::{Forming, MemberConfig};
 use crate::consensus::append_calls::ReadSignals;
+use crate::consensus::data_path;
 use crate::consensus::log_store::{LogStore, log_report};
 use crate::consensus::network::Network;
 use crate::consensus::state_machine::StateMachine;
-use crate::consensus::tables;
 use crate::error::{Error, Result};
 use crate::health::Alarm;
 use crate::members::handover::Handover;
@@ -105,7 +105,7 @@ impl Opened {
         // Before anything is written.
         identity::check(&data_path, &config.name, &config.forming)?;
         speakers::check(&data_path)?;
-        let store = blocking(move || Ok(tables::open_to_run(&data_path)?)).await?;
+        let store = blocking(move || Ok(data_path::open_to_run(&data_path)?)).await?;
         if !config.data_path.join(identity::FILE).exists() {
             check_unused(&store)?;
         }

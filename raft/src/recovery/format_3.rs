@@ -17,7 +17,7 @@ use serde::Deserialize;
 
 use super::Found;
 use crate::cluster::identity::IdentityFile;
-use crate::consensus::tables::AppliedMark;
+use crate::consensus::applied_state::AppliedMark;
 use crate::error::{Error, Result};
 use crate::restore::write_new;
 use crate::types::{LogId, PeerNode};

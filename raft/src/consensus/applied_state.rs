@@ -1,0 +1,35 @@
+//! Defines the position up to which the registry has applied the log.
+
+use raftlookupd_storage::{Result, encoding};
+use serde::{Deserialize, Serialize};
+
+use crate::types::{LogId, StoredMembership};
+
+/// The last applied log entry, and the membership at that point. Written atomically with the rows.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct AppliedMark {
+    pub(crate) last_applied: Option<LogId>,
+    pub(crate) membership: StoredMembership,
+}
+
+impl AppliedMark {
+    pub(crate) fn encode(&self) -> Result<Vec<u8>> {
+        encoding::encode("the applied state", self)
+    }
+
+    /// The log's encoded purge point for an encoded state; `None` if nothing was applied.
+    pub(crate) fn purge_point(bytes: &[u8]) -> Result<Option<Vec<u8>>> {
+        let last = AppliedMark::decode(bytes)?.last_applied;
+        last.map(|last| encoding::encode("a purge point", &last))
+            .transpose()
+    }
+
+    /// The index of the last applied entry in an encoded state.
+    pub(crate) fn index_in(bytes: &[u8]) -> Result<Option<u64>> {
+        Ok(AppliedMark::decode(bytes)?.last_applied.map(|id| id.index))
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Result<AppliedMark> {
+        encoding::decode("the applied state", bytes)
+    }
+}

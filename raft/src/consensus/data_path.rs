@@ -1,0 +1,31 @@
+//! Opens a data path, if this version can read its log.
+
+use std::path::Path;
+
+use raftlookupd_storage::Result;
+use raftlookupd_storage::encoding::decode;
+use raftlookupd_storage::log::Value;
+use raftlookupd_storage::store::Store;
+
+use crate::consensus::applied_state::AppliedMark;
+use crate::types::{Entry, LogId};
+
+/// Opens a data path. A data path whose log this version cannot read is refused, and left unchanged.
+pub(crate) fn open(data_path: &Path) -> Result<Store> {
+    Store::open_checked(data_path, AppliedMark::purge_point, check)
+}
+
+/// Opens a data path for a running member, and converts it if it has an earlier format.
+pub(crate) fn open_to_run(data_path: &Path) -> Result<Store> {
+    let store = open(data_path)?;
+    store.convert(AppliedMark::index_in)?;
+    Ok(store)
+}
+
+fn check(value: Value<'_>) -> Result<()> {
+    match value {
+        Value::Entry(bytes) => decode::<Entry>("a log entry", bytes).map(drop),
+        Value::PurgePoint(bytes) => decode::<LogId>("a purge point", bytes).map(drop),
+        Value::CommitPoint(bytes) => decode::<Option<LogId>>("a commit point", bytes).map(drop),
+    }
+}
