@@ -9,45 +9,29 @@
 //! large. Any client that may register could cause that. So a member whose memory is almost full refuses the same
 //! writes as a member that is low on disk space.
 
+mod thresholds;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
-use raftlookupd_storage::disk::fs::{Space, measure};
+use raftlookupd_storage::disk::fs::measure;
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::memory;
 use raftlookupd_storage::store::DiskBytes;
 
 use crate::health::Alarm;
 use crate::peer::message::DiskState;
+use thresholds::{exceeds, is_removal, limit, next};
+
+pub(crate) use thresholds::SpaceLevel;
 
 /// Interval between measurements.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// The default limit is this many bytes, or one part in [`DEFAULT_MIN_FREE_DIVISOR`] of the disk if that is less.
-const DEFAULT: u64 = 64 << 20;
-const SHARE: u64 = 20;
-
 /// The default memory limit, in quarters of the available memory. The rest is for responses and snapshots.
 const MEMORY_QUARTERS: u64 = 3;
-
-/// Hysteresis: the member leaves a level only when the free space exceeds the limit by one part in this many, or when
-/// its memory use is that much below the limit.
-const MARGIN: u64 = 8;
-
-/// One part in this many of the limit is never used.
-const RESERVE: u64 = 4;
-
-/// The amount of free space.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum SpaceLevel {
-    Enough,
-    /// Only removals are accepted.
-    Low,
-    /// Nothing is appended.
-    Exhausted,
-}
 
 /// Tracks this member's free disk space and memory use against their limits.
 pub(crate) struct DiskSpace {
@@ -248,99 +232,9 @@ impl DiskSpace {
     }
 }
 
-/// Whether a process uses too much memory. `before` is the previous result, for hysteresis.
-fn exceeds(used: u64, most: u64, before: bool) -> bool {
-    used > if before { most - most / MARGIN } else { most }
-}
-
-fn limit(configured: Option<u64>, space: Space) -> u64 {
-    configured.unwrap_or_else(|| DEFAULT.min(space.total / SHARE))
-}
-
-fn next(before: SpaceLevel, free: u64, limit: u64) -> SpaceLevel {
-    let margin = |level: u64| match before {
-        SpaceLevel::Enough => level,
-        _ => level.saturating_add(level / MARGIN),
-    };
-    if free < limit / RESERVE {
-        SpaceLevel::Exhausted
-    } else if free < margin(limit) {
-        SpaceLevel::Low
-    } else {
-        SpaceLevel::Enough
-    }
-}
-
-/// Whether an event unlists something, or only does the bookkeeping for such events. A read-only member must accept all
-/// of them, because consumers would otherwise keep dialling nsqds that are gone.
-fn is_removal(event: &Event) -> bool {
-    matches!(
-        event,
-        Event::DeleteTopic { .. }
-            | Event::DeleteChannel { .. }
-            | Event::Release { .. }
-            | Event::Detach { .. }
-            | Event::Vacate { .. }
-            | Event::SetActive { active: false, .. }
-            | Event::Tombstone { .. }
-            | Event::Expire { .. }
-            | Event::ExpireName { .. }
-            | Event::Away { .. }
-            | Event::RemoveMember { .. }
-            | Event::Sweep
-            | Event::RequestedBy { .. }
-            | Event::Administered { .. }
-            | Event::Time { .. }
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_level_follows_the_free_space_with_a_margin() {
-        let mut level = SpaceLevel::Enough;
-        for (free, expected) in [
-            (1000, SpaceLevel::Enough),
-            (800, SpaceLevel::Enough),
-            (799, SpaceLevel::Low),
-            (850, SpaceLevel::Low),
-            (200, SpaceLevel::Low),
-            (199, SpaceLevel::Exhausted),
-            (210, SpaceLevel::Low),
-            (900, SpaceLevel::Enough),
-            (0, SpaceLevel::Exhausted),
-            (5000, SpaceLevel::Enough),
-        ] {
-            level = next(level, free, 800);
-            assert_eq!(level, expected, "{free} bytes");
-        }
-        assert_eq!(next(SpaceLevel::Enough, 0, 0), SpaceLevel::Enough);
-    }
-
-    #[test]
-    fn memory_is_regained_with_a_margin() {
-        let mut full = false;
-        for (used, expected) in [
-            (800, false),
-            (801, true),
-            (701, true),
-            (700, false),
-            (750, false),
-        ] {
-            full = exceeds(used, 800, full);
-            assert_eq!(full, expected, "{used} bytes");
-        }
-    }
-
-    #[test]
-    fn a_small_disk_has_a_small_limit() {
-        let space = |total| Space { free: 0, total };
-        assert_eq!(limit(None, space(1 << 40)), DEFAULT);
-        assert_eq!(limit(None, space(40 << 20)), 2 << 20);
-        assert_eq!(limit(Some(7), space(1 << 40)), 7);
-    }
 
     #[test]
     fn deletes_are_accepted_while_space_is_low() {
