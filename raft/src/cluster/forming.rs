@@ -6,7 +6,8 @@
 //! under its name. It joins under a new node id and replaces the old node, because Raft is unsafe if a voter loses its
 //! votes but keeps its id (thesis, 3.8).
 
-use std::collections::BTreeMap;
+mod rules;
+
 use std::time::{Duration, Instant};
 
 use crate::cluster::identity::OwnMembership;
@@ -15,6 +16,10 @@ use crate::error::{Error, Result};
 use crate::peer::client::{CallError, FIRST_ANSWER, PeerClient};
 use crate::peer::message::{Declined, FormedCluster, Hello, HelloAnswer, Join, JoinAnswer};
 use crate::types::PeerNode;
+use rules::{
+    Answers, all_fresh, check_addresses, check_name, has_port, if_alone, missing, next_step,
+    place_in,
+};
 
 /// Interval between attempts to reach the other members.
 const RETRY: Duration = Duration::from_millis(100);
@@ -27,9 +32,6 @@ const REMIND: Duration = Duration::from_secs(5);
 
 /// Timeout for a join request, which includes a membership change.
 const CHANGE: Duration = Duration::from_secs(15);
-
-/// The other members' responses, by name.
-type Answers = BTreeMap<String, std::result::Result<HelloAnswer, CallError>>;
 
 /// Creates the membership of a new cluster of one.
 pub(crate) fn alone(me: PeerNode) -> OwnMembership {
@@ -93,92 +95,6 @@ pub(crate) async fn with_others(
     }
 }
 
-/// The responses of the other members, if all have responded and none belongs to a cluster.
-///
-/// The lists are compared only if no member belongs to a cluster. Such a member may have been restarted with any list,
-/// and the fresh members are about to join it.
-fn all_fresh<'a>(me: &Hello, answers: &'a Answers) -> Result<Option<Vec<&'a HelloAnswer>>> {
-    let there: Vec<_> = answers
-        .iter()
-        .filter_map(|(name, answer)| {
-            let answer = answer.as_ref().ok()?;
-            Some((name, answer))
-        })
-        .collect();
-    if there.iter().any(|(_, answer)| answer.belongs_to.is_some()) {
-        return Ok(None);
-    }
-    for (name, answer) in &there {
-        check_list(name, me, answer)?;
-    }
-    let all = there.len() == answers.len();
-    Ok(all.then(|| there.into_iter().map(|(_, answer)| answer).collect()))
-}
-
-/// Describes the members that keep this one from bootstrapping or joining a cluster, with their addresses and the
-/// reasons.
-fn missing(me: &Hello, answers: &Answers) -> String {
-    let missing = me
-        .initial
-        .iter()
-        .filter_map(|(name, address)| {
-            let why = match answers.get(name)? {
-                Err(error) => error.to_string(),
-                Ok(answer) if answer.formed.is_some() => {
-                    "its cluster has no leader: see `raftlookupd status` there".into()
-                }
-                Ok(answer) if answer.belongs_to.is_some() => {
-                    "it belongs to a cluster, and is still loading".into()
-                }
-                Ok(_) => return None,
-            };
-            Some(format!("{name} at {address}: {why}"))
-        })
-        .collect::<Vec<_>>()
-        .join(", ");
-    match me.initial.first() {
-        // Every member responds.
-        Some((first, address)) if missing.is_empty() => {
-            format!(
-                "{first} at {address}: this member is the first by name, and has not formed the cluster yet"
-            )
-        }
-        _ => missing,
-    }
-}
-
-/// Describes what to do about members that do not respond. The other reasons already include a remedy.
-fn next_step(answers: &Answers) -> String {
-    let silent: Vec<&str> = answers
-        .iter()
-        .filter_map(|(name, answer)| {
-            matches!(answer, Err(CallError::Refused | CallError::Lost(_))).then_some(&**name)
-        })
-        .collect();
-    if silent.is_empty() {
-        return String::new();
-    }
-    let mut present = answers.values().flatten();
-    let why = if present.any(|answer| answer.belongs_to.is_some()) {
-        ""
-    } else {
-        ": the first start needs all members of --initial-cluster"
-    };
-    format!(". Start {}, or check the network{why}", silent.join(", "))
-}
-
-/// An additional hint for a rejection by a cluster of one, whose first start may have lacked `--initial-cluster`.
-fn if_alone(formed: &FormedCluster) -> String {
-    match &*formed.members {
-        [(_, only)] => format!(
-            ". If {0} was started alone by mistake, stop it, run `raftlookupd recover --set-aside` there, and start \
-             it again",
-            only.name
-        ),
-        _ => String::new(),
-    }
-}
-
 async fn ask_all(me: &Hello, peers: &PeerClient) -> Answers {
     let mut questions = tokio::task::JoinSet::new();
     for (name, address) in &me.initial {
@@ -193,19 +109,6 @@ async fn ask_all(me: &Hello, peers: &PeerClient) -> Answers {
         });
     }
     questions.join_all().await.into_iter().collect()
-}
-
-/// This member's membership, if the cluster was bootstrapped with this instance.
-fn place_in(formed: &FormedCluster, me: &Hello) -> Option<OwnMembership> {
-    let (id, _) = formed
-        .members
-        .iter()
-        .find(|(_, node)| node.instance == me.instance)?;
-    Some(OwnMembership {
-        cluster: formed.cluster,
-        id: *id,
-        founding: None,
-    })
 }
 
 /// The outcome of a request to join a cluster.
@@ -280,67 +183,6 @@ fn found(me: &Hello, others: &[&HelloAnswer]) -> OwnMembership {
         id: 1,
         founding: Some(members.collect()),
     }
-}
-
-fn check_name(name: &str, me: &Hello, answer: &HelloAnswer) -> Result<()> {
-    let found = &answer.me.name;
-    if *found == *name {
-        return Ok(());
-    }
-    let listed = me.initial.iter().find(|(listed, _)| listed == name);
-    let address = listed.map_or("HOST:PORT", |(_, address)| address);
-    Err(Error::Membership(format!(
-        "--initial-cluster: the address of {name} leads to a member called {found}: if that is the right \
-         member, write {found}={address}"
-    )))
-}
-
-fn check_list(name: &str, me: &Hello, answer: &HelloAnswer) -> Result<()> {
-    let (theirs, ours) = (&answer.me.initial, &me.initial);
-    if theirs == ours {
-        return Ok(());
-    }
-    let only_in = |whose: String, list: &[(String, String)], other: &[(String, String)]| {
-        let only: Vec<_> = list
-            .iter()
-            .filter(|listed| !other.contains(listed))
-            .map(|(name, address)| format!("{name}={address}"))
-            .collect();
-        (!only.is_empty()).then(|| format!(". Only {whose} has {}", only.join(",")))
-    };
-    let differences = [
-        only_in(format!("that of {name}"), theirs, ours),
-        only_in("this member's".into(), ours, theirs),
-    ];
-    Err(Error::Membership(format!(
-        "--initial-cluster: {name} was started with a different list; it must be the same at every member{}",
-        differences.into_iter().flatten().collect::<String>()
-    )))
-}
-
-/// Whether a member can be reached at its recorded address. A member that was started alone has port 0 until it has
-/// recorded the port that it was given later.
-fn has_port(node: &PeerNode) -> bool {
-    !node.address.ends_with(":0")
-}
-
-/// Refuses a cluster whose recorded addresses differ from the local list. One wrong address must not make this member
-/// join another cluster.
-fn check_addresses(me: &Hello, formed: &FormedCluster) -> Result<()> {
-    for (name, address) in me.initial.iter().filter(|(name, _)| *name != me.name) {
-        let known = formed.members.iter().find(|(_, node)| node.name == *name);
-        if let Some((_, node)) = known
-            && node.address != *address
-            && has_port(node)
-        {
-            return Err(Error::Membership(format!(
-                "--initial-cluster: {name} is listed at {address}, but recorded at {} for the cluster that \
-                 responds there: correct the list",
-                node.address
-            )));
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]
