@@ -64,9 +64,9 @@ async fn messages<T: Serialize + DeserializeOwned>(input: &[u8], class: Class, c
 fn judge(request: &Request) {
     let applied = Some(LogId::new(LeaderId::new(3, 1), 7));
     let _ = match request {
-        Request::Append(request) => check_vote(&request.vote, 1, 3)
+        Request::AppendEntries(request) => check_vote(&request.vote, 1, 3)
             .and_then(|()| check_entries(request, applied, |_| applied)),
-        Request::Snapshot(request) => check_snapshot(&request.meta, applied),
+        Request::InstallSnapshot(request) => check_snapshot(&request.meta, applied),
         Request::Vote(request) => check_vote(&request.vote, 1, 3),
         _ => Ok(()),
     };
@@ -104,7 +104,8 @@ mod tests {
     use crate::peer::identity::handshake::{FORMAT, OLDEST_FORMAT, Recipient};
     use crate::peer::identity::lineage::{Known, Promises};
     use crate::peer::message::{
-        Declined, Hello, HelloAnswer, Join, LeaderStatus, ReadIndex, ReadPoint, SubmitAged,
+        Hello, HelloResponse, JoinRequest, KeepAliveResponse, ReadIndexRequest, ReadIndexResponse,
+        RemoteError, SubmitBatchRequest,
     };
     use crate::testing::{create, me, node};
     use crate::types::{SnapshotMeta, StoredMembership, Vote};
@@ -212,17 +213,17 @@ mod tests {
             snapshot_id: "7".into(),
         };
         [
-            Request::Append(AppendEntriesRequest {
+            Request::AppendEntries(AppendEntriesRequest {
                 vote,
                 prev_log_id: Some(id(7)),
                 entries: entries().into(),
                 leader_commit: Some(id(7)),
             }),
-            Request::SubmitAged(SubmitAged {
+            Request::SubmitBatch(SubmitBatchRequest {
                 batch: batch(),
                 waited: Duration::ZERO,
             }),
-            Request::Snapshot(InstallSnapshotRequest {
+            Request::InstallSnapshot(InstallSnapshotRequest {
                 vote,
                 meta,
                 offset: 0,
@@ -244,31 +245,31 @@ mod tests {
         let leader = LeaderId::new(3, 1);
         [
             Request::Vote(VoteRequest::new(Vote::new(4, 1), Some(id(7)))),
-            Request::ReadIndex(ReadIndex { leader }),
+            Request::ReadIndex(ReadIndexRequest { leader }),
             Request::Hello(hello()),
-            Request::Join(Join { node: node(4) }),
+            Request::Join(JoinRequest { node: node(4) }),
         ]
     }
 
     fn responses() -> [Response; 7] {
         let refused = vec![(0, Refusal::NotAttached)];
         [
-            Response::Append(Ok(AppendEntriesResponse::PartialSuccess(Some(id(7))))),
-            Response::SubmitAged(BatchResult::Applied { refused }),
+            Response::AppendEntries(Ok(AppendEntriesResponse::PartialSuccess(Some(id(7))))),
+            Response::SubmitBatch(BatchResult::Applied { refused }),
             Response::Vote(Ok(VoteResponse::new(Vote::new(4, 1), Some(id(7)), true))),
-            Response::ReadIndex(Some(ReadPoint { index: 7, time: 1 })),
-            Response::KeepAlive(LeaderStatus {
+            Response::ReadIndex(Some(ReadIndexResponse { index: 7, time: 1 })),
+            Response::KeepAlive(KeepAliveResponse {
                 time: 1,
                 index: 7,
                 without_quorum: Duration::from_millis(5),
             }),
-            Response::Hello(HelloAnswer {
+            Response::Hello(HelloResponse {
                 me: hello(),
                 belongs_to: Some(7),
                 votes: true,
                 formed: None,
             }),
-            Response::Declined(Declined::Refused("no".into())),
+            Response::Error(RemoteError::Refused("no".into())),
         ]
     }
 }

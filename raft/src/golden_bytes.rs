@@ -25,7 +25,7 @@ use crate::node::departures;
 use crate::peer::identity::acquaintances::{Acquaintances, Stored};
 use crate::peer::identity::handshake::{ConnectionRefusal, Introduction, Party, Place, Recipient, Welcome, send};
 use crate::peer::identity::lineage::{Known, Lineage, Promises};
-use crate::peer::message::{AskDisk, AskLease, AskLog, AskPledge, AskProgress, AskReport, AskState, Class, Declined, DiskState, EarlyVote, Following, FormedCluster, Hello, HelloAnswer, Join, JoinAnswer, KeepAlive, LeaderLeaves, LeaderStatus, LeasePoint, LogReport, MemberReport, PreVote, PreVoteAnswer, Promote, ReadIndex, ReadPoint, Removed, Request, Response, RetiredAlarms, RetiredSubmit, StatePoint, SubmitAged, TimedChange, TrialEntry, TryCommits};
+use crate::peer::message::{DiskStateRequest, LeaseRequest, LogInfoRequest, HoldVoteRequest, ProgressRequest, ReportRequest, StateHashRequest, Class, RemoteError, DiskState, EarlyVoteRequest, ConfirmLeaderRequest, ClusterInfo, Hello, HelloResponse, JoinRequest, JoinResponse, KeepAliveRequest, StepDownRequest, KeepAliveResponse, LeaseResponse, LogInfo, MemberReport, PreVoteRequest, PreVoteResponse, PromoteRequest, ReadIndexRequest, ReadIndexResponse, RemovalNotice, Request, Response, RetiredAlarms, RetiredSubmit, StateHashResponse, SubmitBatchRequest, TimedChangeRequest, ProbeEntryRequest, CommitProbeRequest};
 use crate::types::{Entry, LeaderId, LogId, PeerNode, SnapshotMeta, StoredMembership, TypeConfig, Vote};
 use lines::{Line, check, check_all, line};
 
@@ -150,35 +150,35 @@ fn requests() {
     let meta = SnapshotMeta { last_log_id: Some(log_id()), last_membership: stored(), snapshot_id: "s".into() };
     let snapshot = InstallSnapshotRequest { vote, meta, offset: 5, data: b"data".into(), done: true };
     let leader = LeaderId::new(2, 1);
-    let timed = TimedChange { change: MembershipChange::TransferLeader { to: None }, sent: 1000 };
+    let timed = TimedChangeRequest { change: MembershipChange::TransferLeader { to: None }, sent: 1000 };
     check_all::<Request>(&[
-        line(Request::Append(append), b"\x02\x00\x02\x01\x01\x01\x02\x01\t\x01\x02\x01\t\x00\x01\x02\x01\t"),
-        line(Request::Submit(RetiredSubmit), b"\x02\x01"),
-        line(Request::Snapshot(snapshot), b"\x02\x02\x02\x01\x01\x01\x02\x01\t\x01\x02\x01\t\x01\x01\x01\x02\x01\x01a\x07h1:4162\x07\x02\x01a\x07h1:4162\x07\x01s\x05\x04data\x01"),
+        line(Request::AppendEntries(append), b"\x02\x00\x02\x01\x01\x01\x02\x01\t\x01\x02\x01\t\x00\x01\x02\x01\t"),
+        line(Request::RetiredSubmit(RetiredSubmit), b"\x02\x01"),
+        line(Request::InstallSnapshot(snapshot), b"\x02\x02\x02\x01\x01\x01\x02\x01\t\x01\x02\x01\t\x01\x01\x01\x02\x01\x01a\x07h1:4162\x07\x02\x01a\x07h1:4162\x07\x01s\x05\x04data\x01"),
         line(Request::Vote(VoteRequest { vote: Vote::new(2, 1), last_log_id: Some(log_id()) }), b"\x02\x03\x02\x01\x00\x01\x02\x01\t"),
-        line(Request::ReadIndex(ReadIndex { leader }), b"\x02\x04\x02\x01"),
-        line(Request::Following(Following { leader }), b"\x02\x05\x02\x01"),
-        line(Request::KeepAlive(KeepAlive), b"\x02\x06"),
-        line(Request::LeaderLeaves(LeaderLeaves { heir: Some(2) }), b"\x02\x07\x01\x02"),
+        line(Request::ReadIndex(ReadIndexRequest { leader }), b"\x02\x04\x02\x01"),
+        line(Request::ConfirmLeader(ConfirmLeaderRequest { leader }), b"\x02\x05\x02\x01"),
+        line(Request::KeepAlive(KeepAliveRequest), b"\x02\x06"),
+        line(Request::StepDown(StepDownRequest { heir: Some(2) }), b"\x02\x07\x01\x02"),
         line(Request::Hello(hello()), b"\x02\x08\x01a\x07\x01\x01a\x07h1:4162"),
-        line(Request::Join(Join { node: node() }), b"\x02\t\x01a\x07h1:4162\x07"),
-        line(Request::Promote(Promote { id: 2, address: "h2:4162".into() }), b"\x02\n\x02\x07h2:4162"),
+        line(Request::Join(JoinRequest { node: node() }), b"\x02\t\x01a\x07h1:4162\x07"),
+        line(Request::Promote(PromoteRequest { id: 2, address: "h2:4162".into() }), b"\x02\n\x02\x07h2:4162"),
         line(Request::Change(MembershipChange::TransferLeader { to: None }), b"\x02\x0b\x02\x00"),
-        line(Request::Progress(AskProgress), b"\x02\x0c"),
-        line(Request::Removed(Removed), b"\x02\r"),
-        line(Request::Disk(AskDisk), b"\x02\x0e"),
-        line(Request::State(AskState), b"\x02\x0f"),
-        line(Request::Alarms(RetiredAlarms), b"\x02\x10"),
-        line(Request::Report(AskReport), b"\x02\x11"),
+        line(Request::Progress(ProgressRequest), b"\x02\x0c"),
+        line(Request::Removed(RemovalNotice), b"\x02\r"),
+        line(Request::DiskState(DiskStateRequest), b"\x02\x0e"),
+        line(Request::StateHash(StateHashRequest), b"\x02\x0f"),
+        line(Request::RetiredAlarms(RetiredAlarms), b"\x02\x10"),
+        line(Request::Report(ReportRequest), b"\x02\x11"),
         line(Request::TimedChange(timed), b"\x02\x12\x02\x00\xfb\xe8\x03"),
-        line(Request::Log(AskLog), b"\x02\x13"),
-        line(Request::PreVote(PreVote { last_log: Some(log_id()) }), b"\x02\x14\x01\x02\x01\t"),
-        line(Request::EarlyVote(EarlyVote(VoteRequest { vote: Vote::new(2, 1), last_log_id: None })), b"\x02\x15\x02\x01\x00\x00"),
-        line(Request::TryCommits(TryCommits { duration: Duration::from_millis(5) }), b"\x02\x16\x00\xfc@KL\x00"),
-        line(Request::TrialEntry(TrialEntry(vec![0; 2])), b"\x02\x17\x02\x00\x00"),
-        line(Request::SubmitAged(SubmitAged { batch: batch(), waited: Duration::from_millis(5) }), b"\x02\x18\x01\x02\x03\xfb\xe8\x03\x01\x0e\x00\xfc@KL\x00"),
-        line(Request::Lease(AskLease { leader: log_id().leader_id }), b"\x02\x19\x02\x01"),
-        line(Request::Pledge(AskPledge { leader: log_id().leader_id }), b"\x02\x1a\x02\x01"),
+        line(Request::LogInfo(LogInfoRequest), b"\x02\x13"),
+        line(Request::PreVote(PreVoteRequest { last_log: Some(log_id()) }), b"\x02\x14\x01\x02\x01\t"),
+        line(Request::EarlyVote(EarlyVoteRequest(VoteRequest { vote: Vote::new(2, 1), last_log_id: None })), b"\x02\x15\x02\x01\x00\x00"),
+        line(Request::CommitProbe(CommitProbeRequest { duration: Duration::from_millis(5) }), b"\x02\x16\x00\xfc@KL\x00"),
+        line(Request::ProbeEntry(ProbeEntryRequest(vec![0; 2])), b"\x02\x17\x02\x00\x00"),
+        line(Request::SubmitBatch(SubmitBatchRequest { batch: batch(), waited: Duration::from_millis(5) }), b"\x02\x18\x01\x02\x03\xfb\xe8\x03\x01\x0e\x00\xfc@KL\x00"),
+        line(Request::Lease(LeaseRequest { leader: log_id().leader_id }), b"\x02\x19\x02\x01"),
+        line(Request::HoldVote(HoldVoteRequest { leader: log_id().leader_id }), b"\x02\x1a\x02\x01"),
     ]);
     check_all::<MembershipChange>(&[
         line(MembershipChange::Add { name: "b".into(), address: "h2:4162".into() }, b"\x02\x00\x01b\x07h2:4162"),
@@ -192,51 +192,51 @@ fn requests() {
 fn responses() {
     let vote = Vote::new(2, 1);
     let voted = VoteResponse { vote, vote_granted: true, last_log_id: Some(log_id()) };
-    let status = LeaderStatus { time: 1000, index: 9, without_quorum: Duration::from_millis(5) };
-    let formed = FormedCluster { cluster: 8, members: vec![(1, node())], leader: Some(1) };
-    let answer = HelloAnswer { me: hello(), belongs_to: Some(8), votes: true, formed: Some(formed) };
+    let status = KeepAliveResponse { time: 1000, index: 9, without_quorum: Duration::from_millis(5) };
+    let formed = ClusterInfo { cluster: 8, members: vec![(1, node())], leader: Some(1) };
+    let answer = HelloResponse { me: hello(), belongs_to: Some(8), votes: true, formed: Some(formed) };
     let progress = Progress { id: 2, lag: Some(3), heard: Some(Duration::from_millis(5)) };
     let alarm = RaisedAlarm { member: "a".into(), kind: "no_space".into(), summary: "s".into() };
     let setting = CommonSetting { flag: "--f".into(), value: "v".into() };
-    let report = MemberReport { alarms: vec![alarm], settings: vec![setting], returned_by: None, tcp_address: "h:1".into(), state: Some(StatePoint { index: 9, state_hash: 6 }), progress: None };
-    let log = LogReport { term: 2, last: Some(log_id()), voters: vec![(1, "h1:4162".into())] };
+    let report = MemberReport { alarms: vec![alarm], settings: vec![setting], returned_by: None, tcp_address: "h:1".into(), state: Some(StateHashResponse { index: 9, state_hash: 6 }), progress: None };
+    let log = LogInfo { term: 2, last: Some(log_id()), voters: vec![(1, "h1:4162".into())] };
     check_all::<Response>(&[
-        line(Response::Declined(Declined::Loading), b"\x02\x00\x00"),
-        line(Response::Append(Ok(AppendEntriesResponse::Success)), b"\x02\x01\x00\x00"),
-        line(Response::Submit(()), b"\x02\x02"),
-        line(Response::Snapshot(Ok(InstallSnapshotResponse { vote })), b"\x02\x03\x00\x02\x01\x00"),
+        line(Response::Error(RemoteError::Loading), b"\x02\x00\x00"),
+        line(Response::AppendEntries(Ok(AppendEntriesResponse::Success)), b"\x02\x01\x00\x00"),
+        line(Response::RetiredSubmit(()), b"\x02\x02"),
+        line(Response::InstallSnapshot(Ok(InstallSnapshotResponse { vote })), b"\x02\x03\x00\x02\x01\x00"),
         line(Response::Vote(Ok(voted)), b"\x02\x04\x00\x02\x01\x00\x01\x01\x02\x01\t"),
-        line(Response::ReadIndex(Some(ReadPoint { index: 9, time: 1000 })), b"\x02\x05\x01\t\xfb\xe8\x03"),
-        line(Response::Following(true), b"\x02\x06\x01"),
+        line(Response::ReadIndex(Some(ReadIndexResponse { index: 9, time: 1000 })), b"\x02\x05\x01\t\xfb\xe8\x03"),
+        line(Response::ConfirmLeader(true), b"\x02\x06\x01"),
         line(Response::KeepAlive(status), b"\x02\x07\xfb\xe8\x03\t\x00\xfc@KL\x00"),
-        line(Response::LeaderLeaves(()), b"\x02\x08"),
+        line(Response::StepDown(()), b"\x02\x08"),
         line(Response::Hello(answer), b"\x02\t\x01a\x07\x01\x01a\x07h1:4162\x01\x08\x01\x01\x08\x01\x01\x01a\x07h1:4162\x07\x01\x01"),
-        line(Response::Join(JoinAnswer { cluster: 8, id: 2 }), b"\x02\n\x08\x02"),
+        line(Response::Join(JoinResponse { cluster: 8, id: 2 }), b"\x02\n\x08\x02"),
         line(Response::Promote(()), b"\x02\x0b"),
         line(Response::Change(Changed { id: 2, name: "b".into() }), b"\x02\x0c\x02\x01b"),
         line(Response::Progress(vec![progress]), b"\x02\r\x01\x02\x01\x03\x01\x00\xfc@KL\x00"),
         line(Response::Removed(()), b"\x02\x0e"),
-        line(Response::Disk(DiskState { has_space: true, hangs: false }), b"\x02\x0f\x01\x00"),
-        line(Response::State(StatePoint { index: 9, state_hash: 6 }), b"\x02\x10\t\x06"),
-        line(Response::Alarms(()), b"\x02\x11"),
+        line(Response::DiskState(DiskState { has_space: true, hangs: false }), b"\x02\x0f\x01\x00"),
+        line(Response::StateHash(StateHashResponse { index: 9, state_hash: 6 }), b"\x02\x10\t\x06"),
+        line(Response::RetiredAlarms(()), b"\x02\x11"),
         line(Response::Report(report), b"\x02\x12\x01\x01a\x08no_space\x01s\x01\x03--f\x01v\x00\x03h:1\x01\t\x06\x00"),
         line(Response::TimedChange(Changed { id: 2, name: "b".into() }), b"\x02\x13\x02\x01b"),
-        line(Response::Log(log), b"\x02\x14\x02\x01\x02\x01\t\x01\x01\x07h1:4162"),
-        line(Response::PreVote(PreVoteAnswer { agrees: true, vote }), b"\x02\x15\x01\x02\x01\x00"),
+        line(Response::LogInfo(log), b"\x02\x14\x02\x01\x02\x01\t\x01\x01\x07h1:4162"),
+        line(Response::PreVote(PreVoteResponse { agrees: true, vote }), b"\x02\x15\x01\x02\x01\x00"),
         line(Response::EarlyVote(VoteResponse { vote, vote_granted: true, last_log_id: None }), b"\x02\x16\x02\x01\x00\x01\x00"),
-        line(Response::TryCommits(7), b"\x02\x17\x07"),
-        line(Response::TrialEntry(()), b"\x02\x18"),
-        line(Response::SubmitAged(BatchResult::Superseded), b"\x02\x19\x01"),
-        line(Response::Lease(Some(LeasePoint { point: ReadPoint { index: 9, time: 7 }, is_leased: true })), b"\x02\x1a\x01\t\x07\x01"),
-        line(Response::Pledge(true), b"\x02\x1b\x01"),
+        line(Response::CommitProbe(7), b"\x02\x17\x07"),
+        line(Response::ProbeEntry(()), b"\x02\x18"),
+        line(Response::SubmitBatch(BatchResult::Superseded), b"\x02\x19\x01"),
+        line(Response::Lease(Some(LeaseResponse { point: ReadIndexResponse { index: 9, time: 7 }, is_leased: true })), b"\x02\x1a\x01\t\x07\x01"),
+        line(Response::HoldVote(true), b"\x02\x1b\x01"),
     ]);
-    check_all::<Declined>(&[
-        line(Declined::Loading, b"\x02\x00"),
-        line(Declined::NotLeader, b"\x02\x01"),
-        line(Declined::NameTaken { name: "a".into(), address: "h1:4162".into() }, b"\x02\x02\x01a\x07h1:4162"),
-        line(Declined::Refused("r".into()), b"\x02\x03\x01r"),
-        line(Declined::DiskFull, b"\x02\x04"),
-        line(Declined::UnknownMember("r".into()), b"\x02\x05\x01r"),
+    check_all::<RemoteError>(&[
+        line(RemoteError::Loading, b"\x02\x00"),
+        line(RemoteError::NotLeader, b"\x02\x01"),
+        line(RemoteError::NameTaken { name: "a".into(), address: "h1:4162".into() }, b"\x02\x02\x01a\x07h1:4162"),
+        line(RemoteError::Refused("r".into()), b"\x02\x03\x01r"),
+        line(RemoteError::DiskFull, b"\x02\x04"),
+        line(RemoteError::UnknownMember("r".into()), b"\x02\x05\x01r"),
     ]);
     check(&[
         line(AppendEntriesResponse::<u64>::PartialSuccess(Some(log_id())), b"\x02\x01\x01\x02\x01\t"),

@@ -14,7 +14,9 @@ use crate::cluster::identity::OwnMembership;
 use crate::config::Startup;
 use crate::error::{Error, Result};
 use crate::peer::client::{CallError, FIRST_ANSWER, PeerClient};
-use crate::peer::message::{Declined, FormedCluster, Hello, HelloAnswer, Join, JoinAnswer};
+use crate::peer::message::{
+    ClusterInfo, Hello, HelloResponse, JoinRequest, JoinResponse, RemoteError,
+};
 use crate::types::PeerNode;
 use rules::{
     Answers, all_fresh, check_addresses, check_name, has_port, if_alone, missing, next_step,
@@ -120,7 +122,7 @@ enum Admission {
 }
 
 async fn join(
-    formed: &FormedCluster,
+    formed: &ClusterInfo,
     me: &Hello,
     address: &str,
     peers: &PeerClient,
@@ -135,8 +137,11 @@ async fn join(
         address: address.to_string(),
         instance: me.instance,
     };
-    match peers.ask(&leader.address, Join { node }, CHANGE).await {
-        Ok(JoinAnswer { cluster, id }) => {
+    match peers
+        .ask(&leader.address, JoinRequest { node }, CHANGE)
+        .await
+    {
+        Ok(JoinResponse { cluster, id }) => {
             tracing::info!(
                 cluster = %format_args!("{cluster:032x}"),
                 leader = leader.name,
@@ -150,7 +155,7 @@ async fn join(
                 founding,
             }))
         }
-        Err(CallError::Declined(taken @ Declined::NameTaken { .. })) => {
+        Err(CallError::Declined(taken @ RemoteError::NameTaken { .. })) => {
             Err(Error::Membership(taken.to_string()))
         }
         Err(CallError::Declined(declined)) => Ok(Admission::Refused(declined.to_string())),
@@ -163,7 +168,7 @@ async fn join(
 
 /// Creates the membership of a new cluster. Node ids follow the order of the names, so every member would assign the
 /// same ids.
-fn found(me: &Hello, others: &[&HelloAnswer]) -> OwnMembership {
+fn found(me: &Hello, others: &[&HelloResponse]) -> OwnMembership {
     let instance = |name: &str| {
         others
             .iter()

@@ -17,7 +17,7 @@ use crate::config::Forming;
 use crate::error::{Error, Result};
 use crate::peer::identity::handshake::{Me, Place};
 use crate::peer::identity::lineage::{Known, Lineage, Promises, start_id};
-use crate::peer::message::LogReport;
+use crate::peer::message::LogInfo;
 use crate::types::{LeaderId, PeerNode};
 
 /// Name of the identity's file.
@@ -152,7 +152,7 @@ pub(crate) fn relearn(
     store: &Store,
     own: MemberId,
     known: &[Known],
-    logs: &[LogReport],
+    logs: &[LogInfo],
 ) -> Result<()> {
     let vote = StoredVote {
         term: logs.iter().map(|log| log.term).max().unwrap_or(0) + 1,

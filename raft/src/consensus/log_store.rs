@@ -21,7 +21,7 @@ use crate::consensus::durable_index::DurableIndex;
 use crate::consensus::log_facts::LogFacts;
 use crate::consensus::registry_state::RegistryState;
 use crate::error::Error;
-use crate::peer::message::LogReport;
+use crate::peer::message::LogInfo;
 use crate::types::{Entry, LogId, PeerNode, StorageError, TypeConfig, Vote};
 
 /// Limits the size of one AppendEntries request, unless a single entry is larger. Even a slow link and a slow disk must
@@ -392,8 +392,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 }
 
 /// Reports the end of a log that is not used yet.
-pub(crate) fn log_report(log: &RaftLog) -> raftlookupd_storage::Result<LogReport> {
-    Ok(LogReport {
+pub(crate) fn log_report(log: &RaftLog) -> raftlookupd_storage::Result<LogInfo> {
+    Ok(LogInfo {
         term: log.vote()?.map_or(0, |vote| vote.term),
         last: LogStore::new(log.clone())?.last(),
         voters: Vec::new(),

@@ -23,7 +23,7 @@ use crate::consensus::durable_index::DurableIndex;
 use crate::consensus::log_facts::LogFacts;
 use crate::peer::client::{ANSWER, CallError, PeerClient};
 use crate::peer::identity::lineage::Promises;
-use crate::peer::message::{AskState, Call, RaftAnswer};
+use crate::peer::message::{RaftResponse, Rpc, StateHashRequest};
 use crate::peer::speakers::Speakers;
 use crate::types::{Entry, LogId, PeerNode, Snapshot, TypeConfig, Vote};
 
@@ -154,7 +154,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 impl PeerConnection {
     async fn call<Q, T, E>(&self, request: Q, option: &RPCOption) -> Result<T, RpcError<E>>
     where
-        Q: Call<Answer = RaftAnswer<T>>,
+        Q: Rpc<Response = RaftResponse<T>>,
         E: std::error::Error,
     {
         let deadline = option.hard_ttl().saturating_sub(MARGIN);
@@ -208,7 +208,10 @@ impl PeerConnection {
 
     /// Pings the follower until it responds. openraft sends no heartbeats to a follower that needs a snapshot.
     async fn answers(&self) {
-        let ask = || self.client.call(self.target, &self.node, AskState, ANSWER);
+        let ask = || {
+            self.client
+                .call(self.target, &self.node, StateHashRequest, ANSWER)
+        };
         while ask().await.is_err() {
             tokio::time::sleep(CHECK).await;
         }
@@ -310,7 +313,7 @@ async fn call<Q, T, E>(
     deadline: Duration,
 ) -> Result<T, RpcError<E>>
 where
-    Q: Call<Answer = RaftAnswer<T>>,
+    Q: Rpc<Response = RaftResponse<T>>,
     E: std::error::Error,
 {
     match client.call(target, node, request, deadline).await {
@@ -446,7 +449,7 @@ mod tests {
     use openraft::Membership;
 
     use super::*;
-    use crate::peer::message::{Declined, Request, Response, StatePoint};
+    use crate::peer::message::{RemoteError, Request, Response, StateHashResponse};
     use crate::testing::{node, peers, run, speakers};
     use crate::types::LeaderId;
 
@@ -473,23 +476,23 @@ mod tests {
         let network = Network {
             peers: peers(move |_, request| {
                 let (answer, takes) = match request {
-                    Request::Append(append) => {
+                    Request::AppendEntries(append) => {
                         let committed = append.leader_commit.map(|last| last.index);
                         notes.lock().push(committed);
                         let writes = !append.entries.is_empty();
                         let takes = if writes { sync } else { Duration::ZERO };
-                        let answer = Response::Append(Ok(AppendEntriesResponse::Success));
+                        let answer = Response::AppendEntries(Ok(AppendEntriesResponse::Success));
                         (answer, takes)
                     }
-                    Request::Snapshot(piece) => {
+                    Request::InstallSnapshot(piece) => {
                         let response = InstallSnapshotResponse { vote: piece.vote };
-                        (Response::Snapshot(Ok(response)), Duration::ZERO)
+                        (Response::InstallSnapshot(Ok(response)), Duration::ZERO)
                     }
-                    Request::State(_) if begun.elapsed() < AWAY => {
-                        (Response::Declined(Declined::Loading), Duration::ZERO)
+                    Request::StateHash(_) if begun.elapsed() < AWAY => {
+                        (Response::Error(RemoteError::Loading), Duration::ZERO)
                     }
-                    Request::State(_) => (
-                        Response::State(StatePoint {
+                    Request::StateHash(_) => (
+                        Response::StateHash(StateHashResponse {
                             index: 0,
                             state_hash: 0,
                         }),
@@ -536,7 +539,7 @@ mod tests {
                 let (mut network, _) = network(&DurableIndex::new(9), Duration::ZERO);
                 network.peers = peers(move |_, _| async move {
                     let vote = Vote::new_committed(5, leader);
-                    Response::Append(Ok(AppendEntriesResponse::HigherVote(vote)))
+                    Response::AppendEntries(Ok(AppendEntriesResponse::HigherVote(vote)))
                 });
                 let mut connection = network.new_client(2, &node(2)).await;
                 let answer = connection.append_entries(committed(7), option()).await;

@@ -8,7 +8,7 @@ use crate::cluster::view::View;
 use crate::error::{Error, Result};
 use crate::members::membership::{Membership, find};
 use crate::peer::client::{ANSWER, CallError, PeerClient};
-use crate::peer::message::{AskProgress, Declined, Reply, TimedChange};
+use crate::peer::message::{ProgressRequest, RemoteError, RpcResult, TimedChangeRequest};
 use crate::read::barrier::Rounds;
 use crate::read::clock::ClusterClock;
 use crate::types::PeerNode;
@@ -51,8 +51,10 @@ impl ChangeLink {
             }
             match self.ask(change.clone(), left).await {
                 Some(Ok(changed)) => return Ok(changed),
-                Some(Err(Declined::Refused(reason))) => return Err(Error::ChangeRefused(reason)),
-                Some(Err(Declined::UnknownMember(reason))) => {
+                Some(Err(RemoteError::Refused(reason))) => {
+                    return Err(Error::ChangeRefused(reason));
+                }
+                Some(Err(RemoteError::UnknownMember(reason))) => {
                     // An earlier attempt removed it, but the response was lost, or another leader
                     // completed the removal.
                     let removed = to_remove.filter(|_| repeated);
@@ -84,14 +86,18 @@ impl ChangeLink {
     }
 
     /// Sends the change to the leader. `None` if it does not respond.
-    async fn ask(&self, change: MembershipChange, deadline: Duration) -> Option<Reply<Changed>> {
+    async fn ask(
+        &self,
+        change: MembershipChange,
+        deadline: Duration,
+    ) -> Option<RpcResult<Changed>> {
         if self.view.leads() {
             let changed = self.membership.change_for_operator(change);
             return tokio::time::timeout(deadline, changed).await.ok();
         }
         let (id, leader) = self.view.other_leader()?;
         let sent = self.clock.now();
-        let change = TimedChange { change, sent };
+        let change = TimedChangeRequest { change, sent };
         match self.peers.call(id, &leader, change, deadline).await {
             Ok(changed) => Some(Ok(changed)),
             Err(CallError::Declined(declined)) => Some(Err(declined)),
@@ -113,6 +119,9 @@ impl ChangeLink {
             return Some(progress);
         }
         let (id, leader) = self.view.other_leader()?;
-        self.peers.call(id, &leader, AskProgress, ANSWER).await.ok()
+        self.peers
+            .call(id, &leader, ProgressRequest, ANSWER)
+            .await
+            .ok()
     }
 }

@@ -21,7 +21,7 @@ use crate::cluster::leader_contact::Resignation;
 use crate::cluster::view::View;
 use crate::consensus::log_facts::LogFacts;
 use crate::peer::client::{ANSWER, PeerClient};
-use crate::peer::message::{AskDisk, LeaderLeaves};
+use crate::peer::message::{DiskStateRequest, StepDownRequest};
 use crate::types::{Raft, RaftMetrics};
 use crate::write::proposer::Proposer;
 use transferee::choose_transferee;
@@ -171,7 +171,7 @@ impl Handover {
             }
             let peers = self.peers.clone();
             goodbyes.spawn(async move {
-                let noted = peers.call(id, &node, LeaderLeaves { heir }, round).await;
+                let noted = peers.call(id, &node, StepDownRequest { heir }, round).await;
                 if let Err(error) = noted {
                     tracing::debug!(peer = node.name, %error, "the step-down announcement was not acknowledged");
                 }
@@ -205,7 +205,7 @@ async fn stops(handover: &Handover, heir: MemberId) {
     while let Some(node) = handover.view.node(heir)
         && handover
             .peers
-            .call(heir, &node, AskDisk, handover.round())
+            .call(heir, &node, DiskStateRequest, handover.round())
             .await
             .is_ok()
     {

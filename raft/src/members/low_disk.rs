@@ -14,7 +14,7 @@ use crate::consensus::registry_state::RegistryState;
 use crate::members::handover::Stayed;
 use crate::members::membership::Membership;
 use crate::peer::client::ANSWER;
-use crate::peer::message::AskDisk;
+use crate::peer::message::DiskStateRequest;
 use crate::write::batcher::Batcher;
 use crate::write::space::DiskSpace;
 
@@ -43,7 +43,7 @@ impl LowDisk {
                 if let Ok(disk) = self
                     .membership
                     .peers
-                    .call(leader, &node, AskDisk, ANSWER)
+                    .call(leader, &node, DiskStateRequest, ANSWER)
                     .await
                     && self.space.note_leader(!disk.has_space)
                 {

@@ -22,7 +22,9 @@ use crate::consensus::registry_state::RegistryState;
 use crate::members::handover::Handover;
 use crate::members::steps::{self, MembershipStep, Objection, ProbedMember};
 use crate::peer::client::{ANSWER, FIRST_ANSWER, PeerClient};
-use crate::peer::message::{Declined, Hello, JoinAnswer, Promote, Removed, Reply};
+use crate::peer::message::{
+    Hello, JoinResponse, PromoteRequest, RemoteError, RemovalNotice, RpcResult,
+};
 use crate::read::barrier::ReadRound;
 use crate::types::{PeerNode, Raft, TypeConfig};
 use crate::write::proposer::Proposer;
@@ -78,7 +80,7 @@ impl Membership {
 
     /// Admits a member with an empty data path as a learner. The member must have been announced, or replace a member
     /// of the same name that has lost its disk. A retried request returns the same id.
-    pub(crate) async fn admit(&self, node: PeerNode) -> Reply<JoinAnswer> {
+    pub(crate) async fn admit(&self, node: PeerNode) -> RpcResult<JoinResponse> {
         let _one_at_a_time = self.changing.lock().await;
         let members = self.view.nodes();
         let cluster = self.cluster;
@@ -86,21 +88,21 @@ impl Membership {
             .iter()
             .find(|(_, known)| known.instance == node.instance)
         {
-            return Ok(JoinAnswer { cluster, id: *id });
+            return Ok(JoinResponse { cluster, id: *id });
         }
         if !self.rounds.leads().await {
-            return Err(Declined::NotLeader);
+            return Err(RemoteError::NotLeader);
         }
         let announced = members.iter().find(|(_, known)| known.name == node.name);
         let Some((_, known)) = announced else {
-            return Err(Declined::Refused(not_expected(&node)));
+            return Err(RemoteError::Refused(not_expected(&node)));
         };
         let (id, name, address) = (self.next_id(&members), &node.name, &node.address);
         if let Some((id, known)) = announced.filter(|(_, known)| known.is_announced()) {
             check_announced(known, &node)?;
             tracing::info!(id, name, address, "an announced member joined as a learner");
             self.set_node(*id, node).await?;
-            return Ok(JoinAnswer { cluster, id: *id });
+            return Ok(JoinResponse { cluster, id: *id });
         }
         self.check_name_is_free(&node, &members).await?;
         let old = known.address.as_str();
@@ -112,7 +114,7 @@ impl Membership {
             "a member with an empty data path joined as a learner"
         );
         self.add_learner(id, node).await?;
-        Ok(JoinAnswer { cluster, id })
+        Ok(JoinResponse { cluster, id })
     }
 
     /// An id that no member has ever had. A removed member is no longer in the membership, but its
@@ -123,12 +125,12 @@ impl Membership {
         in_membership.max(in_registry).map_or(1, |last| last + 1)
     }
 
-    async fn add_learner(&self, id: MemberId, node: PeerNode) -> Reply<()> {
+    async fn add_learner(&self, id: MemberId, node: PeerNode) -> RpcResult<()> {
         let added = self.raft.add_learner(id, node, false);
         settled(tokio::time::timeout(DEADLINE, added).await)
     }
 
-    async fn set_node(&self, id: MemberId, node: PeerNode) -> Reply<()> {
+    async fn set_node(&self, id: MemberId, node: PeerNode) -> RpcResult<()> {
         self.change(ChangeMembers::SetNodes([(id, node)].into()))
             .await
     }
@@ -139,14 +141,14 @@ impl Membership {
         &self,
         node: &PeerNode,
         members: &BTreeMap<MemberId, PeerNode>,
-    ) -> Reply<()> {
+    ) -> RpcResult<()> {
         for known in members.values().filter(|known| known.name == node.name) {
             let answer = self
                 .peers
                 .ask(&known.address, self.me.clone(), FIRST_ANSWER)
                 .await;
             if answer.is_ok_and(|answer| answer.me.instance == known.instance) {
-                return Err(Declined::NameTaken {
+                return Err(RemoteError::NameTaken {
                     name: known.name.clone(),
                     address: known.address.clone(),
                 });
@@ -157,13 +159,16 @@ impl Membership {
 
     /// Records a member's address, and makes a learner that has caught up a voter, replacing all
     /// other members of its name.
-    pub(crate) async fn promote(&self, Promote { id, address }: Promote) -> Reply<()> {
+    pub(crate) async fn promote(
+        &self,
+        PromoteRequest { id, address }: PromoteRequest,
+    ) -> RpcResult<()> {
         let _one_at_a_time = self.changing.lock().await;
         self.complete_change().await?;
         self.note_address(id, address).await?;
         let members = self.view.nodes();
         let Some(node) = members.get(&id) else {
-            return Err(Declined::Refused(format!(
+            return Err(RemoteError::Refused(format!(
                 "member {id} is not a learner here"
             )));
         };
@@ -189,10 +194,10 @@ impl Membership {
     }
 
     /// Makes a learner that has caught up a voter, replacing these members.
-    async fn make_voter(&self, id: MemberId, replaced: &BTreeSet<MemberId>) -> Reply<()> {
+    async fn make_voter(&self, id: MemberId, replaced: &BTreeSet<MemberId>) -> RpcResult<()> {
         let lag = self.handover.lag(id).filter(|lag| *lag <= READY_LAG);
         if lag.is_none() {
-            return Err(Declined::Refused("it has not caught up yet".into()));
+            return Err(RemoteError::Refused("it has not caught up yet".into()));
         }
         let steps = match replaced.first() {
             None => vec![None],
@@ -205,7 +210,7 @@ impl Membership {
                 replaces,
             };
             steps::check(&seen, step, true)
-                .map_err(|objection| Declined::Refused(objection.to_string()))?;
+                .map_err(|objection| RemoteError::Refused(objection.to_string()))?;
         }
         let mut voters = self.view.voters();
         voters.insert(id);
@@ -221,7 +226,7 @@ impl Membership {
 
     /// Replaces the node's address. This is safe because the handshake names the recipient, so
     /// another member at that address refuses the connection.
-    async fn note_address(&self, id: MemberId, address: String) -> Reply<()> {
+    async fn note_address(&self, id: MemberId, address: String) -> RpcResult<()> {
         let node = self.view.node(id);
         let Some(moved) = node.filter(|node| node.address != address) else {
             return Ok(());
@@ -236,7 +241,7 @@ impl Membership {
         self.set_node(id, node).await
     }
 
-    pub(super) async fn change(&self, change: ChangeMembers<MemberId, PeerNode>) -> Reply<()> {
+    pub(super) async fn change(&self, change: ChangeMembers<MemberId, PeerNode>) -> RpcResult<()> {
         let changed = self.raft.change_membership(change, false);
         settled(tokio::time::timeout(DEADLINE, changed).await)
     }
@@ -245,21 +250,21 @@ impl Membership {
     pub(super) async fn change_keeping(
         &self,
         change: ChangeMembers<MemberId, PeerNode>,
-    ) -> Reply<()> {
+    ) -> RpcResult<()> {
         let changed = self.raft.change_membership(change, true);
         settled(tokio::time::timeout(DEADLINE, changed).await)
     }
 
     /// Applies an operator's change. After [`RemoteError::NotLeader`], the outcome is unknown: either nothing was done,
     /// or the change is in the log and undecided. The caller retries it at the leader.
-    pub(crate) async fn change_for_operator(&self, change: MembershipChange) -> Reply<Changed> {
+    pub(crate) async fn change_for_operator(&self, change: MembershipChange) -> RpcResult<Changed> {
         // Without a quorum, the change before this one may never end.
         let turn = tokio::time::timeout(TURN, self.changing.lock()).await;
         let Ok(_one_at_a_time) = turn else {
-            return Err(Declined::NotLeader);
+            return Err(RemoteError::NotLeader);
         };
         if !self.rounds.leads().await {
-            return Err(Declined::NotLeader);
+            return Err(RemoteError::NotLeader);
         }
         match change {
             MembershipChange::Add { name, address } => self.announce(name, address).await,
@@ -270,9 +275,9 @@ impl Membership {
     }
 
     /// The progress of all members.
-    pub(crate) fn progress(&self) -> Reply<Vec<Progress>> {
+    pub(crate) fn progress(&self) -> RpcResult<Vec<Progress>> {
         if !self.view.leads() {
-            return Err(Declined::NotLeader);
+            return Err(RemoteError::NotLeader);
         }
         let progress = self.view.nodes().into_keys().map(|id| Progress {
             id,
@@ -296,9 +301,9 @@ impl Membership {
 
     /// Announces a member as a learner without an instance. That way the announcement is
     /// replicated, survives a change of leader, is listed, and fixes the node id.
-    async fn announce(&self, name: String, address: String) -> Reply<Changed> {
+    async fn announce(&self, name: String, address: String) -> RpcResult<Changed> {
         if !self.reachable {
-            return Err(Declined::Refused(format!(
+            return Err(RemoteError::Refused(format!(
                 "{} accepts no connections from other members: restart it with --peer-address=0.0.0.0:4162 and \
                  --peer-broadcast-address=HOST:4162, where the other members reach it; its data is kept",
                 self.me.name
@@ -314,14 +319,14 @@ impl Membership {
                 return Ok(Changed { id: *id, name });
             }
             if known.name == name {
-                return Err(Declined::Refused(format!(
+                return Err(RemoteError::Refused(format!(
                     "{name} is already a member (id {id}, at {}); if its machine is gone, start it \
                      with the same name and an empty data path, or remove it first",
                     known.address
                 )));
             }
             if known.address == address {
-                return Err(Declined::Refused(format!(
+                return Err(RemoteError::Refused(format!(
                     "{address} is the address of member {} (id {id})",
                     known.name
                 )));
@@ -336,7 +341,7 @@ impl Membership {
 
     /// Changes the address of a member that cannot report the address itself, because it is stopped or cannot reach the
     /// other members. A running member would immediately restore its old address.
-    async fn relocate(&self, member: &str, address: String) -> Reply<Changed> {
+    async fn relocate(&self, member: &str, address: String) -> RpcResult<Changed> {
         let members = self.view.nodes();
         let (id, node) = find(&members, member)?;
         let name = node.name.clone();
@@ -344,13 +349,13 @@ impl Membership {
             return Ok(Changed { id, name });
         }
         if let Some((other, known)) = members.iter().find(|(_, known)| known.address == address) {
-            return Err(Declined::Refused(format!(
+            return Err(RemoteError::Refused(format!(
                 "{address} is the address of member {} (id {other})",
                 known.name
             )));
         }
         if id == self.view.me() || self.found_at(&node.address).await == Some(node.instance) {
-            return Err(Declined::Refused(format!(
+            return Err(RemoteError::Refused(format!(
                 "{name} responds at {}: stop it, and start it with --peer-broadcast-address={address}; it then \
                  records the new address itself",
                 node.address
@@ -359,7 +364,7 @@ impl Membership {
         if let Some(found) = self.found_at(&address).await
             && found != node.instance
         {
-            return Err(Declined::Refused(format!(
+            return Err(RemoteError::Refused(format!(
                 "the process at {address} is not {name} (id {id}): check which member runs there"
             )));
         }
@@ -380,7 +385,7 @@ impl Membership {
         answer.ok().map(|answer| answer.me.instance)
     }
 
-    async fn remove(&self, member: &str, force: bool) -> Reply<Changed> {
+    async fn remove(&self, member: &str, force: bool) -> RpcResult<Changed> {
         let members = self.view.nodes();
         let (id, node) = find(&members, member)?;
         self.complete_change().await?;
@@ -394,8 +399,8 @@ impl Membership {
         if id == self.view.me() {
             let stayed = self.handover.hand_over(None).await.err();
             // The next leader will remove this member.
-            return Err(stayed.map_or(Declined::NotLeader, |stayed| {
-                Declined::Refused(format!(
+            return Err(stayed.map_or(RemoteError::NotLeader, |stayed| {
+                RemoteError::Refused(format!(
                     "{} is the leader, and cannot transfer leadership: {stayed}",
                     node.name
                 ))
@@ -405,7 +410,7 @@ impl Membership {
         tracing::info!(id, name = node.name, force, "removed a member");
         // The member verifies the notification with its peers. If the notification is lost, the member finds out by
         // polling them.
-        if let Err(error) = self.peers.call(id, &node, Removed, ANSWER).await {
+        if let Err(error) = self.peers.call(id, &node, RemovalNotice, ANSWER).await {
             tracing::debug!(name = node.name, %error, "could not notify the removed member");
         }
         let name = node.name;
@@ -413,7 +418,7 @@ impl Membership {
     }
 
     /// Demotes a member to a learner, and then removes it.
-    async fn take_out(&self, id: MemberId) -> Reply<()> {
+    async fn take_out(&self, id: MemberId) -> RpcResult<()> {
         if self.view.voters().contains(&id) {
             let voter = ChangeMembers::RemoveVoters(BTreeSet::from([id]));
             self.change_keeping(voter).await?;
@@ -421,7 +426,7 @@ impl Membership {
         self.erase(id).await
     }
 
-    async fn transfer(&self, to: Option<&str>) -> Reply<Changed> {
+    async fn transfer(&self, to: Option<&str>) -> RpcResult<Changed> {
         let members = self.view.nodes();
         let to = to.map(|member| find(&members, member)).transpose()?;
         if let Some((id, node)) = &to {
@@ -430,11 +435,11 @@ impl Membership {
                 return Ok(Changed { id: *id, name });
             }
             if !self.view.voters().contains(id) {
-                return Err(Declined::Refused(format!("{name} does not vote yet")));
+                return Err(RemoteError::Refused(format!("{name} does not vote yet")));
             }
         }
         let handed = self.handover.hand_over(to.map(|(id, _)| id)).await;
-        let id = handed.map_err(|stayed| Declined::Refused(stayed.to_string()))?;
+        let id = handed.map_err(|stayed| RemoteError::Refused(stayed.to_string()))?;
         let name = members.get(&id).map(|node| node.name.clone());
         Ok(Changed {
             id,
@@ -472,7 +477,7 @@ type Written = Result<ClientWriteResponse<TypeConfig>, RaftError<MemberId, Write
 type WriteError = ClientWriteError<MemberId, PeerNode>;
 
 /// Translates openraft's result of a change. Only a change that is certainly not in the log is reported as rejected.
-fn settled(written: Result<Written, Elapsed>) -> Reply<()> {
+fn settled(written: Result<Written, Elapsed>) -> RpcResult<()> {
     match written {
         Ok(Ok(_)) => Ok(()),
         Err(_)
@@ -480,8 +485,8 @@ fn settled(written: Result<Written, Elapsed>) -> Reply<()> {
             ClientWriteError::ForwardToLeader(_)
             // The change before this one is not committed, so there is no quorum for another.
             | ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_)),
-        ))) => Err(Declined::NotLeader),
-        Ok(Err(error)) => Err(Declined::Refused(error.to_string())),
+        ))) => Err(RemoteError::NotLeader),
+        Ok(Err(error)) => Err(RemoteError::Refused(error.to_string())),
     }
 }
 
@@ -495,12 +500,12 @@ fn not_expected(node: &PeerNode) -> String {
     )
 }
 
-fn check_announced(announced: &PeerNode, node: &PeerNode) -> Reply<()> {
+fn check_announced(announced: &PeerNode, node: &PeerNode) -> RpcResult<()> {
     let PeerNode { name, address, .. } = node;
     if announced.address == *address {
         return Ok(());
     }
-    Err(Declined::Refused(format!(
+    Err(RemoteError::Refused(format!(
         "{name} was announced at {}, but reports the address {address}: correct its \
          --peer-broadcast-address, or run `raftlookupd cluster add {name} {address}`",
         announced.address
@@ -510,7 +515,7 @@ fn check_announced(announced: &PeerNode, node: &PeerNode) -> Reply<()> {
 type Members = BTreeMap<MemberId, PeerNode>;
 
 /// Finds a member by name or node id.
-pub(super) fn find(members: &Members, wanted: &str) -> Reply<(MemberId, PeerNode)> {
+pub(super) fn find(members: &Members, wanted: &str) -> RpcResult<(MemberId, PeerNode)> {
     let named: Vec<_> = members
         .iter()
         .filter(|(_, node)| node.name == wanted)
@@ -520,7 +525,7 @@ pub(super) fn find(members: &Members, wanted: &str) -> Reply<(MemberId, PeerNode
         [] => {}
         _ => {
             let ids: Vec<String> = named.iter().map(|(id, _)| id.to_string()).collect();
-            return Err(Declined::Refused(format!(
+            return Err(RemoteError::Refused(format!(
                 "{wanted} is being replaced: specify one of the node ids, {}",
                 ids.join(" or ")
             )));
@@ -532,17 +537,17 @@ pub(super) fn find(members: &Members, wanted: &str) -> Reply<(MemberId, PeerNode
     });
     by_id.ok_or_else(|| {
         let known: Vec<&str> = members.values().map(|node| node.name.as_str()).collect();
-        Declined::UnknownMember(format!(
+        RemoteError::UnknownMember(format!(
             "no member is called {wanted:?}; there are {}",
             known.join(", ")
         ))
     })
 }
 
-fn declined(objection: Objection) -> Declined {
+fn declined(objection: Objection) -> RemoteError {
     match objection {
-        Objection::Unknown(_) => Declined::UnknownMember(objection.to_string()),
-        _ => Declined::Refused(objection.to_string()),
+        Objection::Unknown(_) => RemoteError::UnknownMember(objection.to_string()),
+        _ => RemoteError::Refused(objection.to_string()),
     }
 }
 
@@ -568,7 +573,7 @@ mod tests {
         assert!(both.ends_with("one of the node ids, 2 or 4"), "{both}");
         for unknown in ["c", "3", "", "-1"] {
             let unknown = found(unknown);
-            assert!(matches!(unknown, Err(Declined::UnknownMember(_))));
+            assert!(matches!(unknown, Err(RemoteError::UnknownMember(_))));
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::cluster::view::View;
 use crate::members::membership::Membership;
 use crate::peer::client::{CallError, FIRST_ANSWER, PeerClient};
 use crate::peer::identity::handshake::ConnectionRefusal;
-use crate::peer::message::{Hello, Promote};
+use crate::peer::message::{Hello, PromoteRequest};
 use crate::types::PeerNode;
 
 pub(crate) use initial_cluster::report_difference;
@@ -37,7 +37,7 @@ const CHANGE: Duration = Duration::from_secs(15);
 /// Makes this member a voter at its current address.
 pub(crate) struct Placement {
     pub(crate) hello: Hello,
-    pub(crate) wanted: Promote,
+    pub(crate) wanted: PromoteRequest,
     pub(crate) view: View,
     pub(crate) membership: Arc<Membership>,
     pub(crate) peers: PeerClient,

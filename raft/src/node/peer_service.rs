@@ -21,9 +21,10 @@ use crate::peer::contacts::Contacts;
 use crate::peer::identity::handshake::{ConnectionRefusal, Introduction, Me, Party, Place, Sender};
 use crate::peer::identity::lineage::{Known, Promises};
 use crate::peer::message::{
-    AskLease, AskPledge, Declined, EarlyVote, FormedCluster, Hello, HelloAnswer, LeaderLeaves,
-    LeaderStatus, LeasePoint, LogReport, MemberReport, Promote, ReadIndex, ReadPoint, Reply,
-    Request, Response, StatePoint, SubmitAged, TimedChange, TryCommits,
+    ClusterInfo, CommitProbeRequest, EarlyVoteRequest, Hello, HelloResponse, HoldVoteRequest,
+    KeepAliveResponse, LeaseRequest, LeaseResponse, LogInfo, MemberReport, PromoteRequest,
+    ReadIndexRequest, ReadIndexResponse, RemoteError, Request, Response, RpcResult,
+    StateHashResponse, StepDownRequest, SubmitBatchRequest, TimedChangeRequest,
 };
 use crate::peer::rate_limit::RateLimit;
 use crate::peer::server::Service;
@@ -40,18 +41,13 @@ pub(crate) struct PeerService {
     hello: Hello,
     speakers: Arc<Speakers>,
     /// The end of the log at startup.
-    found: LogReport,
+    found: LogInfo,
     running: OnceLock<Arc<Node>>,
     refusals: RateLimit,
 }
 
 impl PeerService {
-    pub(crate) fn new(
-        me: Arc<Me>,
-        hello: Hello,
-        speakers: Arc<Speakers>,
-        found: LogReport,
-    ) -> Self {
+    pub(crate) fn new(me: Arc<Me>, hello: Hello, speakers: Arc<Speakers>, found: LogInfo) -> Self {
         PeerService {
             me,
             hello,
@@ -97,17 +93,17 @@ impl PeerService {
     }
 
     /// This member's name and instance, and its cluster if there is one.
-    fn hello(&self) -> HelloAnswer {
+    fn hello(&self) -> HelloResponse {
         let formed = self.running.get().and_then(|running| {
             let members: Vec<_> = running.view.nodes().into_iter().collect();
-            (!members.is_empty()).then_some(FormedCluster {
+            (!members.is_empty()).then_some(ClusterInfo {
                 cluster: running.own.cluster,
                 members,
                 // A leader that has lost its quorum cannot admit the caller.
                 leader: running.view.confirmed_leader(),
             })
         });
-        HelloAnswer {
+        HelloResponse {
             me: self.hello.clone(),
             belongs_to: self.me.place().map(|place| place.cluster),
             votes: self.running.get().is_some(),
@@ -115,7 +111,7 @@ impl PeerService {
         }
     }
 
-    fn log_report(&self) -> LogReport {
+    fn log_report(&self) -> LogInfo {
         let Some(running) = self.running.get() else {
             return self.found.clone();
         };
@@ -125,46 +121,49 @@ impl PeerService {
             .voters()
             .into_iter()
             .filter_map(|id| Some((id, nodes.get(&id)?.address.clone())));
-        LogReport {
+        LogInfo {
             term: running.view.term(),
             last: running.log_store.last(),
             voters: voters.collect(),
         }
     }
 
-    fn running(&self) -> Reply<&Node> {
-        self.running.get().map(Arc::as_ref).ok_or(Declined::Loading)
+    fn running(&self) -> RpcResult<&Node> {
+        self.running
+            .get()
+            .map(Arc::as_ref)
+            .ok_or(RemoteError::Loading)
     }
 
     /// Logs a message that no correct member sends, and returns the error that rejects it.
-    fn refuse(&self, running: &Node, from: MemberId, implausible: Implausible) -> Declined {
+    fn refuse(&self, running: &Node, from: MemberId, implausible: Implausible) -> RemoteError {
         let reason = implausible.to_string();
         if self.refusals.allows(&from.to_string(), Instant::now()) {
             let peer = running.name(from);
             tracing::error!(peer, reason, "rejected a message from a peer");
         }
-        Declined::Refused(reason)
+        RemoteError::Refused(reason)
     }
 
-    async fn answer_member(&self, from: MemberId, request: Request) -> Reply<Response> {
+    async fn answer_member(&self, from: MemberId, request: Request) -> RpcResult<Response> {
         let running = self.running()?;
         if running.view.knows(from) {
             running.view.contacts().record_request(from);
         }
         let refuse = |implausible| self.refuse(running, from, implausible);
         Ok(match request {
-            Request::Append(request) => self.answer_append(running, from, request).await?,
-            Request::SubmitAged(SubmitAged { batch, waited }) => {
-                Response::SubmitAged(running.submit(from, batch, waited).await?)
+            Request::AppendEntries(request) => self.answer_append(running, from, request).await?,
+            Request::SubmitBatch(SubmitBatchRequest { batch, waited }) => {
+                Response::SubmitBatch(running.submit(from, batch, waited).await?)
             }
-            Request::Snapshot(request) => {
+            Request::InstallSnapshot(request) => {
                 running.check(from, &request.vote).map_err(refuse)?;
                 running.check_space()?;
                 if !running.is_outdated(&request.vote) {
                     let applied = running.state.applied_log_id();
                     check_snapshot(&request.meta, applied).map_err(refuse)?;
                 }
-                Response::Snapshot(Ok(running.snapshot(from, request).await?))
+                Response::InstallSnapshot(Ok(running.snapshot(from, request).await?))
             }
             Request::Vote(request) => {
                 running.check(from, &request.vote).map_err(refuse)?;
@@ -174,61 +173,63 @@ impl PeerService {
             }
             Request::PreVote(asked) => {
                 let answer = running.elections.answer(from, asked).await;
-                Response::PreVote(answer.ok_or(Declined::Loading)?)
+                Response::PreVote(answer.ok_or(RemoteError::Loading)?)
             }
-            Request::EarlyVote(EarlyVote(request)) => {
+            Request::EarlyVote(EarlyVoteRequest(request)) => {
                 running.check(from, &request.vote).map_err(refuse)?;
                 Response::EarlyVote(self.vote(running, request).await?)
             }
-            Request::TryCommits(TryCommits { duration }) => {
-                Response::TryCommits(running.trial().run(duration).await)
+            Request::CommitProbe(CommitProbeRequest { duration }) => {
+                Response::CommitProbe(running.trial().run(duration).await)
             }
-            Request::TrialEntry(_) => {
+            Request::ProbeEntry(_) => {
                 running.trial().acknowledge().await;
-                Response::TrialEntry(())
+                Response::ProbeEntry(())
             }
-            Request::ReadIndex(ReadIndex { leader }) => {
+            Request::ReadIndex(ReadIndexRequest { leader }) => {
                 Response::ReadIndex(running.read_index(from, leader).await)
             }
-            Request::Lease(AskLease { leader }) => {
+            Request::Lease(LeaseRequest { leader }) => {
                 Response::Lease(running.lease(from, leader).await)
             }
-            Request::Pledge(AskPledge { leader }) => {
-                Response::Pledge(running.read_authority.facts.pledge(leader))
+            Request::HoldVote(HoldVoteRequest { leader }) => {
+                Response::HoldVote(running.read_authority.facts.pledge(leader))
             }
-            Request::Following(following) => {
-                Response::Following(running.read_authority.follows(following.leader))
+            Request::ConfirmLeader(following) => {
+                Response::ConfirmLeader(running.read_authority.follows(following.leader))
             }
             Request::KeepAlive(_) => Response::KeepAlive(running.leader_status()?),
-            Request::Disk(_) | Request::LeaderLeaves(_) if running.peers.leaving.is_cancelled() => {
+            Request::DiskState(_) | Request::StepDown(_)
+                if running.peers.leaving.is_cancelled() =>
+            {
                 // Another member must take over.
-                return Err(Declined::Refused("it is stopping".into()));
+                return Err(RemoteError::Refused("it is stopping".into()));
             }
-            Request::Disk(_) | Request::LeaderLeaves(_) if running.state.is_diverged() => {
+            Request::DiskState(_) | Request::StepDown(_) if running.state.is_diverged() => {
                 // It must not take over, even if an operator has named it.
                 let reason = "its registry has diverged from the cluster's";
-                return Err(Declined::Refused(reason.into()));
+                return Err(RemoteError::Refused(reason.into()));
             }
-            Request::LeaderLeaves(LeaderLeaves { heir }) => {
+            Request::StepDown(StepDownRequest { heir }) => {
                 let leader = from;
                 running
                     .leader_contact
                     .record_goodbye(Goodbye { leader, heir });
-                Response::LeaderLeaves(())
+                Response::StepDown(())
             }
             Request::Change(change) => {
                 Response::Change(running.membership.change_for_operator(change).await?)
             }
-            Request::TimedChange(TimedChange { change, sent }) => {
+            Request::TimedChange(TimedChangeRequest { change, sent }) => {
                 if is_late(sent, running.clock.now()) {
                     let reason = "the change arrived too late: retry it";
-                    return Err(Declined::Refused(reason.into()));
+                    return Err(RemoteError::Refused(reason.into()));
                 }
                 Response::TimedChange(running.membership.change_for_operator(change).await?)
             }
             Request::Progress(_) => Response::Progress(running.membership.progress()?),
-            Request::Disk(_) => Response::Disk(running.space.state()),
-            Request::State(_) => Response::State(running.state_point()),
+            Request::DiskState(_) => Response::DiskState(running.space.state()),
+            Request::StateHash(_) => Response::StateHash(running.state_point()),
             Request::Report(_) => Response::Report(running.report()),
             Request::Removed(_) => {
                 running.leader_contact.record_removal();
@@ -237,12 +238,12 @@ impl PeerService {
             Request::Promote(promote) => {
                 Response::Promote(running.membership.promote(promote).await?)
             }
-            Request::Submit(_) | Request::Alarms(_) => {
-                return Err(Declined::Refused(
+            Request::RetiredSubmit(_) | Request::RetiredAlarms(_) => {
+                return Err(RemoteError::Refused(
                     "this request is no longer supported".into(),
                 ));
             }
-            Request::Hello(_) | Request::Join(_) | Request::Log(_) => {
+            Request::Hello(_) | Request::Join(_) | Request::LogInfo(_) => {
                 return self.answer_guest(request).await;
             }
         })
@@ -253,7 +254,7 @@ impl PeerService {
         &self,
         running: &Node,
         request: VoteRequest<MemberId>,
-    ) -> Reply<VoteResponse<MemberId>> {
+    ) -> RpcResult<VoteResponse<MemberId>> {
         let reason = if !self.me.may_elect(request.last_log_id) {
             "the candidate lacks entries that this member may have acknowledged"
         } else if running.elections.opposes(request.vote.leader_id) {
@@ -261,7 +262,7 @@ impl PeerService {
         } else {
             return Ok(running.raft.vote(request).await?);
         };
-        Err(Declined::Refused(reason.into()))
+        Err(RemoteError::Refused(reason.into()))
     }
 
     async fn answer_append(
@@ -269,7 +270,7 @@ impl PeerService {
         running: &Node,
         from: MemberId,
         mut request: AppendEntriesRequest<TypeConfig>,
-    ) -> Reply<Response> {
+    ) -> RpcResult<Response> {
         let refuse = |implausible| self.refuse(running, from, implausible);
         running.check(from, &request.vote).map_err(refuse)?;
         running.check_entries(from, &request).map_err(refuse)?;
@@ -290,14 +291,14 @@ impl PeerService {
         let answer = append(&running.raft, &durable, running.view.contacts(), request).await?;
         match full {
             Some(full) if !matches!(answer, AppendEntriesResponse::HigherVote(_)) => Err(full),
-            _ => Ok(Response::Append(Ok(answer))),
+            _ => Ok(Response::AppendEntries(Ok(answer))),
         }
     }
 
-    async fn check_moved(&self, promote: &Promote) -> Reply<()> {
+    async fn check_moved(&self, promote: &PromoteRequest) -> RpcResult<()> {
         let running = self.running()?;
         let id = promote.id;
-        let unknown = || Declined::Refused(format!("member {id} is not a member here"));
+        let unknown = || RemoteError::Refused(format!("member {id} is not a member here"));
         let node = running.view.node(id).ok_or_else(unknown)?;
         let place = Place {
             cluster: running.own.cluster,
@@ -306,7 +307,7 @@ impl PeerService {
         self.speakers
             .check_moved(place, &node, &promote.address)
             .await
-            .map_err(Declined::Refused)
+            .map_err(RemoteError::Refused)
     }
 
     fn note_promise(&self, from: MemberId, vote: &Vote, next: u64) {
@@ -314,10 +315,10 @@ impl PeerService {
             .promised(from, Promises::to(vote.leader_id, next));
     }
 
-    async fn answer_guest(&self, request: Request) -> Reply<Response> {
+    async fn answer_guest(&self, request: Request) -> RpcResult<Response> {
         match request {
             Request::Hello(_) => Ok(Response::Hello(self.hello())),
-            Request::Log(_) => Ok(Response::Log(self.log_report())),
+            Request::LogInfo(_) => Ok(Response::LogInfo(self.log_report())),
             Request::Join(join) => {
                 let admitted = self.running()?.membership.admit(join.node).await?;
                 Ok(Response::Join(admitted))
@@ -329,7 +330,7 @@ impl PeerService {
                 running.membership.promote(promote).await?;
                 Ok(Response::Promote(()))
             }
-            _ => Err(Declined::Refused(
+            _ => Err(RemoteError::Refused(
                 "only members may send this request".into(),
             )),
         }
@@ -385,7 +386,7 @@ impl Service for PeerService {
             Sender::Member { id, .. } => self.answer_member(id, request).await,
             Sender::Guest => self.answer_guest(request).await,
         };
-        answered.unwrap_or_else(Response::Declined)
+        answered.unwrap_or_else(Response::Error)
     }
 }
 
@@ -401,19 +402,19 @@ impl Node {
         }
     }
 
-    fn state_point(&self) -> StatePoint {
+    fn state_point(&self) -> StateHashResponse {
         let applied = self.state.point();
-        StatePoint {
+        StateHashResponse {
             index: applied.log_id.map_or(0, |id| id.index),
             state_hash: applied.state_hash,
         }
     }
 
     /// Rejects a request that needs disk space if there is none.
-    fn check_space(&self) -> Reply<()> {
+    fn check_space(&self) -> RpcResult<()> {
         match self.space.level() {
             SpaceLevel::Enough | SpaceLevel::Low => Ok(()),
-            SpaceLevel::Exhausted => Err(Declined::DiskFull),
+            SpaceLevel::Exhausted => Err(RemoteError::DiskFull),
         }
     }
 
@@ -423,9 +424,9 @@ impl Node {
         from: MemberId,
         batch: MemberBatch,
         waited: Duration,
-    ) -> Reply<BatchResult> {
+    ) -> RpcResult<BatchResult> {
         if batch.member != from {
-            return Err(Declined::Refused(
+            return Err(RemoteError::Refused(
                 "the batch belongs to another member".into(),
             ));
         }
@@ -487,7 +488,7 @@ impl Node {
         &self,
         from: MemberId,
         request: InstallSnapshotRequest<TypeConfig>,
-    ) -> Reply<InstallSnapshotResponse<MemberId>> {
+    ) -> RpcResult<InstallSnapshotResponse<MemberId>> {
         let vote = request.vote;
         let (offset, bytes, last) = (request.offset, request.data.len(), request.done);
         if offset == 0 {
@@ -506,7 +507,7 @@ impl Node {
         Ok(answer)
     }
 
-    async fn read_index(&self, from: MemberId, leader: LeaderId) -> Option<ReadPoint> {
+    async fn read_index(&self, from: MemberId, leader: LeaderId) -> Option<ReadIndexResponse> {
         let authority = &self.read_authority;
         // Taken before the quorum is checked: members must confirm the leader after this point.
         let index = authority.index(leader)?;
@@ -520,21 +521,21 @@ impl Node {
         }
         let enough =
             self.is_quorum_with(from) || self.barrier.next_round(self.view.round()).await.is_ok();
-        enough.then(|| ReadPoint {
+        enough.then(|| ReadIndexResponse {
             index,
             time: self.clock.now(),
         })
     }
 
     /// Provides a read index, with a lease if a quorum has held its votes since the follower's request.
-    async fn lease(&self, from: MemberId, leader: LeaderId) -> Option<LeasePoint> {
+    async fn lease(&self, from: MemberId, leader: LeaderId) -> Option<LeaseResponse> {
         let (facts, arrived) = (&self.read_authority.facts, Instant::now());
         let point = self.read_index(from, leader).await?;
         let is_leased = self.config.read_lease
             && facts.pledge(leader)
             && (self.is_quorum_with(from) || facts.leases().is_pledged_since(arrived))
             && facts.leases().grant(from, point.index, Instant::now());
-        Some(LeasePoint { point, is_leased })
+        Some(LeaseResponse { point, is_leased })
     }
 
     fn is_quorum_with(&self, follower: MemberId) -> bool {
@@ -543,12 +544,12 @@ impl Node {
     }
 
     /// This member's status as the leader.
-    fn leader_status(&self) -> Reply<LeaderStatus> {
+    fn leader_status(&self) -> RpcResult<KeepAliveResponse> {
         let authority = &self.read_authority;
-        let leader = authority.leader().ok_or(Declined::NotLeader)?;
-        let index = authority.index(leader).ok_or(Declined::NotLeader)?;
+        let leader = authority.leader().ok_or(RemoteError::NotLeader)?;
+        let index = authority.index(leader).ok_or(RemoteError::NotLeader)?;
         let without_quorum = self.view.quorum_age();
-        Ok(LeaderStatus {
+        Ok(KeepAliveResponse {
             time: self.clock.now(),
             index,
             without_quorum: without_quorum.unwrap_or(Duration::MAX),
@@ -563,7 +564,7 @@ async fn append(
     durable: &DurableIndex,
     contacts: &Contacts,
     request: AppendEntriesRequest<TypeConfig>,
-) -> Reply<AppendEntriesResponse<MemberId>> {
+) -> RpcResult<AppendEntriesResponse<MemberId>> {
     let last = request
         .entries
         .last()
@@ -578,7 +579,7 @@ async fn append(
         if let Some(last) = last
             && let Err(error) = durable.reaches(last.index).await
         {
-            return Err(Declined::Refused(error.to_string()));
+            return Err(RemoteError::Refused(error.to_string()));
         }
     }
     Ok(answer)

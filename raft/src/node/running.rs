@@ -22,7 +22,7 @@ use crate::node::standing;
 use crate::node::standing::forks::watch_forks;
 use crate::node::standing::{keep_speakers, report_moves, watch_standing};
 use crate::owner::SharedOwner;
-use crate::peer::message::Promote;
+use crate::peer::message::PromoteRequest;
 use crate::read::barrier::ReadRound;
 use crate::read::catching_up::CatchingUp;
 use crate::tasks::Tasks;
@@ -308,7 +308,7 @@ impl Node {
     fn placement(&self) -> Placement {
         Placement {
             hello: self.hello.clone(),
-            wanted: Promote {
+            wanted: PromoteRequest {
                 id: self.own.id,
                 address: self.config.peer_broadcast_address.clone(),
             },

@@ -30,7 +30,7 @@ use crate::node::runtime::blocking;
 use crate::peer::client::{FIRST_ANSWER, PeerClient};
 use crate::peer::identity::handshake::{Me, SpeakerBan};
 use crate::peer::identity::lineage::Known;
-use crate::peer::message::{AskLog, Hello, LogReport, Promote};
+use crate::peer::message::{Hello, LogInfo, LogInfoRequest, PromoteRequest};
 use crate::peer::speakers::Speakers;
 
 /// Interval between attempts to find a cluster with a leader.
@@ -225,7 +225,7 @@ pub(crate) async fn watch_standing(me: Arc<Me>, failure: Failure) {
 
 /// Reports this member's address to peers that cannot verify this process. After a move, even the leader has to do
 /// that, because a peer that does not know the new address rejects the connection that would replicate it.
-pub(crate) async fn report_moves(view: View, peers: PeerClient, own: Promote) {
+pub(crate) async fn report_moves(view: View, peers: PeerClient, own: PromoteRequest) {
     loop {
         tokio::time::sleep(REPORTS).await;
         let contacts = peers.contacts();
@@ -277,7 +277,7 @@ pub(crate) struct Testimony {
     /// Its record of this member, if they have met.
     pub(crate) known: Option<Known>,
     /// The end of its log.
-    pub(crate) log: LogReport,
+    pub(crate) log: LogInfo,
 }
 
 /// Queries the members at all known addresses. Returns the evidence of the other voters, by id; `None` if one of them
@@ -319,7 +319,10 @@ async fn ask_at(opened: &Opened, addresses: &BTreeSet<String>) -> BTreeMap<Membe
             if !other {
                 return None;
             }
-            let log = peers.ask(&address, AskLog, FIRST_ANSWER).await.ok()?;
+            let log = peers
+                .ask(&address, LogInfoRequest, FIRST_ANSWER)
+                .await
+                .ok()?;
             let known = greeted.known;
             Some((place.id, Testimony { known, log }))
         });

@@ -22,7 +22,7 @@ use crate::peer::connection::{Connector, DialError, Segments, dial};
 use crate::peer::contacts::{Contact, Contacts};
 use crate::peer::frames::to_frame;
 use crate::peer::identity::handshake::{ConnectionRefusal, Me};
-use crate::peer::message::{Call, Class, Declined, Response};
+use crate::peer::message::{Class, RemoteError, Response, Rpc};
 use crate::peer::rate_limit::RateLimit;
 use crate::peer::speakers::Speakers;
 use crate::types::PeerNode;
@@ -70,7 +70,7 @@ pub(crate) enum CallError {
     Older,
     /// The peer responded with an error. The call had no effect.
     #[error("{0}")]
-    Declined(Declined),
+    Declined(RemoteError),
 }
 
 impl From<DialError> for CallError {
@@ -135,13 +135,13 @@ impl PeerClient {
     }
 
     /// Calls a member of our cluster.
-    pub(crate) async fn call<Q: Call>(
+    pub(crate) async fn call<Q: Rpc>(
         &self,
         to: MemberId,
         node: &PeerNode,
         request: Q,
         deadline: Duration,
-    ) -> Result<Q::Answer, CallError> {
+    ) -> Result<Q::Response, CallError> {
         if node.is_announced() {
             return Err(CallError::NotJoined);
         }
@@ -151,7 +151,7 @@ impl PeerClient {
                 .map_err(|error| CallError::Lost(error.to_string()))?;
             let asked = self
                 .pool
-                .ask(to, node, Q::CLASS, Q::SINCE, &mut frame, deadline);
+                .ask(to, node, Q::CLASS, Q::MIN_VERSION, &mut frame, deadline);
             answer::<Q>(asked.await?)
         };
         let answer = answer.await;
@@ -160,12 +160,12 @@ impl PeerClient {
     }
 
     /// Calls the process at an address over a new connection. The process need not be a member of our cluster.
-    pub(crate) async fn ask<Q: Call>(
+    pub(crate) async fn ask<Q: Rpc>(
         &self,
         address: &str,
         request: Q,
         deadline: Duration,
-    ) -> Result<Q::Answer, CallError> {
+    ) -> Result<Q::Response, CallError> {
         let mut frame = to_frame(&request.into_request(), Class::Small.longest_frame())
             .map_err(|error| CallError::Lost(error.to_string()))?;
         let asked = async {
@@ -194,13 +194,13 @@ impl PeerClient {
     }
 
     /// Calls a member over a new connection, trying each address at which it may be until one responds.
-    pub(crate) async fn ask_at<Q: Call + Clone>(
+    pub(crate) async fn ask_at<Q: Rpc + Clone>(
         &self,
         id: MemberId,
         node: &PeerNode,
         request: Q,
         deadline: Duration,
-    ) -> Result<Q::Answer, CallError> {
+    ) -> Result<Q::Response, CallError> {
         let mut failed = CallError::Refused;
         for address in self
             .pool
@@ -290,10 +290,10 @@ fn record_call(contact: &mut Contact, failure: Option<&CallError>) -> u64 {
     earlier_failures
 }
 
-fn answer<Q: Call>(response: Response) -> Result<Q::Answer, CallError> {
-    if let Response::Declined(declined) = response {
+fn answer<Q: Rpc>(response: Response) -> Result<Q::Response, CallError> {
+    if let Response::Error(declined) = response {
         return Err(CallError::Declined(declined));
     }
     let other = || CallError::Lost("the response does not match the request".into());
-    Q::answer(response).ok_or_else(other)
+    Q::from_response(response).ok_or_else(other)
 }

@@ -42,21 +42,21 @@ impl Class {
 }
 
 /// A request, with the type of its response.
-pub(crate) trait Call: Send {
+pub(crate) trait Rpc: Send {
     /// The type of the response.
-    type Answer: Send;
+    type Response: Send;
     /// The kind of connection it is sent on.
     const CLASS: Class;
     /// The first protocol version that has the request, or 0 if all have it. It is not sent to older members.
-    const SINCE: u8 = 0;
+    const MIN_VERSION: u8 = 0;
     /// Wraps the request for sending.
     fn into_request(self) -> Request;
     /// Unwraps the response; `None` if it belongs to another kind of request.
-    fn answer(response: Response) -> Option<Self::Answer>;
+    fn from_response(response: Response) -> Option<Self::Response>;
 }
 
 macro_rules! calls {
-    ($($(#[$doc:meta])* $name:ident($request:ty) -> $answer:ty, $class:ident $(since $since:literal)?;)*) => {
+    ($($(#[$doc:meta])* $name:ident($request:ty) -> $response:ty, $class:ident $(since $since:literal)?;)*) => {
         /// A request from one member to another. Every request may be repeated safely.
         #[derive(Debug, Serialize, Deserialize)]
         pub(crate) enum Request {
@@ -67,22 +67,22 @@ macro_rules! calls {
         #[derive(Debug, Serialize, Deserialize)]
         pub(crate) enum Response {
             /// The request failed, and had no effect.
-            Declined(Declined),
-            $($(#[$doc])* $name($answer),)*
+            Error(RemoteError),
+            $($(#[$doc])* $name($response),)*
         }
 
-        $(impl Call for $request {
-            type Answer = $answer;
+        $(impl Rpc for $request {
+            type Response = $response;
             const CLASS: Class = Class::$class;
-            $(const SINCE: u8 = $since;)?
+            $(const MIN_VERSION: u8 = $since;)?
 
             fn into_request(self) -> Request {
                 Request::$name(self)
             }
 
-            fn answer(response: Response) -> Option<$answer> {
+            fn from_response(response: Response) -> Option<$response> {
                 match response {
-                    Response::$name(answer) => Some(answer),
+                    Response::$name(value) => Some(value),
                     _ => None,
                 }
             }
@@ -92,68 +92,68 @@ macro_rules! calls {
 
 calls! {
     /// Raft's AppendEntries.
-    Append(AppendEntriesRequest<TypeConfig>) -> RaftAnswer<AppendEntriesResponse<MemberId>>, Bulk;
+    AppendEntries(AppendEntriesRequest<TypeConfig>) -> RaftResponse<AppendEntriesResponse<MemberId>>, Bulk;
     /// No supported version sends this.
-    Submit(RetiredSubmit) -> (), Bulk;
+    RetiredSubmit(RetiredSubmit) -> (), Bulk;
     /// Raft's InstallSnapshot, with one chunk.
-    Snapshot(InstallSnapshotRequest<TypeConfig>) -> RaftAnswer<InstallSnapshotResponse<MemberId>>, Bulk;
+    InstallSnapshot(InstallSnapshotRequest<TypeConfig>) -> RaftResponse<InstallSnapshotResponse<MemberId>>, Bulk;
     /// Raft's RequestVote.
-    Vote(VoteRequest<MemberId>) -> RaftAnswer<VoteResponse<MemberId>>, Small;
+    Vote(VoteRequest<MemberId>) -> RaftResponse<VoteResponse<MemberId>>, Small;
     /// A follower requests a read index from the leader.
-    ReadIndex(ReadIndex) -> Option<ReadPoint>, Small;
+    ReadIndex(ReadIndexRequest) -> Option<ReadIndexResponse>, Small;
     /// A leader confirms its leadership for a read.
-    Following(Following) -> bool, Small;
+    ConfirmLeader(ConfirmLeaderRequest) -> bool, Small;
     /// A follower reports that it is alive.
-    KeepAlive(KeepAlive) -> LeaderStatus, Small;
+    KeepAlive(KeepAliveRequest) -> KeepAliveResponse, Small;
     /// The leader is about to step down.
-    LeaderLeaves(LeaderLeaves) -> (), Small;
+    StepDown(StepDownRequest) -> (), Small;
     /// Any process requests the receiver's identity.
-    Hello(Hello) -> HelloAnswer, Small;
+    Hello(Hello) -> HelloResponse, Small;
     /// A member with an empty data path asks to be admitted.
-    Join(Join) -> JoinAnswer, Small;
+    Join(JoinRequest) -> JoinResponse, Small;
     /// A member asks to become a voter, and reports its address.
-    Promote(Promote) -> (), Small;
+    Promote(PromoteRequest) -> (), Small;
     /// An operator's change, forwarded to the leader. Only release 0.2.0 sends it, until it knows the leader's version.
     Change(MembershipChange) -> Changed, Small;
     /// Asks for the progress of all members.
-    Progress(AskProgress) -> Vec<Progress>, Small;
+    Progress(ProgressRequest) -> Vec<Progress>, Small;
     /// The leader has removed the receiver.
-    Removed(Removed) -> (), Small;
+    Removed(RemovalNotice) -> (), Small;
     /// Asks whether the receiver's disk accepts writes.
-    Disk(AskDisk) -> DiskState, Small;
+    DiskState(DiskStateRequest) -> DiskState, Small;
     /// Asks for the state hash of the receiver's registry.
-    State(AskState) -> StatePoint, Small;
+    StateHash(StateHashRequest) -> StateHashResponse, Small;
     /// No supported version sends this.
-    Alarms(RetiredAlarms) -> (), Small;
+    RetiredAlarms(RetiredAlarms) -> (), Small;
     /// Asks for the receiver's problems and settings.
-    Report(AskReport) -> MemberReport, Small;
+    Report(ReportRequest) -> MemberReport, Small;
     /// An operator's change, forwarded to the leader, which rejects it if it arrives too late.
-    TimedChange(TimedChange) -> Changed, Small;
+    TimedChange(TimedChangeRequest) -> Changed, Small;
     /// Any process asks for the end of the receiver's log.
-    Log(AskLog) -> LogReport, Small;
+    LogInfo(LogInfoRequest) -> LogInfo, Small;
     /// A member without a leader asks a voter whether it would get its vote.
-    PreVote(PreVote) -> PreVoteAnswer, Small;
+    PreVote(PreVoteRequest) -> PreVoteResponse, Small;
     /// Raft's RequestVote, but the sender has not voted for itself yet.
-    EarlyVote(EarlyVote) -> VoteResponse<MemberId>, Small;
+    EarlyVote(EarlyVoteRequest) -> VoteResponse<MemberId>, Small;
     /// A leader with slow writes asks the receiver to run a commit probe.
-    TryCommits(TryCommits) -> u32, Small;
+    CommitProbe(CommitProbeRequest) -> u32, Small;
     /// A dummy entry of a commit probe.
-    TrialEntry(TrialEntry) -> (), Bulk;
+    ProbeEntry(ProbeEntryRequest) -> (), Bulk;
     /// A member's batch with its age, for the leader to propose.
-    SubmitAged(SubmitAged) -> BatchResult, Bulk;
+    SubmitBatch(SubmitBatchRequest) -> BatchResult, Bulk;
     /// A follower requests a read index with a lease.
-    Lease(AskLease) -> Option<LeasePoint>, Small;
+    Lease(LeaseRequest) -> Option<LeaseResponse>, Small;
     /// A leader confirms its leadership for a read lease.
-    Pledge(AskPledge) -> bool, Small;
+    HoldVote(HoldVoteRequest) -> bool, Small;
 }
 
 /// A response of openraft, which is never an error. openraft's errors can be nested to any depth, so decoding one could
 /// exhaust the stack. They are sent as [`RemoteError`] instead.
-pub(crate) type RaftAnswer<T> = Result<T, Infallible>;
+pub(crate) type RaftResponse<T> = Result<T, Infallible>;
 
 /// The error with which a member responds to a request. The request had no effect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub(crate) enum Declined {
+pub(crate) enum RemoteError {
     /// The member belongs to the cluster, but is not ready yet.
     #[error("it is still loading")]
     Loading,
@@ -181,14 +181,14 @@ pub(crate) enum Declined {
     UnknownMember(String),
 }
 
-impl<E: std::error::Error> From<RaftError<MemberId, E>> for Declined {
+impl<E: std::error::Error> From<RaftError<MemberId, E>> for RemoteError {
     fn from(error: RaftError<MemberId, E>) -> Self {
-        Declined::Refused(error.to_string())
+        RemoteError::Refused(error.to_string())
     }
 }
 
 /// The result of handling a request.
-pub(crate) type Reply<T> = Result<T, Declined>;
+pub(crate) type RpcResult<T> = Result<T, RemoteError>;
 
 /// A placeholder for the request that [`SubmitBatchRequest`] has replaced, because variants are encoded by position.
 #[derive(Debug, Serialize, Deserialize)]
@@ -196,14 +196,14 @@ pub(crate) struct RetiredSubmit;
 
 /// Asks a voter whether it would vote for the sender (Pre-Vote; thesis, 9.6). It changes nothing at the voter.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct PreVote {
+pub(crate) struct PreVoteRequest {
     /// The sender's last log entry.
     pub(crate) last_log: Option<LogId>,
 }
 
-/// The response to [`PreVote`].
+/// The response to [`PreVoteRequest`].
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct PreVoteAnswer {
+pub(crate) struct PreVoteResponse {
     /// Whether the voter would vote for the sender.
     pub(crate) agrees: bool,
     /// The voter's current vote.
@@ -212,22 +212,22 @@ pub(crate) struct PreVoteAnswer {
 
 /// Requests a vote for the sender, which will vote for itself once a quorum has granted it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct EarlyVote(pub(crate) VoteRequest<MemberId>);
+pub(crate) struct EarlyVoteRequest(pub(crate) VoteRequest<MemberId>);
 
 /// Asks the receiver to measure how many entries it could commit as the leader.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct TryCommits {
+pub(crate) struct CommitProbeRequest {
     /// The duration of the probe.
     pub(crate) duration: Duration,
 }
 
 /// A dummy entry of a commit probe. It has the size of a real entry, but no meaning.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct TrialEntry(pub(crate) Vec<u8>);
+pub(crate) struct ProbeEntryRequest(pub(crate) Vec<u8>);
 
 /// A member's batch for the leader to propose, with the time that its oldest write has waited.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct SubmitAged {
+pub(crate) struct SubmitBatchRequest {
     /// The batch.
     pub(crate) batch: MemberBatch,
     /// For how long its oldest write has waited at the sender.
@@ -237,14 +237,14 @@ pub(crate) struct SubmitAged {
 /// Requests the read index: the log index that must be applied before a read that starts now. The request also confirms
 /// that the sender follows this leader.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct ReadIndex {
+pub(crate) struct ReadIndexRequest {
     /// The leader that the sender follows.
     pub(crate) leader: LeaderId,
 }
 
 /// The response to a [`ReadIndexRequest`]. A member that does not lead responds with `None` instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ReadPoint {
+pub(crate) struct ReadIndexResponse {
     /// The index that must be applied.
     pub(crate) index: u64,
     /// The cluster's time.
@@ -253,22 +253,22 @@ pub(crate) struct ReadPoint {
 
 /// Asks whether the receiver still follows the sender, and has not voted for a newer leader.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct Following {
+pub(crate) struct ConfirmLeaderRequest {
     /// The vote by which the sender leads.
     pub(crate) leader: LeaderId,
 }
 
 /// Like [`ReadIndexRequest`], but from a sender that holds its vote and wants a read lease.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct AskLease {
+pub(crate) struct LeaseRequest {
     /// The leader that the sender follows.
     pub(crate) leader: LeaderId,
 }
 
-/// The response to [`AskLease`].
+/// The response to [`LeaseRequest`].
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct LeasePoint {
-    pub(crate) point: ReadPoint,
+pub(crate) struct LeaseResponse {
+    pub(crate) point: ReadIndexResponse,
     /// Whether the lease is granted.
     pub(crate) is_leased: bool,
 }
@@ -276,18 +276,18 @@ pub(crate) struct LeasePoint {
 /// Like [`ConfirmLeaderRequest`]. A receiver that confirms the leader also holds its vote for the duration of a read
 /// lease.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct AskPledge {
+pub(crate) struct HoldVoteRequest {
     /// The vote by which the sender leads.
     pub(crate) leader: LeaderId,
 }
 
 /// Reports that the sender and its sessions are alive.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct KeepAlive;
+pub(crate) struct KeepAliveRequest;
 
-/// The response to [`KeepAlive`], sent only by a leader.
+/// The response to [`KeepAliveRequest`], sent only by a leader.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct LeaderStatus {
+pub(crate) struct KeepAliveResponse {
     /// The cluster's time.
     pub(crate) time: UnixMillis,
     /// The leader's read index.
@@ -299,7 +299,7 @@ pub(crate) struct LeaderStatus {
 /// Announces that the sender is about to step down, so that its followers campaign. It serves as the TimeoutNow request
 /// of a leadership transfer (thesis, 3.10).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct LeaderLeaves {
+pub(crate) struct StepDownRequest {
     /// The follower that campaigns first. It has the leader's whole log.
     pub(crate) heir: Option<MemberId>,
 }
@@ -317,7 +317,7 @@ pub(crate) struct Hello {
 
 /// The response to [`Hello`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct HelloAnswer {
+pub(crate) struct HelloResponse {
     /// The same information about the receiver.
     pub(crate) me: Hello,
     /// The cluster that the receiver's data path belongs to. Known before the member has loaded.
@@ -325,12 +325,12 @@ pub(crate) struct HelloAnswer {
     /// Whether it has loaded, and can vote.
     pub(crate) votes: bool,
     /// Its cluster; `None` until it has loaded and belongs to one.
-    pub(crate) formed: Option<FormedCluster>,
+    pub(crate) formed: Option<ClusterInfo>,
 }
 
 /// A cluster that has been bootstrapped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FormedCluster {
+pub(crate) struct ClusterInfo {
     /// The cluster id, chosen at random during the bootstrap.
     pub(crate) cluster: u128,
     /// Its members, as far as the receiver knows them.
@@ -341,14 +341,14 @@ pub(crate) struct FormedCluster {
 
 /// A member with an empty data path asks to be admitted as a learner.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Join {
+pub(crate) struct JoinRequest {
     /// The new member.
     pub(crate) node: PeerNode,
 }
 
-/// The response to [`Join`].
+/// The response to [`JoinRequest`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct JoinAnswer {
+pub(crate) struct JoinResponse {
     /// The cluster.
     pub(crate) cluster: u128,
     /// The new member's id, which was never used before.
@@ -358,7 +358,7 @@ pub(crate) struct JoinAnswer {
 /// A member reports its current address, and asks to become a voter in place of any other member with its name. Fails
 /// with [`RemoteError::Rejected`] while the member lags behind.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Promote {
+pub(crate) struct PromoteRequest {
     /// The member.
     pub(crate) id: MemberId,
     /// `host:port` of its peer interface.
@@ -367,15 +367,15 @@ pub(crate) struct Promote {
 
 /// Asks the leader for the progress of all members.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct AskProgress;
+pub(crate) struct ProgressRequest;
 
 /// Asks whether the receiver's disk accepts writes: whether it has space and does not hang.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct AskDisk;
+pub(crate) struct DiskStateRequest;
 
 /// Asks for the state hash of the receiver's registry. It also serves as a ping.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct AskState;
+pub(crate) struct StateHashRequest;
 
 /// A placeholder for the request that [`ReportRequest`] has replaced.
 #[derive(Debug, Serialize, Deserialize)]
@@ -383,16 +383,16 @@ pub(crate) struct RetiredAlarms;
 
 /// An operator's change, with the cluster's time when it was sent.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct TimedChange {
+pub(crate) struct TimedChangeRequest {
     pub(crate) change: MembershipChange,
     pub(crate) sent: UnixMillis,
 }
 
 /// Requests the receiver's alarms, settings and state hash.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct AskReport;
+pub(crate) struct ReportRequest;
 
-/// The response to [`AskReport`].
+/// The response to [`ReportRequest`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MemberReport {
     pub(crate) alarms: Vec<RaisedAlarm>,
@@ -404,18 +404,18 @@ pub(crate) struct MemberReport {
     /// `host:port` at which nsqds reach the member.
     pub(crate) tcp_address: String,
     /// The state hash of the member's registry, for comparison.
-    pub(crate) state: Option<StatePoint>,
+    pub(crate) state: Option<StateHashResponse>,
     /// The progress of all members, if it leads.
     pub(crate) progress: Option<Vec<Progress>>,
 }
 
 /// Asks for the end of the receiver's log.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct AskLog;
+pub(crate) struct LogInfoRequest;
 
-/// The response to [`AskLog`].
+/// The response to [`LogInfoRequest`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct LogReport {
+pub(crate) struct LogInfo {
     /// The receiver's term.
     pub(crate) term: u64,
     /// Its last log entry.
@@ -424,16 +424,16 @@ pub(crate) struct LogReport {
     pub(crate) voters: Vec<(MemberId, String)>,
 }
 
-/// The response to [`AskState`].
+/// The response to [`StateHashRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct StatePoint {
+pub(crate) struct StateHashResponse {
     /// The last applied entry.
     pub(crate) index: u64,
     /// The state hash after it.
     pub(crate) state_hash: u128,
 }
 
-/// The response to [`AskDisk`].
+/// The response to [`DiskStateRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DiskState {
     /// Whether there is space for writes.
@@ -451,7 +451,7 @@ impl DiskState {
 
 /// Notifies the receiver that the leader has removed it. The receiver verifies that with the other members.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct Removed;
+pub(crate) struct RemovalNotice;
 
 #[cfg(test)]
 mod tests {

@@ -19,7 +19,9 @@ use crate::members::handover::Handover;
 use crate::peer::client::{CallError, PeerClient};
 use crate::peer::contacts::now;
 use crate::peer::identity::lineage::Promises;
-use crate::peer::message::{EarlyVote, Hello, PreVote, PreVoteAnswer, TrialEntry, TryCommits};
+use crate::peer::message::{
+    CommitProbeRequest, EarlyVoteRequest, Hello, PreVoteRequest, PreVoteResponse, ProbeEntryRequest,
+};
 use crate::peer::rate_limit::RateLimit;
 use crate::peer::speakers::Speakers;
 use crate::types::{LeaderId, LogId, PeerNode, Raft, Vote};
@@ -327,8 +329,11 @@ impl<C: Core> Elections<C> {
         let peers = self.peers.clone();
         async move {
             let left = deadline.saturating_duration_since(Instant::now());
-            match peers.call(id, &node, PreVote { last_log }, left).await {
-                Ok(PreVoteAnswer { agrees: true, vote }) => Answer::Agrees(id, vote),
+            match peers
+                .call(id, &node, PreVoteRequest { last_log }, left)
+                .await
+            {
+                Ok(PreVoteResponse { agrees: true, vote }) => Answer::Agrees(id, vote),
                 Ok(_) | Err(_) => Answer::Disagrees(id),
             }
         }
@@ -346,7 +351,7 @@ impl<C: Core> Elections<C> {
         async move {
             let candidate = request.vote.leader_id;
             let left = deadline.saturating_duration_since(Instant::now());
-            match peers.call(id, &node, EarlyVote(request), left).await {
+            match peers.call(id, &node, EarlyVoteRequest(request), left).await {
                 Ok(answer) if answer.vote_granted => {
                     speakers.promised(id, Promises::to(candidate, 0));
                     Answer::Votes(id)
@@ -360,14 +365,14 @@ impl<C: Core> Elections<C> {
     pub(crate) async fn answer(
         &self,
         candidate: MemberId,
-        asked: PreVote,
-    ) -> Option<PreVoteAnswer> {
+        asked: PreVoteRequest,
+    ) -> Option<PreVoteResponse> {
         let situation = self.core.situation().await?;
         let resigned = self.resignation.is_silent();
         let agrees = self.rules.agrees(&situation, resigned, asked.last_log)
             && !self.compared.differs(candidate);
         tracing::trace!(candidate, agrees, "responded to a pre-vote request");
-        Some(PreVoteAnswer {
+        Some(PreVoteResponse {
             agrees,
             vote: situation.vote,
         })
@@ -404,7 +409,7 @@ impl CommitTrial {
                     if !acknowledged.contains(&id) && called.insert(id) {
                         let peers = self.peers.clone();
                         calls.spawn(async move {
-                            let entry = TrialEntry(vec![0; TRIAL_ENTRY]);
+                            let entry = ProbeEntryRequest(vec![0; TRIAL_ENTRY]);
                             // The timeout is longer than the probe, whose end must not count as a failure of the peer.
                             let answer = peers.call(id, &node, entry, LONGEST_TRIAL).await;
                             (id, answer.is_ok().then_some(number))
@@ -503,7 +508,7 @@ impl LeaderWatch {
             trials.spawn(async move {
                 let deadline = duration + TRIAL_ANSWER;
                 let count = peers
-                    .call(id, &node, TryCommits { duration }, deadline)
+                    .call(id, &node, CommitProbeRequest { duration }, deadline)
                     .await;
                 (count.unwrap_or(0), node.name)
             });
@@ -525,7 +530,7 @@ mod tests {
     use openraft::raft::VoteResponse;
 
     use super::*;
-    use crate::peer::message::{HelloAnswer, Request, Response};
+    use crate::peer::message::{HelloResponse, Request, Response};
     use crate::testing::{FakeMetrics, peers, run, settle, speakers};
 
     const RULES: Rules = Rules {
@@ -611,17 +616,17 @@ mod tests {
             let (theirs, dialled) = (hello.clone(), Arc::<AtomicUsize>::default());
             let count = dialled.clone();
             let answer = move |request: Request| match request {
-                Request::PreVote(_) => Response::PreVote(PreVoteAnswer {
+                Request::PreVote(_) => Response::PreVote(PreVoteResponse {
                     agrees: others.agree,
                     vote: vote(1, 2, true),
                 }),
-                Request::EarlyVote(EarlyVote(request)) => {
+                Request::EarlyVote(EarlyVoteRequest(request)) => {
                     Response::EarlyVote(VoteResponse::new(request.vote, None, true))
                 }
                 _ => {
                     count.fetch_add(1, Ordering::Relaxed);
                     // The leader's process is running.
-                    Response::Hello(HelloAnswer {
+                    Response::Hello(HelloResponse {
                         me: theirs.clone(),
                         belongs_to: None,
                         votes: true,
@@ -792,7 +797,7 @@ mod tests {
             for (candidate, agrees) in [(3, false), (4, true)] {
                 let answer = member
                     .elections
-                    .answer(candidate, PreVote { last_log: None });
+                    .answer(candidate, PreVoteRequest { last_log: None });
                 assert_eq!(answer.await.unwrap().agrees, agrees);
             }
         });

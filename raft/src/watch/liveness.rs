@@ -19,7 +19,7 @@ use crate::consensus::registry_state::RegistryState;
 use crate::health::SILENT;
 use crate::peer::client::{ANSWER, PeerClient};
 use crate::peer::contacts::Contacts;
-use crate::peer::message::KeepAlive;
+use crate::peer::message::KeepAliveRequest;
 use crate::read::clock::{ClusterClock, millis};
 use crate::watch::absence::{Absence, ObservedMember};
 use crate::write::proposer::Proposer;
@@ -115,7 +115,10 @@ impl Liveness {
             return;
         };
         let asked = Instant::now();
-        let answer = self.peers.call(leader, &node, KeepAlive, ANSWER).await;
+        let answer = self
+            .peers
+            .call(leader, &node, KeepAliveRequest, ANSWER)
+            .await;
         match answer {
             // The reply may have sat in the socket buffer while this process was suspended.
             Ok(_) if asked.elapsed() > ANSWER => {}
@@ -245,7 +248,7 @@ mod tests {
 
     use super::*;
     use crate::consensus::registry_state::AppliedPoint;
-    use crate::peer::message::{LeaderStatus, Request, Response};
+    use crate::peer::message::{KeepAliveResponse, Request, Response};
     use crate::tasks::Tasks;
     use crate::testing::{FakeMetrics, applied, levels, peers, registry, run, settle};
     use crate::write::proposer::EntryWriter;
@@ -286,7 +289,7 @@ mod tests {
     }
 
     /// The leader's response to a keep-alive.
-    const STATUS: LeaderStatus = LeaderStatus {
+    const STATUS: KeepAliveResponse = KeepAliveResponse {
         time: 5_000_000,
         index: 3,
         without_quorum: Duration::ZERO,

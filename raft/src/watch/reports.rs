@@ -26,7 +26,7 @@ use crate::config::UnusableFiles;
 use crate::consensus::registry_state::RegistryState;
 use crate::health::{Alarm, CommonSetting, OtherSetting, RaisedAlarm, SILENT};
 use crate::peer::client::{ANSWER, PeerClient};
-use crate::peer::message::{AskReport, StatePoint};
+use crate::peer::message::{ReportRequest, StateHashResponse};
 use crate::peer::speakers::Software;
 use crate::types::PeerNode;
 use crate::write::space::DiskSpace;
@@ -266,7 +266,7 @@ impl ReportCollection {
     async fn note(&self, id: MemberId, node: &PeerNode) {
         // Members that this one has not met are polled too. The handshake reveals their version, or why they reject
         // this member.
-        let Ok(report) = self.peers.call(id, node, AskReport, ANSWER).await else {
+        let Ok(report) = self.peers.call(id, node, ReportRequest, ANSWER).await else {
             self.reports.others.lock().remove(&id);
             return;
         };
@@ -304,7 +304,7 @@ impl ReportCollection {
         &self,
         id: MemberId,
         node: &PeerNode,
-        theirs: StatePoint,
+        theirs: StateHashResponse,
         timeout: Duration,
     ) -> bool {
         // The peer may be ahead. If it stays so, there is nothing to compare.
@@ -421,9 +421,9 @@ fn judge(
     report: &StateReport,
     id: MemberId,
     peer: &str,
-    theirs: StatePoint,
+    theirs: StateHashResponse,
 ) -> bool {
-    let StatePoint { index, state_hash } = theirs;
+    let StateHashResponse { index, state_hash } = theirs;
     let Some(agrees) = state.agrees(index, state_hash) else {
         return false;
     };
@@ -535,7 +535,7 @@ mod tests {
     use super::*;
     use crate::consensus::registry_state::AppliedPoint;
     use crate::peer::message::MemberReport;
-    use crate::peer::message::{Declined, Response};
+    use crate::peer::message::{RemoteError, Response};
     use crate::testing::{FakeMetrics, levels, peers, registry, run};
     use crate::types::{LeaderId, LogId};
 
@@ -591,7 +591,7 @@ mod tests {
                     // It has not met this member yet.
                     0 if id == 3 => report(vec![Alarm::NoMemory.raised_by("m3")]),
                     0 | 1 => report(Vec::new()),
-                    _ => Response::Declined(Declined::Loading),
+                    _ => Response::Error(RemoteError::Loading),
                 })
             });
             let levels = Levels {
@@ -700,7 +700,13 @@ mod tests {
             });
         }
         let compare = |index, state_hash| {
-            judge(&state, &report, 2, "b", StatePoint { index, state_hash });
+            judge(
+                &state,
+                &report,
+                2,
+                "b",
+                StateHashResponse { index, state_hash },
+            );
             let seen = report.comparisons();
             (
                 seen.same,

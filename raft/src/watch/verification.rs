@@ -23,7 +23,7 @@ use raftlookupd_storage::registry::values::MemberId;
 use tokio::task::JoinSet;
 
 use crate::peer::client::ANSWER;
-use crate::peer::message::AskState;
+use crate::peer::message::StateHashRequest;
 use crate::read::barrier::Rounds;
 use crate::watch::reports::ReportCollection;
 
@@ -86,7 +86,11 @@ impl<R: Rounds> Verification<R> {
         let mut backoff = MIN_BACKOFF;
         loop {
             let (node, leader) = (view.node(id)?, view.leader());
-            if let Ok(theirs) = collection.peers.call(id, &node, AskState, ANSWER).await {
+            if let Ok(theirs) = collection
+                .peers
+                .call(id, &node, StateHashRequest, ANSWER)
+                .await
+            {
                 if collection.has_other_version(id) {
                     return Some(id);
                 }
@@ -138,7 +142,7 @@ mod tests {
     use crate::cluster::levels::Levels;
     use crate::config::UnusableFiles;
     use crate::consensus::registry_state::AppliedPoint;
-    use crate::peer::message::{Declined, Response, StatePoint};
+    use crate::peer::message::{RemoteError, Response, StateHashResponse};
     use crate::testing::{FakeMetrics, applied, levels, peers, registry, run};
     use crate::watch::reports::{Reports, SettingsReport};
     use crate::write::space::DiskSpace;
@@ -174,8 +178,10 @@ mod tests {
         }
         let peers = peers(move |id, _| async move {
             match others[id as usize - 2] {
-                Some((index, state_hash)) => Response::State(StatePoint { index, state_hash }),
-                None => Response::Declined(Declined::Loading),
+                Some((index, state_hash)) => {
+                    Response::StateHash(StateHashResponse { index, state_hash })
+                }
+                None => Response::Error(RemoteError::Loading),
             }
         });
         let voters: Vec<MemberId> = (1..).take(others.len() + 1).collect();

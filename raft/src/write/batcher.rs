@@ -23,7 +23,7 @@ use crate::error::{Ending, Failure, Result};
 use crate::health::WriteTimes;
 use crate::owner::{Room, SharedOwner};
 use crate::peer::client::PeerClient;
-use crate::peer::message::SubmitAged;
+use crate::peer::message::SubmitBatchRequest;
 use crate::read::barrier::Barrier;
 use crate::read::clock::ClusterClock;
 use crate::tasks::Tasks;
@@ -407,7 +407,7 @@ impl LeaderLink {
             return tokio::time::timeout(deadline, answer).await.ok()?.ok();
         }
         let (id, leader) = self.view.other_leader()?;
-        let aged = SubmitAged {
+        let aged = SubmitBatchRequest {
             batch: batch.clone(),
             waited,
         };
@@ -442,7 +442,7 @@ mod link_tests {
     use raftlookupd_storage::event::Proposal;
 
     use super::*;
-    use crate::peer::message::{Declined, Request, Response};
+    use crate::peer::message::{RemoteError, Request, Response};
     use crate::read::clock::ClusterClock;
     use crate::testing::{FakeMetrics, levels, peers, run};
     use crate::write::proposer::EntryWriter;
@@ -489,13 +489,13 @@ mod link_tests {
         let clock = Arc::new(ClusterClock::starting_at(0));
         let proposer = Proposer::start(FakeLog { commits }, levels(), clock, &mut tasks);
         let peers = peers(move |_, request| async move {
-            let Request::SubmitAged(submitted) = request else {
+            let Request::SubmitBatch(submitted) = request else {
                 panic!("{request:?}");
             };
             assert_eq!(submitted.batch, batch());
             match other {
-                Other::Commits => Response::SubmitAged(BatchResult::Superseded),
-                Other::Declines => Response::Declined(Declined::NotLeader),
+                Other::Commits => Response::SubmitBatch(BatchResult::Superseded),
+                Other::Declines => Response::Error(RemoteError::NotLeader),
                 Other::Hangs => std::future::pending().await,
             }
         });

@@ -16,7 +16,7 @@ use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::{Notify, oneshot};
 
 use crate::cluster::levels::Levels;
-use crate::peer::message::{Declined, Reply};
+use crate::peer::message::{RemoteError, RpcResult};
 use crate::read::barrier::ReadRound;
 use crate::read::clock::ClusterClock;
 use crate::tasks::Tasks;
@@ -33,7 +33,7 @@ const EVENTS: &[u64] = &[1, 4, 16, 64, 256, 1_024, 4_096, 16_384];
 /// How long the latency of the slowest write is remembered.
 const REMEMBERED: Duration = Duration::from_secs(1);
 
-type Waiter<T> = oneshot::Sender<Reply<T>>;
+type Waiter<T> = oneshot::Sender<RpcResult<T>>;
 
 /// The operations of Raft that the proposer uses.
 pub(crate) trait EntryWriter: Send + Sync + 'static {
@@ -109,18 +109,18 @@ impl Proposer {
         &self,
         mut batch: MemberBatch,
         waited: Duration,
-    ) -> Reply<BatchResult> {
+    ) -> RpcResult<BatchResult> {
         self.withdraw_too_new(&mut batch.events);
         self.check(&batch.events)?;
         let (waiter, answer) = oneshot::channel();
         self.waiting.lock().add(batch, waiter, waited);
         self.arrived.notify_one();
-        answer.await.unwrap_or(Err(Declined::NotLeader))
+        answer.await.unwrap_or(Err(RemoteError::NotLeader))
     }
 
     /// Proposes the leader's own events, and waits until they are committed. After [`RemoteError::NotLeader`], they
     /// will most likely never be committed.
-    pub(crate) async fn submit_own(&self, mut events: Vec<Event>) -> Reply<()> {
+    pub(crate) async fn submit_own(&self, mut events: Vec<Event>) -> RpcResult<()> {
         let is_dated =
             |event: &Event| matches!(event, Event::RemoveMember { .. } | Event::Expire { .. });
         if let Some(&retention) = self.retention.get()
@@ -140,7 +140,7 @@ impl Proposer {
         let (waiter, answer) = oneshot::channel();
         self.waiting.lock().own.push((events, waiter));
         self.arrived.notify_one();
-        answer.await.unwrap_or(Err(Declined::NotLeader))
+        answer.await.unwrap_or(Err(RemoteError::NotLeader))
     }
 
     /// From now on, puts a `Time` event before those of the leader's events that appear in the history. The history
@@ -163,13 +163,13 @@ impl Proposer {
 
     /// Keeps events out of the log that a member could not read. The proposing member has already
     /// checked this, but a member with an older version may have joined since.
-    fn check(&self, events: &[Event]) -> Reply<()> {
+    fn check(&self, events: &[Event]) -> RpcResult<()> {
         events
             .iter()
             .try_for_each(|event| self.levels.check(event))
             .map_err(|error| {
                 tracing::warn!(%error, "event not proposed");
-                Declined::Refused(error.to_string())
+                RemoteError::Refused(error.to_string())
             })
     }
 
@@ -243,10 +243,10 @@ impl Proposer {
         let count = turned_away.batches.len() + turned_away.own.len();
         self.outcomes.refused(count);
         for (_, waiter) in turned_away.batches.into_values() {
-            let _ = waiter.send(Err(Declined::NotLeader));
+            let _ = waiter.send(Err(RemoteError::NotLeader));
         }
         for (_, waiter) in turned_away.own {
-            let _ = waiter.send(Err(Declined::NotLeader));
+            let _ = waiter.send(Err(RemoteError::NotLeader));
         }
         arrived.await;
     }
@@ -268,12 +268,12 @@ async fn propose(log: &impl EntryWriter, taken: Waiting, outcomes: &Outcomes) ->
     outcomes.decided(committed, begun.elapsed());
     let mut results = written.unwrap_or_default().into_iter().map(Ok);
     for waiter in waiters {
-        let answer = results.next().unwrap_or(Err(Declined::NotLeader));
+        let answer = results.next().unwrap_or(Err(RemoteError::NotLeader));
         // The member may have stopped waiting; it will retry the batch.
         let _ = waiter.send(answer);
     }
     for waiter in own_waiters {
-        let answer = committed.then_some(()).ok_or(Declined::NotLeader);
+        let answer = committed.then_some(()).ok_or(RemoteError::NotLeader);
         let _ = waiter.send(answer);
     }
     committed
@@ -554,7 +554,7 @@ mod tests {
     }
 
     /// The response to a caller, once there is one.
-    struct Slot<T>(Arc<Mutex<Option<Reply<T>>>>);
+    struct Slot<T>(Arc<Mutex<Option<RpcResult<T>>>>);
 
     impl<T> Default for Slot<T> {
         fn default() -> Self {
@@ -569,11 +569,11 @@ mod tests {
     }
 
     impl<T: Clone> Slot<T> {
-        fn set(&self, answer: Reply<T>) {
+        fn set(&self, answer: RpcResult<T>) {
             *self.0.lock() = Some(answer);
         }
 
-        fn get(&self) -> Option<Reply<T>> {
+        fn get(&self) -> Option<RpcResult<T>> {
             self.0.lock().clone()
         }
     }
@@ -683,7 +683,7 @@ mod tests {
             let (_, outcome) = scene.entry().await;
             let given_up = scene.submit(2, 5).await;
             let repeated = scene.submit(2, 5).await;
-            assert_eq!(given_up.get(), Some(Err(Declined::NotLeader)));
+            assert_eq!(given_up.get(), Some(Err(RemoteError::NotLeader)));
             outcome.send(Some(vec![applied(&[])])).unwrap();
             let (entry, outcome) = scene.entry().await;
             assert_eq!(batches(&entry), [(2, 5)]);
@@ -705,12 +705,12 @@ mod tests {
             outcome.send(None).unwrap();
             settle().await;
             for slot in proposed.iter().chain(&waiting) {
-                assert_eq!(slot.get(), Some(Err(Declined::NotLeader)));
+                assert_eq!(slot.get(), Some(Err(RemoteError::NotLeader)));
             }
-            assert_eq!(own.get(), Some(Err(Declined::NotLeader)));
+            assert_eq!(own.get(), Some(Err(RemoteError::NotLeader)));
             // A proposal would stay in the log, and each retry would add another one.
             let repeated = scene.submit(1, 1).await;
-            assert_eq!(repeated.get(), Some(Err(Declined::NotLeader)));
+            assert_eq!(repeated.get(), Some(Err(RemoteError::NotLeader)));
             assert!(scene.is_idle());
             scene.lead(true);
             scene.submit(1, 1).await;
@@ -751,7 +751,7 @@ mod tests {
             scene.proposer.hold().await;
             let declined = [scene.submit(1, 1).await, scene.submit(2, 1).await];
             for slot in declined {
-                assert_eq!(slot.get(), Some(Err(Declined::NotLeader)));
+                assert_eq!(slot.get(), Some(Err(RemoteError::NotLeader)));
             }
             assert!(scene.is_idle());
             scene.proposer.resume();
@@ -774,7 +774,7 @@ mod tests {
             outcome.send(Some(vec![applied(&[])])).unwrap();
             held.await.unwrap();
             settle().await;
-            assert_eq!(waiting.get(), Some(Err(Declined::NotLeader)));
+            assert_eq!(waiting.get(), Some(Err(RemoteError::NotLeader)));
             assert!(scene.is_idle());
         });
     }

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use crate::cluster::identity::OwnMembership;
 use crate::error::{Error, Result};
 use crate::peer::client::CallError;
-use crate::peer::message::{FormedCluster, Hello, HelloAnswer};
+use crate::peer::message::{ClusterInfo, Hello, HelloResponse};
 use crate::types::PeerNode;
 
 /// The other members' responses, by name.
-pub(super) type Answers = BTreeMap<String, std::result::Result<HelloAnswer, CallError>>;
+pub(super) type Answers = BTreeMap<String, std::result::Result<HelloResponse, CallError>>;
 
 /// The responses of the other members, if all have responded and none belongs to a cluster.
 ///
@@ -18,7 +18,7 @@ pub(super) type Answers = BTreeMap<String, std::result::Result<HelloAnswer, Call
 pub(super) fn all_fresh<'a>(
     me: &Hello,
     answers: &'a Answers,
-) -> Result<Option<Vec<&'a HelloAnswer>>> {
+) -> Result<Option<Vec<&'a HelloResponse>>> {
     let there: Vec<_> = answers
         .iter()
         .filter_map(|(name, answer)| {
@@ -89,7 +89,7 @@ pub(super) fn next_step(answers: &Answers) -> String {
 }
 
 /// An additional hint for a rejection by a cluster of one, whose first start may have lacked `--initial-cluster`.
-pub(super) fn if_alone(formed: &FormedCluster) -> String {
+pub(super) fn if_alone(formed: &ClusterInfo) -> String {
     match &*formed.members {
         [(_, only)] => format!(
             ". If {0} was started alone by mistake, stop it, run `raftlookupd recover --set-aside` there, and start \
@@ -101,7 +101,7 @@ pub(super) fn if_alone(formed: &FormedCluster) -> String {
 }
 
 /// This member's membership, if the cluster was bootstrapped with this instance.
-pub(super) fn place_in(formed: &FormedCluster, me: &Hello) -> Option<OwnMembership> {
+pub(super) fn place_in(formed: &ClusterInfo, me: &Hello) -> Option<OwnMembership> {
     let (id, _) = formed
         .members
         .iter()
@@ -113,7 +113,7 @@ pub(super) fn place_in(formed: &FormedCluster, me: &Hello) -> Option<OwnMembersh
     })
 }
 
-pub(super) fn check_name(name: &str, me: &Hello, answer: &HelloAnswer) -> Result<()> {
+pub(super) fn check_name(name: &str, me: &Hello, answer: &HelloResponse) -> Result<()> {
     let found = &answer.me.name;
     if *found == *name {
         return Ok(());
@@ -126,7 +126,7 @@ pub(super) fn check_name(name: &str, me: &Hello, answer: &HelloAnswer) -> Result
     )))
 }
 
-fn check_list(name: &str, me: &Hello, answer: &HelloAnswer) -> Result<()> {
+fn check_list(name: &str, me: &Hello, answer: &HelloResponse) -> Result<()> {
     let (theirs, ours) = (&answer.me.initial, &me.initial);
     if theirs == ours {
         return Ok(());
@@ -157,7 +157,7 @@ pub(super) fn has_port(node: &PeerNode) -> bool {
 
 /// Refuses a cluster whose recorded addresses differ from the local list. One wrong address must not make this member
 /// join another cluster.
-pub(super) fn check_addresses(me: &Hello, formed: &FormedCluster) -> Result<()> {
+pub(super) fn check_addresses(me: &Hello, formed: &ClusterInfo) -> Result<()> {
     for (name, address) in me.initial.iter().filter(|(name, _)| *name != me.name) {
         let known = formed.members.iter().find(|(_, node)| node.name == *name);
         if let Some((_, node)) = known

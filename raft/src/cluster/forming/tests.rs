@@ -10,7 +10,7 @@ use super::*;
 use crate::peer::connection::{Connecting, Stream};
 use crate::peer::identity::handshake::{ConnectionRefusal, Introduction, Me, Party, Sender};
 use crate::peer::identity::lineage::Known;
-use crate::peer::message::{Reply, Request, Response};
+use crate::peer::message::{Request, Response, RpcResult};
 use crate::peer::server::{Seats, Server, Service};
 
 const CLUSTER: u128 = 7;
@@ -19,8 +19,8 @@ const REMOTE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
 /// Another member, with its responses to Hello and Join.
 struct Other {
     me: Me,
-    hello: Mutex<HelloAnswer>,
-    join: Reply<JoinAnswer>,
+    hello: Mutex<HelloResponse>,
+    join: RpcResult<JoinResponse>,
 }
 
 impl Service for Other {
@@ -48,7 +48,7 @@ impl Service for Other {
             Request::Hello(_) => Response::Hello(self.hello.lock().unwrap().clone()),
             Request::Join(_) => match &self.join {
                 Ok(answer) => Response::Join(answer.clone()),
-                Err(declined) => Response::Declined(declined.clone()),
+                Err(declined) => Response::Error(declined.clone()),
             },
             other => panic!("not asked while forming: {other:?}"),
         }
@@ -73,8 +73,8 @@ fn hello(name: &str) -> Hello {
     }
 }
 
-fn fresh(name: &str) -> HelloAnswer {
-    HelloAnswer {
+fn fresh(name: &str) -> HelloResponse {
+    HelloResponse {
         me: hello(name),
         belongs_to: None,
         votes: false,
@@ -91,16 +91,16 @@ fn node(name: &str) -> PeerNode {
 }
 
 /// The response of a member of a cluster that c leads, in which a has this instance.
-fn formed(name: &str, instance_of_a: u128) -> HelloAnswer {
+fn formed(name: &str, instance_of_a: u128) -> HelloResponse {
     let a = PeerNode {
         instance: instance_of_a,
         ..node("a")
     };
-    HelloAnswer {
+    HelloResponse {
         me: hello(name),
         belongs_to: Some(CLUSTER),
         votes: false,
-        formed: Some(FormedCluster {
+        formed: Some(ClusterInfo {
             cluster: CLUSTER,
             members: vec![(1, a), (2, node("b")), (3, node("c"))],
             leader: Some(3),
@@ -112,7 +112,7 @@ fn formed(name: &str, instance_of_a: u128) -> HelloAnswer {
 struct World(BTreeMap<String, Arc<Server<Other>>>);
 
 impl World {
-    fn new(answers: [HelloAnswer; 2], join: &Reply<JoinAnswer>) -> World {
+    fn new(answers: [HelloResponse; 2], join: &RpcResult<JoinResponse>) -> World {
         let others = ["b", "c"].into_iter().zip(answers).map(|(name, answer)| {
             let other = Other {
                 me: Me::new(&answer.me.name, answer.me.instance).unwrap(),
@@ -124,11 +124,11 @@ impl World {
         World(others.collect())
     }
 
-    fn of(answers: [HelloAnswer; 2]) -> World {
-        World::new(answers, &Err(Declined::NotLeader))
+    fn of(answers: [HelloResponse; 2]) -> World {
+        World::new(answers, &Err(RemoteError::NotLeader))
     }
 
-    fn set(&self, name: &str, answer: HelloAnswer) {
+    fn set(&self, name: &str, answer: HelloResponse) {
         *self.0[&address(name)].service().hello.lock().unwrap() = answer;
     }
 
@@ -184,7 +184,7 @@ async fn the_first_by_name_forms_a_cluster_of_fresh_members() {
 async fn no_cluster_is_formed_beside_one_that_is_loading() {
     let mut loading = fresh("b");
     loading.belongs_to = Some(CLUSTER);
-    let joined = JoinAnswer {
+    let joined = JoinResponse {
         cluster: CLUSTER,
         id: 4,
     };
@@ -216,7 +216,9 @@ async fn new_members_of_a_cluster_may_have_different_lists() {
 
 #[tokio::test(start_paused = true)]
 async fn the_reason_for_waiting_is_shown() {
-    let refused = Err(Declined::Refused("no member called a was announced".into()));
+    let refused = Err(RemoteError::Refused(
+        "no member called a was announced".into(),
+    ));
     let mut leaderless = formed("c", 99);
     if let Some(formed) = &mut leaderless.formed {
         formed.leader = None;
@@ -248,7 +250,7 @@ async fn the_reason_for_waiting_is_shown() {
 #[tokio::test(start_paused = true)]
 async fn a_member_that_was_started_alone_can_be_corrected() {
     let mut alone = formed("c", 99);
-    let only_c = |address: String| FormedCluster {
+    let only_c = |address: String| ClusterInfo {
         cluster: CLUSTER,
         members: vec![(
             3,
@@ -260,7 +262,9 @@ async fn a_member_that_was_started_alone_can_be_corrected() {
         leader: Some(3),
     };
     alone.formed = Some(only_c("c:0".into()));
-    let refused = Err(Declined::Refused("no member called a was announced".into()));
+    let refused = Err(RemoteError::Refused(
+        "no member called a was announced".into(),
+    ));
     let world = World::new([fresh("b"), alone.clone()], &refused);
     let startup = Startup::default();
     assert!(world.form_showing("a", &startup).await.is_none());
@@ -277,7 +281,7 @@ async fn a_member_that_was_started_alone_can_be_corrected() {
 
 #[tokio::test(start_paused = true)]
 async fn the_name_of_a_living_member_is_refused() {
-    let taken = Declined::NameTaken {
+    let taken = RemoteError::NameTaken {
         name: "a".into(),
         address: "elsewhere:4162".into(),
     };

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 
 use crate::cluster::view::View;
 use crate::peer::client::PeerClient;
-use crate::peer::message::{AskDisk, DiskState, TrialEntry};
+use crate::peer::message::{DiskState, DiskStateRequest, ProbeEntryRequest};
 
 /// A voter that lacks no more entries than this catches up in one round trip.
 const MAX_LAG: u64 = 16;
@@ -40,11 +40,16 @@ pub(super) async fn choose_transferee(
         let peers = peers.clone();
         probes.spawn(async move {
             // A member that is shutting down or fenced rejects this request.
-            let disk = peers.call(id, &node, AskDisk, timeout).await;
+            let disk = peers.call(id, &node, DiskStateRequest, timeout).await;
             if !disk.is_ok_and(DiskState::takes_writes) {
                 return None;
             }
-            let entry = peers.call(id, &node, TrialEntry(Vec::new()), TRIAL_ENTRY_TIMEOUT);
+            let entry = peers.call(
+                id,
+                &node,
+                ProbeEntryRequest(Vec::new()),
+                TRIAL_ENTRY_TIMEOUT,
+            );
             Some((id, entry.await.is_err()))
         });
     }
@@ -69,7 +74,7 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::peer::message::{Declined, Request, Response};
+    use crate::peer::message::{RemoteError, Request, Response};
     use crate::testing::{FakeMetrics, peers, run};
 
     #[derive(Debug, Clone, Copy, PartialEq)]
@@ -89,18 +94,18 @@ mod tests {
     async fn respond(voter: Voter, request: Request) -> Response {
         match (voter, request) {
             (Silent, _) => std::future::pending().await,
-            (Stopping, Request::Disk(_)) => {
-                Response::Declined(Declined::Refused("it is stopping".into()))
+            (Stopping, Request::DiskState(_)) => {
+                Response::Error(RemoteError::Refused("it is stopping".into()))
             }
-            (_, Request::Disk(_)) => Response::Disk(DiskState {
+            (_, Request::DiskState(_)) => Response::DiskState(DiskState {
                 has_space: voter != Full,
                 hangs: voter == DiskHangs,
             }),
             (Syncs(millis), _) => {
                 tokio::time::sleep(Duration::from_millis(millis)).await;
-                Response::TrialEntry(())
+                Response::ProbeEntry(())
             }
-            _ => Response::TrialEntry(()),
+            _ => Response::ProbeEntry(()),
         }
     }
 

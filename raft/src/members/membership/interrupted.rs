@@ -14,7 +14,7 @@ use raftlookupd_storage::event::Event;
 use raftlookupd_storage::registry::values::MemberId;
 
 use super::Membership;
-use crate::peer::message::{Declined, Reply};
+use crate::peer::message::{RemoteError, RpcResult};
 
 /// Interval between checks for interrupted changes.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -40,14 +40,14 @@ impl Membership {
     }
 
     /// Completes the last change, if it was interrupted. The caller holds `changing`.
-    pub(super) async fn complete_change(&self) -> Reply<()> {
+    pub(super) async fn complete_change(&self) -> RpcResult<()> {
         let mut gone = self.leaving();
         if let Some(change) = self.view.voter_change() {
             if !change.after.contains(&self.view.me()) {
                 // A leader cannot remove itself, so the next leader completes the change (compare the thesis, 4.2.2).
                 let handed = self.handover.hand_over(None).await;
-                let stayed = handed.map_err(|stayed| Declined::Refused(stayed.to_string()));
-                return stayed.and(Err(Declined::NotLeader));
+                let stayed = handed.map_err(|stayed| RemoteError::Refused(stayed.to_string()));
+                return stayed.and(Err(RemoteError::NotLeader));
             }
             // A voter only loses its vote when it is removed or replaced.
             gone.extend(change.before.difference(&change.after));
@@ -73,7 +73,7 @@ impl Membership {
     }
 
     /// Removes a learner. The registry records the removal first, so that the id is never reused.
-    pub(super) async fn erase(&self, member: MemberId) -> Reply<()> {
+    pub(super) async fn erase(&self, member: MemberId) -> RpcResult<()> {
         let removal = vec![Event::RemoveMember { member }];
         self.proposer.submit_own(removal).await?;
         self.change(ChangeMembers::RemoveNodes(BTreeSet::from([member])))

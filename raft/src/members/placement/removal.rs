@@ -91,7 +91,7 @@ mod tests {
     use tokio::task::JoinSet;
 
     use super::*;
-    use crate::peer::message::{FormedCluster, HelloAnswer, Request, Response};
+    use crate::peer::message::{ClusterInfo, HelloResponse, Request, Response};
     use crate::testing::{FakeMetrics, node, peers, run};
 
     const CLUSTER: u128 = 7;
@@ -139,11 +139,11 @@ mod tests {
                         return std::future::pending().await;
                     };
                     let members = members.into_iter().map(|id| (id, node(id))).collect();
-                    Response::Hello(HelloAnswer {
+                    Response::Hello(HelloResponse {
                         me: hello(id),
                         belongs_to: Some(cluster),
                         votes: true,
-                        formed: Some(FormedCluster {
+                        formed: Some(ClusterInfo {
                             cluster,
                             members,
                             leader,

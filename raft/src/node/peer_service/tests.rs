@@ -63,7 +63,7 @@ impl Scene {
     async fn append(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
-    ) -> Reply<AppendEntriesResponse<MemberId>> {
+    ) -> RpcResult<AppendEntriesResponse<MemberId>> {
         super::append(&self.raft, &self.durable, &self.contacts, request).await
     }
 }
@@ -150,7 +150,7 @@ fn entries_that_cannot_be_made_durable_are_refused() {
         let failed = std::io::Error::other("broken");
         scene.durable.written(2)(Err(failed));
         let refused = scene.append(entries(1, 2)).await;
-        assert_eq!(refused, Err(Declined::Refused("broken".into())));
+        assert_eq!(refused, Err(RemoteError::Refused("broken".into())));
     });
 }
 

@@ -13,8 +13,8 @@ use crate::peer::client::{CallError, PeerClient};
 use crate::peer::connection::{Segments, Stream};
 use crate::peer::identity::handshake::{FORMAT, LONGEST, Me, Place};
 use crate::peer::message::{
-    Call, Class, Declined, Following, Hello, HelloAnswer, KeepAlive, LeaderLeaves, Promote,
-    ReadIndex, SubmitAged,
+    Class, ConfirmLeaderRequest, Hello, HelloResponse, KeepAliveRequest, PromoteRequest,
+    ReadIndexRequest, RemoteError, Rpc, StepDownRequest, SubmitBatchRequest,
 };
 use crate::types::{LeaderId, PeerNode};
 
@@ -73,20 +73,20 @@ impl Service for Answers {
         self.answered.fetch_add(1, Ordering::Relaxed);
         match (from, request) {
             (Sender::Member { .. }, Request::ReadIndex(_)) => Response::ReadIndex(None),
-            (Sender::Member { .. }, Request::Following(_)) => Response::Following(true),
+            (Sender::Member { .. }, Request::ConfirmLeader(_)) => Response::ConfirmLeader(true),
             (Sender::Member { .. }, Request::Promote(_)) => Response::Promote(()),
-            (Sender::Member { .. }, Request::SubmitAged(_)) => {
-                Response::SubmitAged(BatchResult::Superseded)
+            (Sender::Member { .. }, Request::SubmitBatch(_)) => {
+                Response::SubmitBatch(BatchResult::Superseded)
             }
             // A response to another request.
-            (Sender::Member { .. }, Request::KeepAlive(_)) => Response::LeaderLeaves(()),
-            (_, Request::Hello(me)) => Response::Hello(HelloAnswer {
+            (Sender::Member { .. }, Request::KeepAlive(_)) => Response::StepDown(()),
+            (_, Request::Hello(me)) => Response::Hello(HelloResponse {
                 me,
                 belongs_to: Some(CLUSTER),
                 votes: false,
                 formed: None,
             }),
-            _ => Response::Declined(Declined::NotLeader),
+            _ => Response::Error(RemoteError::NotLeader),
         }
     }
 }
@@ -153,7 +153,7 @@ fn node(name: &str, id: MemberId) -> PeerNode {
     }
 }
 
-async fn call<Q: Call>(client: &PeerClient, request: Q) -> Result<Q::Answer, CallError> {
+async fn call<Q: Rpc>(client: &PeerClient, request: Q) -> Result<Q::Response, CallError> {
     client.call(2, &node("b", 2), request, SOON).await
 }
 
@@ -162,9 +162,9 @@ const LEADER: LeaderId = LeaderId {
     node_id: 2,
 };
 
-const FOLLOWING: Following = Following { leader: LEADER };
+const FOLLOWING: ConfirmLeaderRequest = ConfirmLeaderRequest { leader: LEADER };
 
-fn batch(bytes: usize) -> SubmitAged {
+fn batch(bytes: usize) -> SubmitBatchRequest {
     let event = raftlookupd_storage::event::Event::CreateTopic {
         topic: "t".repeat(bytes),
     };
@@ -175,7 +175,7 @@ fn batch(bytes: usize) -> SubmitAged {
         at: 1,
         events: vec![event],
     };
-    SubmitAged {
+    SubmitBatchRequest {
         batch,
         waited: Duration::ZERO,
     }
@@ -192,11 +192,14 @@ async fn one_connection_of_each_class_serves_call_after_call() {
     }
     assert_eq!(world.dialled(), 2);
     assert!(client.contacts().last(2).responded.is_some());
-    let declined = call(&client, LeaderLeaves { heir: None })
+    let declined = call(&client, StepDownRequest { heir: None })
         .await
         .unwrap_err();
-    assert!(matches!(declined, CallError::Declined(Declined::NotLeader)));
-    let wrong = call(&client, KeepAlive).await.unwrap_err();
+    assert!(matches!(
+        declined,
+        CallError::Declined(RemoteError::NotLeader)
+    ));
+    let wrong = call(&client, KeepAliveRequest).await.unwrap_err();
     assert!(matches!(wrong, CallError::Lost(_)), "{wrong}");
 }
 
@@ -296,7 +299,7 @@ async fn a_call_ends_at_its_deadline_and_its_connection_with_it() {
     let world = World::new();
     let client = world.client(member("a", 1));
     let begun = tokio::time::Instant::now();
-    let late = call(&client, ReadIndex { leader: LEADER }).await;
+    let late = call(&client, ReadIndexRequest { leader: LEADER }).await;
     assert!(matches!(late, Err(CallError::Lost(_))));
     assert_eq!(begun.elapsed().as_millis(), SOON.as_millis());
     assert!(call(&client, FOLLOWING).await.unwrap());
@@ -308,7 +311,7 @@ async fn an_abandoned_short_request_keeps_its_connection() {
     let world = World::new();
     let client = world.client(member("a", 1));
     {
-        let question = std::pin::pin!(call(&client, ReadIndex { leader: LEADER }));
+        let question = std::pin::pin!(call(&client, ReadIndexRequest { leader: LEADER }));
         tokio::time::timeout(SOON / 2, question).await.unwrap_err();
     }
     // While the response is outstanding, another connection is used, and then the first one again.
@@ -326,7 +329,7 @@ async fn requests_share_few_connections_while_the_peer_is_prompt() {
     let world = World::new();
     let client = world.client(member("a", 1));
     for _ in 0..50 {
-        let question = call(&client, ReadIndex { leader: LEADER });
+        let question = call(&client, ReadIndexRequest { leader: LEADER });
         let patience = Duration::from_millis(1);
         tokio::time::timeout(patience, question).await.unwrap_err();
     }
@@ -336,7 +339,7 @@ async fn requests_share_few_connections_while_the_peer_is_prompt() {
     assert_eq!(world.dialled(), 2);
     // A connection whose response is outstanding for too long is not used.
     for _ in 0..4 {
-        call(&client, ReadIndex { leader: LEADER })
+        call(&client, ReadIndexRequest { leader: LEADER })
             .await
             .unwrap_err();
     }
@@ -503,7 +506,7 @@ async fn a_refused_connection_differs_from_a_silent_peer() {
 async fn a_message_that_is_too_long_is_not_sent() {
     let world = World::new();
     let client = world.client(member("a", 1));
-    let promote = Promote {
+    let promote = PromoteRequest {
         id: 1,
         address: "a".repeat(Class::Small.longest_frame()),
     };
@@ -537,7 +540,7 @@ async fn a_request_ends_when_its_caller_hangs_up() {
     let world = World::new();
     let client = world.client(member("a", 1));
     assert!(call(&client, FOLLOWING).await.unwrap());
-    call(&client, ReadIndex { leader: LEADER })
+    call(&client, ReadIndexRequest { leader: LEADER })
         .await
         .unwrap_err();
     tokio::time::sleep(Duration::from_millis(1)).await;

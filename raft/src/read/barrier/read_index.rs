@@ -26,7 +26,9 @@ use crate::cluster::view::View;
 use crate::consensus::log_facts::LogFacts;
 use crate::consensus::registry_state::RegistryState;
 use crate::peer::client::PeerClient;
-use crate::peer::message::{AskLease, AskPledge, Following, LeasePoint, ReadIndex};
+use crate::peer::message::{
+    ConfirmLeaderRequest, HoldVoteRequest, LeaseRequest, LeaseResponse, ReadIndexRequest,
+};
 use crate::read::clock::ClusterClock;
 use crate::types::{LeaderId, PeerNode};
 
@@ -115,16 +117,18 @@ impl ReadRound {
         let (asked, deadline) = (std::time::Instant::now(), self.authority.view.round());
         let answer = if wants_lease {
             self.peers
-                .call(id, &node, AskLease { leader }, deadline)
+                .call(id, &node, LeaseRequest { leader }, deadline)
                 .await
         } else {
-            let answer = self.peers.call(id, &node, ReadIndex { leader }, deadline);
+            let answer = self
+                .peers
+                .call(id, &node, ReadIndexRequest { leader }, deadline);
             let is_leased = false;
-            let unleased = |point| LeasePoint { point, is_leased };
+            let unleased = |point| LeaseResponse { point, is_leased };
             answer.await.map(|point| point.map(unleased))
         };
         match answer {
-            Ok(Some(LeasePoint { point, is_leased })) => {
+            Ok(Some(LeaseResponse { point, is_leased })) => {
                 // The response may have sat in the socket buffer while this process was suspended.
                 if asked.elapsed() < deadline {
                     self.clock.adopt(point.time);
@@ -192,9 +196,13 @@ impl ReadRound {
         let ask = |(id, node): &'a (MemberId, PeerNode)| -> Asked<'a> {
             Box::pin(async move {
                 let follows = if wants_lease {
-                    peers.call(*id, node, AskPledge { leader }, deadline).await
+                    peers
+                        .call(*id, node, HoldVoteRequest { leader }, deadline)
+                        .await
                 } else {
-                    peers.call(*id, node, Following { leader }, deadline).await
+                    peers
+                        .call(*id, node, ConfirmLeaderRequest { leader }, deadline)
+                        .await
                 };
                 matches!(follows, Ok(true)).then_some(*id)
             })

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::peer::message::{ReadPoint, Request, Response};
+use crate::peer::message::{ReadIndexResponse, Request, Response};
 use crate::testing::{FakeMetrics, applied, peers, registry, run};
 use crate::types::Vote;
 
@@ -32,7 +32,7 @@ impl Scene {
         let peers = peers(move |id, request| {
             assert!(matches!(
                 request,
-                Request::Following(Following { leader: LEADER })
+                Request::ConfirmLeader(ConfirmLeaderRequest { leader: LEADER })
             ));
             notes.lock().push(id);
             let answer = answers.lock().get(&id).copied().flatten();
@@ -41,7 +41,7 @@ impl Scene {
                     return std::future::pending().await;
                 };
                 tokio::time::sleep(after).await;
-                Response::Following(follows)
+                Response::ConfirmLeader(follows)
             }
         });
         let (state, progress) = registry();
@@ -181,7 +181,7 @@ fn all_are_asked_if_they_are_no_quorum() {
 #[test]
 fn a_member_with_entries_of_another_history_gets_no_index() {
     run(async {
-        let point = ReadPoint { index: 7, time: 1 };
+        let point = ReadIndexResponse { index: 7, time: 1 };
         let peers = peers(move |_, _| std::future::ready(Response::ReadIndex(Some(point))));
         let (state, progress) = registry();
         let facts = LogFacts::default();
@@ -209,10 +209,12 @@ fn a_member_that_has_started_asks_the_leader_it_voted_for() {
             node_id: 2,
         };
         let peers = peers(move |id, request| {
-            let asked =
-                matches!(request, Request::ReadIndex(ReadIndex { leader }) if leader == candidate);
+            let asked = matches!(request, Request::ReadIndex(ReadIndexRequest { leader }) if leader == candidate);
             assert!(asked && id == 2, "{id} was asked {request:?}");
-            std::future::ready(Response::ReadIndex(Some(ReadPoint { index: 7, time: 1 })))
+            std::future::ready(Response::ReadIndex(Some(ReadIndexResponse {
+                index: 7,
+                time: 1,
+            })))
         });
         let round = |vote| {
             let (state, _) = registry();
