@@ -5,12 +5,12 @@ use std::process::Command;
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
-    println!("cargo:rustc-env=BUILT_WITH=rust{}", compiler());
+    println!("cargo:rustc-env=BUILT_WITH=rust{}", rustc_version());
     let commit = commit().unwrap_or_else(|| "unknown".into());
     println!("cargo:rustc-env=BUILT_FROM={commit}");
 }
 
-fn compiler() -> String {
+fn rustc_version() -> String {
     let compiler = std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into());
     let output = Command::new(compiler)
         .arg("--version")
@@ -50,8 +50,8 @@ fn commit() -> Option<String> {
 }
 
 /// Returns the first line of git's output, if it succeeds.
-fn git(words: &[&str]) -> Option<String> {
-    let output = Command::new("git").args(words).output().ok()?;
+fn git(args: &[&str]) -> Option<String> {
+    let output = Command::new("git").args(args).output().ok()?;
     let text = String::from_utf8(output.stdout).ok()?;
     let line = text.lines().next()?.trim();
     (output.status.success() && !line.is_empty()).then(|| line.to_string())

@@ -6,7 +6,7 @@ use std::hint::black_box;
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use raftlookupd::http::pages::Listing;
-use raftlookupd::nsqd::owner::Pending;
+use raftlookupd::nsqd::owner::PendingRegistrations;
 use raftlookupd_raft::storage::event::{Event, MemberBatch, Proposal};
 use raftlookupd_raft::storage::registry::db::{Lifetimes, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
@@ -67,7 +67,7 @@ fn lookup(criterion: &mut Criterion) {
         let lookup = Listing::Lookup("topic-00000".into());
         let answer = || {
             let (body, _) = black_box(&lookup)
-                .at_once(&db, &Pending::default(), LIFETIMES)
+                .to_bytes(&db, &PendingRegistrations::default(), LIFETIMES)
                 .expect("a topic");
             body
         };
@@ -85,7 +85,7 @@ fn nodes(criterion: &mut Criterion) {
         let db = registry(10, topics);
         let answer = || {
             let (body, _) = Listing::Nodes
-                .at_once(&db, &Pending::default(), LIFETIMES)
+                .to_bytes(&db, &PendingRegistrations::default(), LIFETIMES)
                 .expect("a list");
             body
         };

@@ -5,7 +5,7 @@
 use std::hint::black_box;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use raftlookupd::nsqd::protocol::Session;
+use raftlookupd::nsqd::protocol::Decoder;
 
 /// About as many lines as one read of a connection returns.
 const LINES: usize = 256;
@@ -18,7 +18,7 @@ fn identify() -> Vec<u8> {
 }
 
 /// Parses input, and returns the number of actions.
-fn take(session: &mut Session, bytes: &[u8]) -> usize {
+fn take(session: &mut Decoder, bytes: &[u8]) -> usize {
     session.receive(bytes);
     let mut actions = 0;
     while let Some(action) = session.next_action() {
@@ -31,7 +31,7 @@ fn take(session: &mut Session, bytes: &[u8]) -> usize {
 fn protocol(criterion: &mut Criterion) {
     let identify = identify();
     criterion.bench_function("IDENTIFY", |bencher| {
-        bencher.iter(|| take(&mut Session::new(), black_box(&identify)));
+        bencher.iter(|| take(&mut Decoder::new(), black_box(&identify)));
     });
 
     let mut group = criterion.benchmark_group("lines");
@@ -41,7 +41,7 @@ fn protocol(criterion: &mut Criterion) {
         ("REGISTER", registers.collect::<String>()),
         ("PING", "PING\n".repeat(LINES)),
     ] {
-        let mut session = Session::new();
+        let mut session = Decoder::new();
         take(&mut session, &identify);
         group.bench_function(name, |bencher| {
             bencher.iter(|| take(&mut session, black_box(lines.as_bytes())));

@@ -12,11 +12,11 @@ use tokio::sync::watch;
 
 use crate::durations::unix_millis;
 #[cfg(test)]
-pub(crate) use rules::Invalid;
-pub(crate) use rules::{AccessRules, Denied, Principal, Scope, check_name, hash};
+pub(crate) use rules::InvalidToken;
+pub(crate) use rules::{AccessRules, AuthError, Principal, Scope, check_name, hash_token};
 
 /// Expiry is checked at least this often, because the system clock may be changed.
-const INTERVAL: Duration = Duration::from_secs(60);
+const MAX_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The current rules of `--auth-file`, which change when the file is reloaded.
 #[derive(Clone)]
@@ -38,24 +38,33 @@ impl AuthFile {
         &self,
         authorization: Option<&[u8]>,
         scope: Scope,
-    ) -> Result<Principal, Denied> {
-        self.0.borrow().authorize(authorization, scope, now())
+    ) -> Result<Principal, AuthError> {
+        self.0
+            .borrow()
+            .authorize(authorization, scope, unix_seconds_now())
     }
 
     /// Calls a function with the current rules.
-    pub(crate) fn inspect<T>(&self, look: impl FnOnce(&AccessRules) -> T) -> T {
-        look(&self.0.borrow())
+    pub(crate) fn inspect<T>(&self, read: impl FnOnce(&AccessRules) -> T) -> T {
+        read(&self.0.borrow())
     }
 
     /// How long an authorization stays valid without another check, unless the rules change.
-    fn until_expiry(&self, authorization: Option<&[u8]>) -> Duration {
-        let expires = self.0.borrow().expires(authorization);
-        let left = expires.map(|expires| expires.saturating_sub(now()).max(1).unsigned_abs());
-        left.map_or(INTERVAL, |left| INTERVAL.min(Duration::from_secs(left)))
+    fn next_check_delay(&self, authorization: Option<&[u8]>) -> Duration {
+        let expires = self.0.borrow().token_expiry(authorization);
+        let remaining = expires.map(|expires| {
+            expires
+                .saturating_sub(unix_seconds_now())
+                .max(1)
+                .unsigned_abs()
+        });
+        remaining.map_or(MAX_EXPIRY_CHECK_INTERVAL, |remaining| {
+            MAX_EXPIRY_CHECK_INTERVAL.min(Duration::from_secs(remaining))
+        })
     }
 }
 
-fn now() -> i64 {
+fn unix_seconds_now() -> i64 {
     i64::try_from(unix_millis() / 1000).unwrap_or(i64::MAX)
 }
 
@@ -76,12 +85,12 @@ impl fmt::Debug for Grant {
 
 impl Grant {
     /// Resolves when the request would no longer be allowed.
-    pub(crate) async fn withdrawn(&self) {
+    pub(crate) async fn revoked(&self) {
         let mut rules = self.auth.0.clone();
         let authorization = self.authorization.as_deref();
         while self.auth.authorize(authorization, self.scope).is_ok() {
-            let left = self.auth.until_expiry(authorization);
-            if let Ok(Err(_)) = tokio::time::timeout(left, rules.changed()).await {
+            let remaining = self.auth.next_check_delay(authorization);
+            if let Ok(Err(_)) = tokio::time::timeout(remaining, rules.changed()).await {
                 // The member is stopping.
                 std::future::pending().await
             }
@@ -96,12 +105,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_grant_ends_with_its_token() {
+    async fn grant_is_revoked_when_its_token_expires() {
         let expires =
             (Utc::now() + Duration::from_secs(2)).to_rfc3339_opts(SecondsFormat::Secs, true);
         let text = format!(
             "[tokens.ci]\nhash = \"{}\"\nscopes = [\"read\"]\nexpires = {expires}",
-            hash("secret")
+            hash_token("secret")
         );
         let (_rules, current) = watch::channel(AccessRules::parse(&text).unwrap());
         let grant = Grant {
@@ -109,8 +118,8 @@ mod tests {
             authorization: Some(b"Bearer secret".into()),
             scope: Scope::Read,
         };
-        let long_before_the_next_check = INTERVAL / 2;
-        let ended = tokio::time::timeout(long_before_the_next_check, grant.withdrawn());
+        let long_before_the_next_check = MAX_EXPIRY_CHECK_INTERVAL / 2;
+        let ended = tokio::time::timeout(long_before_the_next_check, grant.revoked());
         ended.await.unwrap();
     }
 }

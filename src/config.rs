@@ -20,14 +20,14 @@ use std::ffi::OsString;
 
 use crate::error::Result;
 pub(crate) use addresses::{check_host_port, join_host_port, split_host_port};
-pub use announce_allow::Announcements;
-pub(crate) use environment::{ENDPOINTS, TOKEN};
+pub use announce_allow::AnnounceAllowList;
+pub(crate) use environment::{ENDPOINTS_VAR, TOKEN_VAR};
 pub use flags::Config;
 use flags::Source;
 use go_args::CommandLine;
 pub use go_args::usage;
 pub use initial_cluster::InitialCluster;
-pub(crate) use initial_cluster::{parse_initial_cluster, parse_name};
+pub(crate) use initial_cluster::{parse_initial_cluster, parse_member_name};
 pub use settings::{BackupSchedule, TlsFiles};
 
 /// What the command line requests.
@@ -50,53 +50,54 @@ pub enum Invocation {
 ///
 /// # Errors
 /// One line that names the flag, variable or key, its value, and the expected form.
-pub fn read(
-    words: impl IntoIterator<Item = OsString>,
+pub fn load(
+    args: impl IntoIterator<Item = OsString>,
     variables: impl IntoIterator<Item = (OsString, OsString)>,
     hostname: &str,
 ) -> Result<Invocation> {
-    let (from_flags, ignored) = match go_args::read(words)? {
+    let (from_flags, ignored) = match go_args::parse(args)? {
         CommandLine::Help => return Ok(Invocation::Help),
         CommandLine::Member {
             settings, ignored, ..
         } => (settings, ignored),
     };
-    let ignored = ignored.map(|word| {
-        format!("ignoring {word:?} and everything after it on the command line: it is not a flag")
+    let ignored = ignored.map(|arg| {
+        format!("ignoring {arg:?} and everything after it on the command line: it is not a flag")
     });
     let flags = Config::parse_canonical(&from_flags, Source::CommandLine)?;
     if flags.version == Some(true) {
         return Ok(Invocation::Version);
     }
-    let environment::Environment {
+    let environment::EnvSettings {
         settings: from_environment,
         warnings,
     } = environment::read(variables)?;
     let environment = Config::parse_canonical(&from_environment, Source::Environment)?;
     let file = match flags.config.or(environment.config).as_deref() {
-        None | Some("") => file::File::default(),
+        None | Some("") => file::FileSettings::default(),
         Some(path) => file::load(path.as_ref())?,
     };
     Config::parse_canonical(&file.settings, Source::File)?;
 
     let settings = [file.settings, from_environment, from_flags].concat();
-    let config = Config::parse_canonical(&settings, Source::CommandLine)?.on_host(hostname)?;
-    let address = addresses::doubt_host("broadcast-address", config.broadcast_address());
+    let config = Config::parse_canonical(&settings, Source::CommandLine)?.finalize(hostname)?;
+    let address_warning =
+        addresses::unusable_host_warning("broadcast-address", config.broadcast_address());
     Ok(Invocation::Member {
         config: Box::new(config),
         warnings: ignored
             .into_iter()
             .chain(warnings)
             .chain(file.warnings)
-            .chain(address)
+            .chain(address_warning)
             .collect(),
     })
 }
 
 /// The first argument after a member's flags, which the member ignores. Returns `None` if the flags only request help
 /// or the version, or if `--` explicitly ends them.
-pub(crate) fn first_ignored(words: &[OsString]) -> Option<String> {
-    match go_args::read(words.iter().cloned()) {
+pub(crate) fn first_ignored_arg(args: &[OsString]) -> Option<String> {
+    match go_args::parse(args.iter().cloned()) {
         Ok(CommandLine::Member {
             settings,
             ignored,
@@ -110,7 +111,7 @@ pub(crate) fn first_ignored(words: &[OsString]) -> Option<String> {
 }
 
 /// Declares the flags of a member, to generate completions and man pages.
-pub(crate) fn declaration() -> clap::Command {
+pub(crate) fn clap_command() -> clap::Command {
     <Config as clap::CommandFactory>::command()
 }
 
@@ -118,26 +119,26 @@ pub(crate) fn declaration() -> clap::Command {
 mod tests {
     use super::*;
 
-    fn try_config(words: &[&str], variables: &[(&str, &str)]) -> Result<Config> {
+    fn try_config(args: &[&str], variables: &[(&str, &str)]) -> Result<Config> {
         let variables = variables
             .iter()
             .map(|(name, value)| (name.into(), value.into()));
-        match read(words.iter().map(OsString::from), variables, "here")? {
+        match load(args.iter().map(OsString::from), variables, "here")? {
             Invocation::Member { config, .. } => Ok(*config),
             other => panic!("{other:?}"),
         }
     }
 
-    fn config(words: &[&str]) -> Config {
-        try_config(words, &[]).unwrap()
+    fn config(args: &[&str]) -> Config {
+        try_config(args, &[]).unwrap()
     }
 
-    fn said(words: &[&str], variables: &[(&str, &str)]) -> String {
-        try_config(words, variables).unwrap_err().to_string()
+    fn error_message(args: &[&str], variables: &[(&str, &str)]) -> String {
+        try_config(args, variables).unwrap_err().to_string()
     }
 
     #[test]
-    fn defaults() {
+    fn defaults_match_nsqlookupd() {
         let config = config(&[]);
         assert_eq!(config.tcp_address, "0.0.0.0:4160");
         assert_eq!(config.broadcast_address(), "here");
@@ -148,9 +149,9 @@ mod tests {
     }
 
     #[test]
-    fn flags_precede_the_environment_which_precedes_the_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("nsqlookupd.cfg");
+    fn flags_override_the_environment_which_overrides_the_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("nsqlookupd.cfg");
         let text = "name = 'file'\nlog_prefix = 'file'\nhttp_address = 'file:1'\nodd = 1\n";
         std::fs::write(&file, text).unwrap();
         let file = file.to_str().unwrap();
@@ -166,8 +167,8 @@ mod tests {
         assert_eq!(config.http_address(), Some("file:1"));
         assert_eq!(config.tcp_address, "0.0.0.0:4160");
 
-        let words = [format!("--config={file}")].map(OsString::from);
-        let Invocation::Member { warnings, .. } = read(words, [], "here").unwrap() else {
+        let args = [format!("--config={file}")].map(OsString::from);
+        let Invocation::Member { warnings, .. } = load(args, [], "here").unwrap() else {
             panic!("no member");
         };
         assert_eq!(warnings, ["ignoring unknown config key \"odd\""]);
@@ -189,22 +190,22 @@ mod tests {
                 .read_lease
         );
         assert!(config(&["--read-lease=on"]).read_lease && !config(&[]).read_lease);
-        assert!(said(&["--read-lease=5ms"], &[]).ends_with("must be on or off"));
+        assert!(error_message(&["--read-lease=5ms"], &[]).ends_with("must be on or off"));
     }
 
     #[test]
     fn an_overridden_invalid_value_is_refused() {
         let variables = [("RAFTLOOKUPD_TOMBSTONE_LIFETIME", "soon")];
-        let said = said(&["--tombstone-lifetime=1s"], &variables);
+        let message = error_message(&["--tombstone-lifetime=1s"], &variables);
         assert!(
-            said.starts_with("invalid value \"soon\" for RAFTLOOKUPD_TOMBSTONE_LIFETIME: "),
-            "{said}"
+            message.starts_with("invalid value \"soon\" for RAFTLOOKUPD_TOMBSTONE_LIFETIME: "),
+            "{message}"
         );
     }
 
     #[test]
     fn version_and_help_do_not_read_the_file() {
-        let read = |words: &[&str]| read(words.iter().map(OsString::from), [], "here");
+        let read = |args: &[&str]| load(args.iter().map(OsString::from), [], "here");
         let version = read(&["--version", "--config=/nonexistent"]).unwrap();
         assert_eq!(version, Invocation::Version);
         assert_eq!(read(&["-h"]).unwrap(), Invocation::Help);
@@ -214,8 +215,8 @@ mod tests {
     }
 
     #[test]
-    fn inconsistent_settings() {
-        for (words, text) in [
+    fn inconsistent_settings_are_rejected() {
+        for (args, text) in [
             (
                 &["--initial-cluster=a=h:1,b=h:2"][..],
                 "invalid value \"here\" for name: must be a name that initial-cluster lists: a, b",
@@ -234,32 +235,32 @@ mod tests {
                  and shorter than the shortest election-timeout, 250ms",
             ),
         ] {
-            assert_eq!(said(words, &[]), text);
+            assert_eq!(error_message(args, &[]), text);
         }
     }
 
     #[test]
-    fn one_timing_follows_from_the_other() {
-        for (word, heartbeat, election) in [
+    fn heartbeat_interval_and_election_timeout_are_derived_from_each_other() {
+        for (arg, heartbeat, election) in [
             ("--heartbeat-interval=50ms", 50, (250, 400)),
             ("--heartbeat-interval=300ms", 300, (750, 1_200)),
             ("--election-timeout=1s..2s", 100, (1_000, 2_000)),
             ("--election-timeout=100ms..200ms", 40, (100, 200)),
         ] {
-            let config = config(&[word]);
+            let config = config(&[arg]);
             let millis = |duration: std::time::Duration| duration.as_millis();
-            let (interval, found) = config.timing();
+            let (interval, found) = config.raft_timing();
             let found = (millis(found.start), millis(found.end));
             assert_eq!((millis(interval), found), (heartbeat, election));
         }
     }
 
     #[test]
-    fn tls() {
+    fn tls_flags_must_be_complete() {
         let config = config(&["--https-address=:1", "--tls-cert=c", "--tls-key=k"]);
-        assert_eq!(config.tls().unwrap().authorities, None);
+        assert_eq!(config.tls_files().unwrap().ca_file, None);
         assert_eq!(config.http_address(), Some("0.0.0.0:4161"));
-        for (words, text) in [
+        for (args, text) in [
             (
                 &["--https-address=:1"][..],
                 "invalid value \":1\" for https-address: requires tls-cert and tls-key",
@@ -288,19 +289,19 @@ mod tests {
                  requires peer-tls-cert and peer-tls-root-ca-file",
             ),
         ] {
-            assert_eq!(said(words, &[]), text);
+            assert_eq!(error_message(args, &[]), text);
         }
     }
 
     #[test]
-    fn scheduled_backups() {
-        assert_eq!(config(&[]).backups(), None);
+    fn backup_flags_require_a_directory() {
+        assert_eq!(config(&[]).backup_schedule(), None);
         let backups = config(&["--backup-folder=/b", "--backup-keep=3"])
-            .backups()
+            .backup_schedule()
             .unwrap();
         assert_eq!(backups.interval, std::time::Duration::from_secs(86_400));
         assert_eq!(backups.keep, 3);
-        for (word, text) in [
+        for (arg, text) in [
             (
                 "--backup-interval=1h",
                 "invalid value \"1h0m0s\" for backup-interval: requires backup-folder",
@@ -314,14 +315,14 @@ mod tests {
                 "invalid value \"10ms\" for backup-interval: must be at least 1s",
             ),
         ] {
-            assert_eq!(said(&[word], &[]), text);
+            assert_eq!(error_message(&[arg], &[]), text);
         }
     }
 
     #[test]
-    fn peer_broadcast_addresses() {
+    fn the_peer_broadcast_address_has_fallbacks() {
         let cluster = "--initial-cluster=a=h1:1,b=h2:2";
-        for (words, address) in [
+        for (args, address) in [
             (&["--broadcast-address="][..], "here:9"),
             (&["--broadcast-address=::1"], "[::1]:9"),
             (&[cluster, "--name=b"], "h2:2"),
@@ -330,11 +331,7 @@ mod tests {
                 "h3:3",
             ),
         ] {
-            assert_eq!(
-                config(words).peer_broadcast_address(9),
-                address,
-                "{words:?}"
-            );
+            assert_eq!(config(args).peer_broadcast_address(9), address, "{args:?}");
         }
     }
 }

@@ -5,12 +5,12 @@ use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// The longest duration in Go, 292 years, which is also nsqlookupd's limit.
-const MOST_NANOS: u128 = i64::MAX as u128;
+const MAX_NANOS: u128 = i64::MAX as u128;
 
 /// Begins like nsqlookupd's error for an invalid duration.
 const PARSE_ERROR: &str = "parse error: write a number with a unit, like 300ms, 45s or 1h30m";
 
-const DAY: u128 = 24 * 3_600 * 1_000_000_000;
+const NANOS_PER_DAY: u128 = 24 * 3_600 * 1_000_000_000;
 
 /// Parses one duration.
 /// Errors begin with `parse error`, as in Go's flag package.
@@ -19,10 +19,10 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
 }
 
 /// Parses a duration that may also have days and weeks, like `30d`.
-pub(crate) fn parse_long_duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_duration_with_days(text: &str) -> Result<Duration, String> {
     let parsed = parse_units(text, |unit| match unit {
-        "d" => Some(DAY),
-        "w" => Some(7 * DAY),
+        "d" => Some(NANOS_PER_DAY),
+        "w" => Some(7 * NANOS_PER_DAY),
         unit => unit_nanos(unit),
     });
     parsed.map_err(|error| error.replace("1h30m", "30d"))
@@ -41,11 +41,12 @@ fn parse_units(text: &str, unit_nanos: fn(&str) -> Option<u128>) -> Result<Durat
     while !rest.is_empty() {
         let (number, after_number) = split_where(rest, |c| !c.is_ascii_digit() && c != '.');
         let (unit, after_unit) = split_where(after_number, |c| c.is_ascii_digit() || c == '.');
-        let part = times(number, unit_nanos(unit).ok_or(PARSE_ERROR)?).ok_or(PARSE_ERROR)?;
+        let part =
+            multiply_decimal(number, unit_nanos(unit).ok_or(PARSE_ERROR)?).ok_or(PARSE_ERROR)?;
         nanos = nanos.saturating_add(part);
         rest = after_unit;
     }
-    if digits.is_empty() || nanos > MOST_NANOS {
+    if digits.is_empty() || nanos > MAX_NANOS {
         return Err(PARSE_ERROR.into());
     }
     u64::try_from(nanos)
@@ -61,13 +62,13 @@ pub(crate) fn format_duration(duration: Duration) -> String {
         return match nanos {
             0 => "0s".into(),
             1..1_000 => format!("{nanos}ns"),
-            1_000..1_000_000 => format!("{}\u{b5}s", decimal(nanos, 3)),
-            _ => format!("{}ms", decimal(nanos, 6)),
+            1_000..1_000_000 => format!("{}\u{b5}s", format_decimal(nanos, 3)),
+            _ => format!("{}ms", format_decimal(nanos, 6)),
         };
     }
     let (hours, minutes) = (seconds / 3_600, seconds / 60 % 60);
     let rest = (seconds % 60) * 1_000_000_000 + u64::from(duration.subsec_nanos());
-    let rest = decimal(rest, 9);
+    let rest = format_decimal(rest, 9);
     match (hours, minutes) {
         (0, 0) => format!("{rest}s"),
         (0, minutes) => format!("{minutes}m{rest}s"),
@@ -76,7 +77,7 @@ pub(crate) fn format_duration(duration: Duration) -> String {
 }
 
 /// Formats the number with this many decimal places, without trailing zeros.
-fn decimal(number: u64, digits: u32) -> String {
+fn format_decimal(number: u64, digits: u32) -> String {
     let unit = 10_u64.pow(digits);
     let fraction = format!("{:0width$}", number % unit, width = digits as usize);
     let text = format!("{}.{}", number / unit, fraction.trim_end_matches('0'));
@@ -115,7 +116,7 @@ fn unit_nanos(unit: &str) -> Option<u128> {
 }
 
 /// Multiplies a decimal number by a unit. `1.5`, `1.` and `.5` are valid, `.` is not.
-pub(crate) fn times(number: &str, unit: u128) -> Option<u128> {
+pub(crate) fn multiply_decimal(number: &str, unit: u128) -> Option<u128> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if whole.is_empty() && fraction.is_empty() || fraction.contains('.') {
         return None;
@@ -138,11 +139,11 @@ pub(crate) fn times(number: &str, unit: u128) -> Option<u128> {
 /// Returns the wall clock in milliseconds since the Unix epoch; 0 for earlier times.
 pub(crate) fn unix_millis() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    millis(since.unwrap_or_default())
+    to_millis(since.unwrap_or_default())
 }
 
 /// Converts a duration to whole milliseconds.
-pub(crate) fn millis(duration: Duration) -> u64 {
+pub(crate) fn to_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -151,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn go_durations() {
+    fn go_durations_are_parsed() {
         for (text, nanos) in [
             ("0", 0),
             ("+0", 0),
@@ -182,16 +183,16 @@ mod tests {
     }
 
     #[test]
-    fn days_are_accepted_in_long_durations() {
+    fn days_and_weeks_are_accepted() {
         let hours = |hours: u64| Ok(Duration::from_secs(hours * 3_600));
-        assert_eq!(parse_long_duration("30d"), hours(720));
-        assert_eq!(parse_long_duration("1w1d12h"), hours(204));
-        let error = parse_long_duration("30 days").unwrap_err();
+        assert_eq!(parse_duration_with_days("30d"), hours(720));
+        assert_eq!(parse_duration_with_days("1w1d12h"), hours(204));
+        let error = parse_duration_with_days("30 days").unwrap_err();
         assert!(error.ends_with("45s or 30d"), "{error}");
     }
 
     #[test]
-    fn formats() {
+    fn durations_are_formatted_as_in_go() {
         for (nanos, text) in [
             (0, "0s"),
             (1, "1ns"),
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_durations() {
+    fn invalid_durations_are_rejected() {
         for text in [
             "",
             "+",
@@ -241,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges() {
+    fn ranges_are_parsed_and_validated() {
         let millis = Duration::from_millis;
         assert_eq!(parse_range("300ms..600ms"), Ok(millis(300)..millis(600)));
         assert_eq!(parse_range("1s .. 2s"), Ok(millis(1000)..millis(2000)));

@@ -47,7 +47,7 @@ pub enum Error {
     },
     /// Settings are inconsistent, although each is valid.
     #[error("invalid value {value:?} for {flag}: {reason}")]
-    Setting {
+    InconsistentSetting {
         /// The flag, without dashes.
         flag: &'static str,
         /// Its value.
@@ -86,13 +86,13 @@ pub enum Error {
     },
     /// The running member cannot continue.
     #[error("cannot continue: {0}")]
-    Failed(#[source] raft::Error),
+    Fatal(#[source] raft::Error),
     /// A task has panicked or ended unexpectedly.
     #[error("cannot continue: {0}. This is a bug: please report this line, and restart the member")]
     Bug(String),
     /// A resource limit of the system is too low for a start. The shortage may be temporary, so a restart can help.
     #[error("cannot start: {0}")]
-    Limit(String),
+    SystemLimit(String),
     /// A system call failed.
     #[error("cannot {action}: {source}")]
     System {
@@ -112,9 +112,9 @@ impl Error {
             Error::Usage(_)
             | Error::UnknownFlag(_)
             | Error::UnknownCommand(_)
-            | Error::Setting { .. } => 2,
+            | Error::InconsistentSetting { .. } => 2,
             Error::DataPath { .. } => 74,
-            Error::Start(error) | Error::Failed(error) => match error {
+            Error::Start(error) | Error::Fatal(error) => match error {
                 raft::Error::Storage(_) | raft::Error::StorageFailed(_) => 74,
                 raft::Error::Removed(_) => 77,
                 _ => 1,
@@ -130,7 +130,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 /// The failure of a command.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
-pub struct Failed {
+pub struct CliError {
     /// The kind, which scripts can distinguish.
     pub kind: FailureKind,
     /// The human-readable reason, on one line.
@@ -143,7 +143,7 @@ pub enum FailureKind {
     /// The flags, or the file that they name, are wrong.
     Usage,
     /// An unhealthy cluster, or any other failure.
-    Failed,
+    Other,
     /// No endpoint responds.
     Unreachable,
     /// Every endpoint is some other server.
@@ -157,11 +157,11 @@ pub enum FailureKind {
     /// Refused because it is unsafe.
     Refused,
     /// The token is missing, invalid, or does not allow it.
-    Denied,
+    AccessDenied,
     /// The disk or memory of a member is almost full.
     NoSpace,
     /// The outcome is unknown: the change may have been made.
-    Unknown,
+    OutcomeUnknown,
     /// A backup or a data path cannot be read, written or used.
     Storage,
 }
@@ -171,11 +171,11 @@ impl FailureKind {
     pub fn exit_code(self) -> u8 {
         match self {
             FailureKind::Usage => 2,
-            FailureKind::Failed
-            | FailureKind::Denied
+            FailureKind::Other
+            | FailureKind::AccessDenied
             | FailureKind::NoSpace
             | FailureKind::RateLimited
-            | FailureKind::Unknown => 1,
+            | FailureKind::OutcomeUnknown => 1,
             FailureKind::Unreachable | FailureKind::WrongServer => 3,
             FailureKind::NoQuorum => 4,
             FailureKind::NotFound => 5,
@@ -194,75 +194,75 @@ impl FailureKind {
                 | FailureKind::NoQuorum
                 | FailureKind::Refused
                 | FailureKind::NoSpace
-                | FailureKind::Unknown
+                | FailureKind::OutcomeUnknown
         )
     }
 
     /// Returns the kind of an HTTP error response.
-    pub(crate) fn of(status: u16, message: &str) -> FailureKind {
+    pub(crate) fn from_response(status: u16, message: &str) -> FailureKind {
         match (status, message) {
             (503, "NO_QUORUM") => FailureKind::NoQuorum,
             (404, "MEMBER_NOT_FOUND" | "TOPIC_NOT_FOUND" | "CHANNEL_NOT_FOUND") => {
                 FailureKind::NotFound
             }
             (409, "CHANGE_REFUSED") => FailureKind::Refused,
-            (401 | 403, _) => FailureKind::Denied,
+            (401 | 403, _) => FailureKind::AccessDenied,
             (429, _) => FailureKind::RateLimited,
             (_, "DISK_FULL") => FailureKind::NoSpace,
-            (_, "OUTCOME_UNKNOWN") => FailureKind::Unknown,
-            _ => FailureKind::Failed,
+            (_, "OUTCOME_UNKNOWN") => FailureKind::OutcomeUnknown,
+            _ => FailureKind::Other,
         }
     }
 }
 
-impl Failed {
-    pub(crate) fn new(kind: FailureKind, reason: impl Into<String>) -> Failed {
+impl CliError {
+    pub(crate) fn new(kind: FailureKind, reason: impl Into<String>) -> CliError {
         let reason = reason.into();
-        Failed { kind, reason }
+        CliError { kind, reason }
     }
 
     /// A failure that scripts need not distinguish.
-    pub(crate) fn other(reason: impl Into<String>) -> Failed {
-        Failed::new(FailureKind::Failed, reason)
+    pub(crate) fn other(reason: impl Into<String>) -> CliError {
+        CliError::new(FailureKind::Other, reason)
     }
 
     /// Prefixes the reason with the attempted action, or with the endpoint.
-    pub(crate) fn context(self, context: impl Display) -> Failed {
-        Failed::new(self.kind, format!("{context}: {}", self.reason))
+    pub(crate) fn context(self, context: impl Display) -> CliError {
+        CliError::new(self.kind, format!("{context}: {}", self.reason))
     }
 
     /// Wraps a failure that occurred after the command made a change. The kind is dropped, because scripts take most
     /// exit statuses to mean that nothing happened.
-    pub(crate) fn after_change(self, change: impl Display) -> Failed {
-        Failed::other(format!(
+    pub(crate) fn after_change(self, change: impl Display) -> CliError {
+        CliError::other(format!(
             "{change}, but the next step failed: {}",
             self.reason
         ))
     }
 
     /// Changes the exit status.
-    pub(crate) fn with_kind(self, kind: FailureKind) -> Failed {
-        Failed { kind, ..self }
+    pub(crate) fn with_kind(self, kind: FailureKind) -> CliError {
+        CliError { kind, ..self }
     }
 }
 
-impl From<raft::Error> for Failed {
-    fn from(error: raft::Error) -> Failed {
+impl From<raft::Error> for CliError {
+    fn from(error: raft::Error) -> CliError {
         let kind = match error {
             raft::Error::Storage(_) | raft::Error::StorageFailed(_) => FailureKind::Storage,
-            _ => FailureKind::Failed,
+            _ => FailureKind::Other,
         };
-        Failed::new(kind, error.to_string())
+        CliError::new(kind, error.to_string())
     }
 }
 
 /// For commands that read the settings of a member, or share other code with it.
-impl From<Error> for Failed {
-    fn from(error: Error) -> Failed {
+impl From<Error> for CliError {
+    fn from(error: Error) -> CliError {
         if error.exit_code() == FailureKind::Usage.exit_code() {
-            Failed::new(FailureKind::Usage, error.to_string())
+            CliError::new(FailureKind::Usage, error.to_string())
         } else {
-            Failed::other(error.to_string())
+            CliError::other(error.to_string())
         }
     }
 }

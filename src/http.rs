@@ -50,24 +50,24 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tower::Service;
 
-use crate::accept::{Slots, accept};
+use crate::accept::{ConnectionLimiter, accept_loop};
 use crate::access::AuthFile;
-use crate::durations::millis;
+use crate::durations::to_millis;
 use crate::logging::Log;
 use crate::metrics::Metrics;
-use crate::nsqd::keeper::Keeper;
-use crate::security::socket::Clients;
+use crate::nsqd::keeper::OwnerHandle;
+use crate::security::socket::ClientTlsAcceptor;
 use crate::upstream_log;
-use answer::Waited;
-use cache::AnswerCache;
+use answer::LongPollWait;
+use cache::ResponseCache;
 use connection::client::ClientSocket;
 use error::HttpError;
-use limits::{RequestLimit, with_body_read};
-use long_answers::LongAnswers;
+use limits::{RequestLimiter, read_body};
+use long_answers::ResponsePools;
 
 /// Probes, scrapers and `raftlookupd events --follow` poll these paths every few seconds, so they are logged at debug
 /// level.
-const POLLED: [&str; 6] = [
+const POLLED_PATHS: [&str; 6] = [
     "/cluster/health",
     "/cluster/status",
     "/events",
@@ -78,27 +78,27 @@ const POLLED: [&str; 6] = [
 
 /// Paths that are exempt from the rate limit. A supervisor can have the same address as a client, and would restart the
 /// member because of that client.
-const PROBES: [&str; 3] = ["/livez", "/ping", "/readyz"];
+const PROBE_PATHS: [&str; 3] = ["/livez", "/ping", "/readyz"];
 
 /// The listeners of the HTTP interface.
-pub(crate) struct Listening {
+pub(crate) struct HttpSockets {
     /// For plain HTTP.
     pub(crate) plain: Option<TcpListener>,
     /// For HTTPS.
-    pub(crate) tls: Option<(TcpListener, Clients)>,
+    pub(crate) tls: Option<(TcpListener, ClientTlsAcceptor)>,
 }
 
 /// Serves HTTP and HTTPS until `stop` is cancelled and all earlier requests have been served.
-pub(crate) async fn serve(listening: Listening, context: Arc<Context>, stop: CancellationToken) {
-    let interface = HttpInterface::new(context);
+pub(crate) async fn serve(listeners: HttpSockets, state: Arc<AppState>, stop: CancellationToken) {
+    let interface = HttpInterface::new(state);
     let plain = async {
-        if let Some(listener) = listening.plain {
+        if let Some(listener) = listeners.plain {
             serve_on("HTTP", listener, None, &interface, stop.clone()).await;
         }
     };
     let tls = async {
-        if let Some((listener, clients)) = listening.tls {
-            serve_on("HTTPS", listener, Some(clients), &interface, stop.clone()).await;
+        if let Some((listener, acceptor)) = listeners.tls {
+            serve_on("HTTPS", listener, Some(acceptor), &interface, stop.clone()).await;
         }
     };
     tokio::join!(plain, tls);
@@ -106,40 +106,46 @@ pub(crate) async fn serve(listening: Listening, context: Arc<Context>, stop: Can
 
 /// Serves one listener. HTTP and HTTPS share the connection limit.
 async fn serve_on(
-    what: &'static str,
+    protocol: &'static str,
     listener: TcpListener,
-    tls: Option<Clients>,
+    tls: Option<ClientTlsAcceptor>,
     interface: &HttpInterface,
     stop: CancellationToken,
 ) {
-    let slots = interface.context.http_slots.clone();
-    let stopping = stop.clone();
-    accept(what, listener, &slots, stop, |stream, remote, admission| {
-        let (interface, stop) = (interface.clone(), stopping.clone());
-        let tls = tls.clone();
-        tokio::spawn(async move {
-            connection::serve(stream, remote, tls, interface, admission, stop).await;
-        });
-    })
+    let limiter = interface.state.http_limiter.clone();
+    let connection_stop = stop.clone();
+    accept_loop(
+        protocol,
+        listener,
+        &limiter,
+        stop,
+        |stream, remote, permit| {
+            let (interface, stop) = (interface.clone(), connection_stop.clone());
+            let tls = tls.clone();
+            tokio::spawn(async move {
+                connection::serve(stream, remote, tls, interface, permit, stop).await;
+            });
+        },
+    )
     .await;
 }
 
 /// The HTTP interface of one member, without sockets.
 #[derive(Debug, Clone)]
 struct HttpInterface {
-    context: Arc<Context>,
+    state: Arc<AppState>,
     router: Router,
 }
 
 impl HttpInterface {
-    fn new(context: Arc<Context>) -> HttpInterface {
-        let (router, paths) = router::router(context.clone());
-        context.metrics.serve(paths.names());
-        HttpInterface { context, router }
+    fn new(state: Arc<AppState>) -> HttpInterface {
+        let (router, paths) = router::router(state.clone());
+        state.metrics.register_paths(paths.paths());
+        HttpInterface { state, router }
     }
 
     /// Handles a request, records its metrics, and logs it as nsqlookupd does.
-    async fn answer<B>(mut self, mut request: Request<B>, client: ClientSocket) -> Response
+    async fn handle_request<B>(mut self, mut request: Request<B>, client: ClientSocket) -> Response
     where
         B: HttpBody<Data = Bytes> + Send + 'static,
         B::Error: Into<Box<dyn Error + Send + Sync>>,
@@ -149,16 +155,16 @@ impl HttpInterface {
         let accept = request.headers().get(ACCEPT).cloned();
         let remote: SocketAddr = client.remote();
         request.extensions_mut().insert(client);
-        let refused = self
-            .context
-            .request_limit
+        let rate_limit_error = self
+            .state
+            .request_limiter
             .as_ref()
-            .filter(|_| !PROBES.contains(&uri.path()))
-            .and_then(|limit| limit.check(remote.ip()).err());
-        let is_refused = refused.is_some();
-        let request = match refused {
+            .filter(|_| !PROBE_PATHS.contains(&uri.path()))
+            .and_then(|limiter| limiter.check(remote.ip()).err());
+        let is_rate_limited = rate_limit_error.is_some();
+        let request = match rate_limit_error {
             Some(error) => Err(error),
-            None => with_body_read(request).await,
+            None => read_body(request).await,
         };
         let Ok(response) = match request {
             // A router is always ready.
@@ -168,59 +174,66 @@ impl HttpInterface {
         let (path, status) = (uri.path(), response.status().as_u16());
         let elapsed = started.elapsed();
         let waited = response.extensions().get();
-        let worked = waited.map_or(elapsed, |Waited(waited)| elapsed.saturating_sub(*waited));
-        self.context.metrics.request(path, status, worked);
-        let is_detail = is_refused || POLLED.contains(&path);
-        upstream_log::answered(is_detail, &method, &uri, status, remote, elapsed);
-        misread::adapted(&method, &uri, accept.as_ref(), response)
+        let processing_time = waited.map_or(elapsed, |LongPollWait(waited)| {
+            elapsed.saturating_sub(*waited)
+        });
+        self.state
+            .metrics
+            .record_request(path, status, processing_time);
+        let is_debug = is_rate_limited || POLLED_PATHS.contains(&path);
+        upstream_log::http_request(is_debug, &method, &uri, status, remote, elapsed);
+        misread::adapt_response(&method, &uri, accept.as_ref(), response)
     }
 }
 
 /// How long a request waits for the registry to load.
-const LOADING: Duration = Duration::from_millis(500);
+const REGISTRY_LOAD_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Limit of concurrent backups.
-pub(crate) const BACKUPS: usize = 4;
+pub(crate) const MAX_CONCURRENT_BACKUPS: usize = 4;
 
 /// The share of HTTP connections that may wait for changes. The remaining connections are reserved for lookups.
-const WATCHERS: usize = 75;
+const MAX_WATCHERS_PERCENT: usize = 75;
 
 /// Creates the limiter for clients that wait for changes, given the limit of HTTP connections.
-pub(crate) fn watch_slots(connections: usize) -> Slots {
-    Slots::new("watchers", (connections * WATCHERS / 100).max(1))
+pub(crate) fn watch_limiter(connections: usize) -> ConnectionLimiter {
+    ConnectionLimiter::new(
+        "watchers",
+        (connections * MAX_WATCHERS_PERCENT / 100).max(1),
+    )
 }
 
 /// The timeout after which the outcome of a write is reported as unknown, given the time allowed for a round trip
 /// between members. A write at a follower takes up to eight round trips if the follower has to connect first. nsqadmin
 /// waits 5 seconds.
-pub(crate) fn change_deadline(round_trip: Duration) -> Duration {
+pub(crate) fn write_timeout(round_trip: Duration) -> Duration {
     round_trip
         .saturating_mul(8)
         .clamp(Duration::from_secs(2), Duration::from_secs(4))
 }
 
 /// The state that axum passes to all handlers.
-pub(crate) type Shared = Arc<Context>;
+pub(crate) type SharedState = Arc<AppState>;
 
 /// The state that all requests share.
 #[derive(Debug)]
-pub(crate) struct Context {
+pub(crate) struct AppState {
     /// The `host:port` of this interface that nsqds learn from the response to IDENTIFY.
     pub(crate) announced_address: String,
     /// A session that has sent no PING for this long is hidden from lookups.
     pub(crate) inactive_producer_timeout: Duration,
     /// How long a tombstone hides a producer.
     pub(crate) tombstone_lifetime: Duration,
-    /// See [`change_deadline`].
-    pub(crate) change_deadline: Duration,
+    /// See [`write_timeout`].
+    pub(crate) write_timeout: Duration,
     /// Connections of the V1 interface, for metrics.
-    pub(crate) tcp_slots: Slots,
+    pub(crate) tcp_limiter: ConnectionLimiter,
     /// Limits HTTP connections.
-    pub(crate) http_slots: Slots,
+    pub(crate) http_limiter: ConnectionLimiter,
     /// Limits the clients that wait for changes.
-    pub(crate) watch_slots: Slots,
+    pub(crate) watch_limiter: ConnectionLimiter,
     /// Limits how many requests each client may send per second; `None` if there is no limit.
-    pub(crate) request_limit: Option<RequestLimit>,
+    pub(crate) request_limiter: Option<RequestLimiter>,
     /// The tokens of HTTP clients; `None` if authorization is disabled.
     pub(crate) auth: Option<Arc<AuthFile>>,
     /// The log of this process, whose level can be changed.
@@ -228,35 +241,36 @@ pub(crate) struct Context {
     /// The member's metrics.
     pub(crate) metrics: Arc<Metrics>,
     /// Builds large responses in bounded memory.
-    pub(crate) long_answers: LongAnswers,
+    pub(crate) response_pools: ResponsePools,
     /// Caches responses between requests.
-    pub(crate) cache: AnswerCache,
+    pub(crate) cache: ResponseCache,
     /// Permits for concurrent backups.
-    pub(crate) backups: Arc<Semaphore>,
+    pub(crate) backup_permits: Arc<Semaphore>,
     /// The sessions of nsqds.
-    pub(crate) keeper: Keeper,
+    pub(crate) owner: OwnerHandle,
     /// The registry, once it has loaded.
     pub(crate) registry: watch::Receiver<Option<Registry>>,
     /// Reports what the member is waiting for while the registry loads.
     pub(crate) startup: Startup,
 }
 
-impl Context {
+impl AppState {
     /// Returns the registry, after waiting briefly for it to load.
     pub(crate) async fn registry(&self) -> Result<Registry, HttpError> {
         if let Some(registry) = &*self.registry.borrow() {
             return Ok(registry.clone());
         }
-        let mut slot = self.registry.clone();
-        let registry = tokio::time::timeout(LOADING, slot.wait_for(Option::is_some))
-            .await
-            .ok()
-            .and_then(|slot| slot.ok()?.clone());
-        registry.ok_or_else(|| self.loading())
+        let mut receiver = self.registry.clone();
+        let registry =
+            tokio::time::timeout(REGISTRY_LOAD_TIMEOUT, receiver.wait_for(Option::is_some))
+                .await
+                .ok()
+                .and_then(|receiver| receiver.ok()?.clone());
+        registry.ok_or_else(|| self.loading_error())
     }
 
     /// The error while the registry is loading.
-    pub(crate) fn loading(&self) -> HttpError {
+    pub(crate) fn loading_error(&self) -> HttpError {
         HttpError::Loading(self.startup.reason().map(|(reason, since)| {
             let since = for_people(since);
             format!("waiting for {since}: {reason}")
@@ -264,11 +278,11 @@ impl Context {
     }
 
     /// Returns the current time and the timeouts that queries about producers need.
-    pub(crate) fn lifetimes(&self, registry: &Registry) -> Lifetimes {
+    pub(crate) fn query_context(&self, registry: &Registry) -> Lifetimes {
         Lifetimes {
             now: registry.now(),
-            tombstone: millis(self.tombstone_lifetime),
-            away: millis(self.inactive_producer_timeout),
+            tombstone: to_millis(self.tombstone_lifetime),
+            away: to_millis(self.inactive_producer_timeout),
         }
     }
 }

@@ -12,9 +12,9 @@ use serde_json::ser::{Formatter, Serializer};
 use crate::escape::needs_escape;
 
 /// Writes compact JSON.
-struct Compact;
+struct EscapingFormatter;
 
-impl Formatter for Compact {
+impl Formatter for EscapingFormatter {
     fn write_string_fragment<W: ?Sized + Write>(
         &mut self,
         writer: &mut W,
@@ -33,11 +33,11 @@ pub(crate) fn to_vec<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>> {
 
 /// Writes a value as compact JSON.
 pub(crate) fn to_writer<T: Serialize + ?Sized>(writer: impl Write, value: &T) -> Result<()> {
-    value.serialize(&mut Serializer::with_formatter(writer, Compact))
+    value.serialize(&mut Serializer::with_formatter(writer, EscapingFormatter))
 }
 
 /// Escapes the same characters in JSON that is already serialized.
-pub(crate) fn escaped(json: &str) -> String {
+pub(crate) fn escape_serialized(json: &str) -> String {
     let mut escaped = Vec::with_capacity(json.len());
     // Writing to a vector cannot fail.
     let _ = write_escaped(&mut escaped, json);
@@ -80,7 +80,7 @@ mod tests {
         let expected =
             "[\"h\\u009b2J\\u007f\\u0080\\u009f\",\"\u{e9}\u{a0}~\\n\",\"\\u202e\\udb40\\udc41\"]";
         assert_eq!(compact, expected);
-        let pretty = escaped(&serde_json::to_string_pretty(&value).unwrap());
+        let pretty = escape_serialized(&serde_json::to_string_pretty(&value).unwrap());
         for json in [compact, pretty] {
             assert_eq!(serde_json::from_str::<[String; 3]>(&json).unwrap(), value);
         }

@@ -21,7 +21,7 @@ pub(crate) fn bind(address: &str) -> Result<TcpListener> {
     let port: u16 = port
         .parse()
         .map_err(|_| failed(format!("invalid port {port:?}, must be 0 to 65535")))?;
-    bind_host(host, port).map_err(|error| failed(reason(&error)))
+    bind_host(host, port).map_err(|error| failed(go_error_text(&error)))
 }
 
 /// Registers a listener with the async runtime.
@@ -35,7 +35,7 @@ pub(crate) fn into_tokio(listener: TcpListener) -> Result<tokio::net::TcpListene
 fn bind_host(host: &str, port: u16) -> IoResult<TcpListener> {
     if matches!(host, "" | "0.0.0.0" | "::") {
         return match bind_address((Ipv6Addr::UNSPECIFIED, port).into()) {
-            Err(error) if !is_final(&error) => {
+            Err(error) if !is_unrelated_to_ipv6(&error) => {
                 // A host without IPv6.
                 bind_address((Ipv4Addr::UNSPECIFIED, port).into())
             }
@@ -69,7 +69,7 @@ fn bind_address(address: SocketAddr) -> IoResult<TcpListener> {
     Ok(socket.into())
 }
 
-fn is_final(error: &IoError) -> bool {
+fn is_unrelated_to_ipv6(error: &IoError) -> bool {
     matches!(
         error.kind(),
         ErrorKind::AddrInUse | ErrorKind::PermissionDenied
@@ -77,7 +77,7 @@ fn is_final(error: &IoError) -> bool {
 }
 
 /// Returns the system's error message in Go's spelling, such as `address already in use`.
-fn reason(error: &IoError) -> String {
+fn go_error_text(error: &IoError) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or(&text);
     let mut chars = text.chars();
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_address_of_either_family() {
+    fn empty_host_binds_ipv4_and_ipv6() {
         let listener = bind(":0").unwrap();
         let port = listener.local_addr().unwrap().port();
         std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
@@ -107,13 +107,13 @@ mod tests {
     }
 
     #[test]
-    fn one_address() {
+    fn binds_a_specific_address() {
         let listener = bind("127.0.0.1:0").unwrap();
         assert!(listener.local_addr().unwrap().ip().is_loopback());
     }
 
     #[test]
-    fn bad_addresses() {
+    fn rejects_invalid_addresses() {
         for address in [
             "",
             "nonsense",
@@ -122,10 +122,10 @@ mod tests {
             "127.0.0.1:http-no",
             "192.0.2.1:0",
         ] {
-            let said = bind(address).unwrap_err().to_string();
+            let message = bind(address).unwrap_err().to_string();
             assert!(
-                said.contains(&format!("listen ({address}) failed - ")),
-                "{said}"
+                message.contains(&format!("listen ({address}) failed - ")),
+                "{message}"
             );
         }
     }

@@ -21,7 +21,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, Registry, reload};
 
-use line::{EventLine, render};
+use line::{LineFormatter, render};
 
 /// A log level. The log shows lines of this severity and above.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,8 +65,8 @@ impl LogLevel {
 }
 
 impl fmt::Display for LogLevel {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        to.write_str(match self {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(match self {
             LogLevel::Debug => "debug",
             LogLevel::Info => "info",
             LogLevel::Warn => "warn",
@@ -79,7 +79,7 @@ impl fmt::Display for LogLevel {
 /// Returns the filter for a level. Lines of our own crates are shown at this level and above.
 /// Libraries log every failed call to an unreachable peer, many per second, which our own lines
 /// report once, so their lines are shown only at debug.
-fn targets(level: LogLevel) -> Targets {
+fn level_filter(level: LogLevel) -> Targets {
     let (own, libraries) = match level {
         LogLevel::Debug => (LevelFilter::DEBUG, LevelFilter::WARN),
         LogLevel::Info => (LevelFilter::INFO, LevelFilter::ERROR),
@@ -152,13 +152,13 @@ pub struct Log {
 
 /// Flushes the log when dropped: waits briefly until all lines are written.
 #[derive(Debug)]
-pub struct LogEnd {
+pub struct LogGuard {
     settings: LogSettings,
     writer: NonBlocking,
-    _written: WorkerGuard,
+    _worker_guard: WorkerGuard,
 }
 
-impl LogEnd {
+impl LogGuard {
     /// Logs why the process ends, at every log level.
     pub fn fatal(&self, message: &str) {
         self.settings
@@ -168,7 +168,7 @@ impl LogEnd {
 
 impl Log {
     /// Returns the number of lines dropped because standard error was not read fast enough.
-    pub fn lost(&self) -> usize {
+    pub fn dropped_lines(&self) -> usize {
         self.writer.error_counter().dropped_lines()
     }
 
@@ -180,7 +180,7 @@ impl Log {
     /// Changes the level. The change itself is always logged, so that the log explains its gaps.
     pub fn set_level(&self, level: LogLevel) {
         let mut current = self.level.lock();
-        if let Err(error) = self.filter.reload(targets(level)) {
+        if let Err(error) = self.filter.reload(level_filter(level)) {
             tracing::error!(%error, "cannot change the log level");
             return;
         }
@@ -197,17 +197,17 @@ impl Log {
 
 /// Limit of lines that wait for standard error; further lines are dropped and counted. The buffer is allocated at the
 /// start.
-const MOST_WAITING: usize = 1 << 14;
+const MAX_BUFFERED_LINES: usize = 1 << 14;
 
 impl LogSettings {
     /// Starts the log of this process. A second call has no effect.
-    pub fn start(&self) -> (Log, LogEnd) {
-        let (writer, written) = NonBlockingBuilder::default()
-            .buffered_lines_limit(MOST_WAITING)
-            .finish(Together::new(std::io::stderr()));
-        let (filter, handle) = reload::Layer::new(targets(self.level));
+    pub fn start(&self) -> (Log, LogGuard) {
+        let (writer, worker_guard) = NonBlockingBuilder::default()
+            .buffered_lines_limit(MAX_BUFFERED_LINES)
+            .finish(BatchingWriter::new(std::io::stderr()));
+        let (filter, handle) = reload::Layer::new(level_filter(self.level));
         let layer = tracing_subscriber::fmt::layer()
-            .event_format(EventLine(self.clone()))
+            .event_format(LineFormatter(self.clone()))
             .with_writer(writer.clone())
             .log_internal_errors(false)
             .with_filter(filter);
@@ -221,12 +221,12 @@ impl LogSettings {
             filter: handle,
             writer: writer.clone(),
         };
-        let end = LogEnd {
+        let guard = LogGuard {
             settings: self.clone(),
             writer,
-            _written: written,
+            _worker_guard: worker_guard,
         };
-        (log, end)
+        (log, guard)
     }
 
     /// Logs why the process ends, before the log has started.
@@ -236,7 +236,7 @@ impl LogSettings {
 
     fn write(
         &self,
-        to: &mut dyn Write,
+        out: &mut dyn Write,
         level: &str,
         message: &str,
         fields: &[(&str, serde_json::Value)],
@@ -244,26 +244,26 @@ impl LogSettings {
         let mut text = render(self, level, module_path!(), message, fields);
         text.push('\n');
         // There is nowhere to report a failure.
-        let _ = to.write_all(text.as_bytes());
+        let _ = out.write_all(text.as_bytes());
     }
 }
 
 /// How long lines are collected after a write. The delay is too short for a reader to notice.
-const PAUSE: Duration = Duration::from_millis(1);
+const BATCH_DELAY: Duration = Duration::from_millis(1);
 
 /// `PIPE_BUF`: Linux does not interleave pipe writes of up to this size with those of other processes.
-const AT_ONCE: usize = 4096;
+const MAX_WRITE_BYTES: usize = 4096;
 
 /// Collects lines until it is flushed.
-pub(super) struct Together<W: Write>(BufWriter<W>);
+pub(super) struct BatchingWriter<W: Write>(BufWriter<W>);
 
-impl<W: Write> Together<W> {
-    pub(super) fn new(to: W) -> Self {
-        Together(BufWriter::with_capacity(AT_ONCE, to))
+impl<W: Write> BatchingWriter<W> {
+    pub(super) fn new(out: W) -> Self {
+        BatchingWriter(BufWriter::with_capacity(MAX_WRITE_BYTES, out))
     }
 }
 
-impl<W: Write> Write for Together<W> {
+impl<W: Write> Write for BatchingWriter<W> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.0.write(line)
     }
@@ -272,7 +272,7 @@ impl<W: Write> Write for Together<W> {
     /// ending with the process, and there is nowhere to report them.
     fn flush(&mut self) -> io::Result<()> {
         let _ = self.0.flush();
-        sleep(PAUSE);
+        sleep(BATCH_DELAY);
         Ok(())
     }
 }
@@ -285,9 +285,9 @@ mod tests {
 
     /// Records each write.
     #[derive(Clone, Default)]
-    struct Writes(Arc<Mutex<Vec<Vec<u8>>>>);
+    struct RecordingWriter(Arc<Mutex<Vec<Vec<u8>>>>);
 
-    impl Write for Writes {
+    impl Write for RecordingWriter {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().push(bytes.into());
             Ok(bytes.len())
@@ -299,14 +299,14 @@ mod tests {
     }
 
     #[test]
-    fn whole_lines_are_written_together() {
-        let writes = Writes::default();
-        let mut together = Together::new(writes.clone());
+    fn batches_contain_only_whole_lines() {
+        let writes = RecordingWriter::default();
+        let mut writer = BatchingWriter::new(writes.clone());
         let line = [b"x".repeat(999), b"\n".to_vec()].concat();
         for _ in 0..6 {
-            together.write_all(&line).unwrap();
+            writer.write_all(&line).unwrap();
         }
-        together.flush().unwrap();
+        writer.flush().unwrap();
         let lengths: Vec<usize> = writes.0.lock().iter().map(Vec::len).collect();
         assert_eq!(lengths, [4000, 2000]);
     }
@@ -319,7 +319,7 @@ mod level_tests {
     use super::*;
 
     #[test]
-    fn levels_in_any_case() {
+    fn levels_parse_case_insensitively() {
         for (text, level) in [
             ("debug", LogLevel::Debug),
             ("WARN", LogLevel::Warn),
@@ -336,7 +336,8 @@ mod level_tests {
 
     #[test]
     fn libraries_are_shown_only_at_debug() {
-        let shown = |level: LogLevel, target, of: &Level| targets(level).would_enable(target, of);
+        let shown =
+            |level: LogLevel, target, of: &Level| level_filter(level).would_enable(target, of);
         for (level, target, of, expected) in [
             (LogLevel::Info, "raftlookupd::server", Level::INFO, true),
             (

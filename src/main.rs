@@ -5,9 +5,9 @@ use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 
-use raftlookupd::commands::{Chosen, choose_as, print_text};
+use raftlookupd::commands::{CliAction, parse_args, print_text};
 use raftlookupd::config::{self, Config, Invocation};
-use raftlookupd::error::{Error, Failed, Result};
+use raftlookupd::error::{CliError, Error, Result};
 use raftlookupd::logging::{Log, LogSettings};
 use raftlookupd::{signals, system_limits, version};
 
@@ -17,23 +17,23 @@ use raftlookupd::{signals, system_limits, version};
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
-    let mut words = std::env::args_os();
-    let program = words.next().unwrap_or_default();
-    match choose_as(&program, words) {
-        Ok(Chosen::Member(words)) => member(words),
-        Ok(Chosen::Command(command)) => command_exit_code(in_runtime(command.run())),
-        Ok(Chosen::Print(text)) => print_result(&text),
-        Err(error) => failed(fatal, &error),
+    let mut args = std::env::args_os();
+    let program = args.next().unwrap_or_default();
+    match parse_args(&program, args) {
+        Ok(CliAction::RunMember(args)) => member_main(args),
+        Ok(CliAction::RunCommand(command)) => command_exit_code(block_on(command.run())),
+        Ok(CliAction::Print(text)) => print_result(&text),
+        Err(error) => report_error(log_fatal, &error),
     }
 }
 
 /// Reports the failure of a command, and returns its exit status.
-fn command_exit_code(ended: std::result::Result<ExitCode, Failed>) -> ExitCode {
-    match ended {
+fn command_exit_code(result: std::result::Result<ExitCode, CliError>) -> ExitCode {
+    match result {
         Ok(code) => code,
-        Err(failed) => {
-            print_error(&format!("raftlookupd: {failed}"));
-            ExitCode::from(failed.kind.exit_code())
+        Err(error) => {
+            print_error(&format!("raftlookupd: {error}"));
+            ExitCode::from(error.kind.exit_code())
         }
     }
 }
@@ -45,79 +45,79 @@ fn print_result(text: &str) -> ExitCode {
 }
 
 /// Runs a member, unless the flags request help or the version.
-fn member(words: Vec<OsString>) -> ExitCode {
+fn member_main(args: Vec<OsString>) -> ExitCode {
     let hostname = gethostname::gethostname();
-    match config::read(words, std::env::vars_os(), &hostname.to_string_lossy()) {
+    match config::load(args, std::env::vars_os(), &hostname.to_string_lossy()) {
         Ok(Invocation::Help) => {
             print_error(&config::usage());
             ExitCode::SUCCESS
         }
-        Ok(Invocation::Version) => print_result(&version::lines()),
+        Ok(Invocation::Version) => print_result(&version::full_text()),
         Ok(Invocation::Member { config, warnings }) => {
-            let settings = config.log();
+            let settings = config.log_settings();
             if let Err(error) = system_limits::check() {
-                return failed(|reason| settings.fatal(reason), &error);
+                return report_error(|reason| settings.fatal(reason), &error);
             }
-            let (log, end) = settings.start();
+            let (log, log_guard) = settings.start();
             for warning in warnings {
                 tracing::warn!("{warning}");
             }
-            let ended = in_runtime(run_member(*config, log));
-            if let Err(error @ Error::Failed(raftlookupd_raft::Error::Outdated(_))) = &ended {
+            let result = block_on(run_member(*config, log));
+            if let Err(error @ Error::Fatal(raftlookupd_raft::Error::Outdated(_))) = &result {
                 tracing::warn!(%error, "starting again");
-                drop(end);
+                drop(log_guard);
                 settings.fatal(&format!("cannot start again: {}", restart()));
                 return ExitCode::FAILURE;
             }
-            exit_code(|reason| end.fatal(reason), ended)
+            exit_code(|reason| log_guard.fatal(reason), result)
         }
-        Err(error) => failed(fatal, &error),
+        Err(error) => report_error(log_fatal, &error),
     }
 }
 
 /// Replaces this process by a new one with the same arguments. The process id stays the same, so a service manager sees
 /// no failure. Returns the error if that is impossible, for example after the executable was replaced.
 fn restart() -> std::io::Error {
-    let mut words = std::env::args_os();
-    let name = words.next().unwrap_or_default();
+    let mut args = std::env::args_os();
+    let name = args.next().unwrap_or_default();
     match std::env::current_exe() {
-        Ok(program) => Command::new(program).arg0(name).args(words).exec(),
+        Ok(program) => Command::new(program).arg0(name).args(args).exec(),
         Err(error) => error,
     }
 }
 
 async fn run_member(config: Config, log: Log) -> Result<()> {
-    let stop = signals::stop_when_told(config.stop_on_stdin_eof)?;
+    let stop = signals::shutdown_signal(config.stop_on_stdin_eof)?;
     signals::ignore_hangup()?;
     raftlookupd::run(config, log, stop).await
 }
 
-fn in_runtime<T, E: From<Error>>(
-    work: impl Future<Output = std::result::Result<T, E>>,
+fn block_on<T, E: From<Error>>(
+    future: impl Future<Output = std::result::Result<T, E>>,
 ) -> std::result::Result<T, E> {
     let runtime = tokio::runtime::Runtime::new().map_err(|source| Error::System {
         action: "start the runtime",
         source,
     })?;
-    let ended = runtime.block_on(work);
+    let result = runtime.block_on(future);
     // Blocking tasks must not delay the exit.
     runtime.shutdown_background();
-    ended
+    result
 }
 
 fn exit_code(fatal: impl FnOnce(&str), result: Result<()>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => failed(fatal, &error),
+        Err(error) => report_error(fatal, &error),
     }
 }
 
 /// Logs an error that occurs before the configuration is known.
-fn fatal(reason: &str) {
+fn log_fatal(reason: &str) {
     LogSettings::default().fatal(reason);
 }
 
-fn failed(fatal: impl FnOnce(&str), error: &Error) -> ExitCode {
+fn report_error(fatal: impl FnOnce(&str), error: &Error) -> ExitCode {
     match error {
         Error::UnknownFlag(_) => {
             // Begins like nsqlookupd's usage, whose length would push the error off the screen.
@@ -128,7 +128,9 @@ fn failed(fatal: impl FnOnce(&str), error: &Error) -> ExitCode {
             let text = format!("raftlookupd: {error}\n(see raftlookupd help)");
             print_error(&text);
         }
-        Error::Usage(_) | Error::Setting { .. } => print_error(&format!("{error}\n(see --help)")),
+        Error::Usage(_) | Error::InconsistentSetting { .. } => {
+            print_error(&format!("{error}\n(see --help)"))
+        }
         error => fatal(&error.to_string()),
     }
     ExitCode::from(error.exit_code())

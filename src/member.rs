@@ -18,31 +18,31 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::accept::{Limits, Slots};
+use crate::accept::{ConnectionLimiter, LimiterConfig};
 use crate::config::{Config, join_host_port};
 use crate::durations::{format_duration, unix_millis};
 use crate::error::{Error, Result};
-use crate::http::Listening;
-use crate::http::cache::AnswerCache;
-use crate::http::limits::RequestLimit;
-use crate::http::long_answers::LongAnswers;
-use crate::http::{BACKUPS, Context, change_deadline, watch_slots};
+use crate::http::HttpSockets;
+use crate::http::cache::ResponseCache;
+use crate::http::limits::RequestLimiter;
+use crate::http::long_answers::ResponsePools;
+use crate::http::{AppState, MAX_CONCURRENT_BACKUPS, watch_limiter, write_timeout};
 use crate::logging::Log;
 use crate::metrics::Metrics;
-use crate::nsqd::keeper::Keeper;
-use crate::nsqd::owner::Settings;
-use crate::nsqd::{IdentifyAnswer, TcpInterface, connection};
+use crate::nsqd::keeper::OwnerHandle;
+use crate::nsqd::owner::OwnerSettings;
+use crate::nsqd::{IdentifyResponse, TcpState, connection};
 use crate::security::InterfaceSecurity;
-use crate::security::sharing::OwnSettings;
-use crate::service_manager::ServiceManager;
-use crate::system_limits::raise_limit;
+use crate::security::sharing::LocalSecuritySettings;
+use crate::service_manager::SystemdNotifier;
+use crate::system_limits::raise_open_file_limit;
 use crate::{http, listen, version};
-use data_path::{DataPath, InService, explain, is_taken};
-use panics::Panics;
+use data_path::{DataPathCandidates, ServiceLock, explain_permission_error, is_locked_error};
+use panics::PanicMonitor;
 use scheduled_backups::ScheduledBackups;
 
 /// How long the Raft node may take to shut down. All acknowledged data is on disk already.
-const CLOSE: Duration = Duration::from_secs(3);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs a member until `stop` is cancelled. HTTP requests may change the level of `log`.
 ///
@@ -59,7 +59,7 @@ async fn run_with(
     stop: CancellationToken,
     mut tasks: Tasks,
 ) -> Result<()> {
-    let panics = Panics::install();
+    let panics = PanicMonitor::install();
     tracing::info!("{}", version::nsqlookupd_line());
     tracing::info!("{}", version::raftlookupd_line());
     let metrics = Arc::new(Metrics::new());
@@ -71,72 +71,83 @@ async fn run_with(
         data_path,
     } = Listeners::bind(&config)?;
     let (loaded, registry) = watch::channel(None);
-    let most_connections = raise_limit();
+    let connection_limits = raise_open_file_limit();
     let timeout = config.inactive_producer_timeout;
-    let (_, election_timeout) = config.timing();
-    let sessions = Settings {
-        patience: registration_patience(election_timeout.start),
-        ..Settings::with_timeout(timeout)
+    let (_, election_timeout) = config.raft_timing();
+    let owner_settings = OwnerSettings {
+        commit_timeout: registration_patience(election_timeout.start),
+        ..OwnerSettings::with_timeout(timeout)
     };
-    let keeper = Keeper::new(sessions, registry.clone(), metrics.clone());
-    tasks.spawn(keeper.clone().run(timeout));
+    let owner = OwnerHandle::new(owner_settings, registry.clone(), metrics.clone());
+    tasks.spawn(owner.clone().run(timeout));
     let startup = Startup::default();
-    let common = Common {
+    let deps = ServerDeps {
         metrics: metrics.clone(),
-        keeper: keeper.clone(),
-        tcp_slots: slots("TCP", most_connections.tcp, &config, &config.tcp_allow),
-        http_slots: slots("HTTP", most_connections.http, &config, &config.http_allow),
+        owner: owner.clone(),
+        tcp_limiter: connection_limiter("TCP", connection_limits.tcp, &config, &config.tcp_allow),
+        http_limiter: connection_limiter(
+            "HTTP",
+            connection_limits.http,
+            &config,
+            &config.http_allow,
+        ),
         startup: startup.clone(),
     };
-    let interface = TcpInterface {
-        slots: common.tcp_slots.clone(),
+    let tcp_state = TcpState {
+        limiter: deps.tcp_limiter.clone(),
         announce_allow: config.announce_allow.clone(),
         metrics: metrics.clone(),
-        keeper: keeper.clone(),
-        identity: identity(&config, &tcp, &http)?,
-        tls: security.clients.clone(),
+        owner: owner.clone(),
+        identify_response: identify_response(&config, &tcp, &http)?,
+        tls: security.client_tls.clone(),
     };
-    let context = common.context(&config, &interface.identity, log, &security, registry);
-    let schedule = config.backups();
+    let app_state = deps.into_app_state(
+        &config,
+        &tcp_state.identify_response,
+        log,
+        &security,
+        registry,
+    );
+    let schedule = config.backup_schedule();
     let peers = PeerInterface {
         listener: peers,
-        most_connections: most_connections.peers,
+        max_connections: connection_limits.peers,
         security: security.peers.clone(),
-        files: security.unusable.clone(),
+        unusable_files: security.unusable_files.clone(),
         startup,
-        tcp_address: join_host_port(config.broadcast_address(), address(&tcp)?.port()),
+        tcp_address: join_host_port(config.broadcast_address(), local_address(&tcp)?.port()),
     };
-    let peer_port = peers.port()?;
-    let serving = Serving::start(tcp, interface, http, context)?;
-    if let Some(watching) = security.watch() {
-        tasks.spawn(watching);
+    let peer_port = peers.log_and_get_port()?;
+    let servers = Servers::start(tcp, tcp_state, http, app_state)?;
+    if let Some(reload_task) = security.take_reload_task() {
+        tasks.spawn(reload_task);
     }
-    let manager = report(&mut tasks, keeper.clone(), loaded.subscribe());
-    let own_settings = OwnSettings::new(&config, security.auth.clone());
-    let (mut started, mut in_service) = (None, None);
+    let notifier = spawn_systemd_notifier(&mut tasks, owner.clone(), loaded.subscribe());
+    let security_settings = LocalSecuritySettings::new(&config, security.auth.clone());
+    let (mut started, mut service_lock) = (None, None);
     let start = async {
-        let config = |data_path| registry_config(&config, &peers, peer_port, data_path);
-        let (registry, mark) = open(data_path, config, &keeper).await?;
-        in_service = mark;
-        own_settings.publish(&registry);
+        let config = |data_path| node_config(&config, &peers, peer_port, data_path);
+        let (registry, lock) = start_node(data_path, config, &owner).await?;
+        service_lock = lock;
+        security_settings.publish(&registry);
         started = Some(registry.clone());
         tokio::select! {
             () = registry.caught_up() => {}
-            error = registry.failed() => return Err(Error::Failed(error)),
+            error = registry.failed() => return Err(Error::Fatal(error)),
         }
         loaded.send_replace(Some(registry.clone()));
         Ok(registry)
     };
     let mut supervisor = Supervisor {
-        serving,
+        servers,
         tasks,
         panics,
     };
     let live = async {
-        let registry = supervisor.during(start).await?;
+        let registry = supervisor.supervise(start).await?;
         supervisor
             .tasks
-            .spawn(own_settings.clone().share(registry.clone()));
+            .spawn(security_settings.clone().run(registry.clone()));
         if let Some(schedule) = schedule {
             let backups = ScheduledBackups {
                 schedule,
@@ -146,22 +157,22 @@ async fn run_with(
             supervisor.tasks.spawn(backups.run());
         }
         supervisor
-            .during(async { Err(Error::Failed(registry.failed().await)) })
+            .supervise(async { Err(Error::Fatal(registry.failed().await)) })
             .await
     };
     let ended = tokio::select! {
         failed = live => failed,
         () = stop.cancelled() => Ok(()),
     };
-    drop(in_service);
+    drop(service_lock);
     if let Some(registry) = &started {
         registry.announce_shutdown();
     }
     drop(supervisor.tasks);
-    manager.stopping().await;
-    supervisor.serving.stop().await;
+    notifier.notify_stopping().await;
+    supervisor.servers.stop().await;
     if let Some(registry) = started {
-        close(registry).await;
+        shut_down_node(registry).await;
     }
     if ended.is_ok() {
         tracing::info!("stopped");
@@ -170,68 +181,73 @@ async fn run_with(
 }
 
 /// The dependencies that the V1 and HTTP servers share.
-struct Common {
+struct ServerDeps {
     metrics: Arc<Metrics>,
-    keeper: Keeper,
-    tcp_slots: Slots,
-    http_slots: Slots,
+    owner: OwnerHandle,
+    tcp_limiter: ConnectionLimiter,
+    http_limiter: ConnectionLimiter,
     startup: Startup,
 }
 
-impl Common {
-    fn context(
+impl ServerDeps {
+    fn into_app_state(
         self,
         config: &Config,
-        identity: &IdentifyAnswer,
+        identity: &IdentifyResponse,
         log: Log,
         security: &InterfaceSecurity,
         registry: watch::Receiver<Option<Registry>>,
-    ) -> Context {
-        let (_, election_timeout) = config.timing();
-        Context {
+    ) -> AppState {
+        let (_, election_timeout) = config.raft_timing();
+        AppState {
             announced_address: join_host_port(&identity.broadcast_address, identity.http_port),
             inactive_producer_timeout: config.inactive_producer_timeout,
             tombstone_lifetime: config.tombstone_lifetime,
-            change_deadline: change_deadline(election_timeout.start),
-            request_limit: config
+            write_timeout: write_timeout(election_timeout.start),
+            request_limiter: config
                 .max_request_rate_per_client
-                .map(|most| RequestLimit::new(most.try_into().unwrap_or(u32::MAX))),
+                .map(|limit| RequestLimiter::new(limit.try_into().unwrap_or(u32::MAX))),
             auth: security.auth.clone(),
             log,
             metrics: self.metrics,
-            long_answers: LongAnswers::default(),
-            cache: AnswerCache::default(),
-            backups: Arc::new(Semaphore::new(BACKUPS)),
-            keeper: self.keeper,
-            watch_slots: watch_slots(self.http_slots.most()),
-            tcp_slots: self.tcp_slots,
-            http_slots: self.http_slots,
+            response_pools: ResponsePools::default(),
+            cache: ResponseCache::default(),
+            backup_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_BACKUPS)),
+            owner: self.owner,
+            watch_limiter: watch_limiter(self.http_limiter.limit()),
+            tcp_limiter: self.tcp_limiter,
+            http_limiter: self.http_limiter,
             registry,
             startup: self.startup,
         }
     }
 }
 
-fn slots(what: &'static str, most: usize, config: &Config, allowed: &Option<Networks>) -> Slots {
-    Slots::limited(Limits {
-        what,
-        most,
-        most_per_client: config
+fn connection_limiter(
+    name: &'static str,
+    limit: usize,
+    config: &Config,
+    allowed: &Option<Networks>,
+) -> ConnectionLimiter {
+    ConnectionLimiter::with_config(LimiterConfig {
+        interface: name,
+        max_connections: limit,
+        max_per_client: config
             .max_connections_per_client
-            .map(|most| most.try_into().unwrap_or(usize::MAX)),
-        allowed: allowed.clone(),
+            .map(|limit| limit.try_into().unwrap_or(usize::MAX)),
+        allowlist: allowed.clone(),
     })
 }
 
 /// Starts a task that notifies systemd. Counting the sessions needs the locks of the owner and of the registry, so a
 /// member that hangs sends no watchdog keep-alives.
-fn report(
+fn spawn_systemd_notifier(
     tasks: &mut Tasks,
-    keeper: Keeper,
+    owner: OwnerHandle,
     mut registry: watch::Receiver<Option<Registry>>,
-) -> Arc<ServiceManager> {
-    let manager = Arc::new(ServiceManager::from_environment());
-    let reporting = manager.clone();
+) -> Arc<SystemdNotifier> {
+    let notifier = Arc::new(SystemdNotifier::from_environment());
+    let reporting = notifier.clone();
     // The task ends after the start unless the watchdog is enabled.
     tasks.spawn_finite(async move {
         let loaded = async {
@@ -239,47 +255,51 @@ fn report(
             let _ = registry.wait_for(Option::is_some).await;
         };
         let check = || {
-            keeper.counts();
+            owner.counts();
         };
         reporting.run(loaded, check).await;
     });
-    manager
+    notifier
 }
 
 /// What the member tells nsqd in its response to IDENTIFY.
-fn identity(config: &Config, tcp: &TcpListener, http: &HttpListeners) -> Result<IdentifyAnswer> {
-    Ok(IdentifyAnswer {
+fn identify_response(
+    config: &Config,
+    tcp: &TcpListener,
+    http: &HttpListeners,
+) -> Result<IdentifyResponse> {
+    Ok(IdentifyResponse {
         broadcast_address: config.broadcast_address().into(),
         hostname: config.hostname.clone(),
-        tcp_port: address(tcp)?.port(),
+        tcp_port: local_address(tcp)?.port(),
         http_port: http.port()?,
     })
 }
 
 /// The parts of a member that run in the background. The member stops if one of them ends.
 struct Supervisor {
-    serving: Serving,
+    servers: Servers,
     tasks: Tasks,
-    panics: Panics,
+    panics: PanicMonitor,
 }
 
 impl Supervisor {
     /// Waits for `work`, or fails as soon as a part does.
-    async fn during<T>(&mut self, work: impl Future<Output = Result<T>>) -> Result<T> {
+    async fn supervise<T>(&mut self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let reason = tokio::select! {
             // A panic explains more than the failures that follow from it.
             biased;
-            panic = self.panics.fatal() => panic,
+            panic = self.panics.wait_for_fatal() => panic,
             done = work => return done,
             failure = self.tasks.failed() => failure,
-            server = self.serving.ended() => format!("{server} ended"),
+            server = self.servers.wait_for_exit() => format!("{server} ended"),
         };
         Err(Error::Bug(reason))
     }
 }
 
-async fn close(registry: Registry) {
-    let closed = tokio::time::timeout(CLOSE, registry.shutdown()).await;
+async fn shut_down_node(registry: Registry) {
+    let closed = tokio::time::timeout(SHUTDOWN_TIMEOUT, registry.shutdown()).await;
     if closed.is_err() {
         tracing::warn!("the registry did not close in time; no acknowledged data is lost");
     }
@@ -289,9 +309,9 @@ async fn close(registry: Registry) {
 struct PeerInterface {
     /// `None` for a cluster of one.
     listener: Option<TcpListener>,
-    most_connections: usize,
+    max_connections: usize,
     security: raftlookupd_raft::Security,
-    files: UnusableFiles,
+    unusable_files: UnusableFiles,
     startup: Startup,
     /// Where nsqds reach this member. It is shared with the other members.
     tcp_address: String,
@@ -299,64 +319,64 @@ struct PeerInterface {
 
 impl PeerInterface {
     /// Logs where other members connect, and returns the port.
-    fn port(&self) -> Result<u16> {
+    fn log_and_get_port(&self) -> Result<u16> {
         let Some(listener) = &self.listener else {
             return Ok(0);
         };
-        let peer_address = address(listener)?;
+        let peer_address = local_address(listener)?;
         tracing::info!("PEERS: listening on {peer_address}");
         Ok(peer_address.port())
     }
 }
 
 /// How long a data path may stay locked after its member has closed its ports: longer than a shutdown takes.
-const RELEASE: Duration = Duration::from_secs(5);
+const DATA_PATH_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-const LOOK: Duration = Duration::from_millis(50);
+const DATA_PATH_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Starts the Raft node on the preferred data path, or on the fallback if another process holds that path. Waits for a
 /// former process of this member to release its path.
-async fn open(
-    data_path: DataPath,
+async fn start_node(
+    data_path: DataPathCandidates,
     config: impl Fn(PathBuf) -> Result<MemberConfig>,
-    keeper: &Keeper,
-) -> Result<(Registry, Option<InService>)> {
-    let start = async |folder: &Path| {
-        let started = Registry::start(config(folder.into())?, keeper.for_registry());
+    owner: &OwnerHandle,
+) -> Result<(Registry, Option<ServiceLock>)> {
+    let start = async |dir: &Path| {
+        let started = Registry::start(config(dir.into())?, owner.shared_owner());
         started.await.map_err(Error::Start)
     };
-    let mut folder = &data_path.first;
-    let mut started = start(folder).await;
-    if is_taken(&started) {
+    let mut dir = &data_path.preferred;
+    let mut started = start(dir).await;
+    if is_locked_error(&started) {
         tracing::info!(
             "DATA: waiting up to {} for another process to release {}",
-            format_duration(RELEASE),
-            folder.display()
+            format_duration(DATA_PATH_RELEASE_TIMEOUT),
+            dir.display()
         );
-        let end = Instant::now() + RELEASE;
-        while is_taken(&started) && Instant::now() < end {
-            tokio::time::sleep(LOOK).await;
-            if !is_in_use(folder) {
-                started = start(folder).await;
-            } else if data_path.otherwise.is_some() && InService::is_marked(folder) {
+        let end = Instant::now() + DATA_PATH_RELEASE_TIMEOUT;
+        while is_locked_error(&started) && Instant::now() < end {
+            tokio::time::sleep(DATA_PATH_POLL_INTERVAL).await;
+            if !is_in_use(dir) {
+                started = start(dir).await;
+            } else if data_path.fallback.is_some() && ServiceLock::is_held(dir) {
                 break;
             }
         }
     }
-    if let Some(other) = &data_path.otherwise
-        && is_taken(&started)
+    if let Some(other) = &data_path.fallback
+        && is_locked_error(&started)
     {
-        folder = other;
-        started = start(folder).await;
+        dir = other;
+        started = start(dir).await;
     }
-    let registry = started.map_err(|error| explain(error, folder))?;
-    tracing::info!("DATA: stored in {}", folder.display());
+    let registry = started.map_err(|error| explain_permission_error(error, dir))?;
+    tracing::info!("DATA: stored in {}", dir.display());
     // Never lock a directory that the operator has chosen: an nsqd may share it, and takes the same kind of lock.
-    let mark = data_path
-        .otherwise
+    let lock = data_path
+        .fallback
         .as_ref()
-        .and_then(|_| InService::mark(folder));
-    Ok((registry, mark))
+        .and_then(|_| ServiceLock::acquire(dir));
+    Ok((registry, lock))
 }
 
 /// Settings that all members should share. If they differ, the response to a lookup depends on the member, or the
@@ -378,7 +398,7 @@ fn common_settings(config: &Config) -> Vec<CommonSetting> {
         .into()
 }
 
-fn registry_config(
+fn node_config(
     config: &Config,
     peers: &PeerInterface,
     peer_port: u16,
@@ -393,9 +413,9 @@ fn registry_config(
             action: "duplicate the peer listener",
             source,
         })?;
-    let (heartbeat_interval, election_timeout) = config.timing();
+    let (heartbeat_interval, election_timeout) = config.raft_timing();
     Ok(MemberConfig {
-        most_peer_connections: peers.most_connections,
+        most_peer_connections: peers.max_connections,
         security: peers.security.clone(),
         peer_broadcast_address: config.peer_broadcast_address(peer_port),
         peer_listener: listener,
@@ -417,30 +437,30 @@ fn registry_config(
         scrub_interval: config.scrub_interval,
         registration_retention: config.registration_retention,
         startup: peers.startup.clone(),
-        files: peers.files.clone(),
+        files: peers.unusable_files.clone(),
         common: common_settings(config),
         tcp_address: peers.tcp_address.clone(),
     })
 }
 
 /// How long to wait for connections to close. Only clients that do not read need this long.
-const DRAIN: Duration = Duration::from_millis(400);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The tasks that serve V1 and HTTP, and the guard that stops them when it is dropped.
-struct Serving {
+struct Servers {
     addresses: Vec<(&'static str, SocketAddr)>,
     stop_guard: DropGuard,
     tcp: JoinHandle<()>,
     http: JoinHandle<()>,
 }
 
-impl Serving {
+impl Servers {
     fn start(
         tcp: TcpListener,
-        interface: TcpInterface,
+        tcp_state: TcpState,
         http: HttpListeners,
-        context: Context,
-    ) -> Result<Serving> {
+        app_state: AppState,
+    ) -> Result<Servers> {
         let stop = CancellationToken::new();
         let listeners = [
             ("TCP", Some(&tcp)),
@@ -448,26 +468,26 @@ impl Serving {
             ("HTTPS", http.tls.as_ref()),
         ];
         let mut addresses = Vec::new();
-        for (what, listener) in listeners {
+        for (name, listener) in listeners {
             if let Some(listener) = listener {
-                addresses.push((what, address(listener)?));
+                addresses.push((name, local_address(listener)?));
             }
         }
-        for (what, address) in &addresses {
-            tracing::info!("{what}: listening on {address}");
+        for (name, address) in &addresses {
+            tracing::info!("{name}: listening on {address}");
         }
-        let (interface, context) = (Arc::new(interface), Arc::new(context));
+        let (tcp_state, app_state) = (Arc::new(tcp_state), Arc::new(app_state));
         let tcp = listen::into_tokio(tcp)?;
-        let http = Listening {
+        let http = HttpSockets {
             plain: http.plain.map(listen::into_tokio).transpose()?,
-            tls: match (http.tls, &interface.tls) {
+            tls: match (http.tls, &tcp_state.tls) {
                 (Some(listener), Some(tls)) => Some((listen::into_tokio(listener)?, tls.clone())),
                 _ => None,
             },
         };
-        let tcp = connection::accept_nsqds(tcp, interface, stop.clone());
-        let http = http::serve(http, context, stop.clone());
-        Ok(Serving {
+        let tcp = connection::accept_nsqds(tcp, tcp_state, stop.clone());
+        let http = http::serve(http, app_state, stop.clone());
+        Ok(Servers {
             addresses,
             stop_guard: stop.drop_guard(),
             tcp: tokio::spawn(tcp),
@@ -476,7 +496,7 @@ impl Serving {
     }
 
     /// Resolves when one of the servers ends by itself, which is a bug.
-    async fn ended(&mut self) -> &'static str {
+    async fn wait_for_exit(&mut self) -> &'static str {
         tokio::select! {
             _ = &mut self.tcp => "the V1 server",
             _ = &mut self.http => "the HTTP server",
@@ -485,8 +505,8 @@ impl Serving {
 
     /// Stops both servers, and closes their connections.
     async fn stop(self) {
-        for (what, address) in self.addresses {
-            tracing::info!("{what}: closing {address}");
+        for (name, address) in self.addresses {
+            tracing::info!("{name}: closing {address}");
         }
         drop(self.stop_guard);
         let both = async {
@@ -497,7 +517,7 @@ impl Serving {
                 }
             }
         };
-        if tokio::time::timeout(DRAIN, both).await.is_err() {
+        if tokio::time::timeout(DRAIN_TIMEOUT, both).await.is_err() {
             tracing::debug!("some connections did not close in time");
         }
     }
@@ -511,7 +531,7 @@ struct Listeners {
     /// `None` for a cluster of one without `--peer-address`. Several nsqlookupds can share a host,
     /// so their replacements must not all use the same additional port.
     peers: Option<TcpListener>,
-    data_path: DataPath,
+    data_path: DataPathCandidates,
 }
 
 /// The listeners of the HTTP interface, of which there is at least one.
@@ -524,11 +544,11 @@ impl HttpListeners {
     /// The port that the response to IDENTIFY reports.
     fn port(&self) -> Result<u16> {
         let listener = self.plain.as_ref().or(self.tls.as_ref());
-        listener.map_or(Ok(0), |listener| Ok(address(listener)?.port()))
+        listener.map_or(Ok(0), |listener| Ok(local_address(listener)?.port()))
     }
 }
 
-const PEERS: &str = "0.0.0.0:4162";
+const DEFAULT_PEER_ADDRESS: &str = "0.0.0.0:4162";
 
 impl Listeners {
     fn bind(config: &Config) -> Result<Listeners> {
@@ -538,15 +558,17 @@ impl Listeners {
             plain: bind(config.http_address())?,
             tls: bind(config.https_address())?,
         };
-        let data_path = DataPath::choose(config, address(&tcp)?.port());
+        let data_path = DataPathCandidates::choose(config, local_address(&tcp)?.port());
         let is_alone = || {
-            let alone = raftlookupd_raft::is_alone(&data_path.first);
-            alone.map_err(|error| explain(Error::Start(error), &data_path.first))
+            let alone = raftlookupd_raft::is_alone(&data_path.preferred);
+            alone.map_err(|error| {
+                explain_permission_error(Error::Start(error), &data_path.preferred)
+            })
         };
         let peers = match (&config.peer_address, &config.initial_cluster) {
             (Some(address), _) => Some(listen::bind(address)?),
             (None, None) if is_alone()? => None,
-            (None, _) => Some(listen::bind(PEERS)?),
+            (None, _) => Some(listen::bind(DEFAULT_PEER_ADDRESS)?),
         };
         Ok(Listeners {
             tcp,
@@ -558,7 +580,7 @@ impl Listeners {
 }
 
 /// Returns the actual address of a listener, whose port may have been chosen by the system.
-fn address(listener: &TcpListener) -> Result<SocketAddr> {
+fn local_address(listener: &TcpListener) -> Result<SocketAddr> {
     listener.local_addr().map_err(|source| Error::System {
         action: "get the address of a listener",
         source,

@@ -15,23 +15,23 @@ mod sessions;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::accept::Slots;
+use crate::accept::ConnectionLimiter;
 use raftlookupd_raft::storage::error::IoErrors;
 use raftlookupd_raft::storage::registry::db::{Lifetimes, ProducerStates};
 use raftlookupd_raft::{Measures, Registry};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use http::HttpMetrics;
-use page::Page;
+use page::Encoder;
 use process::{BackupMetrics, CertificateMetrics, ProcessMetrics};
 use sessions::{CommandMetrics, SessionMetrics};
 
-pub(crate) use http::Read;
-pub(crate) use page::Format;
+pub(crate) use http::ReadKind;
+pub(crate) use page::MetricsFormat;
 pub(crate) use sessions::{CommandKind, SessionCounts, SessionEvent};
 
 /// How long a scrape waits for an earlier scrape: less than Prometheus' scrape timeout.
-const TURN: Duration = Duration::from_secs(5);
+const SCRAPE_QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The counters of one member.
 #[derive(Debug)]
@@ -43,28 +43,28 @@ pub(crate) struct Metrics {
     backups: BackupMetrics,
     certificates: CertificateMetrics,
     /// Held by the scrape in progress.
-    turn: Arc<Semaphore>,
+    scrape_permit: Arc<Semaphore>,
 }
 
 /// Everything that is read at a scrape.
-pub(crate) struct Scraped<'a> {
+pub(crate) struct ScrapeInput<'a> {
     /// `None` until the registry has loaded.
     pub(crate) registry: Option<(&'a Registry, Lifetimes)>,
     /// Counted in advance, since that takes several steps.
     pub(crate) producers: ProducerStates,
     pub(crate) sessions: SessionCounts,
     /// The connection slots of each interface.
-    pub(crate) connections: [(&'static str, &'a Slots); 2],
+    pub(crate) connections: [(&'static str, &'a ConnectionLimiter); 2],
     /// The slots of clients that wait for changes.
-    pub(crate) watchers: &'a Slots,
+    pub(crate) watchers: &'a ConnectionLimiter,
     /// The number of long responses being built.
-    pub(crate) long_answers: usize,
+    pub(crate) responses_in_progress: usize,
     /// Memory held by long responses being built, sent or cached.
-    pub(crate) long_answer_bytes: usize,
+    pub(crate) response_bytes: usize,
     /// Memory held by cached responses.
     pub(crate) cache_bytes: usize,
     /// Log lines dropped because standard error was not read.
-    pub(crate) lines_lost: usize,
+    pub(crate) dropped_log_lines: usize,
 }
 
 impl Metrics {
@@ -76,135 +76,146 @@ impl Metrics {
             process: ProcessMetrics::new(),
             backups: BackupMetrics::default(),
             certificates: CertificateMetrics::default(),
-            turn: Arc::new(Semaphore::new(1)),
+            scrape_permit: Arc::new(Semaphore::new(1)),
         }
     }
 
     /// Sets the paths whose requests are counted separately.
-    pub(crate) fn serve(&self, paths: impl Iterator<Item = &'static str>) {
-        self.http.serve(paths);
+    pub(crate) fn register_paths(&self, paths: impl Iterator<Item = &'static str>) {
+        self.http.register_paths(paths);
     }
 
-    pub(crate) fn request(&self, path: &str, code: u16, took: Duration) {
-        self.http.request(path, code, took);
+    pub(crate) fn record_request(&self, path: &str, code: u16, elapsed: Duration) {
+        self.http.record_request(path, code, elapsed);
     }
 
     /// Counts a client that was disconnected because it did not read.
-    pub(crate) fn client_stalled(&self) {
-        self.http.stalled();
+    pub(crate) fn record_stalled_client(&self) {
+        self.http.record_stalled_client();
     }
 
-    pub(crate) fn read(&self, read: Read) {
-        self.http.read(read);
+    pub(crate) fn record_read(&self, read: ReadKind) {
+        self.http.record_read(read);
     }
 
-    pub(crate) fn session(&self, event: SessionEvent) {
-        self.sessions.event(event);
+    pub(crate) fn record_session_event(&self, event: SessionEvent) {
+        self.sessions.record(event);
     }
 
     /// Counts a command of an nsqd whose response was `OK` or `E_UNAVAILABLE`.
-    pub(crate) fn command(&self, command: CommandKind, done: bool, took: Duration) {
-        self.commands.answered(command, done, took);
+    pub(crate) fn record_command(&self, command: CommandKind, is_ok: bool, elapsed: Duration) {
+        self.commands.record(command, is_ok, elapsed);
     }
 
     /// Records the time of the newest scheduled backup, in seconds.
-    pub(crate) fn backup_taken(&self, seconds: u64) {
-        self.backups.taken(seconds);
+    pub(crate) fn record_backup(&self, seconds: u64) {
+        self.backups.record_success(seconds);
     }
 
     /// Counts a failed scheduled backup.
-    pub(crate) fn backup_failed(&self) {
-        self.backups.failed();
+    pub(crate) fn record_backup_failure(&self) {
+        self.backups.record_failure();
     }
 
     /// Records when the certificate in a file expires, in seconds. The flag names the file.
-    pub(crate) fn certificate_expires(&self, flag: &'static str, seconds: u64) {
-        self.certificates.expires(flag, seconds);
+    pub(crate) fn set_certificate_expiry(&self, flag: &'static str, seconds: u64) {
+        self.certificates.set_expiry(flag, seconds);
     }
 
     /// Waits until no other scrape is in progress. Returns `None` if that takes too long.
-    pub(crate) async fn turn(&self) -> Option<OwnedSemaphorePermit> {
-        let turn = self.turn.clone().acquire_owned();
-        tokio::time::timeout(TURN, turn).await.ok()?.ok()
+    pub(crate) async fn acquire_scrape_permit(&self) -> Option<OwnedSemaphorePermit> {
+        let permit = self.scrape_permit.clone().acquire_owned();
+        tokio::time::timeout(SCRAPE_QUEUE_TIMEOUT, permit)
+            .await
+            .ok()?
+            .ok()
     }
 
     /// Returns all metrics. Those of the registry are missing until it has loaded.
-    pub(crate) fn text(&self, format: Format, scraped: &Scraped<'_>) -> String {
-        let mut page = Page::new(format);
-        self.process.show(&mut page);
-        let measures = scraped.registry.map(|(registry, _)| registry.measures());
-        show_connections(&mut page, scraped, measures.as_ref());
-        let status = scraped.registry.map(|(registry, _)| registry.status());
-        cluster::show_leader(&mut page, status.as_ref());
-        if let (Some((registry, lifetimes)), Some(status), Some(measures)) =
-            (scraped.registry, &status, &measures)
+    pub(crate) fn encode(&self, format: MetricsFormat, input: &ScrapeInput<'_>) -> String {
+        let mut encoder = Encoder::new(format);
+        self.process.encode(&mut encoder);
+        let node_metrics = input.registry.map(|(registry, _)| registry.measures());
+        encode_connections(&mut encoder, input, node_metrics.as_ref());
+        let status = input.registry.map(|(registry, _)| registry.status());
+        cluster::encode_leader(&mut encoder, status.as_ref());
+        if let (Some((registry, lifetimes)), Some(status), Some(node_metrics)) =
+            (input.registry, &status, &node_metrics)
         {
-            cluster::show_raft(&mut page, status, measures);
-            cluster::show_members(&mut page, registry, lifetimes, status);
-            cluster::show_peers(&mut page, measures);
-            cluster::show_alarms(&mut page, registry);
-            cluster::show_registry(&mut page, registry, status);
-            cluster::show_producers(&mut page, scraped.producers);
-            process::show_disk(&mut page, status, measures);
+            cluster::encode_raft(&mut encoder, status, node_metrics);
+            cluster::encode_members(&mut encoder, registry, lifetimes, status);
+            cluster::encode_peers(&mut encoder, node_metrics);
+            cluster::encode_alarms(&mut encoder, registry);
+            cluster::encode_registry(&mut encoder, registry, status);
+            cluster::encode_producers(&mut encoder, input.producers);
+            process::encode_disk(&mut encoder, status, node_metrics);
         }
-        process::show_errors(&mut page, IoErrors::so_far());
-        self.sessions.show(&mut page, scraped.sessions);
-        self.commands.show(&mut page);
-        let (building, bytes) = (scraped.long_answers, scraped.long_answer_bytes);
+        process::encode_io_errors(&mut encoder, IoErrors::so_far());
+        self.sessions.encode(&mut encoder, input.sessions);
+        self.commands.encode(&mut encoder);
+        let (building, bytes) = (input.responses_in_progress, input.response_bytes);
         self.http
-            .show(&mut page, building, bytes, scraped.cache_bytes);
-        self.backups.show(&mut page);
-        self.certificates.show(&mut page);
-        page.finish()
+            .encode(&mut encoder, building, bytes, input.cache_bytes);
+        self.backups.encode(&mut encoder);
+        self.certificates.encode(&mut encoder);
+        encoder.finish()
     }
 }
 
-fn show_connections(page: &mut Page, scraped: &Scraped<'_>, measures: Option<&Measures>) {
-    let slots = || scraped.connections.into_iter();
-    page.gauge("nsqlookup_connections", "Open connections by interface")
-        .by(
+fn encode_connections(
+    encoder: &mut Encoder,
+    input: &ScrapeInput<'_>,
+    node_metrics: Option<&Measures>,
+) {
+    let limiter = || input.connections.into_iter();
+    encoder
+        .gauge("nsqlookup_connections", "Open connections by interface")
+        .by_label(
             "interface",
-            slots().map(|(name, slots)| (name, slots.taken())),
+            limiter().map(|(name, limiter)| (name, limiter.open_count())),
         );
-    page.gauge(
+    encoder.gauge(
         "nsqlookup_connections_limit",
         "Limit of open connections by interface; at the limit, the clients with the most connections are \
          disconnected first",
     )
-    .by(
+    .by_label(
         "interface",
-        slots().map(|(name, slots)| (name, slots.most())),
+        limiter().map(|(name, limiter)| (name, limiter.limit())),
     );
-    let mut denied = page.counter(
+    let mut denied = encoder.counter(
         "nsqlookup_connections_denied_total",
         "Connections that were closed to make room for other clients (displaced), refused at a limit, or not allowed",
     );
-    for (interface, slots) in slots() {
-        for (how, count) in slots.denied() {
-            denied.sample(&[("interface", interface), ("how", how)], count);
+    for (interface, limiter) in limiter() {
+        for (reason, count) in limiter.denied_counts() {
+            denied.sample(&[("interface", interface), ("how", reason)], count);
         }
     }
-    for (how, count) in measures
+    for (reason, count) in node_metrics
         .into_iter()
-        .flat_map(|measures| measures.denied_peers)
+        .flat_map(|node_metrics| node_metrics.denied_peers)
     {
-        denied.sample(&[("interface", "peer"), ("how", how)], count);
+        denied.sample(&[("interface", "peer"), ("how", reason)], count);
     }
-    page.gauge(
-        "nsqlookup_watchers",
-        "Clients waiting for changes through /watch or a long poll",
-    )
-    .value(scraped.watchers.taken());
-    page.gauge(
-        "nsqlookup_watchers_limit",
-        "Maximum number of clients waiting for changes; additional clients get status 503",
-    )
-    .value(scraped.watchers.most());
-    page.counter(
-        "nsqlookup_log_lines_lost_total",
-        "Log lines dropped because standard error was not read fast enough",
-    )
-    .value(scraped.lines_lost);
+    encoder
+        .gauge(
+            "nsqlookup_watchers",
+            "Clients waiting for changes through /watch or a long poll",
+        )
+        .value(input.watchers.open_count());
+    encoder
+        .gauge(
+            "nsqlookup_watchers_limit",
+            "Maximum number of clients waiting for changes; additional clients get status 503",
+        )
+        .value(input.watchers.limit());
+    encoder
+        .counter(
+            "nsqlookup_log_lines_lost_total",
+            "Log lines dropped because standard error was not read fast enough",
+        )
+        .value(input.dropped_log_lines);
 }
 
 #[cfg(test)]
@@ -214,9 +225,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_scrape_does_not_wait_indefinitely_for_another() {
         let metrics = Metrics::new();
-        let first = metrics.turn().await;
-        assert!(first.is_some() && metrics.turn().await.is_none());
+        let first = metrics.acquire_scrape_permit().await;
+        assert!(first.is_some() && metrics.acquire_scrape_permit().await.is_none());
         drop(first);
-        assert!(metrics.turn().await.is_some());
+        assert!(metrics.acquire_scrape_permit().await.is_some());
     }
 }

@@ -9,11 +9,11 @@
 
 use std::sync::Arc;
 
-use crate::accept::Slots;
-use crate::config::Announcements;
+use crate::accept::ConnectionLimiter;
+use crate::config::AnnounceAllowList;
 use crate::metrics::Metrics;
-use crate::nsqd::keeper::Keeper;
-use crate::security::socket::Clients;
+use crate::nsqd::keeper::OwnerHandle;
+use crate::security::socket::ClientTlsAcceptor;
 use crate::version;
 
 pub(crate) mod connection;
@@ -23,24 +23,24 @@ pub mod protocol;
 
 /// The state that all V1 connections of a member share.
 #[derive(Debug)]
-pub(crate) struct TcpInterface {
+pub(crate) struct TcpState {
     /// Limits connections.
-    pub(crate) slots: Slots,
+    pub(crate) limiter: ConnectionLimiter,
     /// Which nsqds may announce which addresses; `None` if all may announce any.
-    pub(crate) announce_allow: Option<Announcements>,
+    pub(crate) announce_allow: Option<AnnounceAllowList>,
     /// Counts session events.
     pub(crate) metrics: Arc<Metrics>,
     /// The owner of the sessions.
-    pub(crate) keeper: Keeper,
+    pub(crate) owner: OwnerHandle,
     /// Sent in response to IDENTIFY.
-    pub(crate) identity: IdentifyAnswer,
+    pub(crate) identify_response: IdentifyResponse,
     /// `None` if TLS is not configured.
-    pub(crate) tls: Option<Clients>,
+    pub(crate) tls: Option<ClientTlsAcceptor>,
 }
 
 /// How a member describes itself to an nsqd.
 #[derive(Debug)]
-pub(crate) struct IdentifyAnswer {
+pub(crate) struct IdentifyResponse {
     /// Where nsqd reaches this member's HTTP interface.
     pub(crate) broadcast_address: String,
     /// The machine's hostname.
@@ -51,13 +51,13 @@ pub(crate) struct IdentifyAnswer {
     pub(crate) http_port: u16,
 }
 
-impl IdentifyAnswer {
+impl IdentifyResponse {
     /// The JSON body. nsqd only logs the version, but other clients parse it.
     pub(crate) fn body(&self) -> Vec<u8> {
         let identity = serde_json::json!({
             "tcp_port": self.tcp_port,
             "http_port": self.http_port,
-            "version": version::NSQLOOKUPD,
+            "version": version::NSQLOOKUPD_VERSION,
             "hostname": self.hostname,
             "broadcast_address": self.broadcast_address,
         });

@@ -23,20 +23,20 @@ use crate::config::{Config, TlsFiles};
 use crate::error::Result;
 use crate::metrics::Metrics;
 use crate::toml_text::decode;
-use socket::{Clients, Peers};
-use watched::{Check, Loaded, Watched};
+use socket::{ClientTlsAcceptor, PeerTlsTransport};
+use watched::{Loaded, Reload, Reloadable};
 
 /// How the interfaces of a member are protected.
 pub(crate) struct InterfaceSecurity {
     /// Connections between members.
     pub(crate) peers: PeerSecurity,
     /// TLS for HTTP clients and nsqds; `None` without a certificate.
-    pub(crate) clients: Option<Clients>,
+    pub(crate) client_tls: Option<ClientTlsAcceptor>,
     /// The tokens of HTTP clients; `None` if everybody may do everything.
     pub(crate) auth: Option<Arc<AuthFile>>,
     /// Changed files that could not be reloaded.
-    pub(crate) unusable: UnusableFiles,
-    watched: Vec<Box<dyn Check>>,
+    pub(crate) unusable_files: UnusableFiles,
+    reloadables: Vec<Box<dyn Reload>>,
 }
 
 impl InterfaceSecurity {
@@ -44,74 +44,85 @@ impl InterfaceSecurity {
     pub(crate) fn load(config: &Config, metrics: &Arc<Metrics>) -> Result<InterfaceSecurity> {
         let mut security = InterfaceSecurity {
             peers: PeerSecurity::default(),
-            clients: None,
+            client_tls: None,
             auth: None,
-            unusable: UnusableFiles::default(),
-            watched: Vec::new(),
+            unusable_files: UnusableFiles::default(),
+            reloadables: Vec::new(),
         };
         if let Some(file) = &config.cluster_secret_file {
             let files = vec![("cluster-secret-file", file.clone())];
-            let watched = Watched::load(files, metrics, &security.unusable, |contents| {
-                Ok(Loaded::new(ClusterSecret::parse(text(contents)?)?))
-            })?;
-            security.peers.secret = Some(watched.subscribe());
-            security.watched.push(Box::new(watched));
+            let reloadable =
+                Reloadable::load(files, metrics, &security.unusable_files, |contents| {
+                    Ok(Loaded::new(ClusterSecret::parse(first_file_text(
+                        contents,
+                    )?)?))
+                })?;
+            security.peers.secret = Some(reloadable.subscribe());
+            security.reloadables.push(Box::new(reloadable));
         }
-        if let Some(files) = &config.peer_tls() {
-            let named = named(files, PEER_TLS);
-            let watched = Watched::load(named, metrics, &security.unusable, tls::for_peers)?;
-            security.peers.transport = Some(Arc::new(Peers::new(watched.subscribe())));
-            security.watched.push(Box::new(watched));
+        if let Some(files) = &config.peer_tls_files() {
+            let flagged = flagged_files(files, PEER_TLS_FLAGS);
+            let reloadable =
+                Reloadable::load(flagged, metrics, &security.unusable_files, tls::peer_config)?;
+            security.peers.transport =
+                Some(Arc::new(PeerTlsTransport::new(reloadable.subscribe())));
+            security.reloadables.push(Box::new(reloadable));
         }
-        if let Some(files) = &config.tls() {
-            let named = named(files, TLS);
-            let watched = Watched::load(named, metrics, &security.unusable, tls::for_clients)?;
-            security.clients = Some(Clients::new(watched.subscribe()));
-            security.watched.push(Box::new(watched));
+        if let Some(files) = &config.tls_files() {
+            let flagged = flagged_files(files, TLS_FLAGS);
+            let reloadable = Reloadable::load(
+                flagged,
+                metrics,
+                &security.unusable_files,
+                tls::server_config,
+            )?;
+            security.client_tls = Some(ClientTlsAcceptor::new(reloadable.subscribe()));
+            security.reloadables.push(Box::new(reloadable));
         }
         if let Some(file) = &config.auth_file {
             let files = vec![("auth-file", file.clone())];
-            let watched = Watched::load(files, metrics, &security.unusable, rules)?;
-            security.auth = Some(Arc::new(AuthFile::new(watched.subscribe())));
-            security.watched.push(Box::new(watched));
+            let reloadable =
+                Reloadable::load(files, metrics, &security.unusable_files, parse_access_rules)?;
+            security.auth = Some(Arc::new(AuthFile::new(reloadable.subscribe())));
+            security.reloadables.push(Box::new(reloadable));
         }
         Ok(security)
     }
 
     /// Returns the task that reloads changed files; `None` if there are no files.
-    pub(crate) fn watch(&mut self) -> Option<impl Future<Output = ()> + Send + 'static> {
-        let watched = std::mem::take(&mut self.watched);
-        (!watched.is_empty()).then(|| watched::watch(watched))
+    pub(crate) fn take_reload_task(&mut self) -> Option<impl Future<Output = ()> + Send + 'static> {
+        let reloadables = std::mem::take(&mut self.reloadables);
+        (!reloadables.is_empty()).then(|| watched::reload_loop(reloadables))
     }
 }
 
-fn rules(contents: &[Vec<u8>]) -> std::result::Result<Loaded<AccessRules>, String> {
-    let rules = AccessRules::parse(text(contents)?)?;
+fn parse_access_rules(contents: &[Vec<u8>]) -> std::result::Result<Loaded<AccessRules>, String> {
+    let rules = AccessRules::parse(first_file_text(contents)?)?;
     let warning = "nsqds send no token, so they cannot read the channels of new topics, and can lose the \
                    first messages; add \"nsqd\" to anonymous in the auth file";
-    let warning = (!rules.anonymous_may(Scope::Nsqd)).then_some(warning);
+    let warning = (!rules.allows_anonymous(Scope::Nsqd)).then_some(warning);
     Ok(Loaded {
         warning,
         ..Loaded::new(rules)
     })
 }
 
-fn text(contents: &[Vec<u8>]) -> std::result::Result<&str, String> {
+fn first_file_text(contents: &[Vec<u8>]) -> std::result::Result<&str, String> {
     decode(contents.first().map_or(&[], Vec::as_slice))
 }
 
 /// The flags for a certificate, its key and its CA file.
-type Flags = [&'static str; 3];
+type TlsFlagNames = [&'static str; 3];
 
-const PEER_TLS: Flags = ["peer-tls-cert", "peer-tls-key", "peer-tls-root-ca-file"];
+const PEER_TLS_FLAGS: TlsFlagNames = ["peer-tls-cert", "peer-tls-key", "peer-tls-root-ca-file"];
 
-const TLS: Flags = ["tls-cert", "tls-key", "tls-root-ca-file"];
+const TLS_FLAGS: TlsFlagNames = ["tls-cert", "tls-key", "tls-root-ca-file"];
 
-fn named(files: &TlsFiles, flags: Flags) -> Vec<watched::Named> {
+fn flagged_files(files: &TlsFiles, flags: TlsFlagNames) -> Vec<watched::FlaggedFile> {
     let files = [
         Some(&files.certificate),
         Some(&files.key),
-        files.authorities.as_ref(),
+        files.ca_file.as_ref(),
     ];
     flags
         .into_iter()

@@ -12,61 +12,61 @@ use crate::config::Config;
 
 /// A flag of which only the presence is compared. Its value may differ for good reasons, such as a member's own network
 /// or host name.
-struct Flag {
+struct SecurityFlag {
     name: &'static str,
     /// The flag and its related flags, as a start command needs them.
     usage: &'static str,
     is_set: fn(&Config) -> bool,
 }
 
-const FLAGS: [Flag; 9] = [
-    Flag {
+const SECURITY_FLAGS: [SecurityFlag; 9] = [
+    SecurityFlag {
         name: "--auth-file",
         usage: "--auth-file=FILE",
         is_set: |config| config.auth_file.is_some(),
     },
-    Flag {
+    SecurityFlag {
         name: "--tcp-allow",
         usage: "--tcp-allow=NETWORKS",
         is_set: |config| config.tcp_allow.is_some(),
     },
-    Flag {
+    SecurityFlag {
         name: "--http-allow",
         usage: "--http-allow=NETWORKS",
         is_set: |config| config.http_allow.is_some(),
     },
-    Flag {
+    SecurityFlag {
         name: "--peer-allow",
         usage: "--peer-allow=NETWORKS",
         is_set: |config| config.peer_allow.is_some(),
     },
-    Flag {
+    SecurityFlag {
         name: "--announce-allow",
         usage: "--announce-allow=PAIRS",
         is_set: |config| config.announce_allow.is_some(),
     },
-    Flag {
+    SecurityFlag {
         name: "--cluster-secret-file",
         usage: "--cluster-secret-file=FILE",
         is_set: |config| config.cluster_secret_file.is_some(),
     },
-    Flag {
+    SecurityFlag {
         name: "--peer-tls-cert",
         usage: "--peer-tls-cert=FILE --peer-tls-key=FILE --peer-tls-root-ca-file=FILE",
-        is_set: |config| config.peer_tls().is_some(),
+        is_set: |config| config.peer_tls_files().is_some(),
     },
-    Flag {
+    SecurityFlag {
         name: "--tls-cert",
         usage: "--tls-cert=FILE --tls-key=FILE",
-        is_set: |config| config.tls().is_some(),
+        is_set: |config| config.tls_files().is_some(),
     },
-    Flag {
+    SecurityFlag {
         name: "--tls-client-auth-policy",
         usage: "--tls-client-auth-policy=require-verify --tls-root-ca-file=FILE",
         is_set: |config| {
             config
-                .tls()
-                .is_some_and(|files| files.authorities.is_some())
+                .tls_files()
+                .is_some_and(|files| files.ca_file.is_some())
         },
     },
 ];
@@ -74,26 +74,26 @@ const FLAGS: [Flag; 9] = [
 const SET: &str = "set";
 const NOT_SET: &str = "not set";
 
-const ANONYMOUS: &str = "anonymous in --auth-file";
-const TOKENS: &str = "the checksum of the tokens in --auth-file";
+const ANONYMOUS_SETTING: &str = "anonymous in --auth-file";
+const TOKENS_SETTING: &str = "the checksum of the tokens in --auth-file";
 
 /// A member's security settings that cannot change while it runs.
-pub(crate) fn flags_of(config: &Config) -> Vec<CommonSetting> {
-    let value = |flag: &Flag| if (flag.is_set)(config) { SET } else { NOT_SET };
-    FLAGS
+pub(crate) fn from_config(config: &Config) -> Vec<CommonSetting> {
+    let value = |flag: &SecurityFlag| if (flag.is_set)(config) { SET } else { NOT_SET };
+    SECURITY_FLAGS
         .iter()
         .map(|flag| setting(flag.name, value(flag)))
         .collect()
 }
 
 /// The security settings in a member's auth file.
-pub(crate) fn rules_of(rules: &AccessRules) -> [CommonSetting; 2] {
+pub(crate) fn from_access_rules(rules: &AccessRules) -> [CommonSetting; 2] {
     [
         setting(
-            ANONYMOUS,
+            ANONYMOUS_SETTING,
             &format!("[{}]", rules.anonymous_scopes().join(", ")),
         ),
-        setting(TOKENS, &format!("{:04x}", rules.checksum())),
+        setting(TOKENS_SETTING, &format!("{:04x}", rules.checksum())),
     ]
 }
 
@@ -106,7 +106,7 @@ fn setting(flag: &str, value: &str) -> CommonSetting {
 
 /// The result of comparing the members.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Differences {
+pub(crate) struct SecurityDifferences {
     /// One sentence for each setting that differs.
     pub(crate) warnings: Vec<String>,
     /// The members that lack the most common value of a setting. In a tie, these are all members that have the setting.
@@ -115,12 +115,12 @@ pub(crate) struct Differences {
 
 /// Compares the settings that members have reported, by name. A member that has not reported a setting is left out;
 /// members of version 0.2.0 report none.
-pub(crate) fn compare(members: &[(String, Vec<CommonSetting>)]) -> Differences {
-    let mut differences = Differences::default();
-    for flag in FLAGS
+pub(crate) fn compare(members: &[(String, Vec<CommonSetting>)]) -> SecurityDifferences {
+    let mut differences = SecurityDifferences::default();
+    for flag in SECURITY_FLAGS
         .iter()
         .map(|flag| flag.name)
-        .chain([ANONYMOUS, TOKENS])
+        .chain([ANONYMOUS_SETTING, TOKENS_SETTING])
     {
         let mut by_value: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for (name, settings) in members {
@@ -141,11 +141,11 @@ pub(crate) fn compare(members: &[(String, Vec<CommonSetting>)]) -> Differences {
         let outliers = if is_tie { &groups[..] } else { rare };
         let names = outliers.iter().flat_map(|(_, names)| names);
         differences.outliers.extend(names.map(ToString::to_string));
-        let rare: Vec<String> = rare.iter().map(describe).collect();
+        let rare: Vec<String> = rare.iter().map(describe_group).collect();
         differences.warnings.push(format!(
             "security settings differ: {flag} is {}, but {}",
             rare.join(" and "),
-            describe(common)
+            describe_group(common)
         ));
     }
     differences
@@ -153,11 +153,11 @@ pub(crate) fn compare(members: &[(String, Vec<CommonSetting>)]) -> Differences {
 
 /// The security flags that any member has, with placeholders for their values.
 pub(crate) fn flags_in_use(members: &[(String, Vec<CommonSetting>)]) -> Vec<String> {
-    let is_used = |flag: &&Flag| {
+    let is_used = |flag: &&SecurityFlag| {
         let set = setting(flag.name, SET);
         members.iter().any(|(_, settings)| settings.contains(&set))
     };
-    FLAGS
+    SECURITY_FLAGS
         .iter()
         .filter(is_used)
         .flat_map(|flag| flag.usage.split(' '))
@@ -165,7 +165,7 @@ pub(crate) fn flags_in_use(members: &[(String, Vec<CommonSetting>)]) -> Vec<Stri
         .collect()
 }
 
-fn describe((value, names): &(&str, BTreeSet<&str>)) -> String {
+fn describe_group((value, names): &(&str, BTreeSet<&str>)) -> String {
     format!(
         "{value} at {}",
         Vec::from_iter(names.iter().copied()).join(", ")
@@ -175,10 +175,10 @@ fn describe((value, names): &(&str, BTreeSet<&str>)) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::access::hash;
+    use crate::access::hash_token;
 
     /// The members are called a, b, c and so on; `None` is one that reports other settings only.
-    fn compare_values(values: &[Option<&str>]) -> Differences {
+    fn compare_values(values: &[Option<&str>]) -> SecurityDifferences {
         let members = ('a'..).zip(values).map(|(name, value)| {
             let mut settings = vec![setting("--tombstone-lifetime", &name.to_string())];
             settings.extend(value.map(|value| setting("--auth-file", value)));
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn the_members_that_differ_from_most_are_named() {
+    fn members_that_differ_from_the_majority_are_reported() {
         let (set, unset) = (Some("set"), Some("not set"));
         for (values, warning, outliers) in [
             (&[set, set, unset][..], "not set at c, but set at a, b", "c"),
@@ -209,18 +209,20 @@ mod tests {
     #[test]
     fn members_that_report_nothing_do_not_differ() {
         for values in [&[][..], &[None, None], &[Some("set"), None, Some("set")]] {
-            assert_eq!(compare_values(values), Differences::default());
+            assert_eq!(compare_values(values), SecurityDifferences::default());
         }
     }
 
     #[test]
     fn auth_files_differ_only_if_they_allow_different_things() {
         let token = |name: &str, secret, rest: &str| {
-            format!("[tokens.{name}]\nhash = '{}'\n{rest}\n", hash(secret))
+            format!("[tokens.{name}]\nhash = '{}'\n{rest}\n", hash_token(secret))
         };
         let settings = |anonymous: &str, tokens: &[&String]| {
             let tokens: String = tokens.iter().map(|token| token.as_str()).collect();
-            rules_of(&AccessRules::parse(&format!("anonymous = {anonymous}\n{tokens}")).unwrap())
+            from_access_rules(
+                &AccessRules::parse(&format!("anonymous = {anonymous}\n{tokens}")).unwrap(),
+            )
         };
         let (a, b) = (
             token("a", "1", "scopes = ['write']"),

@@ -12,30 +12,30 @@ use tokio::net::UnixDatagram;
 
 /// A member that has not loaded after this time is reported as ready anyway. It may be waiting for members that are
 /// started only after this one, and loading a damaged registry must not end in a start timeout.
-const LONGEST_START: Duration = Duration::from_secs(10);
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a service manager that does not read its socket can delay the exit.
-const LAST_WORD: Duration = Duration::from_millis(100);
+const STOP_NOTIFY_TIMEOUT: Duration = Duration::from_millis(100);
 
-const SERVING: &str = "STATUS=serving";
+const STATUS_SERVING: &str = "STATUS=serving";
 
-const WAITING: &str = "STATUS=loading, or waiting for the other members; see the log";
+const STATUS_WAITING: &str = "STATUS=loading, or waiting for the other members; see the log";
 
 /// The connection to the service manager, if there is one.
-pub(crate) struct ServiceManager {
+pub(crate) struct SystemdNotifier {
     socket: Option<UnixDatagram>,
     /// The interval between keep-alives, if the manager expects them.
-    keep_alive: Option<Duration>,
+    watchdog_interval: Option<Duration>,
 }
 
-impl ServiceManager {
+impl SystemdNotifier {
     /// Connects to the socket named in the environment. Must be called within a Tokio runtime.
     pub(crate) fn from_environment() -> Self {
         let variable = |name| std::env::var(name).ok();
         let socket = std::env::var_os("NOTIFY_SOCKET");
-        ServiceManager {
+        SystemdNotifier {
             socket: socket.and_then(|path| connect(&path)),
-            keep_alive: keep_alive(
+            watchdog_interval: watchdog_interval(
                 variable("WATCHDOG_USEC").as_deref(),
                 variable("WATCHDOG_PID").as_deref(),
                 std::process::id(),
@@ -46,24 +46,24 @@ impl ServiceManager {
     /// Reports the start once `loaded` resolves, and sends keep-alives. Each is preceded by
     /// `check`, which blocks if the member hangs, so that the manager restarts it.
     pub(crate) async fn run(&self, loaded: impl Future<Output = ()>, check: impl Fn()) {
-        tokio::join!(self.report_start(loaded), self.keep_alive(check));
+        tokio::join!(self.report_start(loaded), self.run_watchdog(check));
     }
 
     async fn report_start(&self, loaded: impl Future<Output = ()>) {
         let mut loaded = std::pin::pin!(loaded);
-        if tokio::time::timeout(LONGEST_START, &mut loaded)
+        if tokio::time::timeout(READY_TIMEOUT, &mut loaded)
             .await
             .is_ok()
         {
-            return self.send(&format!("READY=1\n{SERVING}")).await;
+            return self.send(&format!("READY=1\n{STATUS_SERVING}")).await;
         }
-        self.send(&format!("READY=1\n{WAITING}")).await;
+        self.send(&format!("READY=1\n{STATUS_WAITING}")).await;
         loaded.await;
-        self.send(SERVING).await;
+        self.send(STATUS_SERVING).await;
     }
 
-    async fn keep_alive(&self, check: impl Fn()) {
-        let Some(interval) = self.keep_alive else {
+    async fn run_watchdog(&self, check: impl Fn()) {
+        let Some(interval) = self.watchdog_interval else {
             return;
         };
         loop {
@@ -74,9 +74,12 @@ impl ServiceManager {
     }
 
     /// Reports that the member is stopping.
-    pub(crate) async fn stopping(&self) {
+    pub(crate) async fn notify_stopping(&self) {
         let sent = self.send("STOPPING=1\nSTATUS=stopping");
-        if tokio::time::timeout(LAST_WORD, sent).await.is_err() {
+        if tokio::time::timeout(STOP_NOTIFY_TIMEOUT, sent)
+            .await
+            .is_err()
+        {
             tracing::warn!("the service manager does not read the messages to NOTIFY_SOCKET");
         }
     }
@@ -90,7 +93,7 @@ impl ServiceManager {
 }
 
 fn connect(name: &OsStr) -> Option<UnixDatagram> {
-    let connected = address(name).and_then(|address| {
+    let connected = socket_address(name).and_then(|address| {
         let socket = StdUnixDatagram::unbound()?;
         socket.connect_addr(&address)?;
         socket.set_nonblocking(true)?;
@@ -102,7 +105,7 @@ fn connect(name: &OsStr) -> Option<UnixDatagram> {
 }
 
 /// A name that begins with `@` is abstract: it is not in the file system.
-fn address(name: &OsStr) -> io::Result<SocketAddr> {
+fn socket_address(name: &OsStr) -> io::Result<SocketAddr> {
     match name.as_bytes() {
         [b'@', name @ ..] => SocketAddr::from_abstract_name(name),
         _ => SocketAddr::from_pathname(name),
@@ -111,8 +114,12 @@ fn address(name: &OsStr) -> io::Result<SocketAddr> {
 
 /// Returns the interval between keep-alives: half of the watchdog's timeout. Returns `None` if no watchdog watches this
 /// process.
-fn keep_alive(microseconds: Option<&str>, watched: Option<&str>, own: u32) -> Option<Duration> {
-    if watched.is_some_and(|watched| watched.parse() != Ok(own)) {
+fn watchdog_interval(
+    microseconds: Option<&str>,
+    watchdog_pid: Option<&str>,
+    own_pid: u32,
+) -> Option<Duration> {
+    if watchdog_pid.is_some_and(|watchdog_pid| watchdog_pid.parse() != Ok(own_pid)) {
         return None;
     }
     let timeout = microseconds?.parse().ok().filter(|timeout| *timeout > 0)?;
@@ -124,9 +131,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn watched_processes() {
+    fn watchdog_interval_applies_only_to_the_watched_process() {
         let half = Some(Duration::from_secs(15));
-        for (microseconds, watched, expected) in [
+        for (microseconds, watchdog_pid, expected) in [
             (Some("30000000"), None, half),
             (Some("30000000"), Some("7"), half),
             // A child of the watched process has inherited the variables.
@@ -135,19 +142,19 @@ mod tests {
             (Some("soon"), None, None),
             (None, Some("7"), None),
         ] {
-            let interval = keep_alive(microseconds, watched, 7);
-            assert_eq!(interval, expected, "{microseconds:?} {watched:?}");
+            let interval = watchdog_interval(microseconds, watchdog_pid, 7);
+            assert_eq!(interval, expected, "{microseconds:?} {watchdog_pid:?}");
         }
     }
 
     /// Returns the first messages of a member that loads after this time.
-    async fn messages<const COUNT: usize>(loads: Duration) -> [String; COUNT] {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("notify");
+    async fn messages<const COUNT: usize>(load_time: Duration) -> [String; COUNT] {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("notify");
         let inbox = UnixDatagram::bind(&path).unwrap();
-        let manager = ServiceManager {
+        let notifier = SystemdNotifier {
             socket: connect(path.as_os_str()),
-            keep_alive: Some(Duration::from_secs(60)),
+            watchdog_interval: Some(Duration::from_secs(60)),
         };
         let messages = async {
             let mut messages = [const { String::new() }; COUNT];
@@ -159,7 +166,7 @@ mod tests {
             messages
         };
         tokio::select! {
-            () = manager.run(tokio::time::sleep(loads), || ()) => panic!("it ended"),
+            () = notifier.run(tokio::time::sleep(load_time), || ()) => panic!("it ended"),
             messages = messages => messages,
         }
     }
@@ -176,16 +183,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_manager_that_reads_nothing_does_not_delay_the_end() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("notify");
+    async fn full_notify_socket_does_not_delay_shutdown() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("notify");
         let _inbox = StdUnixDatagram::bind(&path).unwrap();
-        let manager = ServiceManager {
+        let notifier = SystemdNotifier {
             socket: connect(path.as_os_str()),
-            keep_alive: None,
+            watchdog_interval: None,
         };
-        while manager.socket.as_ref().unwrap().try_send(b"x").is_ok() {}
-        let stopped = tokio::time::timeout(Duration::from_secs(20), manager.stopping());
+        while notifier.socket.as_ref().unwrap().try_send(b"x").is_ok() {}
+        let stopped = tokio::time::timeout(Duration::from_secs(20), notifier.notify_stopping());
         assert_eq!(stopped.await, Ok(()));
     }
 
@@ -198,9 +205,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_member_that_waits_for_others_does_not_block_their_start() {
-        let waiting = format!("READY=1\n{WAITING}");
+        let waiting = format!("READY=1\n{STATUS_WAITING}");
         let messages = messages(Duration::from_secs(59)).await;
-        let expected = ["WATCHDOG=1", &waiting, SERVING, "WATCHDOG=1"];
+        let expected = ["WATCHDOG=1", &waiting, STATUS_SERVING, "WATCHDOG=1"];
         assert_eq!(messages, expected);
     }
 }

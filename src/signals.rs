@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 use crate::error::{Error, Result};
 
 /// The exit code of a Go program after SIGQUIT.
-const QUIT: i32 = 2;
+const SIGQUIT_EXIT_CODE: i32 = 2;
 
 /// Returns a token that is cancelled on SIGTERM or SIGINT, and optionally when standard input ends. A second signal
 /// ends the process immediately, which loses no acknowledged data. As in nsqlookupd, SIGQUIT exits with status 2, and
@@ -16,14 +16,14 @@ const QUIT: i32 = 2;
 ///
 /// # Errors
 /// [`Error::System`] if the handlers cannot be installed.
-pub fn stop_when_told(on_stdin_eof: bool) -> Result<CancellationToken> {
+pub fn shutdown_signal(on_stdin_eof: bool) -> Result<CancellationToken> {
     let token = CancellationToken::new();
-    let mut terminate = handler(SignalKind::terminate())?;
-    let mut interrupt = handler(SignalKind::interrupt())?;
-    let mut quit = handler(SignalKind::quit())?;
+    let mut terminate = install_handler(SignalKind::terminate())?;
+    let mut interrupt = install_handler(SignalKind::interrupt())?;
+    let mut quit = install_handler(SignalKind::quit())?;
     // Tokio's handler stays installed after the stream is dropped.
     for harmless in [SignalKind::user_defined1(), SignalKind::user_defined2()] {
-        drop(handler(harmless)?);
+        drop(install_handler(harmless)?);
     }
     if on_stdin_eof {
         let stop = token.clone();
@@ -39,7 +39,7 @@ pub fn stop_when_told(on_stdin_eof: bool) -> Result<CancellationToken> {
             tokio::select! {
                 _ = terminate.recv() => {}
                 _ = interrupt.recv() => {}
-                _ = quit.recv() => std::process::exit(QUIT),
+                _ = quit.recv() => std::process::exit(SIGQUIT_EXIT_CODE),
             }
             if repeated {
                 // The exit was requested already.
@@ -55,12 +55,12 @@ pub fn stop_when_told(on_stdin_eof: bool) -> Result<CancellationToken> {
 /// within a Tokio runtime.
 ///
 /// # Errors
-/// As [`stop_when_told`].
+/// As [`shutdown_signal`].
 pub fn ignore_hangup() -> Result<()> {
-    handler(SignalKind::hangup()).map(drop)
+    install_handler(SignalKind::hangup()).map(drop)
 }
 
-fn handler(kind: SignalKind) -> Result<Signal> {
+fn install_handler(kind: SignalKind) -> Result<Signal> {
     signal(kind).map_err(|source| Error::System {
         action: "handle signals",
         source,

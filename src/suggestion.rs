@@ -8,7 +8,10 @@ const MAX_WORD_CHARS: usize = 32;
 
 /// Returns the closest known word, if any is close: one that begins with this word, or that differs
 /// by at most two missing, surplus, changed or swapped characters. Ignores case.
-pub(crate) fn closest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+pub(crate) fn closest_match<'a>(
+    word: &str,
+    known: impl IntoIterator<Item = &'a str>,
+) -> Option<&'a str> {
     let word: String = word
         .chars()
         .take(MAX_WORD_CHARS)
@@ -34,9 +37,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn suggestions() {
+    fn only_close_words_are_suggested() {
         let known = ["dev", "import", "diff", "help"];
-        for (word, meant) in [
+        for (word, expected) in [
             ("dev", Some("dev")),
             ("DEV", Some("dev")),
             ("edv", Some("dev")),
@@ -51,7 +54,7 @@ mod tests {
             ("", None),
             (&"help".repeat(1000), None),
         ] {
-            assert_eq!(closest(word, known), meant, "{word}");
+            assert_eq!(closest_match(word, known), expected, "{word}");
         }
     }
 }

@@ -16,30 +16,30 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use crate::error::{Error, Result};
 
 /// The threads that a member uses while it starts, plus a margin for calls that block on a slow disk.
-const THREADS: usize = 24;
+const REQUIRED_THREADS: usize = 24;
 
 /// Most of the address space is only reserved, by each thread.
-const ADDRESS_SPACE: u64 = 1 << 30;
+const REQUIRED_ADDRESS_SPACE_BYTES: u64 = 1 << 30;
 
 /// Checks that a member gets the threads and the memory that it needs.
 ///
 /// # Errors
-/// [`Error::Limit`], with the limit to raise.
+/// [`Error::SystemLimit`], with the limit to raise.
 pub fn check() -> Result<()> {
     let granted = getrlimit(Resource::As).current;
-    if let Some(granted) = granted.filter(|granted| *granted < ADDRESS_SPACE) {
-        return Err(Error::Limit(format!(
+    if let Some(granted) = granted.filter(|granted| *granted < REQUIRED_ADDRESS_SPACE_BYTES) {
+        return Err(Error::SystemLimit(format!(
             "the address space is limited to {} MiB, and a member needs {}: raise LimitAS (systemd) or \
              ulimit -v",
             granted >> 20,
-            ADDRESS_SPACE >> 20
+            REQUIRED_ADDRESS_SPACE_BYTES >> 20
         )));
     }
-    let (release, held) = channel();
-    let held = Arc::new(Mutex::new(held));
+    let (release, receiver) = channel();
+    let receiver = Arc::new(Mutex::new(receiver));
     let mut threads = Vec::new();
-    let started = (0..THREADS).try_for_each(|_| {
-        threads.push(wait_on(held.clone())?);
+    let started = (0..REQUIRED_THREADS).try_for_each(|_| {
+        threads.push(spawn_waiting_thread(receiver.clone())?);
         Ok(())
     });
     drop(release);
@@ -49,22 +49,22 @@ pub fn check() -> Result<()> {
         let _ = thread.join();
     }
     started.map_err(|error: io::Error| {
-        Error::Limit(format!(
-            "the system allows only {count} more threads, and a member needs {THREADS} ({error}): raise \
+        Error::SystemLimit(format!(
+            "the system allows only {count} more threads, and a member needs {REQUIRED_THREADS} ({error}): raise \
              TasksMax (systemd), the pids limit of the container, or ulimit -u"
         ))
     })
 }
 
 /// Starts a thread that waits until the sender is dropped.
-fn wait_on(held: Arc<Mutex<Receiver<()>>>) -> io::Result<JoinHandle<()>> {
+fn spawn_waiting_thread(receiver: Arc<Mutex<Receiver<()>>>) -> io::Result<JoinHandle<()>> {
     Builder::new().spawn(move || {
-        let _ = held.lock().recv();
+        let _ = receiver.lock().recv();
     })
 }
 
 /// At this limit, the client with the most connections loses one.
-const MOST: u64 = 16_384;
+const MAX_CONNECTIONS_PER_INTERFACE: u64 = 16_384;
 
 /// An eighth of the file descriptors, within these bounds, is reserved for the store, listeners and outgoing connections.
 const MIN_RESERVED_FILES: u64 = 32;
@@ -76,7 +76,7 @@ const MAX_PEER_CONNECTIONS: u64 = 256;
 
 /// The connection limits of the interfaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct MostConnections {
+pub struct ConnectionLimits {
     /// For nsqds, which stay connected.
     pub tcp: usize,
     /// For consumers, which connect briefly.
@@ -86,7 +86,7 @@ pub struct MostConnections {
 }
 
 /// Raises the soft limit of open files to the hard limit, as Go's runtime does, and divides it among the interfaces.
-pub fn raise_limit() -> MostConnections {
+pub fn raise_open_file_limit() -> ConnectionLimits {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
         current: limit.maximum,
@@ -99,15 +99,16 @@ pub fn raise_limit() -> MostConnections {
             limit.current
         }
     };
-    divide(files.unwrap_or(u64::MAX))
+    connection_limits(files.unwrap_or(u64::MAX))
 }
 
-fn divide(files: u64) -> MostConnections {
+fn connection_limits(files: u64) -> ConnectionLimits {
     let free = files.saturating_sub((files / 8).clamp(MIN_RESERVED_FILES, MAX_RESERVED_FILES));
     let peers = (free / 8).clamp(MIN_PEER_CONNECTIONS, MAX_PEER_CONNECTIONS);
     let free = free.saturating_sub(peers);
-    let share = |part: u64| usize::try_from(part.clamp(1, MOST)).unwrap_or(1);
-    MostConnections {
+    let share =
+        |part: u64| usize::try_from(part.clamp(1, MAX_CONNECTIONS_PER_INTERFACE)).unwrap_or(1);
+    ConnectionLimits {
         tcp: share(free / 4 * 3),
         http: share(free / 4),
         peers: share(peers),
@@ -119,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares() {
+    fn divides_open_files_among_the_interfaces() {
         for (files, tcp, http, peers) in [
             (0, 1, 1, 8),
             (48, 6, 2, 8),
@@ -128,8 +129,8 @@ mod tests {
             (1_048_576, 16_384, 16_384, 256),
             (u64::MAX, 16_384, 16_384, 256),
         ] {
-            let shares = MostConnections { tcp, http, peers };
-            assert_eq!(divide(files), shares, "{files}");
+            let shares = ConnectionLimits { tcp, http, peers };
+            assert_eq!(connection_limits(files), shares, "{files}");
         }
     }
 }

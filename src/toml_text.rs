@@ -7,7 +7,7 @@
 use std::fmt::Write;
 
 /// Longer values are not repeated in messages.
-const LONGEST_VALUE: usize = 60;
+const MAX_SHOWN_VALUE_BYTES: usize = 60;
 
 /// Decodes a file.
 pub(crate) fn decode(content: &[u8]) -> Result<&str, String> {
@@ -19,43 +19,43 @@ pub(crate) fn decode(content: &[u8]) -> Result<&str, String> {
     }
     let content = content.strip_prefix(b"\xef\xbb\xbf").unwrap_or(content);
     str::from_utf8(content).map_err(|error| {
-        let line = line_at(content, error.valid_up_to());
+        let line = line_number_at(content, error.valid_up_to());
         format!("line {line}: it is not in UTF-8: save it as UTF-8")
     })
 }
 
 /// Explains an error of the parser on one line, with the line number and the key.
-pub(crate) fn explain(text: &str, error: &toml::de::Error) -> String {
+pub(crate) fn explain_error(text: &str, error: &toml::de::Error) -> String {
     let start = error.span().map_or(0, |span| span.start);
-    let number = line_at(text.as_bytes(), start);
+    let number = line_number_at(text.as_bytes(), start);
     let line = text.lines().nth(number - 1).unwrap_or_default();
     let (key, value) = match line.split_once('=') {
         Some((key, value)) if is_key(key.trim()) => (Some(key.trim()), value.trim()),
         _ => (None, ""),
     };
-    let mut said = format!("line {number}");
+    let mut message = format!("line {number}");
     if let Some(key) = key {
         // Writing to a string does not fail.
-        let _ = write!(said, ", {key}");
+        let _ = write!(message, ", {key}");
     }
     let line_start = text
         .get(..start)
         .and_then(|before| before.rfind('\n'))
         .map_or(0, |end| end + 1);
-    let mistake = odd_character(line).or_else(|| {
-        if let Some(list_start) = open_list(text.get(..start)?) {
-            return in_list(text, list_start, line_start, start);
+    let hint = explain_non_ascii(line).or_else(|| {
+        if let Some(list_start) = find_unclosed_list(text.get(..start)?) {
+            return explain_list_error(text, list_start, line_start, start);
         }
-        misquoted(value)
-            .or_else(|| without_quotes(key?, value))
-            .or_else(|| other_format(line))
+        explain_bad_quotes(value)
+            .or_else(|| explain_unquoted_value(key?, value))
+            .or_else(|| explain_foreign_syntax(line))
     });
-    let reason = mistake.unwrap_or_else(|| error.message().replace('\n', " "));
-    format!("{said}: {reason}")
+    let reason = hint.unwrap_or_else(|| error.message().replace('\n', " "));
+    format!("{message}: {reason}")
 }
 
 /// The number of the line that has this byte.
-fn line_at(content: &[u8], position: usize) -> usize {
+fn line_number_at(content: &[u8], position: usize) -> usize {
     content
         .iter()
         .take(position)
@@ -70,7 +70,7 @@ fn is_key(text: &str) -> bool {
 }
 
 /// The characters outside of quotes and comments, with their positions.
-fn unquoted(text: &str) -> impl Iterator<Item = (usize, char)> {
+fn unquoted_chars(text: &str) -> impl Iterator<Item = (usize, char)> {
     // The character that ends the current string or comment.
     let mut end = None;
     let mut is_escaped = false;
@@ -88,10 +88,10 @@ fn unquoted(text: &str) -> impl Iterator<Item = (usize, char)> {
 }
 
 /// The position of the bracket that opens a list, if the text ends within one.
-fn open_list(text: &str) -> Option<usize> {
+fn find_unclosed_list(text: &str) -> Option<usize> {
     let mut open = Vec::new();
     let mut previous = '\n';
-    for (position, c) in unquoted(text).filter(|(_, c)| !matches!(c, ' ' | '\t')) {
+    for (position, c) in unquoted_chars(text).filter(|(_, c)| !matches!(c, ' ' | '\t')) {
         match c {
             // Other brackets begin the header of a table.
             '[' if previous == '=' || !open.is_empty() => open.push(position),
@@ -104,13 +104,19 @@ fn open_list(text: &str) -> Option<usize> {
 }
 
 /// Explains a mistake at `position`, within the list that begins at `list_start`.
-fn in_list(text: &str, list_start: usize, line_start: usize, position: usize) -> Option<String> {
+fn explain_list_error(
+    text: &str,
+    list_start: usize,
+    line_start: usize,
+    position: usize,
+) -> Option<String> {
     let rest = text.get(position..)?;
     let line = text.get(line_start..)?.lines().next().unwrap_or_default();
-    let is_next_key =
-        line_start > list_start && !line.contains('{') && unquoted(line).any(|(_, c)| c == '=');
+    let is_next_key = line_start > list_start
+        && !line.contains('{')
+        && unquoted_chars(line).any(|(_, c)| c == '=');
     if is_next_key || rest.trim().is_empty() {
-        let first = line_at(text.as_bytes(), list_start);
+        let first = line_number_at(text.as_bytes(), list_start);
         return Some(format!(
             "the list that begins in line {first} has no closing bracket, ]"
         ));
@@ -128,9 +134,9 @@ fn in_list(text: &str, list_start: usize, line_start: usize, position: usize) ->
 
 /// Names the first non-ASCII character outside of quotes and comments. Such characters look right, and come from text
 /// that was copied from a web page or a word processor.
-pub(crate) fn odd_character(line: &str) -> Option<String> {
-    let (_, odd) = unquoted(line).find(|(_, c)| !c.is_ascii())?;
-    Some(explain_character(odd))
+pub(crate) fn explain_non_ascii(line: &str) -> Option<String> {
+    let (_, non_ascii) = unquoted_chars(line).find(|(_, c)| !c.is_ascii())?;
+    Some(explain_character(non_ascii))
 }
 
 fn explain_character(c: char) -> String {
@@ -151,7 +157,7 @@ fn explain_character(c: char) -> String {
 }
 
 /// Explains a string that lacks its closing quote, or has something after it.
-fn misquoted(value: &str) -> Option<String> {
+fn explain_bad_quotes(value: &str) -> Option<String> {
     let quote = value.chars().next().filter(|c| matches!(c, '"' | '\''))?;
     let text = value.strip_prefix(quote)?;
     if text.contains('\\') {
@@ -166,12 +172,13 @@ fn misquoted(value: &str) -> Option<String> {
             .starts_with(',')
             .then(|| "several values need brackets, as in [\"a\", \"b\"]".into());
     }
-    let is_short = !rest.is_empty() && rest.len() <= LONGEST_VALUE && !rest.starts_with('#');
+    let is_short =
+        !rest.is_empty() && rest.len() <= MAX_SHOWN_VALUE_BYTES && !rest.starts_with('#');
     is_short.then(|| format!("remove {rest:?} after its value"))
 }
 
 /// Explains a string without quotes, or a value in the syntax of another format.
-fn without_quotes(key: &str, value: &str) -> Option<String> {
+fn explain_unquoted_value(key: &str, value: &str) -> Option<String> {
     let value = value.split(" #").next().unwrap_or_default().trim_end();
     let lower = value.to_lowercase();
     if matches!(lower.as_str(), "true" | "false") && lower != value {
@@ -191,7 +198,7 @@ fn without_quotes(key: &str, value: &str) -> Option<String> {
         // Whether the key takes a list is not known here.
         return Some("its value must be in quotes, or be a list as in [\"a\", \"b\"]".into());
     }
-    let shown = if value.len() <= LONGEST_VALUE && !value.contains(['"', '\\']) {
+    let shown = if value.len() <= MAX_SHOWN_VALUE_BYTES && !value.contains(['"', '\\']) {
         value
     } else {
         "..."
@@ -200,7 +207,7 @@ fn without_quotes(key: &str, value: &str) -> Option<String> {
 }
 
 /// Explains a line in the syntax of another file format.
-fn other_format(line: &str) -> Option<String> {
+fn explain_foreign_syntax(line: &str) -> Option<String> {
     let line = line.trim_start();
     let colon = line.split_once(':');
     if line.starts_with([';', '/']) {
@@ -218,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn encodings() {
+    fn only_utf8_is_decoded() {
         let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         let marked: Vec<u8> = utf16("\u{feff}a = 1");
         let unmarked: Vec<u8> = utf16("a = 1");
@@ -231,14 +238,14 @@ mod tests {
             (b"a = 1\nb = 'caf\xe9'", Err("line 2: it is not in UTF-8")),
         ] {
             match (decode(content), expected) {
-                (Err(said), Err(expected)) => assert!(said.contains(expected), "{said}"),
+                (Err(message), Err(expected)) => assert!(message.contains(expected), "{message}"),
                 (found, expected) => assert_eq!(found, expected.map_err(String::from)),
             }
         }
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn common_mistakes_are_explained() {
         for (text, expected) in [
             (
                 "log_level = info",
@@ -307,12 +314,12 @@ mod tests {
             ("a = 1\na = 2", "line 2, a: duplicate key"),
         ] {
             let error = text.parse::<toml::Table>().unwrap_err();
-            assert_eq!(explain(text, &error), expected, "{text}");
+            assert_eq!(explain_error(text, &error), expected, "{text}");
         }
     }
 
     #[test]
-    fn other_errors_keep_the_parsers_words() {
+    fn other_errors_keep_the_parsers_message() {
         for text in [
             "a = [\n'b'\n'c'\n]",
             "a = ['b';'c']",
@@ -322,10 +329,10 @@ mod tests {
             "=",
         ] {
             if let Err(error) = text.parse::<toml::Table>() {
-                let said = explain(text, &error);
+                let message = explain_error(text, &error);
                 assert!(
-                    said.contains(error.message().lines().next().unwrap()),
-                    "{said}"
+                    message.contains(error.message().lines().next().unwrap()),
+                    "{message}"
                 );
             }
         }

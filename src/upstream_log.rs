@@ -14,7 +14,7 @@ use crate::durations::format_duration;
 
 /// Longer URIs are truncated: clients can send 32 KiB with each request, and could fill the disk with them. No valid
 /// request is this long.
-const LONGEST_URI: usize = 1024;
+const MAX_URI_BYTES: usize = 1024;
 
 /// The target of these lines.
 pub(crate) const TARGET: &str = "raftlookupd::upstream_log";
@@ -46,7 +46,7 @@ pub(crate) fn identified(remote: &str, producer: &ProducerId, info: &PeerInfo) {
 
 pub(crate) fn registration(
     remote: SocketAddr,
-    word: impl Display,
+    verb: impl Display,
     topic: &str,
     channel: Option<&str>,
 ) {
@@ -60,13 +60,13 @@ pub(crate) fn registration(
         %remote,
         topic,
         channel,
-        "DB: client({remote}) {word} category:{category} key:{topic} subkey:{subkey}"
+        "DB: client({remote}) {verb} category:{category} key:{topic} subkey:{subkey}"
     );
 }
 
 /// Logs an HTTP request, at debug if its path is polled by machines.
-pub(crate) fn answered(
-    is_detail: bool,
+pub(crate) fn http_request(
+    is_debug: bool,
     method: &Method,
     uri: &Uri,
     status: u16,
@@ -89,20 +89,20 @@ pub(crate) fn answered(
             )
         };
     }
-    if is_detail { line!(debug) } else { line!(info) }
+    if is_debug { line!(debug) } else { line!(info) }
 }
 
-/// Shows at most [`LONGEST_URI`] bytes.
+/// Shows at most [`MAX_URI_BYTES`] bytes.
 struct TruncatedUri<'a>(&'a Uri);
 
 impl Display for TruncatedUri<'_> {
     fn fmt(&self, formatter: &mut Formatter<'_>) -> fmt::Result {
         let TruncatedUri(uri) = self;
-        if uri.path().len() + uri.query().map_or(0, str::len) < LONGEST_URI {
+        if uri.path().len() + uri.query().map_or(0, str::len) < MAX_URI_BYTES {
             return uri.fmt(formatter);
         }
         let text = uri.to_string();
-        let end = (0..=LONGEST_URI).rfind(|end| text.is_char_boundary(*end));
+        let end = (0..=MAX_URI_BYTES).rfind(|end| text.is_char_boundary(*end));
         match end.and_then(|end| text.split_at_checked(end)) {
             Some((shown, rest)) if !rest.is_empty() => write!(formatter, "{shown}..."),
             _ => formatter.write_str(&text),
@@ -115,24 +115,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_uris_are_cut() {
+    fn long_uris_are_truncated() {
         for (length, expected) in [
             (20, 20),
-            (LONGEST_URI, LONGEST_URI),
-            (LONGEST_URI + 1, LONGEST_URI + 3),
-            (30_000, LONGEST_URI + 3),
+            (MAX_URI_BYTES, MAX_URI_BYTES),
+            (MAX_URI_BYTES + 1, MAX_URI_BYTES + 3),
+            (30_000, MAX_URI_BYTES + 3),
         ] {
             let uri = format!("/{}", "x".repeat(length - 1)).parse().unwrap();
             let shown = TruncatedUri(&uri).to_string();
             assert_eq!(
                 (shown.len(), shown.ends_with("...")),
-                (expected, length > LONGEST_URI)
+                (expected, length > MAX_URI_BYTES)
             );
         }
         // Truncation does not split a character.
-        let uri = format!("/{}", "\u{e9}".repeat(LONGEST_URI))
+        let uri = format!("/{}", "\u{e9}".repeat(MAX_URI_BYTES))
             .parse()
             .unwrap();
-        assert_eq!(TruncatedUri(&uri).to_string().len(), LONGEST_URI - 1 + 3);
+        assert_eq!(TruncatedUri(&uri).to_string().len(), MAX_URI_BYTES - 1 + 3);
     }
 }

@@ -1,9 +1,9 @@
 //! Checks that any bytes from a client of the V1 port get the response that the protocol requires.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a check says what it expects
 
-use crate::nsqd::protocol::identify::{self, LONGEST_TEXTS};
+use crate::nsqd::protocol::identify::{self, MAX_TOTAL_STRING_BYTES};
 use crate::nsqd::protocol::is_valid_name;
-use crate::nsqd::protocol::{Instruction, LONGEST_LINE, Session};
+use crate::nsqd::protocol::{Action, Decoder, MAX_LINE_BYTES};
 
 /// The codes of all errors.
 const CODES: [&str; 5] = [
@@ -20,25 +20,25 @@ pub fn v1_connection(input: &[u8]) {
     assert_eq!(actions, serve(input, 1), "sent byte by byte");
     let (last, others) = actions.split_last().expect("the connection ends");
     match last {
-        Instruction::Close => {}
-        Instruction::Fail(error) => {
-            let text = error.text();
+        Action::Close => {}
+        Action::Fail(error) => {
+            let text = error.to_bytes();
             let has = |code: &&str| text.starts_with(code.as_bytes());
             assert!(CODES.iter().any(has), "{error:?}");
-            assert!(text.len() < LONGEST_LINE + 100);
+            assert!(text.len() < MAX_LINE_BYTES + 100);
         }
         other => panic!("{other:?} does not end the connection"),
     }
     let mut identified = false;
     for action in others {
         match action {
-            Instruction::Ping => {}
-            Instruction::Attach(..) => assert!(!std::mem::replace(&mut identified, true)),
-            Instruction::Claim(topic, channel) | Instruction::Release(topic, channel) => {
+            Action::Ping => {}
+            Action::Attach(..) => assert!(!std::mem::replace(&mut identified, true)),
+            Action::Claim(topic, channel) | Action::Release(topic, channel) => {
                 let mut names = [topic].into_iter().chain(channel);
                 assert!(identified && names.all(|name| is_valid_name(name.as_bytes())));
             }
-            Instruction::Fail(_) | Instruction::Close => {
+            Action::Fail(_) | Action::Close => {
                 panic!("{action:?} does not end the connection")
             }
         }
@@ -46,8 +46,8 @@ pub fn v1_connection(input: &[u8]) {
 }
 
 /// The actions of a connection whose bytes arrive in chunks of this size.
-fn serve(input: &[u8], piece: usize) -> Vec<Instruction> {
-    let mut session = Session::new();
+fn serve(input: &[u8], piece: usize) -> Vec<Action> {
+    let mut session = Decoder::new();
     let mut actions = Vec::new();
     for piece in input.chunks(piece.max(1)) {
         session.receive(piece);
@@ -70,7 +70,7 @@ pub fn identify_body(input: &[u8]) {
         &info.topology_zone,
         &info.topology_region,
     ];
-    assert!(texts.into_iter().map(String::len).sum::<usize>() <= LONGEST_TEXTS);
+    assert!(texts.into_iter().map(String::len).sum::<usize>() <= MAX_TOTAL_STRING_BYTES);
     let again = serde_json::json!({
         "broadcast_address": producer.broadcast_address,
         "tcp_port": producer.tcp_port,

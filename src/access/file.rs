@@ -16,7 +16,7 @@ use crate::access::rules::{AccessRules, Scope, Token, check_name, parse_hash};
 /// Each request is compared with all tokens, so their number is limited.
 const MAX_TOKENS: usize = 256;
 
-const ENTRY_FORM: &str = "a token must be a section [tokens.NAME] with hash and scopes, as \
+const TOKEN_FORMAT_ERROR: &str = "a token must be a section [tokens.NAME] with hash and scopes, as \
                           `raftlookupd token` prints it";
 
 /// An error at a byte offset of the text.
@@ -26,9 +26,9 @@ struct ParseError {
 }
 
 impl ParseError {
-    fn at<T>(place: &Spanned<T>, reason: impl Into<String>) -> ParseError {
+    fn at<T>(spanned: &Spanned<T>, reason: impl Into<String>) -> ParseError {
         ParseError {
-            offset: place.span().start,
+            offset: spanned.span().start,
             reason: reason.into(),
         }
     }
@@ -72,7 +72,7 @@ fn parse_document(text: &str) -> Result<Option<AccessRules>, ParseError> {
                     tokens.push(parse_token(name.get_ref(), entry)?);
                 }
             }
-            ("tokens", _) => return Err(ParseError::at(key, ENTRY_FORM)),
+            ("tokens", _) => return Err(ParseError::at(key, TOKEN_FORMAT_ERROR)),
             _ => {
                 let reason =
                     "unknown key: the file may contain only anonymous and [tokens.NAME] sections";
@@ -90,7 +90,7 @@ fn parse_document(text: &str) -> Result<Option<AccessRules>, ParseError> {
 fn parse_token(name: &str, entry: &Value<'_>) -> Result<Token, ParseError> {
     let fields = entry.get_ref().as_table();
     let (mut hash, mut scopes, mut expires) = (None, None, None);
-    for (key, value) in fields.ok_or_else(|| ParseError::at(entry, ENTRY_FORM))? {
+    for (key, value) in fields.ok_or_else(|| ParseError::at(entry, TOKEN_FORMAT_ERROR))? {
         match key.get_ref().as_ref() {
             "hash" => {
                 let reason =
@@ -126,13 +126,13 @@ fn parse_token(name: &str, entry: &Value<'_>) -> Result<Token, ParseError> {
 }
 
 fn parse_scopes(key: &str, list: &Value<'_>) -> Result<BTreeSet<Scope>, ParseError> {
-    let invalid = |place| {
+    let invalid = |spanned| {
         let names: Vec<_> = Scope::value_variants()
             .iter()
             .map(|scope| scope.name())
             .collect();
         ParseError::at(
-            place,
+            spanned,
             format!("{key} must be a list with values from {names:?}"),
         )
     };
@@ -169,10 +169,10 @@ fn unix_seconds(datetime: &Datetime) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::access::hash;
+    use crate::access::hash_token;
 
     #[test]
-    fn times() {
+    fn converts_dates_and_times_to_unix_seconds() {
         for (text, expected) in [
             ("2027-01-15", Some(1_799_971_200)),
             ("2027-01-15T08:00:00Z", Some(1_800_000_000)),
@@ -184,9 +184,9 @@ mod tests {
         }
     }
 
-    /// `TOKEN` stands wherever an operator could paste one.
+    /// `TOKEN_VAR` stands wherever an operator could paste one.
     #[test]
-    fn errors_lead_to_the_mistake_without_quoting_the_file() {
+    fn errors_name_the_line_without_quoting_the_file() {
         let token = format!("rlk_{}", "7c".repeat(32));
         for (text, expected) in [
             ("", "it has neither tokens nor anonymous"),
@@ -235,7 +235,7 @@ mod tests {
         ] {
             let file = text
                 .replace("TOKEN", &token)
-                .replace("HASH", &format!("hash = '{}'", hash("a")));
+                .replace("HASH", &format!("hash = '{}'", hash_token("a")));
             let error = AccessRules::parse(&file).unwrap_err();
             assert!(error.starts_with(expected), "{text}: {error}");
             assert!(!error.contains("7c") && !error.contains('\n'), "{error}");

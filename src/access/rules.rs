@@ -11,13 +11,13 @@ use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
 /// The name of a token is logged and replicated with each change.
-const LONGEST_NAME: usize = 64;
+const MAX_TOKEN_NAME_LEN: usize = 64;
 
 /// Longer tokens are unknown, and are not hashed.
-const LONGEST_TOKEN: usize = 512;
+const MAX_TOKEN_BYTES: usize = 512;
 
 /// The prefix of a hash in the file.
-const ALGORITHM: &str = "sha256:";
+const HASH_PREFIX: &str = "sha256:";
 
 /// What a request may do. Each endpoint needs one scope.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, clap::ValueEnum)]
@@ -41,16 +41,16 @@ pub(crate) struct Principal(Option<Arc<str>>);
 
 /// Why a request is denied.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Denied {
+pub(crate) enum AuthError {
     /// The request needs a token with this scope, and has no valid token.
-    Unauthorized(Scope, Invalid),
+    Unauthorized(Scope, InvalidToken),
     /// The request's token lacks this scope.
     Forbidden(Scope, Principal),
 }
 
 /// What is wrong with a token.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Invalid {
+pub(crate) enum InvalidToken {
     Missing,
     Unknown,
     Expired(Principal),
@@ -74,8 +74,8 @@ pub(super) struct Token {
 
 impl AccessRules {
     /// Whether clients without a token have this scope.
-    pub(crate) fn anonymous_may(&self, scope: Scope) -> bool {
-        includes(&self.anonymous, scope)
+    pub(crate) fn allows_anonymous(&self, scope: Scope) -> bool {
+        grants_scope(&self.anonymous, scope)
     }
 
     /// The names of the scopes that clients without a token have.
@@ -99,36 +99,39 @@ impl AccessRules {
         authorization: Option<&[u8]>,
         scope: Scope,
         now: i64,
-    ) -> Result<Principal, Denied> {
-        let found = authorization.and_then(bearer).map(|token| self.find(token));
+    ) -> Result<Principal, AuthError> {
+        let found = authorization
+            .and_then(bearer_token)
+            .map(|token| self.find_token(token));
         let invalid = match found {
             Some(Some(token)) if token.expires.is_none_or(|expires| now < expires) => {
                 let principal = Principal(Some(token.name.clone()));
-                return if includes(&token.scopes, scope) || self.anonymous_may(scope) {
+                return if grants_scope(&token.scopes, scope) || self.allows_anonymous(scope) {
                     Ok(principal)
                 } else {
-                    Err(Denied::Forbidden(scope, principal))
+                    Err(AuthError::Forbidden(scope, principal))
                 };
             }
-            Some(Some(token)) => Invalid::Expired(Principal(Some(token.name.clone()))),
-            Some(None) => Invalid::Unknown,
-            None => Invalid::Missing,
+            Some(Some(token)) => InvalidToken::Expired(Principal(Some(token.name.clone()))),
+            Some(None) => InvalidToken::Unknown,
+            None => InvalidToken::Missing,
         };
-        if self.anonymous_may(scope) {
+        if self.allows_anonymous(scope) {
             Ok(Principal::default())
         } else {
-            Err(Denied::Unauthorized(scope, invalid))
+            Err(AuthError::Unauthorized(scope, invalid))
         }
     }
 
     /// When the token in this header expires, in seconds since 1970, if it ever does.
-    pub(crate) fn expires(&self, authorization: Option<&[u8]>) -> Option<i64> {
-        self.find(authorization.and_then(bearer)?)?.expires
+    pub(crate) fn token_expiry(&self, authorization: Option<&[u8]>) -> Option<i64> {
+        self.find_token(authorization.and_then(bearer_token)?)?
+            .expires
     }
 
     /// Compares with every token in constant time, so that timing reveals nothing about their hashes.
-    fn find(&self, token: &[u8]) -> Option<&Token> {
-        if token.len() > LONGEST_TOKEN {
+    fn find_token(&self, token: &[u8]) -> Option<&Token> {
+        if token.len() > MAX_TOKEN_BYTES {
             return None;
         }
         let hash: [u8; 32] = Sha256::digest(token).into();
@@ -154,9 +157,9 @@ impl Token {
 /// Checks the name of a token.
 pub(crate) fn check_name(name: &str) -> Result<(), String> {
     let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
-    if name.is_empty() || name.len() > LONGEST_NAME || !name.chars().all(is_valid) {
+    if name.is_empty() || name.len() > MAX_TOKEN_NAME_LEN || !name.chars().all(is_valid) {
         return Err(format!(
-            "a name has up to {LONGEST_NAME} letters, digits, - and _"
+            "a name has up to {MAX_TOKEN_NAME_LEN} letters, digits, - and _"
         ));
     }
     match name {
@@ -166,8 +169,8 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
 }
 
 /// The hash of a token, as in the file.
-pub(crate) fn hash(token: &str) -> String {
-    format!("{ALGORITHM}{}", hex(&Sha256::digest(token)))
+pub(crate) fn hash_token(token: &str) -> String {
+    format!("{HASH_PREFIX}{}", hex(&Sha256::digest(token)))
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -177,7 +180,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 pub(super) fn parse_hash(text: &str) -> Option<[u8; 32]> {
-    let digits = text.strip_prefix(ALGORITHM)?;
+    let digits = text.strip_prefix(HASH_PREFIX)?;
     if digits.len() != 64 || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
         return None;
     }
@@ -188,12 +191,12 @@ pub(super) fn parse_hash(text: &str) -> Option<[u8; 32]> {
     Some(hash)
 }
 
-fn includes(scopes: &BTreeSet<Scope>, scope: Scope) -> bool {
+fn grants_scope(scopes: &BTreeSet<Scope>, scope: Scope) -> bool {
     scopes.contains(&scope) || scope == Scope::Nsqd && scopes.contains(&Scope::Read)
 }
 
 /// The token in an `Authorization` header; `None` if it has another scheme.
-fn bearer(header: &[u8]) -> Option<&[u8]> {
+fn bearer_token(header: &[u8]) -> Option<&[u8]> {
     let (scheme, token) = header.split_at_checked(b"Bearer ".len())?;
     scheme
         .eq_ignore_ascii_case(b"Bearer ")
@@ -228,27 +231,29 @@ impl Scope {
     }
 }
 
-impl Denied {
+impl AuthError {
     /// The value of `WWW-Authenticate` (RFC 6750).
     pub(crate) fn challenge(&self) -> String {
         let (scope, error) = match self {
-            Denied::Unauthorized(scope, Invalid::Missing) => (scope, ""),
-            Denied::Unauthorized(scope, _) => (scope, ", error=\"invalid_token\""),
-            Denied::Forbidden(scope, _) => (scope, ", error=\"insufficient_scope\""),
+            AuthError::Unauthorized(scope, InvalidToken::Missing) => (scope, ""),
+            AuthError::Unauthorized(scope, _) => (scope, ", error=\"invalid_token\""),
+            AuthError::Forbidden(scope, _) => (scope, ", error=\"insufficient_scope\""),
         };
         let scope = scope.name();
         format!("Bearer realm=\"raftlookupd\", scope=\"{scope}\"{error}")
     }
 }
 
-impl fmt::Display for Denied {
+impl fmt::Display for AuthError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Denied::Unauthorized(scope, invalid) => {
+            AuthError::Unauthorized(scope, invalid) => {
                 match invalid {
-                    Invalid::Missing => {}
-                    Invalid::Unknown => f.write_str("the token is not known to this member; ")?,
-                    Invalid::Expired(name) => write!(f, "the token {name} has expired; ")?,
+                    InvalidToken::Missing => {}
+                    InvalidToken::Unknown => {
+                        f.write_str("the token is not known to this member; ")?
+                    }
+                    InvalidToken::Expired(name) => write!(f, "the token {name} has expired; ")?,
                 }
                 write!(
                     f,
@@ -256,7 +261,7 @@ impl fmt::Display for Denied {
                     scope.name()
                 )
             }
-            Denied::Forbidden(scope, name) => {
+            AuthError::Forbidden(scope, name) => {
                 write!(
                     f,
                     "the token {name} does not have the scope {}",
@@ -275,13 +280,13 @@ mod tests {
     const NOW: i64 = 1_800_000_000;
 
     fn file(anonymous: &str, scopes: &str, rest: &str) -> String {
-        let hash = hash(SECRET);
+        let hash = hash_token(SECRET);
         format!(
             "anonymous = {anonymous}\n[tokens.ci]\nhash = \"{hash}\"\nscopes = {scopes}\n{rest}"
         )
     }
 
-    fn asked(rules: &AccessRules, header: &str, scope: Scope) -> String {
+    fn authorize_to_string(rules: &AccessRules, header: &str, scope: Scope) -> String {
         let header = Some(header.as_bytes()).filter(|header| !header.is_empty());
         match rules.authorize(header, scope, NOW) {
             Ok(principal) => principal.to_string(),
@@ -290,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn decisions() {
+    fn authorizes_by_token_scope_and_expiry() {
         let right = &format!("Bearer {SECRET}");
         let wrong = "Bearer rlk_5cb7";
         let needed = "this request requires a token with the scope write";
@@ -314,13 +319,13 @@ mod tests {
             (r#"["write"]"#, r#"["read"]"#, "", "", "anonymous"),
         ] {
             let rules = AccessRules::parse(&file(anonymous, scopes, rest)).unwrap();
-            let found = asked(&rules, header, Scope::Write);
+            let found = authorize_to_string(&rules, header, Scope::Write);
             assert_eq!(found, expected, "{anonymous} {scopes} {rest} {header:?}");
         }
     }
 
     #[test]
-    fn nsqds_need_less_than_readers() {
+    fn read_scope_includes_nsqd_scope() {
         for (anonymous, channels, lookup) in [
             ("[]", false, false),
             (r#"["nsqd"]"#, true, false),
@@ -328,18 +333,18 @@ mod tests {
             (r#"["write", "cluster", "debug"]"#, false, false),
         ] {
             let rules = AccessRules::parse(&file(anonymous, "[]", "")).unwrap();
-            assert_eq!(rules.anonymous_may(Scope::Nsqd), channels, "{anonymous}");
-            assert_eq!(rules.anonymous_may(Scope::Read), lookup, "{anonymous}");
+            assert_eq!(rules.allows_anonymous(Scope::Nsqd), channels, "{anonymous}");
+            assert_eq!(rules.allows_anonymous(Scope::Read), lookup, "{anonymous}");
         }
     }
 
     #[test]
-    fn endless_tokens_are_unknown() {
-        let long = "x".repeat(LONGEST_TOKEN + 1);
-        let hash = hash(&long);
+    fn tokens_over_the_limit_are_unknown() {
+        let long = "x".repeat(MAX_TOKEN_BYTES + 1);
+        let hash = hash_token(&long);
         let text = format!("[tokens.ci]\nhash = \"{hash}\"\nscopes = [\"read\"]");
         let rules = AccessRules::parse(&text).unwrap();
-        let found = asked(&rules, &format!("Bearer {long}"), Scope::Read);
+        let found = authorize_to_string(&rules, &format!("Bearer {long}"), Scope::Read);
         assert!(found.starts_with("the token is not known"), "{found}");
     }
 }

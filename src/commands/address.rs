@@ -19,17 +19,17 @@ impl Address {
     pub(super) fn parse(text: &str) -> Result<Address, String> {
         // As in "host1:4161, host2:4161".
         let text = text.trim();
-        let right = || "must be http://host:port".to_string();
+        let invalid = || "must be http://host:port".to_string();
         let (is_https, rest) = match text.strip_prefix("https://") {
             Some(rest) => (true, rest),
             None => (false, text.strip_prefix("http://").unwrap_or(text)),
         };
         let host_port = rest.strip_suffix('/').unwrap_or(rest);
-        check_host_port(host_port).map_err(|_| right())?;
-        let authority: Authority = host_port.parse().map_err(|_| right())?;
+        check_host_port(host_port).map_err(|_| invalid())?;
+        let authority: Authority = host_port.parse().map_err(|_| invalid())?;
         // An authority may also contain a user name.
         if authority.as_str().contains('@') {
-            Err(right())
+            Err(invalid())
         } else {
             Ok(Address {
                 is_https,
@@ -39,14 +39,14 @@ impl Address {
     }
 
     /// Returns the URL of a request, with percent-encoded query parameters.
-    pub(super) fn url(&self, path: &str, arguments: &[(&str, &str)]) -> String {
+    pub(super) fn url(&self, path: &str, params: &[(&str, &str)]) -> String {
         let url = format!("{self}{path}");
-        if arguments.is_empty() {
+        if params.is_empty() {
             return url;
         }
-        let beginning = url.len() + 1;
-        let mut url = Serializer::for_suffix(url + "?", beginning);
-        url.extend_pairs(arguments).finish()
+        let query_start = url.len() + 1;
+        let mut url = Serializer::for_suffix(url + "?", query_start);
+        url.extend_pairs(params).finish()
     }
 
     /// The address without its scheme.
@@ -85,7 +85,7 @@ mod tests {
     use crate::config::join_host_port;
 
     #[test]
-    fn addresses() {
+    fn addresses_are_parsed_and_normalized() {
         for (text, shown) in [
             ("http://old:4161", "http://old:4161"),
             ("http://old:4161/", "http://old:4161"),
@@ -112,8 +112,8 @@ mod tests {
             "http://old#x:4161",
             "http://o ld:4161",
         ] {
-            let said = Address::parse(text).unwrap_err();
-            assert_eq!(said, "must be http://host:port", "{text}");
+            let message = Address::parse(text).unwrap_err();
+            assert_eq!(message, "must be http://host:port", "{text}");
         }
     }
 
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_are_escaped() {
+    fn query_parameters_are_percent_encoded() {
         let address = Address::parse("http://old:4161").unwrap();
         assert_eq!(address.url("/ping", &[]), "http://old:4161/ping");
         let url = address.url("/channels", &[("topic", "a#ephemeral"), ("x", "1&y=2 ")]);
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_addresses() {
+    fn comparison_ignores_case_and_the_default_scheme() {
         let same = |one: &str, other: &str| {
             let [one, other] = [one, other].map(|text| Address::parse(text).unwrap());
             one == other

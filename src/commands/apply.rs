@@ -16,15 +16,15 @@ use raftlookupd_raft::storage::registry::values::Listed;
 use serde_json::{Value, json};
 
 use crate::api::{PinnedName, PinnedNames};
-use crate::commands::endpoints::{ClusterClient, Target, parse};
-use crate::commands::http_client::each;
-use crate::commands::output::{note, print};
+use crate::commands::endpoints::{ClientArgs, ClusterClient, parse_response};
+use crate::commands::http_client::for_each_concurrent;
+use crate::commands::output::{print_note, print_result};
 use crate::commands::retry::{RETRY_TIMEOUT, retry};
-use crate::durations::parse_long_duration;
-use crate::error::{Failed, FailureKind};
+use crate::durations::parse_duration_with_days;
+use crate::error::{CliError, FailureKind};
 use crate::user_file::read_up_to;
 use file::Declaration;
-pub(super) use file::write;
+pub(super) use file::format_declaration;
 
 /// The size limit of a file. It has room for about a million names, and parsing takes up to thirty times as much memory.
 const MAX_FILE_MIB: u64 = 16;
@@ -50,7 +50,7 @@ Examples:
 Exit status: 0 everything is declared, 2 the file or a flag is invalid, 3 no endpoint responds, 4 there is
 no quorum, 1 another failure. You can safely run the command again."
 )]
-pub(super) struct Apply {
+pub(super) struct ApplyCommand {
     /// The file to apply, or - for standard input
     file: PathBuf,
     /// Print what would change, without changing anything
@@ -62,15 +62,15 @@ pub(super) struct Apply {
     prune: bool,
     /// Retry until there is a quorum, for up to this duration (10 minutes if none is given)
     #[arg(long, value_name = "DURATION", num_args = 0..=1, require_equals = true,
-        default_missing_value = "10m", value_parser = parse_long_duration)]
+        default_missing_value = "10m", value_parser = parse_duration_with_days)]
     wait: Option<Duration>,
     #[command(flatten)]
-    target: Target,
+    client_args: ClientArgs,
 }
 
 /// The changes that make the cluster match a file.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Difference {
+struct SetDiff {
     missing: Vec<Listed>,
     /// The names that the set still has, but the file no longer declares.
     surplus: Vec<Listed>,
@@ -78,9 +78,9 @@ struct Difference {
 }
 
 /// Compares a file with the pins of its set.
-fn compare(declared: &BTreeSet<Listed>, pinned: Vec<PinnedName>) -> Difference {
-    let mut difference = Difference::default();
-    let mut known = BTreeSet::new();
+fn compare(declared: &BTreeSet<Listed>, pinned: Vec<PinnedName>) -> SetDiff {
+    let mut difference = SetDiff::default();
+    let mut present = BTreeSet::new();
     for PinnedName {
         topic,
         channel,
@@ -93,30 +93,30 @@ fn compare(declared: &BTreeSet<Listed>, pinned: Vec<PinnedName>) -> Difference {
             difference.surplus.push(name);
         } else if listed {
             // A declared name that is not listed was deleted since, and counts as missing.
-            known.insert(name);
+            present.insert(name);
         }
     }
-    difference.unchanged = known.len();
-    difference.missing = declared.difference(&known).cloned().collect();
+    difference.unchanged = present.len();
+    difference.missing = declared.difference(&present).cloned().collect();
     difference
 }
 
 /// Reads the file, and declares the missing names. After a failure, the names that were already declared are kept.
-pub(super) async fn run(apply: Apply) -> Result<(), Failed> {
-    let Declaration { set, names } = read(&apply.file)?;
-    let client = Rc::new(apply.target.client()?);
-    let patience = apply.wait.unwrap_or_default();
+pub(super) async fn run(apply: ApplyCommand) -> Result<(), CliError> {
+    let Declaration { set, names } = read_declaration(&apply.file)?;
+    let client = Rc::new(apply.client_args.client()?);
+    let retry_timeout = apply.wait.unwrap_or_default();
     // A stale response could suggest that nothing is left to do.
-    let arguments = [("set", &*set), ("consistency", "linearizable")];
-    let read = async || client.read("/pinned", &arguments).await;
+    let params = [("set", &*set), ("consistency", "linearizable")];
+    let read = async || client.get_with_params("/pinned", &params).await;
     let pinned = match read().await {
-        Err(failed) if failed.kind.is_retryable() && !patience.is_zero() => {
-            note(&format!("waiting for the cluster: {}", failed.reason));
-            retry(patience, read).await?
+        Err(error) if error.kind.is_retryable() && !retry_timeout.is_zero() => {
+            print_note(&format!("waiting for the cluster: {}", error.reason));
+            retry(retry_timeout, read).await?
         }
         pinned => pinned?,
     };
-    let pinned: PinnedNames = parse(&pinned)?;
+    let pinned: PinnedNames = parse_response(&pinned)?;
     let mut difference = compare(&names, pinned.pinned);
     let kept = if apply.prune {
         Vec::new()
@@ -124,33 +124,33 @@ pub(super) async fn run(apply: Apply) -> Result<(), Failed> {
         std::mem::take(&mut difference.surplus)
     };
     if !apply.dry_run {
-        let patience = patience.max(RETRY_TIMEOUT);
-        change(&client, patience, &set, true, &difference.missing).await?;
-        change(&client, patience, &set, false, &difference.surplus).await?;
+        let retry_timeout = retry_timeout.max(RETRY_TIMEOUT);
+        declare_or_withdraw(&client, retry_timeout, &set, true, &difference.missing).await?;
+        declare_or_withdraw(&client, retry_timeout, &set, false, &difference.surplus).await?;
     }
-    let answer = json!({
+    let json_result = json!({
         "set": set,
         "dry_run": apply.dry_run,
-        "declared": objects(&difference.missing),
-        "withdrawn": objects(&difference.surplus),
-        "no_longer_declared": objects(&kept),
+        "declared": names_to_json(&difference.missing),
+        "withdrawn": names_to_json(&difference.surplus),
+        "no_longer_declared": names_to_json(&kept),
         "unchanged": difference.unchanged,
     });
-    print(
-        apply.target.output,
-        &answer,
-        &difference.text(apply.dry_run),
+    print_result(
+        apply.client_args.output,
+        &json_result,
+        &difference.to_text(apply.dry_run),
     )?;
     if !kept.is_empty() {
         let (count, set) = (kept.len(), &set);
-        note(&format!(
+        print_note(&format!(
             "the set {set} also keeps {count} names that are not in the file; --prune withdraws them"
         ));
     }
     Ok(())
 }
 
-fn read(path: &Path) -> Result<Declaration, Failed> {
+fn read_declaration(path: &Path) -> Result<Declaration, CliError> {
     let opened: io::Result<Box<dyn Read>> = match path.to_str() {
         Some("-") => Ok(Box::new(io::stdin())),
         _ => File::open(path).map(|file| Box::new(file) as Box<dyn Read>),
@@ -158,59 +158,63 @@ fn read(path: &Path) -> Result<Declaration, Failed> {
     let shown = path.display();
     let read = opened.and_then(|file| read_up_to(file, MAX_FILE_MIB));
     let content = read.map_err(|error| {
-        Failed::new(FailureKind::Usage, format!("cannot read {shown}: {error}"))
+        CliError::new(FailureKind::Usage, format!("cannot read {shown}: {error}"))
     })?;
-    Declaration::read(&content).map_err(|mistakes| {
-        let (last, others) = mistakes
+    Declaration::parse(&content).map_err(|errors| {
+        let (last, others) = errors
             .split_last()
             .map_or(("", &[][..]), |(last, others)| (last, others));
-        for mistake in others {
-            note(&format!("{shown}: {mistake}"));
+        for message in others {
+            print_note(&format!("{shown}: {message}"));
         }
-        Failed::new(FailureKind::Usage, format!("{shown}: {last}"))
+        CliError::new(FailureKind::Usage, format!("{shown}: {last}"))
     })
 }
 
 /// Declares names, or withdraws them.
-async fn change(
+async fn declare_or_withdraw(
     client: &Rc<ClusterClient>,
-    patience: Duration,
+    retry_timeout: Duration,
     set: &str,
-    declared: bool,
+    is_declaring: bool,
     names: &[Listed],
-) -> Result<(), Failed> {
+) -> Result<(), CliError> {
     let mut done = 0;
     let work = |(topic, channel): Listed| {
         let (client, set) = (client.clone(), set.to_string());
         async move {
-            let path = if declared { "/declare" } else { "/withdraw" };
-            let mut arguments = vec![("set", &*set), ("topic", &*topic)];
-            arguments.extend(channel.as_deref().map(|channel| ("channel", channel)));
-            retry(patience, async || {
-                client.post_idempotent(path, &arguments).await
+            let path = if is_declaring {
+                "/declare"
+            } else {
+                "/withdraw"
+            };
+            let mut params = vec![("set", &*set), ("topic", &*topic)];
+            params.extend(channel.as_deref().map(|channel| ("channel", channel)));
+            retry(retry_timeout, async || {
+                client.post_idempotent(path, &params).await
             })
             .await
         }
     };
-    let counted = |_| {
+    let count = |_| {
         done += 1;
         Ok(())
     };
-    let changed = each(names.iter().cloned(), work, counted).await;
-    changed.map_err(|failed: Failed| {
-        let (total, reason) = (names.len(), failed.reason);
+    let changed = for_each_concurrent(names.iter().cloned(), work, count).await;
+    changed.map_err(|error: CliError| {
+        let (total, reason) = (names.len(), error.reason);
         let reason = format!("{reason}; {done} of {total} names are done, run the command again");
-        Failed { reason, ..failed }
+        CliError { reason, ..error }
     })
 }
 
-fn objects(names: &[Listed]) -> Vec<Value> {
+fn names_to_json(names: &[Listed]) -> Vec<Value> {
     let object = |(topic, channel): &Listed| json!({ "topic": topic, "channel": channel });
     names.iter().map(object).collect()
 }
 
-impl Difference {
-    fn text(&self, dry_run: bool) -> String {
+impl SetDiff {
+    fn to_text(&self, dry_run: bool) -> String {
         let line = |sign: char| {
             move |(topic, channel): &Listed| match channel {
                 None => format!("{sign} topic {topic}\n"),
@@ -232,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_missing_or_surplus() {
+    fn missing_and_surplus_names_are_found() {
         let name =
             |topic: &str, channel: Option<&str>| (topic.to_string(), channel.map(String::from));
         let pinned = |(topic, channel): Listed, listed| PinnedName {
@@ -254,7 +258,7 @@ mod tests {
         );
         assert_eq!(difference.surplus, [name("b", None)]);
         assert_eq!(
-            difference.text(true),
+            difference.to_text(true),
             "+ channel b/x\n+ channel b/y\n- topic b\nwould be declared: 2, withdrawn: 1, unchanged: 1\n"
         );
     }

@@ -17,64 +17,67 @@ use raftlookupd_raft::storage::backup::Backup;
 use raftlookupd_raft::storage::disk::fs::NewFile;
 
 use crate::commands::address::Address;
-use crate::commands::credentials::{Https, authorization};
-use crate::commands::endpoints::{AnswerStream, ClusterClient, OWN_ENDPOINTS};
-use crate::commands::output::{Output, print_text, registry_size};
-use crate::commands::recover::give_to_owner;
-use crate::config::{InitialCluster, parse_initial_cluster, parse_name};
-use crate::error::{Error, Failed, FailureKind};
+use crate::commands::credentials::{TlsArgs, authorization};
+use crate::commands::endpoints::{ClusterClient, DEFAULT_ENDPOINTS, ResponseStream};
+use crate::commands::output::{OutputFormat, format_registry_size, print_text};
+use crate::commands::recover::chown_to_owner;
+use crate::config::{InitialCluster, parse_initial_cluster, parse_member_name};
+use crate::error::{CliError, Error, FailureKind};
 
 /// The file name that means standard input or output.
-const STANDARD: &str = "-";
+const STDIO_PATH: &str = "-";
 
 /// Runs `raftlookupd backup`.
-pub(super) async fn run(command: BackupCommand) -> Result<(), Failed> {
-    match command.verb {
-        Some(Verb::Inspect { file, output }) => describe::inspect(&file, output),
-        Some(Verb::Verify { file }) => describe::verify(&file),
-        Some(Verb::Export { file }) => describe::export(&file),
-        None => take(command.take).await,
+pub(super) async fn run(command: BackupCommand) -> Result<(), CliError> {
+    match command.subcommand {
+        Some(BackupSubcommand::Inspect { file, output }) => describe::inspect(&file, output),
+        Some(BackupSubcommand::Verify { file }) => describe::verify(&file),
+        Some(BackupSubcommand::Export { file }) => describe::export(&file),
+        None => take_backup(command.args).await,
     }
 }
 
 /// Opens a file, or standard input, as a backup.
-fn open(file: &Path) -> Result<Backup<Box<dyn Read>>, Failed> {
+fn open(file: &Path) -> Result<Backup<Box<dyn Read>>, CliError> {
     let opened = || -> raftlookupd_raft::storage::Result<_> {
-        let input: Box<dyn Read> = if file == Path::new(STANDARD) {
+        let input: Box<dyn Read> = if file == Path::new(STDIO_PATH) {
             Box::new(std::io::stdin().lock())
         } else {
             Box::new(File::open(file).map_err(StorageError::io("open", file))?)
         };
         Backup::open(input, file)
     };
-    opened().map_err(unusable)
+    opened().map_err(storage_error)
 }
 
-fn unusable(error: StorageError) -> Failed {
+fn storage_error(error: StorageError) -> CliError {
     raftlookupd_raft::Error::from(error).into()
 }
 
 /// Creates the data path, and prints what to do next.
-pub(super) async fn run_restore(command: Restore) -> Result<(), Failed> {
+pub(super) async fn run_restore(command: RestoreCommand) -> Result<(), CliError> {
     let name = command
         .name
         .clone()
         .unwrap_or_else(|| gethostname::gethostname().to_string_lossy().into_owned());
     // A single member records its address at its first start.
-    let alone = || [(name.clone(), String::new())].into();
+    let single_member = || [(name.clone(), String::new())].into();
     let plan = Plan {
         data_path: command.data_path.clone(),
-        members: command.initial_cluster.clone().unwrap_or_else(alone),
+        members: command
+            .initial_cluster
+            .clone()
+            .unwrap_or_else(single_member),
         name,
         token: command.token.clone(),
     };
     let backup = open(&command.file)?;
     let restored = restore(backup, &plan);
-    give_to_owner(&plan.data_path);
-    print_text(&described(&plan, &restored?))
+    chown_to_owner(&plan.data_path);
+    print_text(&describe_restore(&plan, &restored?))
 }
 
-fn described(plan: &Plan, restored: &Restored) -> String {
+fn describe_restore(plan: &Plan, restored: &Restored) -> String {
     let Restored {
         cluster,
         id,
@@ -93,7 +96,7 @@ fn described(plan: &Plan, restored: &Restored) -> String {
          at entry {index}. {next}\n",
         plan.data_path.display(),
         plan.name,
-        registry_size(totals.topics, totals.channels, totals.producers),
+        format_registry_size(totals.topics, totals.channels, totals.producers),
     )
 }
 
@@ -111,27 +114,27 @@ Exit status: 0 success, 1 failure (no file is left behind), 2 invalid flags, 3 n
 )]
 pub(super) struct BackupCommand {
     #[command(subcommand)]
-    pub(super) verb: Option<Verb>,
+    pub(super) subcommand: Option<BackupSubcommand>,
     #[command(flatten)]
-    pub(super) take: Take,
+    pub(super) args: BackupArgs,
 }
 
 /// The flags of a backup.
 #[derive(Debug, Args)]
-pub(super) struct Take {
+pub(super) struct BackupArgs {
     /// The file to write, or - for standard output
     #[arg(required = true)]
     pub(super) file: Option<PathBuf>,
     /// Comma-separated HTTP addresses of members; the first member that responds and has a quorum is used. Set
     /// RAFTLOOKUPD_ENDPOINTS to change the default
     #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',',
-        value_parser = Address::parse, default_value = OWN_ENDPOINTS.as_str())]
+        value_parser = Address::parse, default_value = DEFAULT_ENDPOINTS.as_str())]
     pub(super) endpoints: Vec<Address>,
     /// File containing an access token, if the cluster requires one [default: the token in RAFTLOOKUPD_TOKEN]
     #[arg(long, value_name = "FILE")]
     pub(super) token_file: Option<PathBuf>,
     #[command(flatten)]
-    pub(super) https: Https,
+    pub(super) tls_args: TlsArgs,
     /// Back up one member's local state without a quorum; recent changes may be missing
     #[arg(long)]
     pub(super) stale: bool,
@@ -139,14 +142,14 @@ pub(super) struct Take {
 
 /// The subcommands of `raftlookupd backup`.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
-pub(super) enum Verb {
+pub(super) enum BackupSubcommand {
     /// Shows the origin and contents of a backup
     Inspect {
         /// The backup file, or - for standard input
         file: PathBuf,
         /// Output format
-        #[arg(long, value_enum, default_value_t = Output::Table)]
-        output: Output,
+        #[arg(long, value_enum, default_value_t = OutputFormat::Table)]
+        output: OutputFormat,
     },
     /// Checks that a backup is complete and can be restored
     Verify {
@@ -174,14 +177,14 @@ pub(super) enum Verb {
 Exit status: 0 success, 1 failure, 2 invalid flags, 74 the backup cannot be used, or the data path cannot
 be written."
 )]
-pub(super) struct Restore {
+pub(super) struct RestoreCommand {
     /// The backup file, or - for standard input
     pub(super) file: PathBuf,
     /// The member's data path; must be empty or missing
     #[arg(long, value_name = "DIR")]
     pub(super) data_path: PathBuf,
     /// The member's name [default: the hostname]
-    #[arg(long, value_parser = parse_name)]
+    #[arg(long, value_parser = parse_member_name)]
     pub(super) name: Option<String>,
     /// Members of the new cluster as name=host:port,..., with their peer ports [default: a cluster
     /// of one]
@@ -193,9 +196,9 @@ pub(super) struct Restore {
     pub(super) token: String,
 }
 
-impl Restore {
+impl RestoreCommand {
     /// Checks that the member is one of the new cluster.
-    pub(super) fn check(&self) -> Result<(), Error> {
+    pub(super) fn validate(&self) -> Result<(), Error> {
         match (&self.name, &self.initial_cluster) {
             (Some(name), Some(members)) if !members.contains_key(name) => {
                 let names: Vec<&str> = members.keys().map(String::as_str).collect();
@@ -210,38 +213,38 @@ impl Restore {
 }
 
 /// Interval between progress lines, and between updates on a terminal.
-const INTERVAL: Duration = Duration::from_secs(5);
-const TERMINAL_INTERVAL: Duration = Duration::from_millis(200);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+const TERMINAL_PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Takes a backup.
-async fn take(take: Take) -> Result<(), Failed> {
-    let Some(file) = take.file else {
-        return Err(Failed::new(
+async fn take_backup(args: BackupArgs) -> Result<(), CliError> {
+    let Some(file) = args.file else {
+        return Err(CliError::new(
             FailureKind::Usage,
             "specify a file for the backup",
         ));
     };
     // Fail before sending a request to the cluster.
     let destination = Destination::open(&file)?;
-    let token = authorization(take.token_file.as_deref())?;
-    let client = ClusterClient::new(take.endpoints, &take.https, token)?;
-    let consistency = if take.stale { "stale" } else { "linearizable" };
-    let arguments = [("consistency", consistency)];
+    let token = authorization(args.token_file.as_deref())?;
+    let client = ClusterClient::new(args.endpoints, &args.tls_args, token)?;
+    let consistency = if args.stale { "stale" } else { "linearizable" };
+    let params = [("consistency", consistency)];
     let stream = client
-        .stream("/cluster/backup", &arguments)
+        .stream("/cluster/backup", &params)
         .await
-        .map_err(|failed| explain(failed, take.stale))?;
+        .map_err(|error| add_stale_hint(error, args.stale))?;
     match destination {
-        Destination::Standard => {
+        Destination::Stdout => {
             let mut out = io::stdout().lock();
-            copy(stream, &mut out, "standard output").await?;
+            copy_stream(stream, &mut out, "standard output").await?;
             Ok(())
         }
-        Destination::Existing(mut out) => {
-            copy(stream, &mut out, &file.display().to_string()).await?;
+        Destination::SpecialFile(mut out) => {
+            copy_stream(stream, &mut out, &file.display().to_string()).await?;
             Ok(())
         }
-        Destination::New(new) => to_file(stream, new, &file).await,
+        Destination::RegularFile(new_file) => save_to_file(stream, new_file, &file).await,
     }
 }
 
@@ -249,133 +252,141 @@ async fn take(take: Take) -> Result<(), Failed> {
 #[derive(Debug)]
 enum Destination {
     /// Standard output.
-    Standard,
+    Stdout,
     /// A device or a pipe, which must not be replaced by a file. Replacing /dev/null would break the system.
-    Existing(File),
+    SpecialFile(File),
     /// A file that appears when it is complete.
-    New(NewFile),
+    RegularFile(NewFile),
 }
 
 impl Destination {
-    fn open(file: &Path) -> Result<Destination, Failed> {
-        let is_shown = |out: &dyn IsTerminal| {
+    fn open(file: &Path) -> Result<Destination, CliError> {
+        let reject_terminal = |out: &dyn IsTerminal| {
             if out.is_terminal() {
                 let text = "standard output is a terminal: specify a file, or redirect the output";
-                Err(Failed::new(FailureKind::Usage, text))
+                Err(CliError::new(FailureKind::Usage, text))
             } else {
                 Ok(())
             }
         };
-        if file == Path::new(STANDARD) {
-            is_shown(&io::stdout())?;
-            return Ok(Destination::Standard);
+        if file == Path::new(STDIO_PATH) {
+            reject_terminal(&io::stdout())?;
+            return Ok(Destination::Stdout);
         }
-        let found = std::fs::metadata(file).ok();
-        if found.is_some_and(|found| !found.is_file()) {
+        let metadata = std::fs::metadata(file).ok();
+        if metadata.is_some_and(|metadata| !metadata.is_file()) {
             let opened = File::options()
                 .write(true)
                 .open(file)
-                .map_err(|error| unusable(StorageError::io("write", file)(error)))?;
-            is_shown(&opened)?;
-            return Ok(Destination::Existing(opened));
+                .map_err(|error| storage_error(StorageError::io("write", file)(error)))?;
+            reject_terminal(&opened)?;
+            return Ok(Destination::SpecialFile(opened));
         }
         // Keep a symbolic link, and replace its target.
         let real = std::fs::canonicalize(file).unwrap_or_else(|_| PathBuf::from(file));
         NewFile::create(&real)
-            .map(Destination::New)
-            .map_err(unusable)
+            .map(Destination::RegularFile)
+            .map_err(storage_error)
     }
 }
 
-async fn to_file(stream: AnswerStream, mut new: NewFile, path: &Path) -> Result<(), Failed> {
-    let shown = path.display().to_string();
-    copy(stream, &mut new, &shown).await?;
-    new.sync().map_err(unusable)?;
+async fn save_to_file(
+    stream: ResponseStream,
+    mut new_file: NewFile,
+    path: &Path,
+) -> Result<(), CliError> {
+    let display_name = path.display().to_string();
+    copy_stream(stream, &mut new_file, &display_name).await?;
+    new_file.sync().map_err(storage_error)?;
     // Check the file on disk, not the received data.
     let checked = || {
-        let unfinished = new.unfinished();
+        let unfinished = new_file.unfinished();
         let written = File::open(unfinished).map_err(StorageError::io("open", unfinished))?;
         let backup = Backup::open(written, path)?;
-        let line = describe::line(&backup);
+        let line = describe::summary_line(&backup);
         backup.check()?;
         Ok(line)
     };
-    let line = checked().map_err(unusable)?;
-    new.finish().map_err(unusable)?;
-    print_text(&format!("{shown}: {line}\n"))
+    let line = checked().map_err(storage_error)?;
+    new_file.finish().map_err(storage_error)?;
+    print_text(&format!("{display_name}: {line}\n"))
 }
 
 /// Copies a stream, and returns its length.
-async fn copy(mut stream: AnswerStream, out: &mut impl Write, shown: &str) -> Result<u64, Failed> {
-    let total = stream.length();
+async fn copy_stream(
+    mut stream: ResponseStream,
+    out: &mut impl Write,
+    display_name: &str,
+) -> Result<u64, CliError> {
+    let total = stream.content_length();
     let mut progress = Progress::new(total);
     let mut done = 0;
     loop {
         let of = total.map_or_else(String::new, |total| format!(" of {total}"));
-        let piece = stream.next().await.map_err(|reason| {
+        let chunk = stream.next_chunk().await.map_err(|reason| {
             let reason = format!("the backup was interrupted after {done}{of} bytes: {reason}");
-            Failed::new(FailureKind::Failed, reason)
+            CliError::new(FailureKind::Other, reason)
         })?;
-        let Some(piece) = piece else {
+        let Some(chunk) = chunk else {
             break;
         };
-        out.write_all(&piece).map_err(|error| {
-            let reason = format!("cannot write the backup to {shown}: {error}");
-            Failed::new(FailureKind::Failed, reason)
+        out.write_all(&chunk).map_err(|error| {
+            let reason = format!("cannot write the backup to {display_name}: {error}");
+            CliError::new(FailureKind::Other, reason)
         })?;
-        done += piece.len() as u64;
+        done += chunk.len() as u64;
         progress.show(done);
     }
     out.flush()
-        .map_err(|error| Failed::new(FailureKind::Failed, error.to_string()))?;
-    progress.end();
+        .map_err(|error| CliError::new(FailureKind::Other, error.to_string()))?;
+    progress.finish();
     Ok(done)
 }
 
 /// Adds a hint about `--stale` if there is no quorum.
-fn explain(failed: Failed, stale: bool) -> Failed {
-    match (failed.kind, stale) {
-        (FailureKind::NoQuorum, false) => Failed::new(
+fn add_stale_hint(error: CliError, stale: bool) -> CliError {
+    match (error.kind, stale) {
+        (FailureKind::NoQuorum, false) => CliError::new(
             FailureKind::NoQuorum,
             "there is no leader with a quorum; --stale backs up the member's own state, which may \
              miss recent changes",
         ),
-        _ => failed,
+        _ => error,
     }
 }
 
 /// Shows progress on standard error.
 struct Progress {
     total: Option<u64>,
-    terminal: bool,
-    shown: Instant,
-    any: bool,
+    is_terminal: bool,
+    last_shown: Instant,
+    has_shown: bool,
 }
 
 impl Progress {
     fn new(total: Option<u64>) -> Progress {
         Progress {
             total,
-            terminal: io::stderr().is_terminal(),
-            shown: Instant::now(),
-            any: false,
+            is_terminal: io::stderr().is_terminal(),
+            last_shown: Instant::now(),
+            has_shown: false,
         }
     }
 
     fn show(&mut self, done: u64) {
-        let interval = if self.terminal {
-            TERMINAL_INTERVAL
+        let interval = if self.is_terminal {
+            TERMINAL_PROGRESS_INTERVAL
         } else {
-            INTERVAL
+            PROGRESS_INTERVAL
         };
-        if self.shown.elapsed() < interval {
+        if self.last_shown.elapsed() < interval {
             return;
         }
-        (self.shown, self.any) = (Instant::now(), true);
-        let text = text(done, self.total);
+        (self.last_shown, self.has_shown) = (Instant::now(), true);
+        let text = format_progress(done, self.total);
         let mut err = io::stderr();
         // Failing to show progress is not an error.
-        let _ = if self.terminal {
+        let _ = if self.is_terminal {
             write!(err, "\r{text}")
         } else {
             writeln!(err, "{text}")
@@ -383,14 +394,14 @@ impl Progress {
     }
 
     /// Ends the line on a terminal.
-    fn end(&self) {
-        if self.terminal && self.any {
+    fn finish(&self) {
+        if self.is_terminal && self.has_shown {
             let _ = writeln!(io::stderr());
         }
     }
 }
 
-fn text(done: u64, total: Option<u64>) -> String {
+fn format_progress(done: u64, total: Option<u64>) -> String {
     let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
     match total.filter(|total| *total > 0) {
         Some(total) => format!(
@@ -406,33 +417,36 @@ fn text(done: u64, total: Option<u64>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::{Tree, parsed};
+    use crate::commands::{Command, parse_line};
 
-    fn backup(line: &str) -> Result<BackupCommand, Error> {
-        match parsed(&format!("backup {line}"))? {
-            Tree::Backup(command) => Ok(command),
+    fn parse_backup(line: &str) -> Result<BackupCommand, Error> {
+        match parse_line(&format!("backup {line}"))? {
+            Command::Backup(command) => Ok(command),
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
-    fn the_first_word_is_a_file_or_a_verb() {
-        let taken = backup("a.backup --stale --endpoints h1:1,h2:2").unwrap();
-        assert!(taken.verb.is_none() && taken.take.stale);
-        assert_eq!(taken.take.file, Some("a.backup".into()));
-        assert_eq!(taken.take.endpoints.len(), 2);
-        assert_eq!(backup("-").unwrap().take.file, Some("-".into()));
-        let inspect = backup("inspect a.backup --output json").unwrap();
-        let (file, output) = ("a.backup".into(), Output::Json);
-        assert_eq!(inspect.verb, Some(Verb::Inspect { file, output }));
+    fn the_first_argument_is_a_file_or_a_subcommand() {
+        let command = parse_backup("a.backup --stale --endpoints h1:1,h2:2").unwrap();
+        assert!(command.subcommand.is_none() && command.args.stale);
+        assert_eq!(command.args.file, Some("a.backup".into()));
+        assert_eq!(command.args.endpoints.len(), 2);
+        assert_eq!(parse_backup("-").unwrap().args.file, Some("-".into()));
+        let inspect = parse_backup("inspect a.backup --output json").unwrap();
+        let (file, output) = ("a.backup".into(), OutputFormat::Json);
+        assert_eq!(
+            inspect.subcommand,
+            Some(BackupSubcommand::Inspect { file, output })
+        );
         for wrong in ["", "inspect", "verify a b", "a b", "a --output json"] {
-            assert_eq!(backup(wrong).unwrap_err().exit_code(), 2, "{wrong}");
+            assert_eq!(parse_backup(wrong).unwrap_err().exit_code(), 2, "{wrong}");
         }
     }
 
     #[test]
-    fn the_name_must_be_listed() {
-        let read = |line: &str| parsed(&format!("restore {line}"));
+    fn the_restored_member_must_be_in_the_initial_cluster() {
+        let read = |line: &str| parse_line(&format!("restore {line}"));
         let line = "a.backup --data-path=/d --initial-cluster=a=h1:1,b=h2:2";
         assert!(read(&format!("{line} --name b")).is_ok());
         let error = read(&format!("{line} --name c")).unwrap_err();
@@ -445,19 +459,19 @@ mod tests {
     }
 
     #[test]
-    fn only_files_are_replaced() {
-        let folder = tempfile::tempdir().unwrap();
-        let [file, link, new] = ["file", "link", "new"].map(|name| folder.path().join(name));
+    fn only_regular_files_are_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let [file, link, new_file] = ["file", "link", "new"].map(|name| dir.path().join(name));
         std::fs::write(&file, "").unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
         let open = |path: &Path| Destination::open(path);
         assert!(matches!(
             open(Path::new("/dev/null")),
-            Ok(Destination::Existing(_))
+            Ok(Destination::SpecialFile(_))
         ));
-        assert!(matches!(open(&new), Ok(Destination::New(_))));
-        assert!(open(folder.path()).is_err());
-        let Ok(Destination::New(backup)) = open(&link) else {
+        assert!(matches!(open(&new_file), Ok(Destination::RegularFile(_))));
+        assert!(open(dir.path()).is_err());
+        let Ok(Destination::RegularFile(backup)) = open(&link) else {
             panic!("a link to a file");
         };
         backup.finish().unwrap();
@@ -465,9 +479,12 @@ mod tests {
     }
 
     #[test]
-    fn progress_in_words() {
-        assert_eq!(text(3 << 19, Some(3 << 20)), "1.5 of 3.0 MiB (50 %)");
-        assert_eq!(text(1 << 20, None), "1.0 MiB");
-        assert_eq!(text(0, Some(0)), "0.0 MiB");
+    fn progress_is_formatted_in_mib() {
+        assert_eq!(
+            format_progress(3 << 19, Some(3 << 20)),
+            "1.5 of 3.0 MiB (50 %)"
+        );
+        assert_eq!(format_progress(1 << 20, None), "1.0 MiB");
+        assert_eq!(format_progress(0, Some(0)), "0.0 MiB");
     }
 }

@@ -16,11 +16,11 @@ use raftlookupd_raft::health::SILENT;
 use serde_json::{Value, json};
 
 use crate::api::{Member, Members, Nsqds, RegisteredNsqd};
-use crate::commands::endpoints::{ClusterClient, Target, parse};
-use crate::commands::output::{Output, note, print};
-use crate::config::{check_host_port, join_host_port, parse_name};
-use crate::durations::parse_long_duration;
-use crate::error::{Failed, FailureKind};
+use crate::commands::endpoints::{ClientArgs, ClusterClient, parse_response};
+use crate::commands::output::{OutputFormat, print_note, print_result};
+use crate::config::{check_host_port, join_host_port, parse_member_name};
+use crate::durations::parse_duration_with_days;
+use crate::error::{CliError, FailureKind};
 use crate::escape::escape;
 pub(super) use status::status;
 
@@ -29,16 +29,16 @@ pub(super) use status::status;
 #[command(after_help = "\
 Exit status: 0 success, 1 failure (status: not healthy), 2 invalid flags, 3 no endpoint responds,
 4 no quorum, 5 no such member, 6 refused because it is unsafe.")]
-pub(super) struct Cluster {
+pub(super) struct ClusterCommand {
     #[command(flatten)]
-    pub(super) target: Target,
+    pub(super) client_args: ClientArgs,
     #[command(subcommand)]
-    pub(super) verb: Verb,
+    pub(super) subcommand: ClusterSubcommand,
 }
 
 /// The subcommands of `raftlookupd cluster`.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
-pub(super) enum Verb {
+pub(super) enum ClusterSubcommand {
     /// Checks that the cluster is healthy: it has a leader, and every member responds and is up to date
     Status,
     /// Lists the members
@@ -49,13 +49,13 @@ pub(super) enum Verb {
     /// --data-path, and an --initial-cluster that lists both the new member and existing members.
     Add {
         /// Name of the new member (its --name)
-        #[arg(value_parser = parse_name)]
+        #[arg(value_parser = parse_member_name)]
         name: String,
         /// Peer address of the new member (its --peer-broadcast-address)
-        #[arg(value_parser = host_port)]
+        #[arg(value_parser = parse_host_port)]
         address: String,
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Removes a member permanently, even the leader; its process exits
     Remove {
@@ -73,13 +73,13 @@ pub(super) enum Verb {
         /// Name or node id of the member to replace
         member: String,
         /// Name of the new member (its --name)
-        #[arg(value_parser = parse_name)]
+        #[arg(value_parser = parse_member_name)]
         name: String,
         /// Peer address of the new member (its --peer-broadcast-address)
-        #[arg(value_parser = host_port)]
+        #[arg(value_parser = parse_host_port)]
         address: String,
         /// Stop waiting after this time, without removing the old member
-        #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_long_duration)]
+        #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration_with_days)]
         timeout: Duration,
     },
     /// Records a member's new address, if it cannot report the address itself
@@ -90,7 +90,7 @@ pub(super) enum Verb {
         /// Name or node id of the member
         member: String,
         /// New peer address of the member (its --peer-broadcast-address)
-        #[arg(value_parser = host_port)]
+        #[arg(value_parser = parse_host_port)]
         address: String,
     },
     /// Transfers leadership to another member
@@ -103,95 +103,111 @@ pub(super) enum Verb {
 
 /// Whether and how long a command waits for a new member.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
-pub(super) struct Wait {
+pub(super) struct WaitArgs {
     /// Wait until the member is a voter, and show its progress
     #[arg(long)]
     pub(super) wait: bool,
     /// Stop waiting after this time
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_long_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration_with_days)]
     pub(super) timeout: Duration,
 }
 
-fn host_port(text: &str) -> std::result::Result<String, String> {
+fn parse_host_port(text: &str) -> std::result::Result<String, String> {
     check_host_port(text).map(|()| text.into())
 }
 
 /// Interval between checks of a joining member.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// If a quorum exists, it elects a leader within this time.
-const ELECTION: Duration = Duration::from_secs(5);
+const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An announced member that is not listed for this long was removed. The responding member may lag
 /// behind, in particular the new member itself, which learns of its announcement from the log.
-const GONE: Duration = Duration::from_secs(10);
+const UNLISTED_MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs a subcommand. Results go to standard output, progress to standard error.
-pub(super) async fn run(cluster: Cluster) -> Result<(), Failed> {
-    let client = cluster.target.client()?;
-    let output = cluster.target.output;
-    match cluster.verb {
-        Verb::Status => status(&client, output).await,
-        Verb::Members => {
-            let answer = client.get("/cluster/members").await?;
-            let members = Members::parse(&answer)?;
+pub(super) async fn run(cluster: ClusterCommand) -> Result<(), CliError> {
+    let client = cluster.client_args.client()?;
+    let output = cluster.client_args.output;
+    match cluster.subcommand {
+        ClusterSubcommand::Status => status(&client, output).await,
+        ClusterSubcommand::Members => {
+            let body = client.get("/cluster/members").await?;
+            let members = Members::parse(&body)?;
             if members.leader.is_none() {
-                note("there is no leader with a quorum: showing one member's local view");
+                print_note("there is no leader with a quorum: showing one member's local view");
             }
-            print(output, &answer, &members.table())
+            print_result(output, &body, &members.to_table())
         }
-        Verb::Add {
+        ClusterSubcommand::Add {
             name,
             address,
             wait,
         } => add(&client, output, &name, &address, &wait).await,
-        Verb::Remove { member, force } => remove(&client, output, &member, force).await,
-        Verb::Replace {
+        ClusterSubcommand::Remove { member, force } => {
+            remove(&client, output, &member, force).await
+        }
+        ClusterSubcommand::Replace {
             member,
             name,
             address,
             timeout,
         } => {
-            let newcomer = Newcomer {
+            let replacement = Replacement {
                 name: &name,
                 address: &address,
                 timeout,
             };
-            replace(&client, output, &member, &newcomer).await
+            replace(&client, output, &member, &replacement).await
         }
-        Verb::Move { member, address } => {
-            let arguments = [("name", &*member), ("address", &*address)];
-            let done = client.post_idempotent("/cluster/move", &arguments).await?;
-            let text = format!("{}: new address {address}\n", named(&done));
-            print(output, &done, &text)?;
-            point_to_nsqds(&client, "update --replace").await;
+        ClusterSubcommand::Move { member, address } => {
+            let params = [("name", &*member), ("address", &*address)];
+            let response = client.post_idempotent("/cluster/move", &params).await?;
+            let text = format!("{}: new address {address}\n", member_label(&response));
+            print_result(output, &response, &text)?;
+            suggest_nsqds_update(&client, "update --replace").await;
             Ok(())
         }
-        Verb::TransferLeader { to } => {
-            let arguments: Vec<_> = to.iter().map(|to| ("to", to.as_str())).collect();
-            let done = client.post("/cluster/transfer-leader", &arguments).await?;
-            print(output, &done, &format!("{} is the leader\n", named(&done)))
+        ClusterSubcommand::TransferLeader { to } => {
+            let params: Vec<_> = to.iter().map(|to| ("to", to.as_str())).collect();
+            let response = client.post("/cluster/transfer-leader", &params).await?;
+            print_result(
+                output,
+                &response,
+                &format!("{} is the leader\n", member_label(&response)),
+            )
         }
     }
 }
 
 async fn add(
     client: &ClusterClient,
-    output: Output,
+    output: OutputFormat,
     name: &str,
     address: &str,
-    wait: &Wait,
-) -> Result<(), Failed> {
-    let (done, start) = announce(client, name, address).await?;
-    let text = format!("{} may join: {start}\n", named(&done));
+    wait: &WaitArgs,
+) -> Result<(), CliError> {
+    let (response, instructions) = announce(client, name, address).await?;
+    let text = format!("{} may join: {instructions}\n", member_label(&response));
     if wait.wait {
-        note(text.trim_end());
-        wait_for_voter(client, name, Since::Announced(id_in(&done)), wait.timeout).await?;
-        print(output, &done, &format!("{} is a voter\n", named(&done)))?;
+        print_note(text.trim_end());
+        wait_for_voter(
+            client,
+            name,
+            ExpectedMember::Announced(member_id(&response)),
+            wait.timeout,
+        )
+        .await?;
+        print_result(
+            output,
+            &response,
+            &format!("{} is a voter\n", member_label(&response)),
+        )?;
     } else {
-        print(output, &done, &text)?;
+        print_result(output, &response, &text)?;
     }
-    point_to_nsqds(client, "update").await;
+    suggest_nsqds_update(client, "update").await;
     Ok(())
 }
 
@@ -200,17 +216,17 @@ async fn announce(
     client: &ClusterClient,
     name: &str,
     address: &str,
-) -> Result<(Value, String), Failed> {
-    let arguments = [("name", name), ("address", address)];
-    let done = client.post_idempotent("/cluster/add", &arguments).await?;
-    match start_command(client, name, address).await {
-        Ok(start) => Ok((done, start)),
-        Err(failed) => Err(failed.after_change(format!("{} was announced", named(&done)))),
+) -> Result<(Value, String), CliError> {
+    let params = [("name", name), ("address", address)];
+    let response = client.post_idempotent("/cluster/add", &params).await?;
+    match start_instructions(client, name, address).await {
+        Ok(instructions) => Ok((response, instructions)),
+        Err(error) => Err(error.after_change(format!("{} was announced", member_label(&response)))),
     }
 }
 
 /// The member that replaces another one.
-struct Newcomer<'a> {
+struct Replacement<'a> {
     name: &'a str,
     address: &'a str,
     timeout: Duration,
@@ -220,68 +236,71 @@ struct Newcomer<'a> {
 /// never shrinks. With the same name, the leader does both in one step.
 async fn replace(
     client: &ClusterClient,
-    output: Output,
+    output: OutputFormat,
     member: &str,
-    newcomer: &Newcomer<'_>,
-) -> Result<(), Failed> {
-    let Newcomer {
+    replacement: &Replacement<'_>,
+) -> Result<(), CliError> {
+    let Replacement {
         name,
         address,
         timeout,
-    } = *newcomer;
-    let members = led_members(client).await?;
+    } = *replacement;
+    let members = members_with_leader(client).await?;
     let Some(old) = members.find(member).cloned() else {
-        let what = format!("there is no member {member}; see raftlookupd cluster members");
-        return Err(Failed::new(FailureKind::NotFound, what));
+        let reason = format!("there is no member {member}; see raftlookupd cluster members");
+        return Err(CliError::new(FailureKind::NotFound, reason));
     };
-    let since = if old.name == name {
-        if !falls_silent(client, old.id).await? {
-            let what = format!(
+    let expected = if old.name == name {
+        if !stops_responding(client, old.id).await? {
+            let reason = format!(
                 "{name} (id {}) is still running: stop it first, or give the new member another \
                  name",
                 old.id
             );
-            return Err(Failed::new(FailureKind::Refused, what));
+            return Err(CliError::new(FailureKind::Refused, reason));
         }
-        let start = start_command(client, name, address).await?;
-        note(&format!("{name} may join: {start}"));
-        Since::Lost(old.id)
-    } else if let Some(there) = members.find(name)
-        && there.peer_address == address
-        && there.role != "announced"
+        let instructions = start_instructions(client, name, address).await?;
+        print_note(&format!("{name} may join: {instructions}"));
+        ExpectedMember::ReplacementOf(old.id)
+    } else if let Some(existing) = members.find(name)
+        && existing.peer_address == address
+        && existing.role != "announced"
     {
         // The new member joined during an earlier run of this command, which was interrupted.
-        Since::Announced(there.id)
+        ExpectedMember::Announced(existing.id)
     } else {
-        let (done, start) = announce(client, name, address).await?;
-        note(&format!("{} may join: {start}", named(&done)));
-        Since::Announced(id_in(&done))
+        let (result, instructions) = announce(client, name, address).await?;
+        print_note(&format!(
+            "{} may join: {instructions}",
+            member_label(&result)
+        ));
+        ExpectedMember::Announced(member_id(&result))
     };
-    let new = wait_for_voter(client, name, since, timeout).await?;
-    let done = json!({
-        "id": new, "name": name, "replaced": { "id": old.id, "name": old.name },
+    let new_id = wait_for_voter(client, name, expected, timeout).await?;
+    let result = json!({
+        "id": new_id, "name": name, "replaced": { "id": old.id, "name": old.name },
     });
     if old.name != name {
-        match take_out(client, &old.id.to_string(), false).await {
-            Err(failed) if failed.kind != FailureKind::NotFound => {
-                return Err(failed.context(format!("{name} is a voter; removing {}", old.name)));
+        match request_removal(client, &old.id.to_string(), false).await {
+            Err(error) if error.kind != FailureKind::NotFound => {
+                return Err(error.context(format!("{name} is a voter; removing {}", old.name)));
             }
             Ok(_) | Err(_) => {}
         }
     }
     let text = format!(
         "{} is a voter and replaces {} (id {})\n",
-        named(&done),
+        member_label(&result),
         old.name,
         old.id
     );
-    print(output, &done, &text)?;
+    print_result(output, &result, &text)?;
     if old.name == name && old.peer_address == address {
-        note(&format!(
+        print_note(&format!(
             "nsqds reconnect to {name} within half a minute: wait for them before you replace another member"
         ));
     }
-    point_to_nsqds(
+    suggest_nsqds_update(
         client,
         "update --replace: run this command before you replace another member",
     )
@@ -290,27 +309,27 @@ async fn replace(
 }
 
 /// Waits briefly for a leader, and returns the members. No member can join without a leader.
-async fn led_members(client: &ClusterClient) -> Result<Members, Failed> {
-    let begun = Instant::now();
+async fn members_with_leader(client: &ClusterClient) -> Result<Members, CliError> {
+    let started = Instant::now();
     loop {
         let members = Members::parse(&client.get("/cluster/members").await?)?;
         if members.leader.is_some() {
             return Ok(members);
         }
-        if begun.elapsed() > ELECTION {
-            let what = "nothing was changed, since there is no quorum: see raftlookupd status";
-            return Err(Failed::new(FailureKind::NoQuorum, what));
+        if started.elapsed() > LEADER_WAIT_TIMEOUT {
+            let reason = "nothing was changed, since there is no quorum: see raftlookupd status";
+            return Err(CliError::new(FailureKind::NoQuorum, reason));
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// The operator's next step after announcing a member: the command that starts it, with all members.
-async fn start_command(
+async fn start_instructions(
     client: &ClusterClient,
     name: &str,
     address: &str,
-) -> Result<String, Failed> {
+) -> Result<String, CliError> {
     let members = Members::parse(&client.get("/cluster/members").await?)?;
     Ok(format!(
         "start the new member with an empty data path, and with the security settings of the other members: \
@@ -321,79 +340,79 @@ async fn start_command(
 
 /// Waits for a member to stop responding; `false` if it keeps responding. The leader's last contact with a member that
 /// was just stopped is still recent for a moment.
-async fn falls_silent(client: &ClusterClient, id: u64) -> Result<bool, Failed> {
-    let begun = Instant::now();
+async fn stops_responding(client: &ClusterClient, id: u64) -> Result<bool, CliError> {
+    let started = Instant::now();
     loop {
         let members = Members::parse(&client.get("/cluster/members").await?)?;
         let member = members.members.iter().find(|member| member.id == id);
-        if !member.is_some_and(Member::is_heard) {
+        if !member.is_some_and(Member::has_recent_contact) {
             return Ok(true);
         }
-        if begun.elapsed() > SILENT + LOOK {
+        if started.elapsed() > SILENT + POLL_INTERVAL {
             return Ok(false);
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Identifies the member to wait for, since an older one of the same name may still be listed.
 #[derive(Debug, Clone, Copy)]
-enum Since {
+enum ExpectedMember {
     /// The member announced with this id.
     Announced(u64),
     /// A member that replaces the lost one with this id.
-    Lost(u64),
+    ReplacementOf(u64),
 }
 
 /// Shows the progress of a member until it is a voter. Returns its id.
 async fn wait_for_voter(
     client: &ClusterClient,
     name: &str,
-    since: Since,
+    expected: ExpectedMember,
     timeout: Duration,
-) -> Result<u64, Failed> {
-    let begun = Instant::now();
-    let mut said = String::new();
-    let mut listed = Instant::now();
+) -> Result<u64, CliError> {
+    let started = Instant::now();
+    let mut last_state = String::new();
+    let mut last_listed = Instant::now();
     loop {
         let state = match client.get("/cluster/members").await {
-            Ok(answer) => {
-                let members = Members::parse(&answer)?;
-                let is_led = members.leader.is_some();
-                let (from, is_announced) = match since {
-                    Since::Announced(id) => (id, true),
-                    Since::Lost(id) => (id.saturating_add(1), false),
+            Ok(response) => {
+                let members = Members::parse(&response)?;
+                let has_leader = members.leader.is_some();
+                let (min_id, is_announced) = match expected {
+                    ExpectedMember::Announced(id) => (id, true),
+                    ExpectedMember::ReplacementOf(id) => (id.saturating_add(1), false),
                 };
-                match members.newest(name, from) {
+                match members.find_newest(name, min_id) {
                     Some(member) if member.role == "voter" => return Ok(member.id),
                     Some(member) => {
-                        listed = Instant::now();
-                        progress(member)
+                        last_listed = Instant::now();
+                        describe_progress(member)
                     }
-                    None if is_announced && listed.elapsed() > GONE => {
-                        let gone = format!("{name} is no longer a member");
-                        return Err(Failed::new(FailureKind::NotFound, gone));
+                    None if is_announced && last_listed.elapsed() > UNLISTED_MEMBER_TIMEOUT => {
+                        let message = format!("{name} is no longer a member");
+                        return Err(CliError::new(FailureKind::NotFound, message));
                     }
-                    None if !is_led => "no member can join until there is a quorum".into(),
+                    None if !has_leader => "no member can join until there is a quorum".into(),
                     None => format!("{name} has not joined yet"),
                 }
             }
             // The endpoint may be restarting.
-            Err(failed) => failed.reason,
+            Err(error) => error.reason,
         };
-        if state != said {
-            note(&state);
-            said = state;
+        if state != last_state {
+            print_note(&state);
+            last_state = state;
         }
-        if begun.elapsed() > timeout {
-            let what = format!("stopped waiting: {said}; it may still join");
-            return Err(Failed::new(FailureKind::Failed, what));
+        if started.elapsed() > timeout {
+            let reason = format!("stopped waiting: {last_state}; it may still join");
+            return Err(CliError::new(FailureKind::Other, reason));
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn progress(member: &Member) -> String {
+fn describe_progress(member: &Member) -> String {
     let name = &member.name;
     match (&*member.role, member.lag) {
         ("announced", _) => format!("{name} has not joined yet"),
@@ -405,37 +424,41 @@ fn progress(member: &Member) -> String {
 
 async fn remove(
     client: &ClusterClient,
-    output: Output,
+    output: OutputFormat,
     member: &str,
     force: bool,
-) -> Result<(), Failed> {
-    let done = take_out(client, member, force).await?;
-    print(output, &done, &format!("{} was removed\n", named(&done)))?;
-    point_to_nsqds(client, "update --replace").await;
+) -> Result<(), CliError> {
+    let response = request_removal(client, member, force).await?;
+    print_result(
+        output,
+        &response,
+        &format!("{} was removed\n", member_label(&response)),
+    )?;
+    suggest_nsqds_update(client, "update --replace").await;
     Ok(())
 }
 
 /// Tells the user how nsqds learn of a membership change, if there are nsqds. Each nsqd has its own list of members.
-async fn point_to_nsqds(client: &ClusterClient, command: &str) {
-    if !nsqds(client).await.is_empty() {
-        note(&format!(
+async fn suggest_nsqds_update(client: &ClusterClient, command: &str) {
+    if !listed_nsqds(client).await.is_empty() {
+        print_note(&format!(
             "nsqds learn the new addresses from raftlookupd nsqds {command}"
         ));
     }
 }
 
 /// The listed nsqds; empty if the request fails, since they are only needed for advice.
-async fn nsqds(client: &ClusterClient) -> Vec<RegisteredNsqd> {
-    let answer = client.get("/nsqds").await;
-    let known = answer.and_then(|answer| parse::<Nsqds>(&answer));
+async fn listed_nsqds(client: &ClusterClient) -> Vec<RegisteredNsqd> {
+    let response = client.get("/nsqds").await;
+    let known = response.and_then(|response| parse_response::<Nsqds>(&response));
     known.map_or(Vec::new(), |known| known.nsqds)
 }
 
 /// Reports the nsqds that were connected only to this member. The cluster has forgotten them, so no later command can.
-fn report_stranded(before: &[RegisteredNsqd], member: &str) {
+fn report_stranded_nsqds(before: &[RegisteredNsqd], member: &str) {
     for nsqd in before.iter().filter(|nsqd| nsqd.members == [member]) {
         let address = join_host_port(&nsqd.producer.broadcast_address, nsqd.producer.tcp_port);
-        note(&format!(
+        print_note(&format!(
             "the nsqd {} was connected only to {member}, and is no longer listed: give that nsqd another \
              --lookupd-tcp-address",
             escape(&address)
@@ -443,76 +466,84 @@ fn report_stranded(before: &[RegisteredNsqd], member: &str) {
     }
 }
 
-async fn take_out(client: &ClusterClient, member: &str, force: bool) -> Result<Value, Failed> {
+async fn request_removal(
+    client: &ClusterClient,
+    member: &str,
+    force: bool,
+) -> Result<Value, CliError> {
     let before = client.get("/cluster/members").await?;
-    let there = Members::parse(&before)?.find(member).cloned();
+    let existing = Members::parse(&before)?.find(member).cloned();
     let force = if force { "true" } else { "false" };
-    let arguments = [("name", member), ("force", force)];
-    let connected = nsqds(client).await;
-    let done = match (
-        client.post_idempotent("/cluster/remove", &arguments).await,
-        there,
+    let params = [("name", member), ("force", force)];
+    let connected = listed_nsqds(client).await;
+    let response = match (
+        client.post_idempotent("/cluster/remove", &params).await,
+        existing,
     ) {
         // The endpoint itself was removed, and exited before it responded; another endpoint
         // confirms the removal.
-        (Err(failed), Some(there)) if failed.kind == FailureKind::NotFound => {
-            Ok(json!({ "id": there.id, "name": there.name }))
+        (Err(error), Some(existing)) if error.kind == FailureKind::NotFound => {
+            Ok(json!({ "id": existing.id, "name": existing.name }))
         }
-        (done, _) => done,
+        (response, _) => response,
     }?;
-    report_stranded(&connected, done["name"].as_str().unwrap_or_default());
-    Ok(done)
+    report_stranded_nsqds(&connected, response["name"].as_str().unwrap_or_default());
+    Ok(response)
 }
 
 /// Returns the node id in the response to a change.
-fn id_in(done: &Value) -> u64 {
-    done["id"].as_u64().unwrap_or_default()
+fn member_id(response: &Value) -> u64 {
+    response["id"].as_u64().unwrap_or_default()
 }
 
 /// Formats a member as `d (id 4)`.
-fn named(done: &Value) -> String {
-    let name = done["name"].as_str().unwrap_or("?");
-    format!("{name} (id {})", done["id"])
+fn member_label(response: &Value) -> String {
+    let name = response["name"].as_str().unwrap_or("?");
+    format!("{name} (id {})", response["id"])
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::output::Output;
-    use crate::commands::{Tree, parsed};
+    use crate::commands::output::OutputFormat;
+    use crate::commands::{Command, parse_line};
     use crate::error::Result;
 
-    fn read(line: &str) -> Result<Cluster> {
-        match parsed(&format!("cluster {line}"))? {
-            Tree::Cluster(cluster) => Ok(cluster),
+    fn parse_cluster(line: &str) -> Result<ClusterCommand> {
+        match parse_line(&format!("cluster {line}"))? {
+            Command::Cluster(cluster) => Ok(cluster),
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
-    fn flags_may_come_before_or_after_the_verb() {
+    fn flags_may_come_before_or_after_the_subcommand() {
         for line in [
             "members --endpoints a:1,b:2 --output json",
             "--endpoints a:1,b:2 --output=json members",
         ] {
-            let cluster = read(line).unwrap();
-            let endpoints = cluster.target.endpoints.iter().map(ToString::to_string);
+            let cluster = parse_cluster(line).unwrap();
+            let endpoints = cluster
+                .client_args
+                .endpoints
+                .iter()
+                .map(ToString::to_string);
             assert_eq!(endpoints.collect::<Vec<_>>(), ["http://a:1", "http://b:2"]);
             assert_eq!(
-                (cluster.target.output, cluster.verb),
-                (Output::Json, Verb::Members)
+                (cluster.client_args.output, cluster.subcommand),
+                (OutputFormat::Json, ClusterSubcommand::Members)
             );
         }
-        let plain = read("status").unwrap();
+        let plain = parse_cluster("status").unwrap();
         assert_eq!(
-            plain.target.endpoints[0].to_string(),
+            plain.client_args.endpoints[0].to_string(),
             "http://127.0.0.1:4161"
         );
-        assert_eq!(plain.target.output, Output::Table);
+        assert_eq!(plain.client_args.output, OutputFormat::Table);
     }
 
     #[test]
-    fn invalid_command_lines() {
+    fn invalid_command_lines_are_rejected() {
         for (line, text) in [
             ("join", "unrecognized subcommand 'join'"),
             (
@@ -529,7 +560,7 @@ mod tests {
                 "invalid value 'yaml' for '--output <OUTPUT>' [possible values: table, json]",
             ),
         ] {
-            let error = read(line).unwrap_err();
+            let error = parse_cluster(line).unwrap_err();
             assert_eq!(error.to_string(), text, "{line}");
             assert_eq!(error.exit_code(), 2);
         }

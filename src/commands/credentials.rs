@@ -7,39 +7,39 @@ use hyper::header::HeaderValue;
 use rustls::ClientConfig;
 
 use crate::commands::address::Address;
-use crate::config::TOKEN;
-use crate::error::{Failed, FailureKind};
+use crate::config::TOKEN_VAR;
+use crate::error::{CliError, FailureKind};
 use crate::security::tls;
 use crate::user_file;
 
 /// How to give a token, for the errors of commands.
-pub(super) const ADVICE: &str = "provide a token with --token-file or RAFTLOOKUPD_TOKEN";
+pub(super) const TOKEN_ADVICE: &str = "provide a token with --token-file or RAFTLOOKUPD_TOKEN";
 
 /// The value of `Authorization`; `None` without a token.
-pub(super) fn authorization(file: Option<&Path>) -> Result<Option<HeaderValue>, Failed> {
+pub(super) fn authorization(file: Option<&Path>) -> Result<Option<HeaderValue>, CliError> {
     let (token, source) = match file {
         Some(file) => {
             let token = user_file::read(file).map_err(|error| {
                 let reason = format!("cannot read the token from {}: {error}", file.display());
-                Failed::new(FailureKind::Failed, reason)
+                CliError::new(FailureKind::Other, reason)
             })?;
             (
                 String::from_utf8_lossy(&token).into_owned(),
                 file.display().to_string(),
             )
         }
-        None => match std::env::var(TOKEN) {
-            Ok(token) if !token.is_empty() => (token, TOKEN.into()),
+        None => match std::env::var(TOKEN_VAR) {
+            Ok(token) if !token.is_empty() => (token, TOKEN_VAR.into()),
             _ => return Ok(None),
         },
     };
-    header(&token).map(Some).ok_or_else(|| {
+    bearer_header(&token).map(Some).ok_or_else(|| {
         let reason = format!("{source} must contain one line with a token");
-        Failed::new(FailureKind::Failed, reason)
+        CliError::new(FailureKind::Other, reason)
     })
 }
 
-fn header(token: &str) -> Option<HeaderValue> {
+fn bearer_header(token: &str) -> Option<HeaderValue> {
     // Some editors begin a file with a byte order mark.
     let token = token.trim_start_matches('\u{feff}').trim();
     if token.is_empty() || token.contains(char::is_whitespace) {
@@ -51,14 +51,14 @@ fn header(token: &str) -> Option<HeaderValue> {
 }
 
 /// The system's bundle of trusted CAs: on Debian and Alpine, and on Fedora.
-const SYSTEM: [&str; 2] = [
+const SYSTEM_CA_BUNDLES: [&str; 2] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
 ];
 
 /// The flags for HTTPS: the CA that verifies members, and the client certificate.
 #[derive(Debug, Clone, Default, clap::Args)]
-pub(super) struct Https {
+pub(super) struct TlsArgs {
     /// CA certificate file for verifying members at https:// addresses [default: the system's CAs]
     #[arg(long, global = true, value_name = "FILE")]
     ca_file: Option<PathBuf>,
@@ -70,15 +70,15 @@ pub(super) struct Https {
     key_file: Option<PathBuf>,
 }
 
-impl Https {
+impl TlsArgs {
     /// Returns the TLS settings for requests to these addresses.
-    pub(super) fn tls(&self, addresses: &[Address]) -> Result<ClientConfig, String> {
+    pub(super) fn client_config(&self, addresses: &[Address]) -> Result<ClientConfig, String> {
         if !addresses.iter().any(Address::is_https) {
-            return tls::for_commands(None, None);
+            return tls::cli_client_config(None, None);
         }
         let ca = match &self.ca_file {
-            Some(file) => read("--ca-file", file)?,
-            None => SYSTEM
+            Some(file) => read_flag_file("--ca-file", file)?,
+            None => SYSTEM_CA_BUNDLES
                 .iter()
                 .find_map(|file| std::fs::read(file).ok())
                 .ok_or("https requires --ca-file: the system has no list of trusted CAs")?,
@@ -86,18 +86,21 @@ impl Https {
         let identity = match &self.cert_file {
             Some(file) => {
                 let key = self.key_file.as_ref().unwrap_or(file);
-                Some((read("--cert-file", file)?, read("--key-file", key)?))
+                Some((
+                    read_flag_file("--cert-file", file)?,
+                    read_flag_file("--key-file", key)?,
+                ))
             }
             None => None,
         };
         let identity = identity
             .as_ref()
             .map(|(certificate, key)| (&**certificate, &**key));
-        tls::for_commands(Some(&ca), identity)
+        tls::cli_client_config(Some(&ca), identity)
     }
 }
 
-fn read(flag: &str, file: &Path) -> Result<Vec<u8>, String> {
+fn read_flag_file(flag: &str, file: &Path) -> Result<Vec<u8>, String> {
     user_file::read(file)
         .map_err(|error| format!("{flag}: cannot read {}: {error}", file.display()))
 }
@@ -107,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens() {
+    fn a_token_is_one_word_on_one_line() {
         for (text, expected) in [
             ("rlk_1\n", Some("Bearer rlk_1")),
             ("  rlk_1  ", Some("Bearer rlk_1")),
@@ -116,7 +119,7 @@ mod tests {
             ("rlk_1\nrlk_2", None),
             ("\u{1}", None),
         ] {
-            let found = header(text);
+            let found = bearer_header(text);
             let found = found.as_ref().map(|value| value.to_str().unwrap());
             assert_eq!(found, expected, "{text:?}");
         }

@@ -2,7 +2,7 @@
 //!
 //! Every member is a separate process, so `kill -9` has the same effect as in production.
 //!
-//! - `plan` determines what to start, as a [`TrialCluster`]. PURE.
+//! - `plan` determines what to start, as a [`ClusterPlan`]. PURE.
 //! - `setup` checks the plan against this machine, and stores it in the data path.
 //! - `certs` creates the certificates and the token for `--secure`.
 //! - `monitor` polls the members, and turns the observations into messages for the user.
@@ -29,66 +29,76 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::error::Failed;
-use crate::signals::stop_when_told;
-use plan::{Place, TrialCluster};
-use secured::Secured;
-use story::{STATUS_TARGET, Story};
+use crate::error::CliError;
+use crate::signals::shutdown_signal;
+use plan::{ClusterPlan, MemberSpec};
+use secured::DevCredentials;
+use story::{Monitor, STATUS_PATH};
 
 /// Starts the cluster and reports events, until a signal stops everything.
-pub(super) async fn run(dev: Dev) -> Result<(), Failed> {
-    let plan = TrialCluster::new(dev)?;
+pub(super) async fn run(dev: DevCommand) -> Result<(), CliError> {
+    let plan = ClusterPlan::new(dev)?;
     plan.check_ports()?;
-    plan.remember()?;
-    if let Some(secured) = &plan.secured {
-        secured.prepare()?;
+    plan.save_base_port()?;
+    if let Some(credentials) = &plan.credentials {
+        credentials.create_if_missing()?;
     }
-    let stop = stop_when_told(false)?;
-    let screen = Screen::new(&plan);
-    let started: Result<Vec<_>, Failed> = plan
+    let stop = shutdown_signal(false)?;
+    let console = Console::new(&plan);
+    let started: Result<Vec<_>, CliError> = plan
         .members
         .iter()
-        .map(|place| start(&plan, place))
+        .map(|member| spawn_member(&plan, member))
         .collect();
     let started = started?;
     let pids: Vec<u32> = started.iter().map(|process| process.pid).collect();
-    screen.block(&plan.table(&pids));
-    screen.block(&plan.commands(&pids));
+    console.print_block(&plan.member_table(&pids));
+    console.print_block(&plan.example_commands(&pids));
     let mut processes = JoinSet::new();
     for (index, process) in started.into_iter().enumerate() {
-        processes.spawn(process.tend(index, screen.clone(), stop.clone()));
+        processes.spawn(process.supervise(index, console.clone(), stop.clone()));
     }
 
-    let mut story = Story::new(&plan, &pids);
-    let (seen, mut sightings) = mpsc::channel(1);
-    let authorization = plan.secured.as_ref().and_then(Secured::authorization);
-    let watching = tokio::spawn(story::watch(plan.http_ports(), authorization, seen));
-    let all_ended = loop {
+    let mut monitor = Monitor::new(&plan, &pids);
+    let (observation_tx, mut observation_rx) = mpsc::channel(1);
+    let authorization = plan
+        .credentials
+        .as_ref()
+        .and_then(DevCredentials::authorization);
+    let poller = tokio::spawn(story::poll_members(
+        plan.http_ports(),
+        authorization,
+        observation_tx,
+    ));
+    let all_exited = loop {
         let lines = tokio::select! {
-            Some(ended) = processes.join_next() => match ended {
-                Ok((index, how)) => story.ended(index, &how),
+            Some(exit) = processes.join_next() => match exit {
+                Ok((index, description)) => monitor.on_exit(index, &description),
                 // Happens only when the runtime shuts down.
                 Err(_) => Vec::new(),
             },
-            Some(sighting) = sightings.recv() => story.seen(&sighting),
+            Some(observations) = observation_rx.recv() => monitor.observe(&observations),
             () = stop.cancelled() => break false,
         };
-        lines.iter().for_each(|line| screen.say(line));
-        if processes.is_empty() && !story.ever_ready() {
+        lines.iter().for_each(|line| console.print_message(line));
+        if processes.is_empty() && !monitor.has_had_leader() {
             break true;
         }
     };
-    watching.abort();
-    if all_ended {
-        return Err(Failed::other(
+    poller.abort();
+    if all_exited {
+        return Err(CliError::other(
             "no member could start; see the messages above",
         ));
     }
-    screen.say("stopping all members");
+    console.print_message("stopping all members");
     while processes.join_next().await.is_some() {}
-    story.left_over().iter().for_each(|line| screen.say(line));
-    let again = format!("stopped; the data remains in {}", plan.data_path.display());
-    screen.say(&again);
+    monitor
+        .manual_stop_reminders()
+        .iter()
+        .for_each(|line| console.print_message(line));
+    let message = format!("stopped; the data remains in {}", plan.data_path.display());
+    console.print_message(&message);
     Ok(())
 }
 
@@ -100,7 +110,7 @@ pub(super) const HOST: &str = "127.0.0.1";
 /// Starts members n1, n2, n3, ... as separate processes on 127.0.0.1, shows their logs and state,
 /// and stops all of them on Ctrl-C. The next start continues with their data.
 #[derive(Debug, Args)]
-pub(super) struct Dev {
+pub(super) struct DevCommand {
     /// Number of members [default: the number already in the data path, or 3]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=9))]
     pub(super) nodes: Option<u16>,
@@ -121,10 +131,10 @@ pub(super) struct Dev {
 }
 
 /// How long a member may take to stop before it is killed.
-const STOP: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A running member.
-struct Process {
+struct MemberProcess {
     pid: u32,
     child: Child,
     /// The member stops when this pipe is closed. The system closes it at the latest when this process ends.
@@ -132,7 +142,7 @@ struct Process {
 }
 
 /// Starts a member.
-fn start(plan: &TrialCluster, place: &Place) -> Result<Process, Failed> {
+fn spawn_member(plan: &ClusterPlan, member: &MemberSpec) -> Result<MemberProcess, CliError> {
     let mut command = Command::new(&plan.program);
     for (name, _) in std::env::vars_os() {
         // These variables are meant for a single member.
@@ -141,7 +151,7 @@ fn start(plan: &TrialCluster, place: &Place) -> Result<Process, Failed> {
         }
     }
     command
-        .args(plan.flags(place))
+        .args(plan.flags_for(member))
         .args(["--log-prefix=", "--stop-on-stdin-eof"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -152,40 +162,40 @@ fn start(plan: &TrialCluster, place: &Place) -> Result<Process, Failed> {
         .kill_on_drop(true);
     let mut child = command
         .spawn()
-        .map_err(|error| Failed::other(format!("cannot start a member process: {error}")))?;
-    Ok(Process {
+        .map_err(|error| CliError::other(format!("cannot start a member process: {error}")))?;
+    Ok(MemberProcess {
         pid: child.id().unwrap_or(0),
         stdin: child.stdin.take(),
         child,
     })
 }
 
-impl Process {
+impl MemberProcess {
     /// Shows the member's output until the member exits, and stops the member when `stop` is cancelled. Returns a
     /// description of how it exited.
-    async fn tend(
+    async fn supervise(
         mut self,
         index: usize,
-        screen: Screen,
+        console: Console,
         stop: CancellationToken,
     ) -> (usize, String) {
         let mut readers = JoinSet::new();
         if let Some(stdout) = self.child.stdout.take() {
-            readers.spawn(show_lines(stdout, index, screen.clone()));
+            readers.spawn(forward_output(stdout, index, console.clone()));
         }
         if let Some(stderr) = self.child.stderr.take() {
-            readers.spawn(show_lines(stderr, index, screen));
+            readers.spawn(forward_output(stderr, index, console));
         }
-        let ended = tokio::select! {
-            ended = self.child.wait() => Some(ended),
+        let exit = tokio::select! {
+            exit = self.child.wait() => Some(exit),
             () = stop.cancelled() => None,
         };
-        let ended = match ended {
-            Some(ended) => ended,
+        let exit = match exit {
+            Some(exit) => exit,
             None => {
                 self.stdin.take();
-                match tokio::time::timeout(STOP, self.child.wait()).await {
-                    Ok(ended) => ended,
+                match tokio::time::timeout(STOP_TIMEOUT, self.child.wait()).await {
+                    Ok(exit) => exit,
                     Err(_) => match self.child.kill().await {
                         Ok(()) => self.child.wait().await,
                         Err(error) => Err(error),
@@ -195,13 +205,13 @@ impl Process {
         };
         // Print the member's last lines before the message about its exit.
         readers.join_all().await;
-        (index, describe(ended))
+        (index, describe_exit(exit))
     }
 }
 
-fn describe(ended: std::io::Result<ExitStatus>) -> String {
+fn describe_exit(exit: std::io::Result<ExitStatus>) -> String {
     use std::os::unix::process::ExitStatusExt;
-    match ended {
+    match exit {
         Ok(status) => match (status.code(), status.signal()) {
             (Some(code), _) => format!("ended with exit code {code}"),
             (None, Some(signal)) => format!("was killed by signal {signal}"),
@@ -211,14 +221,14 @@ fn describe(ended: std::io::Result<ExitStatus>) -> String {
     }
 }
 
-async fn show_lines(from: impl AsyncRead + Unpin, index: usize, screen: Screen) {
-    let mut from = BufReader::new(from);
+async fn forward_output(reader: impl AsyncRead + Unpin, index: usize, console: Console) {
+    let mut reader = BufReader::new(reader);
     let mut line = Vec::new();
-    while let Ok(1..) = from.read_until(b'\n', &mut line).await {
+    while let Ok(1..) = reader.read_until(b'\n', &mut line).await {
         let text = String::from_utf8_lossy(&line);
         // Hide log lines about our own status requests.
-        if !text.contains(STATUS_TARGET) {
-            screen.member_line(index, text.trim_end());
+        if !text.contains(STATUS_PATH) {
+            console.print_member_line(index, text.trim_end());
         }
         line.clear();
     }
@@ -226,23 +236,23 @@ async fn show_lines(from: impl AsyncRead + Unpin, index: usize, screen: Screen) 
 
 /// Prints to standard output. Cheap to clone.
 #[derive(Clone)]
-struct Screen {
+struct Console {
     names: Arc<Vec<String>>,
-    colours: bool,
+    use_colours: bool,
 }
 
-impl Screen {
-    fn new(plan: &TrialCluster) -> Screen {
-        let names = plan.members.iter().map(|place| place.name.clone());
-        let wanted = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-        Screen {
+impl Console {
+    fn new(plan: &ClusterPlan) -> Console {
+        let names = plan.members.iter().map(|member| member.name.clone());
+        let colours_allowed = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+        Console {
             names: Arc::new(names.collect()),
-            colours: wanted && std::io::stdout().is_terminal(),
+            use_colours: colours_allowed && std::io::stdout().is_terminal(),
         }
     }
 
     /// Prints a member's log line.
-    fn member_line(&self, index: usize, line: &str) {
+    fn print_member_line(&self, index: usize, line: &str) {
         let name = self.names.get(index).map_or("?", String::as_str);
         // Cyan, yellow, green, magenta, blue.
         let colour = [36, 33, 32, 35, 34][index % 5];
@@ -251,17 +261,17 @@ impl Screen {
 
     /// Prints a message. Only its first line is marked, so that commands on the following lines can
     /// be copied.
-    fn say(&self, line: &str) {
+    fn print_message(&self, line: &str) {
         self.write(&format!("{} {line}\n", self.coloured("==>", 1)));
     }
 
     /// Prints several lines unchanged.
-    fn block(&self, text: &str) {
+    fn print_block(&self, text: &str) {
         self.write(&format!("{text}\n"));
     }
 
     fn coloured(&self, text: &str, colour: u8) -> String {
-        if self.colours {
+        if self.use_colours {
             format!("\u{1b}[{colour}m{text}\u{1b}[0m")
         } else {
             text.to_string()
@@ -276,12 +286,12 @@ impl Screen {
 
 #[cfg(test)]
 mod tests {
-    use crate::commands::{Tree, parsed};
+    use crate::commands::{Command, parse_line};
 
     #[test]
-    fn flags() {
-        let read = |words: &[&str]| match parsed(&format!("dev {}", words.join(" ")))? {
-            Tree::Dev(dev) => Ok::<_, crate::error::Error>(dev),
+    fn flags_are_parsed() {
+        let read = |argv: &[&str]| match parse_line(&format!("dev {}", argv.join(" ")))? {
+            Command::Dev(dev) => Ok::<_, crate::error::Error>(dev),
             other => panic!("{other:?}"),
         };
         let args = read(&[]).unwrap();
@@ -296,14 +306,14 @@ mod tests {
         .unwrap();
         assert_eq!((args.nodes, args.base_port), (Some(5), Some(5000)));
         assert_eq!(args.member_flags, ["--log-level=debug"]);
-        for words in [
+        for argv in [
             &["--nodes=0"][..],
             &["--nodes=10"],
             &["--base-port=0"],
             &["stray"],
             &["--x"],
         ] {
-            assert!(read(words).is_err(), "{words:?}");
+            assert!(read(argv).is_err(), "{argv:?}");
         }
     }
 }

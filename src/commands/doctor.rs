@@ -19,16 +19,19 @@ use crate::api::{
     Channels, ClusterHealth, ClusterStatus, ListedNsqd, Nodes, Nsqds, Producer, Topics,
 };
 use crate::commands::address::Address;
-use crate::commands::credentials::Https;
-use crate::commands::endpoints::{ClusterClient, Target};
-use crate::commands::name;
+use crate::commands::credentials::TlsArgs;
+use crate::commands::endpoints::{ClientArgs, ClusterClient};
 use crate::commands::nsqd_client::{
-    NsqdError, connect, info, is_loopback, is_unusable, resolve, try_each,
+    NsqdError, check_connect, fetch_info, is_loopback, is_unusable, resolve, try_addresses,
 };
-use crate::commands::output::{counted, note, print};
+use crate::commands::output::{pluralize, print_note, print_result};
+use crate::commands::parse_topic_or_channel;
 use crate::config::{join_host_port, split_host_port};
-use crate::error::{Failed, FailureKind};
-use findings::{ChannelsError, Finding, Member, Nsqd, Said, Seen, Visit, judge};
+use crate::error::{CliError, FailureKind};
+use findings::{
+    ChannelsError, Finding, MemberReport, ProbeResult, Survey, SurveyedMember, SurveyedNsqd,
+    diagnose,
+};
 
 /// Finds out why consumers do not reach nsqds, or nsqds their lookupds
 ///
@@ -42,102 +45,102 @@ Examples:
   raftlookupd doctor --endpoints=host1:4161,host2:4161,host3:4161
   raftlookupd doctor orders           check only the nsqds of this topic
 Exit status: 0 nothing is wrong, 1 a problem was found, 3 no endpoint responds.")]
-pub(super) struct Doctor {
+pub(super) struct DoctorCommand {
     /// Only check the nsqds of this topic
-    #[arg(value_parser = name)]
+    #[arg(value_parser = parse_topic_or_channel)]
     topic: Option<String>,
     #[command(flatten)]
-    target: Target,
+    client_args: ClientArgs,
 }
 
 /// Checks everything, and prints what was found.
-pub(super) async fn run(doctor: Doctor) -> std::result::Result<(), Failed> {
-    let mut seen = survey(&doctor.target, doctor.topic.as_deref()).await?;
-    visit_all(&mut seen.nsqds).await;
-    let found = judge(&seen);
-    let checked = checked(&seen);
-    let answer = json!({ "checked": checked, "findings": found });
-    let text = if found.is_empty() {
+pub(super) async fn run(doctor: DoctorCommand) -> std::result::Result<(), CliError> {
+    let mut survey = survey_cluster(&doctor.client_args, doctor.topic.as_deref()).await?;
+    probe_all(&mut survey.nsqds).await;
+    let findings = diagnose(&survey);
+    let checked = describe_checked(&survey);
+    let json_result = json!({ "checked": checked, "findings": findings });
+    let text = if findings.is_empty() {
         format!("nothing is wrong: {checked}\n")
     } else {
-        found.iter().map(Finding::lines).collect()
+        findings.iter().map(Finding::to_text).collect()
     };
-    print(doctor.target.output, &answer, &text)?;
-    let unused = seen.unused_members().join(", ");
+    print_result(doctor.client_args.output, &json_result, &text)?;
+    let unused = survey.unused_members().join(", ");
     if !unused.is_empty() {
-        note(&format!(
+        print_note(&format!(
             "none of these nsqds is connected to {unused}: see raftlookupd nsqds update"
         ));
     }
-    if found.is_empty() {
+    if findings.is_empty() {
         return Ok(());
     }
-    note(&format!("checked {checked}"));
-    let count = match found.len() {
+    print_note(&format!("checked {checked}"));
+    let count = match findings.len() {
         1 => "one finding".into(),
         count => format!("{count} findings"),
     };
-    Err(Failed::new(FailureKind::Failed, count))
+    Err(CliError::new(FailureKind::Other, count))
 }
 
-fn checked(seen: &Seen) -> String {
-    let answered = seen.members.iter().filter(|member| member.said.is_ok());
-    let members = counted(answered.count(), "member");
-    let visited = seen
+fn describe_checked(survey: &Survey) -> String {
+    let responding = survey.members.iter().filter(|member| member.report.is_ok());
+    let members = pluralize(responding.count(), "member");
+    let probed = survey
         .nsqds
         .iter()
-        .filter(|nsqd| nsqd.visit.is_some())
+        .filter(|nsqd| nsqd.probe.is_some())
         .count();
-    let nsqds = match seen.nsqds.len() {
-        all if all == visited => counted(all, "nsqd"),
-        all => format!("{visited} of {all} nsqds"),
+    let nsqds = match survey.nsqds.len() {
+        all if all == probed => pluralize(all, "nsqd"),
+        all => format!("{probed} of {all} nsqds"),
     };
     format!("{members} and {nsqds}")
 }
 
 /// The same timeout as nsqd's for its request for channels.
-const ANSWER: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Queries all endpoints.
-async fn survey(target: &Target, topic: Option<&str>) -> Result<Seen, Failed> {
-    let operator = target.client()?.with_timeout(ANSWER);
+async fn survey_cluster(client_args: &ClientArgs, topic: Option<&str>) -> Result<Survey, CliError> {
+    let client = client_args.client()?.with_timeout(RESPONSE_TIMEOUT);
     let mut members = Vec::new();
-    let mut answering = Vec::new();
-    for endpoint in &target.endpoints {
-        let said = ask_member(&operator, &target.https, endpoint, topic)
+    let mut responding = Vec::new();
+    for endpoint in &client_args.endpoints {
+        let report = fetch_member_report(&client, &client_args.tls_args, endpoint, topic)
             .await
-            .map_err(|failed| failed.reason);
-        if let Ok(said) = &said {
-            answering.push((endpoint, said.name.clone()));
+            .map_err(|error| error.reason);
+        if let Ok(report) = &report {
+            responding.push((endpoint, report.name.clone()));
         }
-        members.push(Member {
+        members.push(SurveyedMember {
             endpoint: endpoint.to_string(),
-            said,
+            report,
         });
     }
-    let silent: Vec<String> = members
+    let errors: Vec<String> = members
         .iter()
         .filter_map(|member| {
-            let reason = member.said.as_ref().err()?;
+            let reason = member.report.as_ref().err()?;
             Some(format!("{}: {reason}", member.endpoint))
         })
         .collect();
-    let Some((endpoint, _)) = answering.first() else {
-        return Err(Failed::new(FailureKind::Unreachable, silent.join("; ")));
+    let Some((endpoint, _)) = responding.first() else {
+        return Err(CliError::new(FailureKind::Unreachable, errors.join("; ")));
     };
-    let registry = ask_registry(&operator, endpoint, topic).await;
+    let registry = fetch_registry(&client, endpoint, topic).await;
     let (topics, mut nsqds) = registry.map_err(|reason| {
         let reason = format!("{endpoint}: {reason}");
-        Failed::new(FailureKind::Unreachable, reason)
+        CliError::new(FailureKind::Unreachable, reason)
     })?;
-    for (endpoint, member) in answering {
-        if let Err(reason) = ask_connections(&operator, endpoint, &member, &mut nsqds).await {
-            note(&format!(
+    for (endpoint, member) in responding {
+        if let Err(reason) = record_connections(&client, endpoint, &member, &mut nsqds).await {
+            print_note(&format!(
                 "{endpoint}: the connections of nsqds were not checked, which requires 0.2.0: {reason}"
             ));
         }
     }
-    Ok(Seen {
+    Ok(Survey {
         members,
         topic: topic.map(String::from),
         topics,
@@ -145,33 +148,33 @@ async fn survey(target: &Target, topic: Option<&str>) -> Result<Seen, Failed> {
     })
 }
 
-async fn ask_member(
-    operator: &ClusterClient,
-    https: &Https,
+async fn fetch_member_report(
+    client: &ClusterClient,
+    tls_args: &TlsArgs,
     endpoint: &Address,
     topic: Option<&str>,
-) -> Result<Said, Failed> {
-    let status: ClusterStatus = operator.read_at(endpoint, "/cluster/status", &[]).await?;
-    let health: ClusterHealth = operator.read_at(endpoint, "/cluster/health", &[]).await?;
+) -> Result<MemberReport, CliError> {
+    let status: ClusterStatus = client.get_from(endpoint, "/cluster/status", &[]).await?;
+    let health: ClusterHealth = client.get_from(endpoint, "/cluster/health", &[]).await?;
     let topic = topic.unwrap_or("doctor");
     let channels = match &status.http_address {
         Some(address) => fetch_channels_at(address, topic, &status.cluster_id).await,
-        None => fetch_channels(endpoint, https, topic, &status.cluster_id).await,
+        None => fetch_channels(endpoint, tls_args, topic, &status.cluster_id).await,
     };
     let http_address = status
         .http_address
         .unwrap_or_else(|| endpoint.host_port().into());
-    Ok(Said {
+    Ok(MemberReport {
         name: status.name,
         cluster_id: status.cluster_id,
         initial_cluster: status.initial_cluster,
-        members: status.members.len(),
+        member_count: status.members.len(),
         applied_index: status.applied_index,
         state_hash: status.state_hash,
-        complaints: health.complaints,
+        problems: health.complaints,
         warnings: health.warnings,
         http_address,
-        channels: channels.err(),
+        channels_error: channels.err(),
     })
 }
 
@@ -185,24 +188,25 @@ async fn fetch_channels_at(
     let addresses = resolve(host, port.parse().unwrap_or_default()).await;
     let fetch = async |address: SocketAddr| {
         let address = Address::parse(&address.to_string())?;
-        fetch_channels(&address, &Https::default(), topic, cluster_id).await
+        fetch_channels(&address, &TlsArgs::default(), topic, cluster_id).await
     };
-    try_each(&addresses.map_err(|error| error.to_string())?, fetch).await
+    try_addresses(&addresses.map_err(|error| error.to_string())?, fetch).await
 }
 
 /// Requests the channels of a topic without a token, and checks that they come from this cluster.
 async fn fetch_channels(
     address: &Address,
-    https: &Https,
+    tls_args: &TlsArgs,
     topic: &str,
     cluster_id: &str,
 ) -> Result<(), ChannelsError> {
-    let client = ClusterClient::new(vec![address.clone()], https, None)?.with_timeout(ANSWER);
+    let client =
+        ClusterClient::new(vec![address.clone()], tls_args, None)?.with_timeout(RESPONSE_TIMEOUT);
     let _: Channels = client
-        .read_at(address, "/channels", &[("topic", topic)])
+        .get_from(address, "/channels", &[("topic", topic)])
         .await?;
     match client
-        .read_at::<ClusterStatus>(address, "/cluster/status", &[])
+        .get_from::<ClusterStatus>(address, "/cluster/status", &[])
         .await
     {
         Ok(status) if status.cluster_id != cluster_id => {
@@ -213,11 +217,11 @@ async fn fetch_channels(
     }
 }
 
-impl From<Failed> for ChannelsError {
-    fn from(failed: Failed) -> Self {
-        match failed.kind {
-            FailureKind::Denied => ChannelsError::Denied,
-            _ => ChannelsError::Unreachable(failed.reason),
+impl From<CliError> for ChannelsError {
+    fn from(error: CliError) -> Self {
+        match error.kind {
+            FailureKind::AccessDenied => ChannelsError::Denied,
+            _ => ChannelsError::Unreachable(error.reason),
         }
     }
 }
@@ -229,51 +233,54 @@ impl From<String> for ChannelsError {
 }
 
 /// Returns all topics, and the listed nsqds: those of one topic, or all.
-async fn ask_registry(
+async fn fetch_registry(
     client: &ClusterClient,
     endpoint: &Address,
     topic: Option<&str>,
-) -> Result<(Vec<String>, Vec<Nsqd>), Failed> {
-    let topics: Topics = client.read_at(endpoint, "/topics", &[]).await?;
-    let nodes: Nodes = client.read_at(endpoint, "/nodes", &[]).await?;
+) -> Result<(Vec<String>, Vec<SurveyedNsqd>), CliError> {
+    let topics: Topics = client.get_from(endpoint, "/topics", &[]).await?;
+    let nodes: Nodes = client.get_from(endpoint, "/nodes", &[]).await?;
     let of_topic =
         |node: &ListedNsqd| topic.is_none_or(|topic| node.topics.iter().any(|name| name == topic));
     let nsqds = nodes
         .producers
         .into_iter()
         .filter(of_topic)
-        .map(|node| Nsqd {
-            tcp_port: port(node.producer.tcp_port),
-            http_port: port(node.producer.http_port),
+        .map(|node| SurveyedNsqd {
+            tcp_port: port_or_zero(node.producer.tcp_port),
+            http_port: port_or_zero(node.producer.http_port),
             host: node.producer.broadcast_address,
             tombstones: node.topics.into_iter().zip(node.tombstones).collect(),
-            ..Nsqd::default()
+            ..SurveyedNsqd::default()
         });
     Ok((topics.topics, nsqds.collect()))
 }
 
-fn key(producer: &Producer) -> (String, u16) {
-    (producer.broadcast_address.clone(), port(producer.tcp_port))
+fn producer_key(producer: &Producer) -> (String, u16) {
+    (
+        producer.broadcast_address.clone(),
+        port_or_zero(producer.tcp_port),
+    )
 }
 
 /// An nsqd can announce any number. Nothing listens on port 0.
-fn port(announced: i64) -> u16 {
+fn port_or_zero(announced: i64) -> u16 {
     announced.try_into().unwrap_or_default()
 }
 
 /// Records where the nsqds are connected. Each member knows only its own connections, and members of version 0.1.0 do
 /// not list them.
-async fn ask_connections(
+async fn record_connections(
     client: &ClusterClient,
     endpoint: &Address,
     member: &str,
-    nsqds: &mut [Nsqd],
-) -> Result<(), Failed> {
-    let listed: Nsqds = client.read_at(endpoint, "/nsqds", &[]).await?;
+    nsqds: &mut [SurveyedNsqd],
+) -> Result<(), CliError> {
+    let listed: Nsqds = client.get_from(endpoint, "/nsqds", &[]).await?;
     let mut listed: BTreeMap<_, _> = listed
         .nsqds
         .into_iter()
-        .map(|one| (key(&one.producer), one))
+        .map(|entry| (producer_key(&entry.producer), entry))
         .collect();
     for nsqd in nsqds {
         let Some(listed) = listed.remove(&(nsqd.host.clone(), nsqd.tcp_port)) else {
@@ -292,9 +299,9 @@ async fn ask_connections(
             nsqd.remote_members.insert(member.into());
         }
         match &listed.connections[..] {
-            [one] => nsqd
+            [entry] => nsqd
                 .origins
-                .extend(one.rsplit_once(':').map(|(host, _)| host.into())),
+                .extend(entry.rsplit_once(':').map(|(host, _)| host.into())),
             // With their ports: nsqds behind one NAT come from the same host.
             _ => nsqd.origins.extend(listed.connections),
         }
@@ -303,60 +310,60 @@ async fn ask_connections(
 }
 
 /// How many nsqds are probed at the same time.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_PROBES: usize = 16;
 
 /// Timeout for all probes together. The nsqds that have not been probed by then are not evaluated.
-const ALL: Duration = Duration::from_secs(60);
+const TOTAL_PROBE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Probes all nsqds, with bounded concurrency.
-async fn visit_all(nsqds: &mut [Nsqd]) {
-    let places = Arc::new(Semaphore::new(AT_ONCE));
-    let end = Instant::now() + ALL;
-    let mut visits = JoinSet::new();
-    for (number, nsqd) in nsqds.iter().cloned().enumerate() {
-        let places = places.clone();
-        visits.spawn(async move {
-            let _place = places.acquire_owned().await;
-            (number, visit(&nsqd).await)
+async fn probe_all(nsqds: &mut [SurveyedNsqd]) {
+    let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES));
+    let deadline = Instant::now() + TOTAL_PROBE_TIMEOUT;
+    let mut probes = JoinSet::new();
+    for (index, nsqd) in nsqds.iter().cloned().enumerate() {
+        let permits = permits.clone();
+        probes.spawn(async move {
+            let _permit = permits.acquire_owned().await;
+            (index, probe_nsqd(&nsqd).await)
         });
     }
-    while let Ok(Some(Ok((number, met)))) = timeout_at(end, visits.join_next()).await {
-        if let Some(nsqd) = nsqds.get_mut(number) {
-            nsqd.visit = Some(met);
+    while let Ok(Some(Ok((index, result)))) = timeout_at(deadline, probes.join_next()).await {
+        if let Some(nsqd) = nsqds.get_mut(index) {
+            nsqd.probe = Some(result);
         }
     }
 }
 
-async fn visit(nsqd: &Nsqd) -> Visit {
+async fn probe_nsqd(nsqd: &SurveyedNsqd) -> ProbeResult {
     let addresses = match resolve(&nsqd.host, nsqd.tcp_port).await {
         Ok(addresses) => addresses,
-        Err(error) => return Visit::Unknown(error.to_string()),
+        Err(error) => return ProbeResult::Unresolved(error.to_string()),
     };
     if let Some(first) = addresses.first()
         && addresses.iter().all(|address| is_unusable(address.ip()))
     {
-        return Visit::Unusable(first.ip().to_string());
+        return ProbeResult::Unusable(first.ip().to_string());
     }
-    if let Err(reason) = try_each(&addresses, connect).await {
-        return Visit::Unreachable(reason);
+    if let Err(reason) = try_addresses(&addresses, check_connect).await {
+        return ProbeResult::Unreachable(reason);
     }
     let identify = async |address: SocketAddr| {
-        match info(SocketAddr::new(address.ip(), nsqd.http_port)).await {
+        match fetch_info(SocketAddr::new(address.ip(), nsqd.http_port)).await {
             Ok(info) => Ok(Some(info)),
             // Only an nsqd responds like this. Its identity cannot be requested without its certificates.
             Err(NsqdError::TlsRequired) => Ok(None),
             Err(NsqdError::Other(reason)) => Err(reason),
         }
     };
-    match try_each(&addresses, identify).await {
+    match try_addresses(&addresses, identify).await {
         Ok(Some(info)) if info.broadcast_address != nsqd.host || info.tcp_port != nsqd.tcp_port => {
             let announced = join_host_port(&info.broadcast_address, info.tcp_port);
             let version = info.version;
-            Visit::Other(format!(
+            ProbeResult::OtherNsqd(format!(
                 "another nsqd {version}, which announces {announced}"
             ))
         }
-        Ok(_) => Visit::Met,
-        Err(reason) => Visit::Silent(reason),
+        Ok(_) => ProbeResult::Verified,
+        Err(reason) => ProbeResult::HttpUnreachable(reason),
     }
 }

@@ -28,36 +28,36 @@ use tokio::task::JoinSet;
 
 use crate::api::{ClusterHealth, ClusterStatus};
 use crate::commands::address::Address;
-use crate::commands::credentials::{Https, authorization};
-use crate::commands::http_client::{Answer, Arriving, HttpClient, NoAnswer};
-use crate::commands::output::{Output, note};
+use crate::commands::credentials::{TlsArgs, authorization};
+use crate::commands::http_client::{BufferedResponse, HttpClient, RequestError, StreamingResponse};
+use crate::commands::output::{OutputFormat, print_note};
 use crate::commands::retry::{Throttle, rate_limit_delay};
-use crate::config::ENDPOINTS;
-use crate::error::{Failed, FailureKind};
+use crate::config::ENDPOINTS_VAR;
+use crate::error::{CliError, FailureKind};
 use response::{
-    EndpointResponse, Freshness, all_failed, decode_change, decode_json, interpret, no_response,
-    refusal, unknown_if_lost,
+    EndpointResponse, Freshness, classify_request_error, combine_failures, decode_change,
+    decode_json, interpret, interpret_error, unknown_if_lost,
 };
 
-const CONNECT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout of the check that a member is running, if there are other endpoints to try.
-const ALIVE: Duration = Duration::from_secs(2);
+const ENDPOINT_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long the check of an endpoint stays valid. A command can send thousands of requests.
-const SOUND: Duration = Duration::from_secs(1);
+const ENDPOINT_CHECK_TTL: Duration = Duration::from_secs(1);
 
 /// Timeout for a response that the command can do without.
-const SOON: Duration = Duration::from_millis(500);
+const OPTIONAL_RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Longer than a member takes for a change.
-const ANSWER: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Timeout for the headers of a streamed response: longer than a member takes for a snapshot.
-const BEGINNING: Duration = Duration::from_secs(150);
+const STREAM_START_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Timeout for each chunk of a streamed response.
-const PIECE: Duration = Duration::from_secs(60);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Large enough for the names of very many topics.
 pub(super) const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
@@ -69,11 +69,11 @@ pub(super) struct ClusterClient {
     response_timeout: Duration,
     throttle: Throttle,
     /// Endpoints that have failed. They are tried last.
-    silent: RefCell<BTreeSet<String>>,
+    failed_endpoints: RefCell<BTreeSet<String>>,
     /// When each endpoint last passed the check that it is a member and does not hang.
-    checked: RefCell<BTreeMap<String, Instant>>,
+    checked_at: RefCell<BTreeMap<String, Instant>>,
     /// Whether the user was told that responses are stale. A command can send thousands of requests.
-    is_stale: Cell<bool>,
+    has_warned_stale: Cell<bool>,
 }
 
 /// The kind of a request, which determines whether it can be retried after a lost response.
@@ -89,23 +89,25 @@ impl ClusterClient {
     /// Creates a client that sends this `Authorization` header, if any.
     pub(super) fn new(
         endpoints: Vec<Address>,
-        https: &Https,
+        tls_args: &TlsArgs,
         token: Option<HeaderValue>,
-    ) -> Result<ClusterClient, Failed> {
+    ) -> Result<ClusterClient, CliError> {
         let mut headers = HeaderMap::new();
         // Before 1.0, nsqlookupd answered in another form unless it was asked for this one.
-        let form = HeaderValue::from_static("application/vnd.nsq; version=1.0");
-        headers.insert(ACCEPT, form);
+        let accept = HeaderValue::from_static("application/vnd.nsq; version=1.0");
+        headers.insert(ACCEPT, accept);
         headers.extend(token.map(|token| (AUTHORIZATION, token)));
-        let tls = https.tls(&endpoints).map_err(Failed::other)?;
+        let tls = tls_args
+            .client_config(&endpoints)
+            .map_err(CliError::other)?;
         Ok(ClusterClient {
-            http: HttpClient::new(tls, CONNECT, headers),
+            http: HttpClient::new(tls, CONNECT_TIMEOUT, headers),
             endpoints,
-            response_timeout: ANSWER,
+            response_timeout: RESPONSE_TIMEOUT,
             throttle: Throttle::default(),
-            silent: RefCell::default(),
-            checked: RefCell::default(),
-            is_stale: Cell::default(),
+            failed_endpoints: RefCell::default(),
+            checked_at: RefCell::default(),
+            has_warned_stale: Cell::default(),
         })
     }
 
@@ -119,64 +121,64 @@ impl ClusterClient {
 
     /// Sends a GET request to the first endpoint that responds and has a quorum. If none has a quorum, returns the
     /// least stale response and prints a warning.
-    pub(super) async fn get(&self, path: &str) -> Result<Value, Failed> {
-        self.read(path, &[]).await
+    pub(super) async fn get(&self, path: &str) -> Result<Value, CliError> {
+        self.get_with_params(path, &[]).await
     }
 
     /// Like [`get`](Self::get), with query parameters.
-    pub(super) async fn read(
+    pub(super) async fn get_with_params(
         &self,
         path: &str,
-        arguments: &[(&str, &str)],
-    ) -> Result<Value, Failed> {
-        self.read_as(path, arguments, MAX_RESPONSE_BYTES).await
+        params: &[(&str, &str)],
+    ) -> Result<Value, CliError> {
+        self.get_as(path, params, MAX_RESPONSE_BYTES).await
     }
 
     /// Like [`read`](Self::read), for a response that is not printed as JSON. A struct takes a fraction of the memory
     /// of a [`Value`].
-    pub(super) async fn read_as<T: DeserializeOwned>(
+    pub(super) async fn get_as<T: DeserializeOwned>(
         &self,
         path: &str,
-        arguments: &[(&str, &str)],
+        params: &[(&str, &str)],
         max_bytes: usize,
-    ) -> Result<T, Failed> {
+    ) -> Result<T, CliError> {
         let read = async |endpoint: &Address| {
-            let url = endpoint.url(path, arguments);
+            let url = endpoint.url(path, params);
             let response = self.send(&Method::GET, &url, max_bytes).await?;
             interpret(&Method::GET, path, &response, decode_json)
         };
-        self.first(RequestKind::Read, read).await
+        self.with_failover(RequestKind::Read, read).await
     }
 
     /// Reads the response of one endpoint, however stale.
-    pub(super) async fn read_at<T: DeserializeOwned>(
+    pub(super) async fn get_from<T: DeserializeOwned>(
         &self,
         endpoint: &Address,
         path: &str,
-        arguments: &[(&str, &str)],
-    ) -> Result<T, Failed> {
-        let url = endpoint.url(path, arguments);
+        params: &[(&str, &str)],
+    ) -> Result<T, CliError> {
+        let url = endpoint.url(path, params);
         let response = self.send(&Method::GET, &url, MAX_RESPONSE_BYTES).await?;
         interpret(&Method::GET, path, &response, decode_json)?.content
     }
 
     /// Checks that an endpoint responds.
-    pub(super) async fn ping(&self) -> Result<(), Failed> {
+    pub(super) async fn ping(&self) -> Result<(), CliError> {
         let ping = async |endpoint: &Address| {
             let url = endpoint.url("/ping", &[]);
             let response = self.send(&Method::GET, &url, MAX_RESPONSE_BYTES).await?;
             interpret(&Method::GET, "/ping", &response, |_| Ok(()))
         };
-        self.first(RequestKind::Read, ping).await
+        self.with_failover(RequestKind::Read, ping).await
     }
 
     /// Sends a change to the first endpoint that responds and has a quorum. It is made at most once.
     pub(super) async fn post(
         &self,
         path: &str,
-        arguments: &[(&str, &str)],
-    ) -> Result<Value, Failed> {
-        self.change(RequestKind::Change, path, arguments).await
+        params: &[(&str, &str)],
+    ) -> Result<Value, CliError> {
+        self.send_change(RequestKind::Change, path, params).await
     }
 
     /// Like [`post`](Self::post), for a change that is safe to repeat: if the response is lost, the next endpoint is
@@ -184,39 +186,39 @@ impl ClusterClient {
     pub(super) async fn post_idempotent(
         &self,
         path: &str,
-        arguments: &[(&str, &str)],
-    ) -> Result<Value, Failed> {
-        self.change(RequestKind::IdempotentChange, path, arguments)
+        params: &[(&str, &str)],
+    ) -> Result<Value, CliError> {
+        self.send_change(RequestKind::IdempotentChange, path, params)
             .await
     }
 
-    async fn change(
+    async fn send_change(
         &self,
         kind: RequestKind,
         path: &str,
-        arguments: &[(&str, &str)],
-    ) -> Result<Value, Failed> {
+        params: &[(&str, &str)],
+    ) -> Result<Value, CliError> {
         let post = async |endpoint: &Address| {
-            let url = endpoint.url(path, arguments);
+            let url = endpoint.url(path, params);
             let response = self.send(&Method::POST, &url, MAX_RESPONSE_BYTES).await?;
             interpret(&Method::POST, path, &response, decode_change)
         };
-        self.first(kind, post).await
+        self.with_failover(kind, post).await
     }
 
     /// Tries the endpoints in order, until one responds and has a quorum. A member without a quorum has changed
     /// nothing, and another member may have a quorum.
-    async fn first<T>(
+    async fn with_failover<T>(
         &self,
         kind: RequestKind,
-        attempt: impl AsyncFn(&Address) -> Result<EndpointResponse<T>, Failed>,
-    ) -> Result<T, Failed> {
+        attempt: impl AsyncFn(&Address) -> Result<EndpointResponse<T>, CliError>,
+    ) -> Result<T, CliError> {
         let mut failures = Vec::new();
         let mut best: Option<(&Address, EndpointResponse<T>)> = None;
-        for endpoint in self.in_order() {
+        for endpoint in self.ordered_endpoints() {
             let checked_attempt = async {
                 if kind != RequestKind::Read || self.endpoints.len() > 1 {
-                    self.check(endpoint).await?;
+                    self.check_endpoint(endpoint).await?;
                 }
                 attempt(endpoint).await
             };
@@ -231,10 +233,12 @@ impl ClusterClient {
                     }
                     freshness == Freshness::Current
                 }
-                Err(failed) => {
-                    let is_lost = failed.kind == FailureKind::Unknown;
-                    self.silent.borrow_mut().insert(endpoint.to_string());
-                    failures.push(failed.context(endpoint));
+                Err(error) => {
+                    let is_lost = error.kind == FailureKind::OutcomeUnknown;
+                    self.failed_endpoints
+                        .borrow_mut()
+                        .insert(endpoint.to_string());
+                    failures.push(error.context(endpoint));
                     is_lost && kind == RequestKind::Change
                 }
             };
@@ -244,196 +248,207 @@ impl ClusterClient {
         }
         let outcome = match best {
             Some((endpoint, response)) => {
-                self.note_staleness(endpoint, response.freshness).await;
-                self.explained(endpoint, response.content).await
+                self.warn_if_stale(endpoint, response.freshness).await;
+                self.add_health_context(endpoint, response.content).await
             }
-            None => Err(all_failed(&failures)),
+            None => Err(combine_failures(&failures)),
         };
-        outcome.map_err(|failed| unknown_if_lost(failed, &failures))
+        outcome.map_err(|error| unknown_if_lost(error, &failures))
     }
 
     /// Tells the user when responses become stale.
-    async fn note_staleness(&self, endpoint: &Address, freshness: Freshness) {
+    async fn warn_if_stale(&self, endpoint: &Address, freshness: Freshness) {
         let Freshness::Stale(time) = freshness else {
-            self.is_stale.set(false);
+            self.has_warned_stale.set(false);
             return;
         };
-        if self.is_stale.replace(true) {
+        if self.has_warned_stale.replace(true) {
             return;
         }
-        let health = self.health(endpoint).await;
-        let (time, reason) = (for_people(time), reason(&health));
+        let health = self.fetch_health(endpoint).await;
+        let (time, reason) = (for_people(time), problems_suffix(&health));
         if health.quorum || reason.is_empty() {
-            note(&format!(
+            print_note(&format!(
                 "stale: changes of the last {time} may be missing{reason}"
             ));
         } else {
             // The problem that reports a lost quorum already says how stale the member is.
-            note(&format!("stale{reason}"));
+            print_note(&format!("stale{reason}"));
         }
     }
 
     /// Appends the cluster's health problems to an error that they may have caused.
-    async fn explained<T>(
+    async fn add_health_context<T>(
         &self,
         endpoint: &Address,
-        content: Result<T, Failed>,
-    ) -> Result<T, Failed> {
-        let failed = match content {
-            Err(failed)
+        content: Result<T, CliError>,
+    ) -> Result<T, CliError> {
+        let error = match content {
+            Err(error)
                 if matches!(
-                    failed.kind,
-                    FailureKind::NoQuorum | FailureKind::NoSpace | FailureKind::Unknown
+                    error.kind,
+                    FailureKind::NoQuorum | FailureKind::NoSpace | FailureKind::OutcomeUnknown
                 ) =>
             {
-                failed
+                error
             }
             content => return content,
         };
-        let reason = reason(&self.health(endpoint).await);
-        Err(Failed {
-            reason: failed.reason + &reason,
-            ..failed
+        let reason = problems_suffix(&self.fetch_health(endpoint).await);
+        Err(CliError {
+            reason: error.reason + &reason,
+            ..error
         })
     }
 
     /// Returns the response of each endpoint, if there are several endpoints. Slow endpoints are left out.
-    pub(super) async fn read_each<T: DeserializeOwned + Send + 'static>(
+    pub(super) async fn get_from_each<T: DeserializeOwned + Send + 'static>(
         &self,
         path: &str,
-        arguments: &[(&str, &str)],
+        params: &[(&str, &str)],
     ) -> BTreeMap<String, T> {
-        let mut asked = JoinSet::new();
+        let mut requests = JoinSet::new();
         for endpoint in self.endpoints.iter().filter(|_| self.endpoints.len() > 1) {
-            let (name, url) = (endpoint.to_string(), endpoint.url(path, arguments));
+            let (name, url) = (endpoint.to_string(), endpoint.url(path, params));
             let http = self.http.clone();
-            asked.spawn(async move {
-                let answer = http
-                    .ask(&Method::GET, &url, MAX_RESPONSE_BYTES, SOON)
+            requests.spawn(async move {
+                let response = http
+                    .request(
+                        &Method::GET,
+                        &url,
+                        MAX_RESPONSE_BYTES,
+                        OPTIONAL_RESPONSE_TIMEOUT,
+                    )
                     .await
                     .ok()?;
-                Some((name, serde_json::from_slice(&answer.body).ok()?))
+                Some((name, serde_json::from_slice(&response.body).ok()?))
             });
         }
-        asked.join_all().await.into_iter().flatten().collect()
+        requests.join_all().await.into_iter().flatten().collect()
     }
 
     /// The endpoints whose members belong to another cluster than this one.
-    pub(super) async fn outside(&self, cluster_id: &str) -> Vec<String> {
-        let mut all = self.read_each("/cluster/status", &[]).await;
-        all.retain(|_, status: &mut ClusterStatus| status.cluster_id != cluster_id);
-        all.into_keys().collect()
+    pub(super) async fn endpoints_in_other_clusters(&self, cluster_id: &str) -> Vec<String> {
+        let mut statuses = self.get_from_each("/cluster/status", &[]).await;
+        statuses.retain(|_, status: &mut ClusterStatus| status.cluster_id != cluster_id);
+        statuses.into_keys().collect()
     }
 
     /// A member's report on the cluster's health; the default value if the request fails.
-    async fn health(&self, endpoint: &Address) -> ClusterHealth {
-        self.read_at(endpoint, "/cluster/health", &[])
+    async fn fetch_health(&self, endpoint: &Address) -> ClusterHealth {
+        self.get_from(endpoint, "/cluster/health", &[])
             .await
             .unwrap_or_default()
     }
 
     /// The endpoints, with those that have failed earlier at the end.
-    fn in_order(&self) -> Vec<&Address> {
-        let silent = self.silent.borrow();
+    fn ordered_endpoints(&self) -> Vec<&Address> {
+        let failed_endpoints = self.failed_endpoints.borrow();
         let mut endpoints: Vec<&Address> = self.endpoints.iter().collect();
-        endpoints.sort_by_key(|endpoint| silent.contains(&endpoint.to_string()));
+        endpoints.sort_by_key(|endpoint| failed_endpoints.contains(&endpoint.to_string()));
         endpoints
     }
 
     /// Checks that the endpoint does not hang and is not an nsqd. An nsqd has the same paths for topics and channels,
     /// and would delete their messages.
-    async fn check(&self, endpoint: &Address) -> Result<(), Failed> {
+    async fn check_endpoint(&self, endpoint: &Address) -> Result<(), CliError> {
         let name = endpoint.to_string();
-        let checked = self.checked.borrow().get(&name).copied();
-        if checked.is_some_and(|at| at.elapsed() < SOUND) {
+        let checked = self.checked_at.borrow().get(&name).copied();
+        if checked.is_some_and(|at| at.elapsed() < ENDPOINT_CHECK_TTL) {
             return Ok(());
         }
         let url = endpoint.url("/info", &[]);
         let timeout = match self.endpoints.len() {
             1 => self.response_timeout,
-            _ => ALIVE,
+            _ => ENDPOINT_CHECK_TIMEOUT,
         };
         let response = self
-            .send_within(&Method::GET, &url, MAX_RESPONSE_BYTES, timeout)
+            .send_with_timeout(&Method::GET, &url, MAX_RESPONSE_BYTES, timeout)
             .await?;
         let info = serde_json::from_slice::<Value>(&response.body).unwrap_or_default();
         if info.get("tcp_port").is_some() {
             let reason = "it is an nsqd: use the HTTP address of a member";
-            return Err(Failed::new(FailureKind::WrongServer, reason));
+            return Err(CliError::new(FailureKind::WrongServer, reason));
         }
-        self.checked.borrow_mut().insert(name, Instant::now());
+        self.checked_at.borrow_mut().insert(name, Instant::now());
         Ok(())
     }
 
-    async fn send(&self, method: &Method, url: &str, max_bytes: usize) -> Result<Answer, Failed> {
-        self.send_within(method, url, max_bytes, self.response_timeout)
+    async fn send(
+        &self,
+        method: &Method,
+        url: &str,
+        max_bytes: usize,
+    ) -> Result<BufferedResponse, CliError> {
+        self.send_with_timeout(method, url, max_bytes, self.response_timeout)
             .await
     }
 
-    async fn send_within(
+    async fn send_with_timeout(
         &self,
         method: &Method,
         url: &str,
         max_bytes: usize,
         timeout: Duration,
-    ) -> Result<Answer, Failed> {
+    ) -> Result<BufferedResponse, CliError> {
         let sent = self.throttle.send(
-            async || self.http.ask(method, url, max_bytes, timeout).await,
+            async || self.http.request(method, url, max_bytes, timeout).await,
             |sent| rate_limit_delay(sent.as_ref().ok()?.status, &sent.as_ref().ok()?.headers),
         );
-        sent.await.map_err(|error| no_response(method, &error))
+        sent.await
+            .map_err(|error| classify_request_error(method, &error))
     }
 
     /// Starts streaming a long response from the first endpoint that responds and has a quorum.
     pub(super) async fn stream(
         &self,
         path: &str,
-        arguments: &[(&str, &str)],
-    ) -> Result<AnswerStream, Failed> {
-        let begin = async |endpoint: &Address| self.begin(&endpoint.url(path, arguments)).await;
-        self.first(RequestKind::Read, begin).await
+        params: &[(&str, &str)],
+    ) -> Result<ResponseStream, CliError> {
+        let open = async |endpoint: &Address| self.open_stream(&endpoint.url(path, params)).await;
+        self.with_failover(RequestKind::Read, open).await
     }
 
-    async fn begin(&self, url: &str) -> Result<EndpointResponse<AnswerStream>, Failed> {
-        let failed = |error| no_response(&Method::GET, &error);
-        let begun = self.throttle.send(
-            async || self.http.begin(url, BEGINNING).await,
-            |begun| {
+    async fn open_stream(&self, url: &str) -> Result<EndpointResponse<ResponseStream>, CliError> {
+        let classify = |error| classify_request_error(&Method::GET, &error);
+        let opened = self.throttle.send(
+            async || self.http.get_streaming(url, STREAM_START_TIMEOUT).await,
+            |opened| {
                 rate_limit_delay(
-                    begun.as_ref().ok()?.status(),
-                    begun.as_ref().ok()?.headers(),
+                    opened.as_ref().ok()?.status(),
+                    opened.as_ref().ok()?.headers(),
                 )
             },
         );
-        let arriving = begun.await.map_err(failed)?;
-        if arriving.status().is_success() {
+        let streaming = opened.await.map_err(classify)?;
+        if streaming.status().is_success() {
             return Ok(EndpointResponse {
-                content: Ok(AnswerStream(arriving)),
+                content: Ok(ResponseStream(streaming)),
                 freshness: Freshness::Current,
             });
         }
-        let response = arriving.rest(MAX_RESPONSE_BYTES, self.response_timeout);
-        refusal(&Method::GET, &response.await.map_err(failed)?)
+        let response = streaming.read_to_end(MAX_RESPONSE_BYTES, self.response_timeout);
+        interpret_error(&Method::GET, &response.await.map_err(classify)?)
     }
 }
 
 /// A long response that is being read.
-pub(super) struct AnswerStream(Arriving);
+pub(super) struct ResponseStream(StreamingResponse);
 
-impl AnswerStream {
+impl ResponseStream {
     /// The length of the response, if known.
-    pub(super) fn length(&self) -> Option<u64> {
-        self.0.length()
+    pub(super) fn content_length(&self) -> Option<u64> {
+        self.0.content_length()
     }
 
     /// Returns the next chunk; `None` at the end.
-    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, NoAnswer> {
-        self.0.next(PIECE).await
+    pub(super) async fn next_chunk(&mut self) -> Result<Option<Bytes>, RequestError> {
+        self.0.next_chunk(CHUNK_TIMEOUT).await
     }
 }
 
 /// Formats the problems of the cluster as a suffix that starts with a colon; empty if there are none.
-fn reason(health: &ClusterHealth) -> String {
+fn problems_suffix(health: &ClusterHealth) -> String {
     if health.complaints.is_empty() {
         String::new()
     } else {
@@ -442,32 +457,35 @@ fn reason(health: &ClusterHealth) -> String {
 }
 
 /// Deserializes a response.
-pub(super) fn parse<T: DeserializeOwned>(answer: &Value) -> Result<T, Failed> {
-    T::deserialize(answer).map_err(|error| {
-        let what = format!("cannot parse the response: {error}");
-        Failed::new(FailureKind::Failed, what)
+pub(super) fn parse_response<T: DeserializeOwned>(response: &Value) -> Result<T, CliError> {
+    T::deserialize(response).map_err(|error| {
+        let reason = format!("cannot parse the response: {error}");
+        CliError::new(FailureKind::Other, reason)
     })
 }
 
 /// Where a member listens by default.
-pub(super) const DEFAULT_ENDPOINT: &str = "127.0.0.1:4161";
+pub(super) const LOCAL_ENDPOINT: &str = "127.0.0.1:4161";
 
 /// The endpoints of a command without `--endpoints`: those in the environment, or this machine's member.
-pub(super) static OWN_ENDPOINTS: LazyLock<String> =
-    LazyLock::new(|| endpoints_variable().unwrap_or_else(|| DEFAULT_ENDPOINT.into()));
+pub(super) static DEFAULT_ENDPOINTS: LazyLock<String> =
+    LazyLock::new(|| endpoints_variable().unwrap_or_else(|| LOCAL_ENDPOINT.into()));
 
 fn endpoints_variable() -> Option<String> {
-    let value = std::env::var_os(ENDPOINTS)?.to_string_lossy().into_owned();
+    let value = std::env::var_os(ENDPOINTS_VAR)?
+        .to_string_lossy()
+        .into_owned();
     (!value.trim().is_empty()).then_some(value)
 }
 
-/// The endpoints in the environment, for commands whose default is not simply [`OWN_ENDPOINTS`].
-pub(super) fn endpoints_from_environment() -> Result<Option<Vec<Address>>, Failed> {
+/// The endpoints in the environment, for commands whose default is not simply [`DEFAULT_ENDPOINTS`].
+pub(super) fn endpoints_from_environment() -> Result<Option<Vec<Address>>, CliError> {
     let parse = |value: String| {
         let endpoints: Result<_, _> = value.split(',').map(Address::parse).collect();
         endpoints.map_err(|reason| {
-            let reason = format!("invalid value {value:?} for {ENDPOINTS}: each address {reason}");
-            Failed::new(FailureKind::Usage, reason)
+            let reason =
+                format!("invalid value {value:?} for {ENDPOINTS_VAR}: each address {reason}");
+            CliError::new(FailureKind::Usage, reason)
         })
     };
     endpoints_variable().map(parse).transpose()
@@ -475,27 +493,27 @@ pub(super) fn endpoints_from_environment() -> Result<Option<Vec<Address>>, Faile
 
 /// The flags that select the endpoints, the credentials and the output format.
 #[derive(Debug, clap::Args)]
-pub(super) struct Target {
+pub(super) struct ClientArgs {
     /// Comma-separated HTTP addresses of members; the first member that responds and has a quorum is used. Set
     /// RAFTLOOKUPD_ENDPOINTS to change the default
     #[arg(long, global = true, value_name = "ADDRESS,...", value_delimiter = ',',
-        value_parser = Address::parse, default_value = OWN_ENDPOINTS.as_str())]
+        value_parser = Address::parse, default_value = DEFAULT_ENDPOINTS.as_str())]
     pub(super) endpoints: Vec<Address>,
     /// File containing an access token, if the cluster requires one [default: the token in RAFTLOOKUPD_TOKEN]
     #[arg(long, global = true, value_name = "FILE")]
     pub(super) token_file: Option<PathBuf>,
     #[command(flatten)]
-    pub(super) https: Https,
+    pub(super) tls_args: TlsArgs,
     /// Output format
-    #[arg(long, global = true, value_enum, default_value_t = Output::Table)]
-    pub(super) output: Output,
+    #[arg(long, global = true, value_enum, default_value_t = OutputFormat::Table)]
+    pub(super) output: OutputFormat,
 }
 
-impl Target {
+impl ClientArgs {
     /// Creates a client of these endpoints.
-    pub(super) fn client(&self) -> Result<ClusterClient, Failed> {
+    pub(super) fn client(&self) -> Result<ClusterClient, CliError> {
         let token = authorization(self.token_file.as_deref())?;
-        ClusterClient::new(self.endpoints.clone(), &self.https, token)
+        ClusterClient::new(self.endpoints.clone(), &self.tls_args, token)
     }
 }
 
@@ -508,7 +526,7 @@ mod tests {
 
     /// The connection is closed by a task, while this thread waits for the server.
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn nothing_is_changed_at_an_nsqd() {
+    async fn no_change_is_sent_to_an_nsqd() {
         let nsqd = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = Address::parse(&nsqd.local_addr().unwrap().to_string()).unwrap();
         let server = std::thread::spawn(move || {
@@ -526,13 +544,13 @@ mod tests {
                 rest,
             )
         });
-        let client = ClusterClient::new(vec![endpoint], &Https::default(), None).unwrap();
-        let failed = client
+        let client = ClusterClient::new(vec![endpoint], &TlsArgs::default(), None).unwrap();
+        let error = client
             .post("/topic/delete", &[("topic", "orders")])
             .await
             .unwrap_err();
-        assert_eq!(failed.kind, FailureKind::WrongServer);
-        assert!(failed.reason.contains("it is an nsqd"), "{failed}");
+        assert_eq!(error.kind, FailureKind::WrongServer);
+        assert!(error.reason.contains("it is an nsqd"), "{error}");
         drop(client);
         // The connection is closed by a task of this runtime.
         let joined = tokio::task::spawn_blocking(move || server.join().unwrap());

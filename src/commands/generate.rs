@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use clap_complete::Shell;
 
+use super::full_command;
 use super::output::write_stdout;
-use super::program;
-use crate::error::{Failed, FailureKind};
+use crate::error::{CliError, FailureKind};
 
 /// What to generate.
 #[derive(Debug, Subcommand)]
-pub(super) enum Generate {
+pub(super) enum GenerateCommand {
     /// Prints completions for a shell
     #[command(after_help = "\
 Examples:
@@ -35,23 +35,23 @@ Example:
 }
 
 /// Prints completions, or writes man pages.
-pub(super) fn run(generate: &Generate) -> std::result::Result<(), Failed> {
+pub(super) fn run(generate: &GenerateCommand) -> std::result::Result<(), CliError> {
     match generate {
-        Generate::Completion { shell } => {
+        GenerateCommand::Completion { shell } => {
             let mut script = Vec::new();
-            clap_complete::generate(*shell, &mut program(), "raftlookupd", &mut script);
+            clap_complete::generate(*shell, &mut full_command(), "raftlookupd", &mut script);
             write_stdout(|out| out.write_all(&script)).map(drop)
         }
-        Generate::Man { folder } => write_pages(folder).map_err(|error| {
-            let reason = format!("cannot write man pages to {}: {error}", folder.display());
-            Failed::new(FailureKind::Failed, reason)
+        GenerateCommand::Man { folder: dir } => write_man_pages(dir).map_err(|error| {
+            let reason = format!("cannot write man pages to {}: {error}", dir.display());
+            CliError::new(FailureKind::Other, reason)
         }),
     }
 }
 
-fn write_pages(folder: &Path) -> std::io::Result<()> {
-    std::fs::create_dir_all(folder)?;
-    clap_mangen::generate_to(program(), folder)
+fn write_man_pages(dir: &Path) -> std::io::Result<()> {
+    std::fs::create_dir_all(dir)?;
+    clap_mangen::generate_to(full_command(), dir)
 }
 
 #[cfg(test)]
@@ -62,7 +62,7 @@ mod tests {
     fn every_shell_completes_every_command() {
         for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
             let mut script = Vec::new();
-            clap_complete::generate(shell, &mut program(), "raftlookupd", &mut script);
+            clap_complete::generate(shell, &mut full_command(), "raftlookupd", &mut script);
             let script = String::from_utf8(script).unwrap();
             for word in [
                 "explain",
@@ -77,11 +77,11 @@ mod tests {
     }
 
     #[test]
-    fn every_command_has_a_page() {
-        let folder = tempfile::tempdir().unwrap();
-        let folder = folder.path().join("man1");
-        run(&Generate::Man {
-            folder: folder.clone(),
+    fn every_command_has_a_man_page() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path().join("man1");
+        run(&GenerateCommand::Man {
+            folder: dir.clone(),
         })
         .unwrap();
         for (page, text) in [
@@ -90,7 +90,7 @@ mod tests {
             ("raftlookupd-topic-create.1", "\\-\\-endpoints"),
             ("raftlookupd-cluster-add.1", "\\-\\-wait"),
         ] {
-            let written = std::fs::read_to_string(folder.join(page))
+            let written = std::fs::read_to_string(dir.join(page))
                 .unwrap_or_else(|error| panic!("{page}: {error}"));
             assert!(written.contains(text), "{text} in {written}");
         }

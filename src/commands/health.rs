@@ -15,22 +15,22 @@ use hyper::header::HeaderMap;
 use rustls::ClientConfig;
 
 use crate::commands::address::Address;
-use crate::commands::credentials::Https;
+use crate::commands::credentials::TlsArgs;
 use crate::commands::endpoints::endpoints_from_environment;
 use crate::commands::http_client::HttpClient;
-use crate::commands::output::{note, print_text};
-use crate::commands::{Chosen, choose_as};
+use crate::commands::output::{print_note, print_text};
+use crate::commands::{CliAction, parse_args};
 use crate::config;
-use crate::config::{ENDPOINTS, Invocation, TlsFiles, split_host_port};
-use crate::error::{Failed, FailureKind};
+use crate::config::{ENDPOINTS_VAR, Invocation, TlsFiles, split_host_port};
+use crate::error::{CliError, FailureKind};
 use crate::escape::escape;
 use crate::security::tls;
 use crate::user_file;
 
 /// Timeout for the whole request. A member responds to a probe within 100 ms in every state.
-const ANSWER: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-const LONGEST: usize = 64 * 1024;
+const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 
 /// Checks whether a member is ready
 ///
@@ -42,13 +42,13 @@ Examples:
   raftlookupd health
   until raftlookupd health --probe=sync; do sleep 1; done   after a restart
 Exit status: 0 passed, 1 failed, 3 the member does not respond.")]
-pub(super) struct HealthCheck {
+pub(super) struct HealthCommand {
     /// HTTP address of the member [default: the member in this container, or RAFTLOOKUPD_ENDPOINTS if it contains a
     /// single address, or 127.0.0.1:4161]
     #[arg(long, alias = "endpoints", value_name = "ADDRESS", value_parser = Address::parse)]
     endpoint: Option<Address>,
     #[command(flatten)]
-    https: Https,
+    tls_args: TlsArgs,
     /// What to check
     #[arg(long, value_enum, default_value_t = Probe::Ready)]
     probe: Probe,
@@ -65,9 +65,9 @@ enum Probe {
 }
 
 /// Sends the probe, and prints a line.
-pub(super) async fn run(health: HealthCheck) -> std::result::Result<(), Failed> {
-    let command_line = std::fs::read(FIRST_PROCESS).unwrap_or_default();
-    let flags = flags(&command_line);
+pub(super) async fn run(health: HealthCommand) -> std::result::Result<(), CliError> {
+    let command_line = std::fs::read(PID_1_CMDLINE_PATH).unwrap_or_default();
+    let flags = member_flags(&command_line);
     let endpoint = match health.endpoint {
         // A container's check is about its own member, wherever the other commands are sent.
         None if flags.is_none() => endpoint_from_environment()?,
@@ -75,40 +75,44 @@ pub(super) async fn run(health: HealthCheck) -> std::result::Result<(), Failed> 
     };
     let (endpoint, tls) = match endpoint {
         Some(endpoint) => {
-            let tls = health.https.tls(std::slice::from_ref(&endpoint));
+            let tls = health
+                .tls_args
+                .client_config(std::slice::from_ref(&endpoint));
             (endpoint, tls)
         }
         None => {
-            let member = member(flags.unwrap_or_default())?;
+            let member = find_local_member(flags.unwrap_or_default())?;
             let tls = member.client_tls();
             (member.address, tls)
         }
     };
-    let tls = tls.map_err(|reason| Failed::new(FailureKind::Failed, reason))?;
-    let client = HttpClient::new(tls, ANSWER, HeaderMap::new());
+    let tls = tls.map_err(|reason| CliError::new(FailureKind::Other, reason))?;
+    let client = HttpClient::new(tls, RESPONSE_TIMEOUT, HeaderMap::new());
     let url = match health.probe {
         Probe::Live => endpoint.url("/livez", &[]),
         Probe::Ready => endpoint.url("/readyz", &[]),
         Probe::Sync => endpoint.url("/readyz", &[("sync", "")]),
     };
-    let answer = client
-        .ask(&Method::GET, &url, LONGEST, ANSWER)
+    let response = client
+        .request(&Method::GET, &url, MAX_RESPONSE_BYTES, RESPONSE_TIMEOUT)
         .await
-        .map_err(|reason| Failed::new(FailureKind::Unreachable, format!("{endpoint}: {reason}")))?;
-    if answer.status.is_success() {
+        .map_err(|reason| {
+            CliError::new(FailureKind::Unreachable, format!("{endpoint}: {reason}"))
+        })?;
+    if response.status.is_success() {
         return print_text("ok\n");
     }
-    let report = String::from_utf8_lossy(&answer.body);
-    let reason = failed_checks(&report, answer.status.as_u16());
-    Err(Failed::other(escape(&reason)))
+    let report = String::from_utf8_lossy(&response.body);
+    let reason = failed_checks(&report, response.status.as_u16());
+    Err(CliError::other(escape(&reason)))
 }
 
 /// The endpoint in the environment. A list names a cluster, and does not say which member to check.
-fn endpoint_from_environment() -> Result<Option<Address>, Failed> {
+fn endpoint_from_environment() -> Result<Option<Address>, CliError> {
     let mut endpoints = endpoints_from_environment()?.unwrap_or_default();
     if endpoints.len() > 1 {
-        note(&format!(
-            "{ENDPOINTS} has several addresses, so this machine's member is checked; --endpoint selects another"
+        print_note(&format!(
+            "{ENDPOINTS_VAR} has several addresses, so this machine's member is checked; --endpoint selects another"
         ));
         return Ok(None);
     }
@@ -117,22 +121,22 @@ fn endpoint_from_environment() -> Result<Option<Address>, Failed> {
 
 /// Extracts the failed checks from a probe's response: `leader: no leader with a quorum is known`.
 fn failed_checks(report: &str, status: u16) -> String {
-    let failed = report.lines().filter_map(|line| line.strip_prefix("[-]"));
-    let failed: Vec<String> = failed
+    let failures = report.lines().filter_map(|line| line.strip_prefix("[-]"));
+    let failures: Vec<String> = failures
         .map(|check| check.replacen(" failed: ", ": ", 1))
         .collect();
-    if failed.is_empty() {
+    if failures.is_empty() {
         format!("responded with {status}; is this a raftlookupd?")
     } else {
-        failed.join("; ")
+        failures.join("; ")
     }
 }
 
 /// The first process of a container: the member, or an init process that names it in its arguments.
-const FIRST_PROCESS: &str = "/proc/1/cmdline";
+const PID_1_CMDLINE_PATH: &str = "/proc/1/cmdline";
 
 /// The names of the program. Images for NSQ call it nsqlookupd.
-const NAMES: [&str; 2] = ["raftlookupd", "nsqlookupd"];
+const PROGRAM_NAMES: [&str; 2] = ["raftlookupd", "nsqlookupd"];
 
 /// The member in this container.
 struct LocalMember {
@@ -145,67 +149,68 @@ impl LocalMember {
     /// Returns the TLS settings for requests to this member.
     fn client_tls(&self) -> Result<ClientConfig, String> {
         let Some(files) = &self.tls else {
-            return tls::for_commands(None, None);
+            return tls::cli_client_config(None, None);
         };
-        let certificate = read(&files.certificate)?;
+        let certificate = read_file(&files.certificate)?;
         let key = files
-            .authorities
+            .ca_file
             .as_ref()
-            .map(|_| read(&files.key))
+            .map(|_| read_file(&files.key))
             .transpose()?;
-        tls::for_own_member(&certificate, key.as_deref())
+        tls::local_member_client_config(&certificate, key.as_deref())
     }
 }
 
-fn read(file: &Path) -> Result<Vec<u8>, String> {
+fn read_file(file: &Path) -> Result<Vec<u8>, String> {
     user_file::read(file).map_err(|error| format!("cannot read {}: {error}", file.display()))
 }
 
 /// Finds the member's address from its flags and this process's environment.
-fn member(flags: Vec<OsString>) -> Result<LocalMember, Failed> {
-    let unknown = |reason: String| {
+fn find_local_member(flags: Vec<OsString>) -> Result<LocalMember, CliError> {
+    let not_found = |reason: String| {
         let reason = format!("cannot find the member's address, use --endpoint: {reason}");
-        Failed::new(FailureKind::Failed, reason)
+        CliError::new(FailureKind::Other, reason)
     };
-    let invocation = config::read(flags, std::env::vars_os(), "localhost");
-    match invocation.map_err(|error| unknown(error.to_string()))? {
+    let invocation = config::load(flags, std::env::vars_os(), "localhost");
+    match invocation.map_err(|error| not_found(error.to_string()))? {
         Invocation::Member { config, .. } => {
-            let (scheme, listening, tls) = match (config.http_address(), config.https_address()) {
-                (Some(address), _) => ("http", address, None),
-                (None, Some(address)) => ("https", address, config.tls()),
-                (None, None) => return Err(unknown("the member does not serve HTTP".into())),
-            };
-            let address =
-                Address::parse(&format!("{scheme}://{}", dialled(listening))).map_err(unknown)?;
+            let (scheme, listen_address, tls) =
+                match (config.http_address(), config.https_address()) {
+                    (Some(address), _) => ("http", address, None),
+                    (None, Some(address)) => ("https", address, config.tls_files()),
+                    (None, None) => return Err(not_found("the member does not serve HTTP".into())),
+                };
+            let address = Address::parse(&format!("{scheme}://{}", dial_address(listen_address)))
+                .map_err(not_found)?;
             Ok(LocalMember { address, tls })
         }
         Invocation::Help | Invocation::Version => {
-            Err(unknown("no member is running on this machine".into()))
+            Err(not_found("no member is running on this machine".into()))
         }
     }
 }
 
 /// Returns the member's flags from a command line of NUL-terminated arguments; `None` if it does not run a member.
-fn flags(command_line: &[u8]) -> Option<Vec<OsString>> {
+fn member_flags(command_line: &[u8]) -> Option<Vec<OsString>> {
     // Empty arguments are values, as in `--log-prefix ""`.
     let terminated = command_line.strip_suffix(b"\0").unwrap_or(command_line);
-    let mut words = terminated.split(|byte| *byte == 0).map(OsStr::from_bytes);
-    let program = words.find(|word| {
-        let name = Path::new(word).file_name().and_then(OsStr::to_str);
-        name.is_some_and(|name| NAMES.contains(&name))
+    let mut args = terminated.split(|byte| *byte == 0).map(OsStr::from_bytes);
+    let program = args.find(|arg| {
+        let name = Path::new(arg).file_name().and_then(OsStr::to_str);
+        name.is_some_and(|name| PROGRAM_NAMES.contains(&name))
     })?;
-    match choose_as(program, words.map(OsStr::to_os_string)) {
-        Ok(Chosen::Member(flags)) => Some(flags),
+    match parse_args(program, args.map(OsStr::to_os_string)) {
+        Ok(CliAction::RunMember(flags)) => Some(flags),
         _ => None,
     }
 }
 
 /// Converts an address to listen on to one that can be dialled.
-fn dialled(listening: &str) -> String {
-    match split_host_port(listening) {
+fn dial_address(listen_address: &str) -> String {
+    match split_host_port(listen_address) {
         Ok(("" | "0.0.0.0", port)) => format!("127.0.0.1:{port}"),
         Ok(("::", port)) => format!("[::1]:{port}"),
-        _ => listening.to_string(),
+        _ => listen_address.to_string(),
     }
 }
 
@@ -226,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn command_lines() {
+    fn member_flags_are_found_in_a_command_line() {
         for (line, expected) in [
             ("raftlookupd\0--name=a\0", &["--name=a"][..]),
             (
@@ -243,27 +248,27 @@ mod tests {
             ),
             ("raftlookupd\0", &[]),
         ] {
-            assert_eq!(flags(line.as_bytes()).unwrap(), expected, "{line}");
+            assert_eq!(member_flags(line.as_bytes()).unwrap(), expected, "{line}");
         }
         for line in [
             "/usr/lib/systemd/systemd\0--system\0",
             "raftlookupd\0health\0",
             "",
         ] {
-            assert_eq!(flags(line.as_bytes()), None, "{line}");
+            assert_eq!(member_flags(line.as_bytes()), None, "{line}");
         }
     }
 
     #[test]
-    fn addresses() {
-        for (listening, expected) in [
+    fn wildcard_addresses_are_dialled_on_loopback() {
+        for (listen_address, expected) in [
             ("0.0.0.0:4161", "127.0.0.1:4161"),
             (":5161", "127.0.0.1:5161"),
             ("[::]:4161", "[::1]:4161"),
             ("10.0.0.7:4161", "10.0.0.7:4161"),
             ("[fd00::7]:4161", "[fd00::7]:4161"),
         ] {
-            assert_eq!(dialled(listening), expected);
+            assert_eq!(dial_address(listen_address), expected);
         }
     }
 }

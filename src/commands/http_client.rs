@@ -24,25 +24,25 @@ use tower::timeout::error::Elapsed as NotConnected;
 use tower::util::BoxCloneSyncService;
 
 use crate::durations::format_duration;
-use crate::error::Failed;
+use crate::error::CliError;
 
 /// Connects to the host of a URL.
-type Dialer = BoxCloneSyncService<Uri, MaybeHttpsStream<TokioIo<TcpStream>>, BoxError>;
+type Connector = BoxCloneSyncService<Uri, MaybeHttpsStream<TokioIo<TcpStream>>, BoxError>;
 
 /// A client for `http://` and `https://`. Clones share the connection pool. It follows no redirects and ignores proxy
 /// settings, which are meant for the Internet and not for members.
 #[derive(Debug, Clone)]
 pub(super) struct HttpClient {
-    hyper: Client<Dialer, Full<Bytes>>,
+    inner: Client<Connector, Full<Bytes>>,
     headers: HeaderMap,
-    connect: Duration,
+    connect_timeout: Duration,
 }
 
 /// A response whose body is still arriving.
-pub(super) struct Arriving(Response<Incoming>);
+pub(super) struct StreamingResponse(Response<Incoming>);
 
 /// A response whose body has been read completely.
-pub(super) struct Answer {
+pub(super) struct BufferedResponse {
     pub(super) status: StatusCode,
     pub(super) headers: HeaderMap,
     pub(super) body: Vec<u8>,
@@ -50,19 +50,19 @@ pub(super) struct Answer {
 
 /// Why a response is missing or incomplete.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum NoAnswer {
+pub(super) enum RequestError {
     /// The request was not sent, so it had no effect. Holds the reason.
     NotSent(String),
     /// The request may have arrived, but no complete response did. Holds the reason.
-    Lost(String),
+    ResponseLost(String),
     /// The body exceeds the size limit. Holds the response's status and the limit in bytes.
-    TooLong(StatusCode, usize),
+    BodyTooLarge(StatusCode, usize),
 }
 
 impl HttpClient {
     /// Creates a client that sends these headers with each request. `connect_timeout` covers name resolution,
     /// connecting and the TLS handshake.
-    pub(super) fn new(tls: ClientConfig, connect: Duration, headers: HeaderMap) -> Self {
+    pub(super) fn new(tls: ClientConfig, connect_timeout: Duration, headers: HeaderMap) -> Self {
         let mut http = HttpConnector::new();
         // Otherwise the connector rejects `https://` URLs.
         http.enforce_http(false);
@@ -72,79 +72,93 @@ impl HttpClient {
             .https_or_http()
             .enable_http1()
             .wrap_connector(http);
-        let dialer = BoxCloneSyncService::new(Timeout::new(connector, connect));
+        let timed_connector = BoxCloneSyncService::new(Timeout::new(connector, connect_timeout));
         HttpClient {
-            hyper: Client::builder(TokioExecutor::new()).build(dialer),
+            inner: Client::builder(TokioExecutor::new()).build(timed_connector),
             headers,
-            connect,
+            connect_timeout,
         }
     }
 
     /// Sends a request, and reads a response of up to `max_bytes`. The timeout covers both steps.
-    pub(super) async fn ask(
+    pub(super) async fn request(
         &self,
         method: &Method,
         url: &str,
-        longest: usize,
-        deadline: Duration,
-    ) -> Result<Answer, NoAnswer> {
-        self.exchange(method, url, Bytes::new(), longest, deadline)
+        max_bytes: usize,
+        timeout: Duration,
+    ) -> Result<BufferedResponse, RequestError> {
+        self.request_with_body(method, url, Bytes::new(), max_bytes, timeout)
             .await
     }
 
-    /// Sends a PUT request with a body, and reads the response, as [`ask`](Self::ask) does.
+    /// Sends a PUT request with a body, and reads the response, as [`request`](Self::request) does.
     pub(super) async fn put(
         &self,
         url: &str,
         body: Vec<u8>,
-        longest: usize,
-        deadline: Duration,
-    ) -> Result<Answer, NoAnswer> {
-        self.exchange(&Method::PUT, url, body.into(), longest, deadline)
+        max_bytes: usize,
+        timeout: Duration,
+    ) -> Result<BufferedResponse, RequestError> {
+        self.request_with_body(&Method::PUT, url, body.into(), max_bytes, timeout)
             .await
     }
 
-    async fn exchange(
+    async fn request_with_body(
         &self,
         method: &Method,
         url: &str,
         body: Bytes,
-        longest: usize,
-        deadline: Duration,
-    ) -> Result<Answer, NoAnswer> {
-        let exchange = async { self.send(method, url, body).await?.whole(longest).await };
-        within(deadline, exchange).await
+        max_bytes: usize,
+        timeout: Duration,
+    ) -> Result<BufferedResponse, RequestError> {
+        let exchange = async {
+            self.send(method, url, body)
+                .await?
+                .read_body(max_bytes)
+                .await
+        };
+        with_timeout(timeout, exchange).await
     }
 
     /// Sends a GET request, and returns as soon as the response's headers have arrived.
-    pub(super) async fn begin(&self, url: &str, deadline: Duration) -> Result<Arriving, NoAnswer> {
-        within(deadline, self.send(&Method::GET, url, Bytes::new())).await
+    pub(super) async fn get_streaming(
+        &self,
+        url: &str,
+        timeout: Duration,
+    ) -> Result<StreamingResponse, RequestError> {
+        with_timeout(timeout, self.send(&Method::GET, url, Bytes::new())).await
     }
 
-    async fn send(&self, method: &Method, url: &str, body: Bytes) -> Result<Arriving, NoAnswer> {
+    async fn send(
+        &self,
+        method: &Method,
+        url: &str,
+        body: Bytes,
+    ) -> Result<StreamingResponse, RequestError> {
         let url = url
             .parse::<Uri>()
-            .map_err(|error| NoAnswer::NotSent(error.to_string()))?;
+            .map_err(|error| RequestError::NotSent(error.to_string()))?;
         let mut request = Request::new(Full::new(body));
         *request.method_mut() = method.clone();
         *request.uri_mut() = url;
         *request.headers_mut() = self.headers.clone();
-        let answer = self.hyper.request(request).await;
-        answer.map(Arriving).map_err(|error| {
-            if cause(&error).is::<NotConnected>() {
-                let limit = format_duration(self.connect);
-                return NoAnswer::NotSent(format!("no connection within {limit}"));
+        let response = self.inner.request(request).await;
+        response.map(StreamingResponse).map_err(|error| {
+            if root_cause(&error).is::<NotConnected>() {
+                let limit = format_duration(self.connect_timeout);
+                return RequestError::NotSent(format!("no connection within {limit}"));
             }
             if error.is_connect() {
-                NoAnswer::NotSent(reason(&error))
+                RequestError::NotSent(describe_error(&error))
             } else {
-                NoAnswer::Lost(reason(&error))
+                RequestError::ResponseLost(describe_error(&error))
             }
         })
     }
 }
 
-impl Arriving {
+impl StreamingResponse {
     pub(super) fn status(&self) -> StatusCode {
         self.0.status()
     }
@@ -154,40 +168,47 @@ impl Arriving {
     }
 
     /// The length of the body, if known.
-    pub(super) fn length(&self) -> Option<u64> {
+    pub(super) fn content_length(&self) -> Option<u64> {
         self.0.body().size_hint().exact()
     }
 
     /// Returns the next chunk; `None` at the end.
-    pub(super) async fn next(&mut self, deadline: Duration) -> Result<Option<Bytes>, NoAnswer> {
-        within(deadline, self.piece()).await
+    pub(super) async fn next_chunk(
+        &mut self,
+        timeout: Duration,
+    ) -> Result<Option<Bytes>, RequestError> {
+        with_timeout(timeout, self.read_chunk()).await
     }
 
     /// Reads the rest of the body, up to `max_bytes`.
-    pub(super) async fn rest(self, longest: usize, deadline: Duration) -> Result<Answer, NoAnswer> {
-        within(deadline, self.whole(longest)).await
+    pub(super) async fn read_to_end(
+        self,
+        max_bytes: usize,
+        timeout: Duration,
+    ) -> Result<BufferedResponse, RequestError> {
+        with_timeout(timeout, self.read_body(max_bytes)).await
     }
 
-    async fn whole(mut self, longest: usize) -> Result<Answer, NoAnswer> {
+    async fn read_body(mut self, max_bytes: usize) -> Result<BufferedResponse, RequestError> {
         let mut body = Vec::new();
-        while let Some(piece) = self.piece().await? {
-            if body.len() + piece.len() > longest {
-                return Err(NoAnswer::TooLong(self.status(), longest));
+        while let Some(chunk) = self.read_chunk().await? {
+            if body.len() + chunk.len() > max_bytes {
+                return Err(RequestError::BodyTooLarge(self.status(), max_bytes));
             }
-            body.extend_from_slice(&piece);
+            body.extend_from_slice(&chunk);
         }
-        Ok(Answer {
+        Ok(BufferedResponse {
             status: self.status(),
             headers: std::mem::take(self.0.headers_mut()),
             body,
         })
     }
 
-    async fn piece(&mut self) -> Result<Option<Bytes>, NoAnswer> {
+    async fn read_chunk(&mut self) -> Result<Option<Bytes>, RequestError> {
         while let Some(frame) = self.0.body_mut().frame().await {
             // Trailers have no meaning here.
             if let Ok(data) = frame
-                .map_err(|error| NoAnswer::Lost(reason(&error)))?
+                .map_err(|error| RequestError::ResponseLost(describe_error(&error)))?
                 .into_data()
             {
                 return Ok(Some(data));
@@ -197,20 +218,22 @@ impl Arriving {
     }
 }
 
-async fn within<T>(
-    deadline: Duration,
-    work: impl Future<Output = Result<T, NoAnswer>>,
-) -> Result<T, NoAnswer> {
-    tokio::time::timeout(deadline, work)
+async fn with_timeout<T>(
+    timeout: Duration,
+    work: impl Future<Output = Result<T, RequestError>>,
+) -> Result<T, RequestError> {
+    tokio::time::timeout(timeout, work)
         .await
         .unwrap_or_else(|_| {
-            let limit = format_duration(deadline);
-            Err(NoAnswer::Lost(format!("no response within {limit}")))
+            let limit = format_duration(timeout);
+            Err(RequestError::ResponseLost(format!(
+                "no response within {limit}"
+            )))
         })
 }
 
-fn reason(error: &(dyn Error + 'static)) -> String {
-    let cause = cause(error);
+fn describe_error(error: &(dyn Error + 'static)) -> String {
+    let cause = root_cause(error);
     let advice = if cause
         .downcast_ref::<hyper::Error>()
         .is_some_and(hyper::Error::is_parse)
@@ -222,21 +245,21 @@ fn reason(error: &(dyn Error + 'static)) -> String {
     {
         Some("the connection was lost")
     } else {
-        tls_error(cause).and_then(advice)
+        find_tls_error(cause).and_then(tls_advice)
     };
     advice.map_or_else(|| cause.to_string(), String::from)
 }
 
 /// Finds the TLS error within an I/O error. `source` does not return it, and libraries nest I/O errors.
-fn tls_error<'a>(cause: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
+fn find_tls_error<'a>(cause: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
     cause.downcast_ref().or_else(|| {
         let contained = cause.downcast_ref::<std::io::Error>()?.get_ref()?;
-        tls_error(contained)
+        find_tls_error(contained)
     })
 }
 
 /// Returns advice for the TLS errors that the user's flags can cause.
-fn advice(error: &rustls::Error) -> Option<&'static str> {
+fn tls_advice(error: &rustls::Error) -> Option<&'static str> {
     match error {
         rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType) => {
             Some("the response is not TLS; if the port is for plain HTTP, use http://")
@@ -257,68 +280,70 @@ fn advice(error: &rustls::Error) -> Option<&'static str> {
 }
 
 /// The innermost source of an error.
-fn cause<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
+fn root_cause<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
     while let Some(source) = error.source() {
         error = source;
     }
     error
 }
 
-impl fmt::Display for NoAnswer {
+impl fmt::Display for RequestError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            NoAnswer::NotSent(reason) | NoAnswer::Lost(reason) => f.write_str(reason),
-            NoAnswer::TooLong(status, longest) => {
+            RequestError::NotSent(reason) | RequestError::ResponseLost(reason) => {
+                f.write_str(reason)
+            }
+            RequestError::BodyTooLarge(status, max_bytes) => {
                 write!(
                     f,
-                    "responded with {status} and a body of more than {longest} bytes"
+                    "responded with {status} and a body of more than {max_bytes} bytes"
                 )
             }
         }
     }
 }
 
-impl From<NoAnswer> for String {
-    fn from(reason: NoAnswer) -> String {
+impl From<RequestError> for String {
+    fn from(reason: RequestError) -> String {
         reason.to_string()
     }
 }
 
 /// The limit of concurrent requests. A cluster commits the requests that arrive together in one log entry, so
 /// concurrency is what makes an import fast.
-const IN_FLIGHT: usize = 32;
+const MAX_IN_FLIGHT_REQUESTS: usize = 32;
 
 /// Runs `work` for every item concurrently, and passes each result to `on_result` as it arrives. After an error, no new
 /// work is started, but the requests in flight are awaited.
-pub(super) async fn each<I, T, W>(
+pub(super) async fn for_each_concurrent<I, T, W>(
     items: impl IntoIterator<Item = I>,
     work: impl Fn(I) -> W,
-    mut done: impl FnMut(T) -> Result<(), Failed>,
-) -> Result<(), Failed>
+    mut on_result: impl FnMut(T) -> Result<(), CliError>,
+) -> Result<(), CliError>
 where
-    W: Future<Output = Result<T, Failed>> + 'static,
+    W: Future<Output = Result<T, CliError>> + 'static,
     T: 'static,
 {
     let mut items = items.into_iter();
-    let mut under_way = JoinSet::new();
+    let mut in_flight = JoinSet::new();
     let mut outcome = Ok(());
-    let all = async {
+    let run_all = async {
         loop {
             while outcome.is_ok()
-                && under_way.len() < IN_FLIGHT
+                && in_flight.len() < MAX_IN_FLIGHT_REQUESTS
                 && let Some(item) = items.next()
             {
-                under_way.spawn_local(work(item));
+                in_flight.spawn_local(work(item));
             }
-            let Some(ended) = under_way.join_next().await else {
+            let Some(result) = in_flight.join_next().await else {
                 return outcome;
             };
-            let ended =
-                ended.unwrap_or_else(|_| Err(Failed::other("a request ended unexpectedly")));
-            outcome = outcome.and(ended.and_then(&mut done));
+            let result =
+                result.unwrap_or_else(|_| Err(CliError::other("a request ended unexpectedly")));
+            outcome = outcome.and(result.and_then(&mut on_result));
         }
     };
-    LocalSet::new().run_until(all).await
+    LocalSet::new().run_until(run_all).await
 }
 
 #[cfg(test)]
@@ -331,7 +356,7 @@ mod tests {
     use crate::security::tls;
 
     #[tokio::test]
-    async fn a_port_for_plain_http_is_named() {
+    async fn https_to_a_plain_http_port_is_explained() {
         let plain = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = plain.local_addr().unwrap();
         let server = std::thread::spawn(move || {
@@ -341,28 +366,28 @@ mod tests {
                 .write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n")
                 .unwrap();
         });
-        let tls = tls::for_commands(None, None).unwrap();
+        let tls = tls::cli_client_config(None, None).unwrap();
         let limit = Duration::from_secs(5);
         let client = HttpClient::new(tls, limit, HeaderMap::new());
         let url = format!("https://{address}/ping");
-        let answer = client.ask(&Method::GET, &url, 100, limit).await;
-        let reason = answer.err().map(String::from).unwrap_or_default();
+        let response = client.request(&Method::GET, &url, 100, limit).await;
+        let reason = response.err().map(String::from).unwrap_or_default();
         assert!(reason.starts_with("the response is not TLS"), "{reason}");
         server.join().unwrap();
     }
 
     /// A hanging process still accepts connections, since the kernel does.
     #[tokio::test]
-    async fn hanging_and_missing_servers() {
+    async fn hanging_and_missing_servers_have_distinct_errors() {
         let limit = Duration::from_millis(50);
-        let tls = tls::for_commands(None, None).unwrap();
+        let tls = tls::cli_client_config(None, None).unwrap();
         let client = HttpClient::new(tls, limit, HeaderMap::new());
         let hanging = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = hanging.local_addr().unwrap();
         let reason = async |scheme: &str| {
             let url = format!("{scheme}://{address}/ping");
             client
-                .ask(&Method::GET, &url, 100, 4 * limit)
+                .request(&Method::GET, &url, 100, 4 * limit)
                 .await
                 .err()
                 .map(String::from)
@@ -375,49 +400,51 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn all_are_done_and_never_too_many_at_once() {
-        let under_way = Arc::new(AtomicUsize::new(0));
+    async fn all_items_are_processed_with_bounded_concurrency() {
+        let in_flight = Arc::new(AtomicUsize::new(0));
         let mut sum = 0;
         let work = |number: usize| {
-            let under_way = Arc::clone(&under_way);
+            let in_flight = Arc::clone(&in_flight);
             async move {
-                let others = under_way.fetch_add(1, Ordering::SeqCst);
+                let others = in_flight.fetch_add(1, Ordering::SeqCst);
                 tokio::task::yield_now().await;
-                under_way.fetch_sub(1, Ordering::SeqCst);
-                assert!(others < IN_FLIGHT);
-                Ok::<_, Failed>(number)
+                in_flight.fetch_sub(1, Ordering::SeqCst);
+                assert!(others < MAX_IN_FLIGHT_REQUESTS);
+                Ok::<_, CliError>(number)
             }
         };
         let add = |number| {
             sum += number;
             Ok(())
         };
-        each(1..=100, work, add).await.unwrap();
+        for_each_concurrent(1..=100, work, add).await.unwrap();
         assert_eq!(sum, 5050);
     }
 
     #[tokio::test]
-    async fn after_an_error_nothing_is_begun() {
-        let begun = Arc::new(AtomicUsize::new(0));
+    async fn no_work_is_started_after_an_error() {
+        let started = Arc::new(AtomicUsize::new(0));
         let work = |number: usize| {
-            begun.fetch_add(1, Ordering::SeqCst);
+            started.fetch_add(1, Ordering::SeqCst);
             async move {
                 match number {
-                    1 => Err(Failed::other("first")),
+                    1 => Err(CliError::other("first")),
                     number => Ok(number),
                 }
             }
         };
         let mut done = Vec::new();
-        let note = |number| {
+        let record = |number| {
             done.push(number);
             Ok(())
         };
-        let error = each(0..1000, work, note).await.unwrap_err();
+        let error = for_each_concurrent(0..1000, work, record)
+            .await
+            .unwrap_err();
         assert_eq!(error.to_string(), "first");
-        let begun = begun.load(Ordering::SeqCst);
-        assert!(begun < 1000, "{begun}");
+        let started = started.load(Ordering::SeqCst);
+        assert!(started < 1000, "{started}");
         // Requests in flight are reported.
-        assert_eq!(done.len(), begun - 1);
+        assert_eq!(done.len(), started - 1);
     }
 }

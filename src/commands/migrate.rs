@@ -26,14 +26,14 @@ use std::process::ExitCode;
 use clap::Subcommand;
 
 use crate::commands::address::Address;
-use crate::commands::credentials::Https;
-use crate::commands::endpoints::{Target, endpoints_from_environment};
-use crate::config::ENDPOINTS;
-use crate::error::{Error, Failed, FailureKind};
+use crate::commands::credentials::TlsArgs;
+use crate::commands::endpoints::{ClientArgs, endpoints_from_environment};
+use crate::config::ENDPOINTS_VAR;
+use crate::error::{CliError, Error, FailureKind};
 
 /// A command of a migration, with its flags.
 #[derive(Debug, Subcommand)]
-pub(in crate::commands) enum Migrate {
+pub(in crate::commands) enum MigrateCommand {
     /// Copies topics, channels and tombstones from running nsqlookupds to a cluster
     ///
     /// The import only creates what is missing and never deletes anything, so you can safely run it again. Names that
@@ -49,7 +49,7 @@ Standard output: a line for each item once it is created, such as
 and a summary. Exit status: 0 everything is imported, 1 the import failed (what was created stays; run
 it again), 2 the flags are invalid."
     )]
-    Import(Import),
+    Import(ImportArgs),
     /// Compares the combined registries of running nsqlookupds with a cluster
     ///
     /// Compares topics, channels, the producers of each topic, and tombstones. For #ephemeral topics, only the
@@ -64,14 +64,14 @@ Standard output: a line for each difference, sorted by topic, such as
 where \"here\" is the cluster. Exit status: 0 nothing differs, 1 something differs, 2 the comparison
 failed, or the flags are invalid."
     )]
-    Diff(Diff),
+    Diff(DiffArgs),
 }
 
 /// The flags of `raftlookupd import`.
 #[derive(Debug, clap::Args)]
-pub(in crate::commands) struct Import {
+pub(in crate::commands) struct ImportArgs {
     #[command(flatten)]
-    registries: Registries,
+    registries: RegistryArgs,
     /// Print what would be created, without changing anything
     #[arg(long)]
     dry_run: bool,
@@ -79,14 +79,14 @@ pub(in crate::commands) struct Import {
 
 /// The flags of `raftlookupd diff`.
 #[derive(Debug, clap::Args)]
-pub(in crate::commands) struct Diff {
+pub(in crate::commands) struct DiffArgs {
     #[command(flatten)]
-    registries: Registries,
+    registries: RegistryArgs,
 }
 
 /// The registries to read.
 #[derive(Debug, clap::Args)]
-struct Registries {
+struct RegistryArgs {
     /// HTTP addresses of all running nsqlookupds, such as http://old1:4161,http://old2:4161
     #[arg(long, value_name = "URL,...", required = true, value_delimiter = ',',
         value_parser = Address::parse)]
@@ -105,19 +105,19 @@ struct Registries {
     #[arg(long)]
     stale: bool,
     #[command(flatten)]
-    https: Https,
+    tls_args: TlsArgs,
 }
 
-impl Migrate {
+impl MigrateCommand {
     /// Checks that no registry is on both sides.
-    pub(in crate::commands) fn check(&self) -> Result<(), Error> {
-        let (Migrate::Import(Import { registries, .. }) | Migrate::Diff(Diff { registries })) =
-            self;
+    pub(in crate::commands) fn validate(&self) -> Result<(), Error> {
+        let (MigrateCommand::Import(ImportArgs { registries, .. })
+        | MigrateCommand::Diff(DiffArgs { registries })) = self;
         let to = match &registries.to {
             Some(to) => Some(("--to", to.clone())),
             None => endpoints_from_environment()
-                .map_err(|failed| Error::Usage(failed.reason))?
-                .map(|to| (ENDPOINTS, to)),
+                .map_err(|error| Error::Usage(error.reason))?
+                .map(|to| (ENDPOINTS_VAR, to)),
         };
         let Some((source, to)) = to else {
             return Ok(());
@@ -132,70 +132,70 @@ impl Migrate {
 }
 
 /// Rewrites `-flag` as `--flag`, because nsqlookupd's users may write one dash. No value starts with a dash.
-pub(in crate::commands) fn two_dashes(word: OsString) -> OsString {
-    match word.to_str() {
+pub(in crate::commands) fn normalize_dashes(arg: OsString) -> OsString {
+    match arg.to_str() {
         Some(text) if text.len() > 2 && text.starts_with('-') && !text.starts_with("--") => {
             format!("-{text}").into()
         }
-        _ => word,
+        _ => arg,
     }
 }
 
 /// The non-ephemeral topics and channels of these nsqlookupds, or of the cluster if `from` is empty.
 pub(super) async fn durable_names(
-    target: &Target,
+    client_args: &ClientArgs,
     from: &[Address],
-) -> Result<BTreeMap<String, BTreeSet<String>>, Failed> {
-    let inventory = fetch::all(target, from)
+) -> Result<BTreeMap<String, BTreeSet<String>>, CliError> {
+    let inventory = fetch::fetch_union(client_args, from)
         .await
-        .map_err(|failed| failed.with_kind(FailureKind::Failed))?;
+        .map_err(|error| error.with_kind(FailureKind::Other))?;
     Ok(inventory.durable_names())
 }
 
 /// Runs `import` or `diff`. Results go to standard output, everything else to standard error.
-pub(super) async fn run(command: Migrate) -> Result<ExitCode, Failed> {
+pub(super) async fn run(command: MigrateCommand) -> Result<ExitCode, CliError> {
     // Each has one exit status for all failures. For `diff` that is 2, since 1 means that something differs.
     match command {
-        Migrate::Import(import) => import::run(import)
+        MigrateCommand::Import(import) => import::run(import)
             .await
             .map(|()| ExitCode::SUCCESS)
-            .map_err(|failed| failed.with_kind(FailureKind::Failed)),
-        Migrate::Diff(diff) => diff::run(diff)
+            .map_err(|error| error.with_kind(FailureKind::Other)),
+        MigrateCommand::Diff(diff) => diff::run(diff)
             .await
-            .map_err(|failed| failed.with_kind(FailureKind::Usage)),
+            .map_err(|error| error.with_kind(FailureKind::Usage)),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::{Tree, parsed};
+    use crate::commands::{Command, parse_line};
 
-    fn read(words: &[&str]) -> Result<Tree, Error> {
-        parsed(&words.join(" "))
+    fn parse_words(args: &[&str]) -> Result<Command, Error> {
+        parse_line(&args.join(" "))
     }
 
-    fn import(words: &[&str]) -> (String, String, bool) {
-        let shown = |addresses: Vec<Address>| {
+    fn parse_import(args: &[&str]) -> (String, String, bool) {
+        let join = |addresses: Vec<Address>| {
             addresses
                 .iter()
                 .map(ToString::to_string)
                 .collect::<Vec<_>>()
                 .join(" ")
         };
-        match read(words).unwrap() {
-            Tree::Migrate(Migrate::Import(Import {
-                registries: Registries { from, to, .. },
+        match parse_words(args).unwrap() {
+            Command::Migrate(MigrateCommand::Import(ImportArgs {
+                registries: RegistryArgs { from, to, .. },
                 dry_run,
-            })) => (shown(from), shown(to.unwrap_or_default()), dry_run),
+            })) => (join(from), join(to.unwrap_or_default()), dry_run),
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
-    fn flags() {
+    fn flags_are_parsed() {
         let local = "";
-        for (words, from, to, dry_run) in [
+        for (args, from, to, dry_run) in [
             (
                 &["import", "--from=http://a:1"][..],
                 "http://a:1",
@@ -216,17 +216,17 @@ mod tests {
             ),
         ] {
             let expected = (from.to_string(), to.to_string(), dry_run);
-            assert_eq!(import(words), expected, "{words:?}");
+            assert_eq!(parse_import(args), expected, "{args:?}");
         }
         assert!(matches!(
-            read(&["diff", "-from=a:1"]).unwrap(),
-            Tree::Migrate(Migrate::Diff(_))
+            parse_words(&["diff", "-from=a:1"]).unwrap(),
+            Command::Migrate(MigrateCommand::Diff(_))
         ));
     }
 
     #[test]
-    fn invalid_flags() {
-        for (words, text) in [
+    fn invalid_flags_are_rejected() {
+        for (args, text) in [
             (
                 &["import"][..],
                 "the following required arguments were not provided: --from <URL,...>",
@@ -260,8 +260,8 @@ mod tests {
                 "--from and --to both name http://b:1",
             ),
         ] {
-            let error = read(words).unwrap_err();
-            assert_eq!(error.to_string(), text, "{words:?}");
+            let error = parse_words(args).unwrap_err();
+            assert_eq!(error.to_string(), text, "{args:?}");
             assert_eq!(error.exit_code(), 2);
         }
     }

@@ -14,25 +14,25 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
 use crate::api::ErrorMessage;
-use crate::commands::http_client::{Answer, HttpClient};
+use crate::commands::http_client::{BufferedResponse, HttpClient};
 use crate::security::tls;
 
 /// Timeout for each step: resolving the name, connecting, and the response. Consumers wait about as long.
-pub(super) const STEP: Duration = Duration::from_secs(2);
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
-const LONGEST_INFO: usize = 64 * 1024;
+const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 
-/// How many addresses of one name are tried. Each can take a [`STEP`].
+/// How many addresses of one name are tried. Each can take a [`STEP_TIMEOUT`].
 const MAX_ADDRESSES: usize = 8;
 
 /// The nsqd setting with the TCP port that the nsqd announces.
-const BROADCAST_TCP_PORT: &str = "/config/broadcast_tcp_port";
+const BROADCAST_TCP_PORT_PATH: &str = "/config/broadcast_tcp_port";
 
 /// The nsqd setting with the list of lookupds.
-const LOOKUPDS: &str = "/config/nsqlookupd_tcp_addresses";
+const LOOKUPDS_PATH: &str = "/config/nsqlookupd_tcp_addresses";
 
 /// The metadata services of clouds, which serve credentials. Link-local ones are rejected separately.
-const METADATA: [IpAddr; 3] = [
+const CLOUD_METADATA_ADDRESSES: [IpAddr; 3] = [
     IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
     IpAddr::V4(Ipv4Addr::new(192, 0, 0, 192)),
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
@@ -40,7 +40,7 @@ const METADATA: [IpAddr; 3] = [
 
 /// The response of nsqd's /info.
 #[derive(Deserialize)]
-pub(super) struct Info {
+pub(super) struct NsqdInfo {
     pub(super) version: String,
     pub(super) broadcast_address: String,
     /// The port that it announces.
@@ -67,7 +67,7 @@ pub(super) enum NsqdError {
 
 /// Returns the distinct addresses of a host, in the resolver's order.
 pub(super) async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, ResolveError> {
-    let found = timeout(STEP, lookup_host((host, port)))
+    let found = timeout(STEP_TIMEOUT, lookup_host((host, port)))
         .await
         .map_err(|_| ResolveError::Timeout)?;
     let mut addresses = Vec::new();
@@ -80,7 +80,7 @@ pub(super) async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, Re
 }
 
 /// Tries the usable addresses in order, as Go's clients do. Returns the first success, or else the first error.
-pub(super) async fn try_each<T, E: From<String>, F: Future<Output = Result<T, E>>>(
+pub(super) async fn try_addresses<T, E: From<String>, F: Future<Output = Result<T, E>>>(
     addresses: &[SocketAddr],
     attempt: impl Fn(SocketAddr) -> F,
 ) -> Result<T, E> {
@@ -99,8 +99,8 @@ pub(super) async fn try_each<T, E: From<String>, F: Future<Output = Result<T, E>
 }
 
 /// Checks that an address accepts connections.
-pub(super) async fn connect(address: SocketAddr) -> Result<(), String> {
-    match timeout(STEP, TcpStream::connect(address)).await {
+pub(super) async fn check_connect(address: SocketAddr) -> Result<(), String> {
+    match timeout(STEP_TIMEOUT, TcpStream::connect(address)).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(error.to_string()),
         Err(_) => Err("no connection within 2s".into()),
@@ -119,58 +119,60 @@ pub(super) fn is_unusable(ip: IpAddr) -> bool {
         IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
     };
-    is_local || ip.is_unspecified() || ip.is_multicast() || METADATA.contains(&ip)
+    is_local || ip.is_unspecified() || ip.is_multicast() || CLOUD_METADATA_ADDRESSES.contains(&ip)
 }
 
 /// Requests an nsqd's identity. Takes the address that was checked, since the name might resolve differently now.
-pub(super) async fn info(address: SocketAddr) -> Result<Info, NsqdError> {
-    let mut info: Info = get(address, "/info").await?;
+pub(super) async fn fetch_info(address: SocketAddr) -> Result<NsqdInfo, NsqdError> {
+    let mut info: NsqdInfo = get(address, "/info").await?;
     // /info has the port that nsqd listens on. Versions before 1.2.1 cannot announce another one.
-    if let Ok(announced @ 1..) = get(address, BROADCAST_TCP_PORT).await {
+    if let Ok(announced @ 1..) = get(address, BROADCAST_TCP_PORT_PATH).await {
         info.tcp_port = announced;
     }
     Ok(info)
 }
 
 /// The lookupds of a verified nsqd, as `host:port`.
-pub(super) async fn lookupds(address: SocketAddr) -> Result<Vec<String>, NsqdError> {
-    let list: Option<Vec<String>> = get(address, LOOKUPDS).await?;
+pub(super) async fn fetch_lookupds(address: SocketAddr) -> Result<Vec<String>, NsqdError> {
+    let list: Option<Vec<String>> = get(address, LOOKUPDS_PATH).await?;
     Ok(list.unwrap_or_default())
 }
 
 /// Replaces an nsqd's list of lookupds. The change lasts until the nsqd restarts.
 pub(super) async fn set_lookupds(address: SocketAddr, list: &[String]) -> Result<(), NsqdError> {
     let body = serde_json::to_vec(list).map_err(|error| error.to_string())?;
-    let url = format!("http://{address}{LOOKUPDS}");
-    let answer = http()?.put(&url, body, LONGEST_INFO, STEP).await;
-    check(&answer.map_err(String::from)?)
+    let url = format!("http://{address}{LOOKUPDS_PATH}");
+    let response = http_client()?
+        .put(&url, body, MAX_RESPONSE_BYTES, STEP_TIMEOUT)
+        .await;
+    check_status(&response.map_err(String::from)?)
 }
 
 async fn get<T: DeserializeOwned>(address: SocketAddr, path: &str) -> Result<T, NsqdError> {
     let url = format!("http://{address}{path}");
-    let http = http()?;
-    let answer = http
-        .ask(&Method::GET, &url, LONGEST_INFO, STEP)
+    let http = http_client()?;
+    let response = http
+        .request(&Method::GET, &url, MAX_RESPONSE_BYTES, STEP_TIMEOUT)
         .await
         .map_err(String::from)?;
-    check(&answer)?;
-    serde_json::from_slice(&answer.body).map_err(|_| NsqdError::Other("it is not an nsqd".into()))
+    check_status(&response)?;
+    serde_json::from_slice(&response.body).map_err(|_| NsqdError::Other("it is not an nsqd".into()))
 }
 
-fn http() -> Result<HttpClient, String> {
-    let tls = tls::for_commands(None, None)?;
-    Ok(HttpClient::new(tls, STEP, HeaderMap::new()))
+fn http_client() -> Result<HttpClient, String> {
+    let tls = tls::cli_client_config(None, None)?;
+    Ok(HttpClient::new(tls, STEP_TIMEOUT, HeaderMap::new()))
 }
 
-fn check(answer: &Answer) -> Result<(), NsqdError> {
-    if answer.status.is_success() {
+fn check_status(response: &BufferedResponse) -> Result<(), NsqdError> {
+    if response.status.is_success() {
         return Ok(());
     }
-    match serde_json::from_slice(&answer.body) {
+    match serde_json::from_slice(&response.body) {
         Ok(ErrorMessage { message, .. }) if message == "TLS_REQUIRED" => {
             Err(NsqdError::TlsRequired)
         }
-        _ => Err(format!("it answers {}", answer.status.as_u16()).into()),
+        _ => Err(format!("it answers {}", response.status.as_u16()).into()),
     }
 }
 
@@ -185,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn some_addresses_are_never_dialled() {
+    fn link_local_and_metadata_addresses_are_unusable() {
         for (ip, expected) in [
             ("10.0.0.7", false),
             ("127.0.0.1", false),

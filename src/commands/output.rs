@@ -11,13 +11,13 @@ use chrono::{DateTime, SecondsFormat};
 use clap::ValueEnum;
 use serde_json::Value;
 
-use crate::error::Failed;
+use crate::error::CliError;
 use crate::escape::escape;
 use crate::json;
 
 /// The value of `--output`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum Output {
+pub(super) enum OutputFormat {
     /// Human-readable text
     Table,
     /// JSON, for scripts
@@ -26,7 +26,7 @@ pub(super) enum Output {
 
 /// Whether standard output still has a reader. A command that would run forever ends without one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Pipe {
+pub(super) enum PipeState {
     Open,
     Closed,
 }
@@ -34,12 +34,12 @@ pub(super) enum Pipe {
 /// Writes to standard output, and flushes it.
 pub(super) fn write_stdout(
     write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
-) -> Result<Pipe, Failed> {
+) -> Result<PipeState, CliError> {
     let mut out = BufWriter::new(io::stdout().lock());
     match write(&mut out).and_then(|()| out.flush()) {
-        Ok(()) => Ok(Pipe::Open),
-        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(Pipe::Closed),
-        Err(error) => Err(Failed::other(format!(
+        Ok(()) => Ok(PipeState::Open),
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(PipeState::Closed),
+        Err(error) => Err(CliError::other(format!(
             "cannot write to standard output: {error}"
         ))),
     }
@@ -49,45 +49,51 @@ pub(super) fn write_stdout(
 ///
 /// # Errors
 /// If the text cannot be written, unless the reader has closed the pipe.
-pub fn print_text(text: &str) -> Result<(), Failed> {
+pub fn print_text(text: &str) -> Result<(), CliError> {
     write_stdout(|out| out.write_all(text.as_bytes())).map(drop)
 }
 
 /// Prints a result to standard output, in the selected format.
-pub(super) fn print(output: Output, answer: &Value, text: &str) -> Result<(), Failed> {
+pub(super) fn print_result(
+    output: OutputFormat,
+    response: &Value,
+    text: &str,
+) -> Result<(), CliError> {
     match output {
-        Output::Table => print_text(text),
-        Output::Json => print_text(&pretty_json(answer)),
+        OutputFormat::Table => print_text(text),
+        OutputFormat::Json => print_text(&pretty_json(response)),
     }
 }
 
 /// Formats a value for `--output=json`.
 pub(super) fn pretty_json(value: &Value) -> String {
-    json::escaped(&format!("{value:#}\n"))
+    json::escape_serialized(&format!("{value:#}\n"))
 }
 
 /// Prints a line to standard error: progress, or a remark about a result.
-pub(super) fn note(line: &str) {
+pub(super) fn print_note(line: &str) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
 /// Formats a count with its noun: `1 topic`, `2 topics`.
-pub(super) fn counted(count: usize, what: &str) -> String {
-    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
+pub(super) fn pluralize(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 /// Formats the size of a registry.
-pub(super) fn registry_size(topics: usize, channels: usize, producers: usize) -> String {
+pub(super) fn format_registry_size(topics: usize, channels: usize, producers: usize) -> String {
     let counts = [
         (topics, "topic"),
         (channels, "channel"),
         (producers, "producer"),
     ];
-    counts.map(|(count, what)| counted(count, what)).join(", ")
+    counts
+        .map(|(count, noun)| pluralize(count, noun))
+        .join(", ")
 }
 
 /// Formats rows as a table with aligned columns.
-pub(super) fn align<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> String {
+pub(super) fn format_table<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> String {
     let width = |column: usize| {
         rows.iter()
             .map(|row| escape(&row[column]).chars().count())
@@ -109,7 +115,7 @@ pub(super) fn align<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> String 
 }
 
 /// Formats named values, one on each line.
-pub(super) fn named_values(rows: &[(&str, String)]) -> String {
+pub(super) fn format_fields(rows: &[(&str, String)]) -> String {
     rows.iter().fold(String::new(), |mut text, (name, value)| {
         // Writing to a string never fails.
         let _ = writeln!(text, "{name:<12} {value}");
@@ -118,16 +124,16 @@ pub(super) fn named_values(rows: &[(&str, String)]) -> String {
 }
 
 /// Quotes an argument of a command that is printed for a shell.
-pub(super) fn quote(word: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "_-./:=,@%+".contains(c);
-    if !word.is_empty() && word.chars().all(plain) {
-        return word.to_string();
+pub(super) fn shell_quote(arg: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-./:=,@%+".contains(c);
+    if !arg.is_empty() && arg.chars().all(is_plain) {
+        return arg.to_string();
     }
-    format!("'{}'", word.replace('\'', r"'\''"))
+    format!("'{}'", arg.replace('\'', r"'\''"))
 }
 
 /// Formats milliseconds since 1970 as a time in UTC, to the second.
-pub(super) fn utc(millis: u64) -> String {
+pub(super) fn format_utc(millis: u64) -> String {
     let time = i64::try_from(millis)
         .ok()
         .and_then(DateTime::from_timestamp_millis);
@@ -142,20 +148,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_are_quoted_for_a_shell() {
-        for (word, quoted) in [
+    fn arguments_are_quoted_for_a_shell() {
+        for (arg, quoted) in [
             ("--name=n1", "--name=n1"),
             ("", "''"),
             ("/my data/n1", "'/my data/n1'"),
             ("it's", r"'it'\''s'"),
         ] {
-            assert_eq!(quote(word), quoted);
+            assert_eq!(shell_quote(arg), quoted);
         }
     }
 
     #[test]
-    fn times() {
-        assert_eq!(utc(1_800_000_000_999), "2027-01-15T08:00:00Z");
-        assert_eq!(utc(u64::MAX), format!("{} ms", u64::MAX));
+    fn times_are_formatted_in_utc() {
+        assert_eq!(format_utc(1_800_000_000_999), "2027-01-15T08:00:00Z");
+        assert_eq!(format_utc(u64::MAX), format!("{} ms", u64::MAX));
     }
 }

@@ -12,9 +12,11 @@ use raftlookupd_raft::storage::store::{own_files, set_aside};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::commands::output::{Output, named_values, print, print_text, registry_size, utc};
+use crate::commands::output::{
+    OutputFormat, format_fields, format_registry_size, format_utc, print_result, print_text,
+};
 use crate::durations::format_duration;
-use crate::error::{Error, Failed};
+use crate::error::{CliError, Error};
 
 /// Shows what the data paths of stopped members hold, and makes a new cluster from one of them
 ///
@@ -28,7 +30,7 @@ use crate::error::{Error, Failed};
 /// the folder set-aside-1, and leaves the files of other programs where they are.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
-pub(super) struct Recover {
+pub(super) struct RecoverCommand {
     /// The data path of a stopped member; may be repeated
     #[arg(long, required = true, value_name = "DIR")]
     data_path: Vec<PathBuf>,
@@ -39,13 +41,13 @@ pub(super) struct Recover {
     #[arg(long, conflicts_with = "force_new_cluster")]
     set_aside: bool,
     /// Output format
-    #[arg(long, value_enum, default_value_t = Output::Table)]
-    output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Table)]
+    output: OutputFormat,
 }
 
-impl Recover {
+impl RecoverCommand {
     /// Checks that a new cluster is made from one data path.
-    pub(super) fn check(&self) -> Result<(), Error> {
+    pub(super) fn validate(&self) -> Result<(), Error> {
         if self.force_new_cluster && self.data_path.len() > 1 {
             let text = "--force-new-cluster takes one --data-path: the one with the newest log";
             return Err(Error::Usage(text.into()));
@@ -55,7 +57,7 @@ impl Recover {
 }
 
 /// Shows what the data paths hold, makes a new cluster from the one that is given, or sets the data aside.
-pub(super) async fn run(recover: Recover) -> Result<(), Failed> {
+pub(super) async fn run(recover: RecoverCommand) -> Result<(), CliError> {
     if recover.set_aside {
         return set_all_aside(&recover);
     }
@@ -66,42 +68,42 @@ pub(super) async fn run(recover: Recover) -> Result<(), Failed> {
         } else {
             inspect(data_path)
         };
-        give_to_owner(data_path);
+        chown_to_owner(data_path);
         all.push(contents?);
     }
     let report = Report::new(&all);
     let text = match (recover.output, recover.force_new_cluster) {
-        (Output::Json, _) => report.json(),
-        (Output::Table, false) => report.table(SystemTime::now()) + &report.advice(),
-        (Output::Table, true) => report.table(SystemTime::now()) + &report.next_steps(),
+        (OutputFormat::Json, _) => report.to_json(),
+        (OutputFormat::Table, false) => report.to_table(SystemTime::now()) + &report.advice(),
+        (OutputFormat::Table, true) => report.to_table(SystemTime::now()) + &report.next_steps(),
     };
     print_text(&text)
 }
 
-fn set_all_aside(recover: &Recover) -> Result<(), Failed> {
-    let (mut text, mut answers) = (String::new(), Vec::new());
+fn set_all_aside(recover: &RecoverCommand) -> Result<(), CliError> {
+    let (mut text, mut results) = (String::new(), Vec::new());
     for data_path in &recover.data_path {
-        let kept = empty(data_path);
-        give_to_owner(data_path);
-        let kept = kept.map_err(raftlookupd_raft::Error::from)?;
-        let (shown, kept) = (
+        let moved_to = set_aside_if_used(data_path);
+        chown_to_owner(data_path);
+        let moved_to = moved_to.map_err(raftlookupd_raft::Error::from)?;
+        let (shown, moved_to) = (
             data_path.display().to_string(),
-            kept.map(|kept| kept.display().to_string()),
+            moved_to.map(|moved_to| moved_to.display().to_string()),
         );
-        text += &match &kept {
-            Some(kept) => format!(
-                "{shown}: moved the member's data to {kept}. Delete that directory when it is no longer needed.\n"
+        text += &match &moved_to {
+            Some(moved_to) => format!(
+                "{shown}: moved the member's data to {moved_to}. Delete that directory when it is no longer needed.\n"
             ),
             None => format!("{shown}: no member data was found. Nothing was changed.\n"),
         };
-        answers.push(json!({ "data_path": shown, "set_aside": kept }));
+        results.push(json!({ "data_path": shown, "set_aside": moved_to }));
     }
-    print(recover.output, &json!({ "data_paths": answers }), &text)
+    print_result(recover.output, &json!({ "data_paths": results }), &text)
 }
 
 /// Changes the owner of files that root has created to the service's user, if that user owns the data path. Otherwise
 /// the member may run as root, or as a user in the directory's group, as on OpenShift.
-pub(super) fn give_to_owner(data_path: &Path) {
+pub(super) fn chown_to_owner(data_path: &Path) {
     let owner = |path: &Path| Some(path.metadata().ok()?.uid());
     // The lock file was created by the member's first start.
     if owner(&data_path.join(own_files::LOCK)) == owner(data_path) {
@@ -110,7 +112,7 @@ pub(super) fn give_to_owner(data_path: &Path) {
 }
 
 /// Sets the data in a data path aside. Returns its new directory; `None` if there is no data.
-fn empty(data_path: &Path) -> raftlookupd_raft::storage::Result<Option<PathBuf>> {
+fn set_aside_if_used(data_path: &Path) -> raftlookupd_raft::storage::Result<Option<PathBuf>> {
     if own_files::found(data_path)?.is_empty() {
         Ok(None)
     } else {
@@ -121,14 +123,14 @@ fn empty(data_path: &Path) -> raftlookupd_raft::storage::Result<Option<PathBuf>>
 /// All data paths of one command line.
 #[derive(Debug, Serialize)]
 struct Report {
-    data_paths: Vec<DataPath>,
+    data_paths: Vec<DataPathReport>,
     /// The data path with the newest log, unless they belong to different clusters, or to none.
     newest: Option<String>,
 }
 
 /// What one data path holds.
 #[derive(Debug, Serialize)]
-struct DataPath {
+struct DataPathReport {
     data_path: String,
     name: String,
     /// `None` if the member has never been part of a cluster.
@@ -144,7 +146,7 @@ struct DataPath {
     producers: usize,
     last_change_at: Option<String>,
     #[serde(skip)]
-    last_change: Option<u64>,
+    last_change_ms: Option<u64>,
 }
 
 /// A member of the cluster, as far as this data path knows.
@@ -169,27 +171,27 @@ impl Report {
             .max_by_key(|contents| contents.last)
             .filter(|_| clusters.len() <= 1);
         Report {
-            data_paths: all.iter().map(DataPath::new).collect(),
+            data_paths: all.iter().map(DataPathReport::new).collect(),
             newest: newest.map(|contents| contents.data_path.display().to_string()),
         }
     }
 
-    fn json(&self) -> String {
+    fn to_json(&self) -> String {
         serde_json::to_string_pretty(self).unwrap_or_default() + "\n"
     }
 
-    fn table(&self, now: SystemTime) -> String {
+    fn to_table(&self, now: SystemTime) -> String {
         self.data_paths
             .iter()
-            .map(|one| one.table(now) + "\n")
+            .map(|report| report.to_table(now) + "\n")
             .collect()
     }
 
     /// What to do with the data paths that the table shows.
     fn advice(&self) -> String {
-        let belongs = |one: &DataPath| one.cluster_id.is_some();
+        let has_cluster = |report: &DataPathReport| report.cluster_id.is_some();
         match &self.newest {
-            None if !self.data_paths.iter().any(belongs) => {
+            None if !self.data_paths.iter().any(has_cluster) => {
                 "There is nothing to recover: start the member with its usual flags.\n".into()
             }
             None => {
@@ -210,7 +212,7 @@ impl Report {
 
     /// What to do after `--force-new-cluster`.
     fn next_steps(&self) -> String {
-        let names = self.data_paths.iter().map(|one| one.name.as_str());
+        let names = self.data_paths.iter().map(|report| report.name.as_str());
         format!(
             "{} is now the only member of a new cluster. Start it with its previous flags. Then announce each \
              of the other members with\n  raftlookupd cluster add NAME HOST:PORT\nand start it with an empty \
@@ -220,24 +222,24 @@ impl Report {
     }
 }
 
-impl DataPath {
-    fn new(contents: &Contents) -> DataPath {
-        let place = contents.place.as_ref();
+impl DataPathReport {
+    fn new(contents: &Contents) -> DataPathReport {
+        let membership = contents.place.as_ref();
         let (last_term, last_index) = contents.last;
         let members = contents
             .members
             .iter()
-            .map(|(id, (name, address, votes))| RecordedMember {
+            .map(|(id, (name, address, is_voter))| RecordedMember {
                 id: *id,
                 name: name.clone(),
                 peer_address: address.clone(),
-                role: if *votes { "voter" } else { "learner" },
+                role: if *is_voter { "voter" } else { "learner" },
             });
-        DataPath {
+        DataPathReport {
             data_path: contents.data_path.display().to_string(),
             name: contents.name.clone(),
-            cluster_id: place.map(|(cluster, _)| cluster.clone()),
-            id: place.map(|(_, id)| *id),
+            cluster_id: membership.map(|(cluster, _)| cluster.clone()),
+            id: membership.map(|(_, id)| *id),
             members: members.collect(),
             last_index,
             last_term,
@@ -245,12 +247,12 @@ impl DataPath {
             topics: contents.totals.topics,
             channels: contents.totals.channels,
             producers: contents.totals.producers,
-            last_change_at: contents.last_change.map(utc),
-            last_change: contents.last_change,
+            last_change_at: contents.last_change.map(format_utc),
+            last_change_ms: contents.last_change,
         }
     }
 
-    fn table(&self, now: SystemTime) -> String {
+    fn to_table(&self, now: SystemTime) -> String {
         let cluster = match (&self.cluster_id, self.id) {
             (Some(cluster), Some(id)) => format!("{cluster}, as node {id}"),
             _ => "none: the member has never been part of a cluster".into(),
@@ -259,7 +261,7 @@ impl DataPath {
             let RecordedMember { name, id, role, .. } = member;
             format!("{name}={} (id {id}, {role})", member.peer_address)
         });
-        let registry = registry_size(self.topics, self.channels, self.producers);
+        let registry = format_registry_size(self.topics, self.channels, self.producers);
         let rows = [
             ("data path", self.data_path.clone()),
             ("name", self.name.clone()),
@@ -271,13 +273,13 @@ impl DataPath {
             ),
             ("voted in", format!("term {}", self.vote_term)),
             ("registry", registry),
-            ("last change", self.last_change(now)),
+            ("last change", self.format_last_change(now)),
         ];
-        named_values(&rows)
+        format_fields(&rows)
     }
 
-    fn last_change(&self, now: SystemTime) -> String {
-        let (Some(at), Some(millis)) = (&self.last_change_at, self.last_change) else {
+    fn format_last_change(&self, now: SystemTime) -> String {
+        let (Some(at), Some(millis)) = (&self.last_change_at, self.last_change_ms) else {
             return "unknown".into();
         };
         let ago = now
@@ -299,9 +301,9 @@ mod tests {
 
     /// Only root can change the owner of a file.
     #[test]
-    fn files_of_a_user_who_is_not_the_owner_stay_his() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path();
+    fn files_are_only_chowned_if_the_member_ran_as_the_owner() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path();
         let files = [own_files::LOCK, own_files::FORMAT].map(|name| path.join(name));
         for file in &files {
             std::fs::write(file, "").unwrap();
@@ -311,16 +313,16 @@ mod tests {
         if lchown(path, Some(1234), None).is_err() {
             return;
         }
-        give_to_owner(path);
+        chown_to_owner(path);
         assert_eq!(owners(), before);
         lchown(&files[0], Some(1234), None).unwrap();
-        give_to_owner(path);
+        chown_to_owner(path);
         assert_eq!(owners(), [1234; 2]);
     }
 
     #[test]
-    fn flags() {
-        let read = |line: &str| crate::commands::parsed(&format!("recover {line}"));
+    fn flag_combinations_are_validated() {
+        let read = |line: &str| crate::commands::parse_line(&format!("recover {line}"));
         assert!(read("").is_err());
         assert!(read("--data-path=a --data-path=b --output json").is_ok());
         assert!(read("--data-path=a --force-new-cluster").is_ok());
@@ -364,9 +366,9 @@ mod tests {
     }
 
     #[test]
-    fn a_table_and_json() {
+    fn the_report_is_formatted_as_table_and_json() {
         let report = Report::new(&[contents("/b", "7", (2, 90))]);
-        let table = report.table(UNIX_EPOCH + Duration::from_secs(60));
+        let table = report.to_table(UNIX_EPOCH + Duration::from_secs(60));
         for line in [
             "last entry   90 of term 2\n",
             "members      a=h1:4162 (id 1, voter)\n",
@@ -374,7 +376,7 @@ mod tests {
         ] {
             assert!(table.contains(line), "{table}");
         }
-        let json: serde_json::Value = serde_json::from_str(&report.json()).unwrap();
+        let json: serde_json::Value = serde_json::from_str(&report.to_json()).unwrap();
         let one = &json["data_paths"][0];
         assert_eq!(
             (&json["newest"], &one["last_index"]),

@@ -1,10 +1,10 @@
 //! Runs the commands that show and change what the registry holds: `raftlookupd lookup`, `watch`,
-//! `explain`, `topic create` and others, and `status`.
+//! `fetch_explanation`, `topic create` and others, and `status`.
 //!
 //! As with `raftlookupd cluster`, all requests go to the HTTP interface of the first endpoint that responds, and the
 //! exit status says what happened.
 //!
-//! - `show` formats results as text. PURE.
+//! - `print_response` formats results as text. PURE.
 //! - `events` prints and follows the history.
 //! - `watch` follows the changes of a topic.
 
@@ -22,29 +22,30 @@ use serde_json::{Value, json};
 
 use crate::api::{Channels, Explained, IdleNames, Lookup, Nodes, PinnedNames, Topics};
 use crate::commands::address::{Address, parse_nsqd_address};
-use crate::commands::endpoints::{ClusterClient, Target, parse};
-use crate::commands::output::{Output, note, print, print_text};
-use crate::commands::{apply, cluster, migrate, name};
-use crate::durations::{format_duration, parse_long_duration};
-use crate::error::{Failed, FailureKind};
-use show::names;
+use crate::commands::endpoints::{ClientArgs, ClusterClient, parse_response};
+use crate::commands::output::{OutputFormat, print_note, print_result, print_text};
+use crate::commands::{apply, cluster, migrate, parse_topic_or_channel};
+use crate::durations::{format_duration, parse_duration_with_days};
+use crate::error::{CliError, FailureKind};
+use show::format_names;
 use watch::watch;
 
 /// A command about the registry, with its flags.
 #[derive(Debug)]
 pub(super) struct RegistryCommand {
-    pub(super) target: Target,
-    verb: Verb,
+    pub(super) client_args: ClientArgs,
+    subcommand: RegistrySubcommand,
 }
 
-/// Each [`Verb`] is a top-level command with the flags of [`Target`]. clap's derive macros cannot add flags to all
+/// Each [`RegistrySubcommand`] is a top-level command with the flags of [`Target`]. clap's derive macros cannot add flags to all
 /// variants at once.
 impl Subcommand for RegistryCommand {
     fn augment_subcommands(program: Command) -> Command {
-        let target = Target::augment_args(Command::new("target"));
-        let verbs = Verb::augment_subcommands(Command::new("verbs"));
-        let with_target = |verb: &Command| verb.clone().args(target.get_arguments());
-        program.subcommands(verbs.get_subcommands().map(with_target))
+        let client_args = ClientArgs::augment_args(Command::new("target"));
+        let subcommands = RegistrySubcommand::augment_subcommands(Command::new("verbs"));
+        let with_client_args =
+            |subcommand: &Command| subcommand.clone().args(client_args.get_arguments());
+        program.subcommands(subcommands.get_subcommands().map(with_client_args))
     }
 
     fn augment_subcommands_for_update(program: Command) -> Command {
@@ -52,7 +53,7 @@ impl Subcommand for RegistryCommand {
     }
 
     fn has_subcommand(name: &str) -> bool {
-        Verb::has_subcommand(name)
+        RegistrySubcommand::has_subcommand(name)
     }
 }
 
@@ -60,8 +61,8 @@ impl FromArgMatches for RegistryCommand {
     fn from_arg_matches(program: &ArgMatches) -> Result<Self, clap::Error> {
         let flags = program.subcommand().map_or(program, |(_, flags)| flags);
         Ok(RegistryCommand {
-            verb: Verb::from_arg_matches(program)?,
-            target: Target::from_arg_matches(flags)?,
+            subcommand: RegistrySubcommand::from_arg_matches(program)?,
+            client_args: ClientArgs::from_arg_matches(flags)?,
         })
     }
 
@@ -72,7 +73,7 @@ impl FromArgMatches for RegistryCommand {
 
 /// The commands about the registry.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
-pub(super) enum Verb {
+pub(super) enum RegistrySubcommand {
     /// Shows the members, their problems, and the size of the registry
     #[command(after_help = "\
 Example:
@@ -85,7 +86,7 @@ Example:
   raftlookupd lookup orders")]
     Lookup {
         /// The topic
-        #[arg(value_parser = name)]
+        #[arg(value_parser = parse_topic_or_channel)]
         topic: String,
     },
     /// Prints the producers and channels of a topic, then each change, until interrupted
@@ -96,7 +97,7 @@ Example:
   raftlookupd watch orders --endpoints=host1:4161,host2:4161")]
     Watch {
         /// The topic
-        #[arg(value_parser = name)]
+        #[arg(value_parser = parse_topic_or_channel)]
         topic: String,
     },
     /// Lists all topics
@@ -119,7 +120,7 @@ Example:
   raftlookupd channels orders")]
     Channels {
         /// The topic
-        #[arg(value_parser = name)]
+        #[arg(value_parser = parse_topic_or_channel)]
         topic: String,
     },
     /// Lists the connected nsqds
@@ -134,7 +135,7 @@ Examples:
   raftlookupd explain orders nsqd1:4150   one nsqd")]
     Explain {
         /// The topic
-        #[arg(value_parser = name)]
+        #[arg(value_parser = parse_topic_or_channel)]
         topic: String,
         /// Broadcast address of an nsqd, and its TCP or HTTP port
         #[arg(value_name = "ADDRESS:PORT", value_parser = parse_nsqd_address)]
@@ -145,14 +146,14 @@ Examples:
 Examples:
   raftlookupd events --follow
   raftlookupd events --topic=orders --since=24h")]
-    Events(Events),
+    Events(EventsArgs),
     /// Hides an nsqd from lookups of a topic for --tombstone-lifetime
     #[command(after_help = "\
 Example:
   raftlookupd tombstone orders nsqd1:4151")]
     Tombstone {
         /// The topic
-        #[arg(value_parser = name)]
+        #[arg(value_parser = parse_topic_or_channel)]
         topic: String,
         /// Broadcast address of an nsqd, and its TCP or HTTP port
         #[arg(value_name = "ADDRESS:PORT", value_parser = parse_nsqd_address)]
@@ -165,36 +166,36 @@ Examples:
   raftlookupd idle --dry-run=168h   show what a --registration-retention of a week would remove")]
     Idle {
         /// Show only the names that would be removed if --registration-retention had this value
-        #[arg(long, value_name = "DURATION", value_parser = parse_long_duration)]
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration_with_days)]
         dry_run: Option<Duration>,
     },
     /// Creates, deletes or pins a topic
     #[command(subcommand)]
-    Topic(TopicVerb),
+    Topic(TopicSubcommand),
     /// Creates, deletes or pins a channel
     #[command(subcommand)]
-    Channel(ChannelVerb),
+    Channel(ChannelSubcommand),
 }
 
 /// Rewrites `--output=declared` as `--declared`, because only `topics` has this output format.
-pub(super) fn declared_as_flag(words: Vec<OsString>) -> Vec<OsString> {
-    let mut known: Vec<OsString> = Vec::new();
-    for word in words {
-        let is_value = word == "declared" && known.pop_if(|last| last == "--output").is_some();
-        if is_value || word == "--output=declared" {
-            known.push("--declared".into());
+pub(super) fn rewrite_output_declared(args: Vec<OsString>) -> Vec<OsString> {
+    let mut rewritten: Vec<OsString> = Vec::new();
+    for arg in args {
+        let is_value = arg == "declared" && rewritten.pop_if(|last| last == "--output").is_some();
+        if is_value || arg == "--output=declared" {
+            rewritten.push("--declared".into());
         } else {
-            known.push(word);
+            rewritten.push(arg);
         }
     }
-    known
+    rewritten
 }
 
 /// Which events to show.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
-pub(super) struct Events {
+pub(super) struct EventsArgs {
     /// Only events about this topic and its channels
-    #[arg(long, value_parser = name)]
+    #[arg(long, value_parser = parse_topic_or_channel)]
     pub(super) topic: Option<String>,
     /// Only events about this nsqd: its broadcast address, and its TCP or HTTP port
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = parse_nsqd_address)]
@@ -211,29 +212,29 @@ pub(super) struct Events {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
-pub(super) struct TopicName {
+pub(super) struct TopicArgs {
     /// The topic
-    #[arg(value_parser = name)]
+    #[arg(value_parser = parse_topic_or_channel)]
     pub(super) topic: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
-pub(super) struct ChannelName {
+pub(super) struct ChannelArgs {
     #[command(flatten)]
-    pub(super) of: TopicName,
+    pub(super) topic_args: TopicArgs,
     /// The channel
-    #[arg(value_parser = name)]
+    #[arg(value_parser = parse_topic_or_channel)]
     pub(super) channel: String,
 }
 
 /// The subcommands of `raftlookupd topic`.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
-pub(super) enum TopicVerb {
+pub(super) enum TopicSubcommand {
     /// Creates a topic that no nsqd has registered yet
     #[command(after_help = "\
 Example:
   raftlookupd topic create orders")]
-    Create(TopicName),
+    Create(TopicArgs),
     /// Deletes a topic from the registry, with all its channels
     ///
     /// nsqds keep the topic, and register it again when they reconnect. To delete the topic from the nsqds as well, use
@@ -241,22 +242,22 @@ Example:
     #[command(after_help = "\
 Example:
   raftlookupd topic delete orders")]
-    Delete(TopicName),
+    Delete(TopicArgs),
     /// Keeps a topic and its channels even if no nsqd has them
     #[command(after_help = "\
 Example:
   raftlookupd topic pin orders")]
-    Pin(TopicName),
+    Pin(TopicArgs),
     /// Unpins a topic, so that it can expire after --registration-retention
     #[command(after_help = "\
 Example:
   raftlookupd topic unpin orders")]
-    Unpin(TopicName),
+    Unpin(TopicArgs),
 }
 
 /// The subcommands of `raftlookupd channel`.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
-pub(super) enum ChannelVerb {
+pub(super) enum ChannelSubcommand {
     /// Creates a channel, and its topic
     ///
     /// An nsqd that receives the topic's first message creates the channel, so no message is lost before a consumer
@@ -264,7 +265,7 @@ pub(super) enum ChannelVerb {
     #[command(after_help = "\
 Example:
   raftlookupd channel create orders billing")]
-    Create(ChannelName),
+    Create(ChannelArgs),
     /// Deletes a channel from the registry
     ///
     /// nsqds keep the channel, and register it again when they reconnect. To delete the channel from the nsqds as well,
@@ -272,186 +273,201 @@ Example:
     #[command(after_help = "\
 Example:
   raftlookupd channel delete orders billing")]
-    Delete(ChannelName),
+    Delete(ChannelArgs),
     /// Keeps a channel even if no nsqd has it
     #[command(after_help = "\
 Example:
   raftlookupd channel pin orders billing")]
-    Pin(ChannelName),
+    Pin(ChannelArgs),
     /// Unpins a channel, so that it can expire after --registration-retention
     #[command(after_help = "\
 Example:
   raftlookupd channel unpin orders billing")]
-    Unpin(ChannelName),
+    Unpin(ChannelArgs),
 }
 
 /// Runs a command. Results go to standard output, and warnings about stale results to standard error.
-pub(super) async fn run(registry: RegistryCommand) -> Result<(), Failed> {
-    let client = registry.target.client()?;
-    let output = registry.target.output;
-    match registry.verb {
-        Verb::Status => cluster::status(&client, output).await,
-        Verb::Lookup { topic } => {
-            let answer = client.read("/lookup", &[("topic", &topic)]).await?;
-            show(output, &answer, |found: Lookup| found.text(&topic))
+pub(super) async fn run(registry: RegistryCommand) -> Result<(), CliError> {
+    let client = registry.client_args.client()?;
+    let output = registry.client_args.output;
+    match registry.subcommand {
+        RegistrySubcommand::Status => cluster::status(&client, output).await,
+        RegistrySubcommand::Lookup { topic } => {
+            let response = client
+                .get_with_params("/lookup", &[("topic", &topic)])
+                .await?;
+            print_response(output, &response, |body: Lookup| body.to_text(&topic))
         }
-        Verb::Watch { topic } => watch(&client, output, &topic).await,
-        Verb::Topics {
+        RegistrySubcommand::Watch { topic } => watch(&client, output, &topic).await,
+        RegistrySubcommand::Topics {
             declared: true,
             from,
         } => {
-            let topics = migrate::durable_names(&registry.target, &from).await?;
-            print_text(&apply::write(&topics))
+            let topics = migrate::durable_names(&registry.client_args, &from).await?;
+            print_text(&apply::format_declaration(&topics))
         }
-        Verb::Topics { .. } => {
-            let answer = client.get("/topics").await?;
-            show(output, &answer, |found: Topics| names(&found.topics))
+        RegistrySubcommand::Topics { .. } => {
+            let response = client.get("/topics").await?;
+            print_response(output, &response, |body: Topics| format_names(&body.topics))
         }
-        Verb::Channels { topic } => {
-            let answer = client.read("/channels", &[("topic", &topic)]).await?;
-            show(output, &answer, |found: Channels| names(&found.channels))
+        RegistrySubcommand::Channels { topic } => {
+            let response = client
+                .get_with_params("/channels", &[("topic", &topic)])
+                .await?;
+            print_response(output, &response, |body: Channels| {
+                format_names(&body.channels)
+            })
         }
-        Verb::Nodes => {
-            let answer = client.get("/nodes").await?;
-            show(output, &answer, |found: Nodes| found.text())
+        RegistrySubcommand::Nodes => {
+            let response = client.get("/nodes").await?;
+            print_response(output, &response, |body: Nodes| body.to_text())
         }
-        Verb::Explain {
+        RegistrySubcommand::Explain {
             topic,
             producer: None,
         } => {
-            let answer = client.read("/explain", &[("topic", &topic)]).await?;
-            show(output, &answer, |found: Explained| found.of_topic())
+            let response = client
+                .get_with_params("/explain", &[("topic", &topic)])
+                .await?;
+            print_response(output, &response, |body: Explained| body.topic_text())
         }
-        Verb::Explain {
+        RegistrySubcommand::Explain {
             topic,
             producer: Some(producer),
         } => {
-            let answer = explain(&client, &topic, &producer).await?;
-            let arguments = [("topic", &*topic), ("producer", &producer)];
+            let response = fetch_explanation(&client, &topic, &producer).await?;
+            let params = [("topic", &*topic), ("producer", &producer)];
             let all: Vec<Explained> = client
-                .read_each("/explain", &arguments)
+                .get_from_each("/explain", &params)
                 .await
                 .into_values()
                 .collect();
-            show(output, &answer, |found: Explained| found.of_producer(&all))
+            print_response(output, &response, |body: Explained| {
+                body.producer_text(&all)
+            })
         }
-        Verb::Events(which) => events::follow(&client, output, &which).await,
-        Verb::Idle { dry_run } => {
+        RegistrySubcommand::Events(args) => events::run(&client, output, &args).await,
+        RegistrySubcommand::Idle { dry_run } => {
             let dry_run = dry_run.map(format_duration);
-            let arguments = dry_run.as_deref().map(|retention| ("dry_run", retention));
-            let answer = client.read("/idle", arguments.as_slice()).await?;
-            show(output, &answer, |found: IdleNames| found.text())
+            let params = dry_run.as_deref().map(|retention| ("dry_run", retention));
+            let response = client.get_with_params("/idle", params.as_slice()).await?;
+            print_response(output, &response, |body: IdleNames| body.to_text())
         }
-        Verb::Tombstone { topic, node } => tombstone(&client, output, &topic, &node).await,
-        Verb::Topic(verb) => {
-            let (path, done, name) = match &verb {
-                TopicVerb::Create(name) => ("/topic/create", "created", name),
-                TopicVerb::Delete(name) => ("/topic/delete", "deleted", name),
-                TopicVerb::Pin(name) => ("/topic/pin", "pinned", name),
-                TopicVerb::Unpin(name) => ("/topic/unpin", "unpinned", name),
-            };
-            change(&client, output, path, done, &name.topic, None).await
+        RegistrySubcommand::Tombstone { topic, node } => {
+            tombstone(&client, output, &topic, &node).await
         }
-        Verb::Channel(verb) => {
-            let (path, done, name) = match &verb {
-                ChannelVerb::Create(name) => ("/channel/create", "created", name),
-                ChannelVerb::Delete(name) => ("/channel/delete", "deleted", name),
-                ChannelVerb::Pin(name) => ("/channel/pin", "pinned", name),
-                ChannelVerb::Unpin(name) => ("/channel/unpin", "unpinned", name),
+        RegistrySubcommand::Topic(subcommand) => {
+            let (path, past_tense, name) = match &subcommand {
+                TopicSubcommand::Create(name) => ("/topic/create", "created", name),
+                TopicSubcommand::Delete(name) => ("/topic/delete", "deleted", name),
+                TopicSubcommand::Pin(name) => ("/topic/pin", "pinned", name),
+                TopicSubcommand::Unpin(name) => ("/topic/unpin", "unpinned", name),
             };
-            let (topic, channel) = (&name.of.topic, &name.channel);
-            change(&client, output, path, done, topic, Some(channel)).await
+            change_name(&client, output, path, past_tense, &name.topic, None).await
+        }
+        RegistrySubcommand::Channel(subcommand) => {
+            let (path, past_tense, name) = match &subcommand {
+                ChannelSubcommand::Create(name) => ("/channel/create", "created", name),
+                ChannelSubcommand::Delete(name) => ("/channel/delete", "deleted", name),
+                ChannelSubcommand::Pin(name) => ("/channel/pin", "pinned", name),
+                ChannelSubcommand::Unpin(name) => ("/channel/unpin", "unpinned", name),
+            };
+            let (topic, channel) = (&name.topic_args.topic, &name.channel);
+            change_name(&client, output, path, past_tense, topic, Some(channel)).await
         }
     }
 }
 
-fn show<T: DeserializeOwned>(
-    output: Output,
-    answer: &Value,
+fn print_response<T: DeserializeOwned>(
+    output: OutputFormat,
+    response: &Value,
     text: impl FnOnce(T) -> String,
-) -> Result<(), Failed> {
-    print(output, answer, &text(parse(answer)?))
+) -> Result<(), CliError> {
+    print_result(output, response, &text(parse_response(response)?))
 }
 
-async fn explain(client: &ClusterClient, topic: &str, producer: &str) -> Result<Value, Failed> {
-    let arguments = [("topic", topic), ("producer", producer)];
-    client.read("/explain", &arguments).await
+async fn fetch_explanation(
+    client: &ClusterClient,
+    topic: &str,
+    producer: &str,
+) -> Result<Value, CliError> {
+    let params = [("topic", topic), ("producer", producer)];
+    client.get_with_params("/explain", &params).await
 }
 
 /// nsqlookupd accepts any node, and reports no error if the tombstone hides nothing. Here the node is looked up first,
 /// so that either of its ports is accepted and a misspelt address is an error.
 async fn tombstone(
     client: &ClusterClient,
-    output: Output,
+    output: OutputFormat,
     topic: &str,
     node: &str,
-) -> Result<(), Failed> {
-    let explained: Explained = parse(&explain(client, topic, node).await?)?;
+) -> Result<(), CliError> {
+    let explained: Explained = parse_response(&fetch_explanation(client, topic, node).await?)?;
     let registered = explained
         .producers
         .first()
-        .filter(|one| one.is_registered());
-    let found = registered.and_then(|one| Some((&one.broadcast_address, one.http_port?)));
+        .filter(|producer| producer.is_registered());
+    let found =
+        registered.and_then(|producer| Some((&producer.broadcast_address, producer.http_port?)));
     let Some((address, port)) = found else {
-        return Err(Failed::new(FailureKind::NotFound, explained.summary));
+        return Err(CliError::new(FailureKind::NotFound, explained.summary));
     };
     let by_http_port = format!("{address}:{port}");
-    let arguments = [("topic", topic), ("node", &*by_http_port)];
-    client
-        .post_idempotent("/topic/tombstone", &arguments)
-        .await?;
-    let answer = explain(client, topic, node)
+    let params = [("topic", topic), ("node", &*by_http_port)];
+    client.post_idempotent("/topic/tombstone", &params).await?;
+    let response = fetch_explanation(client, topic, node)
         .await
-        .map_err(|failed| failed.after_change("the tombstone was set"))?;
-    show(output, &answer, |found: Explained| found.summary + "\n")
+        .map_err(|error| error.after_change("the tombstone was set"))?;
+    print_response(output, &response, |found: Explained| found.summary + "\n")
 }
 
-async fn change(
+async fn change_name(
     client: &ClusterClient,
-    output: Output,
+    output: OutputFormat,
     path: &str,
-    done: &str,
+    past_tense: &str,
     topic: &str,
     channel: Option<&str>,
-) -> Result<(), Failed> {
-    let mut arguments = vec![("topic", topic)];
-    arguments.extend(channel.map(|channel| ("channel", channel)));
+) -> Result<(), CliError> {
+    let mut params = vec![("topic", topic)];
+    params.extend(channel.map(|channel| ("channel", channel)));
     if path.ends_with("/pin") && (is_ephemeral(topic) || channel.is_some_and(is_ephemeral)) {
         let reason =
             "an #ephemeral name cannot be pinned, because it is removed with its last nsqd";
-        return Err(Failed::new(FailureKind::Refused, reason));
+        return Err(CliError::new(FailureKind::Refused, reason));
     }
     // A token may allow the change but not this read.
     let pins: Option<PinnedNames> = if path.ends_with("/unpin") {
         client
-            .read("/pinned", &[])
+            .get_with_params("/pinned", &[])
             .await
-            .and_then(|pins| parse(&pins))
+            .and_then(|pins| parse_response(&pins))
             .ok()
     } else {
         None
     };
     // A second delete could remove what an nsqd has registered since, and a second unpin would find nothing to do.
     if path.ends_with("/delete") || path.ends_with("/unpin") {
-        client.post(path, &arguments).await?;
+        client.post(path, &params).await?;
     } else {
-        client.post_idempotent(path, &arguments).await?;
+        client.post_idempotent(path, &params).await?;
     }
     let name = match channel {
         None => format!("topic {topic}"),
         Some(channel) => format!("channel {channel} of {topic}"),
     };
-    let mut text = format!("{done} {name}\n");
+    let mut text = format!("{past_tense} {name}\n");
     if let Some(pins) = pins {
         if !pins.has_pin(topic, channel) {
-            note(&format!("{name} was not pinned, so nothing has changed"));
+            print_note(&format!("{name} was not pinned, so nothing has changed"));
             text.clear();
         }
-        for line in pins.notes_on_unpin(topic, channel) {
-            note(&line);
+        for line in pins.reasons_still_kept(topic, channel) {
+            print_note(&line);
         }
     }
-    print(
+    print_result(
         output,
         &json!({ "topic": topic, "channel": channel }),
         &text,

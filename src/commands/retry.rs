@@ -8,14 +8,14 @@ use hyper::header::{HeaderMap, RETRY_AFTER};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::error::Failed;
+use crate::error::CliError;
 
 /// How long a command that has begun its work waits for the cluster. An election and the restart of a member take much
 /// less.
 pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The delay before a retry.
-const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The delay after a 429 response that does not ask for a longer one.
 const MIN_RATE_LIMIT_DELAY: Duration = Duration::from_secs(1);
@@ -23,13 +23,13 @@ const MIN_RATE_LIMIT_DELAY: Duration = Duration::from_secs(1);
 /// Retries a request while the cluster cannot serve it, for up to `timeout`. The request must be idempotent.
 pub(super) async fn retry<T>(
     timeout: Duration,
-    request: impl AsyncFn() -> Result<T, Failed>,
-) -> Result<T, Failed> {
+    request: impl AsyncFn() -> Result<T, CliError>,
+) -> Result<T, CliError> {
     let started = Instant::now();
     loop {
         match request().await {
-            Err(failed) if failed.kind.is_retryable() && started.elapsed() < timeout => {
-                sleep(RETRY_INTERVAL).await;
+            Err(error) if error.kind.is_retryable() && started.elapsed() < timeout => {
+                sleep(RETRY_DELAY).await;
             }
             outcome => return outcome,
         }
@@ -51,7 +51,7 @@ pub(super) fn rate_limit_delay(status: StatusCode, headers: &HeaderMap) -> Optio
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
     /// Since when every request has been refused. Locked by the request whose turn it is.
-    refused_since: Mutex<Option<Instant>>,
+    rejected_since: Mutex<Option<Instant>>,
 }
 
 impl Throttle {
@@ -62,25 +62,25 @@ impl Throttle {
         request: impl AsyncFn() -> T,
         delay: impl Fn(&T) -> Option<Duration>,
     ) -> T {
-        drop(self.refused_since.lock().await);
+        drop(self.rejected_since.lock().await);
         let mut outcome = request().await;
         if delay(&outcome).is_none() {
-            if let Ok(mut refused_since) = self.refused_since.try_lock() {
-                *refused_since = None;
+            if let Ok(mut rejected_since) = self.rejected_since.try_lock() {
+                *rejected_since = None;
             }
             return outcome;
         }
-        let mut refused_at = Instant::now();
-        let mut refused_since = self.refused_since.lock().await;
+        let mut rejected_at = Instant::now();
+        let mut rejected_since = self.rejected_since.lock().await;
         while let Some(delay) = delay(&outcome) {
-            if refused_since.get_or_insert_with(Instant::now).elapsed() >= RETRY_TIMEOUT {
+            if rejected_since.get_or_insert_with(Instant::now).elapsed() >= RETRY_TIMEOUT {
                 return outcome;
             }
-            sleep_until(refused_at + delay).await;
+            sleep_until(rejected_at + delay).await;
             outcome = request().await;
-            refused_at = Instant::now();
+            rejected_at = Instant::now();
         }
-        *refused_since = None;
+        *rejected_since = None;
         outcome
     }
 }
@@ -91,7 +91,7 @@ mod tests {
     use std::rc::Rc;
 
     use super::*;
-    use crate::commands::http_client::each;
+    use crate::commands::http_client::for_each_concurrent;
 
     fn delay(is_served: &bool) -> Option<Duration> {
         (!is_served).then_some(MIN_RATE_LIMIT_DELAY)
@@ -119,12 +119,12 @@ mod tests {
             assert!(is_served);
             Ok(())
         };
-        each(0..100, work, check).await.unwrap();
+        for_each_concurrent(0..100, work, check).await.unwrap();
         assert!(started.elapsed() < Duration::from_secs(110));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_limit_that_never_lifts_ends_the_retries() {
+    async fn retries_stop_if_the_rate_limit_never_lifts() {
         let started = Instant::now();
         assert!(!Throttle::default().send(async || false, delay).await);
         assert_eq!(started.elapsed(), RETRY_TIMEOUT);

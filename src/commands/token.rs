@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::output::{Pipe, note, utc, write_stdout};
-use crate::access::{Scope, check_name, hash};
-use crate::durations::{millis, parse_long_duration, unix_millis};
-use crate::error::Failed;
+use super::output::{PipeState, format_utc, print_note, write_stdout};
+use crate::access::{Scope, check_name, hash_token};
+use crate::durations::{parse_duration_with_days, to_millis, unix_millis};
+use crate::error::CliError;
 
 /// Makes tokens recognizable, for people and for tools that search for leaked secrets.
-const PREFIX: &str = "rlk_";
+const TOKEN_PREFIX: &str = "rlk_";
 
 /// Makes a token for HTTP clients
 ///
@@ -21,9 +21,9 @@ const PREFIX: &str = "rlk_";
 Examples:
   raftlookupd token prometheus --scope=read >> /etc/raftlookupd-auth.toml
   raftlookupd token deploy --scope=read,write --expires=8760h")]
-pub(super) struct Token {
+pub(super) struct TokenCommand {
     /// Name of the token, shown in the log and the event history
-    #[arg(value_parser = name)]
+    #[arg(value_parser = parse_token_name)]
     name: String,
     /// What the token is allowed to do
     #[arg(
@@ -35,46 +35,46 @@ pub(super) struct Token {
     )]
     scope: Vec<Scope>,
     /// Duration after which the token expires [default: never]
-    #[arg(long, value_name = "DURATION", value_parser = parse_long_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_with_days)]
     expires: Option<Duration>,
 }
 
 /// Makes a token, and prints it.
-pub(super) fn run(request: &Token) -> std::result::Result<(), Failed> {
+pub(super) fn run(command: &TokenCommand) -> std::result::Result<(), CliError> {
     let secret = new_secret();
-    let lines = request.lines(&secret, unix_millis());
-    if write_stdout(|out| out.write_all(lines.as_bytes()))? == Pipe::Closed {
+    let entry = command.auth_file_entry(&secret, unix_millis());
+    if write_stdout(|out| out.write_all(entry.as_bytes()))? == PipeState::Closed {
         // Without its hash in the file, the token is useless.
-        return Err(Failed::other(
+        return Err(CliError::other(
             "standard output was closed before the lines for --auth-file were written",
         ));
     }
-    note(&secret);
+    print_note(&secret);
     Ok(())
 }
 
 /// Creates a token with all scopes. Returns the token and its entry for the auth file.
-pub(super) fn for_everything(name: &str) -> (String, String) {
-    let token = Token {
+pub(super) fn with_all_scopes(name: &str) -> (String, String) {
+    let token = TokenCommand {
         name: name.into(),
         scope: vec![Scope::Read, Scope::Write, Scope::Cluster, Scope::Debug],
         expires: None,
     };
     let secret = new_secret();
-    let lines = token.lines(&secret, unix_millis());
-    (secret, lines)
+    let entry = token.auth_file_entry(&secret, unix_millis());
+    (secret, entry)
 }
 
 fn new_secret() -> String {
     rand::random::<[u8; 32]>()
         .iter()
         .map(|byte| format!("{byte:02x}"))
-        .fold(String::from(PREFIX), |text, digits| text + &digits)
+        .fold(String::from(TOKEN_PREFIX), |text, digits| text + &digits)
 }
 
-impl Token {
+impl TokenCommand {
     /// The entry for the auth file.
-    fn lines(&self, secret: &str, now: u64) -> String {
+    fn auth_file_entry(&self, secret: &str, now: u64) -> String {
         let scopes = self
             .scope
             .iter()
@@ -83,51 +83,51 @@ impl Token {
             .join(", ");
         let expires = self
             .expires
-            .map(|after| utc(now.saturating_add(millis(after))))
+            .map(|after| format_utc(now.saturating_add(to_millis(after))))
             .map(|time| format!("expires = {time}\n"));
         format!(
             "[tokens.{}]\nhash = \"{}\"\nscopes = [{scopes}]\n{}",
             self.name,
-            hash(secret),
+            hash_token(secret),
             expires.unwrap_or_default()
         )
     }
 }
 
-fn name(text: &str) -> std::result::Result<String, String> {
+fn parse_token_name(text: &str) -> std::result::Result<String, String> {
     check_name(text).map(|()| text.into())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::{Tree, parsed};
+    use crate::commands::{Command, parse_line};
     use crate::error::Result;
 
-    fn read(line: &str) -> Result<Token> {
-        match parsed(&format!("token {line}"))? {
-            Tree::Token(token) => Ok(token),
+    fn parse_token(line: &str) -> Result<TokenCommand> {
+        match parse_line(&format!("token {line}"))? {
+            Command::Token(token) => Ok(token),
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
-    fn the_lines_are_valid() {
-        let token = read("ci --scope=read,write --expires=24h").unwrap();
-        let lines = token.lines("rlk_1", 1_800_000_000_000);
+    fn the_entry_is_a_valid_auth_file() {
+        let token = parse_token("ci --scope=read,write --expires=24h").unwrap();
+        let entry = token.auth_file_entry("rlk_1", 1_800_000_000_000);
         assert!(
-            lines.starts_with("[tokens.ci]\nhash = \"sha256:"),
-            "{lines}"
+            entry.starts_with("[tokens.ci]\nhash = \"sha256:"),
+            "{entry}"
         );
         assert!(
-            lines.ends_with("scopes = [\"read\", \"write\"]\nexpires = 2027-01-16T08:00:00Z\n"),
-            "{lines}"
+            entry.ends_with("scopes = [\"read\", \"write\"]\nexpires = 2027-01-16T08:00:00Z\n"),
+            "{entry}"
         );
-        crate::access::AccessRules::parse(&lines).unwrap();
+        crate::access::AccessRules::parse(&entry).unwrap();
     }
 
     #[test]
-    fn invalid_command_lines() {
+    fn invalid_command_lines_are_rejected() {
         for line in [
             "",
             "ci",
@@ -135,7 +135,7 @@ mod tests {
             "ci --scope=all",
             "anonymous --scope=read",
         ] {
-            assert_eq!(read(line).unwrap_err().exit_code(), 2, "{line}");
+            assert_eq!(parse_token(line).unwrap_err().exit_code(), 2, "{line}");
         }
     }
 }

@@ -17,14 +17,14 @@ pub(crate) fn split_host_port(address: &str) -> Result<(&str, &str), &'static st
 
 /// Checks that an address can be dialled.
 pub(crate) fn check_host_port(address: &str) -> Result<(), String> {
-    let right = "an address must be host:port, an IPv6 host in brackets";
-    let (host, port) = split_host_port(address).map_err(|_| right)?;
-    let bad = |c: char| c.is_whitespace() || c.is_control() || matches!(c, ',' | '=' | '/');
-    if host.is_empty() || host.contains(bad) {
-        return Err(right.into());
+    let expected_form = "an address must be host:port, an IPv6 host in brackets";
+    let (host, port) = split_host_port(address).map_err(|_| expected_form)?;
+    let is_invalid = |c: char| c.is_whitespace() || c.is_control() || matches!(c, ',' | '=' | '/');
+    if host.is_empty() || host.contains(is_invalid) {
+        return Err(expected_form.into());
     }
     if host.contains(':') && host.parse::<Ipv6Addr>().is_err() {
-        return Err(right.into());
+        return Err(expected_form.into());
     }
     match port.parse::<u16>() {
         Ok(1..) => Ok(()),
@@ -34,7 +34,7 @@ pub(crate) fn check_host_port(address: &str) -> Result<(), String> {
 
 /// Returns a warning about a value that is neither a host name nor a usable IP address. It is not an error, because
 /// nsqlookupd accepts any value.
-pub(super) fn doubt_host(flag: &str, host: &str) -> Option<String> {
+pub(super) fn unusable_host_warning(flag: &str, host: &str) -> Option<String> {
     let is_host = match host.parse::<IpAddr>() {
         Ok(address) => !address.is_unspecified(),
         Err(_) => !host.contains([':', '/', '[', '$', ' ']),
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_and_ports() {
+    fn addresses_are_split_and_joined() {
         for (address, parts) in [
             ("0.0.0.0:4160", Ok(("0.0.0.0", "4160"))),
             (":4160", Ok(("", "4160"))),
@@ -79,9 +79,9 @@ mod tests {
     }
 
     #[test]
-    fn hosts_that_nobody_can_reach() {
+    fn unusable_hosts_cause_a_warning() {
         for host in ["", "my_host", "h1.example", "10.0.0.1", "fe80::1"] {
-            assert_eq!(doubt_host("x", host), None, "{host}");
+            assert_eq!(unusable_host_warning("x", host), None, "{host}");
         }
         for host in [
             "http://h1",
@@ -91,7 +91,7 @@ mod tests {
             "::",
             "$(HOSTNAME).x",
         ] {
-            let warning = doubt_host("x", host).unwrap_or_default();
+            let warning = unusable_host_warning("x", host).unwrap_or_default();
             assert!(
                 warning.starts_with(&format!("x {host:?} is not a host name")),
                 "{host}"
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_to_dial() {
+    fn only_dialable_addresses_are_valid() {
         for address in [
             "h:1",
             "10.0.0.1:65535",

@@ -6,11 +6,11 @@ use raftlookupd_raft::Networks;
 
 /// The value of `--announce-allow`: pairs of a network and the addresses that nsqds in that network may announce.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Announcements(Vec<(Networks, Pattern)>);
+pub struct AnnounceAllowList(Vec<(Networks, AddressPattern)>);
 
 /// A set of broadcast addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Pattern {
+enum AddressPattern {
     /// All IP addresses in a network.
     Network(Networks),
     /// All host names with this suffix, which starts with a dot.
@@ -19,34 +19,34 @@ enum Pattern {
     Host(String),
 }
 
-impl Announcements {
+impl AnnounceAllowList {
     /// Parses a list such as `10.1.0.0/16=10.1.0.0/16,10.1.0.0/16=*.dc1.example.com`.
-    pub(super) fn parse(text: &str) -> Result<Announcements, String> {
+    pub(super) fn parse(text: &str) -> Result<AnnounceAllowList, String> {
         text.split(',')
             .map(|entry| {
                 let (network, address) = entry.trim().split_once('=').ok_or_else(|| {
                     format!("{entry:?} must be NETWORK=ADDRESS, like 10.1.0.0/16=*.dc1.example.com")
                 })?;
                 let networks = Networks::parse(network)?;
-                Ok((networks, Pattern::parse(address)?))
+                Ok((networks, AddressPattern::parse(address)?))
             })
             .collect::<Result<_, String>>()
-            .map(Announcements)
+            .map(AnnounceAllowList)
     }
 
     /// Whether an nsqd that connects from `client` may announce this address.
-    pub fn allow(&self, client: IpAddr, announced: &str) -> bool {
+    pub fn allows(&self, client: IpAddr, announced: &str) -> bool {
         self.0
             .iter()
             .any(|(networks, pattern)| networks.contains(client) && pattern.matches(announced))
     }
 }
 
-impl Pattern {
-    fn parse(text: &str) -> Result<Pattern, String> {
+impl AddressPattern {
+    fn parse(text: &str) -> Result<AddressPattern, String> {
         let text = text.to_ascii_lowercase();
         if let Ok(network) = Networks::parse(&text) {
-            return Ok(Pattern::Network(network));
+            return Ok(AddressPattern::Network(network));
         }
         let (is_suffix, name) = match text.strip_prefix('*') {
             Some(rest) => (true, rest),
@@ -58,22 +58,24 @@ impl Pattern {
             ));
         }
         Ok(if is_suffix {
-            Pattern::Suffix(name.into())
+            AddressPattern::Suffix(name.into())
         } else {
-            Pattern::Host(name.into())
+            AddressPattern::Host(name.into())
         })
     }
 
     fn matches(&self, announced: &str) -> bool {
         match self {
-            Pattern::Network(networks) => announced.parse().is_ok_and(|ip| networks.contains(ip)),
-            Pattern::Suffix(suffix) => {
+            AddressPattern::Network(networks) => {
+                announced.parse().is_ok_and(|ip| networks.contains(ip))
+            }
+            AddressPattern::Suffix(suffix) => {
                 let announced = announced.to_ascii_lowercase();
                 let host = announced.strip_suffix(&**suffix);
                 // Clients build URLs from the address, in which the host of `evil.org/.example.com` is evil.org.
                 host.is_some_and(is_host_name)
             }
-            Pattern::Host(host) => announced.eq_ignore_ascii_case(host),
+            AddressPattern::Host(host) => announced.eq_ignore_ascii_case(host),
         }
     }
 }
@@ -88,9 +90,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn announced_addresses() {
+    fn only_listed_addresses_may_be_announced() {
         let list = "10.1.0.0/16=10.1.0.0/16,10.1.0.0/16=*.dc1.example.com,10.2.0.7=nsqd7";
-        let list = Announcements::parse(list).unwrap();
+        let list = AnnounceAllowList::parse(list).unwrap();
         for (client, announced, expected) in [
             ("10.1.0.1", "10.1.9.9", true),
             ("10.1.0.1", "::ffff:10.1.9.9", true),
@@ -108,13 +110,13 @@ mod tests {
             ("10.2.0.8", "nsqd7", false),
             ("10.3.0.1", "10.1.9.9", false),
         ] {
-            let found = list.allow(client.parse().unwrap(), announced);
+            let found = list.allows(client.parse().unwrap(), announced);
             assert_eq!(found, expected, "{announced} from {client}");
         }
     }
 
     #[test]
-    fn invalid_lists() {
+    fn invalid_lists_are_rejected() {
         for (text, reason) in [
             ("", "must be NETWORK=ADDRESS"),
             ("10.1.0.0/16", "must be NETWORK=ADDRESS"),
@@ -123,8 +125,8 @@ mod tests {
             ("10.1.0.0/16=*example.com", "must be a host name"),
             ("10.1.0.0/16=a b", "must be a host name"),
         ] {
-            let said = Announcements::parse(text).unwrap_err();
-            assert!(said.contains(reason), "{text}: {said}");
+            let message = AnnounceAllowList::parse(text).unwrap_err();
+            assert!(message.contains(reason), "{text}: {message}");
         }
     }
 }

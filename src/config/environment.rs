@@ -3,26 +3,26 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
-use crate::config::flags::{canonical, declared, environment_name, type_name};
+use crate::config::flags::{canonical_setting, declared_flags, env_var_name, type_name};
 use crate::error::{Error, Result};
-use crate::suggestion::closest;
+use crate::suggestion::closest_match;
 
 /// The prefix of all variables.
-const PREFIX: &str = "RAFTLOOKUPD_";
+const VAR_PREFIX: &str = "RAFTLOOKUPD_";
 
 /// The token that commands send to a cluster. Members ignore it, since commands may run in the same
 /// container.
-pub(crate) const TOKEN: &str = "RAFTLOOKUPD_TOKEN";
+pub(crate) const TOKEN_VAR: &str = "RAFTLOOKUPD_TOKEN";
 
 /// The endpoints that commands send requests to. Members ignore it as well.
-pub(crate) const ENDPOINTS: &str = "RAFTLOOKUPD_ENDPOINTS";
+pub(crate) const ENDPOINTS_VAR: &str = "RAFTLOOKUPD_ENDPOINTS";
 
 /// If this variable is empty by mistake, the member forms a cluster of one.
-const INITIAL_CLUSTER: &str = "RAFTLOOKUPD_INITIAL_CLUSTER";
+const INITIAL_CLUSTER_VAR: &str = "RAFTLOOKUPD_INITIAL_CLUSTER";
 
 /// Settings from the environment.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Environment {
+pub(super) struct EnvSettings {
     /// In the canonical form.
     pub(super) settings: Vec<String>,
     /// Lines for the log.
@@ -34,30 +34,33 @@ pub(super) struct Environment {
 /// for those that Kubernetes sets in every container if a service has our name.
 pub(super) fn read(
     variables: impl IntoIterator<Item = (OsString, OsString)>,
-) -> Result<Environment> {
-    let flags = declared();
-    let named: BTreeMap<String, (&str, bool)> = flags
+) -> Result<EnvSettings> {
+    let flags = declared_flags();
+    let flags_by_variable: BTreeMap<String, (&str, bool)> = flags
         .iter()
         .filter_map(|flag| {
             let name = flag.get_long()?;
-            Some((environment_name(name), (name, type_name(flag) == "bool")))
+            Some((env_var_name(name), (name, type_name(flag) == "bool")))
         })
         .collect();
-    let mut environment = Environment::default();
+    let mut environment = EnvSettings::default();
     let ours = variables.into_iter().filter_map(|(variable, value)| {
         let variable = variable.into_string().ok()?;
-        let is_ours = variable.starts_with(PREFIX) && ![TOKEN, ENDPOINTS].contains(&&*variable);
+        let is_ours =
+            variable.starts_with(VAR_PREFIX) && ![TOKEN_VAR, ENDPOINTS_VAR].contains(&&*variable);
         is_ours.then_some((variable, value))
     });
     for (variable, value) in ours {
-        let Some((name, is_switch)) = named.get(&variable) else {
-            if !is_of_a_service(&variable, &value.to_string_lossy()) {
-                environment.warnings.push(unknown(&variable, &named));
+        let Some((name, is_bool)) = flags_by_variable.get(&variable) else {
+            if !is_kubernetes_service_variable(&variable, &value.to_string_lossy()) {
+                environment
+                    .warnings
+                    .push(unknown_variable_warning(&variable, &flags_by_variable));
             }
             continue;
         };
         if value.is_empty() {
-            let hint = if variable == INITIAL_CLUSTER {
+            let hint = if variable == INITIAL_CLUSTER_VAR {
                 "; for more than one member, list them as name=host:port,..."
             } else {
                 ""
@@ -67,7 +70,7 @@ pub(super) fn read(
             continue;
         }
         // Boolean flags such as `--version` are not settings.
-        if *is_switch {
+        if *is_bool {
             continue;
         }
         let value = value.into_string().map_err(|value| {
@@ -75,21 +78,24 @@ pub(super) fn read(
                 "invalid value {value:?} for {variable}: it is not UTF-8"
             ))
         })?;
-        environment.settings.push(canonical(name, &value));
+        environment.settings.push(canonical_setting(name, &value));
     }
     Ok(environment)
 }
 
 /// The warning about a variable that matches no flag.
-fn unknown(variable: &str, named: &BTreeMap<String, (&str, bool)>) -> String {
+fn unknown_variable_warning(
+    variable: &str,
+    flags_by_variable: &BTreeMap<String, (&str, bool)>,
+) -> String {
     let lower = variable.to_lowercase();
-    let known: BTreeMap<String, &String> = named
+    let known: BTreeMap<String, &String> = flags_by_variable
         .keys()
         .map(|name| (name.to_lowercase(), name))
         .collect();
-    let meant = closest(&lower, known.keys().map(String::as_str));
-    let hint = match meant.and_then(|meant| known.get(meant)) {
-        Some(meant) => format!("did you mean {meant}?"),
+    let suggestion = closest_match(&lower, known.keys().map(String::as_str));
+    let hint = match suggestion.and_then(|suggestion| known.get(suggestion)) {
+        Some(suggestion) => format!("did you mean {suggestion}?"),
         None => "each flag in --help has a corresponding variable".into(),
     };
     format!("ignoring unknown variable {variable}: {hint}")
@@ -97,13 +103,13 @@ fn unknown(variable: &str, named: &BTreeMap<String, (&str, bool)>) -> String {
 
 /// Whether Kubernetes sets this variable for a service whose name begins with ours, like
 /// `RAFTLOOKUPD_PORT_4160_TCP` or `RAFTLOOKUPD_0_SERVICE_HOST`.
-fn is_of_a_service(variable: &str, value: &str) -> bool {
+fn is_kubernetes_service_variable(variable: &str, value: &str) -> bool {
     let is_protocol = |word: &str| matches!(word, "TCP" | "UDP" | "SCTP");
-    let words: Vec<&str> = variable.split('_').collect();
-    match words.as_slice() {
+    let parts: Vec<&str> = variable.split('_').collect();
+    match parts.as_slice() {
         [.., "SERVICE", "HOST" | "PORT"] => true,
         [.., "PORT", port, protocol] | [.., "PORT", port, protocol, "PROTO" | "PORT" | "ADDR"] => {
-            is_number(port) && is_protocol(protocol)
+            is_port(port) && is_protocol(protocol)
         }
         [.., "PORT"] => value.contains("://"),
         // A named port.
@@ -111,7 +117,7 @@ fn is_of_a_service(variable: &str, value: &str) -> bool {
     }
 }
 
-fn is_number(word: &str) -> bool {
+fn is_port(word: &str) -> bool {
     word.parse::<u16>().is_ok()
 }
 
@@ -119,7 +125,7 @@ fn is_number(word: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn try_read(variables: &[(&str, &str)]) -> Result<Environment> {
+    fn try_read(variables: &[(&str, &str)]) -> Result<EnvSettings> {
         read(
             variables
                 .iter()
@@ -128,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn variables() {
+    fn variables_are_converted_to_flags() {
         let environment = try_read(&[
             ("HOME", "/root"),
             ("RAFTLOOKUPD_DATA_PATH", "/data"),
@@ -149,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn misspelt_variables_are_named() {
+    fn misspelt_variables_cause_a_warning() {
         for (variable, hint) in [
             (
                 "INITAL_CLUSTER",
@@ -181,7 +187,7 @@ mod tests {
             "RAFTLOOKUPD_0_PORT_4160_UDP_PROTO",
         ];
         let environment = try_read(&of_services.map(|variable| (variable, "tcp://10.0.0.1:4160")));
-        assert_eq!(environment.unwrap(), Environment::default());
+        assert_eq!(environment.unwrap(), EnvSettings::default());
     }
 
     #[test]

@@ -5,15 +5,15 @@ use std::path::Path;
 use clap::Arg;
 use toml::{Table, Value};
 
-use crate::config::flags::{canonical, declared, key, type_name};
+use crate::config::flags::{canonical_setting, config_key, declared_flags, type_name};
 use crate::error::{Error, Result};
-use crate::suggestion::closest;
-use crate::toml_text::{decode, explain};
+use crate::suggestion::closest_match;
+use crate::toml_text::{decode, explain_error};
 use crate::user_file;
 
 /// Flags whose value is a list separated by commas. In the file it can also be a list or, if its
 /// entries have the form `a=b`, a table.
-const LISTS: [&str; 5] = [
+const LIST_FLAGS: [&str; 5] = [
     "initial-cluster",
     "tcp-allow",
     "http-allow",
@@ -27,7 +27,7 @@ const MIN_RETENTION_MILLIS: i64 = 24 * 60 * 60 * 1000;
 
 /// The contents of a configuration file.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct File {
+pub(super) struct FileSettings {
     /// In the canonical form.
     pub(super) settings: Vec<String>,
     /// One line per unknown key. nsqlookupd ignores unknown keys, so its files must work here, but
@@ -36,7 +36,7 @@ pub(super) struct File {
 }
 
 /// Reads the file.
-pub(super) fn load(path: &Path) -> Result<File> {
+pub(super) fn load(path: &Path) -> Result<FileSettings> {
     let unusable = |reason| Error::ConfigFile {
         path: path.to_path_buf(),
         reason,
@@ -44,38 +44,39 @@ pub(super) fn load(path: &Path) -> Result<File> {
     let content = user_file::read(path).map_err(|error| unusable(error.to_string()))?;
     let text = decode(&content).map_err(unusable)?;
     let table = text.parse::<Table>();
-    read(&table.map_err(|error| unusable(explain(text, &error)))?)
+    from_table(&table.map_err(|error| unusable(explain_error(text, &error)))?)
 }
 
-fn read(table: &Table) -> Result<File> {
-    let flags = declared();
+fn from_table(table: &Table) -> Result<FileSettings> {
+    let flags = declared_flags();
     let flags: Vec<&Arg> = flags.iter().filter(|flag| !flag.is_hide_set()).collect();
-    let mut file = File::default();
-    for (found, value) in table {
-        let flag = flags
-            .iter()
-            .find(|flag| flag.get_long().is_some_and(|name| key(name) == *found));
+    let mut file = FileSettings::default();
+    for (file_key, value) in table {
+        let flag = flags.iter().find(|flag| {
+            flag.get_long()
+                .is_some_and(|name| config_key(name) == *file_key)
+        });
         match flag {
             // nsqlookupd ignores boolean flags and `config` in the file.
             Some(flag) if type_name(flag) == "bool" || flag.get_long() == Some("config") => {}
             Some(flag) => {
                 let name = flag.get_long().unwrap_or_default();
-                let value = setting(name, type_name(flag), value)?;
-                file.settings.push(canonical(name, &value));
+                let value = to_flag_value(name, type_name(flag), value)?;
+                file.settings.push(canonical_setting(name, &value));
             }
             None if value.is_table() => file.warnings.push(format!(
-                "ignoring all keys in the section [{found}] of the config file: keys belong above the \
+                "ignoring all keys in the section [{file_key}] of the config file: keys belong above the \
                  first section"
             )),
-            None => file.warnings.push(unknown(found, &flags)),
+            None => file.warnings.push(unknown_key_warning(file_key, &flags)),
         }
     }
     Ok(file)
 }
 
 /// Converts a value to the form used on the command line.
-fn setting(name: &str, kind: &str, value: &Value) -> Result<String> {
-    let right = match (kind, value) {
+fn to_flag_value(name: &str, kind: &str, value: &Value) -> Result<String> {
+    let expected_form = match (kind, value) {
         (_, Value::String(text)) => return Ok(text.clone()),
         (_, Value::Integer(1..MIN_RETENTION_MILLIS)) if name == "registration-retention" => {
             "must have a unit, like \"30d\" or \"12h\": an integer would be milliseconds"
@@ -84,7 +85,7 @@ fn setting(name: &str, kind: &str, value: &Value) -> Result<String> {
         ("int", Value::Integer(number)) => return Ok(number.to_string()),
         ("on|off", Value::Boolean(is_on)) => return Ok(is_on.to_string()),
         _ if name == "log-level" => return Ok(value.to_string()),
-        _ if LISTS.contains(&name) => match joined(value) {
+        _ if LIST_FLAGS.contains(&name) => match join_entries(value) {
             Some(list) => return Ok(list),
             None => "must be a comma-separated string, or a list of strings",
         },
@@ -93,14 +94,14 @@ fn setting(name: &str, kind: &str, value: &Value) -> Result<String> {
         _ => "must be a string",
     };
     Err(Error::ConfigValue {
-        key: key(name),
+        key: config_key(name),
         value: value.to_string(),
-        reason: right.into(),
+        reason: expected_form.into(),
     })
 }
 
 /// The entries of a list or table, separated by commas.
-fn joined(value: &Value) -> Option<String> {
+fn join_entries(value: &Value) -> Option<String> {
     let entries: Option<Vec<String>> = match value {
         Value::Array(list) => list
             .iter()
@@ -116,14 +117,16 @@ fn joined(value: &Value) -> Option<String> {
     Some(entries?.join(","))
 }
 
-fn unknown(found: &str, flags: &[&Arg]) -> String {
+fn unknown_key_warning(file_key: &str, flags: &[&Arg]) -> String {
     let known: Vec<String> = flags
         .iter()
-        .filter_map(|flag| flag.get_long().map(key))
+        .filter_map(|flag| flag.get_long().map(config_key))
         .collect();
-    match closest(&key(found), known.iter().map(String::as_str)) {
-        Some(meant) => format!("ignoring unknown config key {found:?}; did you mean {meant:?}?"),
-        None => format!("ignoring unknown config key {found:?}"),
+    match closest_match(&config_key(file_key), known.iter().map(String::as_str)) {
+        Some(suggestion) => {
+            format!("ignoring unknown config key {file_key:?}; did you mean {suggestion:?}?")
+        }
+        None => format!("ignoring unknown config key {file_key:?}"),
     }
 }
 
@@ -133,15 +136,15 @@ mod tests {
     use crate::config::Config;
     use crate::config::flags::Source;
 
-    fn parse(text: &str) -> Result<File> {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("nsqlookupd.cfg");
+    fn parse(text: &str) -> Result<FileSettings> {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("nsqlookupd.cfg");
         std::fs::write(&path, text).unwrap();
         load(&path)
     }
 
     #[test]
-    fn values() {
+    fn values_are_converted_to_flags() {
         for (text, settings) in [
             ("", &[][..]),
             ("# a comment", &[]),
@@ -192,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_keys_are_named() {
+    fn unknown_keys_cause_a_warning() {
         for (text, warning) in [
             (
                 "unknown_key = 1",
@@ -241,13 +244,13 @@ mod tests {
             assert_eq!(file.warnings, [""; 0]);
             assert_eq!(file.settings.len(), keys, "{:?}", file.settings);
             let flags = Config::parse_canonical(&file.settings, Source::File).unwrap();
-            flags.on_host("host1").unwrap();
+            flags.finalize("host1").unwrap();
         }
     }
 
     #[test]
-    fn bad_files() {
-        for (text, said) in [
+    fn invalid_files_are_rejected() {
+        for (text, expected) in [
             ("not toml", "nsqlookupd.cfg - line 1: "),
             ("tcp_address = ", "line 1, tcp_address: it has no value"),
             ("a = 1\nb = 'b", "line 2, b: "),
@@ -282,9 +285,9 @@ mod tests {
             ),
             ("name = ['a']", "([\"a\"]) - must be a string"),
         ] {
-            let said_really = parse(text).unwrap_err().to_string();
-            assert!(said_really.contains(said), "{text}: {said_really}");
-            assert!(!said_really.contains('\n'), "{said_really}");
+            let message = parse(text).unwrap_err().to_string();
+            assert!(message.contains(expected), "{text}: {message}");
+            assert!(!message.contains('\n'), "{message}");
         }
         let missing = load(Path::new("/nonexistent.cfg")).unwrap_err().to_string();
         assert!(

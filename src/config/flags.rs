@@ -10,17 +10,17 @@ use clap::{Arg, ArgAction, CommandFactory, Parser};
 use raftlookupd_raft::Networks;
 
 use crate::config::addresses::check_host_port;
-use crate::config::announce_allow::Announcements;
-use crate::config::initial_cluster::{InitialCluster, parse_initial_cluster, parse_name};
-use crate::durations::{parse_duration, parse_long_duration, parse_range, times};
+use crate::config::announce_allow::AnnounceAllowList;
+use crate::config::initial_cluster::{InitialCluster, parse_initial_cluster, parse_member_name};
+use crate::durations::{multiply_decimal, parse_duration, parse_duration_with_days, parse_range};
 use crate::error::{Error, Result};
 use crate::logging::{LogFormat, LogLevel};
 
 /// The help heading of nsqlookupd's flags.
-pub(super) const UPSTREAM: &str = "nsqlookupd";
+pub(super) const NSQLOOKUPD_HEADING: &str = "nsqlookupd";
 
 /// The help heading of raftlookupd's own flags.
-pub(super) const OWN: &str = "raftlookupd";
+pub(super) const RAFTLOOKUPD_HEADING: &str = "raftlookupd";
 
 /// The configuration of a member. Settings that depend on others are read through its methods.
 // The value names are those of Go's flag package, as in nsqlookupd's usage text; they also determine the types in the
@@ -36,163 +36,163 @@ pub(super) const OWN: &str = "raftlookupd";
 #[allow(rustdoc::invalid_html_tags)] // nsqlookupd's help has `<addr>:<port>`
 pub struct Config {
     /// address of this lookupd node, (default to the OS hostname)
-    #[arg(long, value_name = "string", help_heading = UPSTREAM)]
+    #[arg(long, value_name = "string", help_heading = NSQLOOKUPD_HEADING)]
     pub(super) broadcast_address: Option<String>,
     /// path to config file
-    #[arg(long, value_name = "string", help_heading = UPSTREAM)]
+    #[arg(long, value_name = "string", help_heading = NSQLOOKUPD_HEADING)]
     pub(super) config: Option<String>,
     /// <addr>:<port> to listen on for HTTP clients
-    #[arg(long, value_name = "string", help_heading = UPSTREAM)]
+    #[arg(long, value_name = "string", help_heading = NSQLOOKUPD_HEADING)]
     #[arg(default_value = "0.0.0.0:4161")]
     pub(super) http_address: String,
     /// duration of time a producer will remain in the active list since its last ping
-    #[arg(long, value_name = "duration", help_heading = UPSTREAM, value_parser = parse_duration)]
+    #[arg(long, value_name = "duration", help_heading = NSQLOOKUPD_HEADING, value_parser = parse_duration)]
     #[arg(default_value = "5m0s")]
     pub(crate) inactive_producer_timeout: Duration,
     /// set log verbosity: debug, info, warn, error, or fatal
-    #[arg(long, value_name = "value", help_heading = UPSTREAM)]
+    #[arg(long, value_name = "value", help_heading = NSQLOOKUPD_HEADING)]
     #[arg(default_value = "INFO")]
     pub(super) log_level: LogLevel,
     /// log message prefix
-    #[arg(long, value_name = "string", help_heading = UPSTREAM)]
+    #[arg(long, value_name = "string", help_heading = NSQLOOKUPD_HEADING)]
     #[arg(default_value = "[nsqlookupd] ")]
     pub(super) log_prefix: String,
     /// <addr>:<port> to listen on for TCP clients
-    #[arg(long, value_name = "string", help_heading = UPSTREAM)]
+    #[arg(long, value_name = "string", help_heading = NSQLOOKUPD_HEADING)]
     #[arg(default_value = "0.0.0.0:4160")]
     pub(crate) tcp_address: String,
     /// duration of time a producer will remain tombstoned if registration remains
-    #[arg(long, value_name = "duration", help_heading = UPSTREAM, value_parser = parse_duration)]
+    #[arg(long, value_name = "duration", help_heading = NSQLOOKUPD_HEADING, value_parser = parse_duration)]
     #[arg(default_value = "45s")]
     pub(crate) tombstone_lifetime: Duration,
     /// [deprecated] has no effect, use --log-level
-    #[arg(long, value_name = "bool", help_heading = UPSTREAM)]
+    #[arg(long, value_name = "bool", help_heading = NSQLOOKUPD_HEADING)]
     pub(super) verbose: Option<bool>,
     /// print version string
-    #[arg(long, value_name = "bool", help_heading = UPSTREAM)]
+    #[arg(long, value_name = "bool", help_heading = NSQLOOKUPD_HEADING)]
     pub(super) version: Option<bool>,
 
     /// member name, unique in the cluster (default: the hostname)
-    #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_name)]
+    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_member_name)]
     pub(super) name: Option<String>,
     /// directory for persistent state (default: ./raftlookupd-data; if another process is using it,
     /// ./raftlookupd-data-PORT with the port of --tcp-address)
-    #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_folder)]
+    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_dir)]
     pub(crate) data_path: Option<PathBuf>,
     /// initial members as name=host:port,..., with their peer ports; must be the same on every
     /// member (default: a cluster of one)
-    #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_initial_cluster)]
+    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_initial_cluster)]
     pub(crate) initial_cluster: Option<InitialCluster>,
     /// <addr>:<port> to listen on for other members (default: 0.0.0.0:4162; none for a cluster of
     /// one)
-    #[arg(long, value_name = "string", help_heading = OWN)]
+    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING)]
     pub(crate) peer_address: Option<String>,
     /// host:port at which other members reach this member (default: its entry in --initial-cluster, or the broadcast
     /// address with the port of --peer-address)
-    #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_host_port)]
+    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_host_port)]
     pub(super) peer_broadcast_address: Option<String>,
     /// file containing the shared secret with which members authenticate each other; must be the same on every member
     /// (default: none)
-    #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_file)]
+    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_file)]
     pub(crate) cluster_secret_file: Option<PathBuf>,
     /// certificate for TLS between members, as a PEM file (default: no TLS)
-    #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_file)]
+    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_file)]
     pub(super) peer_tls_cert: Option<PathBuf>,
     /// private key for --peer-tls-cert
-    #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_file)]
+    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_file)]
     pub(super) peer_tls_key: Option<PathBuf>,
     /// CA certificate for verifying the certificates of other members
-    #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_file)]
+    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_file)]
     pub(super) peer_tls_root_ca_file: Option<PathBuf>,
     /// <addr>:<port> to listen on for HTTPS clients; --http-address=- turns plain HTTP off
     /// (default: none)
-    #[arg(long, value_name = "string", help_heading = OWN)]
+    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING)]
     pub(super) https_address: Option<String>,
     /// certificate for HTTPS, and for nsqds that use TLS, as a PEM file
-    #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_file)]
+    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_file)]
     pub(super) tls_cert: Option<PathBuf>,
     /// private key for --tls-cert
-    #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_file)]
+    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_file)]
     pub(super) tls_key: Option<PathBuf>,
     /// CA certificate for verifying client certificates
-    #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_file)]
+    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_file)]
     pub(super) tls_root_ca_file: Option<PathBuf>,
     /// set to require-verify to require TLS clients to present a certificate issued by --tls-root-ca-file (default: no
     /// client certificate required)
-    #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_policy)]
+    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_policy)]
     pub(super) tls_client_auth_policy: Option<ClientAuthPolicy>,
     /// base interval for Raft heartbeats; the leader sends a heartbeat every 1.5 intervals (default 100ms)
-    #[arg(long, value_name = "duration", help_heading = OWN, value_parser = parse_long_duration)]
+    #[arg(long, value_name = "duration", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_duration_with_days)]
     pub(super) heartbeat_interval: Option<Duration>,
     /// election timeout as MIN..MAX. Followers elect a new leader after MAX without a heartbeat, or slightly later if
     /// the leader's process is still running. MIN is the timeout for responses between members, so it must exceed their
     /// round-trip time. The defaults grow with --heartbeat-interval (default 250ms..400ms)
-    #[arg(long, value_name = "range", help_heading = OWN, value_parser = parse_range)]
+    #[arg(long, value_name = "range", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_range)]
     pub(super) election_timeout: Option<Range<Duration>>,
     /// speed up lookups by reusing a leader check for 5ms, unless the registry changes. Set it on every member, and
     /// only if their machines are never paused or migrated
-    #[arg(long, value_name = "on|off", help_heading = OWN, value_parser = parse_on_off)]
+    #[arg(long, value_name = "on|off", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_on_off)]
     #[arg(default_value = "off", action = ArgAction::Set)]
     pub(crate) read_lease: bool,
     /// number of log entries between snapshots; older entries are purged
-    #[arg(long, value_name = "int", help_heading = OWN, value_parser = parse_count)]
+    #[arg(long, value_name = "int", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_count)]
     #[arg(default_value = "10000")]
     pub(crate) snapshot_count: u64,
     /// minimum free disk space in bytes; below it, this member accepts only deletes (default: 67108864, or 5% of the
     /// disk if that is less; 0 disables the check)
-    #[arg(long, value_name = "int", help_heading = OWN, value_parser = parse_bytes)]
+    #[arg(long, value_name = "int", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_bytes)]
     pub(crate) min_free_bytes: Option<u64>,
     /// maximum memory use in bytes; above it, this member accepts only deletes (default: 75% of the memory of the
     /// machine or container; 0 disables the check)
-    #[arg(long, value_name = "int", help_heading = OWN, value_parser = parse_bytes)]
+    #[arg(long, value_name = "int", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_bytes)]
     pub(crate) max_memory_bytes: Option<u64>,
     /// interval between background checks that find and repair damage in log and snapshot files; 0s disables them
-    #[arg(long, value_name = "duration", help_heading = OWN, value_parser = parse_long_duration)]
+    #[arg(long, value_name = "duration", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_duration_with_days)]
     #[arg(default_value = "24h0m0s")]
     pub(crate) scrub_interval: Duration,
     /// how long topics and channels are kept after their last nsqd is gone; 0s keeps them
     /// indefinitely
-    #[arg(long, value_name = "duration", help_heading = OWN, value_parser = parse_long_duration)]
+    #[arg(long, value_name = "duration", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_duration_with_days)]
     #[arg(default_value = "720h0m0s")]
     pub(crate) registration_retention: Duration,
     /// existing directory for scheduled backups, which the leader writes; set it on every member
     /// (default: no scheduled backups)
-    #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_folder)]
+    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_dir)]
     pub(super) backup_folder: Option<PathBuf>,
     /// interval between scheduled backups
-    #[arg(long, value_name = "duration", help_heading = OWN, value_parser = parse_long_duration)]
+    #[arg(long, value_name = "duration", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_duration_with_days)]
     #[arg(default_value = "24h0m0s")]
     pub(super) backup_interval: Duration,
     /// number of scheduled backups to keep; older ones are removed
-    #[arg(long, value_name = "int", help_heading = OWN, value_parser = parse_count)]
+    #[arg(long, value_name = "int", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_count)]
     #[arg(default_value = "7")]
     pub(super) backup_keep: u64,
     /// file containing the access tokens of HTTP clients, as printed by `raftlookupd token`; reloaded when it changes
     /// (default: no authentication)
-    #[arg(long, value_name = "string", help_heading = OWN, value_parser = parse_file)]
+    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_file)]
     pub(crate) auth_file: Option<PathBuf>,
     /// networks that nsqds may connect from, such as 10.0.0.0/8,... (default: all)
-    #[arg(long, value_name = "string", help_heading = OWN, value_parser = Networks::parse)]
+    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = Networks::parse)]
     pub(crate) tcp_allow: Option<Networks>,
     /// networks that HTTP clients may connect from; nsqds are HTTP clients too (default: all)
-    #[arg(long, value_name = "string", help_heading = OWN, value_parser = Networks::parse)]
+    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = Networks::parse)]
     pub(crate) http_allow: Option<Networks>,
     /// networks that other members may connect from (default: all)
-    #[arg(long, value_name = "string", help_heading = OWN, value_parser = Networks::parse)]
+    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = Networks::parse)]
     pub(crate) peer_allow: Option<Networks>,
     /// broadcast addresses that nsqds may announce, as NETWORK=ADDRESS,... with host names, *.domain
     /// or networks as addresses (default: any)
-    #[arg(long, value_name = "string", help_heading = OWN, value_parser = Announcements::parse)]
-    pub(crate) announce_allow: Option<Announcements>,
+    #[arg(long, value_name = "string", help_heading = RAFTLOOKUPD_HEADING, value_parser = AnnounceAllowList::parse)]
+    pub(crate) announce_allow: Option<AnnounceAllowList>,
     /// maximum number of connections per client to each of the TCP and HTTP ports (default: no limit; when a port is
     /// full, each new client displaces a connection of the client that has the most)
-    #[arg(long, value_name = "int", help_heading = OWN, value_parser = parse_count)]
+    #[arg(long, value_name = "int", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_count)]
     pub(crate) max_connections_per_client: Option<u64>,
     /// maximum number of HTTP requests per second per client; excess requests get status 429 (default: no limit)
-    #[arg(long, value_name = "int", help_heading = OWN, value_parser = parse_count)]
+    #[arg(long, value_name = "int", help_heading = RAFTLOOKUPD_HEADING, value_parser = parse_count)]
     pub(crate) max_request_rate_per_client: Option<u64>,
     /// log format: text (as in nsqlookupd) or json
-    #[arg(long, value_name = "value", help_heading = OWN)]
+    #[arg(long, value_name = "value", help_heading = RAFTLOOKUPD_HEADING)]
     #[arg(default_value = "text")]
     pub(super) log_format: LogFormat,
     /// Stop when standard input ends. `raftlookupd dev` starts its members with it: a pipe ends even
@@ -215,7 +215,7 @@ pub(super) enum ClientAuthPolicy {
 }
 
 /// Returns the declared flags.
-pub(super) fn declared() -> Vec<Arg> {
+pub(super) fn declared_flags() -> Vec<Arg> {
     Config::command().get_arguments().cloned().collect()
 }
 
@@ -240,7 +240,7 @@ fn parse_host_port(text: &str) -> std::result::Result<String, String> {
     check_host_port(text).map(|()| text.into())
 }
 
-fn parse_folder(text: &str) -> std::result::Result<PathBuf, String> {
+fn parse_dir(text: &str) -> std::result::Result<PathBuf, String> {
     if text.is_empty() {
         return Err("must name a directory".into());
     }
@@ -285,7 +285,7 @@ fn parse_bytes(text: &str) -> std::result::Result<u64, String> {
         _ => None,
     };
     let bytes = unit
-        .and_then(|unit| times(number.trim_end(), unit))
+        .and_then(|unit| multiply_decimal(number.trim_end(), unit))
         .and_then(|bytes| u64::try_from(bytes).ok());
     bytes.ok_or_else(|| "must be a number of bytes, like 67108864, 64MB or 64MiB".into())
 }
@@ -299,28 +299,28 @@ pub(super) enum Source {
 }
 
 /// `--name=value`, the form in which clap parses settings of every source.
-pub(super) fn canonical(name: &str, value: &str) -> String {
+pub(super) fn canonical_setting(name: &str, value: &str) -> String {
     format!("--{name}={value}")
 }
 
 /// Returns the environment variable for a flag.
-pub(super) fn environment_name(name: &str) -> String {
-    format!("RAFTLOOKUPD_{}", key(name).to_uppercase())
+pub(super) fn env_var_name(name: &str) -> String {
+    format!("RAFTLOOKUPD_{}", config_key(name).to_uppercase())
 }
 
 /// Returns the configuration key for a flag.
-pub(super) fn key(name: &str) -> String {
+pub(super) fn config_key(name: &str) -> String {
     name.replace('-', "_")
 }
 
 impl Config {
     /// Parses settings in the canonical form. If a setting is repeated, the last value wins.
     pub(super) fn parse_canonical(settings: &[String], source: Source) -> Result<Config> {
-        Config::try_parse_from(settings).map_err(|error| explain(&error, source))
+        Config::try_parse_from(settings).map_err(|error| convert_clap_error(&error, source))
     }
 }
 
-fn explain(error: &clap::Error, source: Source) -> Error {
+fn convert_clap_error(error: &clap::Error, source: Source) -> Error {
     let context = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => text.as_str(),
         _ => "",
@@ -343,12 +343,12 @@ fn explain(error: &clap::Error, source: Source) -> Error {
             "invalid value {value:?} for flag -{flag}: {reason}"
         )),
         Source::Environment => {
-            let name = environment_name(flag);
+            let name = env_var_name(flag);
             Error::Usage(format!("invalid value {value:?} for {name}: {reason}"))
         }
         Source::File if flag == "log-level" => Error::ConfigLogLevel { value, reason },
         Source::File => Error::ConfigValue {
-            key: key(flag),
+            key: config_key(flag),
             value,
             reason,
         },
@@ -360,7 +360,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes() {
+    fn sizes_are_parsed_with_units() {
         for (text, bytes) in [
             ("0", Some(0)),
             ("67108864", Some(64 << 20)),
@@ -382,12 +382,12 @@ mod tests {
     #[test]
     fn the_declaration_is_valid() {
         Config::command().debug_assert();
-        for flag in declared() {
+        for flag in declared_flags() {
             assert!(!type_name(&flag).is_empty(), "{flag:?}");
         }
     }
 
-    fn said(setting: &str, source: Source) -> String {
+    fn error_message(setting: &str, source: Source) -> String {
         let settings = [setting.to_string()];
         Config::parse_canonical(&settings, source)
             .unwrap_err()
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_values_are_named() {
+    fn errors_name_the_invalid_value_and_its_source() {
         use Source::{CommandLine, Environment, File};
         for (setting, source, text) in [
             (
@@ -446,13 +446,13 @@ mod tests {
                 "failed to coerce value for tombstone_lifetime (soon) - parse error",
             ),
         ] {
-            let said = said(setting, source);
-            assert!(said.contains(text), "{said}");
+            let message = error_message(setting, source);
+            assert!(message.contains(text), "{message}");
         }
     }
 
     #[test]
-    fn the_last_value_counts() {
+    fn the_last_value_wins() {
         let settings = ["--name=a", "--name=b", "--log-prefix=--x=y"].map(String::from);
         let flags = Config::parse_canonical(&settings, Source::CommandLine).unwrap();
         assert_eq!(flags.name.as_deref(), Some("b"));

@@ -7,7 +7,9 @@ use std::ffi::OsString;
 
 use clap::Arg;
 
-use crate::config::flags::{OWN, UPSTREAM, canonical, declared, type_name};
+use crate::config::flags::{
+    NSQLOOKUPD_HEADING, RAFTLOOKUPD_HEADING, canonical_setting, declared_flags, type_name,
+};
 use crate::error::{Error, Result};
 
 /// What a command line requests.
@@ -27,26 +29,26 @@ pub(super) enum CommandLine {
 }
 
 /// Parses the arguments after the program's name.
-pub(super) fn read(words: impl IntoIterator<Item = OsString>) -> Result<CommandLine> {
-    let flags = declared();
+pub(super) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<CommandLine> {
+    let flags = declared_flags();
     let mut settings = Vec::new();
     let mut ignored = None;
     let mut is_terminated = false;
-    let mut words = words.into_iter();
-    while let Some(word) = words.next() {
-        let word = text(word)?;
-        let Some(flag) = word.strip_prefix('-').filter(|rest| !rest.is_empty()) else {
-            ignored = Some(word);
+    let mut args = args.into_iter();
+    while let Some(arg) = args.next() {
+        let arg = into_utf8(arg)?;
+        let Some(flag) = arg.strip_prefix('-').filter(|rest| !rest.is_empty()) else {
+            ignored = Some(arg);
             break;
         };
         if flag == "-" {
-            ignored = words.next().map(|word| word.to_string_lossy().into_owned());
+            ignored = args.next().map(|arg| arg.to_string_lossy().into_owned());
             is_terminated = true;
             break;
         }
         let flag = flag.strip_prefix('-').unwrap_or(flag);
         if flag.starts_with(['-', '=']) {
-            return Err(Error::UnknownFlag(format!("bad flag syntax: {word}")));
+            return Err(Error::UnknownFlag(format!("bad flag syntax: {arg}")));
         }
         let (name, value) = match flag.split_once('=') {
             Some((name, value)) => (name, Some(value.to_string())),
@@ -61,14 +63,14 @@ pub(super) fn read(words: impl IntoIterator<Item = OsString>) -> Result<CommandL
             )));
         };
         let value = match (type_name(known), value) {
-            ("bool", value) => read_switch(name, value)?,
+            ("bool", value) => parse_bool_flag(name, value)?,
             (_, Some(value)) => value,
-            (_, None) => match words.next() {
-                Some(value) => text(value)?,
+            (_, None) => match args.next() {
+                Some(value) => into_utf8(value)?,
                 None => return Err(Error::Usage(format!("flag needs an argument: -{name}"))),
             },
         };
-        settings.push(canonical(name, &value));
+        settings.push(canonical_setting(name, &value));
     }
     Ok(CommandLine::Member {
         settings,
@@ -77,7 +79,7 @@ pub(super) fn read(words: impl IntoIterator<Item = OsString>) -> Result<CommandL
     })
 }
 
-fn read_switch(name: &str, value: Option<String>) -> Result<String> {
+fn parse_bool_flag(name: &str, value: Option<String>) -> Result<String> {
     let Some(value) = value else {
         return Ok("true".into());
     };
@@ -98,9 +100,9 @@ fn parse_bool(text: &str) -> Option<bool> {
     }
 }
 
-fn text(word: OsString) -> Result<String> {
-    word.into_string()
-        .map_err(|word| Error::Usage(format!("{word:?} is not valid UTF-8")))
+fn into_utf8(arg: OsString) -> Result<String> {
+    arg.into_string()
+        .map_err(|arg| Error::Usage(format!("{arg:?} is not valid UTF-8")))
 }
 
 /// The width of the column with the names of raftlookupd's own flags.
@@ -111,14 +113,14 @@ const HELP_COLUMN_WIDTH: usize = 60;
 
 /// Returns the text of `--help`.
 pub fn usage() -> String {
-    let flags = declared();
+    let flags = declared_flags();
     let under = |heading| {
         flags
             .iter()
             .filter(move |flag| flag.get_help_heading() == Some(heading))
     };
-    let upstream: String = under(UPSTREAM).map(as_go_prints).collect();
-    let own: String = under(OWN).map(in_columns).collect();
+    let upstream: String = under(NSQLOOKUPD_HEADING).map(format_go_style).collect();
+    let own: String = under(RAFTLOOKUPD_HEADING).map(format_in_columns).collect();
     format!(
         "Usage of raftlookupd:\n\n\
          Run a member:\n\
@@ -164,17 +166,17 @@ pub fn usage() -> String {
     )
 }
 
-fn as_go_prints(flag: &Arg) -> String {
+fn format_go_style(flag: &Arg) -> String {
     let kind = match type_name(flag) {
         "bool" => String::new(),
         kind => format!(" {kind}"),
     };
-    format!("  -{}{kind}\n    \t{}\n", name(flag), help(flag))
+    format!("  -{}{kind}\n    \t{}\n", flag_name(flag), help_text(flag))
 }
 
-fn in_columns(flag: &Arg) -> String {
+fn format_in_columns(flag: &Arg) -> String {
     let mut rows = vec![String::new()];
-    for word in help(flag).split(' ') {
+    for word in help_text(flag).split(' ') {
         match rows.last_mut() {
             Some(row) if row.is_empty() => row.push_str(word),
             Some(row) if row.len() + 1 + word.len() <= HELP_COLUMN_WIDTH => {
@@ -183,7 +185,7 @@ fn in_columns(flag: &Arg) -> String {
             _ => rows.push(word.to_string()),
         }
     }
-    let flag_and_type = format!("--{} {}", name(flag), type_name(flag));
+    let flag_and_type = format!("--{} {}", flag_name(flag), type_name(flag));
     let firsts = std::iter::once(flag_and_type.as_str()).chain(std::iter::repeat(""));
     firsts
         .zip(rows)
@@ -191,11 +193,11 @@ fn in_columns(flag: &Arg) -> String {
         .collect()
 }
 
-fn name(flag: &Arg) -> &str {
+fn flag_name(flag: &Arg) -> &str {
     flag.get_long().unwrap_or_default()
 }
 
-fn help(flag: &Arg) -> String {
+fn help_text(flag: &Arg) -> String {
     let help = flag.get_help().map(ToString::to_string).unwrap_or_default();
     match (flag.get_default_values(), type_name(flag)) {
         ([default], "string") => format!("{help} (default {default:?})"),
@@ -208,15 +210,15 @@ fn help(flag: &Arg) -> String {
 mod tests {
     use super::*;
     use crate::config::Config;
-    use crate::config::flags::{Source, canonical};
+    use crate::config::flags::{Source, canonical_setting};
 
-    fn read_words(words: &[&str]) -> Result<CommandLine> {
-        read(words.iter().map(OsString::from))
+    fn parse_strs(args: &[&str]) -> Result<CommandLine> {
+        parse(args.iter().map(OsString::from))
     }
 
     #[test]
-    fn forms() {
-        for (words, expected) in [
+    fn go_flag_syntax_is_accepted() {
+        for (args, expected) in [
             (&[][..], &[][..]),
             (&["-tcp-address=h:1"], &["--tcp-address=h:1"]),
             (&["--tcp-address", "h:1"], &["--tcp-address=h:1"]),
@@ -238,24 +240,24 @@ mod tests {
             (&["--log-prefix=a=b"], &["--log-prefix=a=b"]),
             (&["--name=a", "--name", "b"], &["--name=a", "--name=b"]),
         ] {
-            let CommandLine::Member { settings, .. } = read_words(words).unwrap() else {
-                panic!("{words:?}");
+            let CommandLine::Member { settings, .. } = parse_strs(args).unwrap() else {
+                panic!("{args:?}");
             };
-            assert_eq!(settings, expected, "{words:?}");
+            assert_eq!(settings, expected, "{args:?}");
         }
-        for words in [
+        for args in [
             &["-h"][..],
             &["--help"],
             &["-help"],
             &["--verbose", "-h", "--bogus"],
         ] {
-            assert_eq!(read_words(words).unwrap(), CommandLine::Help, "{words:?}");
+            assert_eq!(parse_strs(args).unwrap(), CommandLine::Help, "{args:?}");
         }
     }
 
     #[test]
-    fn ignored_words_are_named() {
-        for (words, expected) in [
+    fn the_first_ignored_argument_is_reported() {
+        for (args, expected) in [
             (&["--name=a"][..], None),
             (&["run", "--name=a"], Some("run")),
             (&["--name=a", "--verbose", "false"], Some("false")),
@@ -263,16 +265,16 @@ mod tests {
             (&["--", "--name=a"], Some("--name=a")),
             (&["-"], Some("-")),
         ] {
-            let CommandLine::Member { ignored, .. } = read_words(words).unwrap() else {
-                panic!("{words:?}");
+            let CommandLine::Member { ignored, .. } = parse_strs(args).unwrap() else {
+                panic!("{args:?}");
             };
-            assert_eq!(ignored.as_deref(), expected, "{words:?}");
+            assert_eq!(ignored.as_deref(), expected, "{args:?}");
         }
     }
 
     #[test]
-    fn invalid_flags() {
-        for (words, text) in [
+    fn invalid_flags_are_rejected() {
+        for (args, text) in [
             (&["--bogus"][..], "flag provided but not defined: -bogus"),
             (&["-x"], "flag provided but not defined: -x"),
             (&["--bogus=1"], "flag provided but not defined: -bogus"),
@@ -294,12 +296,12 @@ mod tests {
                 "invalid boolean value \"maybe\" for -verbose: parse error",
             ),
         ] {
-            assert_eq!(read_words(words).unwrap_err().to_string(), text);
+            assert_eq!(parse_strs(args).unwrap_err().to_string(), text);
         }
     }
 
     #[test]
-    fn nsqlookupds_flags_have_gos_format() {
+    fn nsqlookupd_flags_are_listed_in_go_format() {
         let usage = usage();
         assert!(usage.starts_with("Usage of "), "{usage}");
         for text in [
@@ -316,17 +318,17 @@ mod tests {
     /// The timing has no declared defaults, since each of its two flags follows from the other.
     #[test]
     fn the_documented_defaults_are_right() {
-        let told: Vec<String> = declared()
+        let documented: Vec<String> = declared_flags()
             .iter()
             .filter_map(|flag| {
-                let help = help(flag);
+                let help = help_text(flag);
                 let (_, default) = help.rsplit_once("(default ")?;
                 let default = default.strip_suffix(')')?.trim_matches('"');
-                (!default.starts_with("to ")).then(|| canonical(name(flag), default))
+                (!default.starts_with("to ")).then(|| canonical_setting(flag_name(flag), default))
             })
             .collect();
-        assert!(told.len() > 8, "{told:?}");
+        assert!(documented.len() > 8, "{documented:?}");
         let parsed = |settings| Config::parse_canonical(settings, Source::CommandLine).unwrap();
-        assert_eq!(parsed(&told).timing(), parsed(&[]).timing());
+        assert_eq!(parsed(&documented).raft_timing(), parsed(&[]).raft_timing());
     }
 }

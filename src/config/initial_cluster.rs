@@ -15,7 +15,7 @@ pub(crate) fn parse_initial_cluster(text: &str) -> Result<InitialCluster, String
             .trim()
             .split_once('=')
             .ok_or_else(|| format!("{entry:?} must be name=host:port"))?;
-        parse_name(name).map_err(|reason| format!("in {entry:?}: {reason}"))?;
+        parse_member_name(name).map_err(|reason| format!("in {entry:?}: {reason}"))?;
         check_host_port(address).map_err(|reason| format!("in {entry:?}: {reason}"))?;
         if let Some((other, _)) = members.iter().find(|(_, taken)| *taken == address) {
             return Err(format!("{other} and {name} cannot have the same address"));
@@ -28,9 +28,9 @@ pub(crate) fn parse_initial_cluster(text: &str) -> Result<InitialCluster, String
 }
 
 /// Parses a member's name, which must be usable in `--initial-cluster`.
-pub(crate) fn parse_name(text: &str) -> Result<String, String> {
-    let bad = |c: char| c.is_whitespace() || c.is_control() || matches!(c, ',' | '=');
-    if text.is_empty() || text.contains(bad) {
+pub(crate) fn parse_member_name(text: &str) -> Result<String, String> {
+    let is_invalid = |c: char| c.is_whitespace() || c.is_control() || matches!(c, ',' | '=');
+    if text.is_empty() || text.contains(is_invalid) {
         return Err(
             "a name must not be empty, and must not contain a comma, = or whitespace".into(),
         );
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists() {
+    fn valid_lists_are_parsed() {
         let members = parse_initial_cluster("b=host2:4162, a=[::1]:4162,c-1.x=10.0.0.3:1").unwrap();
         let expected = [
             ("a", "[::1]:4162"),
@@ -55,8 +55,8 @@ mod tests {
     }
 
     #[test]
-    fn bad_lists() {
-        for (text, said) in [
+    fn invalid_lists_are_rejected() {
+        for (text, expected) in [
             ("", "\"\" must be name=host:port"),
             ("host:4162", "\"host:4162\" must be name=host:port"),
             ("a=h:1,", "\"\" must be name=host:port"),
@@ -71,7 +71,7 @@ mod tests {
             ("a=b=h:1", "host"),
         ] {
             let error = parse_initial_cluster(text).expect_err(text);
-            assert!(error.contains(said), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 }

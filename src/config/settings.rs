@@ -6,26 +6,27 @@ use std::time::Duration;
 
 use crate::config::addresses::join_host_port;
 use crate::config::flags::{ClientAuthPolicy, Config, Source};
-use crate::config::initial_cluster::parse_name;
+use crate::config::initial_cluster::parse_member_name;
 use crate::durations::format_duration;
 use crate::error::{Error, Result};
 use crate::logging::LogSettings;
 
-const HEARTBEAT: Duration = Duration::from_millis(100);
+const DEFAULT_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 
-const ELECTION: Range<Duration> = Duration::from_millis(250)..Duration::from_millis(400);
+const DEFAULT_ELECTION_TIMEOUT: Range<Duration> =
+    Duration::from_millis(250)..Duration::from_millis(400);
 
 /// Turns plain HTTP off.
-const NO_ADDRESS: &str = "-";
+const DISABLED_ADDRESS: &str = "-";
 
 /// Minimum time between two backups.
-const SHORTEST_BACKUP_INTERVAL: Duration = Duration::from_secs(1);
+const MIN_BACKUP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// When and where the leader writes backups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupSchedule {
     /// The directory, which must exist.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     /// Time between two backups.
     pub interval: Duration,
     /// Number of backups to keep.
@@ -40,7 +41,7 @@ pub struct TlsFiles {
     /// Its private key.
     pub key: PathBuf,
     /// The CAs that must have issued the other end's certificate; `None` if the other end needs no certificate.
-    pub authorities: Option<PathBuf>,
+    pub ca_file: Option<PathBuf>,
 }
 
 impl Config {
@@ -68,7 +69,7 @@ impl Config {
 
     /// Where HTTP clients connect; `None` if they must use HTTPS.
     pub(crate) fn http_address(&self) -> Option<&str> {
-        (self.http_address != NO_ADDRESS).then_some(&self.http_address)
+        (self.http_address != DISABLED_ADDRESS).then_some(&self.http_address)
     }
 
     /// Where HTTPS clients connect.
@@ -78,7 +79,7 @@ impl Config {
     }
 
     /// Level and format of the log.
-    pub fn log(&self) -> LogSettings {
+    pub fn log_settings(&self) -> LogSettings {
         LogSettings {
             level: self.log_level,
             prefix: self.log_prefix.clone(),
@@ -88,50 +89,53 @@ impl Config {
 
     /// The heartbeat interval and the election timeout. If only one is given and the other's default would not fit it,
     /// the other is scaled by the ratio of the defaults.
-    pub(crate) fn timing(&self) -> (Duration, Range<Duration>) {
+    pub(crate) fn raft_timing(&self) -> (Duration, Range<Duration>) {
         match (self.heartbeat_interval, self.election_timeout.clone()) {
             (Some(heartbeat), Some(election)) => (heartbeat, election),
-            (Some(heartbeat), None) if heartbeat > HEARTBEAT => {
+            (Some(heartbeat), None) if heartbeat > DEFAULT_HEARTBEAT_INTERVAL => {
                 (heartbeat, heartbeat * 5 / 2..heartbeat * 4)
             }
-            (Some(heartbeat), None) => (heartbeat, ELECTION),
+            (Some(heartbeat), None) => (heartbeat, DEFAULT_ELECTION_TIMEOUT),
             (None, Some(election)) => {
                 let shorter = election.start * 2 / 5;
-                (shorter.clamp(Duration::from_millis(1), HEARTBEAT), election)
+                (
+                    shorter.clamp(Duration::from_millis(1), DEFAULT_HEARTBEAT_INTERVAL),
+                    election,
+                )
             }
-            (None, None) => (HEARTBEAT, ELECTION),
+            (None, None) => (DEFAULT_HEARTBEAT_INTERVAL, DEFAULT_ELECTION_TIMEOUT),
         }
     }
 
     /// The certificate for HTTPS, and for nsqds that use TLS.
-    pub(crate) fn tls(&self) -> Option<TlsFiles> {
+    pub(crate) fn tls_files(&self) -> Option<TlsFiles> {
         Some(TlsFiles {
             certificate: self.tls_cert.clone()?,
             key: self.tls_key.clone()?,
-            authorities: self.tls_root_ca_file.clone(),
+            ca_file: self.tls_root_ca_file.clone(),
         })
     }
 
     /// The certificate for connections between members, which always has a CA file.
-    pub(crate) fn peer_tls(&self) -> Option<TlsFiles> {
+    pub(crate) fn peer_tls_files(&self) -> Option<TlsFiles> {
         Some(TlsFiles {
             certificate: self.peer_tls_cert.clone()?,
             key: self.peer_tls_key.clone()?,
-            authorities: Some(self.peer_tls_root_ca_file.clone()?),
+            ca_file: Some(self.peer_tls_root_ca_file.clone()?),
         })
     }
 
     /// The schedule of backups; `None` without a backup directory.
-    pub(crate) fn backups(&self) -> Option<BackupSchedule> {
+    pub(crate) fn backup_schedule(&self) -> Option<BackupSchedule> {
         Some(BackupSchedule {
-            folder: self.backup_folder.clone()?,
+            dir: self.backup_folder.clone()?,
             interval: self.backup_interval,
             keep: usize::try_from(self.backup_keep).unwrap_or(usize::MAX),
         })
     }
 
     /// Completes the configuration for this machine, if its settings are consistent.
-    pub(super) fn on_host(mut self, hostname: &str) -> Result<Config> {
+    pub(super) fn finalize(mut self, hostname: &str) -> Result<Config> {
         self.hostname = hostname.into();
         self.check_tls()?;
         self.check_peer_tls()?;
@@ -144,16 +148,20 @@ impl Config {
 
     fn check_tls(&self) -> Result<()> {
         let verify = self.tls_client_auth_policy == Some(ClientAuthPolicy::RequireVerify);
-        let policy = |reason| wrong("tls-client-auth-policy", "require-verify", reason);
+        let policy = |reason| invalid_setting("tls-client-auth-policy", "require-verify", reason);
         match (&self.tls_cert, &self.tls_key, &self.tls_root_ca_file) {
-            (Some(file), None, _) => wrong("tls-cert", file.display(), "requires tls-key"),
-            (None, Some(file), _) => wrong("tls-key", file.display(), "requires tls-cert"),
+            (Some(file), None, _) => {
+                invalid_setting("tls-cert", file.display(), "requires tls-key")
+            }
+            (None, Some(file), _) => {
+                invalid_setting("tls-key", file.display(), "requires tls-cert")
+            }
             (None, None, _) if verify => policy("requires tls-cert, tls-key and tls-root-ca-file"),
             (Some(_), Some(_), None) if verify => policy("requires tls-root-ca-file"),
             // Otherwise the member would seem to verify its clients.
             (Some(_), Some(_), Some(file)) if !verify => {
-                let right = "requires tls-client-auth-policy=require-verify";
-                wrong("tls-root-ca-file", file.display(), right)
+                let expected_form = "requires tls-client-auth-policy=require-verify";
+                invalid_setting("tls-root-ca-file", file.display(), expected_form)
             }
             _ => Ok(()),
         }
@@ -169,9 +177,9 @@ impl Config {
         ];
         let mut given = flags.into_iter().zip(files).rev();
         match given.find_map(|(flag, file)| Some((flag, file.as_ref()?))) {
-            Some((flag, file)) if self.peer_tls().is_none() => {
+            Some((flag, file)) if self.peer_tls_files().is_none() => {
                 let others: Vec<_> = flags.into_iter().filter(|other| *other != flag).collect();
-                wrong(
+                invalid_setting(
                     flag,
                     file.display(),
                     &format!("requires {}", others.join(" and ")),
@@ -183,16 +191,16 @@ impl Config {
 
     fn check_backups(&self) -> Result<()> {
         let interval = format_duration(self.backup_interval);
-        if self.backup_interval < SHORTEST_BACKUP_INTERVAL {
-            return wrong("backup-interval", interval, "must be at least 1s");
+        if self.backup_interval < MIN_BACKUP_INTERVAL {
+            return invalid_setting("backup-interval", interval, "must be at least 1s");
         }
         let defaults = Config::parse_canonical(&[], Source::CommandLine)?;
         match self.backup_folder {
             None if self.backup_interval != defaults.backup_interval => {
-                wrong("backup-interval", interval, "requires backup-folder")
+                invalid_setting("backup-interval", interval, "requires backup-folder")
             }
             None if self.backup_keep != defaults.backup_keep => {
-                wrong("backup-keep", self.backup_keep, "requires backup-folder")
+                invalid_setting("backup-keep", self.backup_keep, "requires backup-folder")
             }
             _ => Ok(()),
         }
@@ -200,45 +208,51 @@ impl Config {
 
     fn check_http(&self) -> Result<()> {
         match (self.http_address(), self.https_address()) {
-            (None, None) => wrong("http-address", NO_ADDRESS, "requires https-address"),
-            (_, Some(address)) if self.tls().is_none() => {
-                wrong("https-address", address, "requires tls-cert and tls-key")
+            (None, None) => {
+                invalid_setting("http-address", DISABLED_ADDRESS, "requires https-address")
+            }
+            (_, Some(address)) if self.tls_files().is_none() => {
+                invalid_setting("https-address", address, "requires tls-cert and tls-key")
             }
             _ => Ok(()),
         }
     }
 
     fn check_timing(&self) -> Result<()> {
-        let (heartbeat, election) = self.timing();
+        let (heartbeat, election) = self.raft_timing();
         if (Duration::from_millis(1)..election.start).contains(&heartbeat) {
             return Ok(());
         }
-        let right = format!(
+        let expected_form = format!(
             "must be at least 1ms, and shorter than the shortest election-timeout, {}",
             format_duration(election.start)
         );
-        wrong("heartbeat-interval", format_duration(heartbeat), &right)
+        invalid_setting(
+            "heartbeat-interval",
+            format_duration(heartbeat),
+            &expected_form,
+        )
     }
 
     fn check_name(&self) -> Result<()> {
         let name = self.name();
-        if let Err(reason) = parse_name(name) {
-            return wrong("name", name, &reason);
+        if let Err(reason) = parse_member_name(name) {
+            return invalid_setting("name", name, &reason);
         }
         match &self.initial_cluster {
             Some(members) if !members.contains_key(name) => {
                 let names: Vec<&str> = members.keys().map(String::as_str).collect();
                 let names = names.join(", ");
-                let right = format!("must be a name that initial-cluster lists: {names}");
-                wrong("name", name, &right)
+                let expected_form = format!("must be a name that initial-cluster lists: {names}");
+                invalid_setting("name", name, &expected_form)
             }
             _ => Ok(()),
         }
     }
 }
 
-fn wrong(flag: &'static str, value: impl ToString, reason: &str) -> Result<()> {
-    Err(Error::Setting {
+fn invalid_setting(flag: &'static str, value: impl ToString, reason: &str) -> Result<()> {
+    Err(Error::InconsistentSetting {
         flag,
         value: value.to_string(),
         reason: reason.into(),

@@ -23,23 +23,23 @@ const NSQLOOKUPD_PATHS: [&str; 8] = [
 
 /// The query of a request, with valid escapes. If a parameter is repeated, its first value counts.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Arguments(String);
+pub(super) struct QueryParams(String);
 
-impl Arguments {
-    pub(super) fn parse(query: &str) -> Result<Arguments, HttpError> {
-        if query.contains(';') || !has_good_escapes(query) {
+impl QueryParams {
+    pub(super) fn parse(query: &str) -> Result<QueryParams, HttpError> {
+        if query.contains(';') || !has_valid_escapes(query) {
             return Err(HttpError::InvalidRequest);
         }
-        Ok(Arguments(query.into()))
+        Ok(QueryParams(query.into()))
     }
 
     /// Parses the query of a request for this path.
-    fn for_path(path: &str, query: &str) -> Result<Arguments, HttpError> {
-        let arguments = Arguments::parse(query)?;
+    fn for_path(path: &str, query: &str) -> Result<QueryParams, HttpError> {
+        let params = QueryParams::parse(query)?;
         if !NSQLOOKUPD_PATHS.contains(&path) && str::from_utf8(&unescape(query, b' ')).is_err() {
             return Err(HttpError::InvalidRequest);
         }
-        Ok(arguments)
+        Ok(params)
     }
 
     /// Returns the parameter's value, with U+FFFD for bytes that are not UTF-8; `None` if it is absent.
@@ -50,34 +50,38 @@ impl Arguments {
         })
     }
 
-    pub(super) fn require(&self, name: &str, upper: &'static str) -> Result<String, HttpError> {
+    pub(super) fn require(
+        &self,
+        name: &str,
+        error_name: &'static str,
+    ) -> Result<String, HttpError> {
         Ok(self
             .get(name)
-            .ok_or(HttpError::MissingArg(upper))?
+            .ok_or(HttpError::MissingArg(error_name))?
             .into_owned())
     }
 
     pub(super) fn require_name(
         &self,
         name: &str,
-        upper: &'static str,
+        error_name: &'static str,
     ) -> Result<String, HttpError> {
-        let value = self.require(name, upper)?;
+        let value = self.require(name, error_name)?;
         if !is_valid_name(value.as_bytes()) {
-            return Err(HttpError::InvalidArg(upper));
+            return Err(HttpError::InvalidArg(error_name));
         }
         Ok(value)
     }
 
     /// Returns a valid topic, channel or set name; `None` if the parameter is absent.
-    pub(super) fn name(
+    pub(super) fn optional_name(
         &self,
         name: &str,
-        upper: &'static str,
+        error_name: &'static str,
     ) -> Result<Option<String>, HttpError> {
         match self.find(name) {
             None => Ok(None),
-            Some(_) => self.require_name(name, upper).map(Some),
+            Some(_) => self.require_name(name, error_name).map(Some),
         }
     }
 
@@ -91,17 +95,17 @@ impl Arguments {
     }
 }
 
-impl<S: Sync> FromRequestParts<S> for Arguments {
+impl<S: Sync> FromRequestParts<S> for QueryParams {
     type Rejection = HttpError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, HttpError> {
-        Arguments::for_path(parts.uri.path(), parts.uri.query().unwrap_or_default())
+        QueryParams::for_path(parts.uri.path(), parts.uri.query().unwrap_or_default())
     }
 }
 
 /// Decodes a path by the rules of Go's `url.PathUnescape`.
 pub(super) fn unescape_path(path: &str) -> Result<Cow<'_, str>, HttpError> {
-    if !has_good_escapes(path) {
+    if !has_valid_escapes(path) {
         return Err(HttpError::InvalidRequest);
     }
     Ok(match unescape(path, b'+') {
@@ -110,7 +114,7 @@ pub(super) fn unescape_path(path: &str) -> Result<Cow<'_, str>, HttpError> {
     })
 }
 
-fn has_good_escapes(text: &str) -> bool {
+fn has_valid_escapes(text: &str) -> bool {
     text.split('%').skip(1).all(|after| {
         let digits = after.as_bytes().get(..2);
         digits.is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
@@ -149,9 +153,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn arguments() {
+    fn parses_and_decodes_parameters() {
         let query = "topic=%6frders&topic=second&x=a+b&&empty=&bare&a=b=c&%79=%2B%c3%a9&bad=%FF";
-        let arguments = Arguments::parse(query).unwrap();
+        let params = QueryParams::parse(query).unwrap();
         for (name, value) in [
             ("topic", Some("orders")),
             ("x", Some("a b")),
@@ -162,22 +166,22 @@ mod tests {
             ("bad", Some("\u{fffd}")),
             ("Topic", None),
         ] {
-            assert_eq!(arguments.get(name).as_deref(), value, "{name}");
+            assert_eq!(params.get(name).as_deref(), value, "{name}");
         }
         assert_eq!(
-            arguments.require("none", "NONE"),
+            params.require("none", "NONE"),
             Err(HttpError::MissingArg("NONE"))
         );
-        assert_eq!(arguments.require("bad", "BAD"), Ok("\u{fffd}".into()));
+        assert_eq!(params.require("bad", "BAD"), Ok("\u{fffd}".into()));
         assert_eq!(
-            arguments.require_name("empty", "E"),
+            params.require_name("empty", "E"),
             Err(HttpError::InvalidArg("E"))
         );
-        assert_eq!(arguments.require_name("topic", "T"), Ok("orders".into()));
+        assert_eq!(params.require_name("topic", "T"), Ok("orders".into()));
     }
 
     #[test]
-    fn bad_queries() {
+    fn rejects_invalid_queries() {
         for query in [
             "topic=%",
             "topic=%z",
@@ -190,7 +194,7 @@ mod tests {
             "topic=%é",
         ] {
             assert_eq!(
-                Arguments::parse(query),
+                QueryParams::parse(query),
                 Err(HttpError::InvalidRequest),
                 "{query}"
             );
@@ -206,13 +210,13 @@ mod tests {
             ("/cluster/add", "name=n%f6&address=h:1", false),
             ("/lookup", "topic=b%fccher&other=%ff", true),
         ] {
-            let parsed = Arguments::for_path(path, query);
+            let parsed = QueryParams::for_path(path, query);
             assert_eq!(parsed.is_ok(), is_accepted, "{path}?{query}");
         }
     }
 
     #[test]
-    fn paths() {
+    fn unescapes_paths() {
         for (path, expected) in [
             ("/ping", Ok("/ping")),
             ("/p%69ng", Ok("/ping")),

@@ -15,7 +15,7 @@ use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
 
 /// How long a change waits for its history entry, if the entry cannot be written afterwards.
-const RECORDING: Duration = Duration::from_secs(1);
+const HISTORY_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The sender of a request: its address and, if there was one, its token.
 #[derive(Debug, Clone)]
@@ -39,7 +39,7 @@ impl<S: Sync> FromRequestParts<S> for Requester {
 
 impl Requester {
     /// The requester as the history stores it.
-    pub(super) fn recorded(&self) -> values::Requester {
+    pub(super) fn to_stored(&self) -> values::Requester {
         values::Requester {
             address: self.address.clone(),
             token: self.principal.name().map(Into::into),
@@ -63,7 +63,8 @@ impl Requester {
     /// nobody waits for the entry.
     pub(super) fn record(&self, registry: &Registry, change: impl fmt::Display) {
         let change = change.to_string();
-        if let Err(error) = registry.record(Event::Administered { change }, Some(self.recorded())) {
+        if let Err(error) = registry.record(Event::Administered { change }, Some(self.to_stored()))
+        {
             tracing::debug!(%error, "a change could not be recorded in the history");
         }
     }
@@ -73,8 +74,8 @@ impl Requester {
         let change = change.to_string();
         let written = registry.write(
             Event::Administered { change },
-            Some(self.recorded()),
-            RECORDING,
+            Some(self.to_stored()),
+            HISTORY_WRITE_TIMEOUT,
         );
         if let Err(error) = written.await {
             tracing::debug!(%error, "a change could not be recorded in the history");

@@ -21,18 +21,18 @@ use raftlookupd_raft::storage::registry::db::Revision;
 use raftlookupd_raft::storage::registry::values::UnixMillis;
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::http::long_answers::{BuiltBody, CACHED_CHUNKS, CHUNK};
-use crate::http::pages::{Listing, Source, Validity};
-use crate::nsqd::owner::Pending;
+use crate::http::long_answers::{BuiltBody, CHUNK_BYTES, MAX_CACHED_CHUNKS};
+use crate::http::pages::{Listing, RegistrySource, Validity};
+use crate::nsqd::owner::PendingRegistrations;
 
 /// Enough for about ten thousand topics with a few producers each.
-const MAX_SHORT_BYTES: usize = 4 * 1024 * 1024;
+const MAX_SMALL_CACHE_BYTES: usize = 4 * 1024 * 1024;
 
 /// Enough for about 15 topics with 10,000 producers each.
-const MAX_LONG_BYTES: usize = CACHED_CHUNKS * CHUNK;
+const MAX_LARGE_CACHE_BYTES: usize = MAX_CACHED_CHUNKS * CHUNK_BYTES;
 
 /// Size of an entry without its topic and body.
-const OVERHEAD: usize = 250;
+const ENTRY_OVERHEAD_BYTES: usize = 250;
 
 /// The conditions that a cached response must meet for one request.
 #[derive(Debug)]
@@ -41,15 +41,15 @@ pub(super) struct CacheQuery<'a> {
     revision: Revision,
     now: UnixMillis,
     /// A hash of the pending registrations, if there are any.
-    pending: Option<u128>,
+    pending_hash: Option<u128>,
 }
 
 impl<'a> CacheQuery<'a> {
     /// Reads the revision of the listing. Call it after the barrier, and after the search for pending registrations.
     pub(super) fn new(
         listing: &'a Listing,
-        source: &impl Source,
-        pending: &Pending,
+        source: &impl RegistrySource,
+        pending: &PendingRegistrations,
         now: UnixMillis,
     ) -> Self {
         let hash = || {
@@ -61,57 +61,67 @@ impl<'a> CacheQuery<'a> {
             listing,
             revision: source.read(|db| listing.revision(db)),
             now,
-            pending: (!pending.is_empty()).then(hash),
+            pending_hash: (!pending.is_empty()).then(hash),
         }
     }
 
     /// Whether the response contains pending registrations.
     pub(super) fn has_pending(&self) -> bool {
-        self.pending.is_some()
+        self.pending_hash.is_some()
     }
 }
 
 /// The latest response of each listing. Small and large responses have separate limits, so that lookups of many small
 /// topics do not evict the responses that are expensive to build.
 #[derive(Debug, Default)]
-pub(crate) struct AnswerCache {
-    short: Mutex<Entries>,
-    long: Mutex<Entries>,
+pub(crate) struct ResponseCache {
+    small: Mutex<BoundedMap>,
+    large: Mutex<BoundedMap>,
 }
 
-impl AnswerCache {
+impl ResponseCache {
     /// The memory used by all cached responses.
-    pub(crate) fn bytes(&self) -> usize {
-        let short = self.short.lock().bytes;
-        short + self.long.lock().bytes
+    pub(crate) fn size_bytes(&self) -> usize {
+        let small = self.small.lock().bytes;
+        small + self.large.lock().bytes
     }
 
     /// Returns a cached response that is valid for this request.
     pub(super) fn get(&self, query: &CacheQuery<'_>) -> Option<BuiltBody> {
-        let short = self.short.lock().get(query);
-        short.or_else(|| self.long.lock().get(query))
+        let small = self.small.lock().get(query);
+        small.or_else(|| self.large.lock().get(query))
     }
 
     /// Caches a response that was written under one lock.
-    pub(super) fn keep_short(&self, query: &CacheQuery<'_>, validity: Validity, body: &BuiltBody) {
+    pub(super) fn insert_small(
+        &self,
+        query: &CacheQuery<'_>,
+        validity: Validity,
+        body: &BuiltBody,
+    ) {
         let entry = Entry::new(query, validity, body, body.length() as usize);
-        self.short
+        self.small
             .lock()
-            .insert(query.listing, entry, MAX_SHORT_BYTES);
+            .insert(query.listing, entry, MAX_SMALL_CACHE_BYTES);
     }
 
     /// Caches a response that occupies whole chunks of a pool.
-    pub(super) fn keep_long(&self, query: &CacheQuery<'_>, validity: Validity, body: &BuiltBody) {
-        let bytes = (body.length() as usize).next_multiple_of(CHUNK);
+    pub(super) fn insert_large(
+        &self,
+        query: &CacheQuery<'_>,
+        validity: Validity,
+        body: &BuiltBody,
+    ) {
+        let bytes = (body.length() as usize).next_multiple_of(CHUNK_BYTES);
         let entry = Entry::new(query, validity, body, bytes);
-        self.long
+        self.large
             .lock()
-            .insert(query.listing, entry, MAX_LONG_BYTES);
+            .insert(query.listing, entry, MAX_LARGE_CACHE_BYTES);
     }
 }
 
 #[derive(Debug, Default)]
-struct Entries {
+struct BoundedMap {
     by_listing: HashMap<Listing, Entry>,
     bytes: usize,
 }
@@ -120,7 +130,7 @@ struct Entries {
 struct Entry {
     body: BuiltBody,
     validity: Validity,
-    pending: Option<u128>,
+    pending_hash: Option<u128>,
     bytes: usize,
 }
 
@@ -129,19 +139,19 @@ impl Entry {
         Entry {
             body: body.clone(),
             validity,
-            pending: query.pending,
-            bytes: bytes + query.listing.topic().map_or(0, str::len) + OVERHEAD,
+            pending_hash: query.pending_hash,
+            bytes: bytes + query.listing.topic().map_or(0, str::len) + ENTRY_OVERHEAD_BYTES,
         }
     }
 }
 
-impl Entries {
+impl BoundedMap {
     fn get(&self, query: &CacheQuery<'_>) -> Option<BuiltBody> {
         let entry = self.by_listing.get(query.listing)?;
-        let is_correct = entry.validity.revision >= query.revision
-            && entry.validity.times.contains(&query.now)
-            && entry.pending == query.pending;
-        is_correct.then(|| entry.body.clone())
+        let is_valid = entry.validity.revision >= query.revision
+            && entry.validity.time_range.contains(&query.now)
+            && entry.pending_hash == query.pending_hash;
+        is_valid.then(|| entry.body.clone())
     }
 
     /// Clears the map when the limit is reached, which also removes outdated responses.

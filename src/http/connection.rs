@@ -25,76 +25,76 @@ use tokio::net::TcpStream;
 use tokio::time::Sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::accept::Admission;
+use crate::accept::ConnectionPermit;
 use crate::http::HttpInterface;
 use crate::metrics::Metrics;
-use crate::security::socket::Clients;
+use crate::security::socket::ClientTlsAcceptor;
 use client::ClientSocket;
-use targets::{Escaped, Unread};
+use targets::{EscapingStream, UnreadBodyLen};
 
 /// How long a client may take to send a request's head. Idle connections are closed after the same time.
-const HEAD_DEADLINE: Duration = Duration::from_secs(120);
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Longer heads are rejected. nsqlookupd allows a megabyte, but no client sends that much. Untrusted clients can send
 /// incomplete heads on 16,384 connections, and all of them must fit into memory.
-const LONGEST_HEAD: usize = 32 * 1024;
+const MAX_HEAD_BYTES: usize = 32 * 1024;
 
 /// After a longer head, the connection is closed with the response. hyper keeps the memory of the longest head for as
 /// long as a connection lasts, also while it is idle.
-const LONGEST_KEPT_HEAD: usize = 8 * 1024;
+const MAX_KEEP_ALIVE_HEAD_BYTES: usize = 8 * 1024;
 
 /// Time for requests in progress to finish when the member stops.
-const STOPPING: Duration = Duration::from_millis(500);
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 /// Time for a request in progress to finish while another client waits for its slot. Most requests take much less.
-const DISPLACED: Duration = Duration::from_millis(10);
+const EVICTION_GRACE_PERIOD: Duration = Duration::from_millis(10);
 
 /// Serves a connection until either side ends it, another client needs its slot, or `stop` is cancelled. With `tls`, it
 /// begins with a handshake.
 pub(super) async fn serve(
     socket: TcpStream,
     remote: SocketAddr,
-    tls: Option<Clients>,
+    tls: Option<ClientTlsAcceptor>,
     interface: HttpInterface,
-    admission: Admission,
+    permit: ConnectionPermit,
     stop: CancellationToken,
 ) {
     // A child token has its own lock, so connections do not contend when they poll it.
     let stop = stop.child_token();
     let socket = Arc::new(socket);
-    let metrics = interface.context.metrics.clone();
+    let metrics = interface.state.metrics.clone();
     let client = ClientSocket::new(&socket, remote, stop.clone());
-    let admitted = &admission;
-    let unread = Unread::default();
-    let followed = unread.clone();
+    let permit_ref = &permit;
+    let unread = UnreadBodyLen::default();
+    let service_unread = unread.clone();
     let service = service_fn(move |request: Request<Incoming>| {
-        admitted.requested();
-        let (unread, is_long) = (followed.clone(), is_long(&request));
-        let request = request.map(|body| unread.follow(body));
-        let answer = interface.clone().answer(request, client.clone());
+        permit_ref.mark_used();
+        let (unread, has_large_head) = (service_unread.clone(), has_large_head(&request));
+        let request = request.map(|body| unread.track(body));
+        let response = interface.clone().handle_request(request, client.clone());
         async move {
-            let mut answer = answer.await;
+            let mut response = response.await;
             // After a body that was not read, the start of the next request is unknown.
-            if is_long || !unread.is_empty() {
+            if has_large_head || !unread.is_empty() {
                 let close = HeaderValue::from_static("close");
-                answer.headers_mut().insert(CONNECTION, close);
+                response.headers_mut().insert(CONNECTION, close);
             }
-            Ok::<_, Infallible>(answer)
+            Ok::<_, Infallible>(response)
         }
     });
-    let stream = Stream::new(socket);
+    let stream = ClientStream::new(socket);
     let ended = match tls {
-        None => serve_stream(Escaped::new(stream, unread), service, &admission, stop).await,
-        Some(clients) => {
+        None => serve_stream(EscapingStream::new(stream, unread), service, &permit, stop).await,
+        Some(acceptor) => {
             let accepted = tokio::select! {
-                accepted = clients.accept(stream) => accepted,
-                () = admission.displaced() => return,
+                accepted = acceptor.accept(stream) => accepted,
+                () = permit.evicted() => return,
                 () = stop.cancelled() => return,
             };
             match accepted {
                 Ok(stream) => {
-                    let stream = Escaped::new(stream, unread);
-                    serve_stream(stream, service, &admission, stop).await
+                    let stream = EscapingStream::new(stream, unread);
+                    serve_stream(stream, service, &permit, stop).await
                 }
                 Err(error) => {
                     tracing::info!(%remote, %error, "refused an HTTPS client");
@@ -104,13 +104,13 @@ pub(super) async fn serve(
         }
     };
     if let Some(Err(error)) = ended {
-        note_end(remote, &error, &metrics);
+        log_connection_error(remote, &error, &metrics);
     }
 }
 
-fn note_end(remote: SocketAddr, error: &hyper::Error, metrics: &Metrics) {
-    if is_stalled(error) {
-        metrics.client_stalled();
+fn log_connection_error(remote: SocketAddr, error: &hyper::Error, metrics: &Metrics) {
+    if is_write_timeout(error) {
+        metrics.record_stalled_client();
         tracing::info!(%remote, "disconnected an HTTP client that does not read its response");
     } else {
         tracing::debug!(%remote, %error, "HTTP connection");
@@ -121,7 +121,7 @@ fn note_end(remote: SocketAddr, error: &hyper::Error, metrics: &Metrics) {
 async fn serve_stream<I, S, B>(
     stream: I,
     service: S,
-    admission: &Admission,
+    permit: &ConnectionPermit,
     stop: CancellationToken,
 ) -> Option<hyper::Result<()>>
 where
@@ -133,30 +133,30 @@ where
 {
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_DEADLINE)
-        .max_buf_size(LONGEST_HEAD)
+        .header_read_timeout(HEADER_READ_TIMEOUT)
+        .max_buf_size(MAX_HEAD_BYTES)
         // As in Go, a client that has closed its sending side may still wait for the response.
         .half_close(true)
         // Header names in Go's spelling, for clients that compare them case-sensitively.
         .title_case_headers(true)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);
-    let left = tokio::select! {
+    let grace_period = tokio::select! {
         ended = connection.as_mut() => return Some(ended),
-        () = stop.cancelled() => STOPPING,
-        () = admission.displaced() => {
-            if !admission.is_used() {
+        () = stop.cancelled() => SHUTDOWN_GRACE_PERIOD,
+        () = permit.evicted() => {
+            if !permit.is_used() {
                 return None;
             }
-            DISPLACED
+            EVICTION_GRACE_PERIOD
         }
     };
     connection.as_mut().graceful_shutdown();
-    tokio::time::timeout(left, connection).await.ok()
+    tokio::time::timeout(grace_period, connection).await.ok()
 }
 
 /// Whether the head of a request takes more memory than an idle connection may keep.
-fn is_long<B>(request: &Request<B>) -> bool {
+fn has_large_head<B>(request: &Request<B>) -> bool {
     let uri = request.uri();
     let line = request.method().as_str().len()
         + uri
@@ -169,39 +169,39 @@ fn is_long<B>(request: &Request<B>) -> bool {
         .headers()
         .iter()
         .map(|(name, value)| name.as_str().len() + value.len());
-    line + fields.sum::<usize>() > LONGEST_KEPT_HEAD
+    line + fields.sum::<usize>() > MAX_KEEP_ALIVE_HEAD_BYTES
 }
 
-fn is_stalled(error: &hyper::Error) -> bool {
+fn is_write_timeout(error: &hyper::Error) -> bool {
     let source = error.source().and_then(|source| source.downcast_ref());
     source.is_some_and(|source: &std::io::Error| source.kind() == ErrorKind::TimedOut)
 }
 
 /// Size of one read. Few requests are longer, and this many bytes are zeroed for each.
-const READ: usize = 1024;
+const READ_CHUNK_BYTES: usize = 1024;
 
 /// A client that reads nothing for this long is disconnected.
-const STALLED: Duration = Duration::from_secs(60);
+const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long the client may take to close its side after we have closed ours.
-const LINGER: Duration = Duration::from_millis(500);
+const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The socket is shared with [`ClientSocket`](super::client::ClientSocket), which watches it.
 #[derive(Debug)]
-struct Stream {
+struct ClientStream {
     socket: Arc<TcpStream>,
     /// Runs while nothing can be written.
-    stalled: Option<Pin<Box<Sleep>>>,
+    stall_timer: Option<Pin<Box<Sleep>>>,
     /// Runs once our side is closed.
-    closing: Option<Pin<Box<Sleep>>>,
+    linger_timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl Stream {
+impl ClientStream {
     fn new(socket: Arc<TcpStream>) -> Self {
-        Stream {
+        ClientStream {
             socket,
-            stalled: None,
-            closing: None,
+            stall_timer: None,
+            linger_timer: None,
         }
     }
 
@@ -214,21 +214,21 @@ impl Stream {
             match write(&self.socket) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 written => {
-                    self.stalled = None;
+                    self.stall_timer = None;
                     return Poll::Ready(written);
                 }
             }
         }
-        let sleep = || Box::pin(tokio::time::sleep(STALLED));
-        let stalled = self.stalled.get_or_insert_with(sleep);
-        ready!(stalled.as_mut().poll(context));
+        let sleep = || Box::pin(tokio::time::sleep(WRITE_STALL_TIMEOUT));
+        let stall_timer = self.stall_timer.get_or_insert_with(sleep);
+        ready!(stall_timer.as_mut().poll(context));
         Poll::Ready(Err(ErrorKind::TimedOut.into()))
     }
 }
 
 /// Reads once. A read that does not fill the buffer has emptied the socket, so it also clears the
 /// readiness, which saves a second read.
-fn read(socket: &TcpStream, bytes: &mut [u8]) -> io::Result<usize> {
+fn read_once(socket: &TcpStream, bytes: &mut [u8]) -> io::Result<usize> {
     let mut count = 0;
     let result = socket.try_io(Interest::READABLE, || {
         let borrowed = SockRef::from(socket);
@@ -245,7 +245,7 @@ fn read(socket: &TcpStream, bytes: &mut [u8]) -> io::Result<usize> {
     }
 }
 
-impl AsyncRead for Stream {
+impl AsyncRead for ClientStream {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -253,9 +253,9 @@ impl AsyncRead for Stream {
     ) -> Poll<io::Result<()>> {
         loop {
             ready!(self.socket.poll_read_ready(context))?;
-            let room = buffer.remaining().min(READ);
+            let room = buffer.remaining().min(READ_CHUNK_BYTES);
             let bytes = buffer.initialize_unfilled_to(room);
-            match read(&self.socket, bytes) {
+            match read_once(&self.socket, bytes) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 Err(error) => return Poll::Ready(Err(error)),
                 Ok(count) => {
@@ -267,7 +267,7 @@ impl AsyncRead for Stream {
     }
 }
 
-impl AsyncWrite for Stream {
+impl AsyncWrite for ClientStream {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -298,13 +298,13 @@ impl AsyncWrite for Stream {
     /// rest of a rejected body, resets the connection, and the client may lose the response.
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let stream = self.get_mut();
-        if stream.closing.is_none() {
+        if stream.linger_timer.is_none() {
             SockRef::from(&*stream.socket).shutdown(Shutdown::Write)?;
         }
-        let sleep = || Box::pin(tokio::time::sleep(LINGER));
-        let closing = stream.closing.get_or_insert_with(sleep);
-        let mut unread = [0; READ];
-        while closing.as_mut().poll(context).is_pending() {
+        let sleep = || Box::pin(tokio::time::sleep(LINGER_TIMEOUT));
+        let linger_timer = stream.linger_timer.get_or_insert_with(sleep);
+        let mut unread = [0; READ_CHUNK_BYTES];
+        while linger_timer.as_mut().poll(context).is_pending() {
             ready!(stream.socket.poll_read_ready(context))?;
             match stream.socket.try_read(&mut unread) {
                 Ok(0) => break,
@@ -325,29 +325,38 @@ mod tests {
 
     use super::*;
 
-    async fn connected() -> (Stream, TcpStream) {
+    async fn connected() -> (ClientStream, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let dialled = TcpStream::connect(listener.local_addr().unwrap());
         let (dialled, accepted) = tokio::join!(dialled, listener.accept());
-        (Stream::new(Arc::new(accepted.unwrap().0)), dialled.unwrap())
+        (
+            ClientStream::new(Arc::new(accepted.unwrap().0)),
+            dialled.unwrap(),
+        )
     }
 
     /// Virtual time advances when all tasks wait.
     #[tokio::test(start_paused = true)]
     async fn a_client_that_reads_nothing_is_disconnected() {
         let (mut stream, client) = connected().await;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let more_than_any_buffer = vec![0; 64 * 1024 * 1024];
         let error = stream.write_all(&more_than_any_buffer).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::TimedOut);
-        assert!(begun.elapsed() >= STALLED);
+        assert!(started_at.elapsed() >= WRITE_STALL_TIMEOUT);
         drop(client);
     }
 
     #[tokio::test]
     async fn reads_of_any_size_are_complete() {
         let (mut stream, mut client) = connected().await;
-        for length in [1, READ - 1, READ, READ + 1, 10 * READ] {
+        for length in [
+            1,
+            READ_CHUNK_BYTES - 1,
+            READ_CHUNK_BYTES,
+            READ_CHUNK_BYTES + 1,
+            10 * READ_CHUNK_BYTES,
+        ] {
             let sent: Vec<u8> = (0..length).map(|at| at as u8).collect();
             let mut received = vec![0; length];
             let (written, read) =
@@ -364,38 +373,40 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_last_answer_arrives_despite_unread_input() {
+    async fn last_response_arrives_despite_unread_input() {
         let (mut stream, mut client) = connected().await;
         client.write_all(&[b'x'; 100_000]).await.unwrap();
         stream.write_all(b"refused").await.unwrap();
         let closed = tokio::spawn(async move { stream.shutdown().await });
-        let mut answer = Vec::new();
-        client.read_to_end(&mut answer).await.unwrap();
-        assert_eq!(answer, b"refused");
+        let mut response = Vec::new();
+        client.read_to_end(&mut response).await.unwrap();
+        assert_eq!(response, b"refused");
         drop(client);
         closed.await.unwrap().unwrap();
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_does_not_close_delays_the_end_only_briefly() {
+    async fn shutdown_waits_only_for_the_linger_timeout() {
         let (mut stream, mut client) = connected().await;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let sending = async {
             loop {
                 client.write_all(b"more").await.unwrap();
-                tokio::time::sleep(LINGER / 10).await;
+                tokio::time::sleep(LINGER_TIMEOUT / 10).await;
             }
         };
         tokio::select! {
             closed = stream.shutdown() => closed.unwrap(),
             () = sending => {}
         }
-        assert!(begun.elapsed() >= LINGER && begun.elapsed() < 2 * LINGER);
+        assert!(
+            started_at.elapsed() >= LINGER_TIMEOUT && started_at.elapsed() < 2 * LINGER_TIMEOUT
+        );
     }
 
     #[test]
-    fn a_head_is_long_wherever_its_bytes_are() {
-        let long = "x".repeat(LONGEST_KEPT_HEAD);
+    fn all_parts_of_a_head_count_towards_its_size() {
+        let long = "x".repeat(MAX_KEEP_ALIVE_HEAD_BYTES);
         let request = Request::builder;
         for (head, expected) in [
             (request().header("a", "b"), false),
@@ -405,7 +416,7 @@ mod tests {
             (request().uri(format!("/?{long}")), true),
             (request().uri(format!("http://{long}/")), true),
         ] {
-            assert_eq!(is_long(&head.body(()).unwrap()), expected);
+            assert_eq!(has_large_head(&head.body(()).unwrap()), expected);
         }
     }
 }

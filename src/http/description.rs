@@ -14,42 +14,42 @@ use axum::body::Body;
 use schemars::generate::{SchemaGenerator, SchemaSettings};
 use serde_json::{Value, json};
 
-use crate::access::{Denied, Invalid, Principal, Scope};
+use crate::access::{AuthError, InvalidToken, Principal, Scope};
 use crate::api::ErrorMessage;
-use crate::http::PROBES;
+use crate::http::PROBE_PATHS;
 use crate::http::error::HttpError;
-use crate::http::tests::{TestMember, guarded};
+use crate::http::tests::{TestMember, member_with_tokens};
 use table::{
-    ANSWER_INDEX, Content, GO_PPROF, GROUPS, HEADERS, Kind, NO_SNIFF, NSQ, Operation, STALE,
-    meaning, operations,
+    ArgumentKind, Content, GO_PPROF_HEADER, GROUPS, HEADERS, INDEX_HEADER, NO_SNIFF_HEADER,
+    NSQ_CONTENT_TYPE_HEADER, Operation, STALE_HEADERS, error_meaning, operations,
 };
 
 /// Routes that return their usual body with status 503 if something is wrong.
-const CHECKS: [&str; 2] = ["GET /cluster/health", "GET /readyz"];
+const HEALTH_CHECK_ROUTES: [&str; 2] = ["GET /cluster/health", "GET /readyz"];
 
 /// The errors that are common to all routes. Probes have no rate limit, and only routes with a scope need a token.
-fn common(route: &str, scope: Option<&str>) -> Vec<HttpError> {
+fn common_errors(route: &str, scope: Option<&str>) -> Vec<HttpError> {
     let mut errors = vec![
         HttpError::InvalidRequest,
         HttpError::BodyTooSlow,
         HttpError::BodyTooLarge,
         HttpError::Internal,
     ];
-    if !PROBES.iter().any(|probe| route.ends_with(probe)) {
+    if !PROBE_PATHS.iter().any(|probe| route.ends_with(probe)) {
         errors.push(HttpError::TooManyRequests);
     }
     if !route.starts_with("GET") {
         errors.push(HttpError::CrossOrigin);
     }
     if scope.is_some() {
-        errors.push(Denied::Unauthorized(Scope::Read, Invalid::Missing).into());
-        errors.push(Denied::Forbidden(Scope::Read, Principal::default()).into());
+        errors.push(AuthError::Unauthorized(Scope::Read, InvalidToken::Missing).into());
+        errors.push(AuthError::Forbidden(Scope::Read, Principal::default()).into());
     }
     errors
 }
 
 impl Operation {
-    fn has(&self, argument: &str) -> bool {
+    fn has_argument(&self, argument: &str) -> bool {
         self.arguments.iter().any(|one| one.name == argument)
     }
 
@@ -65,13 +65,13 @@ impl Operation {
         if self.route.starts_with("POST") {
             errors.extend([HttpError::DiskFull, HttpError::OutcomeUnknown]);
         }
-        if self.route.starts_with("POST") || self.has("consistency") {
+        if self.route.starts_with("POST") || self.has_argument("consistency") {
             errors.push(HttpError::NoQuorum);
         }
         if errors.contains(&HttpError::NoQuorum) || self.route.starts_with("GET /cluster") {
             errors.push(HttpError::Loading(None));
         }
-        if self.has("wait") {
+        if self.has_argument("wait") {
             errors.push(HttpError::TooManyWatchers);
         }
         errors.extend(self.errors.iter().cloned());
@@ -79,11 +79,11 @@ impl Operation {
     }
 
     /// The response to a successful request.
-    fn success(&self, schemas: &mut SchemaGenerator) -> Value {
+    fn success_response(&self, schemas: &mut SchemaGenerator) -> Value {
         let (mut headers, content) = match &self.content {
-            Content::Empty => (vec![NSQ], None),
+            Content::Empty => (vec![NSQ_CONTENT_TYPE_HEADER], None),
             Content::Json(schema) => (
-                vec![NSQ],
+                vec![NSQ_CONTENT_TYPE_HEADER],
                 Some(("application/json", json!(schema(schemas)))),
             ),
             Content::Other(media_type, headers) => (
@@ -91,11 +91,11 @@ impl Operation {
                 Some((*media_type, json!({ "type": "string" }))),
             ),
         };
-        if self.has("consistency") && !self.route.ends_with("/watch") {
-            headers.extend(STALE);
+        if self.has_argument("consistency") && !self.route.ends_with("/watch") {
+            headers.extend(STALE_HEADERS);
         }
-        if self.has("wait") {
-            headers.push(ANSWER_INDEX);
+        if self.has_argument("wait") {
+            headers.push(INDEX_HEADER);
         }
         response("The request succeeded.", &headers, content)
     }
@@ -113,29 +113,40 @@ impl Operation {
                 "schema": argument.kind.schema(),
             })
         });
-        let mut responses = json!({ "200": self.success(schemas) });
+        let mut responses = json!({ "200": self.success_response(schemas) });
         let mut by_status: BTreeMap<u16, Vec<HttpError>> = BTreeMap::new();
-        for error in self.errors().into_iter().chain(common(self.route, scope)) {
+        for error in self
+            .errors()
+            .into_iter()
+            .chain(common_errors(self.route, scope))
+        {
             let (status, _) = error.status_and_message();
             by_status.entry(status).or_default().push(error);
         }
         for (status, errors) in by_status {
-            let name = errors.iter().map(name).collect::<Vec<_>>().join("-or-");
+            let name = errors
+                .iter()
+                .map(error_name)
+                .collect::<Vec<_>>()
+                .join("-or-");
             responses[status.to_string()] =
                 json!({ "$ref": format!("#/components/responses/{name}") });
-            shared[name] = failure(&errors, schemas);
+            shared[name] = error_response(&errors, schemas);
         }
-        if CHECKS.contains(&self.route) {
-            let mut wrong = responses["200"].clone();
-            let mut says =
+        if HEALTH_CHECK_ROUTES.contains(&self.route) {
+            let mut unhealthy = responses["200"].clone();
+            let mut description =
                 String::from("The check failed. The response body describes the problem.");
-            if let Some(schema) = wrong.pointer_mut("/content/application~1json/schema") {
-                says = format!("{says}\n\n{}", explain(&HttpError::Loading(None)));
+            if let Some(schema) = unhealthy.pointer_mut("/content/application~1json/schema") {
+                description = format!(
+                    "{description}\n\n{}",
+                    describe_error(&HttpError::Loading(None))
+                );
                 let error = json!(schemas.subschema_for::<ErrorMessage>());
                 *schema = json!({ "anyOf": [schema.take(), error] });
             }
-            wrong["description"] = says.into();
-            responses["503"] = wrong;
+            unhealthy["description"] = description.into();
+            responses["503"] = unhealthy;
         }
         let mut operation = json!({
             "operationId": operation_id(self.route), "tags": [self.group], "summary": self.summary,
@@ -166,41 +177,41 @@ fn operation_id(route: &str) -> String {
 }
 
 /// The name of an error within the OpenAPI document.
-fn name(error: &HttpError) -> String {
+fn error_name(error: &HttpError) -> String {
     match error {
         HttpError::Profile(_) => "NO_PROFILE".into(),
         error => error.status_and_message().1,
     }
 }
 
-fn explain(error: &HttpError) -> String {
+fn describe_error(error: &HttpError) -> String {
     match error {
-        HttpError::Profile(_) => meaning(error).into(),
-        _ => format!("`{}`: {}", name(error), meaning(error)),
+        HttpError::Profile(_) => error_meaning(error).into(),
+        _ => format!("`{}`: {}", error_name(error), error_meaning(error)),
     }
 }
 
 /// The response for any of these errors, which have the same status.
-fn failure(errors: &[HttpError], schemas: &mut SchemaGenerator) -> Value {
-    let mut headers = BTreeSet::from([NSQ]);
+fn error_response(errors: &[HttpError], schemas: &mut SchemaGenerator) -> Value {
+    let mut headers = BTreeSet::from([NSQ_CONTENT_TYPE_HEADER]);
     let mut content = Vec::new();
     for error in errors {
         match error {
             HttpError::Profile(_) => {
-                headers.extend([GO_PPROF, NO_SNIFF]);
+                headers.extend([GO_PPROF_HEADER, NO_SNIFF_HEADER]);
                 content.push(("text/plain", json!({ "type": "string" })));
                 continue;
             }
-            HttpError::Denied(_) => headers.extend(["WWW-Authenticate"]),
+            HttpError::Auth(_) => headers.extend(["WWW-Authenticate"]),
             HttpError::TooManyWatchers | HttpError::TooManyRequests => {
                 headers.extend(["Retry-After"])
             }
             HttpError::Busy => {
-                headers.extend([&STALE[..], &[ANSWER_INDEX, "Retry-After"]].concat())
+                headers.extend([&STALE_HEADERS[..], &[INDEX_HEADER, "Retry-After"]].concat())
             }
             // These follow a read, which may be stale.
-            HttpError::TopicNotFound | HttpError::AnswerTooLarge => {
-                headers.extend([&STALE[..], &[ANSWER_INDEX]].concat());
+            HttpError::TopicNotFound | HttpError::ResponseTooLarge => {
+                headers.extend([&STALE_HEADERS[..], &[INDEX_HEADER]].concat());
             }
             _ => {}
         }
@@ -209,8 +220,16 @@ fn failure(errors: &[HttpError], schemas: &mut SchemaGenerator) -> Value {
             json!(schemas.subschema_for::<ErrorMessage>()),
         ));
     }
-    let said = errors.iter().map(explain).collect::<Vec<_>>().join("\n\n");
-    response(&said, &headers.into_iter().collect::<Vec<_>>(), content)
+    let description = errors
+        .iter()
+        .map(describe_error)
+        .collect::<Vec<_>>()
+        .join("\n\n");
+    response(
+        &description,
+        &headers.into_iter().collect::<Vec<_>>(),
+        content,
+    )
 }
 
 fn response(
@@ -235,8 +254,8 @@ fn response(
 }
 
 /// The methods and paths of the router, with the scope that each needs.
-async fn routes() -> BTreeMap<String, Option<String>> {
-    let member = guarded("").await;
+async fn route_scopes() -> BTreeMap<String, Option<String>> {
+    let member = member_with_tokens("").await;
     let mut routes = BTreeMap::new();
     for (method, path) in member.routes().await {
         let refused = member.request(&method, path, Body::empty()).await;
@@ -262,7 +281,7 @@ async fn describe() -> Value {
         .with(|settings| settings.definitions_path = "/components/schemas".into())
         .into_generator();
     let (mut paths, mut responses) = (json!({}), json!({}));
-    let mut scopes = routes().await;
+    let mut scopes = route_scopes().await;
     for operation in operations() {
         let route = operation.route;
         let scope = scopes
@@ -281,13 +300,14 @@ async fn describe() -> Value {
     let files = json!({ "name": "file", "in": "path", "required": true, "description": "The file's name.",
         "example": "page.js", "schema": { "type": "string" } });
     paths["/ui/{file}"]["parameters"] = json!([files]);
-    let headers = HEADERS.map(|(name, says)| {
+    let headers = HEADERS.map(|(name, description)| {
         (
             name,
-            json!({ "description": says, "schema": { "type": "string" } }),
+            json!({ "description": description, "schema": { "type": "string" } }),
         )
     });
-    let groups = GROUPS.map(|(name, says)| json!({ "name": name, "description": says }));
+    let groups =
+        GROUPS.map(|(name, description)| json!({ "name": name, "description": description }));
     let mut all = json!({
         "openapi": "3.1.0",
         "info": {
@@ -301,7 +321,7 @@ async fn describe() -> Value {
         "tags": groups, "paths": paths,
         "components": {
             "schemas": schemas.take_definitions(true), "responses": responses, "headers": BTreeMap::from(headers),
-            "securitySchemes": { "token": { "type": "http", "scheme": "bearer", "description": TOKENS } },
+            "securitySchemes": { "token": { "type": "http", "scheme": "bearer", "description": TOKEN_DESCRIPTION } },
         },
     });
     simplify(&mut all);
@@ -314,7 +334,7 @@ const INTRODUCTION: &str = "The HTTP API of raftlookupd, a Raft-replicated repla
     any request to any member. Routes, arguments and fields are never removed or changed, but new ones may be added. \
     `x-since` names the release that introduced a route or field, unless that was 0.1.0.";
 
-const TOKENS: &str = "Tokens are required only if the member runs with `--auth-file`. Each operation names the scope that it requires.";
+const TOKEN_DESCRIPTION: &str = "Tokens are required only if the member runs with `--auth-file`. Each operation names the scope that it requires.";
 
 /// Removes details of the source: sizes of integers, defaults for earlier versions, and line breaks.
 fn simplify(value: &mut Value) {
@@ -338,7 +358,7 @@ fn simplify(value: &mut Value) {
 }
 
 /// Pointers to everything that is stable: the fields of all types, and the operations of all paths.
-fn stable(description: &Value) -> Vec<String> {
+fn stable_pointers(description: &Value) -> Vec<String> {
     let mut pointers = Vec::new();
     let mut add = |parent: &str, within: &str| {
         for (name, children) in description
@@ -367,9 +387,9 @@ fn stable(description: &Value) -> Vec<String> {
 
 /// Checks that everything released, according to the committed document, is still there with the same type. Marks what
 /// is new with this version.
-fn keep_released(before: &Value, now: &mut Value) {
+fn check_compatibility(before: &Value, now: &mut Value) {
     let version = env!("CARGO_PKG_VERSION");
-    for pointer in stable(before) {
+    for pointer in stable_pointers(before) {
         let was = before.pointer(&pointer).unwrap();
         if was["x-since"] != version {
             let is = now
@@ -383,7 +403,7 @@ fn keep_released(before: &Value, now: &mut Value) {
             }
         }
     }
-    for pointer in stable(now) {
+    for pointer in stable_pointers(now) {
         let since = match before.pointer(&pointer) {
             Some(before) => before["x-since"].clone(),
             None => version.into(),
@@ -395,16 +415,16 @@ fn keep_released(before: &Value, now: &mut Value) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_files_are_made_from_the_source() {
+async fn openapi_description_and_docs_match_the_source() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let description = root.join("src/http/openapi.json");
     let before = std::fs::read_to_string(&description).unwrap();
     let mut now = describe().await;
-    keep_released(&serde_json::from_str(&before).unwrap(), &mut now);
+    check_compatibility(&serde_json::from_str(&before).unwrap(), &mut now);
     let text = serde_json::to_string_pretty(&now).unwrap() + "\n";
     for (file, text) in [
         (description, text),
-        (root.join("docs/http.md"), page::page(&now)),
+        (root.join("docs/http.md"), page::render(&now)),
     ] {
         if std::env::var_os("RENEW").is_some() {
             std::fs::write(&file, text).unwrap();
@@ -432,17 +452,17 @@ async fn enums_and_ranges_are_those_that_the_member_accepts() {
             .filter(|one| !one.invalid.is_empty())
         {
             let values: Vec<(String, bool)> = match argument.kind {
-                Kind::OneOf(values) => values
+                ArgumentKind::OneOf(values) => values
                     .iter()
                     .map(|value| (value.to_string(), true))
                     .collect(),
-                Kind::Boolean => vec![("true".into(), true), ("false".into(), true)],
-                Kind::UpTo(maximum) => vec![
+                ArgumentKind::Boolean => vec![("true".into(), true), ("false".into(), true)],
+                ArgumentKind::UpTo(maximum) => vec![
                     (maximum.to_string(), true),
                     ((maximum + 1).to_string(), false),
                 ],
-                Kind::Name => vec![("x".repeat(64), true), ("x".repeat(65), false)],
-                Kind::Text | Kind::Pattern(_) => continue,
+                ArgumentKind::Name => vec![("x".repeat(64), true), ("x".repeat(65), false)],
+                ArgumentKind::Text | ArgumentKind::Pattern(_) => continue,
             };
             for (value, is_valid) in values {
                 // The first of repeated arguments counts.
@@ -464,10 +484,10 @@ async fn arguments_are_checked_as_described() {
     for operation in operations() {
         let (method, path) = operation.route.split_once(' ').unwrap();
         let arguments = operation.arguments.iter();
-        for wrong in arguments.filter(|one| one.is_required || !one.invalid.is_empty()) {
+        for tested in arguments.filter(|one| one.is_required || !one.invalid.is_empty()) {
             let with = |value: Option<&str>| {
                 let arguments = operation.arguments.iter().filter_map(|one| {
-                    let value = if one.name == wrong.name {
+                    let value = if one.name == tested.name {
                         value
                     } else {
                         Some(one.example)
@@ -476,15 +496,19 @@ async fn arguments_are_checked_as_described() {
                 });
                 format!("{path}?{}", arguments.collect::<Vec<_>>().join("&"))
             };
-            let name = wrong.name.to_uppercase();
+            let name = tested.name.to_uppercase();
             let cases = [
-                (with(None), wrong.is_required, format!("MISSING_ARG_{name}")),
                 (
-                    with(wrong.invalid.first().copied()),
-                    !wrong.invalid.is_empty(),
+                    with(None),
+                    tested.is_required,
+                    format!("MISSING_ARG_{name}"),
+                ),
+                (
+                    with(tested.invalid.first().copied()),
+                    !tested.invalid.is_empty(),
                     format!("INVALID_ARG_{name}"),
                 ),
-                (with(Some(wrong.example)), false, format!("_ARG_{name}")),
+                (with(Some(tested.example)), false, format!("_ARG_{name}")),
             ];
             for (target, is_refused, message) in cases {
                 let reply = member.request(method, &target, Body::empty()).await;

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use raftlookupd_raft::Error;
 use raftlookupd_raft::storage::event::Refusal;
 
-use crate::access::Denied;
+use crate::access::AuthError;
 
 /// An error response: `{"message":"..."}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub(crate) enum HttpError {
     /// The channel is not listed.
     ChannelNotFound,
     /// The request needs a valid token, or its token does not allow it.
-    Denied(Denied),
+    Auth(AuthError),
     /// A web page of another origin has made a browser request a change.
     CrossOrigin,
     /// No such path.
@@ -33,7 +33,7 @@ pub(crate) enum HttpError {
     /// The body is not a valid value for the setting.
     InvalidValue,
     /// The body is empty or too long.
-    ValueSize,
+    InvalidValueSize,
     /// A profile could not be taken.
     Profile(ProfileError),
     /// The body exceeds the size limit.
@@ -59,7 +59,7 @@ pub(crate) enum HttpError {
     /// The client has sent too many requests within a second.
     TooManyRequests,
     /// The response does not fit into the memory for large responses.
-    AnswerTooLarge,
+    ResponseTooLarge,
     /// An internal failure of this member.
     Internal,
 }
@@ -69,18 +69,18 @@ pub(crate) enum HttpError {
 #[cfg_attr(not(feature = "profiles"), allow(dead_code))]
 pub(crate) enum ProfileError {
     /// The duration is out of range, or not a number.
-    Seconds,
+    InvalidSeconds,
     /// Another CPU profile is being taken.
     CpuInUse,
     /// Another heap profile is being taken.
     HeapInUse,
     /// Allocations are not sampled.
-    NoHeap,
+    HeapSamplingDisabled,
     /// The program has no profilers.
     #[cfg(not(feature = "profiles"))]
     Absent,
     /// The client disconnected before the profile was complete.
-    Left,
+    ClientDisconnected,
     /// An internal failure; the log has the reason.
     Failed,
 }
@@ -93,7 +93,7 @@ impl HttpError {
             | HttpError::UnknownMember(reason)
             | HttpError::ChangeRefused(reason) => Some(reason.into()),
             HttpError::Loading(reason) => reason.as_deref().map(Cow::from),
-            HttpError::Denied(denied) => Some(denied.to_string().into()),
+            HttpError::Auth(denied) => Some(denied.to_string().into()),
             HttpError::CrossOrigin => Some(
                 "a web page of another origin must not change anything; a proxy in front of the web UI must \
                  forward the Host header"
@@ -113,21 +113,21 @@ impl HttpError {
                 (404, "TOPIC_NOT_FOUND".into())
             }
             HttpError::ChannelNotFound => (404, "CHANNEL_NOT_FOUND".into()),
-            HttpError::Denied(Denied::Unauthorized(..)) => (401, "UNAUTHORIZED".into()),
-            HttpError::Denied(Denied::Forbidden(..)) => (403, "FORBIDDEN".into()),
+            HttpError::Auth(AuthError::Unauthorized(..)) => (401, "UNAUTHORIZED".into()),
+            HttpError::Auth(AuthError::Forbidden(..)) => (403, "FORBIDDEN".into()),
             HttpError::CrossOrigin => (403, "CROSS_ORIGIN".into()),
             HttpError::NotFound => (404, "NOT_FOUND".into()),
             HttpError::UnknownMember(_) => (404, "MEMBER_NOT_FOUND".into()),
             HttpError::ChangeRefused(_) => (409, "CHANGE_REFUSED".into()),
             HttpError::MethodNotAllowed(_) => (405, "METHOD_NOT_ALLOWED".into()),
             HttpError::InvalidValue => (400, "INVALID_VALUE".into()),
-            HttpError::ValueSize => (413, "INVALID_VALUE".into()),
+            HttpError::InvalidValueSize => (413, "INVALID_VALUE".into()),
             HttpError::Profile(error) => error.status_and_message(),
             HttpError::BodyTooSlow => (408, "BODY_TOO_SLOW".into()),
             HttpError::BodyTooLarge => (413, "BODY_TOO_LARGE".into()),
             HttpError::TooManyRequests => (429, "TOO_MANY_REQUESTS".into()),
             HttpError::Internal => (500, "INTERNAL_ERROR".into()),
-            HttpError::AnswerTooLarge => (500, "ANSWER_TOO_LARGE".into()),
+            HttpError::ResponseTooLarge => (500, "ANSWER_TOO_LARGE".into()),
             HttpError::Busy => (503, "BUSY".into()),
             HttpError::TooManyWatchers => (503, "TOO_MANY_WATCHERS".into()),
             HttpError::Loading(_) => (503, "LOADING".into()),
@@ -142,7 +142,7 @@ impl ProfileError {
     /// In plain text, as in Go programs; `go tool pprof` prints it.
     fn status_and_message(self) -> (u16, String) {
         let (status, message) = match self {
-            ProfileError::Seconds => (400, "seconds must be a whole number from 1 to 300"),
+            ProfileError::InvalidSeconds => (400, "seconds must be a whole number from 1 to 300"),
             ProfileError::CpuInUse => (
                 500,
                 "Could not enable CPU profiling: cpu profiling already in use",
@@ -151,13 +151,13 @@ impl ProfileError {
                 500,
                 "Could not take a heap profile: another one is in progress, try again",
             ),
-            ProfileError::NoHeap => (
+            ProfileError::HeapSamplingDisabled => (
                 404,
                 "No heap profile: allocation sampling is disabled in this member",
             ),
             #[cfg(not(feature = "profiles"))]
             ProfileError::Absent => (404, "No profile: this program was built without profilers"),
-            ProfileError::Left => (
+            ProfileError::ClientDisconnected => (
                 500,
                 "The client disconnected before the profile was complete",
             ),
@@ -173,9 +173,9 @@ impl From<ProfileError> for HttpError {
     }
 }
 
-impl From<Denied> for HttpError {
-    fn from(denied: Denied) -> Self {
-        HttpError::Denied(denied)
+impl From<AuthError> for HttpError {
+    fn from(denied: AuthError) -> Self {
+        HttpError::Auth(denied)
     }
 }
 

@@ -16,14 +16,14 @@ use crate::api::{
     HistoryEvent,
 };
 use crate::config::join_host_port;
-use crate::durations::{format_duration, millis};
+use crate::durations::{format_duration, to_millis};
 use crate::escape::escape;
 
 /// What an explanation needs to know besides the registry.
 #[derive(Debug, Clone)]
-pub(super) struct Around {
+pub(super) struct ExplainContext {
     /// The member that builds the response.
-    pub(super) here: MemberId,
+    pub(super) local_member: MemberId,
     /// All members' names.
     pub(super) names: BTreeMap<MemberId, String>,
     /// The cluster's time.
@@ -32,23 +32,23 @@ pub(super) struct Around {
     pub(super) is_read_only: bool,
 }
 
-impl Around {
-    pub(super) fn name(&self, member: MemberId) -> String {
+impl ExplainContext {
+    pub(super) fn member_name(&self, member: MemberId) -> String {
         self.names
             .get(&member)
             .cloned()
             .unwrap_or_else(|| format!("member {member}"))
     }
 
-    fn since(&self, at: UnixMillis) -> u64 {
+    fn elapsed_ms(&self, at: UnixMillis) -> u64 {
         self.now.saturating_sub(at)
     }
 
     /// The milliseconds since a producer unregistered the topic, and since it disconnected. At most one is set.
     fn since_loss(&self, loss: Option<Loss>) -> (Option<u64>, Option<u64>) {
         match loss {
-            Some(Loss::Unregistered(at)) => (Some(self.since(at)), None),
-            Some(Loss::Disconnected(at)) => (None, Some(self.since(at))),
+            Some(Loss::Unregistered(at)) => (Some(self.elapsed_ms(at)), None),
+            Some(Loss::Disconnected(at)) => (None, Some(self.elapsed_ms(at))),
             None => (None, None),
         }
     }
@@ -58,7 +58,7 @@ impl ExplainedTopic {
     pub(super) fn new(
         name: &str,
         explanation: TopicExplanation,
-        around: &Around,
+        context: &ExplainContext,
     ) -> ExplainedTopic {
         let (idle_ms, left_ms) = match explanation.keeping {
             Keeping::Idle { counted, left } => (Some(counted), left),
@@ -67,14 +67,14 @@ impl ExplainedTopic {
         let former = explanation
             .former_producers
             .into_iter()
-            .map(|(producer, loss)| FormerProducer::new(&producer, loss, around));
+            .map(|(producer, loss)| FormerProducer::new(&producer, loss, context));
         let deleted = explanation
             .deleted_channels
             .into_iter()
             .map(|deleted| DeletedChannel {
                 name: deleted.name,
-                deleted_ms: around.since(deleted.at),
-                deleted_by: deleted.cause.map(|cause| by(&cause, None)),
+                deleted_ms: context.elapsed_ms(deleted.at),
+                deleted_by: deleted.cause.map(|cause| describe_cause(&cause, None)),
             });
         ExplainedTopic {
             name: name.into(),
@@ -89,8 +89,8 @@ impl ExplainedTopic {
 }
 
 impl FormerProducer {
-    fn new(producer: &ProducerId, loss: Loss, around: &Around) -> FormerProducer {
-        let (unregistered_ms, disconnected_ms) = around.since_loss(Some(loss));
+    fn new(producer: &ProducerId, loss: Loss, context: &ExplainContext) -> FormerProducer {
+        let (unregistered_ms, disconnected_ms) = context.since_loss(Some(loss));
         FormerProducer {
             producer: address_of(producer),
             unregistered_ms,
@@ -104,13 +104,13 @@ impl ExplainedProducer {
     pub(super) fn new(
         topic: &str,
         explanation: Explanation,
-        heard: Option<Duration>,
-        around: &Around,
+        since_last_ping: Option<Duration>,
+        context: &ExplainContext,
     ) -> ExplainedProducer {
-        let summary = of_producer(topic, &explanation, around);
+        let summary = producer_summary(topic, &explanation, context);
         let members = explanation.attachments.into_iter();
-        let (unregistered_ms, disconnected_ms) = around.since_loss(explanation.loss);
-        let ended = explanation.ended.map(|at| around.since(at));
+        let (unregistered_ms, disconnected_ms) = context.since_loss(explanation.loss);
+        let ended = explanation.ended.map(|at| context.elapsed_ms(at));
         ExplainedProducer {
             broadcast_address: explanation.producer.broadcast_address,
             tcp_port: explanation.producer.tcp_port,
@@ -121,7 +121,9 @@ impl ExplainedProducer {
             tombstone_left_ms: explanation.tombstone_left,
             disconnected_ms: ended.or(disconnected_ms),
             unregistered_ms,
-            members: members.map(|one| connection(one, heard, around)).collect(),
+            members: members
+                .map(|one| explain_connection(one, since_last_ping, context))
+                .collect(),
         }
     }
 
@@ -129,11 +131,11 @@ impl ExplainedProducer {
     pub(super) fn pending(
         topic: &str,
         nsqd: &ProducerCopy,
-        heard: Option<Duration>,
-        around: &Around,
+        since_last_ping: Option<Duration>,
+        context: &ExplainContext,
     ) -> ExplainedProducer {
         let attachment = ExplainedAttachment {
-            member: around.here,
+            member: context.local_member,
             since: nsqd.attached_at,
             remote_address: nsqd.remote_address.clone(),
             inherited: false,
@@ -141,8 +143,11 @@ impl ExplainedProducer {
             away_since: None,
             hidden: None,
         };
-        let (address, member) = (address_of(&nsqd.id), around.name(around.here));
-        let obstacle = if around.is_read_only {
+        let (address, member) = (
+            address_of(&nsqd.id),
+            context.member_name(context.local_member),
+        );
+        let obstacle = if context.is_read_only {
             "disk space or memory"
         } else {
             "a quorum to commit it"
@@ -160,26 +165,28 @@ impl ExplainedProducer {
             tombstone_left_ms: None,
             disconnected_ms: None,
             unregistered_ms: None,
-            members: vec![connection(attachment, heard, around)],
+            members: vec![explain_connection(attachment, since_last_ping, context)],
         }
     }
 }
 
-fn connection(
+fn explain_connection(
     attachment: ExplainedAttachment,
-    heard: Option<Duration>,
-    around: &Around,
+    since_last_ping: Option<Duration>,
+    context: &ExplainContext,
 ) -> ExplainedConnection {
     let id = attachment.member;
     ExplainedConnection {
         id,
-        name: around.name(id),
+        name: context.member_name(id),
         remote_address: attachment.remote_address,
-        connected_ms: around.since(attachment.since),
-        heard_ms: heard.filter(|_| id == around.here).map(millis),
+        connected_ms: context.elapsed_ms(attachment.since),
+        heard_ms: since_last_ping
+            .filter(|_| id == context.local_member)
+            .map(to_millis),
         inherited: attachment.inherited,
-        disconnected_ms: attachment.vacant_since.map(|at| around.since(at)),
-        away_ms: attachment.away_since.map(|at| around.since(at)),
+        disconnected_ms: attachment.vacant_since.map(|at| context.elapsed_ms(at)),
+        away_ms: attachment.away_since.map(|at| context.elapsed_ms(at)),
         hidden: attachment.hidden.map(|hidden| {
             let reason = match hidden {
                 Hidden::NotRegistered => "not_registered",
@@ -193,22 +200,22 @@ fn connection(
 }
 
 /// `orders lists 2 of the 3 producers that have registered it`.
-pub(in crate::http) fn of_topic(
+pub(in crate::http) fn topic_summary(
     topic: &str,
     listed: usize,
     registered: usize,
-    keeping: Keeping,
+    retention: Keeping,
 ) -> String {
     match registered {
         0 => {
-            let kept = match keeping {
+            let kept = match retention {
                 Keeping::Pinned => "; it is kept, because it is pinned".into(),
                 Keeping::Idle {
                     left: Some(left), ..
                 } => {
                     format!(
                         "; it is removed in {} unless a producer registers it",
-                        time(left)
+                        format_seconds(left)
                     )
                 }
                 Keeping::Idle { left: None, .. } | Keeping::Used => String::new(),
@@ -224,84 +231,96 @@ pub(in crate::http) fn of_topic(
 }
 
 /// `h1:4150 is listed for orders: it is connected to a and b`.
-pub(super) fn of_producer(topic: &str, explanation: &Explanation, around: &Around) -> String {
+pub(super) fn producer_summary(
+    topic: &str,
+    explanation: &Explanation,
+    context: &ExplainContext,
+) -> String {
     let address = address_of(&explanation.producer);
     let verdict = if explanation.listed {
         "is listed"
     } else {
         "is not listed"
     };
-    let clauses = clauses(explanation, around).join("; it ");
+    let clauses = reason_clauses(explanation, context).join("; it ");
     format!("{address} {verdict} for {topic}: it {clauses}")
 }
 
 /// The reasons why the producer is listed or hidden. Facts that make no difference are left out.
-fn clauses(explanation: &Explanation, around: &Around) -> Vec<String> {
+fn reason_clauses(explanation: &Explanation, context: &ExplainContext) -> Vec<String> {
     let mut clauses = Vec::new();
     if let Some(left) = explanation.tombstone_left {
-        clauses.push(format!("is tombstoned for another {}", time(left)));
+        clauses.push(format!(
+            "is tombstoned for another {}",
+            format_seconds(left)
+        ));
     }
     let attachments = &explanation.attachments;
     if attachments.iter().any(|one| one.hidden.is_none()) {
         if explanation.listed {
-            clauses.extend(connected(attachments, around));
-            let ended = explanation.ended.map(|at| time(around.since(at)));
+            clauses.extend(connection_clauses(attachments, context));
+            let ended = explanation
+                .ended
+                .map(|at| format_seconds(context.elapsed_ms(at)));
             clauses
                 .extend(ended.map(|ago| format!("disconnected from the other members {ago} ago")));
         }
         return clauses;
     }
-    let ago = |at| time(around.since(at));
+    let ago = |at| format_seconds(context.elapsed_ms(at));
     if attachments.is_empty() {
         clauses.push("is connected to no member".into());
         if let Some(Loss::Disconnected(at)) = explanation.loss {
             clauses.push(format!("disconnected {} ago", ago(at)));
         }
     }
-    let of = |hidden| {
+    let members_hidden_by = |hidden| {
         let those = attachments
             .iter()
             .filter(move |one| one.hidden == Some(hidden));
-        names(those, around)
+        join_member_names(those, context)
     };
-    clauses.extend(of(Hidden::NotRegistered).map(|members| {
+    clauses.extend(members_hidden_by(Hidden::NotRegistered).map(|members| {
         format!("is connected to {members}, but has not registered the topic there")
     }));
     if let Some(Loss::Unregistered(at)) = explanation.loss {
         clauses.push(format!("unregistered the topic {} ago", ago(at)));
     }
-    clauses.extend(of(Hidden::Inactive).map(|members| {
+    clauses.extend(members_hidden_by(Hidden::Inactive).map(|members| {
         format!("has sent no PING to {members} within --inactive-producer-timeout")
     }));
-    clauses.extend(of(Hidden::MemberAway).map(|members| {
+    clauses.extend(members_hidden_by(Hidden::MemberAway).map(|members| {
         format!("was connected to {members}, away for longer than --inactive-producer-timeout")
     }));
     clauses.extend(
-        of(Hidden::MemberRemoved)
+        members_hidden_by(Hidden::MemberRemoved)
             .map(|members| format!("was connected to {members}, which the cluster has removed")),
     );
     clauses
 }
 
 /// Where the producer is connected, followed by where it was connected as far as the cluster knows.
-fn connected(attachments: &[ExplainedAttachment], around: &Around) -> Vec<String> {
+fn connection_clauses(
+    attachments: &[ExplainedAttachment],
+    context: &ExplainContext,
+) -> Vec<String> {
     let listing = || attachments.iter().filter(|one| one.hidden.is_none());
     let is_here = |one: &&ExplainedAttachment| {
         !one.inherited && one.away_since.is_none() && one.vacant_since.is_none()
     };
     let here = listing().filter(is_here);
-    let here = names(here, around).map(|members| format!("is connected to {members}"));
+    let here = join_member_names(here, context).map(|members| format!("is connected to {members}"));
     let absent = listing().filter_map(|one| {
-        let name = around.name(one.member);
+        let name = context.member_name(one.member);
         if let Some(since) = one.vacant_since {
-            let ago = time(around.since(since));
+            let ago = format_seconds(context.elapsed_ms(since));
             return Some(format!(
                 "disconnected from {name} {ago} ago, soon after {name} had restarted, and may return"
             ));
         }
         match (one.away_since, one.inherited) {
             (Some(since), _) => {
-                let away = time(around.since(since));
+                let away = format_seconds(context.elapsed_ms(since));
                 Some(format!(
                     "was connected to {name}, which has been away for {away}"
                 ))
@@ -314,11 +333,13 @@ fn connected(attachments: &[ExplainedAttachment], around: &Around) -> Vec<String
 }
 
 /// `a, b and c`; `None` if there are none.
-fn names<'a>(
+fn join_member_names<'a>(
     attachments: impl Iterator<Item = &'a ExplainedAttachment>,
-    around: &Around,
+    context: &ExplainContext,
 ) -> Option<String> {
-    let mut names: Vec<String> = attachments.map(|one| around.name(one.member)).collect();
+    let mut names: Vec<String> = attachments
+        .map(|one| context.member_name(one.member))
+        .collect();
     let last = names.pop()?;
     Some(if names.is_empty() {
         last
@@ -328,7 +349,7 @@ fn names<'a>(
 }
 
 /// In whole seconds.
-fn time(millis: u64) -> String {
+fn format_seconds(millis: u64) -> String {
     format_duration(Duration::from_secs(millis / 1_000))
 }
 
@@ -353,8 +374,8 @@ impl HistoryEvent {
         HistoryEvent {
             id,
             at_ms: entry.at,
-            event: word(entry.action).into(),
-            summary: sentence(&entry, member.as_deref().unwrap_or("a member")),
+            event: action_name(entry.action).into(),
+            summary: event_summary(&entry, member.as_deref().unwrap_or("a member")),
             producer: entry.producer.as_ref().map(address_of),
             topic: entry.topic,
             channel: entry.channel,
@@ -367,7 +388,7 @@ impl HistoryEvent {
     }
 }
 
-fn word(action: Action) -> &'static str {
+fn action_name(action: Action) -> &'static str {
     match action {
         Action::Created => "created",
         Action::Deleted => "deleted",
@@ -391,15 +412,15 @@ fn word(action: Action) -> &'static str {
 }
 
 /// `channel billing of orders was deleted by the HTTP client 10.0.0.7:51544`.
-pub(super) fn sentence(entry: &HistoryEntry, member: &str) -> String {
-    let word = word(entry.action);
+pub(super) fn event_summary(entry: &HistoryEntry, member: &str) -> String {
+    let action = action_name(entry.action);
     let nsqd = match &entry.producer {
         Some(producer) => format!("nsqd {}", address_of(producer)),
         None => "an nsqd".into(),
     };
     match entry.action {
         Action::Expired => {
-            let name = name_of(entry);
+            let name = describe_name(entry);
             format!("{name} was removed: it had no nsqd for --registration-retention")
         }
         Action::Created
@@ -407,12 +428,12 @@ pub(super) fn sentence(entry: &HistoryEntry, member: &str) -> String {
         | Action::Unregistered
         | Action::Pinned
         | Action::Unpinned => {
-            let by = by(&entry.cause, entry.producer.as_ref());
-            format!("{} was {word} by {by}", name_of(entry))
+            let by = describe_cause(&entry.cause, entry.producer.as_ref());
+            format!("{} was {action} by {by}", describe_name(entry))
         }
         Action::Tombstoned => {
             let topic = entry.topic.as_deref().unwrap_or_default();
-            let by = by(&entry.cause, None);
+            let by = describe_cause(&entry.cause, None);
             format!("{nsqd} was tombstoned for {topic} by {by}")
         }
         Action::Connected => format!("{nsqd} connected to {member}"),
@@ -429,7 +450,7 @@ pub(super) fn sentence(entry: &HistoryEntry, member: &str) -> String {
         Action::Removed => format!("{member} was removed from the cluster"),
         Action::Administered => {
             let change = entry.change.as_deref().unwrap_or_default();
-            let by = by(&entry.cause, None);
+            let by = describe_cause(&entry.cause, None);
             format!("{change} was requested at {member} by {by}")
         }
         Action::Omitted(Kind::Admin) => "operators made more changes".into(),
@@ -438,7 +459,7 @@ pub(super) fn sentence(entry: &HistoryEntry, member: &str) -> String {
     }
 }
 
-fn name_of(entry: &HistoryEntry) -> String {
+fn describe_name(entry: &HistoryEntry) -> String {
     let topic = entry.topic.as_deref().unwrap_or_default();
     match &entry.channel {
         Some(channel) => format!("channel {channel} of {topic}"),
@@ -447,7 +468,7 @@ fn name_of(entry: &HistoryEntry) -> String {
 }
 
 /// `the HTTP client 10.0.0.7:51544 with the token deploy`.
-pub(super) fn by(cause: &Cause, producer: Option<&ProducerId>) -> String {
+pub(super) fn describe_cause(cause: &Cause, producer: Option<&ProducerId>) -> String {
     match (cause, producer) {
         (Cause::Client(Some(Requester { address, token })), _) => match token {
             Some(token) => format!("the HTTP client {address} with the token {token}"),
@@ -470,7 +491,7 @@ pub(super) fn address_of(producer: &ProducerId) -> String {
 mod tests {
     use super::*;
 
-    fn at(member: MemberId, hidden: Option<Hidden>) -> ExplainedAttachment {
+    fn attachment(member: MemberId, hidden: Option<Hidden>) -> ExplainedAttachment {
         ExplainedAttachment {
             member,
             since: 0,
@@ -485,14 +506,14 @@ mod tests {
     fn inherited(member: MemberId) -> ExplainedAttachment {
         ExplainedAttachment {
             inherited: true,
-            ..at(member, None)
+            ..attachment(member, None)
         }
     }
 
     fn away(member: MemberId, hidden: Option<Hidden>) -> ExplainedAttachment {
         ExplainedAttachment {
             away_since: Some(80_000),
-            ..at(member, hidden)
+            ..attachment(member, hidden)
         }
     }
 
@@ -543,35 +564,42 @@ mod tests {
     #[track_caller]
     fn check_explanation(explanation: &Explanation, expected: &str) {
         let names = [(1, "a"), (2, "b"), (3, "c")].map(|(id, name)| (id, name.to_string()));
-        let around = Around {
-            here: 1,
+        let context = ExplainContext {
+            local_member: 1,
             names: names.into(),
             now: 100_000,
             is_read_only: false,
         };
-        let sentence = of_producer("orders", explanation, &around);
+        let sentence = producer_summary("orders", explanation, &context);
         assert_eq!(sentence, format!("h1:4150 {expected}"));
     }
 
     #[test]
-    fn listed() {
+    fn explains_why_a_producer_is_listed() {
         let expected = "is listed for orders: it is connected to a";
-        check(vec![at(1, None)], None, None, expected);
+        check(vec![attachment(1, None)], None, None, expected);
         // It makes no difference that the topic is not registered at b.
-        let others = vec![at(1, None), at(2, Some(Hidden::NotRegistered))];
+        let others = vec![
+            attachment(1, None),
+            attachment(2, Some(Hidden::NotRegistered)),
+        ];
         check(others, None, None, expected);
         check(
-            vec![at(1, None), at(2, None), at(3, None)],
+            vec![
+                attachment(1, None),
+                attachment(2, None),
+                attachment(3, None),
+            ],
             None,
             None,
             "is listed for orders: it is connected to a, b and c",
         );
         let left = ExplainedAttachment {
             vacant_since: Some(93_000),
-            ..at(3, None)
+            ..attachment(3, None)
         };
         check(
-            vec![at(1, None), left],
+            vec![attachment(1, None), left],
             None,
             None,
             "is listed for orders: it is connected to a; it disconnected from c 7s ago, soon after \
@@ -587,9 +615,9 @@ mod tests {
     }
 
     #[test]
-    fn hidden() {
+    fn explains_why_a_producer_is_hidden() {
         check(
-            vec![at(1, None)],
+            vec![attachment(1, None)],
             Some(40_500),
             None,
             "is not listed for orders: it is tombstoned for another 40s",
@@ -618,7 +646,7 @@ mod tests {
                 "was connected to a and b, which the cluster has removed",
             ),
         ] {
-            let attachments = vec![at(1, Some(hidden)), at(2, Some(hidden))];
+            let attachments = vec![attachment(1, Some(hidden)), attachment(2, Some(hidden))];
             check(
                 attachments,
                 None,
@@ -628,8 +656,8 @@ mod tests {
         }
         check(
             vec![
-                at(1, Some(Hidden::Inactive)),
-                at(2, Some(Hidden::NotRegistered)),
+                attachment(1, Some(Hidden::Inactive)),
+                attachment(2, Some(Hidden::NotRegistered)),
             ],
             Some(1_000),
             None,
@@ -640,7 +668,7 @@ mod tests {
     }
 
     #[test]
-    fn lost() {
+    fn explains_when_a_producer_left() {
         let disconnected = Loss::Disconnected(93_000);
         let unregistered = Loss::Unregistered(93_000);
         let expected =
@@ -648,7 +676,7 @@ mod tests {
         check_lost(vec![], disconnected, expected);
         let expected = "is not listed for orders: it is connected to no member; it unregistered the topic 7s ago";
         check_lost(vec![], unregistered, expected);
-        let elsewhere = || vec![at(1, Some(Hidden::NotRegistered))];
+        let elsewhere = || vec![attachment(1, Some(Hidden::NotRegistered))];
         let begin = "is not listed for orders: it is connected to a, but has not registered the topic there";
         check_lost(elsewhere(), disconnected, begin);
         let expected = format!("{begin}; it unregistered the topic 7s ago");
@@ -665,7 +693,7 @@ mod tests {
     }
 
     #[test]
-    fn topics() {
+    fn summarizes_topics() {
         for (listed, registered, expected) in [
             (0, 0, "lists no producer: none has registered it"),
             (1, 1, "lists the one producer that has registered it"),
@@ -676,11 +704,11 @@ mod tests {
             ),
             (2, 3, "lists 2 of the 3 producers that have registered it"),
         ] {
-            let sentence = of_topic("orders", listed, registered, Keeping::Used);
+            let sentence = topic_summary("orders", listed, registered, Keeping::Used);
             assert_eq!(sentence, format!("orders {expected}"));
         }
         let idle = |left| Keeping::Idle { counted: 0, left };
-        for (keeping, expected) in [
+        for (retention, expected) in [
             (Keeping::Pinned, "; it is kept, because it is pinned"),
             (
                 idle(Some(3_600_000)),
@@ -688,7 +716,7 @@ mod tests {
             ),
             (idle(None), ""),
         ] {
-            let sentence = of_topic("orders", 0, 0, keeping);
+            let sentence = topic_summary("orders", 0, 0, retention);
             let begin = "orders lists no producer: none has registered it";
             assert_eq!(sentence, format!("{begin}{expected}"));
         }

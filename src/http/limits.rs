@@ -15,20 +15,20 @@ use axum::http;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 
 use crate::http::error::HttpError;
-pub(crate) use rate_limit::RequestLimit;
+pub(crate) use rate_limit::RequestLimiter;
 
-const LONGEST_BODY: usize = 1024 * 1024;
+const MAX_BODY_BYTES: usize = 1024 * 1024;
 
-const BODY_DEADLINE: Duration = Duration::from_secs(10);
+const BODY_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How much of a body is kept for its handler: enough to see that it is longer than any valid
 /// value. Keeping the complete bodies of many clients would take too much memory.
-pub(super) const KEPT: usize = 64;
+pub(super) const BODY_PREFIX_BYTES: usize = 64;
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Returns the request once its body has arrived.
-pub(super) async fn with_body_read<B>(request: http::Request<B>) -> Result<Request, HttpError>
+pub(super) async fn read_body<B>(request: http::Request<B>) -> Result<Request, HttpError>
 where
     B: HttpBody<Data = Bytes>,
     B::Error: Into<BoxError>,
@@ -37,12 +37,12 @@ where
     if body.is_end_stream() {
         return Ok(Request::from_parts(head, Body::empty()));
     }
-    if body.size_hint().lower() > LONGEST_BODY as u64 {
+    if body.size_hint().lower() > MAX_BODY_BYTES as u64 {
         return Err(HttpError::BodyTooLarge);
     }
-    let beginning = beginning_of(Limited::new(body, LONGEST_BODY));
-    match tokio::time::timeout(BODY_DEADLINE, beginning).await {
-        Ok(Ok(beginning)) => Ok(Request::from_parts(head, Body::from(beginning))),
+    let prefix = read_body_prefix(Limited::new(body, MAX_BODY_BYTES));
+    match tokio::time::timeout(BODY_READ_TIMEOUT, prefix).await {
+        Ok(Ok(prefix)) => Ok(Request::from_parts(head, Body::from(prefix))),
         Ok(Err(error)) if error.is::<LengthLimitError>() => Err(HttpError::BodyTooLarge),
         Ok(Err(_)) => Err(HttpError::InvalidRequest),
         Err(_) => Err(HttpError::BodyTooSlow),
@@ -50,7 +50,7 @@ where
 }
 
 /// Reads a body completely, and keeps its first bytes.
-async fn beginning_of<B>(body: Limited<B>) -> Result<Vec<u8>, BoxError>
+async fn read_body_prefix<B>(body: Limited<B>) -> Result<Vec<u8>, BoxError>
 where
     B: HttpBody<Data = Bytes>,
     B::Error: Into<BoxError>,
@@ -59,7 +59,7 @@ where
     let mut kept = Vec::new();
     while let Some(frame) = body.frame().await {
         if let Some(data) = frame?.data_ref() {
-            let room = KEPT - kept.len();
+            let room = BODY_PREFIX_BYTES - kept.len();
             kept.extend_from_slice(&data[..data.len().min(room)]);
         }
     }

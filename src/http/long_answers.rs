@@ -28,24 +28,24 @@ use crate::http::error::HttpError;
 use crate::json;
 
 /// Unit of allocation, sending and accounting.
-pub(super) const CHUNK: usize = 64 << 10;
+pub(super) const CHUNK_BYTES: usize = 64 << 10;
 
 /// Memory for responses about the whole registry: 192 MiB.
-const REGISTRY_CHUNKS: usize = 3 << 10;
+const REGISTRY_POOL_CHUNKS: usize = 3 << 10;
 
 /// Memory for responses about one topic: 64 MiB.
-const TOPIC_CHUNKS: usize = 1 << 10;
+const TOPIC_POOL_CHUNKS: usize = 1 << 10;
 
 /// Memory that the cache may keep: 32 MiB. The topic pool has this much extra memory, so that cached responses never
 /// prevent a large topic from being built. The cache holds at most two responses about the whole registry.
-pub(super) const CACHED_CHUNKS: usize = 1 << 9;
+pub(super) const MAX_CACHED_CHUNKS: usize = 1 << 9;
 
 /// How long a request waits for its build permit and for memory. nsqadmin's timeout is about the same.
-const PATIENCE: Duration = Duration::from_secs(5);
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reason why a response was not built.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum NotBuilt {
+pub(crate) enum BuildError {
     /// Too many other large responses are being built or sent.
     Busy,
     /// The response does not fit into the memory of its pool.
@@ -54,26 +54,26 @@ pub(crate) enum NotBuilt {
     Abandoned,
 }
 
-impl From<NotBuilt> for HttpError {
-    fn from(reason: NotBuilt) -> Self {
+impl From<BuildError> for HttpError {
+    fn from(reason: BuildError) -> Self {
         match reason {
-            NotBuilt::Busy => HttpError::Busy,
-            NotBuilt::TooLarge => HttpError::AnswerTooLarge,
-            NotBuilt::Abandoned => HttpError::Internal,
+            BuildError::Busy => HttpError::Busy,
+            BuildError::TooLarge => HttpError::ResponseTooLarge,
+            BuildError::Abandoned => HttpError::Internal,
         }
     }
 }
 
 /// Selects the pool by what a response covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AnswerPool {
+pub(crate) enum PoolKind {
     Registry,
     Topic,
 }
 
 /// Builds large responses, and accounts for their memory.
 #[derive(Debug)]
-pub(crate) struct LongAnswers {
+pub(crate) struct ResponsePools {
     registry: Pool,
     topic: Pool,
 }
@@ -81,292 +81,298 @@ pub(crate) struct LongAnswers {
 #[derive(Debug, Clone)]
 struct Pool {
     /// Has one permit, which is held by the request whose response is being built.
-    turn: Arc<Semaphore>,
+    build_slot: Arc<Semaphore>,
     /// Number of requests waiting for that permit.
-    waiting: Arc<AtomicUsize>,
+    queue_len: Arc<AtomicUsize>,
     /// Chunks that can still be allocated.
-    room: Arc<Semaphore>,
-    chunks: usize,
+    free_chunks: Arc<Semaphore>,
+    total_chunks: usize,
     /// The size limit of one response.
-    most_chunks: usize,
-    patience: Duration,
+    max_response_chunks: usize,
+    queue_timeout: Duration,
 }
 
 /// Whether the client is still waiting. The channel that carries the state is closed once the client is certainly gone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Presence {
+enum ClientState {
     Open,
     /// The client has closed its sending side, so it is probably gone.
-    Closed,
+    HalfClosed,
 }
 
-impl Default for LongAnswers {
+impl Default for ResponsePools {
     fn default() -> Self {
-        LongAnswers {
-            registry: Pool::new(REGISTRY_CHUNKS, PATIENCE),
+        ResponsePools {
+            registry: Pool::new(REGISTRY_POOL_CHUNKS, QUEUE_TIMEOUT),
             topic: Pool {
-                most_chunks: TOPIC_CHUNKS,
-                ..Pool::new(TOPIC_CHUNKS + CACHED_CHUNKS, PATIENCE)
+                max_response_chunks: TOPIC_POOL_CHUNKS,
+                ..Pool::new(TOPIC_POOL_CHUNKS + MAX_CACHED_CHUNKS, QUEUE_TIMEOUT)
             },
         }
     }
 }
 
-impl LongAnswers {
+impl ResponsePools {
     /// Number of responses being built.
-    pub(crate) fn building(&self) -> usize {
-        self.registry.building() + self.topic.building()
+    pub(crate) fn builds_in_progress(&self) -> usize {
+        self.registry.builds_in_progress() + self.topic.builds_in_progress()
     }
 
     /// Memory used by responses being built, sent or cached.
-    pub(crate) fn bytes(&self) -> usize {
-        (self.registry.held() + self.topic.held()) * CHUNK
+    pub(crate) fn allocated_bytes(&self) -> usize {
+        (self.registry.allocated_chunks() + self.topic.allocated_chunks()) * CHUNK_BYTES
     }
 
     /// Waits until this request may build a response.
-    pub(super) async fn turn<'a>(
+    pub(super) async fn acquire<'a>(
         &'a self,
-        scope: AnswerPool,
+        kind: PoolKind,
         client: &'a ClientSocket,
-    ) -> Result<Turn<'a>, NotBuilt> {
-        let pool = match scope {
-            AnswerPool::Registry => &self.registry,
-            AnswerPool::Topic => &self.topic,
+    ) -> Result<BuildPermit<'a>, BuildError> {
+        let pool = match kind {
+            PoolKind::Registry => &self.registry,
+            PoolKind::Topic => &self.topic,
         };
-        pool.turn(client).await
+        pool.acquire(client).await
     }
 }
 
 impl Pool {
-    fn new(chunks: usize, patience: Duration) -> Self {
+    fn new(total_chunks: usize, queue_timeout: Duration) -> Self {
         Pool {
-            turn: Arc::new(Semaphore::new(1)),
-            waiting: Arc::default(),
-            room: Arc::new(Semaphore::new(chunks)),
-            chunks,
-            most_chunks: chunks,
-            patience,
+            build_slot: Arc::new(Semaphore::new(1)),
+            queue_len: Arc::default(),
+            free_chunks: Arc::new(Semaphore::new(total_chunks)),
+            total_chunks,
+            max_response_chunks: total_chunks,
+            queue_timeout,
         }
     }
 
-    fn building(&self) -> usize {
-        1_usize.saturating_sub(self.turn.available_permits())
+    fn builds_in_progress(&self) -> usize {
+        1_usize.saturating_sub(self.build_slot.available_permits())
     }
 
-    fn held(&self) -> usize {
-        self.chunks.saturating_sub(self.room.available_permits())
+    fn allocated_chunks(&self) -> usize {
+        self.total_chunks
+            .saturating_sub(self.free_chunks.available_permits())
     }
 
     /// Waits for the build permit. A request whose client has closed its sending side does not queue, because under
     /// load, responses for clients that have given up would delay the other requests.
-    async fn turn<'a>(&'a self, client: &'a ClientSocket) -> Result<Turn<'a>, NotBuilt> {
-        let until = Instant::now() + self.patience;
-        let turn = |permit| Turn {
+    async fn acquire<'a>(
+        &'a self,
+        client: &'a ClientSocket,
+    ) -> Result<BuildPermit<'a>, BuildError> {
+        let deadline = Instant::now() + self.queue_timeout;
+        let build_permit = |permit| BuildPermit {
             pool: self,
             client,
             permit: Arc::new(permit),
-            until,
+            deadline,
         };
-        if let Ok(permit) = self.turn.clone().try_acquire_owned() {
-            return Ok(turn(permit));
+        if let Ok(permit) = self.build_slot.clone().try_acquire_owned() {
+            return Ok(build_permit(permit));
         }
-        let _waiting = Waiting::new(&self.waiting);
-        let permit = tokio::time::timeout_at(until, self.turn.clone().acquire_owned());
+        let _queue_guard = QueueGuard::new(&self.queue_len);
+        let permit = tokio::time::timeout_at(deadline, self.build_slot.clone().acquire_owned());
         tokio::select! {
             permit = permit => match permit {
-                Ok(Ok(permit)) => Ok(turn(permit)),
-                Ok(Err(_)) | Err(_) => Err(NotBuilt::Busy),
+                Ok(Ok(permit)) => Ok(build_permit(permit)),
+                Ok(Err(_)) | Err(_) => Err(BuildError::Busy),
             },
-            () = client.closed() => Err(NotBuilt::Busy),
+            () = client.read_closed() => Err(BuildError::Busy),
         }
     }
 }
 
 /// The right to use the thread of a pool. The next request waits until the permit is dropped.
-pub(super) struct Turn<'a> {
+pub(super) struct BuildPermit<'a> {
     pool: &'a Pool,
     client: &'a ClientSocket,
     /// Shared with the thread, which may outlive a dropped request.
     permit: Arc<OwnedSemaphorePermit>,
     /// When the request stops waiting for memory.
-    until: Instant,
+    deadline: Instant,
 }
 
-impl Turn<'_> {
+impl BuildPermit<'_> {
     /// Builds a response on the pool's thread. If the future is dropped or the client disconnects, the build is
     /// cancelled at its next [`BodyWriter::end_page`].
-    pub(super) async fn build<T: Send + 'static, E: From<NotBuilt> + Send + 'static>(
+    pub(super) async fn build<T: Send + 'static, E: From<BuildError> + Send + 'static>(
         &self,
-        build: impl FnOnce(&mut PooledPage) -> Result<T, E> + Send + 'static,
+        build: impl FnOnce(&mut PooledWriter) -> Result<T, E> + Send + 'static,
     ) -> Result<(T, BuiltBody), E> {
-        let (presence, seen) = watch::channel(Presence::Open);
-        let page = PooledPage {
+        let (client_state, state_receiver) = watch::channel(ClientState::Open);
+        let writer = PooledWriter {
             chunks: Vec::new(),
-            current: Vec::new(),
-            current_room: None,
-            failure: None,
+            current_chunk: Vec::new(),
+            current_permit: None,
+            error: None,
             pool: self.pool.clone(),
-            until: self.until,
-            presence: seen,
+            deadline: self.deadline,
+            client_state: state_receiver,
             runtime: Handle::current(),
         };
         let permit = self.permit.clone();
         let built = tokio::task::spawn_blocking(move || {
             // Dropped last, so that the next build starts after this one has freed its memory.
             let _permit = permit;
-            let mut page = page;
-            let built = build(&mut page)?;
-            Ok((built, page.finish()?))
+            let mut writer = writer;
+            let built = build(&mut writer)?;
+            Ok((built, writer.finish()?))
         });
-        let left = async {
-            self.client.closed().await;
-            presence.send_replace(Presence::Closed);
-            self.client.gone().await;
+        let disconnected = async {
+            self.client.read_closed().await;
+            client_state.send_replace(ClientState::HalfClosed);
+            self.client.disconnected().await;
         };
         tokio::select! {
-            built = built => built.unwrap_or_else(|_| Err(NotBuilt::Abandoned.into())),
-            () = left => Err(NotBuilt::Abandoned.into()),
+            built = built => built.unwrap_or_else(|_| Err(BuildError::Abandoned.into())),
+            () = disconnected => Err(BuildError::Abandoned.into()),
         }
     }
 }
 
 /// Counts a request while it waits for the build permit.
-struct Waiting(Arc<AtomicUsize>);
+struct QueueGuard(Arc<AtomicUsize>);
 
-impl Waiting {
+impl QueueGuard {
     fn new(count: &Arc<AtomicUsize>) -> Self {
         count.fetch_add(1, Ordering::Relaxed);
-        Waiting(count.clone())
+        QueueGuard(count.clone())
     }
 }
 
-impl Drop for Waiting {
+impl Drop for QueueGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// Writes the body of a response.
-pub(super) trait Page: Write + Sized {
+pub(super) trait BodyWriter: Write + Sized {
     /// Ends a page. Fails if an earlier write has failed, or the client no longer waits for the response.
-    fn done(&mut self) -> Result<(), NotBuilt>;
+    fn end_page(&mut self) -> Result<(), BuildError>;
 
     /// Appends bytes as they are.
-    fn raw(&mut self, bytes: &[u8]) {
+    fn write_raw(&mut self, bytes: &[u8]) {
         // Errors are reported by `end_page`.
         let _ = self.write_all(bytes);
     }
 
     /// Appends a value as JSON.
-    fn json<T: serde::Serialize + ?Sized>(&mut self, value: &T) {
+    fn write_json<T: serde::Serialize + ?Sized>(&mut self, value: &T) {
         // Errors are reported by `end_page`. Strings, numbers and lists can always be serialized.
         let _ = json::to_writer(self, value);
     }
 }
 
 /// A small response needs no limits.
-impl Page for Vec<u8> {
-    fn done(&mut self) -> Result<(), NotBuilt> {
+impl BodyWriter for Vec<u8> {
+    fn end_page(&mut self) -> Result<(), BuildError> {
         Ok(())
     }
 }
 
 /// Writes a large response into the memory of its pool.
-pub(super) struct PooledPage {
+pub(super) struct PooledWriter {
     chunks: Vec<Bytes>,
-    current: Vec<u8>,
-    current_room: Option<OwnedSemaphorePermit>,
+    current_chunk: Vec<u8>,
+    current_permit: Option<OwnedSemaphorePermit>,
     /// Set at most once; nothing is written afterwards.
-    failure: Option<NotBuilt>,
+    error: Option<BuildError>,
     pool: Pool,
-    until: Instant,
-    presence: watch::Receiver<Presence>,
+    deadline: Instant,
+    client_state: watch::Receiver<ClientState>,
     runtime: Handle,
 }
 
-impl Page for PooledPage {
-    fn done(&mut self) -> Result<(), NotBuilt> {
-        if self.failure.is_none() {
-            self.failure = self.interruption();
+impl BodyWriter for PooledWriter {
+    fn end_page(&mut self) -> Result<(), BuildError> {
+        if self.error.is_none() {
+            self.error = self.check_client();
         }
-        self.failure.map_or(Ok(()), Err)
+        self.error.map_or(Ok(()), Err)
     }
 }
 
-impl PooledPage {
-    fn interruption(&self) -> Option<NotBuilt> {
-        if self.presence.has_changed().is_err() {
-            return Some(NotBuilt::Abandoned);
+impl PooledWriter {
+    fn check_client(&self) -> Option<BuildError> {
+        if self.client_state.has_changed().is_err() {
+            return Some(BuildError::Abandoned);
         }
         // A client that may be gone is still served as long as no other request waits.
-        let closed = *self.presence.borrow() == Presence::Closed;
-        (closed && self.pool.waiting.load(Ordering::Relaxed) > 0).then_some(NotBuilt::Busy)
+        let half_closed = *self.client_state.borrow() == ClientState::HalfClosed;
+        (half_closed && self.pool.queue_len.load(Ordering::Relaxed) > 0).then_some(BuildError::Busy)
     }
 
-    fn next_chunk(&mut self) -> Result<(), NotBuilt> {
-        self.done()?;
-        self.seal();
-        if self.chunks.len() >= self.pool.most_chunks {
-            let limit_mib = (self.pool.most_chunks * CHUNK) >> 20;
+    fn next_chunk(&mut self) -> Result<(), BuildError> {
+        self.end_page()?;
+        self.seal_chunk();
+        if self.chunks.len() >= self.pool.max_response_chunks {
+            let limit_mib = (self.pool.max_response_chunks * CHUNK_BYTES) >> 20;
             tracing::warn!(
                 limit_mib,
                 "refused an HTTP response that exceeds its memory limit; query single topics with \
                  /lookup instead"
             );
-            return Err(NotBuilt::TooLarge);
+            return Err(BuildError::TooLarge);
         }
-        let room = match self.pool.room.clone().try_acquire_owned() {
-            Ok(room) => room,
-            Err(_) => self.wait_for_room()?,
+        let permit = match self.pool.free_chunks.clone().try_acquire_owned() {
+            Ok(permit) => permit,
+            Err(_) => self.wait_for_memory()?,
         };
-        self.current_room = Some(room);
-        self.current = Vec::with_capacity(CHUNK);
+        self.current_permit = Some(permit);
+        self.current_chunk = Vec::with_capacity(CHUNK_BYTES);
         Ok(())
     }
 
-    fn wait_for_room(&mut self) -> Result<OwnedSemaphorePermit, NotBuilt> {
-        let room = self.pool.room.clone().acquire_owned();
-        let presence = &mut self.presence;
+    fn wait_for_memory(&mut self) -> Result<OwnedSemaphorePermit, BuildError> {
+        let permit = self.pool.free_chunks.clone().acquire_owned();
+        let client_state = &mut self.client_state;
         self.runtime.block_on(async {
             tokio::select! {
                 // Must come first: the timer cannot be used while the runtime shuts down.
                 biased;
-                closed = presence.wait_for(|presence| *presence == Presence::Closed) => {
-                    Err(closed.map_or(NotBuilt::Abandoned, |_| NotBuilt::Busy))
+                half_closed = client_state.wait_for(|client_state| *client_state == ClientState::HalfClosed) => {
+                    Err(half_closed.map_or(BuildError::Abandoned, |_| BuildError::Busy))
                 }
-                room = tokio::time::timeout_at(self.until, room) => match room {
-                    Ok(Ok(room)) => Ok(room),
-                    Ok(Err(_)) | Err(_) => Err(NotBuilt::Busy),
+                permit = tokio::time::timeout_at(self.deadline, permit) => match permit {
+                    Ok(Ok(permit)) => Ok(permit),
+                    Ok(Err(_)) | Err(_) => Err(BuildError::Busy),
                 },
             }
         })
     }
 
-    fn seal(&mut self) {
-        let bytes = std::mem::take(&mut self.current);
-        if let Some(room) = self.current_room.take() {
-            self.chunks
-                .push(Bytes::from_owner(Chunk { bytes, _room: room }));
+    fn seal_chunk(&mut self) {
+        let bytes = std::mem::take(&mut self.current_chunk);
+        if let Some(permit) = self.current_permit.take() {
+            self.chunks.push(Bytes::from_owner(Chunk {
+                bytes,
+                _permit: permit,
+            }));
         }
     }
 
-    fn finish(mut self) -> Result<BuiltBody, NotBuilt> {
-        self.done()?;
-        self.seal();
+    fn finish(mut self) -> Result<BuiltBody, BuildError> {
+        self.end_page()?;
+        self.seal_chunk();
         Ok(BuiltBody::from(self.chunks))
     }
 }
 
-impl Write for PooledPage {
+impl Write for PooledWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let is_full = self.current_room.is_none() || self.current.len() == CHUNK;
-        if is_full && let Err(failure) = self.next_chunk() {
-            self.failure = Some(failure);
+        let is_full = self.current_permit.is_none() || self.current_chunk.len() == CHUNK_BYTES;
+        if is_full && let Err(error) = self.next_chunk() {
+            self.error = Some(error);
             return Err(io::ErrorKind::OutOfMemory.into());
         }
-        let some = bytes.len().min(CHUNK - self.current.len());
-        self.current.extend_from_slice(&bytes[..some]);
-        Ok(some)
+        let len = bytes.len().min(CHUNK_BYTES - self.current_chunk.len());
+        self.current_chunk.extend_from_slice(&bytes[..len]);
+        Ok(len)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -377,7 +383,7 @@ impl Write for PooledPage {
 /// Part of a response. The fields are dropped in this order: the memory, then its permit.
 struct Chunk {
     bytes: Vec<u8>,
-    _room: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl AsRef<[u8]> for Chunk {
@@ -390,20 +396,20 @@ impl AsRef<[u8]> for Chunk {
 #[derive(Debug, Clone)]
 pub(super) struct BuiltBody {
     chunks: IntoIter<Bytes>,
-    left: u64,
+    remaining_bytes: u64,
 }
 
 impl BuiltBody {
     /// The number of bytes that are still to be sent.
     pub(super) fn length(&self) -> u64 {
-        self.left
+        self.remaining_bytes
     }
 }
 
 impl From<Vec<Bytes>> for BuiltBody {
     fn from(chunks: Vec<Bytes>) -> Self {
         BuiltBody {
-            left: chunks.iter().map(|chunk| chunk.len() as u64).sum(),
+            remaining_bytes: chunks.iter().map(|chunk| chunk.len() as u64).sum(),
             chunks: chunks.into_iter(),
         }
     }
@@ -419,7 +425,7 @@ impl Body for BuiltBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let chunk = self.chunks.next();
         if let Some(chunk) = &chunk {
-            self.left -= chunk.len() as u64;
+            self.remaining_bytes -= chunk.len() as u64;
         }
         Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk))))
     }
@@ -429,7 +435,7 @@ impl Body for BuiltBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.left)
+        SizeHint::with_exact(self.remaining_bytes)
     }
 }
 

@@ -11,37 +11,37 @@
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 
-use crate::http::answer::Answer;
-use crate::http::watching::RECONNECT;
+use crate::http::answer::ApiResponse;
+use crate::http::watching::RECONNECT_DIRECTIVE;
 
 /// Returns the response that the client receives, which is nearly always the original one.
-pub(super) fn adapted(
+pub(super) fn adapt_response(
     method: &Method,
     uri: &Uri,
     accept: Option<&HeaderValue>,
-    mut answer: Response,
+    mut response: Response,
 ) -> Response {
     let accepts = |media_type: &str| {
         accept
             .and_then(|accept| accept.to_str().ok())
             .is_some_and(|accept| accept.contains(media_type))
     };
-    match answer.status() {
+    match response.status() {
         StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
             if uri.path() == "/watch" && accepts("text/event-stream") =>
         {
-            Answer::events(RECONNECT.into()).into_response()
+            ApiResponse::event_stream(RECONNECT_DIRECTIVE.into()).into_response()
         }
         StatusCode::FORBIDDEN if accepts("application/vnd.nsq") => {
-            *answer.status_mut() = StatusCode::UNAUTHORIZED;
-            answer
+            *response.status_mut() = StatusCode::UNAUTHORIZED;
+            response
         }
         StatusCode::NOT_FOUND
             if *method == Method::GET && uri.path() == "/" && accepts("text/html") =>
         {
-            Answer::found("/ui").into_response()
+            ApiResponse::redirect_found("/ui").into_response()
         }
-        _ => answer,
+        _ => response,
     }
 }
 
@@ -53,7 +53,7 @@ mod tests {
     use crate::http::error::HttpError;
 
     #[test]
-    fn only_clients_that_would_misread_an_answer_receive_another() {
+    fn responses_are_adapted_only_for_affected_clients() {
         let events = "text/event-stream";
         let nsq = "application/vnd.nsq; version=1.0";
         let browser = "text/html,application/xhtml+xml,*/*;q=0.8";
@@ -87,10 +87,10 @@ mod tests {
             ("", "/", HttpError::NotFound, 404, "application/json"),
         ] {
             let (uri, accept) = (Uri::from_static(path), HeaderValue::from_static(accept));
-            let answer = adapted(&Method::GET, &uri, Some(&accept), error.into_response());
-            let headers = [CONTENT_TYPE, LOCATION].map(|name| answer.headers().get(name));
+            let response = adapt_response(&Method::GET, &uri, Some(&accept), error.into_response());
+            let headers = [CONTENT_TYPE, LOCATION].map(|name| response.headers().get(name));
             let found = headers.into_iter().flatten().next().unwrap();
-            assert_eq!(answer.status(), status, "{accept:?} {path}");
+            assert_eq!(response.status(), status, "{accept:?} {path}");
             assert!(found.to_str().unwrap().starts_with(header), "{found:?}");
         }
         for (accept, status) in [(nsq, 401), ("*/*", 403)] {
@@ -98,8 +98,8 @@ mod tests {
             *forbidden.status_mut() = StatusCode::FORBIDDEN;
             let accept = HeaderValue::from_static(accept);
             let uri = Uri::from_static("/topic/delete");
-            let answer = adapted(&Method::POST, &uri, Some(&accept), forbidden);
-            assert_eq!(answer.status(), status);
+            let response = adapt_response(&Method::POST, &uri, Some(&accept), forbidden);
+            assert_eq!(response.status(), status);
         }
     }
 }

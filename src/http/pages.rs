@@ -26,21 +26,21 @@ use crate::api::{
 };
 use crate::config::join_host_port;
 use crate::http::error::HttpError;
-use crate::http::explanation::{Around, of_topic};
-use crate::http::long_answers::{NotBuilt, Page};
-use crate::nsqd::owner::{Pending, PendingNsqd, Scope};
+use crate::http::explanation::{ExplainContext, topic_summary};
+use crate::http::long_answers::{BodyWriter, BuildError};
+use crate::nsqd::owner::{PendingNsqd, PendingRegistrations, PendingScope};
 
 /// Number of names or claims per page.
-const NAMES: usize = 500;
+const NAMES_PER_PAGE: usize = 500;
 
 /// Number of producers, or of nodes and their topics, per page.
-const PRODUCERS: usize = 200;
+const PRODUCERS_PER_PAGE: usize = 200;
 
 /// Limit of names and claims in a small response about producers.
-const SHORT: usize = 500;
+const MAX_SMALL_RESPONSE_ITEMS: usize = 500;
 
 /// Limit of names in a small list of topics or channels.
-const SHORT_LIST: usize = 1000;
+const MAX_SMALL_LIST_NAMES: usize = 1000;
 
 /// One of nsqlookupd's read requests.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -67,12 +67,12 @@ impl Listing {
     }
 
     /// Selects the pending registrations to include; `None` if the listing shows committed state only.
-    pub(super) fn scope(&self) -> Option<Scope> {
+    pub(super) fn pending_scope(&self) -> Option<PendingScope> {
         match self {
-            Listing::Lookup(topic) => Some(Scope::Lookup(topic.as_str().into())),
-            Listing::Channels(topic) => Some(Scope::Channels(topic.as_str().into())),
-            Listing::Topics => Some(Scope::Topics),
-            Listing::Nodes => Some(Scope::Nodes),
+            Listing::Lookup(topic) => Some(PendingScope::Lookup(topic.as_str().into())),
+            Listing::Channels(topic) => Some(PendingScope::Channels(topic.as_str().into())),
+            Listing::Topics => Some(PendingScope::Topics),
+            Listing::Nodes => Some(PendingScope::Nodes),
             Listing::Debug => None,
         }
     }
@@ -84,30 +84,33 @@ impl Listing {
     }
 
     /// Whether the response is small enough to be written under one lock, on a thread that also serves sockets.
-    pub(super) fn is_short(&self, db: &RegistrationDb, pending: &Pending) -> bool {
+    pub(super) fn is_small(&self, db: &RegistrationDb, pending: &PendingRegistrations) -> bool {
         match self {
-            Listing::Lookup(topic) => db.size_of(topic) + pending.nsqds.len() <= SHORT,
-            Listing::Channels(topic) => {
-                db.channels(topic).is_none_or(|all| all.len() <= SHORT_LIST)
+            Listing::Lookup(topic) => {
+                db.size_of(topic) + pending.nsqds.len() <= MAX_SMALL_RESPONSE_ITEMS
             }
-            Listing::Topics => db.topics().len() <= SHORT_LIST,
+            Listing::Channels(topic) => db
+                .channels(topic)
+                .is_none_or(|all| all.len() <= MAX_SMALL_LIST_NAMES),
+            Listing::Topics => db.topics().len() <= MAX_SMALL_LIST_NAMES,
             Listing::Nodes | Listing::Debug => {
                 let totals = db.totals();
-                totals.topics + totals.channels + totals.producers + totals.claims <= SHORT
+                totals.topics + totals.channels + totals.producers + totals.claims
+                    <= MAX_SMALL_RESPONSE_ITEMS
             }
         }
     }
 
     /// Returns the whole body, and the conditions for reusing it. Returns `None` if the topic is not listed.
-    pub fn at_once(
+    pub fn to_bytes(
         &self,
         db: &RegistrationDb,
-        pending: &Pending,
-        lifetimes: Lifetimes,
+        pending: &PendingRegistrations,
+        query_context: Lifetimes,
     ) -> Option<(Vec<u8>, Option<Validity>)> {
         let mut body = Vec::new();
         let validity = self
-            .write(db, pending, Sizes::default(), lifetimes, &mut body)
+            .write(db, pending, PageSizes::default(), query_context, &mut body)
             .ok()?;
         Some((body, validity))
     }
@@ -115,30 +118,32 @@ impl Listing {
     /// Writes the body. Returns the conditions for reusing it, or `None` if it must not be cached.
     pub(super) fn write(
         &self,
-        source: &impl Source,
-        pending: &Pending,
-        sizes: Sizes,
-        lifetimes: Lifetimes,
-        page: &mut impl Page,
+        source: &impl RegistrySource,
+        pending: &PendingRegistrations,
+        sizes: PageSizes,
+        query_context: Lifetimes,
+        writer: &mut impl BodyWriter,
     ) -> Result<Option<Validity>, HttpError> {
         // Determined before the first page, because later changes may appear in some pages only.
-        let validity = source.read(|db| self.validity(db, lifetimes));
+        let validity = source.read(|db| self.validity(db, query_context));
         match self {
-            Listing::Lookup(topic) => lookup(source, pending, sizes, topic, lifetimes, page)?,
-            Listing::Channels(topic) => channels(source, pending, sizes, topic, page)?,
-            Listing::Topics => topics(source, pending, sizes, page)?,
+            Listing::Lookup(topic) => {
+                write_lookup(source, pending, sizes, topic, query_context, writer)?
+            }
+            Listing::Channels(topic) => write_channels(source, pending, sizes, topic, writer)?,
+            Listing::Topics => write_topics(source, pending, sizes, writer)?,
             Listing::Nodes => {
-                let has_tombstones = nodes(source, pending, sizes, lifetimes, page)?;
+                let has_tombstones = write_nodes(source, pending, sizes, query_context, writer)?;
                 return Ok(validity.filter(|_| !has_tombstones));
             }
-            Listing::Debug => debug(source, sizes, page)?,
+            Listing::Debug => write_debug(source, sizes, writer)?,
         }
         Ok(validity)
     }
 
-    fn validity(&self, db: &RegistrationDb, lifetimes: Lifetimes) -> Option<Validity> {
+    fn validity(&self, db: &RegistrationDb, query_context: Lifetimes) -> Option<Validity> {
         let expiry = match self {
-            Listing::Lookup(topic) => db.next_expiry(topic, lifetimes),
+            Listing::Lookup(topic) => db.next_expiry(topic, query_context),
             Listing::Channels(_) | Listing::Topics => None,
             Listing::Nodes if db.no_member_is_away() => None,
             // /debug is the largest response, and is rarely repeated.
@@ -146,7 +151,7 @@ impl Listing {
         };
         Some(Validity {
             revision: db.revision(),
-            times: lifetimes.now..expiry.unwrap_or(UnixMillis::MAX),
+            time_range: query_context.now..expiry.unwrap_or(UnixMillis::MAX),
         })
     }
 }
@@ -157,22 +162,22 @@ pub struct Validity {
     /// The response includes all changes up to this revision.
     pub(super) revision: Revision,
     /// Within this range, no tombstone expires and no member that is away becomes hidden.
-    pub(super) times: Range<UnixMillis>,
+    pub(super) time_range: Range<UnixMillis>,
 }
 
 /// The registry from which pages are read.
-pub(super) trait Source {
+pub(super) trait RegistrySource {
     /// Runs a short query.
     fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T;
 }
 
-impl Source for Registry {
+impl RegistrySource for Registry {
     fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T {
         Registry::read(self, query)
     }
 }
 
-impl Source for RegistrationDb {
+impl RegistrySource for RegistrationDb {
     fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T {
         query(self)
     }
@@ -180,140 +185,148 @@ impl Source for RegistrationDb {
 
 /// The number of items per page.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Sizes {
+pub(super) struct PageSizes {
     names: usize,
     producers: usize,
 }
 
-impl Default for Sizes {
+impl Default for PageSizes {
     fn default() -> Self {
-        Sizes {
-            names: NAMES,
-            producers: PRODUCERS,
+        PageSizes {
+            names: NAMES_PER_PAGE,
+            producers: PRODUCERS_PER_PAGE,
         }
     }
 }
 
 /// Writes the items of all pages. `read_page` returns the page after a cursor, and the next cursor if there are more
 /// pages.
-fn for_each<T, P, W: Page>(
-    source: &impl Source,
-    after: impl Fn(&RegistrationDb, Option<P>) -> (Vec<T>, Option<P>),
-    page: &mut W,
-    mut write: impl FnMut(T, &mut W) -> Result<(), NotBuilt>,
-) -> Result<(), NotBuilt> {
-    let mut behind = None;
+fn write_all_pages<T, P, W: BodyWriter>(
+    source: &impl RegistrySource,
+    read_page: impl Fn(&RegistrationDb, Option<P>) -> (Vec<T>, Option<P>),
+    writer: &mut W,
+    mut write: impl FnMut(T, &mut W) -> Result<(), BuildError>,
+) -> Result<(), BuildError> {
+    let mut cursor = None;
     loop {
-        let (items, next) = source.read(|db| after(db, behind));
+        let (items, next) = source.read(|db| read_page(db, cursor));
         for item in items {
-            write(item, page)?;
+            write(item, writer)?;
         }
-        page.done()?;
+        writer.end_page()?;
         if next.is_none() {
             return Ok(());
         }
-        behind = next;
+        cursor = next;
     }
 }
 
 /// Collects the items of all pages, sorted and without duplicates; `None` if the topic is not listed. `read_page` is as
 /// for [`write_all_pages`].
-fn collect<T: Ord, P>(
-    source: &impl Source,
-    after: impl Fn(&RegistrationDb, Option<P>) -> Option<(Vec<T>, Option<P>)>,
-    page: &mut impl Page,
-) -> Result<Option<Vec<T>>, NotBuilt> {
+fn collect_all_pages<T: Ord, P>(
+    source: &impl RegistrySource,
+    read_page: impl Fn(&RegistrationDb, Option<P>) -> Option<(Vec<T>, Option<P>)>,
+    writer: &mut impl BodyWriter,
+) -> Result<Option<Vec<T>>, BuildError> {
     let mut items = Vec::new();
-    let mut behind = None;
+    let mut cursor = None;
     loop {
-        let Some((some, next)) = source.read(|db| after(db, behind)) else {
+        let Some((page_items, next)) = source.read(|db| read_page(db, cursor)) else {
             return Ok(None);
         };
-        items.extend(some);
-        page.done()?;
+        items.extend(page_items);
+        writer.end_page()?;
         if next.is_none() {
             // Each page is already sorted or nearly sorted, which makes the stable sort fast.
             items.sort();
             items.dedup();
             return Ok(Some(items));
         }
-        behind = next;
+        cursor = next;
     }
 }
 
 /// GET /topics.
-fn topics(
-    source: &impl Source,
-    pending: &Pending,
-    sizes: Sizes,
-    page: &mut impl Page,
-) -> Result<(), NotBuilt> {
-    page.raw(b"{\"topics\":");
-    let after = |last: Option<&str>| Some(source.read(|db| db.topics_after(last, sizes.names)));
-    names(after, &pending.topics, page)?;
-    page.raw(b"}");
+fn write_topics(
+    source: &impl RegistrySource,
+    pending: &PendingRegistrations,
+    sizes: PageSizes,
+    writer: &mut impl BodyWriter,
+) -> Result<(), BuildError> {
+    writer.write_raw(b"{\"topics\":");
+    let read_page = |last: Option<&str>| Some(source.read(|db| db.topics_after(last, sizes.names)));
+    write_names(read_page, &pending.topics, writer)?;
+    writer.write_raw(b"}");
     Ok(())
 }
 
 /// GET /channels.
-fn channels(
-    source: &impl Source,
-    pending: &Pending,
-    sizes: Sizes,
+fn write_channels(
+    source: &impl RegistrySource,
+    pending: &PendingRegistrations,
+    sizes: PageSizes,
     topic: &str,
-    page: &mut impl Page,
-) -> Result<(), NotBuilt> {
-    page.raw(b"{\"channels\":");
-    names(channels_of(source, sizes, topic), &pending.channels, page)?;
-    page.raw(b"}");
+    writer: &mut impl BodyWriter,
+) -> Result<(), BuildError> {
+    writer.write_raw(b"{\"channels\":");
+    write_names(
+        channel_page_reader(source, sizes, topic),
+        &pending.channels,
+        writer,
+    )?;
+    writer.write_raw(b"}");
     Ok(())
 }
 
 /// GET /lookup.
-fn lookup(
-    source: &impl Source,
-    pending: &Pending,
-    sizes: Sizes,
+fn write_lookup(
+    source: &impl RegistrySource,
+    pending: &PendingRegistrations,
+    sizes: PageSizes,
     topic: &str,
-    lifetimes: Lifetimes,
-    page: &mut impl Page,
+    query_context: Lifetimes,
+    writer: &mut impl BodyWriter,
 ) -> Result<(), HttpError> {
     let listed =
-        |db: &RegistrationDb, behind| db.listed_after(topic, behind, lifetimes, sizes.names);
-    let numbers = collect(source, listed, page)?;
+        |db: &RegistrationDb, cursor| db.listed_after(topic, cursor, query_context, sizes.names);
+    let numbers = collect_all_pages(source, listed, writer)?;
     if numbers.is_none() && pending.is_empty() {
         return Err(HttpError::TopicNotFound);
     }
-    page.raw(b"{\"channels\":");
-    names(channels_of(source, sizes, topic), &pending.channels, page)?;
-    page.raw(b",\"producers\":[");
-    let mut first = true;
-    let mut unlisted = unlisted(pending);
+    writer.write_raw(b"{\"channels\":");
+    write_names(
+        channel_page_reader(source, sizes, topic),
+        &pending.channels,
+        writer,
+    )?;
+    writer.write_raw(b",\"producers\":[");
+    let mut is_first = true;
+    let mut unlisted = unlisted_nsqds(pending);
     // The writer may wait for memory, which it must not do while the registry is locked.
     let mut written = Vec::new();
-    for some in numbers.unwrap_or_default().chunks(sizes.producers) {
+    for items in numbers.unwrap_or_default().chunks(sizes.producers) {
         written.clear();
         source.read(|db| {
-            for view in db.listed_among(topic, some, lifetimes) {
+            for view in db.listed_among(topic, items, query_context) {
                 unlisted.remove(view.id);
-                comma(&mut first, &mut written);
+                write_separator(&mut is_first, &mut written);
                 write_producer(view, &mut written);
             }
         });
-        page.raw(&written);
-        page.done()?;
+        writer.write_raw(&written);
+        writer.end_page()?;
     }
     for nsqd in unlisted.values() {
-        comma(&mut first, page);
-        write_producer(nsqd.producer.view(), page);
+        write_separator(&mut is_first, writer);
+        write_producer(nsqd.producer.view(), writer);
     }
-    page.raw(b"]}");
+    writer.write_raw(b"]}");
     Ok(())
 }
 
 /// Writes the JSON of a [`Producer`] by hand. The serializer would take most of the time of a large lookup, because it
 /// also scans the field names for characters to escape.
-fn write_producer(view: ProducerView<'_>, page: &mut impl Page) {
+fn write_producer(view: ProducerView<'_>, writer: &mut impl BodyWriter) {
     let Producer {
         remote_address,
         hostname,
@@ -324,91 +337,94 @@ fn write_producer(view: ProducerView<'_>, page: &mut impl Page) {
         topology_zone,
         topology_region,
     } = Producer::from(view);
-    page.raw(b"{\"remote_address\":");
-    write_string(remote_address, page);
-    page.raw(b",\"hostname\":");
-    write_string(hostname, page);
-    page.raw(b",\"broadcast_address\":");
-    write_string(broadcast_address, page);
-    page.raw(b",\"tcp_port\":");
-    page.json(&tcp_port);
-    page.raw(b",\"http_port\":");
-    page.json(&http_port);
-    page.raw(b",\"version\":");
-    write_string(version, page);
-    page.raw(b",\"topology_zone\":");
-    write_string(topology_zone, page);
-    page.raw(b",\"topology_region\":");
-    write_string(topology_region, page);
-    page.raw(b"}");
+    writer.write_raw(b"{\"remote_address\":");
+    write_string(remote_address, writer);
+    writer.write_raw(b",\"hostname\":");
+    write_string(hostname, writer);
+    writer.write_raw(b",\"broadcast_address\":");
+    write_string(broadcast_address, writer);
+    writer.write_raw(b",\"tcp_port\":");
+    writer.write_json(&tcp_port);
+    writer.write_raw(b",\"http_port\":");
+    writer.write_json(&http_port);
+    writer.write_raw(b",\"version\":");
+    write_string(version, writer);
+    writer.write_raw(b",\"topology_zone\":");
+    write_string(topology_zone, writer);
+    writer.write_raw(b",\"topology_region\":");
+    write_string(topology_region, writer);
+    writer.write_raw(b"}");
 }
 
-fn write_string(text: &str, page: &mut impl Page) {
+fn write_string(text: &str, writer: &mut impl BodyWriter) {
     let is_plain = |byte| matches!(byte, b' '..=b'~') && byte != b'"' && byte != b'\\';
     if text.bytes().all(is_plain) {
-        page.raw(b"\"");
-        page.raw(text.as_bytes());
-        page.raw(b"\"");
+        writer.write_raw(b"\"");
+        writer.write_raw(text.as_bytes());
+        writer.write_raw(b"\"");
     } else {
-        page.json(text);
+        writer.write_json(text);
     }
 }
 
 /// The pending nsqds. The caller removes those that it finds in the registry, and appends the rest.
-fn unlisted(pending: &Pending) -> BTreeMap<&ProducerId, &PendingNsqd> {
+fn unlisted_nsqds(pending: &PendingRegistrations) -> BTreeMap<&ProducerId, &PendingNsqd> {
     pending.nsqds.iter().collect()
 }
 
 /// GET /nodes. Returns whether the response shows a tombstone, because tombstones expire without an event.
-fn nodes(
-    source: &impl Source,
-    pending: &Pending,
-    sizes: Sizes,
-    lifetimes: Lifetimes,
-    page: &mut impl Page,
-) -> Result<bool, NotBuilt> {
-    page.raw(b"{\"producers\":[");
-    let mut first = true;
+fn write_nodes(
+    source: &impl RegistrySource,
+    pending: &PendingRegistrations,
+    sizes: PageSizes,
+    query_context: Lifetimes,
+    writer: &mut impl BodyWriter,
+) -> Result<bool, BuildError> {
+    writer.write_raw(b"{\"producers\":[");
+    let mut is_first = true;
     let mut has_tombstones = false;
-    let mut unlisted = unlisted(pending);
-    let after = |db: &RegistrationDb, behind| db.nodes_after(behind, lifetimes, sizes.producers);
-    for_each(source, after, page, |mut node, page| {
-        complete(source, sizes, lifetimes, &mut node, page)?;
+    let mut unlisted = unlisted_nsqds(pending);
+    let read_page =
+        |db: &RegistrationDb, cursor| db.nodes_after(cursor, query_context, sizes.producers);
+    write_all_pages(source, read_page, writer, |mut node, writer| {
+        read_remaining_topics(source, sizes, query_context, &mut node, writer)?;
         has_tombstones |= node.topics.iter().any(|(_, tombstoned)| *tombstoned);
         if let Some(nsqd) = unlisted.remove(&node.producer.id) {
             let mut topics = nsqd.topics.clone();
             topics.extend(node.topics);
             node.topics = topics.into_iter().collect();
         }
-        comma(&mut first, page);
-        write_node(&node.producer, &node.topics, page);
-        page.done()
+        write_separator(&mut is_first, writer);
+        write_node(&node.producer, &node.topics, writer);
+        writer.end_page()
     })?;
     for nsqd in unlisted.values() {
-        comma(&mut first, page);
-        write_node(&nsqd.producer, &Vec::from_iter(nsqd.topics.clone()), page);
+        write_separator(&mut is_first, writer);
+        write_node(&nsqd.producer, &Vec::from_iter(nsqd.topics.clone()), writer);
     }
-    page.raw(b"]}");
+    writer.write_raw(b"]}");
     Ok(has_tombstones)
 }
 
 /// GET /nsqds.
-pub(super) fn nsqds(
-    source: &impl Source,
-    pending: &Pending,
-    sizes: Sizes,
-    lifetimes: Lifetimes,
-    around: &Around,
+pub(super) fn write_nsqds(
+    source: &impl RegistrySource,
+    pending: &PendingRegistrations,
+    sizes: PageSizes,
+    query_context: Lifetimes,
+    explain_context: &ExplainContext,
     connections: impl Fn(&ProducerId) -> Vec<String>,
-    page: &mut impl Page,
-) -> Result<(), NotBuilt> {
-    page.raw(b"{\"nsqds\":[");
-    let mut first = true;
-    let mut write = |nsqd: &ProducerCopy, members: &BTreeSet<MemberId>, page: &mut _| {
-        comma(&mut first, page);
-        let names = members.iter().filter_map(|id| around.names.get(id));
-        Page::json(
-            page,
+    writer: &mut impl BodyWriter,
+) -> Result<(), BuildError> {
+    writer.write_raw(b"{\"nsqds\":[");
+    let mut is_first = true;
+    let mut write = |nsqd: &ProducerCopy, members: &BTreeSet<MemberId>, writer: &mut _| {
+        write_separator(&mut is_first, writer);
+        let names = members
+            .iter()
+            .filter_map(|id| explain_context.names.get(id));
+        BodyWriter::write_json(
+            writer,
             &RegisteredNsqd {
                 producer: Producer::from(nsqd.view()),
                 members: names.map(String::as_str).collect(),
@@ -416,71 +432,82 @@ pub(super) fn nsqds(
             },
         );
     };
-    let mut unlisted = unlisted(pending);
-    let after = |db: &RegistrationDb, behind| {
-        let (nsqds, next) = db.producers_after(behind, Some(lifetimes), sizes.producers);
+    let mut unlisted = unlisted_nsqds(pending);
+    let read_page = |db: &RegistrationDb, cursor| {
+        let (nsqds, next) = db.producers_after(cursor, Some(query_context), sizes.producers);
         let with_members = |nsqd: ProducerCopy| (db.members_of(&nsqd.id), nsqd);
         (nsqds.into_iter().map(with_members).collect(), next)
     };
-    for_each(source, after, page, |(members, nsqd), page| {
-        let here = unlisted.remove(&nsqd.id).map(|_| around.here);
-        write(&nsqd, &members.into_iter().chain(here).collect(), page);
+    write_all_pages(source, read_page, writer, |(members, nsqd), writer| {
+        let local_member = unlisted
+            .remove(&nsqd.id)
+            .map(|_| explain_context.local_member);
+        write(
+            &nsqd,
+            &members.into_iter().chain(local_member).collect(),
+            writer,
+        );
         Ok(())
     })?;
     for nsqd in unlisted.values() {
-        write(&nsqd.producer, &[around.here].into(), page);
+        write(
+            &nsqd.producer,
+            &[explain_context.local_member].into(),
+            writer,
+        );
     }
-    page.raw(b"]}");
+    writer.write_raw(b"]}");
     Ok(())
 }
 
 /// GET /prometheus/targets. `port` is the port of an exporter; without it, each nsqd's HTTP port is used.
-pub(super) fn scrape_targets(
-    source: &impl Source,
-    sizes: Sizes,
-    lifetimes: Lifetimes,
+pub(super) fn write_scrape_targets(
+    source: &impl RegistrySource,
+    sizes: PageSizes,
+    query_context: Lifetimes,
     port: Option<u16>,
-    page: &mut impl Page,
-) -> Result<(), NotBuilt> {
-    page.raw(b"[");
-    let mut first = true;
-    let after =
-        |db: &RegistrationDb, behind| db.producers_after(behind, Some(lifetimes), sizes.producers);
-    for_each(source, after, page, |nsqd, page| {
+    writer: &mut impl BodyWriter,
+) -> Result<(), BuildError> {
+    writer.write_raw(b"[");
+    let mut is_first = true;
+    let read_page = |db: &RegistrationDb, cursor| {
+        db.producers_after(cursor, Some(query_context), sizes.producers)
+    };
+    write_all_pages(source, read_page, writer, |nsqd, writer| {
         if let Some(target) = ScrapeTarget::new(&nsqd, port) {
-            comma(&mut first, page);
-            page.json(&target);
+            write_separator(&mut is_first, writer);
+            writer.write_json(&target);
         }
         Ok(())
     })?;
-    page.raw(b"]");
+    writer.write_raw(b"]");
     Ok(())
 }
 
 /// GET /pinned. With a `set`, lists only the names that the set declares.
-pub(super) fn pinned(
-    source: &impl Source,
-    sizes: Sizes,
+pub(super) fn write_pinned(
+    source: &impl RegistrySource,
+    sizes: PageSizes,
     set: Option<&str>,
-    page: &mut impl Page,
-) -> Result<(), NotBuilt> {
-    page.raw(b"{\"pinned\":[");
-    let (mut first, mut behind) = (true, None);
+    writer: &mut impl BodyWriter,
+) -> Result<(), BuildError> {
+    writer.write_raw(b"{\"pinned\":[");
+    let (mut is_first, mut cursor) = (true, None);
     loop {
-        let pins = source.read(|db| db.pinned_after(behind.as_ref(), sizes.names));
+        let pins = source.read(|db| db.pinned_after(cursor.as_ref(), sizes.names));
         let is_last = pins.len() < sizes.names;
-        behind = pins.last().map(|(pin, _)| pin.clone());
+        cursor = pins.last().map(|(pin, _)| pin.clone());
         let belongs = |pin: &Pin| set.is_none() || pin.set.as_deref() == set;
         for pin in pins.into_iter().filter(|(pin, _)| belongs(pin)) {
-            comma(&mut first, page);
-            page.json(&PinnedName::from(pin));
+            write_separator(&mut is_first, writer);
+            writer.write_json(&PinnedName::from(pin));
         }
-        page.done()?;
+        writer.end_page()?;
         if is_last {
             break;
         }
     }
-    page.raw(b"]}");
+    writer.write_raw(b"]}");
     Ok(())
 }
 
@@ -496,181 +523,186 @@ impl From<(Pin, bool)> for PinnedName {
 }
 
 /// GET /debug. Keys are sorted as strings: channels, clients, topics.
-fn debug(source: &impl Source, sizes: Sizes, page: &mut impl Page) -> Result<(), NotBuilt> {
+fn write_debug(
+    source: &impl RegistrySource,
+    sizes: PageSizes,
+    writer: &mut impl BodyWriter,
+) -> Result<(), BuildError> {
     let mut topics: Vec<Arc<str>> = Vec::new();
     loop {
         let last = topics.last().map(|name| &**name);
-        let some = source.read(|db| db.topics_after(last, sizes.names));
-        page.done()?;
-        if some.is_empty() {
+        let items = source.read(|db| db.topics_after(last, sizes.names));
+        writer.end_page()?;
+        if items.is_empty() {
             break;
         }
-        topics.extend(some);
+        topics.extend(items);
     }
-    topics.sort_unstable_by(|a, b| before_colon(a, b));
-    let mut first = true;
-    page.raw(b"{");
+    topics.sort_unstable_by(|a, b| cmp_with_trailing_colon(a, b));
+    let mut is_first = true;
+    writer.write_raw(b"{");
     for topic in &topics {
         let mut last: Option<Arc<str>> = None;
         loop {
-            let after =
+            let read_page =
                 |db: &RegistrationDb| db.channels_after(topic, last.as_deref(), sizes.names);
-            let Some(channels) = source.read(after).filter(|some| !some.is_empty()) else {
+            let Some(channels) = source.read(read_page).filter(|items| !items.is_empty()) else {
                 break;
             };
             for channel in &channels {
-                debug_entry(source, sizes, topic, Some(channel), &mut first, page)?;
+                write_debug_entry(source, sizes, topic, Some(channel), &mut is_first, writer)?;
             }
             last = channels.last().cloned();
         }
     }
-    clients(source, sizes, &mut first, page)?;
+    write_debug_clients(source, sizes, &mut is_first, writer)?;
     for topic in &topics {
-        debug_entry(source, sizes, topic, None, &mut first, page)?;
+        write_debug_entry(source, sizes, topic, None, &mut is_first, writer)?;
     }
-    page.raw(b"}");
+    writer.write_raw(b"}");
     Ok(())
 }
 
-fn clients(
-    source: &impl Source,
-    sizes: Sizes,
-    first: &mut bool,
-    page: &mut impl Page,
-) -> Result<(), NotBuilt> {
-    let mut none = true;
-    let after = |db: &RegistrationDb, behind| db.producers_after(behind, None, sizes.producers);
-    for_each(source, after, page, |copy, page| {
-        if none {
-            comma(first, page);
-            page.raw(b"\"client::\":[");
+fn write_debug_clients(
+    source: &impl RegistrySource,
+    sizes: PageSizes,
+    is_first: &mut bool,
+    writer: &mut impl BodyWriter,
+) -> Result<(), BuildError> {
+    let mut is_empty = true;
+    let read_page = |db: &RegistrationDb, cursor| db.producers_after(cursor, None, sizes.producers);
+    write_all_pages(source, read_page, writer, |copy, writer| {
+        if is_empty {
+            write_separator(is_first, writer);
+            writer.write_raw(b"\"client::\":[");
         }
-        comma(&mut none, page);
-        page.json(&DebugProducer::from((copy.view(), None)));
+        write_separator(&mut is_empty, writer);
+        writer.write_json(&DebugProducer::from((copy.view(), None)));
         Ok(())
     })?;
-    if !none {
-        page.raw(b"]");
+    if !is_empty {
+        writer.write_raw(b"]");
     }
     Ok(())
 }
 
-fn debug_entry(
-    source: &impl Source,
-    sizes: Sizes,
+fn write_debug_entry(
+    source: &impl RegistrySource,
+    sizes: PageSizes,
     topic: &str,
     channel: Option<&Arc<str>>,
-    first: &mut bool,
-    page: &mut impl Page,
-) -> Result<(), NotBuilt> {
+    is_first: &mut bool,
+    writer: &mut impl BodyWriter,
+) -> Result<(), BuildError> {
     let channel = channel.map(|channel| &**channel);
     let claims =
-        |db: &RegistrationDb, behind| db.claimants_after(topic, channel, behind, sizes.names);
-    let numbers = collect(source, claims, page)?.unwrap_or_default();
-    let mut none = true;
-    for some in numbers.chunks(sizes.producers) {
-        let copies = |db: &RegistrationDb| db.debug_copies(topic, channel, some);
+        |db: &RegistrationDb, cursor| db.claimants_after(topic, channel, cursor, sizes.names);
+    let numbers = collect_all_pages(source, claims, writer)?.unwrap_or_default();
+    let mut is_empty = true;
+    for items in numbers.chunks(sizes.producers) {
+        let copies = |db: &RegistrationDb| db.debug_copies(topic, channel, items);
         for (copy, tombstoned_at) in source.read(copies) {
-            if none {
+            if is_empty {
                 let category = if channel.is_some() {
                     "channel"
                 } else {
                     "topic"
                 };
                 let subkey = channel.unwrap_or_default();
-                comma(first, page);
-                page.json(&format!("{category}:{topic}:{subkey}"));
-                page.raw(b":[");
+                write_separator(is_first, writer);
+                writer.write_json(&format!("{category}:{topic}:{subkey}"));
+                writer.write_raw(b":[");
             }
-            comma(&mut none, page);
-            page.json(&DebugProducer::from((copy.view(), tombstoned_at)));
+            write_separator(&mut is_empty, writer);
+            writer.write_json(&DebugProducer::from((copy.view(), tombstoned_at)));
         }
-        page.done()?;
+        writer.end_page()?;
     }
-    if !none {
-        page.raw(b"]");
+    if !is_empty {
+        writer.write_raw(b"]");
     }
-    page.done()
+    writer.end_page()
 }
 
 /// Adds the topics that did not fit into the node's page. All topics are needed before the node is written, because its
 /// tombstones come before its topics.
-fn complete(
-    source: &impl Source,
-    sizes: Sizes,
-    lifetimes: Lifetimes,
+fn read_remaining_topics(
+    source: &impl RegistrySource,
+    sizes: PageSizes,
+    query_context: Lifetimes,
     node: &mut NodePage,
-    page: &mut impl Page,
-) -> Result<(), NotBuilt> {
+    writer: &mut impl BodyWriter,
+) -> Result<(), BuildError> {
     while node.more {
         let last = node.topics.last().map(|(name, _)| name.clone());
-        let (number, most) = (node.number, sizes.producers);
-        let next = source.read(|db| db.node_topics_after(number, last.as_deref(), lifetimes, most));
+        let (number, limit) = (node.number, sizes.producers);
+        let next =
+            source.read(|db| db.node_topics_after(number, last.as_deref(), query_context, limit));
         // The number may have been reassigned to another producer.
         let next = next.filter(|next| next.producer.id == node.producer.id);
         node.more = next.as_ref().is_some_and(|next| next.more);
         node.topics
             .extend(next.into_iter().flat_map(|next| next.topics));
-        page.done()?;
+        writer.end_page()?;
     }
     Ok(())
 }
 
-fn write_node(producer: &ProducerCopy, topics: &[(Arc<str>, bool)], page: &mut impl Page) {
-    page.json(&ListedNsqd {
+fn write_node(producer: &ProducerCopy, topics: &[(Arc<str>, bool)], writer: &mut impl BodyWriter) {
+    writer.write_json(&ListedNsqd {
         producer: Producer::from(producer.view()),
         tombstones: topics.iter().map(|(_, tombstoned)| *tombstoned).collect(),
         topics: topics.iter().map(|(name, _)| &**name).collect(),
     });
 }
 
-fn channels_of<'a, S: Source>(
+fn channel_page_reader<'a, S: RegistrySource>(
     source: &'a S,
-    sizes: Sizes,
+    sizes: PageSizes,
     topic: &'a str,
 ) -> impl Fn(Option<&str>) -> Option<Vec<Arc<str>>> + use<'a, S> {
     move |last: Option<&str>| source.read(|db| db.channels_after(topic, last, sizes.names))
 }
 
 /// Writes a sorted list of names, reading pages until one is empty, and merges the pending names into it.
-fn names(
-    after: impl Fn(Option<&str>) -> Option<Vec<Arc<str>>>,
+fn write_names(
+    read_page: impl Fn(Option<&str>) -> Option<Vec<Arc<str>>>,
     pending: &BTreeSet<Arc<str>>,
-    page: &mut impl Page,
-) -> Result<(), NotBuilt> {
-    page.raw(b"[");
-    let mut first = true;
+    writer: &mut impl BodyWriter,
+) -> Result<(), BuildError> {
+    writer.write_raw(b"[");
+    let mut is_first = true;
     let mut last: Option<Arc<str>> = None;
     let mut pending = pending.iter().peekable();
-    while let Some(some) = after(last.as_deref()).filter(|some| !some.is_empty()) {
-        for name in &some {
+    while let Some(items) = read_page(last.as_deref()).filter(|items| !items.is_empty()) {
+        for name in &items {
             while let Some(earlier) = pending.next_if(|pending| *pending < name) {
-                comma(&mut first, page);
-                page.json(&**earlier);
+                write_separator(&mut is_first, writer);
+                writer.write_json(&**earlier);
             }
             pending.next_if_eq(&name);
-            comma(&mut first, page);
-            page.json(&**name);
+            write_separator(&mut is_first, writer);
+            writer.write_json(&**name);
         }
-        last = some.last().cloned();
-        page.done()?;
+        last = items.last().cloned();
+        writer.end_page()?;
     }
     for name in pending {
-        comma(&mut first, page);
-        page.json(&**name);
+        write_separator(&mut is_first, writer);
+        writer.write_json(&**name);
     }
-    page.raw(b"]");
+    writer.write_raw(b"]");
     Ok(())
 }
 
-fn comma(first: &mut bool, page: &mut impl Page) {
-    if !std::mem::take(first) {
-        page.raw(b",");
+fn write_separator(is_first: &mut bool, writer: &mut impl BodyWriter) {
+    if !std::mem::take(is_first) {
+        writer.write_raw(b",");
     }
 }
 
 /// Compares names as if followed by a colon: `a-b:` comes before `a:`.
-fn before_colon(a: &str, b: &str) -> Ordering {
+fn cmp_with_trailing_colon(a: &str, b: &str) -> Ordering {
     let colon = std::iter::once(b':');
     a.bytes().chain(colon.clone()).cmp(b.bytes().chain(colon))
 }
@@ -713,7 +745,7 @@ impl<'a> From<ProducerView<'a>> for Producer<&'a str> {
 }
 
 /// Go's zero time in nanoseconds since the epoch, after overflow.
-const NEVER: i64 = -6_795_364_578_871_345_152;
+const GO_ZERO_TIME_NANOS: i64 = -6_795_364_578_871_345_152;
 
 impl<'a> From<(ProducerView<'a>, Option<u64>)> for DebugProducer<&'a str> {
     fn from((view, tombstoned_at): (ProducerView<'a>, Option<u64>)) -> Self {
@@ -727,7 +759,7 @@ impl<'a> From<(ProducerView<'a>, Option<u64>)> for DebugProducer<&'a str> {
             last_update: nanos(view.attached_at),
             tcp_port: view.id.tcp_port,
             tombstoned: tombstoned_at.is_some(),
-            tombstoned_at: tombstoned_at.map_or(NEVER, nanos),
+            tombstoned_at: tombstoned_at.map_or(GO_ZERO_TIME_NANOS, nanos),
             topology_region: &view.info.topology_region,
             topology_zone: &view.info.topology_zone,
             version: &view.info.version,
@@ -737,54 +769,54 @@ impl<'a> From<(ProducerView<'a>, Option<u64>)> for DebugProducer<&'a str> {
 
 /// GET /explain for all producers of a topic. Returns `None` if the topic is not listed. `since_last_ping` returns the
 /// time since a producer last sent a PING to this member.
-pub(in crate::http) fn explain(
-    source: &impl Source,
-    pending: &Pending,
+pub(in crate::http) fn write_explanation(
+    source: &impl RegistrySource,
+    pending: &PendingRegistrations,
     topic: &str,
-    lifetimes: Lifetimes,
-    heard: impl Fn(&ProducerId) -> Option<Duration>,
-    around: &Around,
-    page: &mut impl Page,
-) -> Result<Option<()>, NotBuilt> {
-    let sizes = Sizes::default();
-    let claims = |db: &RegistrationDb, behind| db.claimants_after(topic, None, behind, sizes.names);
-    let numbers = collect(source, claims, page)?;
+    query_context: Lifetimes,
+    since_last_ping: impl Fn(&ProducerId) -> Option<Duration>,
+    explain_context: &ExplainContext,
+    writer: &mut impl BodyWriter,
+) -> Result<Option<()>, BuildError> {
+    let sizes = PageSizes::default();
+    let claims = |db: &RegistrationDb, cursor| db.claimants_after(topic, None, cursor, sizes.names);
+    let numbers = collect_all_pages(source, claims, writer)?;
     if numbers.is_none() && pending.is_empty() {
         return Ok(None);
     }
     let explanation = source.read(|db| db.explain_topic(topic));
-    let keeping = explanation.keeping;
-    page.raw(b"{\"topic\":");
-    page.json(&ExplainedTopic::new(topic, explanation, around));
-    page.raw(b",\"producers\":[");
-    let (mut listed, mut registered, mut first) = (0, 0, true);
-    let mut write = |explained: ExplainedProducer, page: &mut _| {
+    let retention = explanation.keeping;
+    writer.write_raw(b"{\"topic\":");
+    writer.write_json(&ExplainedTopic::new(topic, explanation, explain_context));
+    writer.write_raw(b",\"producers\":[");
+    let (mut listed, mut registered, mut is_first) = (0, 0, true);
+    let mut write = |explained: ExplainedProducer, writer: &mut _| {
         listed += usize::from(explained.listed);
         registered += 1;
-        comma(&mut first, page);
-        Page::json(page, &explained);
+        write_separator(&mut is_first, writer);
+        BodyWriter::write_json(writer, &explained);
     };
-    for some in numbers.unwrap_or_default().chunks(sizes.producers) {
-        for explanation in source.read(|db| db.explain_claimants(topic, some, lifetimes)) {
+    for items in numbers.unwrap_or_default().chunks(sizes.producers) {
+        for explanation in source.read(|db| db.explain_claimants(topic, items, query_context)) {
             if !pending.nsqds.contains_key(&explanation.producer) {
-                let heard = heard(&explanation.producer);
+                let since_last_ping = since_last_ping(&explanation.producer);
                 write(
-                    ExplainedProducer::new(topic, explanation, heard, around),
-                    page,
+                    ExplainedProducer::new(topic, explanation, since_last_ping, explain_context),
+                    writer,
                 );
             }
         }
-        page.done()?;
+        writer.end_page()?;
     }
     for (id, nsqd) in &pending.nsqds {
         write(
-            ExplainedProducer::pending(topic, &nsqd.producer, heard(id), around),
-            page,
+            ExplainedProducer::pending(topic, &nsqd.producer, since_last_ping(id), explain_context),
+            writer,
         );
     }
-    page.raw(b"],\"summary\":");
-    page.json(&of_topic(topic, listed, registered, keeping));
-    page.raw(b"}");
+    writer.write_raw(b"],\"summary\":");
+    writer.write_json(&topic_summary(topic, listed, registered, retention));
+    writer.write_raw(b"}");
     Ok(Some(()))
 }
 

@@ -8,20 +8,20 @@ use axum::http::request::Parts;
 use raftlookupd_raft::storage::registry::db::Lifetimes;
 use raftlookupd_raft::{Registry, Watch};
 
-use crate::http::Context;
-use crate::http::answer::{Answer, StaleReason};
-use crate::http::arguments::Arguments;
+use crate::http::AppState;
+use crate::http::answer::{ApiResponse, StaleReason};
+use crate::http::arguments::QueryParams;
 use crate::http::cache::CacheQuery;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
-use crate::http::long_answers::{AnswerPool, BuiltBody, NotBuilt, Page, PooledPage};
-use crate::http::pages::{Listing, Sizes, Validity};
-use crate::metrics::Read;
-use crate::nsqd::keeper::Keeper;
-use crate::nsqd::owner::{Pending, PendingScan, Scope};
+use crate::http::long_answers::{BodyWriter, BuildError, BuiltBody, PoolKind, PooledWriter};
+use crate::http::pages::{Listing, PageSizes, Validity};
+use crate::metrics::ReadKind;
+use crate::nsqd::keeper::OwnerHandle;
+use crate::nsqd::owner::{PendingRegistrations, PendingScan, PendingScope};
 
 /// Longer than an election, and short enough to respond within a second.
-pub(super) const BARRIER: Duration = Duration::from_millis(900);
+pub(super) const BARRIER_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// The consistency that a client requests with the query parameter `consistency`.
 ///
@@ -38,8 +38,8 @@ pub(super) enum Consistency {
 }
 
 impl Consistency {
-    pub(super) fn of(arguments: &Arguments) -> Result<Consistency, HttpError> {
-        match arguments.get("consistency").as_deref() {
+    pub(super) fn from_params(params: &QueryParams) -> Result<Consistency, HttpError> {
+        match params.get("consistency").as_deref() {
             None => Ok(Consistency::Default),
             Some("linearizable") => Ok(Consistency::Linearizable),
             Some("stale") => Ok(Consistency::Stale),
@@ -55,9 +55,9 @@ impl<S: Sync> FromRequestParts<S> for Consistency {
         let Some(query) = parts.uri.query() else {
             return Ok(Consistency::Default);
         };
-        let arguments = Arguments::parse(query).ok();
-        arguments.map_or(Ok(Consistency::Default), |arguments| {
-            Consistency::of(&arguments)
+        let params = QueryParams::parse(query).ok();
+        params.map_or(Ok(Consistency::Default), |params| {
+            Consistency::from_params(&params)
         })
     }
 }
@@ -65,7 +65,7 @@ impl<S: Sync> FromRequestParts<S> for Consistency {
 /// The registry, with its staleness for one read.
 pub(super) struct RegistryRead {
     registry: Registry,
-    lifetimes: Lifetimes,
+    query_context: Lifetimes,
     consistency: Consistency,
     /// Set if the registry may miss changes from up to this long ago.
     staleness: Option<Duration>,
@@ -74,32 +74,34 @@ pub(super) struct RegistryRead {
 /// Waits up to `barrier_timeout` for a read barrier (ReadIndex; Raft thesis, 6.4), unless the client requests a stale
 /// read. A read that must be linearizable waits up to [`BARRIER_TIMEOUT`] instead.
 pub(super) async fn begin_read(
-    context: &Context,
+    state: &AppState,
     consistency: Consistency,
-    barrier: Duration,
+    barrier_timeout: Duration,
 ) -> Result<RegistryRead, HttpError> {
     let started = Instant::now();
-    let registry = context.registry().await?;
+    let registry = state.registry().await?;
     let waited = started.elapsed();
-    let stale = match consistency {
+    let is_stale = match consistency {
         Consistency::Stale => true,
         Consistency::Default => {
-            let confirmed = registry.barrier(barrier.saturating_sub(waited));
+            let confirmed = registry.barrier(barrier_timeout.saturating_sub(waited));
             confirmed.await.is_err()
         }
         Consistency::Linearizable => {
-            registry.barrier(BARRIER.saturating_sub(waited)).await?;
+            registry
+                .barrier(BARRIER_TIMEOUT.saturating_sub(waited))
+                .await?;
             false
         }
     };
-    context.metrics.read(match (stale, consistency) {
-        (false, _) => Read::Linearizable,
-        (true, Consistency::Stale) => Read::Stale,
-        (true, _) => Read::Degraded,
+    state.metrics.record_read(match (is_stale, consistency) {
+        (false, _) => ReadKind::Linearizable,
+        (true, Consistency::Stale) => ReadKind::Stale,
+        (true, _) => ReadKind::Degraded,
     });
     Ok(RegistryRead {
-        staleness: stale.then(|| registry.staleness()),
-        lifetimes: context.lifetimes(&registry),
+        staleness: is_stale.then(|| registry.staleness()),
+        query_context: state.query_context(&registry),
         consistency,
         registry,
     })
@@ -108,13 +110,13 @@ pub(super) async fn begin_read(
 impl RegistryRead {
     /// Serves a listing from the cache if possible. Otherwise a small response is written under one lock, and a large
     /// response page by page.
-    pub(super) async fn list(
+    pub(super) async fn serve_listing(
         &self,
-        context: &Context,
+        state: &AppState,
         client: &ClientSocket,
         listing: &Listing,
-    ) -> Answer {
-        let mut search = self.search_pending(context, || listing.scope());
+    ) -> ApiResponse {
+        let mut search = self.search_pending(state, || listing.pending_scope());
         // The result for one topic is small, and nsqds must not wait for the thread that builds large responses.
         while listing.topic().is_some() && search.step(&self.registry).is_none() {
             tokio::task::yield_now().await;
@@ -126,43 +128,50 @@ impl RegistryRead {
                 listing,
                 &self.registry,
                 pending,
-                self.lifetimes.now,
+                self.query_context.now,
             ));
-            let cached = context.cache.get(query).map(Ok);
-            if let Some(body) = cached.or_else(|| self.list_short(context, query, pending)) {
-                return self.marked(body.map(Answer::built), query.has_pending());
+            let cached = state.cache.get(query).map(Ok);
+            if let Some(body) = cached.or_else(|| self.build_small_listing(state, query, pending)) {
+                return self
+                    .mark_if_stale(body.map(ApiResponse::from_json_body), query.has_pending());
             }
         }
         let pool = listing
             .topic()
-            .map_or(AnswerPool::Registry, |_| AnswerPool::Topic);
+            .map_or(PoolKind::Registry, |_| PoolKind::Topic);
         let listing = listing.clone();
-        let long = self.build_long(
-            context,
+        let future = self.build_in_pool(
+            state,
             client,
             pool,
             search,
             query,
-            move |registry, pending, page, lifetimes| {
-                listing.write(registry, pending, Sizes::default(), lifetimes, page)
+            move |registry, pending, writer, query_context| {
+                listing.write(
+                    registry,
+                    pending,
+                    PageSizes::default(),
+                    query_context,
+                    writer,
+                )
             },
         );
         // Boxed, because this future would enlarge the future of every read, and slow down the small ones.
-        Box::pin(long).await
+        Box::pin(future).await
     }
 
     /// Returns `None` if the response is too large to be written under one lock.
-    fn list_short(
+    fn build_small_listing(
         &self,
-        context: &Context,
+        state: &AppState,
         query: &CacheQuery<'_>,
-        pending: &Pending,
+        pending: &PendingRegistrations,
     ) -> Option<Result<BuiltBody, HttpError>> {
         let listing = query.listing;
         let written = self.registry.read(|db| {
             listing
-                .is_short(db, pending)
-                .then(|| listing.at_once(db, pending, self.lifetimes))
+                .is_small(db, pending)
+                .then(|| listing.to_bytes(db, pending, self.query_context))
         })?;
         let Some((body, validity)) = written else {
             return Some(Err(HttpError::TopicNotFound));
@@ -170,77 +179,79 @@ impl RegistryRead {
         // Drop the spare capacity, which the cache would not count.
         let body = BuiltBody::from(vec![body.into_boxed_slice().into()]);
         if let Some(validity) = validity {
-            context.cache.keep_short(query, validity, &body);
+            state.cache.insert_small(query, validity, &body);
         }
         Some(Ok(body))
     }
 
     /// Builds a response on the thread of a pool. If there is a `query`, the response is shared with other requests
     /// through the cache.
-    async fn build_long(
+    async fn build_in_pool(
         &self,
-        context: &Context,
+        state: &AppState,
         client: &ClientSocket,
-        pool: AnswerPool,
+        pool: PoolKind,
         search: PendingSearch,
         query: Option<CacheQuery<'_>>,
         build: impl FnOnce(
             &Registry,
-            &mut Pending,
-            &mut PooledPage,
+            &mut PendingRegistrations,
+            &mut PooledWriter,
             Lifetimes,
         ) -> Result<Option<Validity>, HttpError>
         + Send
         + 'static,
-    ) -> Answer {
-        let (registry, lifetimes) = (self.registry.clone(), self.lifetimes);
-        let build = move |page: &mut PooledPage| {
-            let mut pending = search.finish(&registry, page)?;
-            let validity = build(&registry, &mut pending, page, lifetimes)?;
+    ) -> ApiResponse {
+        let (registry, query_context) = (self.registry.clone(), self.query_context);
+        let build = move |writer: &mut PooledWriter| {
+            let mut pending = search.finish(&registry, writer)?;
+            let validity = build(&registry, &mut pending, writer, query_context)?;
             Ok::<_, HttpError>((validity, !pending.is_empty()))
         };
         let built = async {
-            let turn = context.long_answers.turn(pool, client).await?;
+            let permit = state.response_pools.acquire(pool, client).await?;
             if let Some(query) = &query
-                && let Some(body) = context.cache.get(query)
+                && let Some(body) = state.cache.get(query)
             {
                 return Ok((body, query.has_pending()));
             }
-            let ((validity, has_pending), body) = turn.build(build).await?;
+            let ((validity, has_pending), body) = permit.build(build).await?;
             // Insert before the permit is released, so that the next request finds the response.
             if let Some((query, validity)) = query.as_ref().zip(validity) {
-                context.cache.keep_long(query, validity, &body);
+                state.cache.insert_large(query, validity, &body);
             }
             Ok((body, has_pending))
         };
         match built.await {
-            Ok((body, has_pending)) => self.marked(Ok(Answer::built(body)), has_pending),
-            Err(error) => self.marked(Err(error), false),
+            Ok((body, has_pending)) => {
+                self.mark_if_stale(Ok(ApiResponse::from_json_body(body)), has_pending)
+            }
+            Err(error) => self.mark_if_stale(Err(error), false),
         }
     }
 
     /// Starts the search for the pending registrations in a scope.
     fn search_pending(
         &self,
-        context: &Context,
-        scope: impl FnOnce() -> Option<Scope>,
+        state: &AppState,
+        scope: impl FnOnce() -> Option<PendingScope>,
     ) -> PendingSearch {
-        let is_needed = context.keeper.may_have_pending() && self.includes_pending();
+        let is_needed = state.owner.may_have_pending() && self.includes_pending();
         match is_needed.then(scope).flatten() {
             Some(scope) => {
-                let scan = PendingScan::new(scope, self.lifetimes);
-                PendingSearch::Running(Box::new((context.keeper.clone(), scan)))
+                let scan = PendingScan::new(scope, self.query_context);
+                PendingSearch::Running(Box::new((state.owner.clone(), scan)))
             }
-            None => PendingSearch::Done(Pending::default()),
+            None => PendingSearch::Done(PendingRegistrations::default()),
         }
     }
 
     /// Builds a small response from several reads of the registry.
-    pub(super) fn reads(
+    pub(super) fn respond_small(
         &self,
-        query: impl FnOnce(&Registry, Lifetimes) -> Result<Answer, HttpError>,
-    ) -> Answer {
-        self.marked(query(&self.registry, self.lifetimes), false)
+        query: impl FnOnce(&Registry, Lifetimes) -> Result<ApiResponse, HttpError>,
+    ) -> ApiResponse {
+        self.mark_if_stale(query(&self.registry, self.query_context), false)
     }
 
     /// Whether the response may contain pending registrations. A linearizable read shows committed state only.
@@ -259,104 +270,120 @@ impl RegistryRead {
     }
 
     /// Returns a read of the registry's current state that relies on the barrier of this read.
-    pub(super) fn again(&self, context: &Context) -> RegistryRead {
+    pub(super) fn without_new_barrier(&self, state: &AppState) -> RegistryRead {
         RegistryRead {
             registry: self.registry.clone(),
-            lifetimes: context.lifetimes(&self.registry),
+            query_context: state.query_context(&self.registry),
             consistency: self.consistency,
             staleness: self.staleness.map(|_| self.registry.staleness()),
         }
     }
 
     /// Repeats this read with a new barrier.
-    pub(super) async fn renewed(&self, context: &Context) -> Result<RegistryRead, HttpError> {
-        begin_read(context, self.consistency, BARRIER).await
+    pub(super) async fn with_new_barrier(
+        &self,
+        state: &AppState,
+    ) -> Result<RegistryRead, HttpError> {
+        begin_read(state, self.consistency, BARRIER_TIMEOUT).await
     }
 
     /// How long the topic's producers stay the same without an event; `None` if indefinitely.
-    pub(super) fn until_expiry(&self, topic: &str) -> Option<Duration> {
-        let lifetimes = self.lifetimes;
-        let at = self.registry.read(|db| db.next_expiry(topic, lifetimes))?;
-        Some(Duration::from_millis(at.saturating_sub(lifetimes.now)))
+    pub(super) fn time_until_expiry(&self, topic: &str) -> Option<Duration> {
+        let query_context = self.query_context;
+        let expires_at = self
+            .registry
+            .read(|db| db.next_expiry(topic, query_context))?;
+        Some(Duration::from_millis(
+            expires_at.saturating_sub(query_context.now),
+        ))
     }
 
     /// Whether this member's staleness is within the limit, or the client accepts stale responses anyway.
-    pub(super) fn is_current(&self, within: Duration) -> bool {
-        self.is_stale() || self.registry.staleness() <= within
+    pub(super) fn is_current(&self, max_staleness: Duration) -> bool {
+        self.is_stale() || self.registry.staleness() <= max_staleness
     }
 
     /// Builds a large response from many short reads of the registry, with committed state only.
-    pub(super) async fn long(
+    pub(super) async fn respond_large(
         self,
-        context: &Context,
+        state: &AppState,
         client: &ClientSocket,
-        pool: AnswerPool,
-        build: impl FnOnce(&Registry, &mut PooledPage, Lifetimes) -> Result<(), HttpError>
+        pool: PoolKind,
+        build: impl FnOnce(&Registry, &mut PooledWriter, Lifetimes) -> Result<(), HttpError>
         + Send
         + 'static,
-    ) -> Answer {
-        self.long_with_pending(
-            context,
+    ) -> ApiResponse {
+        self.respond_large_with_pending(
+            state,
             client,
             pool,
             None,
-            move |registry, _, page, lifetimes| build(registry, page, lifetimes),
+            move |registry, _, writer, query_context| build(registry, writer, query_context),
         )
         .await
     }
 
     /// Builds a large response that includes the pending registrations in a scope. `build` must remove those
     /// registrations that it does not put into the response.
-    pub(super) async fn long_with_pending(
+    pub(super) async fn respond_large_with_pending(
         self,
-        context: &Context,
+        state: &AppState,
         client: &ClientSocket,
-        pool: AnswerPool,
-        scope: Option<Scope>,
-        build: impl FnOnce(&Registry, &mut Pending, &mut PooledPage, Lifetimes) -> Result<(), HttpError>
+        pool: PoolKind,
+        scope: Option<PendingScope>,
+        build: impl FnOnce(
+            &Registry,
+            &mut PendingRegistrations,
+            &mut PooledWriter,
+            Lifetimes,
+        ) -> Result<(), HttpError>
         + Send
         + 'static,
-    ) -> Answer {
-        let search = self.search_pending(context, || scope);
-        let long = self.build_long(
-            context,
+    ) -> ApiResponse {
+        let search = self.search_pending(state, || scope);
+        let future = self.build_in_pool(
+            state,
             client,
             pool,
             search,
             None,
-            move |registry, pending, page, lifetimes| {
-                build(registry, pending, page, lifetimes).map(|()| None)
+            move |registry, pending, writer, query_context| {
+                build(registry, pending, writer, query_context).map(|()| None)
             },
         );
-        long.await
+        future.await
     }
 
     /// Marks the response if it is stale or has pending registrations. Error responses can be stale as well.
-    pub(super) fn marked(&self, answer: Result<Answer, HttpError>, has_pending: bool) -> Answer {
-        let answer = answer.unwrap_or_else(Answer::from);
+    pub(super) fn mark_if_stale(
+        &self,
+        response: Result<ApiResponse, HttpError>,
+        has_pending: bool,
+    ) -> ApiResponse {
+        let response = response.unwrap_or_else(ApiResponse::from);
         match (self.staleness, self.consistency) {
             (Some(staleness), Consistency::Stale) => {
-                answer.stale(StaleReason::Requested, staleness)
+                response.mark_stale(StaleReason::Requested, staleness)
             }
-            (Some(staleness), _) => answer.stale(StaleReason::NoQuorum, staleness),
-            (None, _) if has_pending => answer.stale(StaleReason::Pending, Duration::ZERO),
-            (None, _) => answer,
+            (Some(staleness), _) => response.mark_stale(StaleReason::NoQuorum, staleness),
+            (None, _) if has_pending => response.mark_stale(StaleReason::Pending, Duration::ZERO),
+            (None, _) => response,
         }
     }
 }
 
 /// The search for the pending registrations of one response.
 enum PendingSearch {
-    Running(Box<(Keeper, PendingScan)>),
-    Done(Pending),
+    Running(Box<(OwnerHandle, PendingScan)>),
+    Done(PendingRegistrations),
 }
 
 impl PendingSearch {
     /// Does one step, which is enough unless many nsqds or names are overdue. Returns the result once it is complete.
-    fn step(&mut self, registry: &Registry) -> Option<&Pending> {
+    fn step(&mut self, registry: &Registry) -> Option<&PendingRegistrations> {
         if let PendingSearch::Running(running) = self {
-            let (keeper, scan) = &mut **running;
-            *self = PendingSearch::Done(keeper.scan_pending(scan, registry)?);
+            let (owner, scan) = &mut **running;
+            *self = PendingSearch::Done(owner.scan_pending(scan, registry)?);
         }
         match self {
             PendingSearch::Running(_) => None,
@@ -365,13 +392,17 @@ impl PendingSearch {
     }
 
     /// Runs the remaining steps, on the thread that builds a large response.
-    fn finish(mut self, registry: &Registry, page: &mut PooledPage) -> Result<Pending, NotBuilt> {
+    fn finish(
+        mut self,
+        registry: &Registry,
+        writer: &mut PooledWriter,
+    ) -> Result<PendingRegistrations, BuildError> {
         loop {
             self.step(registry);
             if let PendingSearch::Done(pending) = self {
                 return Ok(pending);
             }
-            page.done()?;
+            writer.end_page()?;
         }
     }
 }

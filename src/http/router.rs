@@ -19,9 +19,9 @@ use axum::routing::{self, MethodRouter};
 use tower::ServiceExt;
 
 use crate::access::{AuthFile, Grant, Scope};
-use crate::http::Shared;
-use crate::http::answer::Answer;
-use crate::http::arguments::{Arguments, unescape_path};
+use crate::http::SharedState;
+use crate::http::answer::ApiResponse;
+use crate::http::arguments::{QueryParams, unescape_path};
 use crate::http::audit::Requester;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
@@ -30,15 +30,15 @@ use crate::http::handlers::{
 };
 
 /// Values of `Allow`.
-const GET: &str = "GET, OPTIONS";
-const POST: &str = "OPTIONS, POST";
-const GET_PUT: &str = "GET, OPTIONS, PUT";
+const ALLOW_GET: &str = "GET, OPTIONS";
+const ALLOW_POST: &str = "OPTIONS, POST";
+const ALLOW_GET_PUT: &str = "GET, OPTIONS, PUT";
 /// For `*`, which stands for the whole server.
-const ALL: &str = "GET, OPTIONS, POST";
+const ALLOW_ALL: &str = "GET, OPTIONS, POST";
 
 /// The scope that a request requires if tokens are configured. Probes require none, nor does the web UI, which prompts
 /// for a token.
-const OPEN: Option<Scope> = None;
+const PUBLIC: Option<Scope> = None;
 const READ: Option<Scope> = Some(Scope::Read);
 const NSQD: Option<Scope> = Some(Scope::Nsqd);
 const WRITE: Option<Scope> = Some(Scope::Write);
@@ -47,32 +47,32 @@ const DEBUG: Option<Scope> = Some(Scope::Debug);
 
 /// The allowed methods of each path.
 #[derive(Debug, Default)]
-pub(super) struct Paths(BTreeMap<&'static str, &'static str>);
+pub(super) struct AllowedMethods(BTreeMap<&'static str, &'static str>);
 
 /// The routes, with the allowed methods of each path.
 #[derive(Default)]
-struct Routes {
-    router: Router<Shared>,
-    paths: Paths,
+struct RouterBuilder {
+    router: Router<SharedState>,
+    paths: AllowedMethods,
     /// The tokens, if there are any.
     auth: Option<Arc<AuthFile>>,
 }
 
 /// All endpoints of a member, and their paths.
-pub(super) fn router(context: Shared) -> (Router, Arc<Paths>) {
-    let routes = Routes::new(context.auth.clone())
-        .get("/ping", OPEN, status::ping)
+pub(super) fn router(state: SharedState) -> (Router, Arc<AllowedMethods>) {
+    let routes = RouterBuilder::new(state.auth.clone())
+        .get("/ping", PUBLIC, status::ping)
         .get("/info", READ, status::info)
         .get("/lookup", READ, lists::lookup)
         .get("/topics", READ, lists::topics)
         .get("/channels", NSQD, lists::channels)
         .get("/nodes", READ, lists::nodes)
         .get("/debug", READ, lists::debug)
-        .change("/topic/create", changes::create_topic)
-        .change("/topic/delete", changes::delete_topic)
-        .change("/channel/create", changes::create_channel)
-        .change("/channel/delete", changes::delete_channel)
-        .change("/topic/tombstone", changes::tombstone)
+        .post_event("/topic/create", changes::create_topic)
+        .post_event("/topic/delete", changes::delete_topic)
+        .post_event("/channel/create", changes::create_channel)
+        .post_event("/channel/delete", changes::delete_channel)
+        .post_event("/topic/tombstone", changes::tombstone)
         .get("/debug/pprof", DEBUG, pprof::index)
         .get("/debug/pprof/cmdline", DEBUG, pprof::cmdline)
         .get("/debug/pprof/profile", DEBUG, pprof::profile)
@@ -85,23 +85,23 @@ pub(super) fn router(context: Shared) -> (Router, Arc<Paths>) {
         .get("/nsqds", READ, lists::nsqds)
         .get("/prometheus/targets", READ, lists::scrape_targets)
         .get("/pinned", READ, lists::pinned)
-        .change("/declare", changes::declare::<true>)
-        .change("/withdraw", changes::declare::<false>)
-        .change("/topic/pin", changes::pin_topic::<true>)
-        .change("/topic/unpin", changes::pin_topic::<false>)
-        .change("/channel/pin", changes::pin_channel::<true>)
-        .change("/channel/unpin", changes::pin_channel::<false>)
-        .get("/openapi.json", OPEN, status::openapi)
-        .get("/livez", OPEN, health::alive)
-        .get("/readyz", OPEN, health::ready)
-        .get("/cluster/health", READ, health::cluster)
+        .post_event("/declare", changes::declare::<true>)
+        .post_event("/withdraw", changes::declare::<false>)
+        .post_event("/topic/pin", changes::pin_topic::<true>)
+        .post_event("/topic/unpin", changes::pin_topic::<false>)
+        .post_event("/channel/pin", changes::pin_channel::<true>)
+        .post_event("/channel/unpin", changes::pin_channel::<false>)
+        .get("/openapi.json", PUBLIC, status::openapi)
+        .get("/livez", PUBLIC, health::livez)
+        .get("/readyz", PUBLIC, health::readyz)
+        .get("/cluster/health", READ, health::cluster_health)
         .get("/cluster/status", READ, status::cluster_status)
         .get("/cluster/members", READ, cluster::members)
         .get("/cluster/backup", CLUSTER, backup::backup)
-        .change_members("/cluster/add", cluster::add)
-        .change_members("/cluster/remove", cluster::remove)
-        .change_members("/cluster/move", cluster::relocate)
-        .change_members("/cluster/transfer-leader", cluster::transfer_leader)
+        .post_membership_change("/cluster/add", cluster::add)
+        .post_membership_change("/cluster/remove", cluster::remove)
+        .post_membership_change("/cluster/move", cluster::move_member)
+        .post_membership_change("/cluster/transfer-leader", cluster::transfer_leader)
         .get("/metrics", READ, metrics::metrics)
         .get_put(
             "/config/log_level",
@@ -109,75 +109,75 @@ pub(super) fn router(context: Shared) -> (Router, Arc<Paths>) {
             log_level::log_level,
             log_level::set_log_level,
         );
-    let routes = ui::paths().fold(routes, |routes, path| routes.get(path, OPEN, ui::file));
-    let Routes { router, paths, .. } = routes;
-    let (router, paths) = (router.with_state(context), Arc::new(paths));
+    let routes = ui::paths().fold(routes, |routes, path| routes.get(path, PUBLIC, ui::asset));
+    let RouterBuilder { router, paths, .. } = routes;
+    let (router, paths) = (router.with_state(state), Arc::new(paths));
     let (endpoints, known) = (router.clone(), paths.clone());
-    let router = router.fallback(move |request: Request| elsewhere(endpoints, known, request));
+    let router = router.fallback(move |request: Request| fallback(endpoints, known, request));
     (router, paths)
 }
 
-impl Routes {
+impl RouterBuilder {
     fn new(auth: Option<Arc<AuthFile>>) -> Self {
-        Routes {
+        RouterBuilder {
             auth,
-            ..Routes::default()
+            ..RouterBuilder::default()
         }
     }
 
     fn get<H, T>(self, path: &'static str, scope: Option<Scope>, handler: H) -> Self
     where
-        H: Handler<T, Shared>,
+        H: Handler<T, SharedState>,
         T: 'static,
     {
-        self.route(path, GET, scope, routing::get(handler))
+        self.route(path, ALLOW_GET, scope, routing::get(handler))
     }
 
     fn post<H, T>(self, path: &'static str, scope: Option<Scope>, handler: H) -> Self
     where
-        H: Handler<T, Shared>,
+        H: Handler<T, SharedState>,
         T: 'static,
     {
-        let methods = routing::post(handler).layer(middleware::from_fn(finish));
-        self.route(path, POST, scope, methods)
+        let methods = routing::post(handler).layer(middleware::from_fn(run_to_completion));
+        self.route(path, ALLOW_POST, scope, methods)
     }
 
     /// Adds a route that changes the registry. `parse` turns the query into an event.
-    fn change(
+    fn post_event(
         self,
         path: &'static str,
-        requested: fn(&Arguments) -> changes::RequestedEvent,
+        parse: fn(&QueryParams) -> changes::RequestedEvent,
     ) -> Self {
-        let change = async move |State(context): State<Shared>,
+        let change = async move |State(state): State<SharedState>,
                                  requester: Requester,
-                                 arguments: Arguments| {
-            changes::change(&context, &requester, requested(&arguments)).await
+                                 query: QueryParams| {
+            changes::submit_event(&state, &requester, parse(&query)).await
         };
         self.post(path, WRITE, change)
     }
 
     /// Adds a route that changes the membership.
-    fn change_members(
+    fn post_membership_change(
         self,
         path: &'static str,
-        requested: fn(&Arguments) -> cluster::RequestedChange,
+        parse: fn(&QueryParams) -> cluster::RequestedChange,
     ) -> Self {
-        let change = async move |State(context): State<Shared>,
+        let change = async move |State(state): State<SharedState>,
                                  requester: Requester,
-                                 arguments: Arguments| {
-            cluster::change(&context, &requester, requested(&arguments)?).await
+                                 query: QueryParams| {
+            cluster::change_membership(&state, &requester, parse(&query)?).await
         };
         self.post(path, CLUSTER, change)
     }
 
     fn get_put<G, P, T, U>(self, path: &'static str, scope: Option<Scope>, get: G, put: P) -> Self
     where
-        G: Handler<T, Shared>,
-        P: Handler<U, Shared>,
+        G: Handler<T, SharedState>,
+        P: Handler<U, SharedState>,
         T: 'static,
         U: 'static,
     {
-        self.route(path, GET_PUT, scope, routing::get(get).put(put))
+        self.route(path, ALLOW_GET_PUT, scope, routing::get(get).put(put))
     }
 
     fn route(
@@ -185,21 +185,23 @@ impl Routes {
         path: &'static str,
         allow: &'static str,
         scope: Option<Scope>,
-        mut methods: MethodRouter<Shared>,
+        mut methods: MethodRouter<SharedState>,
     ) -> Self {
-        if allow != GET {
-            methods = methods.layer(middleware::from_fn(cross_origin::refuse_changes));
+        if allow != ALLOW_GET {
+            methods = methods.layer(middleware::from_fn(
+                cross_origin::reject_cross_origin_writes,
+            ));
         }
         // Without tokens, requests skip this layer.
         if let (Some(auth), Some(scope)) = (&self.auth, scope) {
-            let needed = Needed(auth.clone(), scope);
-            methods = methods.layer(middleware::from_fn_with_state(needed, authorize));
+            let required = RequiredScope(auth.clone(), scope);
+            methods = methods.layer(middleware::from_fn_with_state(required, authorize));
         }
         let refused = move || ready(HttpError::MethodNotAllowed(allow));
         // axum would run GET's handler for HEAD, which nsqlookupd rejects.
         let methods = methods
             .head(refused)
-            .options(move || ready(Answer::options(allow)))
+            .options(move || ready(ApiResponse::options(allow)))
             .fallback(refused);
         self.router = self.router.route(path, methods);
         self.paths.0.insert(path, allow);
@@ -208,18 +210,18 @@ impl Routes {
 }
 
 /// Finishes a change even if its connection ends, so that it is logged and not left half done.
-async fn finish(request: Request, next: Next) -> Result<Response, HttpError> {
+async fn run_to_completion(request: Request, next: Next) -> Result<Response, HttpError> {
     let finished = tokio::spawn(next.run(request)).await;
     finished.map_err(|_| HttpError::Internal)
 }
 
 /// The scope that an endpoint needs.
 #[derive(Clone)]
-struct Needed(Arc<AuthFile>, Scope);
+struct RequiredScope(Arc<AuthFile>, Scope);
 
 /// Passes a request on if its token allows it.
 async fn authorize(
-    State(Needed(auth, scope)): State<Needed>,
+    State(RequiredScope(auth, scope)): State<RequiredScope>,
     mut request: Request,
     next: Next,
 ) -> Result<Response, HttpError> {
@@ -241,9 +243,9 @@ async fn authorize(
     Ok(next.run(request).await)
 }
 
-impl Paths {
+impl AllowedMethods {
     /// Returns all paths.
-    pub(super) fn names(&self) -> impl Iterator<Item = &'static str> {
+    pub(super) fn paths(&self) -> impl Iterator<Item = &'static str> {
         self.0.keys().copied()
     }
 
@@ -259,33 +261,33 @@ impl Paths {
 
 /// Handles a request whose path does not match an endpoint literally. Escapes are decoded; a trailing slash, `//`, `..`
 /// and upper case lead to a redirect.
-async fn elsewhere(
+async fn fallback(
     endpoints: Router,
-    paths: Arc<Paths>,
+    paths: Arc<AllowedMethods>,
     mut request: Request,
 ) -> Result<Response, HttpError> {
     let (method, uri) = (request.method(), request.uri());
     if uri.path() == "*" {
         return match *method {
-            Method::OPTIONS => Ok(Answer::options("").into_response()),
-            _ => Err(HttpError::MethodNotAllowed(ALL)),
+            Method::OPTIONS => Ok(ApiResponse::options("").into_response()),
+            _ => Err(HttpError::MethodNotAllowed(ALLOW_ALL)),
         };
     }
     let path = unescape_path(uri.path())?;
     if paths.0.contains_key(&*path) {
-        *request.uri_mut() = at(&path, uri.query())?;
+        *request.uri_mut() = build_uri(&path, uri.query())?;
         let Ok(response) = endpoints.oneshot(request).await;
         return Ok(response);
     }
-    let cleaned = clean(&path);
+    let cleaned = normalize_path(&path);
     if !paths.allows(method, &cleaned) {
         return Err(HttpError::NotFound);
     }
-    let location = at(&cleaned, uri.query())?;
-    Ok(Answer::redirect(method, &location.to_string()).into_response())
+    let location = build_uri(&cleaned, uri.query())?;
+    Ok(ApiResponse::redirect(method, &location.to_string()).into_response())
 }
 
-fn at(path: &str, query: Option<&str>) -> Result<Uri, HttpError> {
+fn build_uri(path: &str, query: Option<&str>) -> Result<Uri, HttpError> {
     let target = match query {
         Some(query) => PathAndQuery::try_from(format!("{path}?{query}")),
         None => PathAndQuery::try_from(path),
@@ -294,7 +296,7 @@ fn at(path: &str, query: Option<&str>) -> Result<Uri, HttpError> {
 }
 
 /// The path without empty, `.` and `..` segments, in lower case.
-fn clean(path: &str) -> String {
+fn normalize_path(path: &str) -> String {
     let mut segments: Vec<String> = Vec::new();
     for segment in path.split('/') {
         match segment {

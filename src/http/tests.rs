@@ -15,14 +15,14 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 
 use super::*;
-use crate::accept::Slots;
+use crate::accept::ConnectionLimiter;
 use crate::access::{AccessRules, AuthFile};
-use crate::http::cache::AnswerCache;
-use crate::http::long_answers::LongAnswers;
+use crate::http::cache::ResponseCache;
+use crate::http::long_answers::ResponsePools;
 use crate::logging::{LogLevel, LogSettings};
 use crate::metrics::Metrics;
-use crate::nsqd::keeper::Keeper;
-use crate::nsqd::owner::Settings;
+use crate::nsqd::keeper::OwnerHandle;
+use crate::nsqd::owner::OwnerSettings;
 
 /// A member that never loads, and a client.
 pub(super) struct TestMember {
@@ -34,10 +34,10 @@ pub(super) struct TestMember {
 
 impl TestMember {
     pub(super) async fn new() -> TestMember {
-        TestMember::with(None).await
+        TestMember::with_auth(None).await
     }
 
-    async fn with(auth: Option<Arc<AuthFile>>) -> TestMember {
+    async fn with_auth(auth: Option<Arc<AuthFile>>) -> TestMember {
         let quiet = LogSettings {
             level: LogLevel::Fatal,
             ..LogSettings::default()
@@ -46,26 +46,30 @@ impl TestMember {
         let (loaded, registry) = watch::channel(None);
         let metrics = Arc::new(Metrics::new());
         let timeout = Duration::from_secs(300);
-        let context = Context {
+        let context = AppState {
             announced_address: "here:4161".into(),
             inactive_producer_timeout: timeout,
             tombstone_lifetime: Duration::from_secs(45),
-            tcp_slots: Slots::new("TCP", 1),
-            http_slots: Slots::new("HTTP", 1),
-            watch_slots: Slots::new("watchers", 1),
-            request_limit: None,
+            tcp_limiter: ConnectionLimiter::new("TCP", 1),
+            http_limiter: ConnectionLimiter::new("HTTP", 1),
+            watch_limiter: ConnectionLimiter::new("watchers", 1),
+            request_limiter: None,
             auth,
             log,
             metrics: metrics.clone(),
-            long_answers: LongAnswers::default(),
-            change_deadline: Duration::from_secs(2),
-            cache: AnswerCache::default(),
-            backups: Arc::new(Semaphore::new(1)),
-            keeper: Keeper::new(Settings::with_timeout(timeout), registry.clone(), metrics),
+            response_pools: ResponsePools::default(),
+            write_timeout: Duration::from_secs(2),
+            cache: ResponseCache::default(),
+            backup_permits: Arc::new(Semaphore::new(1)),
+            owner: OwnerHandle::new(
+                OwnerSettings::with_timeout(timeout),
+                registry.clone(),
+                metrics,
+            ),
             registry,
             startup: Startup::default(),
         };
-        let (client, server, peer) = ClientSocket::connected().await;
+        let (client, server, peer) = ClientSocket::connected_pair().await;
         TestMember {
             interface: HttpInterface::new(Arc::new(context)),
             client,
@@ -76,8 +80,8 @@ impl TestMember {
 
     /// The paths of its router.
     fn paths(&self) -> Vec<&'static str> {
-        let (_, paths) = router::router(self.interface.context.clone());
-        paths.names().collect()
+        let (_, paths) = router::router(self.interface.state.clone());
+        paths.paths().collect()
     }
 
     /// The method and path of each route, as the responses to OPTIONS list them.
@@ -95,16 +99,19 @@ impl TestMember {
         routes
     }
 
-    pub(super) async fn request(&self, method: &str, target: &str, body: Body) -> Reply {
+    pub(super) async fn request(&self, method: &str, target: &str, body: Body) -> TestResponse {
         let request = Request::builder().method(method).uri(target);
         self.send(request.body(body).unwrap()).await
     }
 
-    async fn send(&self, request: Request<Body>) -> Reply {
-        let answer = self.interface.clone().answer(request, self.client.clone());
-        let (head, body) = answer.await.into_parts();
+    async fn send(&self, request: Request<Body>) -> TestResponse {
+        let response = self
+            .interface
+            .clone()
+            .handle_request(request, self.client.clone());
+        let (head, body) = response.await.into_parts();
         let body = body.collect().await.unwrap().to_bytes();
-        Reply {
+        TestResponse {
             status: head.status.as_u16(),
             headers: head.headers,
             body: String::from_utf8(body.into()).unwrap(),
@@ -112,13 +119,13 @@ impl TestMember {
     }
 }
 
-pub(super) struct Reply {
+pub(super) struct TestResponse {
     pub(super) status: u16,
     headers: HeaderMap,
     pub(super) body: String,
 }
 
-impl Reply {
+impl TestResponse {
     pub(super) fn header(&self, name: &str) -> &str {
         let value = self.headers.get(name);
         value.map_or("", |value| std::str::from_utf8(value.as_bytes()).unwrap())
@@ -140,20 +147,20 @@ async fn each_path_has_its_methods() {
         for method in [
             "GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "TRACE", "OPTIONS", "CONNECT", "X",
         ] {
-            let reply = member.request(method, path, Body::empty());
+            let response = member.request(method, path, Body::empty());
             if method == "OPTIONS" {
-                let reply = reply.await;
-                assert_eq!((reply.status, &*reply.body), (200, ""), "{path}");
-                assert_eq!(reply.header("allow"), allow, "{path}");
+                let response = response.await;
+                assert_eq!((response.status, &*response.body), (200, ""), "{path}");
+                assert_eq!(response.header("allow"), allow, "{path}");
             } else if !allow.contains(method) {
-                let reply = reply.await;
-                assert_eq!(reply.status, 405, "{method} {path}");
-                assert_eq!(reply.header("allow"), allow, "{method} {path}");
+                let response = response.await;
+                assert_eq!(response.status, 405, "{method} {path}");
+                assert_eq!(response.header("allow"), allow, "{method} {path}");
                 let body = match method {
                     "HEAD" => "",
                     _ => r#"{"message":"METHOD_NOT_ALLOWED"}"#,
                 };
-                assert_eq!(reply.body, body, "{method} {path}");
+                assert_eq!(response.body, body, "{method} {path}");
             }
         }
     }
@@ -174,21 +181,21 @@ async fn probes_do_not_wait() {
         ("/readyz?sync", 503),
         ("/cluster/health", 503),
     ] {
-        let reply = member.request("GET", probe, Body::empty()).await;
-        assert_eq!(reply.status, status, "{probe}");
+        let response = member.request("GET", probe, Body::empty()).await;
+        assert_eq!(response.status, status, "{probe}");
     }
     // Virtual time advances only when all tasks wait.
     assert_eq!(started.elapsed(), Duration::ZERO);
-    let reply = member.request("GET", "/readyz?sync", Body::empty()).await;
+    let response = member.request("GET", "/readyz?sync", Body::empty()).await;
     assert_eq!(
-        reply.body,
+        response.body,
         "[-]loaded failed: the member is reading its data\n\
          [-]leader failed: no leader with a quorum is known\n\
          [-]sync failed: the member has not loaded\n\
          [+]writes ok\n\
          readyz check failed\n"
     );
-    assert_eq!(reply.header("content-type"), "text/plain; charset=utf-8");
+    assert_eq!(response.header("content-type"), "text/plain; charset=utf-8");
 }
 
 #[tokio::test(start_paused = true)]
@@ -310,8 +317,12 @@ async fn requests_reach_their_handlers() {
             "seconds must be a whole number from 1 to 300\n",
         ),
     ] {
-        let reply = member.request(method, target, Body::empty()).await;
-        assert_eq!((reply.status, &*reply.body), (status, body), "{target}");
+        let response = member.request(method, target, Body::empty()).await;
+        assert_eq!(
+            (response.status, &*response.body),
+            (status, body),
+            "{target}"
+        );
     }
 }
 
@@ -353,19 +364,19 @@ async fn other_paths_are_redirected_or_not_found() {
         ("GET", "/debug/pprof/goroutine", 404, ""),
         ("GET", "/ping%zz", 400, ""),
     ] {
-        let reply = member.request(method, target, Body::empty()).await;
-        assert_eq!(reply.status, status, "{method} {target}");
-        assert_eq!(reply.header("location"), location, "{method} {target}");
+        let response = member.request(method, target, Body::empty()).await;
+        assert_eq!(response.status, status, "{method} {target}");
+        assert_eq!(response.header("location"), location, "{method} {target}");
         match status {
-            301 => assert!(reply.body.contains("Moved Permanently"), "{target}"),
-            404 if method != "HEAD" => assert_eq!(reply.body, r#"{"message":"NOT_FOUND"}"#),
+            301 => assert!(response.body.contains("Moved Permanently"), "{target}"),
+            404 if method != "HEAD" => assert_eq!(response.body, r#"{"message":"NOT_FOUND"}"#),
             _ => {}
         }
     }
 }
 
 #[tokio::test]
-async fn the_asterisk_target() {
+async fn asterisk_target_allows_only_options() {
     let member = TestMember::new().await;
     let options = member.request("OPTIONS", "*", Body::empty()).await;
     assert_eq!((options.status, options.header("allow")), (200, ""));
@@ -385,25 +396,25 @@ async fn headers_are_those_of_nsqlookupd() {
         ("/nothing", json, "nsq; version=1.0"),
         ("/ping/", "text/html; charset=utf-8", ""),
     ] {
-        let reply = member.request("GET", target, Body::empty()).await;
-        assert_eq!(reply.header("content-type"), content_type, "{target}");
-        assert_eq!(reply.header("x-nsq-content-type"), nsq, "{target}");
+        let response = member.request("GET", target, Body::empty()).await;
+        assert_eq!(response.header("content-type"), content_type, "{target}");
+        assert_eq!(response.header("x-nsq-content-type"), nsq, "{target}");
     }
 }
 
 /// Without a browser, this finds a missing or misnamed file.
 #[tokio::test]
-async fn the_page_has_all_its_files() {
+async fn web_ui_serves_every_file_that_it_references() {
     let member = TestMember::new().await;
     let mut paths = vec!["/ui".to_string()];
     let mut read = 0;
     while let Some(path) = paths.get(read).cloned() {
         read += 1;
-        let reply = member.request("GET", &path, Body::empty()).await;
-        assert_eq!(reply.status, 200, "{path}");
-        let policy = reply.header("content-security-policy");
+        let response = member.request("GET", &path, Body::empty()).await;
+        assert_eq!(response.status, 200, "{path}");
+        let policy = response.header("content-security-policy");
         assert!(policy.starts_with("default-src 'none';"), "{path}");
-        let files = reply
+        let files = response
             .body
             .split('"')
             .filter_map(|text| text.strip_prefix("ui/").or(text.strip_prefix("./")));
@@ -442,21 +453,23 @@ async fn metrics_are_compressed_for_clients_that_accept_it() {
         .body(Body::empty())
         .unwrap();
     let interface = member.interface.clone();
-    let answer = interface.answer(request, member.client.clone()).await;
-    assert_eq!(answer.headers()["content-encoding"], "gzip");
-    let body = answer.into_body().collect().await.unwrap().to_bytes();
+    let response = interface
+        .handle_request(request, member.client.clone())
+        .await;
+    assert_eq!(response.headers()["content-encoding"], "gzip");
+    let body = response.into_body().collect().await.unwrap().to_bytes();
     let mut text = String::new();
     GzDecoder::new(&*body).read_to_string(&mut text).unwrap();
     assert!(text.contains("\nnsqlookup_build_info{"), "{text}");
 }
 
 /// A body that arrives in chunks, and that may never end.
-struct Pieces {
-    left: usize,
+struct ChunkedBody {
+    remaining: usize,
     ends: bool,
 }
 
-impl HttpBody for Pieces {
+impl HttpBody for ChunkedBody {
     type Data = Bytes;
     type Error = Box<dyn Error + Send + Sync>;
 
@@ -464,15 +477,15 @@ impl HttpBody for Pieces {
         mut self: Pin<&mut Self>,
         _: &mut TaskContext<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        if self.left == 0 {
+        if self.remaining == 0 {
             return if self.ends {
                 Poll::Ready(None)
             } else {
                 Poll::Pending
             };
         }
-        let some = self.left.min(1000);
-        self.left -= some;
+        let some = self.remaining.min(1000);
+        self.remaining -= some;
         Poll::Ready(Some(Ok(Frame::data(Bytes::from(vec![b'x'; some])))))
     }
 }
@@ -481,27 +494,27 @@ impl HttpBody for Pieces {
 async fn bodies_are_bounded_in_size_and_time() {
     let member = TestMember::new().await;
     let mib = 1024 * 1024;
-    for (left, ends, status, message) in [
+    for (remaining, ends, status, message) in [
         (mib, true, 200, ""),
         (mib + 1, true, 413, "BODY_TOO_LARGE"),
         (10 * mib, false, 413, "BODY_TOO_LARGE"),
         (0, false, 408, "BODY_TOO_SLOW"),
         (mib, false, 408, "BODY_TOO_SLOW"),
     ] {
-        let body = Body::new(Pieces { left, ends });
-        let reply = member
+        let body = Body::new(ChunkedBody { remaining, ends });
+        let response = member
             .request("POST", "/topic/delete?topic=bad!", body)
             .await;
-        assert_eq!(reply.status, status, "{left}");
-        assert!(reply.body.contains(message), "{}", reply.body);
+        assert_eq!(response.status, status, "{remaining}");
+        assert!(response.body.contains(message), "{}", response.body);
     }
     let announced = Body::from(vec![0; mib + 1]);
-    let reply = member.request("POST", "/topic/delete?topic=bad!", announced);
-    assert_eq!(reply.await.status, 413);
+    let response = member.request("POST", "/topic/delete?topic=bad!", announced);
+    assert_eq!(response.await.status, 413);
 }
 
 #[tokio::test]
-async fn a_body_is_read_by_one_endpoint_only() {
+async fn only_the_log_level_endpoint_uses_the_body() {
     let member = TestMember::new().await;
     let put = |body: &str| {
         let body = Body::from(body.to_string());
@@ -514,14 +527,14 @@ async fn a_body_is_read_by_one_endpoint_only() {
     assert_eq!(put(&"x".repeat(17)).await.status, 413);
     assert_eq!(put(&"x".repeat(1000)).await.status, 413);
     let ignored = Body::from("topic=orders");
-    let reply = member.request("POST", "/topic/create", ignored).await;
-    assert_eq!(reply.body, r#"{"message":"MISSING_ARG_TOPIC"}"#);
+    let response = member.request("POST", "/topic/create", ignored).await;
+    assert_eq!(response.body, r#"{"message":"MISSING_ARG_TOPIC"}"#);
 }
 
 /// A member with a token of each scope, and an expired one with all.
-pub(super) async fn guarded(anonymous: &str) -> TestMember {
+pub(super) async fn member_with_tokens(anonymous: &str) -> TestMember {
     let entry = |name: &str, scopes: &str, rest: &str| {
-        let hash = crate::access::hash(name);
+        let hash = crate::access::hash_token(name);
         format!("[tokens.{name}]\nhash = \"{hash}\"\nscopes = [{scopes}]\n{rest}\n")
     };
     let mut text = format!("anonymous = [{anonymous}]\n");
@@ -531,14 +544,14 @@ pub(super) async fn guarded(anonymous: &str) -> TestMember {
     let all = r#""read", "write", "cluster", "debug""#;
     text += &entry("old", all, "expires = 2020-01-01");
     let (_, rules) = watch::channel(AccessRules::parse(&text).unwrap());
-    TestMember::with(Some(Arc::new(AuthFile::new(rules)))).await
+    TestMember::with_auth(Some(Arc::new(AuthFile::new(rules)))).await
 }
 
 const SCOPES: [&str; 4] = ["read", "write", "cluster", "debug"];
 
 /// One request for each class of endpoints, by the scope that it needs. The member has not loaded, so most are rejected
 /// later.
-const CLASSES: [(&str, &str, &str); 8] = [
+const REQUESTS_BY_SCOPE: [(&str, &str, &str); 8] = [
     ("read", "GET", "/lookup?topic=a"),
     ("read", "GET", "/metrics"),
     ("write", "POST", "/topic/delete?topic=a"),
@@ -550,7 +563,7 @@ const CLASSES: [(&str, &str, &str); 8] = [
 ];
 
 impl TestMember {
-    async fn with_token(&self, method: &str, target: &str, token: &str) -> Reply {
+    async fn request_with_token(&self, method: &str, target: &str, token: &str) -> TestResponse {
         let mut request = Request::builder().method(method).uri(target);
         if !token.is_empty() {
             request = request.header("authorization", format!("Bearer {token}"));
@@ -561,24 +574,24 @@ impl TestMember {
 
 #[tokio::test(start_paused = true)]
 async fn each_endpoint_needs_a_token_with_its_scope() {
-    let member = guarded("").await;
-    for (needed, method, target) in CLASSES {
+    let member = member_with_tokens("").await;
+    for (needed, method, target) in REQUESTS_BY_SCOPE {
         for token in ["", "wrong", "old"].into_iter().chain(SCOPES) {
-            let reply = member.with_token(method, target, token).await;
+            let response = member.request_with_token(method, target, token).await;
             let expected = match token {
                 "" | "wrong" | "old" => Some((401, "UNAUTHORIZED")),
                 _ if token == needed => None,
                 _ => Some((403, "FORBIDDEN")),
             };
-            let case = format!("{token:?} for {method} {target}: {}", reply.body);
+            let case = format!("{token:?} for {method} {target}: {}", response.body);
             let Some((status, message)) = expected else {
-                assert!(![401, 403].contains(&reply.status), "{case}");
+                assert!(![401, 403].contains(&response.status), "{case}");
                 continue;
             };
-            assert_eq!(reply.status, status, "{case}");
+            assert_eq!(response.status, status, "{case}");
             let message = format!("{{\"message\":\"{message}\",\"reason\":");
-            assert!(reply.body.starts_with(&message), "{case}");
-            let challenge = reply.header("www-authenticate");
+            assert!(response.body.starts_with(&message), "{case}");
+            let challenge = response.header("www-authenticate");
             let scope = format!("Bearer realm=\"raftlookupd\", scope=\"{needed}\"");
             assert!(challenge.starts_with(&scope), "{case}: {challenge}");
         }
@@ -586,8 +599,8 @@ async fn each_endpoint_needs_a_token_with_its_scope() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn probes_and_the_page_need_no_token() {
-    let member = guarded("").await;
+async fn probes_and_the_web_ui_need_no_token() {
+    let member = member_with_tokens("").await;
     for (method, target, status) in [
         ("GET", "/ping", 200),
         ("GET", "/livez", 200),
@@ -598,8 +611,8 @@ async fn probes_and_the_page_need_no_token() {
         ("GET", "/topic/delete", 405),
         ("GET", "/nothing", 404),
     ] {
-        let reply = member.with_token(method, target, "").await;
-        assert_eq!(reply.status, status, "{method} {target}");
+        let response = member.request_with_token(method, target, "").await;
+        assert_eq!(response.status, status, "{method} {target}");
     }
 }
 
@@ -611,7 +624,7 @@ async fn anonymous_clients_may_do_what_the_file_says() {
         ("\"read\"", 503, 503, 401),
         ("\"read\", \"write\"", 503, 503, 503),
     ] {
-        let member = guarded(anonymous).await;
+        let member = member_with_tokens(anonymous).await;
         // go-nsq sends its secret for nsqd here as well.
         for token in ["", "secret-for-nsqd"] {
             for (method, target, status) in [
@@ -619,17 +632,17 @@ async fn anonymous_clients_may_do_what_the_file_says() {
                 ("GET", "/lookup?topic=a", lookup),
                 ("POST", "/topic/delete?topic=a", delete),
             ] {
-                let reply = member.with_token(method, target, token).await;
-                assert_eq!(reply.status, status, "{anonymous} {target}");
+                let response = member.request_with_token(method, target, token).await;
+                assert_eq!(response.status, status, "{anonymous} {target}");
             }
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn pages_of_other_origins_can_change_nothing() {
+async fn cross_origin_writes_are_rejected() {
     let open = TestMember::new().await;
-    let with_tokens = guarded(r#""read", "write", "cluster", "debug""#).await;
+    let with_tokens = member_with_tokens(r#""read", "write", "cluster", "debug""#).await;
     for member in [open, with_tokens] {
         let mut routes = member.routes().await;
         routes.push(("POST".into(), "/topic%2Fdelete"));
@@ -644,9 +657,13 @@ async fn pages_of_other_origins_can_change_nothing() {
                     .header("host", "a.example")
                     .header("origin", origin)
                     .header("authorization", "Bearer write");
-                let reply = member.send(request.body(Body::empty()).unwrap()).await;
-                let case = format!("{method} {path} from {origin}: {}", reply.body);
-                assert_eq!(reply.status == 403, is_foreign && method != "GET", "{case}");
+                let response = member.send(request.body(Body::empty()).unwrap()).await;
+                let case = format!("{method} {path} from {origin}: {}", response.body);
+                assert_eq!(
+                    response.status == 403,
+                    is_foreign && method != "GET",
+                    "{case}"
+                );
             }
         }
     }

@@ -23,16 +23,16 @@ use tokio::time::Instant;
 
 use crate::accept::Slot;
 use crate::durations::parse_duration;
-use crate::http::answer::{Answer, Complete, Index};
-use crate::http::arguments::Arguments;
+use crate::http::answer::{ApiResponse, BodyHash, BufferedResponse};
+use crate::http::arguments::QueryParams;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
 use crate::http::pages::Listing;
 use crate::http::read::RegistryRead;
-use crate::http::{Context, Shared};
+use crate::http::{AppState, SharedState};
 
 /// Larger values of `wait` are reduced to this limit.
-const LONGEST_WAIT: Duration = Duration::from_secs(10 * 60);
+const MAX_WAIT_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// The query parameters `wait` and `index` of a read.
 ///
@@ -42,7 +42,7 @@ pub(super) struct LongPoll {
     /// How long to wait for a response that differs from the client's; `None` for a plain read.
     wait: Option<Duration>,
     /// The hash of the response that the client already has.
-    seen: Option<Index>,
+    client_hash: Option<BodyHash>,
 }
 
 impl<S: Sync> FromRequestParts<S> for LongPoll {
@@ -51,78 +51,76 @@ impl<S: Sync> FromRequestParts<S> for LongPoll {
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, HttpError> {
         // Most reads do not wait, and are not parsed for it.
         let query = parts.uri.query().filter(|query| query.contains("wait="));
-        match query.map(Arguments::parse) {
-            Some(Ok(arguments)) => LongPoll::of(&arguments),
+        match query.map(QueryParams::parse) {
+            Some(Ok(params)) => LongPoll::from_params(&params),
             Some(Err(_)) | None => Ok(LongPoll::default()),
         }
     }
 }
 
 impl LongPoll {
-    fn of(arguments: &Arguments) -> Result<LongPoll, HttpError> {
-        let wait = arguments
+    fn from_params(params: &QueryParams) -> Result<LongPoll, HttpError> {
+        let wait = params
             .get("wait")
             .map(|wait| parse_duration(&wait))
             .transpose()
             .map_err(|_| HttpError::InvalidArg("WAIT"))?;
         Ok(LongPoll {
-            wait: wait.map(|wait| wait.min(LONGEST_WAIT)),
-            seen: arguments.get("index").and_then(|text| Index::parse(&text)),
+            wait: wait.map(|wait| wait.min(MAX_WAIT_TIMEOUT)),
+            client_hash: params.get("index").and_then(|text| BodyHash::parse(&text)),
         })
     }
 
     /// Responds to a plain read immediately, and to a long poll once the response differs from the client's.
-    pub(super) async fn answer(
+    pub(super) async fn respond(
         self,
-        context: &Context,
+        state: &AppState,
         client: &ClientSocket,
         listing: Listing,
         read: RegistryRead,
-    ) -> Result<Answer, HttpError> {
+    ) -> Result<ApiResponse, HttpError> {
         match self.wait {
-            None => Ok(read.list(context, client, &listing).await),
+            None => Ok(read.serve_listing(state, client, &listing).await),
             // Boxed, so that the futures of plain reads stay small.
-            Some(wait) => {
-                Box::pin(self.wait_for_another(context, client, listing, wait, read)).await
-            }
+            Some(wait) => Box::pin(self.wait_for_change(state, client, listing, wait, read)).await,
         }
     }
 
-    async fn wait_for_another(
+    async fn wait_for_change(
         self,
-        context: &Context,
+        state: &AppState,
         client: &ClientSocket,
         listing: Listing,
         wait: Duration,
         read: RegistryRead,
-    ) -> Result<Answer, HttpError> {
+    ) -> Result<ApiResponse, HttpError> {
         let started = Instant::now();
-        let until = started + wait;
-        let mut watcher = Watcher::new(context, client, listing, read);
+        let deadline = started + wait;
+        let mut watcher = Watcher::new(state, client, listing, read);
         let mut waited = Duration::ZERO;
-        let mut woken = Woken::Changed;
+        let mut wake_reason = WakeReason::Changed;
         loop {
-            let answer = watcher.ask(context).await;
-            if Some(answer.index) != self.seen || woken != Woken::Changed {
-                return Ok(answer.into_answer(waited));
+            let response = watcher.read_response(state).await;
+            if Some(response.hash) != self.client_hash || wake_reason != WakeReason::Changed {
+                return Ok(response.into_long_poll_response(waited));
             }
-            drop(answer);
-            woken = watcher.wait(context, until).await?;
+            drop(response);
+            wake_reason = watcher.wait(state, deadline).await?;
             waited = started.elapsed();
-            watcher.renew(context).await?;
+            watcher.renew_barrier(state).await?;
         }
     }
 }
 
 /// Why a watcher stops waiting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Woken {
+enum WakeReason {
     /// The response may have changed.
     Changed,
     /// The deadline has passed.
-    TimeUp,
+    TimedOut,
     /// The client has disconnected, the watcher was evicted, or the member is stopping.
-    Ended,
+    Cancelled,
 }
 
 /// Waits for changes on behalf of one client.
@@ -130,10 +128,10 @@ pub(super) struct Watcher {
     client: ClientSocket,
     listing: Listing,
     watch: Watch,
-    pending: watch::Receiver<()>,
-    begun: RegistryRead,
+    pending_changes: watch::Receiver<()>,
+    base_read: RegistryRead,
     /// When the last response may change without an event.
-    expires: Option<Instant>,
+    expires_at: Option<Instant>,
     /// Acquired when the watcher first waits.
     slot: Option<Slot>,
 }
@@ -141,7 +139,7 @@ pub(super) struct Watcher {
 impl Watcher {
     /// Starts to watch a topic, or the list of topics.
     pub(super) fn new(
-        context: &Context,
+        state: &AppState,
         client: &ClientSocket,
         listing: Listing,
         read: RegistryRead,
@@ -149,224 +147,226 @@ impl Watcher {
         Watcher {
             client: client.clone(),
             watch: read.watch(listing.topic()),
-            pending: context.keeper.watch_pending(),
+            pending_changes: state.owner.watch_pending(),
             listing,
-            begun: read,
-            expires: None,
+            base_read: read,
+            expires_at: None,
             slot: None,
         }
     }
 
     /// Counts this watcher towards the limit of watchers.
-    fn admit(&mut self, context: &Context) -> Result<(), HttpError> {
+    fn acquire_slot(&mut self, state: &AppState) -> Result<(), HttpError> {
         if self.slot.is_none() {
-            let slot = context.watch_slots.try_enter(self.client.remote().ip());
+            let slot = state.watch_limiter.try_acquire(self.client.remote().ip());
             let slot = slot.ok_or(HttpError::TooManyWatchers)?;
-            slot.requested();
+            slot.mark_used();
             self.slot = Some(slot);
         }
         Ok(())
     }
 
     /// Whether this member's staleness is within the limit, or the client accepts stale responses anyway.
-    fn is_current(&self, within: Duration) -> bool {
-        self.begun.is_current(within)
+    fn is_current(&self, max_staleness: Duration) -> bool {
+        self.base_read.is_current(max_staleness)
     }
 
     /// Waits for a new barrier, because this member may have been partitioned while the watcher waited.
-    async fn renew(&mut self, context: &Context) -> Result<(), HttpError> {
-        self.begun = self.begun.renewed(context).await?;
+    async fn renew_barrier(&mut self, state: &AppState) -> Result<(), HttpError> {
+        self.base_read = self.base_read.with_new_barrier(state).await?;
         Ok(())
     }
 
     /// Reads the current response.
-    async fn ask(&mut self, context: &Context) -> Complete {
-        let read = self.begun.again(context);
-        self.expires = self
+    async fn read_response(&mut self, state: &AppState) -> BufferedResponse {
+        let read = self.base_read.without_new_barrier(state);
+        self.expires_at = self
             .listing
             .topic()
-            .and_then(|topic| read.until_expiry(topic))
-            .map(|left| Instant::now() + left);
-        let answer = read.list(context, &self.client, &self.listing).await;
-        answer.complete().await
+            .and_then(|topic| read.time_until_expiry(topic))
+            .map(|remaining| Instant::now() + remaining);
+        let response = read.serve_listing(state, &self.client, &self.listing).await;
+        response.into_buffered().await
     }
 
     /// Returns `false` if the watcher is cancelled before the deadline.
-    async fn pause(&self, until: Instant) -> bool {
+    async fn sleep_until(&self, deadline: Instant) -> bool {
         tokio::select! {
-            () = tokio::time::sleep_until(until) => true,
-            () = ended(&self.client, &self.slot) => false,
+            () = tokio::time::sleep_until(deadline) => true,
+            () = cancelled(&self.client, &self.slot) => false,
         }
     }
 
     /// Waits for a change since the response was last read.
-    async fn wait(&mut self, context: &Context, until: Instant) -> Result<Woken, HttpError> {
-        self.admit(context)?;
-        let expires = self.expires.filter(|expires| *expires < until);
-        let ended = ended(&self.client, &self.slot);
+    async fn wait(&mut self, state: &AppState, deadline: Instant) -> Result<WakeReason, HttpError> {
+        self.acquire_slot(state)?;
+        let expires_at = self.expires_at.filter(|expires_at| *expires_at < deadline);
+        let cancelled = cancelled(&self.client, &self.slot);
         tokio::select! {
-            () = self.watch.changed() => Ok(Woken::Changed),
-            Ok(()) = self.pending.changed(), if self.begun.includes_pending() => Ok(Woken::Changed),
-            () = ended => Ok(Woken::Ended),
-            () = tokio::time::sleep_until(expires.unwrap_or(until)) => match expires {
-                Some(_) => Ok(Woken::Changed),
-                None => Ok(Woken::TimeUp),
+            () = self.watch.changed() => Ok(WakeReason::Changed),
+            Ok(()) = self.pending_changes.changed(), if self.base_read.includes_pending() => Ok(WakeReason::Changed),
+            () = cancelled => Ok(WakeReason::Cancelled),
+            () = tokio::time::sleep_until(expires_at.unwrap_or(deadline)) => match expires_at {
+                Some(_) => Ok(WakeReason::Changed),
+                None => Ok(WakeReason::TimedOut),
             },
         }
     }
 }
 
 /// Resolves when the client has disconnected, the watcher is evicted, or the member is stopping.
-async fn ended(client: &ClientSocket, slot: &Option<Slot>) {
-    let displaced = async {
+async fn cancelled(client: &ClientSocket, slot: &Option<Slot>) {
+    let evicted = async {
         match slot {
-            Some(slot) => slot.displaced().await,
+            Some(slot) => slot.evicted().await,
             None => std::future::pending().await,
         }
     };
     tokio::select! {
-        () = client.left() => {}
-        () = displaced => {}
+        () = client.should_stop_waiting() => {}
+        () = evicted => {}
     }
 }
 
 /// Interval between comments on an idle stream: shorter than the idle timeouts of proxies, and long enough that
 /// thousands of streams cost next to nothing.
-const KEEP_ALIVE: Duration = Duration::from_secs(30);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A member that may have missed changes for longer closes its streams, so that clients continue at another member.
-const OUT_OF_SYNC: Duration = Duration::from_secs(10);
+const MAX_STALENESS: Duration = Duration::from_secs(10);
 
 /// Responses above this size are built on a thread that other requests wait for, so each client gets at most one such
 /// response per [`LARGE_EVENT_INTERVAL`].
-const LARGE: usize = 64 * 1024;
-const LARGE_INTERVAL: Duration = Duration::from_secs(1);
+const LARGE_EVENT_BYTES: usize = 64 * 1024;
+const LARGE_EVENT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Delay after a response could not be built. It doubles up to [`KEEP_ALIVE_INTERVAL`], because some responses are
 /// always too large.
-const RETRY: Duration = Duration::from_secs(5);
+const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Sent at the start of a stream. It makes browsers reconnect one second after the stream has closed.
-pub(in crate::http) const RECONNECT: Bytes = Bytes::from_static(b"retry: 1000\n\n");
-const COMMENT: Bytes = Bytes::from_static(b":\n\n");
+pub(in crate::http) const RECONNECT_DIRECTIVE: Bytes = Bytes::from_static(b"retry: 1000\n\n");
+const KEEP_ALIVE_COMMENT: Bytes = Bytes::from_static(b":\n\n");
 
 /// A stream of server-sent events. The next event is built once hyper has room for it, so a slow client delays only
 /// itself, and nothing is queued for it.
-pub(in crate::http) struct Events {
+pub(in crate::http) struct EventStream {
     chunks: IntoIter<Bytes>,
-    next: Pin<Box<dyn Future<Output = Next> + Send>>,
+    next_step: Pin<Box<dyn Future<Output = StreamStep> + Send>>,
 }
 
 /// The chunks to send, and the state of the stream afterwards; `None` at the end of the stream.
-type Next = Option<(Vec<Bytes>, Between)>;
+type StreamStep = Option<(Vec<Bytes>, StreamState)>;
 
 /// The state of a stream between two events.
-struct Between {
-    context: Shared,
+struct StreamState {
+    app_state: SharedState,
     watcher: Watcher,
     /// The hash of the last response that the client has.
-    seen: Option<Index>,
+    client_hash: Option<BodyHash>,
     /// Whether the response may have changed since it was last read.
-    is_due: bool,
+    needs_read: bool,
     /// The earliest time for the next read.
-    earliest: Instant,
+    next_read_at: Instant,
     /// The delay if the next response cannot be built.
-    retry: Duration,
+    retry_delay: Duration,
 }
 
-impl Events {
+impl EventStream {
     /// Starts a stream of the watcher's responses. The client already has the response with the hash `client_hash`.
     pub(in crate::http) fn new(
-        context: Shared,
+        state: SharedState,
         mut watcher: Watcher,
-        seen: Option<Index>,
-    ) -> Result<Events, HttpError> {
-        watcher.admit(&context)?;
-        let start = Between {
-            context,
+        client_hash: Option<BodyHash>,
+    ) -> Result<EventStream, HttpError> {
+        watcher.acquire_slot(&state)?;
+        let stream_state = StreamState {
+            app_state: state,
             watcher,
-            seen,
-            is_due: true,
-            earliest: Instant::now(),
-            retry: RETRY,
+            client_hash,
+            needs_read: true,
+            next_read_at: Instant::now(),
+            retry_delay: INITIAL_RETRY_DELAY,
         };
-        Ok(Events {
-            chunks: vec![RECONNECT].into_iter(),
-            next: Box::pin(start.next()),
+        Ok(EventStream {
+            chunks: vec![RECONNECT_DIRECTIVE].into_iter(),
+            next_step: Box::pin(stream_state.next_step()),
         })
     }
 }
 
-impl Between {
+impl StreamState {
     /// Waits for the next event or comment.
-    async fn next(mut self) -> Next {
+    async fn next_step(mut self) -> StreamStep {
         loop {
-            if self.is_due {
+            if self.needs_read {
                 // A client that has only closed its sending side still gets the first event.
-                if self.earliest > Instant::now() && !self.watcher.pause(self.earliest).await {
+                if self.next_read_at > Instant::now()
+                    && !self.watcher.sleep_until(self.next_read_at).await
+                {
                     return None;
                 }
-                let answer = self.watcher.ask(&self.context).await;
-                if !answer.is_state() {
-                    self.earliest = Instant::now() + self.retry;
-                    self.retry = (2 * self.retry).min(KEEP_ALIVE);
+                let response = self.watcher.read_response(&self.app_state).await;
+                if !response.is_definitive() {
+                    self.next_read_at = Instant::now() + self.retry_delay;
+                    self.retry_delay = (2 * self.retry_delay).min(KEEP_ALIVE_INTERVAL);
                     // Writing the comment also detects a client that has disconnected.
-                    return Some((vec![COMMENT], self));
+                    return Some((vec![KEEP_ALIVE_COMMENT], self));
                 }
-                if let Some(answer) = self.news(answer) {
-                    return Some((event(answer), self));
+                if let Some(response) = self.record_response(response) {
+                    return Some((encode_event(response), self));
                 }
             }
-            let until = Instant::now() + KEEP_ALIVE;
-            match self.watcher.wait(&self.context, until).await.ok()? {
-                Woken::Changed => self.is_due = true,
-                Woken::TimeUp if self.watcher.is_current(OUT_OF_SYNC) => {
-                    return Some((vec![COMMENT], self));
+            let deadline = Instant::now() + KEEP_ALIVE_INTERVAL;
+            match self.watcher.wait(&self.app_state, deadline).await.ok()? {
+                WakeReason::Changed => self.needs_read = true,
+                WakeReason::TimedOut if self.watcher.is_current(MAX_STALENESS) => {
+                    return Some((vec![KEEP_ALIVE_COMMENT], self));
                 }
-                Woken::TimeUp | Woken::Ended => return None,
+                WakeReason::TimedOut | WakeReason::Cancelled => return None,
             }
         }
     }
 
     /// Records that the response was read, and returns it if the client does not have it yet.
-    fn news(&mut self, answer: Complete) -> Option<Complete> {
-        self.is_due = false;
-        self.retry = RETRY;
-        if answer.len() > LARGE {
-            self.earliest = Instant::now() + LARGE_INTERVAL;
+    fn record_response(&mut self, response: BufferedResponse) -> Option<BufferedResponse> {
+        self.needs_read = false;
+        self.retry_delay = INITIAL_RETRY_DELAY;
+        if response.len() > LARGE_EVENT_BYTES {
+            self.next_read_at = Instant::now() + LARGE_EVENT_INTERVAL;
         }
-        let is_new = self.seen != Some(answer.index);
-        self.seen = Some(answer.index);
-        is_new.then_some(answer)
+        let is_new = self.client_hash != Some(response.hash);
+        self.client_hash = Some(response.hash);
+        is_new.then_some(response)
     }
 }
 
 /// Encodes a response as a server-sent event. Its JSON has no line breaks.
-fn event(answer: Complete) -> Vec<Bytes> {
-    let head = format!("id: {}\ndata: ", answer.index);
+fn encode_event(response: BufferedResponse) -> Vec<Bytes> {
+    let head = format!("id: {}\ndata: ", response.hash);
     let mut chunks = vec![Bytes::from(head)];
-    chunks.extend(answer.chunks);
+    chunks.extend(response.chunks);
     chunks.push(Bytes::from_static(b"\n\n"));
     chunks
 }
 
-impl Body for Events {
+impl Body for EventStream {
     type Data = Bytes;
     type Error = Infallible;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
-        context: &mut TaskContext<'_>,
+        cx: &mut TaskContext<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         loop {
             if let Some(chunk) = self.chunks.next() {
                 return Poll::Ready(Some(Ok(Frame::data(chunk))));
             }
-            let Some((chunks, rest)) = ready!(self.next.as_mut().poll(context)) else {
+            let Some((chunks, stream_state)) = ready!(self.next_step.as_mut().poll(cx)) else {
                 return Poll::Ready(None);
             };
             self.chunks = chunks.into_iter();
-            self.next = Box::pin(rest.next());
+            self.next_step = Box::pin(stream_state.next_step());
         }
     }
 }

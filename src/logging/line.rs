@@ -17,7 +17,7 @@ use crate::logging::{LogFormat, LogSettings};
 use crate::{json, upstream_log};
 
 /// Limit of the message and of each field in a line.
-const LONGEST: usize = 2 * 1024;
+const MAX_FIELD_BYTES: usize = 2 * 1024;
 
 /// Renders a line, without its LF.
 pub(super) fn render(
@@ -31,14 +31,14 @@ pub(super) fn render(
         LogFormat::Text => {
             let time = Local::now().format("%Y/%m/%d %H:%M:%S%.6f");
             let mut line = format!("{}{time} {level}: ", settings.prefix);
-            line.push_str(&escape(&shown(message)));
+            line.push_str(&escape(&truncate(message)));
             for (name, value) in fields {
                 line.push_str(&format!(" {name}="));
                 let text = match value {
                     Value::String(text) if text.is_empty() || text.contains([' ', '"']) => {
-                        format!("{:?}", shown(text)).into()
+                        format!("{:?}", truncate(text)).into()
                     }
-                    Value::String(text) => shown(text),
+                    Value::String(text) => truncate(text),
                     value => value.to_string().into(),
                 };
                 line.push_str(&escape(&text));
@@ -51,7 +51,7 @@ pub(super) fn render(
             object.insert("time".into(), time.into());
             object.insert("level".into(), level.to_lowercase().into());
             object.insert("target".into(), target.into());
-            object.insert("message".into(), shown(message).into());
+            object.insert("message".into(), truncate(message).into());
             for (name, value) in fields {
                 let taken = object.contains_key(*name);
                 let name = if taken {
@@ -60,19 +60,19 @@ pub(super) fn render(
                     (*name).into()
                 };
                 let value = match value {
-                    Value::String(text) => shown(text).into(),
+                    Value::String(text) => truncate(text).into(),
                     value => value.clone(),
                 };
                 object.insert(name, value);
             }
-            json::escaped(&Value::Object(object).to_string())
+            json::escape_serialized(&Value::Object(object).to_string())
         }
     }
 }
 
 /// Truncates text whose length a client controls. Requests of 32 KiB would fill the disk with log lines.
-fn shown(text: &str) -> Cow<'_, str> {
-    if text.len() <= LONGEST / MAX_ESCAPE_LEN {
+fn truncate(text: &str) -> Cow<'_, str> {
+    if text.len() <= MAX_FIELD_BYTES / MAX_ESCAPE_LEN {
         return text.into();
     }
     let mut length = 0;
@@ -82,7 +82,7 @@ fn shown(text: &str) -> Cow<'_, str> {
         } else {
             c.len_utf8()
         };
-        length > LONGEST
+        length > MAX_FIELD_BYTES
     });
     match end {
         Some((end, _)) => format!("{}...", &text[..end]).into(),
@@ -90,9 +90,9 @@ fn shown(text: &str) -> Cow<'_, str> {
     }
 }
 
-pub(super) struct EventLine(pub(super) LogSettings);
+pub(super) struct LineFormatter(pub(super) LogSettings);
 
-impl<S, N> FormatEvent<S, N> for EventLine
+impl<S, N> FormatEvent<S, N> for LineFormatter
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -110,11 +110,11 @@ where
             Level::INFO => "INFO",
             Level::DEBUG | Level::TRACE => "DEBUG",
         };
-        let says_it_all = metadata.target() == upstream_log::TARGET;
-        let fields = if says_it_all && self.0.format == LogFormat::Text {
-            Fields::message_of(event)
+        let is_upstream_line = metadata.target() == upstream_log::TARGET;
+        let fields = if is_upstream_line && self.0.format == LogFormat::Text {
+            EventFields::message_only(event)
         } else {
-            Fields::of(event)
+            EventFields::from_event(event)
         };
         let text = render(
             &self.0,
@@ -129,15 +129,15 @@ where
 
 /// The message and fields of an event.
 #[derive(Debug, Default)]
-pub(super) struct Fields {
+pub(super) struct EventFields {
     pub(super) message: String,
     pub(super) others: Vec<(&'static str, Value)>,
 }
 
 /// Collects only the message. Formatting a field takes as long as formatting the message.
-struct Message(String);
+struct MessageVisitor(String);
 
-impl Visit for Message {
+impl Visit for MessageVisitor {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         if field.name() == "message" {
             self.0 = format!("{value:?}");
@@ -145,23 +145,23 @@ impl Visit for Message {
     }
 }
 
-impl Fields {
-    pub(super) fn of(event: &Event<'_>) -> Fields {
-        let mut fields = Fields::default();
+impl EventFields {
+    pub(super) fn from_event(event: &Event<'_>) -> EventFields {
+        let mut fields = EventFields::default();
         event.record(&mut fields);
         fields
     }
 
-    fn message_of(event: &Event<'_>) -> Fields {
-        let mut message = Message(String::new());
+    fn message_only(event: &Event<'_>) -> EventFields {
+        let mut message = MessageVisitor(String::new());
         event.record(&mut message);
-        Fields {
+        EventFields {
             message: message.0,
             others: Vec::new(),
         }
     }
 
-    fn put(&mut self, field: &Field, value: Value) {
+    fn insert(&mut self, field: &Field, value: Value) {
         match (field.name(), value) {
             ("message", Value::String(text)) => self.message = text,
             ("message", value) => self.message = value.to_string(),
@@ -172,40 +172,40 @@ impl Fields {
     }
 }
 
-impl Visit for Fields {
+impl Visit for EventFields {
     /// Also called for fields recorded with `%`. A list of strings already looks like JSON.
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         let text = format!("{value:?}");
         let list = text
             .starts_with('[')
             .then(|| serde_json::from_str(&text).ok());
-        self.put(field, list.flatten().unwrap_or(Value::String(text)));
+        self.insert(field, list.flatten().unwrap_or(Value::String(text)));
     }
 
     fn record_f64(&mut self, field: &Field, value: f64) {
-        self.put(field, value.into());
+        self.insert(field, value.into());
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.put(field, value.into());
+        self.insert(field, value.into());
     }
 
     fn record_i64(&mut self, field: &Field, value: i64) {
-        self.put(field, value.into());
+        self.insert(field, value.into());
     }
 
     /// Durations in milliseconds have this type. Values too large for JSON integers become strings.
     fn record_u128(&mut self, field: &Field, value: u128) {
         let number = u64::try_from(value).map(Value::from);
-        self.put(field, number.unwrap_or_else(|_| value.to_string().into()));
+        self.insert(field, number.unwrap_or_else(|_| value.to_string().into()));
     }
 
     fn record_u64(&mut self, field: &Field, value: u64) {
-        self.put(field, value.into());
+        self.insert(field, value.into());
     }
 
     fn record_bool(&mut self, field: &Field, value: bool) {
-        self.put(field, value.into());
+        self.insert(field, value.into());
     }
 }
 
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn text_lines() {
+    fn renders_text_lines() {
         let fields = [
             ("term", 5.into()),
             ("leader", "b".into()),
@@ -253,19 +253,19 @@ mod tests {
     }
 
     #[test]
-    fn long_texts_are_cut() {
+    fn long_values_are_truncated() {
         for long in ["\u{e9}", "\u{1b}", "\u{9b}"].map(|c| c.repeat(10_000)) {
             let fields = [("change", long.clone().into()), ("by", "b".into())];
             for format in [LogFormat::Text, LogFormat::Json] {
                 let line = rendered(format, &long, &fields);
-                assert!(line.len() < 3 * LONGEST, "{}", line.len());
+                assert!(line.len() < 3 * MAX_FIELD_BYTES, "{}", line.len());
                 assert_eq!(line.matches("...").count(), 2, "{line}");
             }
         }
     }
 
     #[test]
-    fn text_that_would_reverse_the_line_is_escaped() {
+    fn bidi_overrides_are_escaped() {
         let text = "h\u{202e}1";
         for format in [LogFormat::Text, LogFormat::Json] {
             let line = rendered(format, text, &[("host", text.into())]);
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn json_lines() {
+    fn renders_json_lines() {
         let fields = [
             ("term", 5.into()),
             ("leader", "b".into()),
@@ -296,18 +296,18 @@ mod tests {
         assert_eq!(object["event_target"], "c");
     }
 
-    struct Keep(Arc<Mutex<Fields>>);
+    struct CaptureLayer(Arc<Mutex<EventFields>>);
 
-    impl<S: Subscriber> Layer<S> for Keep {
+    impl<S: Subscriber> Layer<S> for CaptureLayer {
         fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-            *self.0.lock().unwrap() = Fields::of(event);
+            *self.0.lock().unwrap() = EventFields::from_event(event);
         }
     }
 
     #[test]
     fn values_keep_their_types() {
-        let kept = Arc::new(Mutex::new(Fields::default()));
-        let subscriber = tracing_subscriber::registry().with(Keep(kept.clone()));
+        let kept = Arc::new(Mutex::new(EventFields::default()));
+        let subscriber = tracing_subscriber::registry().with(CaptureLayer(kept.clone()));
         tracing::subscriber::with_default(subscriber, || {
             let leader: Option<&str> = None;
             tracing::info!(

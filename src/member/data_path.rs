@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | exists | | `raftlookupd-data-PORT` |
 //! | | free | `raftlookupd-data` |
-//! | | used by a member that still [serves](InService) | a new `raftlookupd-data-PORT` |
+//! | | used by a member that still [serves](ServiceLock) | a new `raftlookupd-data-PORT` |
 //! | | used by another process, for longer than a shutdown takes | a new `raftlookupd-data-PORT` |
 //!
 //! The port is that of the V1 interface. A member of a larger cluster always uses `raftlookupd-data`.
@@ -27,58 +27,58 @@ use raftlookupd_raft::storage::store::is_in_use;
 use crate::config::Config;
 use crate::error::{Error, Result};
 
-const DEFAULT: &str = "raftlookupd-data";
+const DEFAULT_DATA_PATH: &str = "raftlookupd-data";
 
 /// The directories that a member may use.
-pub(super) struct DataPath {
-    pub(super) first: PathBuf,
+pub(super) struct DataPathCandidates {
+    pub(super) preferred: PathBuf,
     /// Used if another process holds the preferred directory.
-    pub(super) otherwise: Option<PathBuf>,
+    pub(super) fallback: Option<PathBuf>,
 }
 
-impl DataPath {
+impl DataPathCandidates {
     /// Chooses the directories for a member whose V1 interface has this port.
-    pub(super) fn choose(config: &Config, port: u16) -> DataPath {
-        let only = |first| DataPath {
-            first,
-            otherwise: None,
+    pub(super) fn choose(config: &Config, port: u16) -> DataPathCandidates {
+        let only = |preferred| DataPathCandidates {
+            preferred,
+            fallback: None,
         };
-        let shared = absolute(Path::new(DEFAULT));
+        let shared = absolute(Path::new(DEFAULT_DATA_PATH));
         if let Some(given) = &config.data_path {
             return only(absolute(given));
         }
         if config.initial_cluster.is_some() {
             return only(shared);
         }
-        let own = absolute(Path::new(&format!("{DEFAULT}-{port}")));
+        let own = absolute(Path::new(&format!("{DEFAULT_DATA_PATH}-{port}")));
         // A directory in use by a member of a larger cluster cannot be that of this single member's former process.
-        let is_of_cluster = || raft::is_alone(&shared).is_ok_and(|alone| !alone);
-        if own.exists() || is_in_use(&shared) && is_of_cluster() {
+        let belongs_to_cluster = || raft::is_alone(&shared).is_ok_and(|alone| !alone);
+        if own.exists() || is_in_use(&shared) && belongs_to_cluster() {
             return only(own);
         }
-        DataPath {
-            first: shared,
-            otherwise: Some(own),
+        DataPathCandidates {
+            preferred: shared,
+            fallback: Some(own),
         }
     }
 }
 
 /// A lock on the default directory, which its member releases before it closes its ports. So a process that has bound
 /// its own ports and finds this lock held is not that member's successor, and need not wait for the directory.
-pub(super) struct InService {
+pub(super) struct ServiceLock {
     _lock: File,
 }
 
-impl InService {
+impl ServiceLock {
     /// Returns `None` if the directory cannot be locked. Other processes then wait as long as a shutdown takes.
-    pub(super) fn mark(folder: &Path) -> Option<InService> {
-        let lock = File::open(folder).ok()?;
+    pub(super) fn acquire(dir: &Path) -> Option<ServiceLock> {
+        let lock = File::open(dir).ok()?;
         lock.try_lock().ok()?;
-        Some(InService { _lock: lock })
+        Some(ServiceLock { _lock: lock })
     }
 
-    pub(super) fn is_marked(folder: &Path) -> bool {
-        let tried = File::open(folder).map(|folder| folder.try_lock_shared());
+    pub(super) fn is_held(dir: &Path) -> bool {
+        let tried = File::open(dir).map(|dir| dir.try_lock_shared());
         matches!(tried, Ok(Err(TryLockError::WouldBlock)))
     }
 }
@@ -89,7 +89,7 @@ fn absolute(path: &Path) -> PathBuf {
 }
 
 /// Whether a start failed because another process uses the data path.
-pub(super) fn is_taken<T>(started: &Result<T>) -> bool {
+pub(super) fn is_locked_error<T>(started: &Result<T>) -> bool {
     matches!(
         started,
         Err(Error::Start(raft::Error::Storage(
@@ -99,7 +99,7 @@ pub(super) fn is_taken<T>(started: &Result<T>) -> bool {
 }
 
 /// Adds a remedy to an error about access to the data path. Returns other errors unchanged.
-pub(super) fn explain(error: Error, data_path: &Path) -> Error {
+pub(super) fn explain_permission_error(error: Error, data_path: &Path) -> Error {
     let Error::Start(raft::Error::Storage(cause @ storage::Error::Io { path, source, .. })) =
         &error
     else {
@@ -107,11 +107,11 @@ pub(super) fn explain(error: Error, data_path: &Path) -> Error {
     };
     let remedy = match source.kind() {
         ErrorKind::PermissionDenied => {
-            let me = rustix::process::geteuid().as_raw();
-            match closest(path) {
-                Some((found, owner)) if owner != me => format!(
-                    "{} belongs to user {owner}, and this process runs as user {me}: {}choose a directory owned \
-                     by user {me} with --data-path",
+            let uid = rustix::process::geteuid().as_raw();
+            match closest_existing_with_owner(path) {
+                Some((found, owner)) if owner != uid => format!(
+                    "{} belongs to user {owner}, and this process runs as user {uid}: {}choose a directory owned \
+                     by user {uid} with --data-path",
                     found.display(),
                     // Its parent directories serve other purposes.
                     if found.starts_with(data_path) {
@@ -123,7 +123,9 @@ pub(super) fn explain(error: Error, data_path: &Path) -> Error {
                         String::new()
                     }
                 ),
-                _ => format!("Give user {me} access, or choose another directory with --data-path"),
+                _ => {
+                    format!("Give user {uid} access, or choose another directory with --data-path")
+                }
             }
         }
         ErrorKind::ReadOnlyFilesystem => "Choose another directory with --data-path".into(),
@@ -136,7 +138,7 @@ pub(super) fn explain(error: Error, data_path: &Path) -> Error {
 }
 
 /// The path or, if that is not accessible, its closest accessible ancestor, with the owner's user id.
-fn closest(path: &Path) -> Option<(&Path, u32)> {
+fn closest_existing_with_owner(path: &Path) -> Option<(&Path, u32)> {
     path.ancestors()
         .find_map(|ancestor| Some((ancestor, ancestor.metadata().ok()?.uid())))
 }
@@ -146,30 +148,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_is_marked_while_its_member_serves() {
-        let folder = tempfile::tempdir().unwrap();
-        assert!(!InService::is_marked(folder.path()));
-        let mark = InService::mark(folder.path());
-        assert!(InService::is_marked(folder.path()));
-        drop(mark);
-        assert!(!InService::is_marked(folder.path()));
+    fn service_lock_is_held_until_it_is_dropped() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(!ServiceLock::is_held(dir.path()));
+        let lock = ServiceLock::acquire(dir.path());
+        assert!(ServiceLock::is_held(dir.path()));
+        drop(lock);
+        assert!(!ServiceLock::is_held(dir.path()));
     }
 
     #[test]
-    fn missing_rights_are_explained() {
-        let folder = tempfile::tempdir().unwrap();
-        let data_path = folder.path().join("data");
+    fn permission_errors_are_explained() {
+        let dir = tempfile::tempdir().unwrap();
+        let data_path = dir.path().join("data");
         let explained = |kind: ErrorKind| {
             let lock = data_path.join("LOCK");
             let error = storage::Error::io("open", &lock)(kind.into());
-            explain(Error::Start(error.into()), &data_path)
+            explain_permission_error(Error::Start(error.into()), &data_path)
         };
-        let me = rustix::process::geteuid().as_raw();
+        let uid = rustix::process::geteuid().as_raw();
         let denied = explained(ErrorKind::PermissionDenied);
-        let said = denied.to_string();
-        assert!(said.contains(&format!("{}/LOCK: ", data_path.display())));
-        assert!(said.ends_with(&format!(
-            "Give user {me} access, or choose another directory with --data-path"
+        let message = denied.to_string();
+        assert!(message.contains(&format!("{}/LOCK: ", data_path.display())));
+        assert!(message.ends_with(&format!(
+            "Give user {uid} access, or choose another directory with --data-path"
         )));
         assert_eq!(denied.exit_code(), 74);
         let other = explained(ErrorKind::InvalidData);

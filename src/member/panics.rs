@@ -16,11 +16,11 @@ use tokio::sync::watch;
 
 /// Receives the first fatal panic in this process.
 #[derive(Debug)]
-pub(super) struct Panics(watch::Receiver<Option<String>>);
+pub(super) struct PanicMonitor(watch::Receiver<Option<String>>);
 
-impl Panics {
+impl PanicMonitor {
     /// Replaces the panic hook of the process. The default hook writes several lines that are not in the log's format.
-    pub(super) fn install() -> Panics {
+    pub(super) fn install() -> PanicMonitor {
         let (fatal, receiver) = watch::channel(None);
         let default_hook = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
@@ -35,11 +35,11 @@ impl Panics {
                 default_hook(info);
             }
         }));
-        Panics(receiver)
+        PanicMonitor(receiver)
     }
 
     /// Waits for a fatal panic, and describes it.
-    pub(super) async fn fatal(&mut self) -> String {
+    pub(super) async fn wait_for_fatal(&mut self) -> String {
         let first = self.0.wait_for(Option::is_some).await;
         match first.ok().and_then(|first| first.clone()) {
             Some(description) => description,

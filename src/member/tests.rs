@@ -14,7 +14,7 @@ async fn run_with_fault(fault: fn()) -> Error {
         "--http-address=127.0.0.1:0".to_string(),
         format!("--data-path={}", data_path.display()),
     ];
-    let Ok(Invocation::Member { config, .. }) = config::read(args.map(Into::into), [], "host1")
+    let Ok(Invocation::Member { config, .. }) = config::load(args.map(Into::into), [], "host1")
     else {
         panic!("the flags are not valid");
     };

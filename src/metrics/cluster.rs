@@ -7,69 +7,76 @@ use raftlookupd_raft::health::Alarm;
 use raftlookupd_raft::storage::registry::db::{Lifetimes, ProducerStates};
 use raftlookupd_raft::{Measures, ProposalCounts, Registry, Status};
 
-use crate::metrics::page::Page;
+use crate::metrics::page::Encoder;
 use crate::security_settings::compare;
 
 /// Writes the metrics about the leader. A member without a status has not loaded, and knows no leader.
-pub(super) fn show_leader(page: &mut Page, status: Option<&Status>) {
+pub(super) fn encode_leader(encoder: &mut Encoder, status: Option<&Status>) {
     let leader = status.and_then(|status| status.leader);
-    let leads = leader.is_some() && leader == status.map(|status| status.id);
-    page.gauge(
-        "nsqlookup_raft_is_leader",
-        "1 if this member is the leader and has a quorum",
-    )
-    .value(u8::from(leads));
-    page.gauge(
-        "nsqlookup_raft_has_leader",
-        "1 if this member knows a leader that has a quorum",
-    )
-    .value(u8::from(leader.is_some()));
+    let is_leader = leader.is_some() && leader == status.map(|status| status.id);
+    encoder
+        .gauge(
+            "nsqlookup_raft_is_leader",
+            "1 if this member is the leader and has a quorum",
+        )
+        .value(u8::from(is_leader));
+    encoder
+        .gauge(
+            "nsqlookup_raft_has_leader",
+            "1 if this member knows a leader that has a quorum",
+        )
+        .value(u8::from(leader.is_some()));
 }
 
-pub(super) fn show_raft(page: &mut Page, status: &Status, measures: &Measures) {
-    page.gauge(
-        "nsqlookup_raft_term",
-        "Current Raft term, as seen by this member",
-    )
-    .value(status.term);
-    page.gauge(
-        "nsqlookup_raft_log_index",
-        "Raft log indexes: last entry, last applied, last in a snapshot, last purged",
-    )
-    .by(
-        "position",
-        [
-            ("last", status.last_log_index),
-            ("applied", status.applied_index),
-            ("snapshot", status.snapshot_index),
-            ("purged", status.purged_index),
-        ],
-    );
-    page.counter(
-        "nsqlookup_raft_leader_changes_total",
-        "Number of leader changes seen by this member",
-    )
-    .value(measures.leader_changes);
-    page.counter(
-        "nsqlookup_raft_leased_reads_total",
-        "Reads that needed no round trip because of --read-lease",
-    )
-    .value(measures.leased_reads);
-    page.histogram(
-        "nsqlookup_raft_apply_duration_seconds",
-        "Time to apply a committed log entry to the registry",
-    )
-    .seconds(&[], &measures.applied);
-    show_proposals(page, &measures.proposals);
+pub(super) fn encode_raft(encoder: &mut Encoder, status: &Status, node_metrics: &Measures) {
+    encoder
+        .gauge(
+            "nsqlookup_raft_term",
+            "Current Raft term, as seen by this member",
+        )
+        .value(status.term);
+    encoder
+        .gauge(
+            "nsqlookup_raft_log_index",
+            "Raft log indexes: last entry, last applied, last in a snapshot, last purged",
+        )
+        .by_label(
+            "position",
+            [
+                ("last", status.last_log_index),
+                ("applied", status.applied_index),
+                ("snapshot", status.snapshot_index),
+                ("purged", status.purged_index),
+            ],
+        );
+    encoder
+        .counter(
+            "nsqlookup_raft_leader_changes_total",
+            "Number of leader changes seen by this member",
+        )
+        .value(node_metrics.leader_changes);
+    encoder
+        .counter(
+            "nsqlookup_raft_leased_reads_total",
+            "Reads that needed no round trip because of --read-lease",
+        )
+        .value(node_metrics.leased_reads);
+    encoder
+        .histogram(
+            "nsqlookup_raft_apply_duration_seconds",
+            "Time to apply a committed log entry to the registry",
+        )
+        .duration_histogram(&[], &node_metrics.applied);
+    encode_proposals(encoder, &node_metrics.proposals);
 }
 
 /// Writes the metrics about proposals, which only the leader makes.
-fn show_proposals(page: &mut Page, proposals: &ProposalCounts) {
-    page.counter(
+fn encode_proposals(encoder: &mut Encoder, proposals: &ProposalCounts) {
+    encoder.counter(
         "nsqlookup_raft_proposals_total",
         "Proposals made by this member as leader, by result: committed, refused (no quorum), unknown (timed out)",
     )
-    .by(
+    .by_label(
         "result",
         [
             ("committed", proposals.committed),
@@ -77,128 +84,136 @@ fn show_proposals(page: &mut Page, proposals: &ProposalCounts) {
             ("unknown", proposals.unknown),
         ],
     );
-    page.histogram(
+    encoder.histogram(
         "nsqlookup_raft_commit_duration_seconds",
         "Time from the proposal of a log entry until it was committed and applied by the leader",
     )
-    .seconds(&[], &proposals.durations);
-    page.histogram(
-        "nsqlookup_raft_entry_events",
-        "Number of events batched into a proposed log entry",
-    )
-    .numbers(&[], &proposals.events);
+    .duration_histogram(&[], &proposals.durations);
+    encoder
+        .histogram(
+            "nsqlookup_raft_entry_events",
+            "Number of events batched into a proposed log entry",
+        )
+        .count_histogram(&[], &proposals.events);
 }
 
-pub(super) fn show_members(
-    page: &mut Page,
+pub(super) fn encode_members(
+    encoder: &mut Encoder,
     registry: &Registry,
-    lifetimes: Lifetimes,
+    context: Lifetimes,
     status: &Status,
 ) {
     let members = &status.members;
     let voters = members.iter().filter(|member| member.voter).count();
-    page.gauge("nsqlookup_members", "Members by role").by(
-        "role",
-        [("voter", voters), ("learner", members.len() - voters)],
-    );
+    encoder
+        .gauge("nsqlookup_members", "Members by role")
+        .by_label(
+            "role",
+            [("voter", voters), ("learner", members.len() - voters)],
+        );
     let (away, hidden) = registry.read(|db| {
         let is_away = |id| db.member(id).is_some_and(|row| row.away.is_some());
         let away = members.iter().filter(|member| is_away(member.id)).count();
         let hidden = members
             .iter()
-            .filter(|member| db.is_hidden(member.id, lifetimes))
+            .filter(|member| db.is_hidden(member.id, context))
             .count();
         (away, hidden)
     });
-    page.gauge(
+    encoder.gauge(
         "nsqlookup_members_absent",
         "Members whose keep-alives have stopped, by state: away (their nsqds are still listed), hidden (their \
          nsqds are no longer listed)",
     )
-    .by("state", [("away", away), ("hidden", hidden)]);
-    let silences = members.iter().filter_map(|member| {
+    .by_label("state", [("away", away), ("hidden", hidden)]);
+    let since_contact = members.iter().filter_map(|member| {
         let silence = member.last_contact?;
         Some((&member.name, silence.as_secs_f64()))
     });
-    page.gauge(
-        "nsqlookup_peer_silence_seconds",
-        "Time since a peer last responded to this member, in seconds",
-    )
-    .by("peer", by_name(silences));
+    encoder
+        .gauge(
+            "nsqlookup_peer_silence_seconds",
+            "Time since a peer last responded to this member, in seconds",
+        )
+        .by_label("peer", by_name(since_contact));
 }
 
 /// Writes lag, failures and round trips of the other members.
-pub(super) fn show_peers(page: &mut Page, measures: &Measures) {
-    let peers = by_name(measures.peers.iter().map(|peer| (&peer.name, peer)));
+pub(super) fn encode_peers(encoder: &mut Encoder, node_metrics: &Measures) {
+    let peers = by_name(node_metrics.peers.iter().map(|peer| (&peer.name, peer)));
     let peers = || peers.values();
-    if let Some(tolerance) = measures.failure_tolerance {
-        page.gauge(
+    if let Some(tolerance) = node_metrics.failure_tolerance {
+        encoder.gauge(
             "nsqlookup_failure_tolerance",
             "Number of additional voters that may fail before the quorum is lost; only reported by the leader",
         )
         .value(tolerance);
     }
-    page.gauge(
-        "nsqlookup_peer_lag_entries",
-        "Number of log entries that a member is behind; only reported by the leader",
-    )
-    .by(
-        "peer",
-        peers().filter_map(|peer| Some((&peer.name, peer.lag?))),
-    );
-    page.counter(
-        "nsqlookup_peer_failures_total",
-        "Calls to a peer that received no response",
-    )
-    .by("peer", peers().map(|peer| (&peer.name, peer.lost)));
-    let comparisons = &measures.comparisons;
-    page.counter(
+    encoder
+        .gauge(
+            "nsqlookup_peer_lag_entries",
+            "Number of log entries that a member is behind; only reported by the leader",
+        )
+        .by_label(
+            "peer",
+            peers().filter_map(|peer| Some((&peer.name, peer.lag?))),
+        );
+    encoder
+        .counter(
+            "nsqlookup_peer_failures_total",
+            "Calls to a peer that received no response",
+        )
+        .by_label("peer", peers().map(|peer| (&peer.name, peer.lost)));
+    let comparisons = &node_metrics.comparisons;
+    encoder.counter(
         "nsqlookup_state_comparisons_total",
         "Comparisons of this member's registry with another member's at the same log index, by result",
     )
-    .by(
+    .by_label(
         "result",
         [("same", comparisons.same), ("different", comparisons.different)],
     );
-    let mut round_trips = page.histogram(
+    let mut round_trips = encoder.histogram(
         "nsqlookup_peer_round_trip_seconds",
         "Round-trip time of heartbeats and keep-alives to a peer, which includes no disk writes",
     );
     for peer in peers() {
         if let Some(counts) = &peer.round_trips {
-            round_trips.seconds(&[("peer", &peer.name)], counts);
+            round_trips.duration_histogram(&[("peer", &peer.name)], counts);
         }
     }
 }
 
-pub(super) fn show_alarms(page: &mut Page, registry: &Registry) {
+pub(super) fn encode_alarms(encoder: &mut Encoder, registry: &Registry) {
     let raised = registry.alarms();
     let is_raised = |kind| raised.iter().any(|alarm| alarm.kind() == kind);
-    page.gauge(
-        "nsqlookup_alarm",
-        "1 while this member needs attention, by type; see /cluster/health",
-    )
-    .by(
-        "type",
-        Alarm::KINDS.map(|kind| (kind, u8::from(is_raised(kind)))),
-    );
+    encoder
+        .gauge(
+            "nsqlookup_alarm",
+            "1 while this member needs attention, by type; see /cluster/health",
+        )
+        .by_label(
+            "type",
+            Alarm::KINDS.map(|kind| (kind, u8::from(is_raised(kind)))),
+        );
     let members = registry.settings_by_member();
     let outliers = compare(&members).outliers;
     let differs = members
         .iter()
         .map(|(name, _)| (name, u8::from(outliers.contains(name))));
-    page.gauge(
-        "nsqlookup_security_settings_differ",
-        "1 if a member's tokens, allow-lists or TLS settings differ from those of most members",
-    )
-    .by("member", by_name(differs));
-    page.gauge(
+    encoder
+        .gauge(
+            "nsqlookup_security_settings_differ",
+            "1 if a member's tokens, allow-lists or TLS settings differ from those of most members",
+        )
+        .by_label("member", by_name(differs));
+    encoder.gauge(
         "nsqlookup_writes_slow",
         "1 while registrations at this member are not committed in time, although there is a leader",
     )
     .value(u8::from(is_raised("writes_slow")));
     if let Some(writes) = registry.write_times() {
-        page.gauge(
+        encoder.gauge(
             "nsqlookup_slowest_write_seconds",
             "Duration of the slowest of this member's recent disk writes, including a write still in progress",
         )
@@ -206,71 +221,80 @@ pub(super) fn show_alarms(page: &mut Page, registry: &Registry) {
     }
 }
 
-pub(super) fn show_registry(page: &mut Page, registry: &Registry, status: &Status) {
+pub(super) fn encode_registry(encoder: &mut Encoder, registry: &Registry, status: &Status) {
     let totals = registry.read(|db| db.totals());
-    page.gauge(
-        "nsqlookup_registrations",
-        "Registrations by category: client (nsqds), topic, channel",
-    )
-    .by(
-        "category",
-        [
-            ("client", totals.producers),
-            ("topic", totals.topics),
-            ("channel", totals.channels),
-        ],
-    );
-    page.gauge(
-        "nsqlookup_attachments",
-        "Connections between nsqds and members, as recorded in the registry",
-    )
-    .value(totals.attachments);
-    page.gauge(
-        "nsqlookup_claims",
-        "Registrations of topics and channels by nsqds",
-    )
-    .value(totals.claims);
+    encoder
+        .gauge(
+            "nsqlookup_registrations",
+            "Registrations by category: client (nsqds), topic, channel",
+        )
+        .by_label(
+            "category",
+            [
+                ("client", totals.producers),
+                ("topic", totals.topics),
+                ("channel", totals.channels),
+            ],
+        );
+    encoder
+        .gauge(
+            "nsqlookup_attachments",
+            "Connections between nsqds and members, as recorded in the registry",
+        )
+        .value(totals.attachments);
+    encoder
+        .gauge(
+            "nsqlookup_claims",
+            "Registrations of topics and channels by nsqds",
+        )
+        .value(totals.claims);
     let (idle, pinned) = registry.read(|db| db.idle_totals());
-    page.gauge(
-        "nsqlookup_registrations_idle",
-        "Topics and channels without nsqds; the channels of such a topic are not counted",
-    )
-    .value(idle);
-    page.gauge(
-        "nsqlookup_registrations_pinned",
-        "Topics and channels that are kept even without nsqds",
-    )
-    .value(pinned);
-    page.gauge(
-        "nsqlookup_history_entries",
-        "Events in the history that /events serves",
-    )
-    .value(registry.read(|db| db.history_len()));
-    page.gauge(
-        "nsqlookup_events_pending",
-        "Events of this member waiting to be committed",
-    )
-    .value(status.pending_events);
-    page.counter(
-        "nsqlookup_events_committed_total",
-        "Events of this member that were committed",
-    )
-    .value(status.committed_events);
-    page.gauge(
-        "nsqlookup_staleness_seconds",
-        "Time since this member was last known to be up to date, in seconds",
-    )
-    .value(registry.staleness().as_secs_f64());
+    encoder
+        .gauge(
+            "nsqlookup_registrations_idle",
+            "Topics and channels without nsqds; the channels of such a topic are not counted",
+        )
+        .value(idle);
+    encoder
+        .gauge(
+            "nsqlookup_registrations_pinned",
+            "Topics and channels that are kept even without nsqds",
+        )
+        .value(pinned);
+    encoder
+        .gauge(
+            "nsqlookup_history_entries",
+            "Events in the history that /events serves",
+        )
+        .value(registry.read(|db| db.history_len()));
+    encoder
+        .gauge(
+            "nsqlookup_events_pending",
+            "Events of this member waiting to be committed",
+        )
+        .value(status.pending_events);
+    encoder
+        .counter(
+            "nsqlookup_events_committed_total",
+            "Events of this member that were committed",
+        )
+        .value(status.committed_events);
+    encoder
+        .gauge(
+            "nsqlookup_staleness_seconds",
+            "Time since this member was last known to be up to date, in seconds",
+        )
+        .value(registry.staleness().as_secs_f64());
 }
 
 /// Writes how many nsqds consumers find, and why they do not find the others.
-pub(super) fn show_producers(page: &mut Page, states: ProducerStates) {
-    page.gauge(
+pub(super) fn encode_producers(encoder: &mut Encoder, states: ProducerStates) {
+    encoder.gauge(
         "nsqlookup_producers",
         "nsqds by state: listed, absent (listed, but not reconnected since their members restarted), \
          tombstoned (for any topic), inactive (not listed)",
     )
-    .by(
+    .by_label(
         "state",
         [
             ("listed", states.listed),
@@ -292,7 +316,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_occurs_once() {
+    fn by_name_keeps_the_last_member_of_each_name() {
         let (a, b) = ("a".to_string(), "b".to_string());
         let members = [(&a, 1), (&b, 2), (&a, 3)];
         let named: Vec<_> = by_name(members.into_iter()).into_iter().collect();

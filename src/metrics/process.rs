@@ -13,7 +13,7 @@ use raftlookupd_raft::{Measures, Status};
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::metrics::page::Page;
+use crate::metrics::page::Encoder;
 use crate::version;
 
 #[derive(Debug)]
@@ -29,177 +29,195 @@ impl ProcessMetrics {
         }
     }
 
-    pub(super) fn show(&self, page: &mut Page) {
-        page.gauge(
+    pub(super) fn encode(&self, encoder: &mut Encoder) {
+        encoder.gauge(
             "nsqlookup_build_info",
             "Always 1; labels are raftlookupd's version and commit, and the nsqlookupd version spoken",
         )
         .sample(
             &[
-                ("version", version::RAFTLOOKUPD),
+                ("version", version::RAFTLOOKUPD_VERSION),
                 ("commit", version::COMMIT),
-                ("nsqlookupd", version::NSQLOOKUPD),
+                ("nsqlookupd", version::NSQLOOKUPD_VERSION),
             ],
             1,
         );
         let started = self.started.duration_since(UNIX_EPOCH);
-        page.gauge(
-            "process_start_time_seconds",
-            "Start time of the process since the Unix epoch, in seconds",
-        )
-        .value(started.unwrap_or_default().as_secs_f64());
-        page.counter(
-            "process_cpu_seconds_total",
-            "User and system processor time spent, in seconds",
-        )
-        .value(processor_time().as_secs_f64());
-        show_files(page);
-        show_memory(page);
+        encoder
+            .gauge(
+                "process_start_time_seconds",
+                "Start time of the process since the Unix epoch, in seconds",
+            )
+            .value(started.unwrap_or_default().as_secs_f64());
+        encoder
+            .counter(
+                "process_cpu_seconds_total",
+                "User and system processor time spent, in seconds",
+            )
+            .value(cpu_time().as_secs_f64());
+        encode_open_files(encoder);
+        encode_memory(encoder);
     }
 }
 
-fn processor_time() -> Duration {
+fn cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
     Duration::new(seconds, u32::try_from(time.tv_nsec).unwrap_or(0))
 }
 
-fn show_files(page: &mut Page) {
+fn encode_open_files(encoder: &mut Encoder) {
     // Only Linux has this directory.
     if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
-        page.gauge("process_open_fds", "Number of open file descriptors")
+        encoder
+            .gauge("process_open_fds", "Number of open file descriptors")
             .value(open.count());
     }
-    if let Some(most) = getrlimit(Resource::Nofile).current {
-        page.gauge("process_max_fds", "Maximum number of open file descriptors")
-            .value(most);
+    if let Some(limit) = getrlimit(Resource::Nofile).current {
+        encoder
+            .gauge("process_max_fds", "Maximum number of open file descriptors")
+            .value(limit);
     }
 }
 
-fn show_memory(page: &mut Page) {
+fn encode_memory(encoder: &mut Encoder) {
     let Ok(status) = std::fs::read_to_string("/proc/self/status") else {
         return;
     };
     if let Some(bytes) = bytes_of("VmRSS:", &status) {
-        page.gauge(
-            "process_resident_memory_bytes",
-            "Resident memory size, in bytes",
-        )
-        .value(bytes);
+        encoder
+            .gauge(
+                "process_resident_memory_bytes",
+                "Resident memory size, in bytes",
+            )
+            .value(bytes);
     }
     if let Some(bytes) = bytes_of("VmSize:", &status) {
-        page.gauge(
-            "process_virtual_memory_bytes",
-            "Virtual memory size, in bytes",
-        )
-        .value(bytes);
+        encoder
+            .gauge(
+                "process_virtual_memory_bytes",
+                "Virtual memory size, in bytes",
+            )
+            .value(bytes);
     }
 }
 
-pub(super) fn show_disk(page: &mut Page, status: &Status, measures: &Measures) {
-    page.gauge(
-        "nsqlookup_raft_log_bytes",
-        "Size of the log without purged entries, in bytes",
-    )
-    .value(status.log_bytes);
-    page.histogram(
-        "nsqlookup_raft_log_sync_duration_seconds",
-        "Duration of log syncs, which delay every acknowledgement",
-    )
-    .seconds(&[], &status.syncs);
-    if let Some(bytes) = measures.disk {
-        page.gauge(
-            "nsqlookup_storage_size_bytes",
-            "Size of this member's files by part: log, snapshots, tables, in bytes",
+pub(super) fn encode_disk(encoder: &mut Encoder, status: &Status, node_metrics: &Measures) {
+    encoder
+        .gauge(
+            "nsqlookup_raft_log_bytes",
+            "Size of the log without purged entries, in bytes",
         )
-        .by(
-            "part",
-            [
-                ("log", bytes.log),
-                ("snapshots", bytes.snapshots),
-                ("tables", bytes.tables),
-            ],
-        );
+        .value(status.log_bytes);
+    encoder
+        .histogram(
+            "nsqlookup_raft_log_sync_duration_seconds",
+            "Duration of log syncs, which delay every acknowledgement",
+        )
+        .duration_histogram(&[], &status.syncs);
+    if let Some(bytes) = node_metrics.disk {
+        encoder
+            .gauge(
+                "nsqlookup_storage_size_bytes",
+                "Size of this member's files by part: log, snapshots, tables, in bytes",
+            )
+            .by_label(
+                "part",
+                [
+                    ("log", bytes.log),
+                    ("snapshots", bytes.snapshots),
+                    ("tables", bytes.tables),
+                ],
+            );
     }
-    page.gauge(
-        "nsqlookup_disk_free_bytes",
-        "Free disk space at the data path, in bytes",
-    )
-    .value(status.disk_free_bytes);
-    page.gauge(
-        "nsqlookup_read_only",
-        "1 while this member only accepts deletes because its disk or memory is almost full",
-    )
-    .value(u8::from(status.read_only));
-    page.gauge(
-        "nsqlookup_registry_rebuilt",
-        "1 if the registry's tables were damaged when this member started, and were rebuilt",
-    )
-    .value(u8::from(status.registry_rebuilt));
-    show_snapshots(page, &measures.snapshots);
-    show_scrub(page, status);
+    encoder
+        .gauge(
+            "nsqlookup_disk_free_bytes",
+            "Free disk space at the data path, in bytes",
+        )
+        .value(status.disk_free_bytes);
+    encoder
+        .gauge(
+            "nsqlookup_read_only",
+            "1 while this member only accepts deletes because its disk or memory is almost full",
+        )
+        .value(u8::from(status.read_only));
+    encoder
+        .gauge(
+            "nsqlookup_registry_rebuilt",
+            "1 if the registry's tables were damaged when this member started, and were rebuilt",
+        )
+        .value(u8::from(status.registry_rebuilt));
+    encode_snapshots(encoder, &node_metrics.snapshots);
+    encode_scrub(encoder, status);
 }
 
 /// Writes the I/O errors, which also occur before the registry has loaded.
-pub(super) fn show_errors(page: &mut Page, errors: IoErrors) {
-    page.counter(
-        "nsqlookup_storage_errors_total",
-        "File operations that the system reported as failed, by kind: read, write, sync",
-    )
-    .by(
-        "op",
-        [
-            ("read", errors.read),
-            ("write", errors.write),
-            ("sync", errors.sync),
-        ],
-    );
+pub(super) fn encode_io_errors(encoder: &mut Encoder, errors: IoErrors) {
+    encoder
+        .counter(
+            "nsqlookup_storage_errors_total",
+            "File operations that the system reported as failed, by kind: read, write, sync",
+        )
+        .by_label(
+            "op",
+            [
+                ("read", errors.read),
+                ("write", errors.write),
+                ("sync", errors.sync),
+            ],
+        );
 }
 
-fn show_snapshots(page: &mut Page, snapshots: &SnapshotCounts) {
-    page.counter(
-        "nsqlookup_snapshots_total",
-        "Snapshots by result: taken, failed, installed (received from another member)",
-    )
-    .by(
-        "result",
-        [
-            ("taken", snapshots.taken.total()),
-            ("failed", snapshots.failed),
-            ("installed", snapshots.installed),
-        ],
-    );
-    page.histogram(
-        "nsqlookup_snapshot_duration_seconds",
-        "Time to write a snapshot, which delays neither reads nor writes",
-    )
-    .seconds(&[], &snapshots.taken);
+fn encode_snapshots(encoder: &mut Encoder, snapshots: &SnapshotCounts) {
+    encoder
+        .counter(
+            "nsqlookup_snapshots_total",
+            "Snapshots by result: taken, failed, installed (received from another member)",
+        )
+        .by_label(
+            "result",
+            [
+                ("taken", snapshots.taken.total()),
+                ("failed", snapshots.failed),
+                ("installed", snapshots.installed),
+            ],
+        );
+    encoder
+        .histogram(
+            "nsqlookup_snapshot_duration_seconds",
+            "Time to write a snapshot, which delays neither reads nor writes",
+        )
+        .duration_histogram(&[], &snapshots.taken);
 }
 
-fn show_scrub(page: &mut Page, status: &Status) {
+fn encode_scrub(encoder: &mut Encoder, status: &Status) {
     let scrubbed = status.scrubbed;
-    page.gauge(
-        "nsqlookup_scrub_finished_timestamp_seconds",
-        "Unix time of the last complete check of log and snapshot files; 0 if none",
-    )
-    .value(scrubbed.finished);
-    page.counter(
-        "nsqlookup_scrub_read_bytes_total",
-        "Bytes checked for damage",
-    )
-    .value(scrubbed.bytes);
-    page.counter(
-        "nsqlookup_scrub_damage_total",
-        "Damage found on disk and repaired, by part: snapshot, log, tables",
-    )
-    .by(
-        "part",
-        [
-            ("snapshot", scrubbed.snapshots),
-            ("log", scrubbed.log),
-            ("tables", scrubbed.tables),
-        ],
-    );
+    encoder
+        .gauge(
+            "nsqlookup_scrub_finished_timestamp_seconds",
+            "Unix time of the last complete check of log and snapshot files; 0 if none",
+        )
+        .value(scrubbed.finished);
+    encoder
+        .counter(
+            "nsqlookup_scrub_read_bytes_total",
+            "Bytes checked for damage",
+        )
+        .value(scrubbed.bytes);
+    encoder
+        .counter(
+            "nsqlookup_scrub_damage_total",
+            "Damage found on disk and repaired, by part: snapshot, log, tables",
+        )
+        .by_label(
+            "part",
+            [
+                ("snapshot", scrubbed.snapshots),
+                ("log", scrubbed.log),
+                ("tables", scrubbed.tables),
+            ],
+        );
 }
 
 #[derive(Debug, Default)]
@@ -209,17 +227,17 @@ pub(super) struct CertificateMetrics {
 }
 
 impl CertificateMetrics {
-    pub(super) fn expires(&self, flag: &'static str, seconds: u64) {
+    pub(super) fn set_expiry(&self, flag: &'static str, seconds: u64) {
         self.expiries.lock().insert(flag, seconds);
     }
 
-    pub(super) fn show(&self, page: &mut Page) {
+    pub(super) fn encode(&self, encoder: &mut Encoder) {
         let expiries = self.expiries.lock();
-        page.gauge(
+        encoder.gauge(
             "nsqlookup_certificate_expiry_timestamp_seconds",
             "Unix time at which a certificate expires, in seconds, by the flag that names its file",
         )
-        .by("file", expiries.iter());
+        .by_label("file", expiries.iter());
     }
 }
 
@@ -231,25 +249,26 @@ pub(super) struct BackupMetrics {
 }
 
 impl BackupMetrics {
-    pub(super) fn taken(&self, seconds: u64) {
+    pub(super) fn record_success(&self, seconds: u64) {
         self.last_success.store(seconds, Ordering::Relaxed);
     }
 
-    pub(super) fn failed(&self) {
+    pub(super) fn record_failure(&self) {
         self.failures.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn show(&self, page: &mut Page) {
-        page.gauge(
+    pub(super) fn encode(&self, encoder: &mut Encoder) {
+        encoder.gauge(
             "nsqlookup_backup_last_success_timestamp_seconds",
             "Unix time of the newest scheduled backup in this member's backup directory, in seconds; 0 if there \
              is none",
         )
         .value(self.last_success.load(Ordering::Relaxed));
-        page.counter(
-            "nsqlookup_backup_failures_total",
-            "Scheduled backups that failed at this member",
-        )
-        .value(self.failures.load(Ordering::Relaxed));
+        encoder
+            .counter(
+                "nsqlookup_backup_failures_total",
+                "Scheduled backups that failed at this member",
+            )
+            .value(self.failures.load(Ordering::Relaxed));
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raftlookupd_raft::storage::histogram::{Histogram, LATENCY_MICROS};
 
-use crate::metrics::page::Page;
+use crate::metrics::page::Encoder;
 
 /// An event of an nsqd session.
 #[derive(Debug, Clone, Copy)]
@@ -29,7 +29,7 @@ pub(crate) enum SessionEvent {
 }
 
 /// The labels of all events, in the order of declaration.
-const EVENTS: [&str; 8] = [
+const EVENT_LABELS: [&str; 8] = [
     "attached",
     "detached",
     "inactive",
@@ -59,59 +59,65 @@ pub(crate) struct SessionCounts {
 
 #[derive(Debug, Default)]
 pub(super) struct SessionMetrics {
-    events: [AtomicU64; EVENTS.len()],
+    events: [AtomicU64; EVENT_LABELS.len()],
 }
 
 impl SessionMetrics {
-    pub(super) fn event(&self, event: SessionEvent) {
+    pub(super) fn record(&self, event: SessionEvent) {
         if let Some(count) = self.events.get(event as usize) {
             count.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    pub(super) fn show(&self, page: &mut Page, counts: SessionCounts) {
-        page.counter(
-            "nsqlookup_nsqd_session_events_total",
-            "Session events of nsqds at this member",
-        )
-        .by(
-            "event",
-            EVENTS.into_iter().zip(
-                self.events
-                    .iter()
-                    .map(|count| count.load(Ordering::Relaxed)),
-            ),
-        );
-        page.gauge(
-            "nsqlookup_nsqd_sessions",
-            "nsqd sessions open at this member",
-        )
-        .value(counts.open);
-        page.gauge(
-            "nsqlookup_nsqd_sessions_surplus",
-            "Sessions of nsqds that have another session at this member",
-        )
-        .value(counts.surplus);
-        page.gauge(
-            "nsqlookup_nsqd_undecided_bytes",
-            "Memory used by registrations waiting to be committed, in bytes",
-        )
-        .value(counts.undecided_bytes);
-        page.gauge(
+    pub(super) fn encode(&self, encoder: &mut Encoder, counts: SessionCounts) {
+        encoder
+            .counter(
+                "nsqlookup_nsqd_session_events_total",
+                "Session events of nsqds at this member",
+            )
+            .by_label(
+                "event",
+                EVENT_LABELS.into_iter().zip(
+                    self.events
+                        .iter()
+                        .map(|count| count.load(Ordering::Relaxed)),
+                ),
+            );
+        encoder
+            .gauge(
+                "nsqlookup_nsqd_sessions",
+                "nsqd sessions open at this member",
+            )
+            .value(counts.open);
+        encoder
+            .gauge(
+                "nsqlookup_nsqd_sessions_surplus",
+                "Sessions of nsqds that have another session at this member",
+            )
+            .value(counts.surplus);
+        encoder
+            .gauge(
+                "nsqlookup_nsqd_undecided_bytes",
+                "Memory used by registrations waiting to be committed, in bytes",
+            )
+            .value(counts.undecided_bytes);
+        encoder.gauge(
             "nsqlookup_pending_registrations",
             "nsqds, topics and channels that this member serves although it could not commit them",
         )
         .value(counts.pending);
-        page.gauge(
-            "nsqlookup_inherited_attachments",
-            "nsqds registered before this member's restart that have not reconnected",
-        )
-        .value(counts.inherited);
-        page.counter(
-            "nsqlookup_reconciler_repairs_total",
-            "Differences between sessions and registry that a periodic check repaired",
-        )
-        .value(counts.repairs);
+        encoder
+            .gauge(
+                "nsqlookup_inherited_attachments",
+                "nsqds registered before this member's restart that have not reconnected",
+            )
+            .value(counts.inherited);
+        encoder
+            .counter(
+                "nsqlookup_reconciler_repairs_total",
+                "Differences between sessions and registry that a periodic check repaired",
+            )
+            .value(counts.repairs);
     }
 }
 
@@ -125,22 +131,22 @@ pub(crate) enum CommandKind {
 }
 
 /// The labels of all commands, in the order of declaration.
-const COMMANDS: [&str; 4] = ["identify", "register", "unregister", "ping"];
+const COMMAND_LABELS: [&str; 4] = ["identify", "register", "unregister", "ping"];
 
 #[derive(Debug, Default)]
-pub(super) struct CommandMetrics([Answers; COMMANDS.len()]);
+pub(super) struct CommandMetrics([CommandStats; COMMAND_LABELS.len()]);
 
 #[derive(Debug)]
-struct Answers {
-    done: AtomicU64,
+struct CommandStats {
+    ok: AtomicU64,
     unavailable: AtomicU64,
     durations: Histogram,
 }
 
-impl Default for Answers {
+impl Default for CommandStats {
     fn default() -> Self {
-        Answers {
-            done: AtomicU64::new(0),
+        CommandStats {
+            ok: AtomicU64::new(0),
             unavailable: AtomicU64::new(0),
             durations: Histogram::new(LATENCY_MICROS),
         }
@@ -148,38 +154,34 @@ impl Default for Answers {
 }
 
 impl CommandMetrics {
-    pub(super) fn answered(&self, command: CommandKind, done: bool, took: Duration) {
-        let Some(answers) = self.0.get(command as usize) else {
+    pub(super) fn record(&self, command: CommandKind, is_ok: bool, elapsed: Duration) {
+        let Some(stats) = self.0.get(command as usize) else {
             return;
         };
-        let count = if done {
-            &answers.done
-        } else {
-            &answers.unavailable
-        };
+        let count = if is_ok { &stats.ok } else { &stats.unavailable };
         count.fetch_add(1, Ordering::Relaxed);
-        answers.durations.observe_micros(took);
+        stats.durations.observe_micros(elapsed);
     }
 
-    pub(super) fn show(&self, page: &mut Page) {
-        let commands = || COMMANDS.into_iter().zip(&self.0);
-        let mut counts = page.counter(
+    pub(super) fn encode(&self, encoder: &mut Encoder) {
+        let commands = || COMMAND_LABELS.into_iter().zip(&self.0);
+        let mut counts = encoder.counter(
             "nsqlookup_nsqd_commands_total",
             "nsqd commands by result: ok, unavailable (recorded later)",
         );
-        for (command, answers) in commands() {
-            let results = [("ok", &answers.done), ("unavailable", &answers.unavailable)];
+        for (command, stats) in commands() {
+            let results = [("ok", &stats.ok), ("unavailable", &stats.unavailable)];
             for (result, count) in results {
                 let labels = [("command", command), ("result", result)];
                 counts.sample(&labels, count.load(Ordering::Relaxed));
             }
         }
-        let mut durations = page.histogram(
+        let mut durations = encoder.histogram(
             "nsqlookup_nsqd_command_duration_seconds",
             "Time from an nsqd command to its response; nsqd times out after one second",
         );
-        for (command, answers) in commands() {
-            durations.seconds(&[("command", command)], &answers.durations.counts());
+        for (command, stats) in commands() {
+            durations.duration_histogram(&[("command", command)], &stats.durations.counts());
         }
     }
 }
@@ -187,7 +189,7 @@ impl CommandMetrics {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metrics::page::Format;
+    use crate::metrics::page::MetricsFormat;
 
     #[test]
     fn each_event_has_its_name() {
@@ -202,7 +204,7 @@ mod tests {
             (SessionEvent::ProtocolError, "protocol_error"),
         ];
         assert_eq!(
-            named.map(|(event, _)| EVENTS[event as usize]),
+            named.map(|(record, _)| EVENT_LABELS[record as usize]),
             named.map(|(_, name)| name)
         );
     }
@@ -210,14 +212,14 @@ mod tests {
     #[test]
     fn commands_are_counted_under_their_names() {
         let metrics = CommandMetrics::default();
-        let took = Duration::from_millis(1);
-        metrics.answered(CommandKind::Identify, true, took);
-        metrics.answered(CommandKind::Register, true, took);
-        metrics.answered(CommandKind::Register, false, took);
-        metrics.answered(CommandKind::Ping, false, took);
-        let mut page = Page::new(Format::Text);
-        metrics.show(&mut page);
-        let text = page.finish();
+        let elapsed = Duration::from_millis(1);
+        metrics.record(CommandKind::Identify, true, elapsed);
+        metrics.record(CommandKind::Register, true, elapsed);
+        metrics.record(CommandKind::Register, false, elapsed);
+        metrics.record(CommandKind::Ping, false, elapsed);
+        let mut encoder = Encoder::new(MetricsFormat::Text);
+        metrics.encode(&mut encoder);
+        let text = encoder.finish();
         let counted = text.lines().filter_map(|line| {
             let (labels, count) = line
                 .strip_prefix("nsqlookup_nsqd_commands_total")?

@@ -14,49 +14,49 @@ use tokio::sync::oneshot;
 use tokio::task::coop::consume_budget;
 use tokio_util::sync::CancellationToken;
 
-use crate::accept::{Admission, accept};
+use crate::accept::{ConnectionPermit, accept_loop};
 use crate::metrics::{CommandKind, Metrics, SessionEvent};
-use crate::nsqd::TcpInterface;
+use crate::nsqd::TcpState;
 use crate::nsqd::keeper::OpenSession;
 use crate::nsqd::owner::{CloseReason, Verdict};
-use crate::nsqd::protocol::{Instruction, OK, ProtocolError, Session, Verb, frame};
+use crate::nsqd::protocol::{Action, Decoder, OK, ProtocolError, RegistrationVerb, write_frame};
 use crate::security::socket::Socket;
 use crate::upstream_log;
 
 /// Once this many commands of a client await a response, no more input is read.
-const WINDOW: usize = 256;
+const MAX_PIPELINED_COMMANDS: usize = 256;
 
 /// Most commands are shorter than a hundred bytes.
-const INPUT: usize = 4 * 1024;
+const READ_BUFFER_BYTES: usize = 4 * 1024;
 
 /// How long an unidentified client may take to send a command; the first command is timed from accept. Between commands
 /// the client may stay silent indefinitely, as in nsqlookupd. TCP keep-alive detects dead machines.
-const COMMAND_DEADLINE: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a client may take to read a response.
-const WRITE_DEADLINE: Duration = Duration::from_secs(10);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-type Answer = Pin<Box<dyn Future<Output = Verdict> + Send>>;
+type VerdictFuture = Pin<Box<dyn Future<Output = Verdict> + Send>>;
 
 /// A response that is not sent yet. Responses are sent in the order of the commands.
-enum Waiting {
+enum QueuedResponse {
     Body(Vec<u8>),
-    Verdict(Asked, Answer),
+    Verdict(CommandTimer, VerdictFuture),
 }
 
 /// The kind of a command and the time of its receipt, for the metrics.
 #[derive(Clone, Copy)]
-struct Asked(CommandKind, Instant);
+struct CommandTimer(CommandKind, Instant);
 
 /// Why the loop woke up.
-enum Woken {
+enum Wakeup {
     Stop,
-    Answered,
+    ResponsesReady,
     Read(std::io::Result<usize>),
-    Overdue,
+    CommandTimedOut,
     Closed(CloseReason),
     /// Another client needs the slot.
-    Displaced,
+    Evicted,
 }
 
 /// Serves one client until either side closes. What an nsqd registered is withdrawn before the
@@ -64,48 +64,48 @@ enum Woken {
 pub(crate) async fn serve(
     stream: TcpStream,
     remote: SocketAddr,
-    interface: Arc<TcpInterface>,
-    admission: Admission,
+    state: Arc<TcpState>,
+    permit: ConnectionPermit,
     stop: CancellationToken,
 ) {
     upstream_log::new_client(remote);
-    let Some(stream) = secured(stream, remote, &interface, &admission, stop.clone()).await else {
+    let Some(stream) = maybe_accept_tls(stream, remote, &state, &permit, stop.clone()).await else {
         return;
     };
     let mut connection = Connection {
         stream,
         remote,
-        admission,
-        is_displaced: false,
-        session: Session::new(),
-        opened: None,
-        interface,
-        waiting: VecDeque::new(),
-        held_back: None,
-        is_exclusive: false,
-        owed_until: None,
+        permit,
+        is_evicted: false,
+        decoder: Decoder::new(),
+        open_session: None,
+        state,
+        responses: VecDeque::new(),
+        deferred_action: None,
+        must_drain_responses: false,
+        command_deadline: None,
     };
     let stopped = connection.run(stop).await;
     if !stopped {
         upstream_log::exiting(remote);
-        connection.waiting.clear();
+        connection.responses.clear();
         let mut stream = Some(connection.stream);
-        if connection.is_displaced {
+        if connection.is_evicted {
             // Another client waits for the slot, and should not wait for the registry as well.
             stream = None;
-            connection.admission.free();
+            connection.permit.release();
         }
-        if let Some(OpenSession { session, .. }) = connection.opened {
-            let interface = &connection.interface;
-            interface.metrics.session(SessionEvent::Detached);
-            interface.keeper.close(session).await;
+        if let Some(OpenSession { session, .. }) = connection.open_session {
+            let state = &connection.state;
+            state.metrics.record_session_event(SessionEvent::Detached);
+            state.owner.close(session).await;
         }
         if let Some(mut stream) = stream {
             // Both sides are done, so errors are ignored. With TLS, a client that reads nothing could block the
             // shutdown and keep its slot.
             tokio::select! {
-                _ = tokio::time::timeout(WRITE_DEADLINE, stream.shutdown()) => {}
-                () = connection.admission.displaced() => {}
+                _ = tokio::time::timeout(WRITE_TIMEOUT, stream.shutdown()) => {}
+                () = connection.permit.evicted() => {}
             }
         }
     }
@@ -113,22 +113,22 @@ pub(crate) async fn serve(
 
 /// Performs the TLS handshake if the client begins one and this member has a certificate. Returns `None` if the
 /// connection ended.
-async fn secured(
+async fn maybe_accept_tls(
     stream: TcpStream,
     remote: SocketAddr,
-    interface: &TcpInterface,
-    admission: &Admission,
+    state: &TcpState,
+    permit: &ConnectionPermit,
     stop: CancellationToken,
 ) -> Option<Socket> {
-    let Some(clients) = &interface.tls else {
+    let Some(acceptor) = &state.tls else {
         return Some(Socket::Plain(stream));
     };
     let detected = tokio::select! {
-        detected = tokio::time::timeout(COMMAND_DEADLINE, Socket::detect(stream, clients)) => detected,
-        () = admission.displaced() => return None,
+        detected = tokio::time::timeout(COMMAND_TIMEOUT, Socket::detect(stream, acceptor)) => detected,
+        () = permit.evicted() => return None,
         () = stop.cancelled() => return None,
     };
-    match detected.unwrap_or_else(|late| Err(late.into())) {
+    match detected.unwrap_or_else(|elapsed| Err(elapsed.into())) {
         Ok(socket) => Some(socket),
         Err(error) => {
             tracing::info!(%remote, %error, "a connection on the TCP port ended before its first command");
@@ -141,64 +141,67 @@ async fn secured(
 struct Connection {
     stream: Socket,
     remote: SocketAddr,
-    admission: Admission,
+    permit: ConnectionPermit,
     /// Whether the connection ends because another client needs its slot.
-    is_displaced: bool,
-    interface: Arc<TcpInterface>,
-    session: Session,
+    is_evicted: bool,
+    state: Arc<TcpState>,
+    decoder: Decoder,
     /// Set once the client has identified itself.
-    opened: Option<OpenSession>,
-    waiting: VecDeque<Waiting>,
+    open_session: Option<OpenSession>,
+    responses: VecDeque<QueuedResponse>,
     /// A command that must wait for the responses to earlier commands.
-    held_back: Option<Instruction>,
+    deferred_action: Option<Action>,
     /// Whether the next command must wait for the responses to all earlier commands.
-    is_exclusive: bool,
+    must_drain_responses: bool,
     /// Deadline for an unidentified client's next command.
-    owed_until: Option<Instant>,
+    command_deadline: Option<Instant>,
 }
 
 impl Connection {
     /// Serves until the connection ends. Returns `true` if this member is stopping.
     async fn run(&mut self, stop: CancellationToken) -> bool {
-        let mut input = vec![0; INPUT];
+        let mut input = vec![0; READ_BUFFER_BYTES];
         let mut output = Vec::new();
-        let mut open = true;
+        let mut is_open = true;
         loop {
-            let more = open && self.perform(&mut open).await;
-            if !open && self.waiting.is_empty() {
+            let wants_input = is_open && self.process_commands(&mut is_open).await;
+            if !is_open && self.responses.is_empty() {
                 return false;
             }
-            let read = open && more;
-            match self.wait(&stop, &mut input, &mut output, read).await {
-                Woken::Stop => return true,
-                Woken::Overdue => {
+            let should_read = is_open && wants_input;
+            match self
+                .next_wakeup(&stop, &mut input, &mut output, should_read)
+                .await
+            {
+                Wakeup::Stop => return true,
+                Wakeup::CommandTimedOut => {
                     tracing::info!(remote = %self.remote, "client sent no complete command in time, closing connection");
                     return false;
                 }
-                Woken::Closed(reason) => {
+                Wakeup::Closed(reason) => {
                     log_close(self.remote, reason);
                     return false;
                 }
-                Woken::Displaced => {
-                    self.is_displaced = true;
+                Wakeup::Evicted => {
+                    self.is_evicted = true;
                     return false;
                 }
-                Woken::Read(Ok(0)) => self.session.end_of_input(),
-                Woken::Read(Ok(count)) => self.session.receive(&input[..count]),
-                Woken::Read(Err(error)) => {
+                Wakeup::Read(Ok(0)) => self.decoder.end_of_input(),
+                Wakeup::Read(Ok(count)) => self.decoder.receive(&input[..count]),
+                Wakeup::Read(Err(error)) => {
                     tracing::debug!(remote = %self.remote, %error, "connection lost");
                     return false;
                 }
-                Woken::Answered => {
+                Wakeup::ResponsesReady => {
                     let written = async {
                         self.stream.write_all(&output).await?;
                         self.stream.flush().await
                     };
-                    let written = tokio::time::timeout(WRITE_DEADLINE, written);
+                    let written = tokio::time::timeout(WRITE_TIMEOUT, written);
                     let written = tokio::select! {
                         written = written => written,
-                        () = self.admission.displaced() => {
-                            self.is_displaced = true;
+                        () = self.permit.evicted() => {
+                            self.is_evicted = true;
                             return false;
                         }
                     };
@@ -212,29 +215,33 @@ impl Connection {
     }
 
     /// Executes the received commands. Returns whether to read more input now.
-    async fn perform(&mut self, open: &mut bool) -> bool {
-        while self.waiting.len() < WINDOW {
+    async fn process_commands(&mut self, is_open: &mut bool) -> bool {
+        while self.responses.len() < MAX_PIPELINED_COMMANDS {
             // Yield, or a client that pipelines many commands would starve other tasks.
             consume_budget().await;
-            if self.is_exclusive && !self.waiting.is_empty() {
+            if self.must_drain_responses && !self.responses.is_empty() {
                 return false;
             }
-            self.is_exclusive = false;
-            let Some(action) = self.held_back.take().or_else(|| self.session.next_action()) else {
+            self.must_drain_responses = false;
+            let Some(action) = self
+                .deferred_action
+                .take()
+                .or_else(|| self.decoder.next_action())
+            else {
                 return true;
             };
-            self.owed_until = None;
+            self.command_deadline = None;
             // In nsqlookupd, a name that was registered and then unregistered stays listed. Here the two commands would
             // cancel out while the REGISTER is undecided, so the UNREGISTER waits for the REGISTER's response.
-            if matches!(action, Instruction::Release(..)) && !self.waiting.is_empty() {
-                self.held_back = Some(action);
+            if matches!(action, Action::Release(..)) && !self.responses.is_empty() {
+                self.deferred_action = Some(action);
                 return false;
             }
-            let action = self.allowed(action);
-            if let Some(waiting) = self.act(action, open).await {
-                self.waiting.push_back(waiting);
+            let action = self.check_announce_allow(action);
+            if let Some(response) = self.execute(action, is_open).await {
+                self.responses.push_back(response);
             }
-            if !*open {
+            if !*is_open {
                 return false;
             }
         }
@@ -242,14 +249,13 @@ impl Connection {
     }
 
     /// Turns an IDENTIFY into an error if this client may not announce its broadcast address.
-    fn allowed(&self, action: Instruction) -> Instruction {
-        let (Instruction::Attach(producer, _), Some(allowed)) =
-            (&action, &self.interface.announce_allow)
+    fn check_announce_allow(&self, action: Action) -> Action {
+        let (Action::Attach(producer, _), Some(allowlist)) = (&action, &self.state.announce_allow)
         else {
             return action;
         };
         let address = &producer.broadcast_address;
-        if allowed.allow(self.remote.ip(), address) {
+        if allowlist.allows(self.remote.ip(), address) {
             return action;
         }
         tracing::warn!(
@@ -257,109 +263,124 @@ impl Connection {
             address,
             "refused an nsqd: --announce-allow does not permit its broadcast address from this client"
         );
-        Instruction::Fail(ProtocolError::AddressNotAllowed)
+        Action::Fail(ProtocolError::AddressNotAllowed)
     }
 
     /// Executes one command, and returns its response, if any.
-    async fn act(&mut self, action: Instruction, open: &mut bool) -> Option<Waiting> {
-        let keeper = &self.interface.keeper;
-        let session = self.opened.as_ref().map(|opened| opened.session);
-        let asked = |command| Asked(command, Instant::now());
+    async fn execute(&mut self, action: Action, is_open: &mut bool) -> Option<QueuedResponse> {
+        let owner = &self.state.owner;
+        let session = self
+            .open_session
+            .as_ref()
+            .map(|open_session| open_session.session);
+        let timer = |command| CommandTimer(command, Instant::now());
         match (action, session) {
-            (Instruction::Ping, Some(session)) => {
-                let asked = asked(CommandKind::Ping);
-                Some(Waiting::Verdict(asked, Box::pin(keeper.ping(session))))
+            (Action::Ping, Some(session)) => {
+                let timer = timer(CommandKind::Ping);
+                Some(QueuedResponse::Verdict(
+                    timer,
+                    Box::pin(owner.ping(session)),
+                ))
             }
-            (Instruction::Ping, None) => Some(Waiting::Body(OK.to_vec())),
-            (Instruction::Attach(producer, info), _) => {
-                self.admission.requested();
-                let Asked(command, begun) = asked(CommandKind::Identify);
+            (Action::Ping, None) => Some(QueuedResponse::Body(OK.to_vec())),
+            (Action::Attach(producer, info), _) => {
+                self.permit.mark_used();
+                let CommandTimer(command, started_at) = timer(CommandKind::Identify);
                 let remote = self.remote.to_string();
                 upstream_log::identified(&remote, &producer, &info);
-                self.interface.metrics.session(SessionEvent::Attached);
-                self.opened = Some(keeper.identify(producer, info, remote).await);
-                let metrics = &self.interface.metrics;
-                metrics.command(command, true, begun.elapsed());
-                Some(Waiting::Body(self.interface.identity.body()))
+                self.state
+                    .metrics
+                    .record_session_event(SessionEvent::Attached);
+                self.open_session = Some(owner.identify(producer, info, remote).await);
+                let metrics = &self.state.metrics;
+                metrics.record_command(command, true, started_at.elapsed());
+                Some(QueuedResponse::Body(self.state.identify_response.body()))
             }
-            (Instruction::Claim(topic, channel), Some(session)) => {
-                let asked = asked(CommandKind::Register);
-                upstream_log::registration(self.remote, Verb::Register, &topic, channel.as_deref());
-                let verdict = keeper.register(session, &topic, channel.as_deref());
-                Some(Waiting::Verdict(asked, Box::pin(verdict)))
-            }
-            (Instruction::Release(topic, channel), Some(session)) => {
-                let asked = asked(CommandKind::Unregister);
-                self.is_exclusive = true;
+            (Action::Claim(topic, channel), Some(session)) => {
+                let timer = timer(CommandKind::Register);
                 upstream_log::registration(
                     self.remote,
-                    Verb::Unregister,
+                    RegistrationVerb::Register,
                     &topic,
                     channel.as_deref(),
                 );
-                let verdict = keeper.unregister(session, &topic, channel.as_deref());
-                Some(Waiting::Verdict(asked, Box::pin(verdict)))
+                let verdict = owner.register(session, &topic, channel.as_deref());
+                Some(QueuedResponse::Verdict(timer, Box::pin(verdict)))
             }
-            (Instruction::Claim(..) | Instruction::Release(..), None) => {
+            (Action::Release(topic, channel), Some(session)) => {
+                let timer = timer(CommandKind::Unregister);
+                self.must_drain_responses = true;
+                upstream_log::registration(
+                    self.remote,
+                    RegistrationVerb::Unregister,
+                    &topic,
+                    channel.as_deref(),
+                );
+                let verdict = owner.unregister(session, &topic, channel.as_deref());
+                Some(QueuedResponse::Verdict(timer, Box::pin(verdict)))
+            }
+            (Action::Claim(..) | Action::Release(..), None) => {
                 debug_assert!(false, "the protocol refuses registrations before IDENTIFY");
-                *open = false;
+                *is_open = false;
                 None
             }
-            (Instruction::Fail(error), _) => {
-                self.interface.metrics.session(SessionEvent::ProtocolError);
-                self.log_failure(&error);
-                *open = false;
-                Some(Waiting::Body(error.text()))
+            (Action::Fail(error), _) => {
+                self.state
+                    .metrics
+                    .record_session_event(SessionEvent::ProtocolError);
+                self.log_protocol_error(&error);
+                *is_open = false;
+                Some(QueuedResponse::Body(error.to_bytes()))
             }
-            (Instruction::Close, _) => {
-                *open = false;
+            (Action::Close, _) => {
+                *is_open = false;
                 None
             }
         }
     }
 
-    async fn wait(
+    async fn next_wakeup(
         &mut self,
         stop: &CancellationToken,
         input: &mut [u8],
         output: &mut Vec<u8>,
-        read: bool,
-    ) -> Woken {
-        self.owed_until = self.session.owes_command().then(|| {
-            let from_now = || Instant::now() + COMMAND_DEADLINE;
-            self.owed_until.unwrap_or_else(from_now)
+        should_read: bool,
+    ) -> Wakeup {
+        self.command_deadline = self.decoder.is_awaiting_command().then(|| {
+            let from_now = || Instant::now() + COMMAND_TIMEOUT;
+            self.command_deadline.unwrap_or_else(from_now)
         });
-        let overdue_at = self.owed_until.unwrap_or_else(Instant::now);
-        let is_owed = self.owed_until.is_some();
-        let (waiting, interface) = (&mut self.waiting, &self.interface);
-        let answered = poll_fn(|context| ready_answers(waiting, interface, output, context));
+        let deadline = self.command_deadline.unwrap_or_else(Instant::now);
+        let has_deadline = self.command_deadline.is_some();
+        let (responses, state) = (&mut self.responses, &self.state);
+        let responses_ready = poll_fn(|context| poll_responses(responses, state, output, context));
         let closed = async {
-            match &mut self.opened {
-                Some(opened) => closed(&mut opened.closed).await,
+            match &mut self.open_session {
+                Some(open_session) => wait_for_close(&mut open_session.closed).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
             biased;
-            () = stop.cancelled() => Woken::Stop,
-            reason = closed => Woken::Closed(reason),
-            () = self.admission.displaced() => Woken::Displaced,
-            () = answered => Woken::Answered,
-            count = self.stream.read(input), if read => Woken::Read(count),
-            () = tokio::time::sleep_until(overdue_at.into()), if is_owed => Woken::Overdue,
+            () = stop.cancelled() => Wakeup::Stop,
+            reason = closed => Wakeup::Closed(reason),
+            () = self.permit.evicted() => Wakeup::Evicted,
+            () = responses_ready => Wakeup::ResponsesReady,
+            count = self.stream.read(input), if should_read => Wakeup::Read(count),
+            () = tokio::time::sleep_until(deadline.into()), if has_deadline => Wakeup::CommandTimedOut,
         }
     }
 
-    fn log_failure(&self, error: &ProtocolError) {
+    fn log_protocol_error(&self, error: &ProtocolError) {
         const METHODS: [&[u8]; 6] = [b"GET ", b"POST", b"HEAD", b"PUT ", b"DELE", b"OPTI"];
-        if *error == ProtocolError::BadMagic && METHODS.contains(&self.session.opening()) {
+        if *error == ProtocolError::BadMagic && METHODS.contains(&self.decoder.first_bytes()) {
             tracing::warn!(
                 remote = %self.remote,
                 "HTTP request on the TCP port; point the client at the HTTP port"
             );
             return;
         }
-        let text = error.text();
+        let text = error.to_bytes();
         let text = String::from_utf8_lossy(&text[..text.len().min(200)]);
         upstream_log::protocol_error(self.remote, &text);
     }
@@ -367,23 +388,26 @@ impl Connection {
 
 /// Moves the responses that are ready, up to the first that is not, to the output. The responses to pipelined commands
 /// become ready together, and one write for all of them is much cheaper.
-fn ready_answers(
-    waiting: &mut VecDeque<Waiting>,
-    interface: &TcpInterface,
+fn poll_responses(
+    responses: &mut VecDeque<QueuedResponse>,
+    state: &TcpState,
     output: &mut Vec<u8>,
     context: &mut Context<'_>,
 ) -> Poll<()> {
-    while let Some(first) = waiting.front_mut() {
+    while let Some(first) = responses.front_mut() {
         match first {
-            Waiting::Body(body) => frame(body, output),
-            Waiting::Verdict(asked, verdict) => {
+            QueuedResponse::Body(body) => write_frame(body, output),
+            QueuedResponse::Verdict(timer, verdict) => {
                 let Poll::Ready(verdict) = verdict.as_mut().poll(context) else {
                     break;
                 };
-                frame(&answer(&interface.metrics, *asked, verdict), output);
+                write_frame(
+                    &response_for_verdict(&state.metrics, *timer, verdict),
+                    output,
+                );
             }
         }
-        waiting.pop_front();
+        responses.pop_front();
     }
     if output.is_empty() {
         Poll::Pending
@@ -393,18 +417,22 @@ fn ready_answers(
 }
 
 /// Counts a command, and returns the response for its verdict.
-fn answer(metrics: &Metrics, Asked(command, begun): Asked, verdict: Verdict) -> Vec<u8> {
-    metrics.command(command, verdict == Verdict::Done, begun.elapsed());
+fn response_for_verdict(
+    metrics: &Metrics,
+    CommandTimer(command, started_at): CommandTimer,
+    verdict: Verdict,
+) -> Vec<u8> {
+    metrics.record_command(command, verdict == Verdict::Done, started_at.elapsed());
     match verdict {
         Verdict::Done => OK.to_vec(),
-        Verdict::Unavailable | Verdict::Confirm => {
-            metrics.session(SessionEvent::Unavailable);
-            ProtocolError::Unavailable.text()
+        Verdict::Unavailable | Verdict::NeedsBarrier => {
+            metrics.record_session_event(SessionEvent::Unavailable);
+            ProtocolError::Unavailable.to_bytes()
         }
     }
 }
 
-async fn closed(closed: &mut oneshot::Receiver<CloseReason>) -> CloseReason {
+async fn wait_for_close(closed: &mut oneshot::Receiver<CloseReason>) -> CloseReason {
     match closed.await {
         Ok(reason) => reason,
         // The owner has been dropped; the connection ends by itself.
@@ -441,46 +469,40 @@ fn log_close(remote: SocketAddr, reason: CloseReason) {
 /// Serves V1 until `stop` is cancelled and all connections are closed.
 pub(crate) async fn accept_nsqds(
     listener: TcpListener,
-    interface: Arc<TcpInterface>,
+    state: Arc<TcpState>,
     stop: CancellationToken,
 ) {
-    let slots = interface.slots.clone();
+    let slots = state.limiter.clone();
     let stopping = stop.clone();
-    accept(
-        "TCP",
-        listener,
-        &slots,
-        stop,
-        |stream, remote, admission| {
-            // A child token has its own lock, so connections do not contend when they poll it.
-            let (interface, stop) = (interface.clone(), stopping.child_token());
-            tokio::spawn(async move {
-                serve(stream, remote, interface, admission, stop).await;
-            });
-        },
-    )
+    accept_loop("TCP", listener, &slots, stop, |stream, remote, permit| {
+        // A child token has its own lock, so connections do not contend when they poll it.
+        let (state, stop) = (state.clone(), stopping.child_token());
+        tokio::spawn(async move {
+            serve(stream, remote, state, permit, stop).await;
+        });
+    })
     .await;
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::accept::Slots;
+    use crate::accept::ConnectionLimiter;
     use crate::metrics::Metrics;
-    use crate::nsqd::IdentifyAnswer;
-    use crate::nsqd::keeper::Keeper;
-    use crate::nsqd::owner::Settings;
+    use crate::nsqd::IdentifyResponse;
+    use crate::nsqd::keeper::OwnerHandle;
+    use crate::nsqd::owner::OwnerSettings;
 
-    fn interface() -> Arc<TcpInterface> {
+    fn state() -> Arc<TcpState> {
         let metrics = Arc::new(Metrics::new());
         let (_, registry) = tokio::sync::watch::channel(None);
-        let settings = Settings::with_timeout(Duration::from_secs(300));
-        Arc::new(TcpInterface {
-            slots: Slots::new("TCP", 10),
+        let settings = OwnerSettings::with_timeout(Duration::from_secs(300));
+        Arc::new(TcpState {
+            limiter: ConnectionLimiter::new("TCP", 10),
             announce_allow: None,
-            keeper: Keeper::new(settings, registry, metrics.clone()),
+            owner: OwnerHandle::new(settings, registry, metrics.clone()),
             metrics,
-            identity: IdentifyAnswer {
+            identify_response: IdentifyResponse {
                 broadcast_address: "here".into(),
                 hostname: "here".into(),
                 tcp_port: 4160,
@@ -492,43 +514,41 @@ mod tests {
 
     /// The runtime has one thread, so this client can read only when the connection's task yields.
     #[tokio::test]
-    async fn a_client_with_many_commands_lets_others_run() {
+    async fn pipelining_client_does_not_starve_other_tasks() {
         const COMMANDS: usize = 10_000;
-        let interface = interface();
+        let state = state();
         let stop = CancellationToken::new();
         let stopping = stop.clone();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let serving = tokio::spawn(async move {
-            let serve = |stream, remote, admission| {
-                let served = serve(
-                    stream,
-                    remote,
-                    interface.clone(),
-                    admission,
-                    stopping.clone(),
-                );
+            let serve = |stream, remote, permit| {
+                let served = serve(stream, remote, state.clone(), permit, stopping.clone());
                 tokio::spawn(served);
             };
-            accept("TCP", listener, &interface.slots, stopping.clone(), serve).await;
+            accept_loop("TCP", listener, &state.limiter, stopping.clone(), serve).await;
         });
         let mut client = TcpStream::connect(address).await.unwrap();
         let commands = format!("  V1{}", "PING\n".repeat(COMMANDS));
         client.write_all(commands.as_bytes()).await.unwrap();
-        let answer = {
-            let mut answer = Vec::new();
-            frame(OK, &mut answer);
-            answer.len()
+        let response_len = {
+            let mut response_len = Vec::new();
+            write_frame(OK, &mut response_len);
+            response_len.len()
         };
-        let (mut received, mut most) = (0, 0);
-        let mut answers = vec![0; COMMANDS * answer];
-        while received < answers.len() {
-            let count = client.read(&mut answers).await.unwrap();
+        let (mut received, mut max_read) = (0, 0);
+        let mut responses = vec![0; COMMANDS * response_len];
+        while received < responses.len() {
+            let count = client.read(&mut responses).await.unwrap();
             assert!(count > 0, "the connection ended");
             received += count;
-            most = most.max(count);
+            max_read = max_read.max(count);
         }
-        assert!(most <= 2 * WINDOW * answer, "{} at once", most / answer);
+        assert!(
+            max_read <= 2 * MAX_PIPELINED_COMMANDS * response_len,
+            "{} at once",
+            max_read / response_len
+        );
         stop.cancel();
         serving.await.unwrap();
     }

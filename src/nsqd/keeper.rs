@@ -15,11 +15,11 @@ use raftlookupd_raft::storage::registry::db::{Note, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{MemberId, PeerInfo, ProducerId, UnixMillis};
 use tokio::sync::{Notify, oneshot, watch};
 
-use crate::durations::{millis, unix_millis};
+use crate::durations::{to_millis, unix_millis};
 use crate::metrics::{Metrics, SessionCounts, SessionEvent};
 use crate::nsqd::owner::{
-    CloseReason, CommandReply, Effect, Now, Owner, Pending, PendingScan, SessionId, Settings,
-    Ticket, Verdict,
+    CloseReason, CommandReply, Effect, Now, Owner, OwnerSettings, PendingRegistrations,
+    PendingScan, SessionId, Ticket, Verdict,
 };
 
 /// The owner checks all producers within eight ticks, so a timeout is detected at most a tenth
@@ -27,17 +27,17 @@ use crate::nsqd::owner::{
 const TICKS_PER_TIMEOUT: u32 = 80;
 
 /// Bounds of the tick interval.
-const LONGEST_TICK: Duration = Duration::from_millis(125);
-const SHORTEST_TICK: Duration = Duration::from_millis(10);
+const MAX_TICK_INTERVAL: Duration = Duration::from_millis(125);
+const MIN_TICK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The owner lets grace periods run only while its registry is at most this stale: three missed keep-alives.
-const CURRENT: Duration = Duration::from_secs(3);
+const MAX_STALENESS: Duration = Duration::from_secs(3);
 
 /// A handle to the owner of this member's sessions. Clones share the owner.
 #[derive(Clone)]
-pub(crate) struct Keeper {
-    shared: Arc<Mutex<Shared>>,
-    waker: Arc<Notify>,
+pub(crate) struct OwnerHandle {
+    state: Arc<Mutex<OwnerState>>,
+    batcher_waker: Arc<Notify>,
     pending: Arc<PendingSignals>,
     registry: watch::Receiver<Option<Registry>>,
 }
@@ -51,7 +51,7 @@ struct PendingSignals {
     changed: watch::Sender<()>,
 }
 
-impl std::fmt::Debug for Keeper {
+impl std::fmt::Debug for OwnerHandle {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.write_str("Keeper")
     }
@@ -64,51 +64,51 @@ pub(crate) struct OpenSession {
     pub(crate) closed: oneshot::Receiver<CloseReason>,
 }
 
-impl Keeper {
+impl OwnerHandle {
     /// Creates an owner without sessions. The registry loads later.
     pub(crate) fn new(
-        settings: Settings,
+        settings: OwnerSettings,
         registry: watch::Receiver<Option<Registry>>,
         metrics: Arc<Metrics>,
     ) -> Self {
-        let shared = Shared::new(settings, metrics);
-        Keeper {
-            pending: shared.pending.clone(),
-            shared: Arc::new(Mutex::new(shared)),
-            waker: Arc::default(),
+        let state = OwnerState::new(settings, metrics);
+        OwnerHandle {
+            pending: state.pending.clone(),
+            state: Arc::new(Mutex::new(state)),
+            batcher_waker: Arc::default(),
             registry,
         }
     }
 
     /// Returns the handle through which the Raft node calls the owner.
-    pub(crate) fn for_registry(&self) -> SharedOwner {
-        SharedOwner::new(self.shared.clone(), self.waker.clone())
+    pub(crate) fn shared_owner(&self) -> SharedOwner {
+        SharedOwner::new(self.state.clone(), self.batcher_waker.clone())
     }
 
     /// Ticks the owner while the member runs.
     pub(crate) async fn run(self, timeout: Duration) {
-        let tick = (timeout / TICKS_PER_TIMEOUT).clamp(SHORTEST_TICK, LONGEST_TICK);
+        let tick = (timeout / TICKS_PER_TIMEOUT).clamp(MIN_TICK_INTERVAL, MAX_TICK_INTERVAL);
         let mut ticks = tokio::time::interval(tick);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         // After a panic, the owner may be half updated. The end of this task stops the member.
-        while !self.shared.is_poisoned() {
+        while !self.state.is_poisoned() {
             ticks.tick().await;
             let registry = self.registry();
             let discarded = {
-                let mut shared = self.lock();
-                shared.begin_tick();
-                shared.learn_time(registry.as_ref());
-                let now = shared.now();
+                let mut state = self.lock();
+                state.begin_tick();
+                state.sync_clock(registry.as_ref());
+                let now = state.now();
                 match &registry {
                     Some(registry) => {
-                        let has_quorum = registry.staleness() < CURRENT;
-                        registry.read(|db| shared.owner.tick(now, Some(db), has_quorum));
+                        let has_quorum = registry.staleness() < MAX_STALENESS;
+                        registry.read(|db| state.owner.tick(now, Some(db), has_quorum));
                     }
-                    None => shared.owner.tick(now, None, false),
+                    None => state.owner.tick(now, None, false),
                 }
-                let discarded = shared.owner.take_discarded();
-                let pending_changed = shared.owner.take_pending_changed();
-                self.carry_out(shared);
+                let discarded = state.owner.take_discarded();
+                let pending_changed = state.owner.take_pending_changed();
+                self.apply_effects(state);
                 if pending_changed {
                     self.pending.changed.send_replace(());
                 }
@@ -128,16 +128,16 @@ impl Keeper {
         let (close, closed) = oneshot::channel();
         let (session, reply) = {
             let registry = self.registry();
-            let mut shared = self.lock();
-            shared.learn_time(registry.as_ref());
-            let now = shared.now();
-            let can_commit = can_commit(registry.as_ref(), Change::Addition);
+            let mut state = self.lock();
+            state.sync_clock(registry.as_ref());
+            let now = state.now();
+            let can_commit = can_commit(registry.as_ref(), ChangeKind::Addition);
             let (session, reply) =
-                shared
+                state
                     .owner
                     .identify(now, producer, info, remote_address, can_commit);
-            shared.connections.insert(session, close);
-            (session, self.follow(shared, reply, None))
+            state.connections.insert(session, close);
+            (session, self.prepare_wait(state, reply, None))
         };
         self.wait(reply).await;
         OpenSession { session, closed }
@@ -150,8 +150,8 @@ impl Keeper {
         topic: &str,
         channel: Option<&str>,
     ) -> impl Future<Output = Verdict> + Send + use<> {
-        self.answer_to(
-            self.command(Change::Addition, |owner, now, db, can_commit| {
+        self.verdict_future(
+            self.run_command(ChangeKind::Addition, |owner, now, db, can_commit| {
                 owner.register(now, session, topic, channel, db, can_commit)
             }),
         )
@@ -164,32 +164,36 @@ impl Keeper {
         topic: &str,
         channel: Option<&str>,
     ) -> impl Future<Output = Verdict> + Send + use<> {
-        self.answer_to(self.command(Change::Removal, |owner, now, db, can_commit| {
-            owner.unregister(now, session, topic, channel, db, can_commit)
-        }))
+        self.verdict_future(
+            self.run_command(ChangeKind::Removal, |owner, now, db, can_commit| {
+                owner.unregister(now, session, topic, channel, db, can_commit)
+            }),
+        )
     }
 
     /// Handles PING.
     pub(crate) fn ping(&self, session: SessionId) -> impl Future<Output = Verdict> + Send + use<> {
-        self.answer_to(self.command(Change::Addition, |owner, now, _, can_commit| {
-            owner.ping(now, session, can_commit)
-        }))
+        self.verdict_future(
+            self.run_command(ChangeKind::Addition, |owner, now, _, can_commit| {
+                owner.ping(now, session, can_commit)
+            }),
+        )
     }
 
     /// Ends the session. Waits briefly until its registrations are removed.
     pub(crate) async fn close(&self, session: SessionId) {
         self.lock().connections.remove(&session);
-        let closed = self.command(Change::Removal, |owner, now, _, can_commit| {
+        let closed = self.run_command(ChangeKind::Removal, |owner, now, _, can_commit| {
             owner.close(now, session, can_commit)
         });
         self.wait(closed).await;
     }
 
     /// The time since a producer's last PING, or IDENTIFY, at this member; `None` without a session.
-    pub(crate) fn silence(&self, producer: &ProducerId) -> Option<Duration> {
-        let shared = self.lock();
-        let heard = shared.owner.last_heard(producer)?;
-        Some(shared.now().moment.saturating_sub(heard))
+    pub(crate) fn since_last_ping(&self, producer: &ProducerId) -> Option<Duration> {
+        let state = self.lock();
+        let last_ping = state.owner.last_ping(producer)?;
+        Some(state.now().monotonic.saturating_sub(last_ping))
     }
 
     /// The remote addresses of a producer's connections to this member.
@@ -207,9 +211,9 @@ impl Keeper {
         &self,
         scan: &mut PendingScan,
         registry: &Registry,
-    ) -> Option<Pending> {
-        let shared = self.lock();
-        registry.read(|db| scan.step(&shared.owner, db))
+    ) -> Option<PendingRegistrations> {
+        let state = self.lock();
+        registry.read(|db| scan.step(&state.owner, db))
     }
 
     /// Returns a receiver that is notified when the pending registrations may have changed.
@@ -220,10 +224,10 @@ impl Keeper {
     /// Counts sessions, for metrics.
     pub(crate) fn counts(&self) -> SessionCounts {
         let registry = self.registry();
-        let shared = self.lock();
+        let state = self.lock();
         let counts = match &registry {
-            Some(registry) => registry.read(|db| shared.owner.counts(Some(db))),
-            None => shared.owner.counts(None),
+            Some(registry) => registry.read(|db| state.owner.counts(Some(db))),
+            None => state.owner.counts(None),
         };
         SessionCounts {
             open: counts.sessions,
@@ -235,78 +239,81 @@ impl Keeper {
         }
     }
 
-    fn command(
+    fn run_command(
         &self,
-        change: Change,
+        change: ChangeKind,
         command: impl FnOnce(&mut Owner, Now, Option<&RegistrationDb>, bool) -> CommandReply,
-    ) -> Awaited {
+    ) -> PendingReply {
         let registry = self.registry();
-        let mut shared = self.lock();
-        let now = shared.now();
+        let mut state = self.lock();
+        let now = state.now();
         let can_commit = can_commit(registry.as_ref(), change);
         let reply = match &registry {
             Some(registry) => {
-                registry.read(|db| command(&mut shared.owner, now, Some(db), can_commit))
+                registry.read(|db| command(&mut state.owner, now, Some(db), can_commit))
             }
-            None => command(&mut shared.owner, now, None, can_commit),
+            None => command(&mut state.owner, now, None, can_commit),
         };
-        self.follow(shared, reply, None)
+        self.prepare_wait(state, reply, None)
     }
 
-    fn answer_to(&self, awaited: Awaited) -> impl Future<Output = Verdict> + Send + use<> {
-        let keeper = self.clone();
-        async move { keeper.wait(awaited).await }
+    fn verdict_future(
+        &self,
+        awaited: PendingReply,
+    ) -> impl Future<Output = Verdict> + Send + use<> {
+        let handle = self.clone();
+        async move { handle.wait(awaited).await }
     }
 
     /// Registers the waiter for a reply before it unlocks the owner, so the reply cannot be missed. Without a given
     /// deadline, the reply's own timeout applies.
-    fn follow(
+    fn prepare_wait(
         &self,
-        mut shared: MutexGuard<'_, Shared>,
+        mut state: MutexGuard<'_, OwnerState>,
         reply: CommandReply,
-        until: Option<Instant>,
-    ) -> Awaited {
-        let deadline = |patience| until.unwrap_or_else(|| Instant::now() + patience);
+        fixed_deadline: Option<Instant>,
+    ) -> PendingReply {
+        let deadline = |timeout| fixed_deadline.unwrap_or_else(|| Instant::now() + timeout);
         let awaited = match reply {
-            CommandReply::Now(verdict) => Awaited::Now(verdict),
-            CommandReply::Confirm(ticket, patience) => Awaited::Barrier {
-                ticket: self.held(ticket),
-                until: deadline(patience),
+            CommandReply::Now(verdict) => PendingReply::Ready(verdict),
+            CommandReply::WaitForBarrier(ticket, timeout) => PendingReply::Barrier {
+                ticket: self.guard(ticket),
+                deadline: deadline(timeout),
             },
-            CommandReply::Wait(ticket, patience) => {
-                let (answer, awaited) = oneshot::channel();
-                shared.tickets.insert(ticket, answer);
-                Awaited::Answer {
-                    ticket: self.held(ticket),
-                    awaited,
-                    until: deadline(patience),
+            CommandReply::Wait(ticket, timeout) => {
+                let (sender, awaited) = oneshot::channel();
+                state.tickets.insert(ticket, sender);
+                PendingReply::Verdict {
+                    ticket: self.guard(ticket),
+                    receiver: awaited,
+                    deadline: deadline(timeout),
                 }
             }
         };
-        self.carry_out(shared);
+        self.apply_effects(state);
         awaited
     }
 
-    async fn wait(&self, mut awaited: Awaited) -> Verdict {
+    async fn wait(&self, mut awaited: PendingReply) -> Verdict {
         loop {
-            let (ticket, until) = match awaited {
-                Awaited::Now(verdict) => return verdict,
-                Awaited::Barrier { ticket, until } => (ticket, until),
-                Awaited::Answer {
+            let (ticket, deadline) = match awaited {
+                PendingReply::Ready(verdict) => return verdict,
+                PendingReply::Barrier { ticket, deadline } => (ticket, deadline),
+                PendingReply::Verdict {
                     mut ticket,
-                    awaited,
-                    until,
-                } => match tokio::time::timeout_at(until.into(), awaited).await {
-                    Ok(Ok(Verdict::Confirm)) => (ticket, until),
+                    receiver: awaited,
+                    deadline,
+                } => match tokio::time::timeout_at(deadline.into(), awaited).await {
+                    Ok(Ok(Verdict::NeedsBarrier)) => (ticket, deadline),
                     Ok(Ok(verdict)) => {
-                        ticket.is_open = false;
+                        ticket.is_armed = false;
                         return verdict;
                     }
                     // The deadline has passed, or the session was closed.
                     Ok(Err(_)) | Err(_) => return ticket.expire(),
                 },
             };
-            awaited = match self.confirm(ticket, until).await {
+            awaited = match self.confirm(ticket, deadline).await {
                 Ok(next) => next,
                 Err(verdict) => return verdict,
             };
@@ -314,46 +321,50 @@ impl Keeper {
     }
 
     /// Waits for a barrier, then has the owner confirm the command.
-    async fn confirm(&self, mut ticket: Held, until: Instant) -> Result<Awaited, Verdict> {
+    async fn confirm(
+        &self,
+        mut ticket: TicketGuard,
+        deadline: Instant,
+    ) -> Result<PendingReply, Verdict> {
         let Some(registry) = self.registry() else {
             return Err(ticket.expire());
         };
-        let left = until.saturating_duration_since(Instant::now());
-        if registry.barrier(left).await.is_err() {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if registry.barrier(remaining).await.is_err() {
             return Err(ticket.expire());
         }
-        ticket.is_open = false;
-        let mut shared = self.lock();
-        let now = shared.now();
-        let reply = registry.read(|db| shared.owner.confirm(now, ticket.ticket, db));
+        ticket.is_armed = false;
+        let mut state = self.lock();
+        let now = state.now();
+        let reply = registry.read(|db| state.owner.confirm(now, ticket.ticket, db));
         // The deadline covers the whole command, because nsqd waits for only one second.
-        Ok(self.follow(shared, reply, Some(until)))
+        Ok(self.prepare_wait(state, reply, Some(deadline)))
     }
 
     fn expire(&self, ticket: Ticket) -> Verdict {
-        let mut shared = self.lock();
-        shared.tickets.remove(&ticket);
-        let now = shared.now();
-        let verdict = shared.owner.expire(now, ticket);
-        self.carry_out(shared);
+        let mut state = self.lock();
+        state.tickets.remove(&ticket);
+        let now = state.now();
+        let verdict = state.owner.expire(now, ticket);
+        self.apply_effects(state);
         verdict
     }
 
-    fn held(&self, ticket: Ticket) -> Held {
-        Held {
-            keeper: self.clone(),
+    fn guard(&self, ticket: Ticket) -> TicketGuard {
+        TicketGuard {
+            handle: self.clone(),
             ticket,
-            is_open: true,
+            is_armed: true,
         }
     }
 
-    fn carry_out(&self, mut shared: MutexGuard<'_, Shared>) {
-        shared.carry_out();
-        let has_work = shared.owner.has_work();
+    fn apply_effects(&self, mut state: MutexGuard<'_, OwnerState>) {
+        state.apply_effects();
+        let has_work = state.owner.has_work();
         // The batcher locks the owner as soon as it wakes.
-        drop(shared);
+        drop(state);
         if has_work {
-            self.waker.notify_one();
+            self.batcher_waker.notify_one();
         }
     }
 
@@ -362,70 +373,70 @@ impl Keeper {
     }
 
     /// Ignores poisoning. The tick task detects it, and stops the member.
-    fn lock(&self) -> MutexGuard<'_, Shared> {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, OwnerState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// What a command waits for.
-enum Awaited {
-    Now(Verdict),
+enum PendingReply {
+    Ready(Verdict),
     Barrier {
-        ticket: Held,
-        until: Instant,
+        ticket: TicketGuard,
+        deadline: Instant,
     },
-    Answer {
-        ticket: Held,
-        awaited: oneshot::Receiver<Verdict>,
-        until: Instant,
+    Verdict {
+        ticket: TicketGuard,
+        receiver: oneshot::Receiver<Verdict>,
+        deadline: Instant,
     },
 }
 
 /// Expires its ticket if the waiting task is dropped.
-struct Held {
-    keeper: Keeper,
+struct TicketGuard {
+    handle: OwnerHandle,
     ticket: Ticket,
-    is_open: bool,
+    is_armed: bool,
 }
 
-impl Held {
+impl TicketGuard {
     fn expire(mut self) -> Verdict {
-        self.is_open = false;
-        self.keeper.expire(self.ticket)
+        self.is_armed = false;
+        self.handle.expire(self.ticket)
     }
 }
 
-impl Drop for Held {
+impl Drop for TicketGuard {
     fn drop(&mut self) {
-        if self.is_open {
-            self.keeper.expire(self.ticket);
+        if self.is_armed {
+            self.handle.expire(self.ticket);
         }
     }
 }
 
 /// The direction in which a command changes the registry.
 #[derive(Clone, Copy)]
-enum Change {
+enum ChangeKind {
     Addition,
     Removal,
 }
 
 /// Whether a command may be committed in time. A member that is loading may be about to finish.
-fn can_commit(registry: Option<&Registry>, change: Change) -> bool {
+fn can_commit(registry: Option<&Registry>, change: ChangeKind) -> bool {
     registry.is_none_or(|registry| {
         let has_space = match change {
-            Change::Addition => !registry.is_read_only(),
-            Change::Removal => registry.accepts_removals(),
+            ChangeKind::Addition => !registry.is_read_only(),
+            ChangeKind::Removal => registry.accepts_removals(),
         };
         has_space && registry.has_leader()
     })
 }
 
 /// Limits the warnings about nsqds with two connections, so that a mass reconnect does not flood the log.
-const SHARED_LINES: usize = 5;
+const MAX_DUPLICATE_WARNINGS_PER_TICK: usize = 5;
 
 /// The owner, together with the channels to waiting tasks and the clocks that it cannot hold itself.
-struct Shared {
+struct OwnerState {
     owner: Owner,
     /// Commands that wait for a verdict.
     tickets: HashMap<Ticket, oneshot::Sender<Verdict>>,
@@ -433,31 +444,31 @@ struct Shared {
     connections: HashMap<SessionId, oneshot::Sender<CloseReason>>,
     pending: Arc<PendingSignals>,
     metrics: Arc<Metrics>,
-    began: Instant,
+    started_at: Instant,
     /// The cluster's time as last known here, and when that was.
     clock: (UnixMillis, Instant),
-    shared_lines: usize,
+    duplicate_warnings: usize,
 }
 
-impl Shared {
-    fn new(settings: Settings, metrics: Arc<Metrics>) -> Shared {
-        Shared {
+impl OwnerState {
+    fn new(settings: OwnerSettings, metrics: Arc<Metrics>) -> OwnerState {
+        OwnerState {
             owner: Owner::new(settings),
             tickets: HashMap::new(),
             connections: HashMap::new(),
             pending: Arc::default(),
             metrics,
-            began: Instant::now(),
+            started_at: Instant::now(),
             clock: (unix_millis(), Instant::now()),
-            shared_lines: 0,
+            duplicate_warnings: 0,
         }
     }
 
     fn now(&self) -> Now {
         let (clock, at) = self.clock;
         Now {
-            moment: self.began.elapsed(),
-            clock: clock.saturating_add(millis(at.elapsed())),
+            monotonic: self.started_at.elapsed(),
+            cluster: clock.saturating_add(to_millis(at.elapsed())),
         }
     }
 
@@ -466,7 +477,7 @@ impl Shared {
     }
 
     /// Reads the cluster's clock, if the registry has loaded.
-    fn learn_time(&mut self, registry: Option<&Registry>) {
+    fn sync_clock(&mut self, registry: Option<&Registry>) {
         if let Some(registry) = registry {
             self.set_clock(registry.now());
         }
@@ -474,29 +485,29 @@ impl Shared {
 
     /// Resets the limit of warnings per tick.
     fn begin_tick(&mut self) {
-        self.shared_lines = 0;
+        self.duplicate_warnings = 0;
     }
 
     /// Applies the owner's effects: delivers verdicts, closes connections, logs, and updates metrics.
-    fn carry_out(&mut self) {
+    fn apply_effects(&mut self) {
         // Set before any verdict is sent, so that a lookup that follows the response finds the name.
         self.pending
             .may_exist
             .store(self.owner.has_overdue(), Ordering::Release);
         for effect in self.owner.take_effects() {
             match effect {
-                Effect::Answer(ticket, verdict) => {
-                    if let Some(waiting) = self.tickets.remove(&ticket) {
+                Effect::Reply(ticket, verdict) => {
+                    if let Some(sender) = self.tickets.remove(&ticket) {
                         // The client may just have disconnected.
-                        let _ = waiting.send(verdict);
+                        let _ = sender.send(verdict);
                     }
                 }
                 Effect::Close(session, reason) => self.close(session, reason),
-                Effect::Shared {
+                Effect::DuplicateSessions {
                     producer,
                     remote_addresses,
-                } => self.log_shared(&producer, remote_addresses),
-                Effect::Active(producer, active) => self.report_active(&producer, active),
+                } => self.log_duplicate(&producer, remote_addresses),
+                Effect::ActivityChanged(producer, active) => self.report_active(&producer, active),
                 Effect::Abandoned(nsqds) => self.report_abandoned(nsqds),
             }
         }
@@ -507,17 +518,18 @@ impl Shared {
             return;
         };
         if reason == CloseReason::PresumedDead {
-            self.metrics.session(SessionEvent::PresumedDead);
+            self.metrics
+                .record_session_event(SessionEvent::PresumedDead);
         }
         // The connection may just have ended.
         let _ = connection.send(reason);
     }
 
-    fn log_shared(&mut self, producer: &ProducerId, [newer, older]: [String; 2]) {
-        self.shared_lines += 1;
-        if self.shared_lines <= SHARED_LINES {
+    fn log_duplicate(&mut self, producer: &ProducerId, [newer, older]: [String; 2]) {
+        self.duplicate_warnings += 1;
+        if self.duplicate_warnings <= MAX_DUPLICATE_WARNINGS_PER_TICK {
             tracing::warn!(
-                producer = %shown(producer),
+                producer = %producer_address(producer),
                 newer,
                 older,
                 "two connections identify as the same nsqd; their registrations are combined"
@@ -526,16 +538,16 @@ impl Shared {
     }
 
     fn report_active(&self, producer: &ProducerId, active: bool) {
-        let producer = shown(producer);
+        let producer = producer_address(producer);
         if active {
             tracing::info!(producer, "nsqd sends PINGs again, listing it");
-            self.metrics.session(SessionEvent::ActiveAgain);
+            self.metrics.record_session_event(SessionEvent::ActiveAgain);
         } else {
             tracing::warn!(
                 producer,
                 "no PING within --inactive-producer-timeout, hiding the nsqd"
             );
-            self.metrics.session(SessionEvent::Inactive);
+            self.metrics.record_session_event(SessionEvent::Inactive);
         }
     }
 
@@ -545,35 +557,36 @@ impl Shared {
             "nsqds registered before the restart did not reconnect, unlisting them"
         );
         for _ in 0..nsqds {
-            self.metrics.session(SessionEvent::Abandoned);
+            self.metrics.record_session_event(SessionEvent::Abandoned);
         }
     }
 }
 
 /// Formats a producer for the log, as the address that consumers dial.
-fn shown(producer: &ProducerId) -> String {
+fn producer_address(producer: &ProducerId) -> String {
     format!("{}:{}", producer.broadcast_address, producer.tcp_port)
 }
 
-impl SessionOwner for Shared {
-    fn remember(&mut self, departed: Departed) {
-        self.owner.remember(departed);
+impl SessionOwner for OwnerState {
+    fn remember(&mut self, disconnects: Departed) {
+        self.owner.restore_disconnects(disconnects);
     }
 
     fn departed(&self) -> Departed {
-        self.owner.departed()
+        self.owner.pending_disconnects()
     }
 
     fn loaded(&mut self, member: MemberId, incarnation: u64, _: &RegistrationDb) {
         let now = self.now();
-        self.owner.begin(now, member, incarnation, false);
-        self.carry_out();
+        self.owner
+            .begin_incarnation(now, member, incarnation, false);
+        self.apply_effects();
     }
 
     fn replaced(&mut self, member: MemberId, incarnation: u64, _: &RegistrationDb) {
         let now = self.now();
-        self.owner.begin(now, member, incarnation, true);
-        self.carry_out();
+        self.owner.begin_incarnation(now, member, incarnation, true);
+        self.apply_effects();
     }
 
     fn propose(
@@ -581,17 +594,17 @@ impl SessionOwner for Shared {
         incarnation: u64,
         sequence: u64,
         clock: UnixMillis,
-        room: Room,
+        budget: Room,
         db: &RegistrationDb,
     ) -> Vec<Event> {
         self.set_clock(clock);
-        if !self.owner.is(incarnation) {
+        if !self.owner.is_incarnation(incarnation) {
             // A snapshot has just ended that incarnation, but the batcher does not know yet.
             return Vec::new();
         }
         let now = self.now();
-        let events = self.owner.propose(now, sequence, room, db);
-        self.carry_out();
+        let events = self.owner.propose(now, sequence, budget, db);
+        self.apply_effects();
         events
     }
 
@@ -599,17 +612,17 @@ impl SessionOwner for Shared {
         self.owner.has_work()
     }
 
-    fn committed(&mut self, incarnation: u64, sequence: u64, refused: &[(u32, Refusal)]) {
-        if self.owner.is(incarnation) {
-            self.owner.committed(self.now(), sequence, refused);
-            self.carry_out();
+    fn committed(&mut self, incarnation: u64, sequence: u64, rejected: &[(u32, Refusal)]) {
+        if self.owner.is_incarnation(incarnation) {
+            self.owner.committed(self.now(), sequence, rejected);
+            self.apply_effects();
         }
     }
 
-    fn applied(&mut self, notes: Vec<Note>, db: &RegistrationDb) -> bool {
+    fn applied(&mut self, notifications: Vec<Note>, db: &RegistrationDb) -> bool {
         let now = self.now();
-        self.owner.applied(now, notes, db);
-        self.carry_out();
+        self.owner.applied(now, notifications, db);
+        self.apply_effects();
         self.owner.has_work()
     }
 }

@@ -87,126 +87,126 @@ use raftlookupd_raft::storage::hashed_map::HashedMap;
 use raftlookupd_raft::storage::registry::db::{Inherited, Name, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 
-use budget::{Latency, Started};
-use pending::Overdue;
-pub use pending::{Pending, PendingNsqd, PendingScan, Scope};
-use producer::{Fact, Producer, Want};
+use budget::{LatencyTracker, SampleStart};
+use pending::OverdueProducers;
+pub use pending::{PendingNsqd, PendingRegistrations, PendingScan, PendingScope};
+use producer::{ProducerState, ProposedChange, WaitCondition};
 use session::{Channels, Session};
 
 /// Limit of batches that are proposed but not applied here yet. A member at the limit is lagging.
-const MOST_FLIGHTS: usize = 64;
+const MAX_IN_FLIGHT_BATCHES: usize = 64;
 
 /// Owns the sessions of one member.
 #[derive(Debug)]
 pub struct Owner {
-    settings: Settings,
+    settings: OwnerSettings,
     /// This member, once the registry has loaded.
-    me: Option<Me>,
+    local: Option<LocalMember>,
     now: Now,
     sessions: BTreeMap<SessionId, Session>,
-    producers: HashedMap<Arc<ProducerId>, Producer>,
+    producers: HashedMap<Arc<ProducerId>, ProducerState>,
     /// Disconnects that an earlier incarnation could not commit. If they were forgotten, these nsqds would get a new
     /// grace period.
-    departed: Departed,
+    pending_disconnects: Departed,
     /// Queue of producers with names to compare.
-    ready: VecDeque<Arc<ProducerId>>,
-    flights: VecDeque<Flight>,
+    producer_queue: VecDeque<Arc<ProducerId>>,
+    in_flight: VecDeque<InFlightBatch>,
     /// Whether the last batch was limited to removals.
     was_removals_only: bool,
-    tickets: BTreeMap<Ticket, Waiting>,
-    overdue: Overdue,
+    tickets: BTreeMap<Ticket, WaitingCommand>,
+    overdue: OverdueProducers,
     last_session: u64,
     last_ticket: u64,
     /// The number of the last REGISTER. REGISTERs are numbered in order of arrival.
-    registers: u64,
-    commit_latency: Latency,
-    barrier_latency: Latency,
+    last_register: u64,
+    commit_latency: LatencyTracker,
+    barrier_latency: LatencyTracker,
     undecided_bytes: usize,
     grace: GracePeriod,
     /// The grace period has expired for nsqds whose last session ended at or before this time.
-    returned_by: UnixMillis,
+    grace_cutoff: UnixMillis,
     /// The last inherited attachment that was checked for a session at any member.
-    attended: Option<Inherited>,
+    inherited_cursor: Option<Inherited>,
     /// The last producer that was checked for silence.
-    looked_at: Option<Arc<ProducerId>>,
+    check_cursor: Option<Arc<ProducerId>>,
     /// The last producer that was audited.
-    audited: Option<Arc<ProducerId>>,
+    audit_cursor: Option<Arc<ProducerId>>,
     /// How many more names may be audited before the next tick.
-    audits: usize,
+    audit_budget: usize,
     repairs: u64,
     effects: Vec<Effect>,
     discarded: Vec<Channels>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Me {
+struct LocalMember {
     member: MemberId,
     incarnation: u64,
     /// When the registry was loaded or replaced.
-    since: Moment,
+    started_at: MonotonicTime,
 }
 
 /// A proposed batch that is not applied here yet.
 #[derive(Debug)]
-struct Flight {
+struct InFlightBatch {
     sequence: u64,
     /// The position of the first change in the batch.
-    first: usize,
-    facts: Vec<Fact>,
+    first_position: usize,
+    changes: Vec<ProposedChange>,
     /// The last REGISTER before the batch was made. A delete acknowledged before that REGISTER is
     /// applied before this batch.
-    registers: u64,
+    last_register: u64,
     /// Already recorded names whose REGISTERs this batch confirms.
     unconfirmed: Vec<(Arc<ProducerId>, Name)>,
-    started: Started,
+    started: SampleStart,
     /// When the batch became known to be committed, and the waiting commands got their replies.
-    committed_at: Option<Moment>,
+    committed_at: Option<MonotonicTime>,
     /// Whether its names are served as pending, because it is committed but still not applied here.
     is_overdue: bool,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct WaitingCommand {
     session: SessionId,
     producer: Arc<ProducerId>,
-    want: Want,
+    condition: WaitCondition,
     /// The last REGISTER before this command.
-    registers: u64,
-    since: Moment,
+    last_register: u64,
+    started_at: MonotonicTime,
     /// Set if the command waits only for a barrier.
-    barrier: Option<Started>,
+    barrier: Option<SampleStart>,
 }
 
 impl Owner {
     /// Creates an owner without sessions, whose registry has not loaded.
-    pub fn new(settings: Settings) -> Self {
+    pub fn new(settings: OwnerSettings) -> Self {
         Owner {
             settings,
-            me: None,
+            local: None,
             now: Now {
-                moment: Duration::ZERO,
-                clock: 0,
+                monotonic: Duration::ZERO,
+                cluster: 0,
             },
             sessions: BTreeMap::new(),
             producers: HashedMap::default(),
-            departed: Departed::new(),
-            ready: VecDeque::new(),
-            flights: VecDeque::new(),
+            pending_disconnects: Departed::new(),
+            producer_queue: VecDeque::new(),
+            in_flight: VecDeque::new(),
             was_removals_only: false,
             tickets: BTreeMap::new(),
-            overdue: Overdue::default(),
+            overdue: OverdueProducers::default(),
             last_session: 0,
             last_ticket: 0,
-            registers: 0,
-            commit_latency: Latency::default(),
-            barrier_latency: Latency::default(),
+            last_register: 0,
+            commit_latency: LatencyTracker::default(),
+            barrier_latency: LatencyTracker::default(),
             undecided_bytes: 0,
             grace: GracePeriod::default(),
-            returned_by: 0,
-            attended: None,
-            looked_at: None,
-            audited: None,
-            audits: 0,
+            grace_cutoff: 0,
+            inherited_cursor: None,
+            check_cursor: None,
+            audit_cursor: None,
+            audit_budget: 0,
             repairs: 0,
             effects: Vec::new(),
             discarded: Vec::new(),
@@ -224,33 +224,34 @@ impl Owner {
     }
 
     /// Whether this is the member's current incarnation.
-    pub fn is(&self, incarnation: u64) -> bool {
-        self.me.is_some_and(|me| me.incarnation == incarnation)
+    pub fn is_incarnation(&self, incarnation: u64) -> bool {
+        self.local
+            .is_some_and(|local| local.incarnation == incarnation)
     }
 
     /// Whether there may be something to propose.
     pub fn has_work(&self) -> bool {
-        !self.ready.is_empty() && self.flights.len() < MOST_FLIGHTS
+        !self.producer_queue.is_empty() && self.in_flight.len() < MAX_IN_FLIGHT_BATCHES
     }
 
     /// Queues a producer for the next batch.
-    fn wake(&mut self, id: &Arc<ProducerId>) {
+    fn enqueue(&mut self, id: &Arc<ProducerId>) {
         let Some(producer) = self.producers.get_mut(id) else {
             return;
         };
-        if !std::mem::replace(&mut producer.is_ready, true) {
-            self.ready.push_back(id.clone());
+        if !std::mem::replace(&mut producer.is_queued, true) {
+            self.producer_queue.push_back(id.clone());
         }
     }
 
-    fn wake_all(&mut self) {
+    fn enqueue_all(&mut self) {
         let ids: Vec<Arc<ProducerId>> = self.producers.keys().cloned().collect();
         for id in ids {
-            self.wake(&id);
+            self.enqueue(&id);
         }
     }
 
-    fn shared_id(&self, id: ProducerId) -> Arc<ProducerId> {
+    fn intern_id(&self, id: ProducerId) -> Arc<ProducerId> {
         match self.producers.get_key_value(&id) {
             Some((shared, _)) => shared.clone(),
             None => Arc::new(id),
@@ -260,16 +261,22 @@ impl Owner {
     /// Starts an incarnation: everything that the registry records for this member is inherited. If
     /// a snapshot replaced the registry, the sessions are closed, because a snapshot does not show
     /// whether a name was deleted or never recorded.
-    pub fn begin(&mut self, now: Now, member: MemberId, incarnation: u64, replaced: bool) {
+    pub fn begin_incarnation(
+        &mut self,
+        now: Now,
+        member: MemberId,
+        incarnation: u64,
+        replaced: bool,
+    ) {
         self.now = now;
-        self.me = Some(Me {
+        self.local = Some(LocalMember {
             member,
             incarnation,
-            since: now.moment,
+            started_at: now.monotonic,
         });
-        self.flights.clear();
+        self.in_flight.clear();
         if replaced {
-            self.departed = self.departed();
+            self.pending_disconnects = self.pending_disconnects();
             let sessions = std::mem::take(&mut self.sessions);
             self.effects.extend(
                 sessions
@@ -277,58 +284,58 @@ impl Owner {
                     .map(|session| Effect::Close(*session, CloseReason::Replaced)),
             );
             self.producers = HashedMap::default();
-            self.ready.clear();
+            self.producer_queue.clear();
             self.tickets.clear();
             self.overdue.clear();
             self.undecided_bytes = 0;
             return;
         }
-        let until = now.moment + self.settings.inactive_producer_timeout;
+        let until = now.monotonic + self.settings.inactive_producer_timeout;
         let ids: Vec<Arc<ProducerId>> = self.producers.keys().cloned().collect();
         for id in ids {
             if let Some(producer) = self.producers.get_mut(&id) {
-                producer.inherits_until = producer.inherits_until.map(|_| until);
+                producer.keep_claims_until = producer.keep_claims_until.map(|_| until);
             }
-            self.wake(&id);
+            self.enqueue(&id);
         }
     }
 }
 
 /// The timeouts and limits of an owner.
 #[derive(Debug, Clone, Copy)]
-pub struct Settings {
+pub struct OwnerSettings {
     /// Time without PING after which a session counts as silent.
     pub inactive_producer_timeout: Duration,
     /// How long a command waits for its commit. nsqd gives a lookupd one second.
-    pub patience: Duration,
+    pub commit_timeout: Duration,
     /// Limit of undecided changes per session, in bytes.
-    pub most_undecided: usize,
+    pub max_undecided_bytes_per_session: usize,
     /// Limit of undecided changes in total, in bytes.
-    pub most_undecided_in_total: usize,
+    pub max_undecided_bytes_total: usize,
 }
 
-impl Settings {
+impl OwnerSettings {
     /// The default limits.
     pub fn with_timeout(inactive_producer_timeout: Duration) -> Self {
-        Settings {
+        OwnerSettings {
             inactive_producer_timeout,
-            patience: Duration::from_millis(500),
-            most_undecided: 24 << 20,
-            most_undecided_in_total: 64 << 20,
+            commit_timeout: Duration::from_millis(500),
+            max_undecided_bytes_per_session: 24 << 20,
+            max_undecided_bytes_total: 64 << 20,
         }
     }
 }
 
 /// An instant of this process's monotonic clock, as the time since a fixed start.
-pub type Moment = Duration;
+pub type MonotonicTime = Duration;
 
 /// The time of a call.
 #[derive(Debug, Clone, Copy)]
 pub struct Now {
     /// On the process's own clock.
-    pub moment: Moment,
+    pub monotonic: MonotonicTime,
     /// On the cluster's clock.
-    pub clock: UnixMillis,
+    pub cluster: UnixMillis,
 }
 
 /// Identifies an open session.
@@ -347,7 +354,7 @@ pub enum Verdict {
     /// Not committed in time; the name stays wanted.
     Unavailable,
     /// Needs a barrier.
-    Confirm,
+    NeedsBarrier,
 }
 
 /// How to respond to a command.
@@ -355,21 +362,21 @@ pub enum Verdict {
 pub enum CommandReply {
     /// Respond with this verdict at once.
     Now(Verdict),
-    /// Wait for an [`Effect::Answer`] for at most this long, then expire the ticket.
+    /// Wait for an [`Effect::Reply`] for at most this long, then expire the ticket.
     Wait(Ticket, Duration),
     /// Wait for a barrier for at most this long, then confirm the ticket, or expire it.
-    Confirm(Ticket, Duration),
+    WaitForBarrier(Ticket, Duration),
 }
 
 /// A side effect that the caller must apply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
     /// Deliver the verdict to a waiting command.
-    Answer(Ticket, Verdict),
+    Reply(Ticket, Verdict),
     /// Close the connection of a session, which the owner has already forgotten.
     Close(SessionId, CloseReason),
     /// Two open connections identify as one producer.
-    Shared {
+    DuplicateSessions {
         /// The producer.
         producer: ProducerId,
         /// `ip:port` of the newest connection and of another one.
@@ -377,7 +384,7 @@ pub enum Effect {
     },
     /// The producer became active (`true`), or inactive because no session sent a PING within the
     /// timeout (`false`).
-    Active(ProducerId, bool),
+    ActivityChanged(ProducerId, bool),
     /// This many producers of earlier incarnations did not reconnect.
     Abandoned(usize),
 }
@@ -421,13 +428,15 @@ impl Owner {
             .producers
             .values()
             .filter(|producer| !producer.sessions.is_empty());
-        let inherited = self.me.zip(db);
+        let inherited = self.local.zip(db);
         OwnerCounts {
             sessions: self.sessions.len(),
             surplus_sessions: self.sessions.len() - with_sessions.count(),
             undecided_bytes: self.undecided_bytes,
             repairs: self.repairs,
-            inherited: inherited.map_or(0, |(me, db)| db.inherited(me.member, me.incarnation)),
+            inherited: inherited.map_or(0, |(local, db)| {
+                db.inherited(local.member, local.incarnation)
+            }),
             pending: db.map_or(0, |db| self.count_pending(db)),
         }
     }

@@ -1,8 +1,8 @@
 //! Decodes nsqd's V1 protocol for one connection, with nsqlookupd's rules and error messages: bytes in, actions out.
 //! PURE.
 //!
-//! The caller passes received bytes to [`Session::receive`] and takes actions from [`Session::next_action`] until there
-//! are none. [`Instruction::Fail`] and [`Instruction::Close`] are final: commands pipelined after an error are not run.
+//! The caller passes received bytes to [`Decoder::receive`] and takes actions from [`Decoder::next_action`] until there
+//! are none. [`Action::Fail`] and [`Action::Close`] are final: commands pipelined after an error are not run.
 //! `identify` parses the body of an IDENTIFY.
 
 pub(crate) mod identify;
@@ -16,18 +16,18 @@ use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 pub(crate) const MAGIC: &[u8; 4] = b"  V1";
 
 /// A command with two names of 64 bytes needs 150 bytes.
-pub(crate) const LONGEST_LINE: usize = 16 * 1024;
+pub(crate) const MAX_LINE_BYTES: usize = 16 * 1024;
 
 /// Limit of an IDENTIFY body; nsqd's has a few hundred bytes. Untrusted clients can send incomplete bodies on 16,384
 /// connections, and all of them must fit into memory.
-pub(crate) const LONGEST_BODY: usize = 32 * 1024;
+pub(crate) const MAX_BODY_BYTES: usize = 32 * 1024;
 
 /// The capacity to which the input buffer shrinks between commands.
-const KEPT_INPUT: usize = 4 * 1024;
+const RETAINED_BUFFER_BYTES: usize = 4 * 1024;
 
 /// What the caller must do about a command.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Instruction {
+pub enum Action {
     /// Record that the nsqd is alive, and respond with `OK`.
     Ping,
     /// Attach the nsqd, then respond with this member's identity.
@@ -44,53 +44,53 @@ pub enum Instruction {
 
 /// What the decoder expects next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Expect {
+enum DecoderState {
     Magic,
     Line,
     BodySize,
     Body(usize),
-    Nothing,
+    Closed,
 }
 
 /// The protocol state of one connection, from its first byte. The owner's session for the same connection starts later,
 /// with IDENTIFY.
 #[derive(Debug)]
-pub struct Session {
-    expect: Expect,
-    identified: bool,
-    commanded: bool,
-    ended: bool,
+pub struct Decoder {
+    state: DecoderState,
+    is_identified: bool,
+    has_completed_command: bool,
+    is_eof: bool,
     input: Vec<u8>,
     /// The number of bytes of `input` that have been consumed.
-    read: usize,
+    consumed: usize,
     /// The number of bytes of `input` known to hold no LF.
     searched: usize,
 }
 
-impl Default for Session {
+impl Default for Decoder {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Session {
+impl Decoder {
     /// The state before the first byte.
     pub fn new() -> Self {
-        Session {
-            expect: Expect::Magic,
-            identified: false,
-            commanded: false,
-            ended: false,
+        Decoder {
+            state: DecoderState::Magic,
+            is_identified: false,
+            has_completed_command: false,
+            is_eof: false,
             input: Vec::new(),
-            read: 0,
+            consumed: 0,
             searched: 0,
         }
     }
 
     /// Whether the client is unidentified and has an incomplete command, or has not sent its first.
-    pub(crate) fn owes_command(&self) -> bool {
-        let has_begun = self.expect != Expect::Line || self.read < self.input.len();
-        !self.identified && (has_begun || !self.commanded)
+    pub(crate) fn is_awaiting_command(&self) -> bool {
+        let has_begun = self.state != DecoderState::Line || self.consumed < self.input.len();
+        !self.is_identified && (has_begun || !self.has_completed_command)
     }
 
     /// Adds received bytes. Memory is bounded if the caller takes all actions before it reads more.
@@ -100,30 +100,30 @@ impl Session {
 
     /// Records that the client has closed its side of the connection.
     pub(crate) fn end_of_input(&mut self) {
-        self.ended = true;
+        self.is_eof = true;
     }
 
     /// The next action; `None` until more is received.
-    pub fn next_action(&mut self) -> Option<Instruction> {
+    pub fn next_action(&mut self) -> Option<Action> {
         loop {
-            let action = match self.expect {
-                Expect::Magic => self.magic(),
-                Expect::Line => self.line(),
-                Expect::BodySize => self.body_size(),
-                Expect::Body(size) => self.body(size),
-                Expect::Nothing => return None,
+            let action = match self.state {
+                DecoderState::Magic => self.decode_magic(),
+                DecoderState::Line => self.decode_line(),
+                DecoderState::BodySize => self.decode_body_size(),
+                DecoderState::Body(size) => self.decode_body(size),
+                DecoderState::Closed => return None,
             };
             match action {
-                Step::Wait if self.ended => return self.cut_off(),
-                Step::Wait => {
-                    self.forget_read();
+                DecodeStep::NeedInput if self.is_eof => return self.handle_eof(),
+                DecodeStep::NeedInput => {
+                    self.discard_consumed();
                     return None;
                 }
-                Step::Go => {}
-                Step::Do(action) => {
-                    self.commanded = true;
-                    if matches!(action, Instruction::Fail(_) | Instruction::Close) {
-                        self.expect = Expect::Nothing;
+                DecodeStep::Continue => {}
+                DecodeStep::Emit(action) => {
+                    self.has_completed_command = true;
+                    if matches!(action, Action::Fail(_) | Action::Close) {
+                        self.state = DecoderState::Closed;
                     }
                     return Some(action);
                 }
@@ -133,121 +133,126 @@ impl Session {
 
     /// Frees the memory of a long IDENTIFY or line as soon as it is read: the client may stay silent
     /// from now on.
-    fn forget_read(&mut self) {
-        self.input.drain(..self.read);
-        self.searched -= self.read;
-        self.read = 0;
-        if self.input.len() <= KEPT_INPUT {
-            self.input.shrink_to(KEPT_INPUT);
+    fn discard_consumed(&mut self) {
+        self.input.drain(..self.consumed);
+        self.searched -= self.consumed;
+        self.consumed = 0;
+        if self.input.len() <= RETAINED_BUFFER_BYTES {
+            self.input.shrink_to(RETAINED_BUFFER_BYTES);
         }
     }
 
     /// The first bytes, which show the client's protocol.
-    pub(crate) fn opening(&self) -> &[u8] {
+    pub(crate) fn first_bytes(&self) -> &[u8] {
         &self.input[..self.input.len().min(MAGIC.len())]
     }
 
-    fn magic(&mut self) -> Step {
+    fn decode_magic(&mut self) -> DecodeStep {
         match self.take(MAGIC.len()) {
-            None => Step::Wait,
+            None => DecodeStep::NeedInput,
             Some(magic) if magic == MAGIC => {
-                self.expect = Expect::Line;
-                Step::Go
+                self.state = DecoderState::Line;
+                DecodeStep::Continue
             }
-            Some(_) => Step::fail(ProtocolError::BadMagic),
+            Some(_) => DecodeStep::fail(ProtocolError::BadMagic),
         }
     }
 
-    fn line(&mut self) -> Step {
+    fn decode_line(&mut self) -> DecodeStep {
         let end = self.input[self.searched..]
             .iter()
             .position(|byte| *byte == b'\n');
-        let length = end.map_or(self.input.len(), |end| self.searched + end) - self.read;
-        if length > LONGEST_LINE {
-            return Step::fail(ProtocolError::LineTooLong);
+        let length = end.map_or(self.input.len(), |end| self.searched + end) - self.consumed;
+        if length > MAX_LINE_BYTES {
+            return DecodeStep::fail(ProtocolError::LineTooLong);
         }
         if end.is_none() {
             self.searched = self.input.len();
-            return Step::Wait;
+            return DecodeStep::NeedInput;
         }
-        let line = self.input[self.read..self.read + length].to_vec();
-        self.read += length + 1;
-        self.searched = self.read;
+        let line = self.input[self.consumed..self.consumed + length].to_vec();
+        self.consumed += length + 1;
+        self.searched = self.consumed;
         match Command::parse(&line) {
-            Ok(Command::Ping) => Step::Do(Instruction::Ping),
-            Ok(Command::Identify) if self.identified => Step::fail(ProtocolError::IdentifyAgain),
-            Ok(Command::Identify) => {
-                self.expect = Expect::BodySize;
-                Step::Go
+            Ok(Command::Ping) => DecodeStep::Emit(Action::Ping),
+            Ok(Command::Identify) if self.is_identified => {
+                DecodeStep::fail(ProtocolError::IdentifyAgain)
             }
-            Ok(Command::Registration(..)) if !self.identified => {
-                Step::fail(ProtocolError::MustIdentify)
+            Ok(Command::Identify) => {
+                self.state = DecoderState::BodySize;
+                DecodeStep::Continue
+            }
+            Ok(Command::Registration(..)) if !self.is_identified => {
+                DecodeStep::fail(ProtocolError::MustIdentify)
             }
             Ok(Command::Registration(verb, names)) => match topic_and_channel(verb, &names) {
-                Ok((topic, channel)) => Step::Do(match verb {
-                    Verb::Register => Instruction::Claim(topic, channel),
-                    Verb::Unregister => Instruction::Release(topic, channel),
+                Ok((topic, channel)) => DecodeStep::Emit(match verb {
+                    RegistrationVerb::Register => Action::Claim(topic, channel),
+                    RegistrationVerb::Unregister => Action::Release(topic, channel),
                 }),
-                Err(error) => Step::fail(error),
+                Err(error) => DecodeStep::fail(error),
             },
-            Err(error) => Step::fail(error),
+            Err(error) => DecodeStep::fail(error),
         }
     }
 
-    fn body_size(&mut self) -> Step {
+    fn decode_body_size(&mut self) -> DecodeStep {
         let Some(size) = self.take(4).and_then(|size| <[u8; 4]>::try_from(size).ok()) else {
-            return Step::Wait;
+            return DecodeStep::NeedInput;
         };
         match usize::try_from(i32::from_be_bytes(size)) {
-            Ok(size) if size <= LONGEST_BODY => {
-                self.expect = Expect::Body(size);
-                Step::Go
+            Ok(size) if size <= MAX_BODY_BYTES => {
+                self.state = DecoderState::Body(size);
+                DecodeStep::Continue
             }
-            _ => Step::fail(ProtocolError::BodySizeInvalid),
+            _ => DecodeStep::fail(ProtocolError::BodySizeInvalid),
         }
     }
 
-    fn body(&mut self, size: usize) -> Step {
+    fn decode_body(&mut self, size: usize) -> DecodeStep {
         let Some(body) = self.take(size) else {
-            return Step::Wait;
+            return DecodeStep::NeedInput;
         };
         match identify::parse(&body) {
             Ok((producer, info)) => {
-                self.expect = Expect::Line;
-                self.identified = true;
-                Step::Do(Instruction::Attach(producer, info))
+                self.state = DecoderState::Line;
+                self.is_identified = true;
+                DecodeStep::Emit(Action::Attach(producer, info))
             }
-            Err(error) => Step::fail(error),
+            Err(error) => DecodeStep::fail(error),
         }
     }
 
-    fn cut_off(&mut self) -> Option<Instruction> {
-        let action = match self.expect {
-            Expect::BodySize => Instruction::Fail(ProtocolError::BodySizeCut),
-            Expect::Body(_) => Instruction::Fail(ProtocolError::BodyCut),
-            Expect::Magic | Expect::Line | Expect::Nothing => Instruction::Close,
+    fn handle_eof(&mut self) -> Option<Action> {
+        let action = match self.state {
+            DecoderState::BodySize => Action::Fail(ProtocolError::BodySizeTruncated),
+            DecoderState::Body(_) => Action::Fail(ProtocolError::BodyTruncated),
+            DecoderState::Magic | DecoderState::Line | DecoderState::Closed => Action::Close,
         };
-        self.expect = Expect::Nothing;
+        self.state = DecoderState::Closed;
         Some(action)
     }
 
     fn take(&mut self, count: usize) -> Option<Vec<u8>> {
-        let taken = self.input.get(self.read..self.read + count)?.to_vec();
-        self.read += count;
-        self.searched = self.read;
+        let taken = self
+            .input
+            .get(self.consumed..self.consumed + count)?
+            .to_vec();
+        self.consumed += count;
+        self.searched = self.consumed;
         Some(taken)
     }
 }
 
-enum Step {
-    Wait,
-    Go,
-    Do(Instruction),
+enum DecodeStep {
+    NeedInput,
+    Continue,
+    Emit(Action),
 }
 
-impl Step {
-    fn fail(error: ProtocolError) -> Step {
-        Step::Do(Instruction::Fail(error))
+impl DecodeStep {
+    fn fail(error: ProtocolError) -> DecodeStep {
+        DecodeStep::Emit(Action::Fail(error))
     }
 }
 
@@ -259,7 +264,7 @@ pub(crate) enum Command {
     /// The length and the body follow.
     Identify,
     /// REGISTER or UNREGISTER with the words after it.
-    Registration(Verb, Vec<Vec<u8>>),
+    Registration(RegistrationVerb, Vec<Vec<u8>>),
 }
 
 impl Command {
@@ -273,8 +278,8 @@ impl Command {
         let verb = match first {
             b"PING" => return Ok(Command::Ping),
             b"IDENTIFY" => return Ok(Command::Identify),
-            b"REGISTER" => Verb::Register,
-            b"UNREGISTER" => Verb::Unregister,
+            b"REGISTER" => RegistrationVerb::Register,
+            b"UNREGISTER" => RegistrationVerb::Unregister,
             _ => return Err(ProtocolError::InvalidCommand(first.to_vec())),
         };
         // Anything after topic and channel is ignored.
@@ -285,7 +290,7 @@ impl Command {
 
 /// Returns the topic and channel of a (UN)REGISTER. An empty channel counts as none.
 pub(crate) fn topic_and_channel(
-    verb: Verb,
+    verb: RegistrationVerb,
     names: &[Vec<u8>],
 ) -> Result<(String, Option<String>), ProtocolError> {
     let Some(topic) = names.first() else {
@@ -316,18 +321,18 @@ fn trim(line: &[u8]) -> &[u8] {
 
 /// The two commands that name a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verb {
+pub enum RegistrationVerb {
     /// The nsqd has the topic or channel.
     Register,
     /// It no longer has it.
     Unregister,
 }
 
-impl fmt::Display for Verb {
+impl fmt::Display for RegistrationVerb {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
-            Verb::Register => "REGISTER",
-            Verb::Unregister => "UNREGISTER",
+            RegistrationVerb::Register => "REGISTER",
+            RegistrationVerb::Unregister => "UNREGISTER",
         })
     }
 }
@@ -336,7 +341,7 @@ impl fmt::Display for Verb {
 pub(crate) const OK: &[u8] = b"OK";
 
 /// Appends a response: its length in four bytes, big-endian, then its body.
-pub(crate) fn frame(body: &[u8], out: &mut Vec<u8>) {
+pub(crate) fn write_frame(body: &[u8], out: &mut Vec<u8>) {
     // Cannot overflow: the longest response echoes a line, whose length is limited.
     let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
     out.extend_from_slice(&length.to_be_bytes());
@@ -355,22 +360,22 @@ pub enum ProtocolError {
     /// A second IDENTIFY.
     IdentifyAgain,
     /// (UN)REGISTER without a topic.
-    MissingParams(Verb),
+    MissingParams(RegistrationVerb),
     /// The topic's name is not valid; the name as sent.
-    BadTopic(Verb, Vec<u8>),
+    BadTopic(RegistrationVerb, Vec<u8>),
     /// The channel's name is not valid; the name as sent.
-    BadChannel(Verb, Vec<u8>),
+    BadChannel(RegistrationVerb, Vec<u8>),
     /// The connection ended within the length of the IDENTIFY body.
-    BodySizeCut,
+    BodySizeTruncated,
     /// The announced length is negative or exceeds the limit. nsqlookupd panics, or allocates the
     /// memory.
     BodySizeInvalid,
     /// The connection ended within the IDENTIFY body.
-    BodyCut,
+    BodyTruncated,
     /// The IDENTIFY body is not the expected JSON.
     BodyNotJson,
     /// A required field is missing, empty or 0.
-    BodyIncomplete,
+    MissingFields,
     /// The nsqd may not announce this broadcast address.
     AddressNotAllowed,
     /// The line exceeds the limit. nsqlookupd buffers it without a limit.
@@ -381,23 +386,23 @@ pub enum ProtocolError {
 }
 
 /// How much of an invalid name or command an error message echoes.
-const REPEATED: usize = 1024;
+const MAX_ECHOED_BYTES: usize = 1024;
 
-fn shortened(sent: &[u8]) -> Cow<'_, [u8]> {
-    match sent.split_at_checked(REPEATED) {
+fn truncate_echo(input: &[u8]) -> Cow<'_, [u8]> {
+    match input.split_at_checked(MAX_ECHOED_BYTES) {
         Some((begin, [_, ..])) => [begin, b"..."].concat().into(),
-        _ => sent.into(),
+        _ => input.into(),
     }
 }
 
 impl ProtocolError {
     /// The body of the response.
-    pub(crate) fn text(&self) -> Vec<u8> {
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let quoted = |before: String, name: &[u8]| {
             [
                 before.as_bytes(),
                 b" name '",
-                &*shortened(name),
+                &*truncate_echo(name),
                 b"' is not valid",
             ]
             .concat()
@@ -405,7 +410,7 @@ impl ProtocolError {
         match self {
             ProtocolError::BadMagic => b"E_BAD_PROTOCOL".to_vec(),
             ProtocolError::InvalidCommand(word) => {
-                [b"E_INVALID invalid command ", &*shortened(word)].concat()
+                [b"E_INVALID invalid command ", &*truncate_echo(word)].concat()
             }
             ProtocolError::MustIdentify => b"E_INVALID client must IDENTIFY".to_vec(),
             ProtocolError::IdentifyAgain => b"E_INVALID cannot IDENTIFY again".to_vec(),
@@ -418,13 +423,15 @@ impl ProtocolError {
             ProtocolError::BadChannel(verb, name) => {
                 quoted(format!("E_BAD_CHANNEL {verb} channel"), name)
             }
-            ProtocolError::BodySizeCut => b"E_BAD_BODY IDENTIFY failed to read body size".to_vec(),
+            ProtocolError::BodySizeTruncated => {
+                b"E_BAD_BODY IDENTIFY failed to read body size".to_vec()
+            }
             ProtocolError::BodySizeInvalid => b"E_BAD_BODY IDENTIFY invalid body size".to_vec(),
-            ProtocolError::BodyCut => b"E_BAD_BODY IDENTIFY failed to read body".to_vec(),
+            ProtocolError::BodyTruncated => b"E_BAD_BODY IDENTIFY failed to read body".to_vec(),
             ProtocolError::BodyNotJson => {
                 b"E_BAD_BODY IDENTIFY failed to decode JSON body".to_vec()
             }
-            ProtocolError::BodyIncomplete => b"E_BAD_BODY IDENTIFY missing fields".to_vec(),
+            ProtocolError::MissingFields => b"E_BAD_BODY IDENTIFY missing fields".to_vec(),
             ProtocolError::AddressNotAllowed => {
                 b"E_INVALID IDENTIFY broadcast address is not allowed from here".to_vec()
             }
@@ -435,12 +442,12 @@ impl ProtocolError {
 }
 
 /// Limit of a name's length in bytes, including `#ephemeral`.
-const LONGEST: usize = 64;
+const MAX_NAME_LEN: usize = 64;
 
 /// nsqlookupd's rule: 1 to 64 characters of `.a-zA-Z0-9_-`, optionally ending in `#ephemeral`.
 pub(crate) fn is_valid_name(name: &[u8]) -> bool {
     let base = name.strip_suffix(b"#ephemeral").unwrap_or(name);
-    name.len() <= LONGEST
+    name.len() <= MAX_NAME_LEN
         && !base.is_empty()
         && base
             .iter()
@@ -452,9 +459,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_with_an_incomplete_command() {
-        let mut session = Session::new();
-        for (bytes, owes) in [
+    fn unidentified_client_is_awaited_until_its_command_is_complete() {
+        let mut decoder = Decoder::new();
+        for (bytes, is_awaiting) in [
             (&b""[..], true),
             (b"  V", true),
             (b"1", true),
@@ -468,9 +475,14 @@ mod tests {
             ),
             (b"REGISTER t", false),
         ] {
-            session.receive(bytes);
-            while session.next_action().is_some() {}
-            assert_eq!(session.owes_command(), owes, "{}", bytes.escape_ascii());
+            decoder.receive(bytes);
+            while decoder.next_action().is_some() {}
+            assert_eq!(
+                decoder.is_awaiting_command(),
+                is_awaiting,
+                "{}",
+                bytes.escape_ascii()
+            );
         }
     }
 
@@ -483,34 +495,38 @@ mod tests {
     }
 
     /// Feeds the input in chunks of the given size, and returns a short description of each action.
-    fn converse(bytes: &[u8], piece: usize) -> Vec<String> {
-        let mut session = Session::new();
-        let mut said = Vec::new();
-        let mut take = |session: &mut Session| {
-            while let Some(action) = session.next_action() {
-                said.push(match action {
-                    Instruction::Ping => "ping".into(),
-                    Instruction::Attach(id, _) => format!("attach {}", id.broadcast_address),
-                    Instruction::Claim(topic, channel) => format!("claim {topic} {channel:?}"),
-                    Instruction::Release(topic, channel) => format!("release {topic} {channel:?}"),
-                    Instruction::Fail(error) => String::from_utf8(error.text()).unwrap(),
-                    Instruction::Close => "close".into(),
+    fn decode_in_chunks(bytes: &[u8], piece: usize) -> Vec<String> {
+        let mut decoder = Decoder::new();
+        let mut actions = Vec::new();
+        let mut take = |decoder: &mut Decoder| {
+            while let Some(action) = decoder.next_action() {
+                actions.push(match action {
+                    Action::Ping => "ping".into(),
+                    Action::Attach(id, _) => format!("attach {}", id.broadcast_address),
+                    Action::Claim(topic, channel) => format!("claim {topic} {channel:?}"),
+                    Action::Release(topic, channel) => format!("release {topic} {channel:?}"),
+                    Action::Fail(error) => String::from_utf8(error.to_bytes()).unwrap(),
+                    Action::Close => "close".into(),
                 });
             }
         };
         for piece in bytes.chunks(piece) {
-            session.receive(piece);
-            take(&mut session);
+            decoder.receive(piece);
+            take(&mut decoder);
         }
-        session.end_of_input();
-        take(&mut session);
-        said
+        decoder.end_of_input();
+        take(&mut decoder);
+        actions
     }
 
     #[track_caller]
     fn check(bytes: &[u8], expected: &[&str]) {
-        for piece in [1, 3, 7, bytes.len().max(1)] {
-            assert_eq!(converse(bytes, piece), expected, "in pieces of {piece}");
+        for chunk_size in [1, 3, 7, bytes.len().max(1)] {
+            assert_eq!(
+                decode_in_chunks(bytes, chunk_size),
+                expected,
+                "in pieces of {chunk_size}"
+            );
         }
     }
 
@@ -519,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn a_complete_session() {
+    fn decodes_a_complete_session() {
         let mut bytes = after_magic(b"PING\n");
         bytes.extend(identify(BODY));
         bytes.extend(b"REGISTER t c\r\nREGISTER t\nUNREGISTER t c\nUNREGISTER t\nPING\nPING");
@@ -539,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_magics() {
+    fn rejects_invalid_magic() {
         check(b"", &["close"]);
         check(b"  V", &["close"]);
         check(b"  V2", &["E_BAD_PROTOCOL"]);
@@ -547,7 +563,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_follows_an_error() {
+    fn ignores_commands_after_an_error() {
         check(&after_magic(b"\nPING\n"), &["E_INVALID invalid command "]);
         check(
             &after_magic(b"NOPE x\nPING\n"),
@@ -560,13 +576,13 @@ mod tests {
     }
 
     #[test]
-    fn identify_happens_once() {
+    fn rejects_a_second_identify() {
         let twice = [after_magic(&identify(BODY)), identify(BODY)].concat();
         check(&twice, &["attach h1", "E_INVALID cannot IDENTIFY again"]);
     }
 
     #[test]
-    fn invalid_identify_bodies() {
+    fn rejects_invalid_identify_bodies() {
         for (rest, error) in [
             (
                 &b"IDENTIFY\n"[..],
@@ -602,36 +618,36 @@ mod tests {
     }
 
     #[test]
-    fn a_long_command_is_not_kept() {
-        let mut session = Session::new();
-        session.receive(MAGIC);
+    fn buffer_shrinks_after_a_long_command() {
+        let mut decoder = Decoder::new();
+        decoder.receive(MAGIC);
         let body = BODY.replace('}', &format!(",\"x\":\"{}\"}}", "x".repeat(30_000)));
-        let line = format!("PING {}\n", "x".repeat(LONGEST_LINE - 5));
+        let line = format!("PING {}\n", "x".repeat(MAX_LINE_BYTES - 5));
         for command in [identify(&body), line.into_bytes()] {
-            session.receive(&command);
-            while session.next_action().is_some() {}
-            assert!(session.input.capacity() <= KEPT_INPUT);
+            decoder.receive(&command);
+            while decoder.next_action().is_some() {}
+            assert!(decoder.input.capacity() <= RETAINED_BUFFER_BYTES);
         }
     }
 
     #[test]
-    fn an_endless_line_ends_the_session() {
-        let mut session = Session::new();
-        session.receive(MAGIC);
+    fn rejects_a_line_over_the_limit() {
+        let mut decoder = Decoder::new();
+        decoder.receive(MAGIC);
         let mut sent = 0;
         loop {
-            session.receive(&[b'x'; 1000]);
+            decoder.receive(&[b'x'; 1000]);
             sent += 1000;
-            match session.next_action() {
-                None => assert!(sent <= LONGEST_LINE),
+            match decoder.next_action() {
+                None => assert!(sent <= MAX_LINE_BYTES),
                 Some(action) => {
-                    assert_eq!(action, Instruction::Fail(ProtocolError::LineTooLong));
+                    assert_eq!(action, Action::Fail(ProtocolError::LineTooLong));
                     break;
                 }
             }
         }
-        let long_but_honest = [b"PING ".as_slice(), &vec![b'x'; 1000], b"\n"].concat();
-        check(&after_magic(&long_but_honest), &["ping", "close"]);
+        let long_but_valid = [b"PING ".as_slice(), &vec![b'x'; 1000], b"\n"].concat();
+        check(&after_magic(&long_but_valid), &["ping", "close"]);
     }
 }
 
@@ -639,13 +655,13 @@ mod tests {
 mod command_tests {
     use super::*;
 
-    fn registration(verb: Verb, names: &[&str]) -> Result<Command, ProtocolError> {
+    fn registration(verb: RegistrationVerb, names: &[&str]) -> Result<Command, ProtocolError> {
         let names = names.iter().map(|name| name.as_bytes().to_vec()).collect();
         Ok(Command::Registration(verb, names))
     }
 
     #[test]
-    fn lines_become_commands() {
+    fn parses_lines_into_commands() {
         let invalid = |word: &str| Err(ProtocolError::InvalidCommand(word.into()));
         for (line, expected) in [
             ("PING", Ok(Command::Ping)),
@@ -653,15 +669,30 @@ mod command_tests {
             ("\t PING \r", Ok(Command::Ping)),
             ("\u{a0}PING\u{2003}", Ok(Command::Ping)),
             ("IDENTIFY", Ok(Command::Identify)),
-            ("REGISTER t", registration(Verb::Register, &["t"])),
+            (
+                "REGISTER t",
+                registration(RegistrationVerb::Register, &["t"]),
+            ),
             (
                 "REGISTER t c surplus",
-                registration(Verb::Register, &["t", "c"]),
+                registration(RegistrationVerb::Register, &["t", "c"]),
             ),
-            ("REGISTER  t", registration(Verb::Register, &["", "t"])),
-            ("REGISTER t  c", registration(Verb::Register, &["t", ""])),
-            ("REGISTER t\tc", registration(Verb::Register, &["t\tc"])),
-            ("UNREGISTER", registration(Verb::Unregister, &[])),
+            (
+                "REGISTER  t",
+                registration(RegistrationVerb::Register, &["", "t"]),
+            ),
+            (
+                "REGISTER t  c",
+                registration(RegistrationVerb::Register, &["t", ""]),
+            ),
+            (
+                "REGISTER t\tc",
+                registration(RegistrationVerb::Register, &["t\tc"]),
+            ),
+            (
+                "UNREGISTER",
+                registration(RegistrationVerb::Unregister, &[]),
+            ),
             ("", invalid("")),
             ("ping", invalid("ping")),
             ("PING\tx", invalid("PING\tx")),
@@ -671,10 +702,13 @@ mod command_tests {
     }
 
     #[test]
-    fn long_input_is_not_repeated_whole() {
-        let text = |length| ProtocolError::InvalidCommand(vec![b'x'; length]).text();
-        assert_eq!(text(REPEATED).len(), text(0).len() + REPEATED);
-        assert_eq!(text(16_000).len(), text(0).len() + REPEATED + 3);
+    fn errors_truncate_long_input() {
+        let text = |length| ProtocolError::InvalidCommand(vec![b'x'; length]).to_bytes();
+        assert_eq!(
+            text(MAX_ECHOED_BYTES).len(),
+            text(0).len() + MAX_ECHOED_BYTES
+        );
+        assert_eq!(text(16_000).len(), text(0).len() + MAX_ECHOED_BYTES + 3);
         assert!(text(16_000).ends_with(b"xxx..."));
     }
 
@@ -682,7 +716,7 @@ mod command_tests {
     fn names_are_checked_topic_first() {
         let check = |names: &[&str]| {
             let names: Vec<Vec<u8>> = names.iter().map(|name| name.as_bytes().to_vec()).collect();
-            topic_and_channel(Verb::Register, &names)
+            topic_and_channel(RegistrationVerb::Register, &names)
         };
         assert_eq!(check(&["t"]), Ok(("t".into(), None)));
         assert_eq!(check(&["t", ""]), Ok(("t".into(), None)));
@@ -703,12 +737,12 @@ mod command_tests {
             ),
         ] {
             let error = check(names).unwrap_err();
-            assert_eq!(String::from_utf8(error.text()).unwrap(), text);
+            assert_eq!(String::from_utf8(error.to_bytes()).unwrap(), text);
         }
     }
 
     #[test]
-    fn follows_upstreams_rule() {
+    fn name_validation_matches_nsqlookupd() {
         let longest = "a".repeat(64);
         let longest_ephemeral = "a".repeat(54) + "#ephemeral";
         for name in [

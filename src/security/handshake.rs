@@ -10,7 +10,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 /// How long a rejected client may take to close the connection.
-const LINGER: Duration = Duration::from_millis(500);
+const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Performs the server's side of a handshake, such that a rejected client learns the reason.
 pub(super) async fn accept<S>(config: Arc<ServerConfig>, stream: S) -> io::Result<TlsStream<S>>
@@ -24,8 +24,8 @@ where
     {
         Ok(accepted) => Ok(accepted),
         Err((error, mut stream)) => {
-            let _late = tokio::time::timeout(LINGER, drain(&mut stream)).await;
-            Err(explain(error))
+            let _timed_out = tokio::time::timeout(LINGER_TIMEOUT, drain(&mut stream)).await;
+            Err(explain_handshake_error(error))
         }
     }
 }
@@ -39,27 +39,27 @@ async fn drain(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
 }
 
 /// Explains why a handshake failed.
-pub(super) fn explain(error: io::Error) -> io::Error {
+pub(super) fn explain_handshake_error(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => io::Error::new(
             io::ErrorKind::PermissionDenied,
             "the other end closed the connection during the TLS handshake: it may not use TLS",
         ),
-        _ => explain_later(error),
+        _ => explain_tls_error(error),
     }
 }
 
 /// Explains an error of a connection after the handshake.
-pub(super) fn explain_later(error: io::Error) -> io::Error {
+pub(super) fn explain_tls_error(error: io::Error) -> io::Error {
     let reason = error.get_ref().and_then(|inner| inner.downcast_ref());
-    match reason.map(worded) {
+    match reason.map(describe_tls_error) {
         // The peer was rejected; the connection itself is not broken.
         Some(reason) => io::Error::new(io::ErrorKind::PermissionDenied, reason),
         None => error,
     }
 }
 
-fn worded(error: &Error) -> String {
+fn describe_tls_error(error: &Error) -> String {
     match error {
         Error::InvalidMessage(_) => {
             "the other end does not use TLS: configure TLS at both ends, or at neither; between members, the \
@@ -67,13 +67,13 @@ fn worded(error: &Error) -> String {
                 .into()
         }
         Error::NoCertificatesPresented => "the other end has no client certificate".into(),
-        Error::InvalidCertificate(error) => certificate(error),
-        Error::AlertReceived(alert) => refused(*alert),
+        Error::InvalidCertificate(error) => describe_certificate_error(error),
+        Error::AlertReceived(alert) => describe_alert(*alert),
         other => format!("TLS handshake: {other}"),
     }
 }
 
-fn certificate(error: &CertificateError) -> String {
+fn describe_certificate_error(error: &CertificateError) -> String {
     use CertificateError as E;
     match error {
         E::Expired | E::ExpiredContext { .. } => "its certificate has expired: renew it".into(),
@@ -95,7 +95,7 @@ fn certificate(error: &CertificateError) -> String {
 }
 
 /// Describes why the other end has rejected this end.
-fn refused(alert: AlertDescription) -> String {
+fn describe_alert(alert: AlertDescription) -> String {
     use AlertDescription as A;
     let why = match alert {
         A::CertificateRequired => "the other end requires a client certificate",

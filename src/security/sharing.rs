@@ -8,34 +8,37 @@ use raftlookupd_raft::health::CommonSetting;
 
 use crate::access::AuthFile;
 use crate::config::Config;
-use crate::security_settings::{compare, flags_of, rules_of};
+use crate::security_settings::{compare, from_access_rules, from_config};
 
 /// Interval between comparisons. The auth file may change while the member runs.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The security settings of this member.
 #[derive(Clone)]
-pub(crate) struct OwnSettings {
+pub(crate) struct LocalSecuritySettings {
     flags: Vec<CommonSetting>,
     auth: Option<Arc<AuthFile>>,
 }
 
-impl OwnSettings {
-    pub(crate) fn new(config: &Config, auth: Option<Arc<AuthFile>>) -> OwnSettings {
-        OwnSettings {
-            flags: flags_of(config),
+impl LocalSecuritySettings {
+    pub(crate) fn new(config: &Config, auth: Option<Arc<AuthFile>>) -> LocalSecuritySettings {
+        LocalSecuritySettings {
+            flags: from_config(config),
             auth,
         }
     }
 
     /// Passes the current settings to the Raft node, from which the other members collect them.
     pub(crate) fn publish(&self, registry: &Registry) {
-        let rules = self.auth.iter().flat_map(|auth| auth.inspect(rules_of));
+        let rules = self
+            .auth
+            .iter()
+            .flat_map(|auth| auth.inspect(from_access_rules));
         registry.report_security_settings(self.flags.iter().cloned().chain(rules).collect());
     }
 
     /// Runs for as long as the member does.
-    pub(crate) async fn share(self, registry: Registry) {
+    pub(crate) async fn run(self, registry: Registry) {
         let mut logged = Vec::new();
         loop {
             tokio::time::sleep(COMPARE_INTERVAL).await;

@@ -17,11 +17,11 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::server::TlsStream;
 
 use crate::config::split_host_port;
-use crate::security::handshake::{accept, explain, explain_later};
-use crate::security::tls::PeerTls;
+use crate::security::handshake::{accept, explain_handshake_error, explain_tls_error};
+use crate::security::tls::PeerTlsConfig;
 
 /// The first byte of a TLS connection. No V1 client begins with it.
-const HANDSHAKE: u8 = 0x16;
+const TLS_HANDSHAKE_RECORD_TYPE: u8 = 0x16;
 
 /// A client's connection.
 #[derive(Debug)]
@@ -34,11 +34,16 @@ pub(crate) enum Socket {
 
 impl Socket {
     /// Waits for the client's first byte, and performs a TLS handshake if it begins one.
-    pub(crate) async fn detect(stream: TcpStream, clients: &Clients) -> io::Result<Socket> {
+    pub(crate) async fn detect(
+        stream: TcpStream,
+        acceptor: &ClientTlsAcceptor,
+    ) -> io::Result<Socket> {
         let mut first = [0];
         stream.peek(&mut first).await?;
         match first {
-            [HANDSHAKE] => Ok(Socket::Tls(Box::new(clients.accept(stream).await?))),
+            [TLS_HANDSHAKE_RECORD_TYPE] => {
+                Ok(Socket::Tls(Box::new(acceptor.accept(stream).await?)))
+            }
             _ => Ok(Socket::Plain(stream)),
         }
     }
@@ -84,15 +89,15 @@ impl AsyncWrite for Socket {
     }
 }
 
-const DEADLINE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Accepts TLS connections of clients, with the current certificate.
 #[derive(Debug, Clone)]
-pub(crate) struct Clients(watch::Receiver<Arc<ServerConfig>>);
+pub(crate) struct ClientTlsAcceptor(watch::Receiver<Arc<ServerConfig>>);
 
-impl Clients {
+impl ClientTlsAcceptor {
     pub(super) fn new(current: watch::Receiver<Arc<ServerConfig>>) -> Self {
-        Clients(current)
+        ClientTlsAcceptor(current)
     }
 
     /// Performs the handshake with a client.
@@ -101,27 +106,29 @@ impl Clients {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let current = self.0.borrow().clone();
-        tokio::time::timeout(DEADLINE, accept(current, stream)).await?
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, accept(current, stream)).await?
     }
 }
 
 /// Mutual TLS between members, with the current certificate.
 #[derive(Debug)]
-pub(super) struct Peers(watch::Receiver<PeerTls>);
+pub(super) struct PeerTlsTransport(watch::Receiver<PeerTlsConfig>);
 
-impl Peers {
-    pub(super) fn new(current: watch::Receiver<PeerTls>) -> Self {
-        Peers(current)
+impl PeerTlsTransport {
+    pub(super) fn new(current: watch::Receiver<PeerTlsConfig>) -> Self {
+        PeerTlsTransport(current)
     }
 }
 
-impl Transport for Peers {
+impl Transport for PeerTlsTransport {
     fn dialled(&self, stream: Box<dyn Stream>, address: &str) -> Connecting {
         let connector = TlsConnector::from(self.0.borrow().client.clone());
-        let name = name_of(address);
+        let name = server_name(address);
         Box::pin(async move {
             let connected = connector.connect(name?, stream).await;
-            Ok(Box::new(Dialled(connected.map_err(explain)?)) as Box<dyn Stream>)
+            Ok(Box::new(OutboundPeerStream(
+                connected.map_err(explain_handshake_error)?,
+            )) as Box<dyn Stream>)
         })
     }
 
@@ -133,20 +140,20 @@ impl Transport for Peers {
 
 /// A connection to another member. In TLS 1.3, the client learns only from its first read whether the
 /// server accepts its certificate.
-struct Dialled(tokio_rustls::client::TlsStream<Box<dyn Stream>>);
+struct OutboundPeerStream(tokio_rustls::client::TlsStream<Box<dyn Stream>>);
 
-impl AsyncRead for Dialled {
+impl AsyncRead for OutboundPeerStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let read = Pin::new(&mut self.0).poll_read(context, buffer);
-        read.map_err(explain_later)
+        read.map_err(explain_tls_error)
     }
 }
 
-impl AsyncWrite for Dialled {
+impl AsyncWrite for OutboundPeerStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -165,11 +172,11 @@ impl AsyncWrite for Dialled {
 }
 
 /// The name or IP address that the certificate of a process at this address must have.
-fn name_of(address: &str) -> io::Result<ServerName<'static>> {
-    let wrong = |reason: String| io::Error::new(io::ErrorKind::InvalidInput, reason);
-    let (host, _) = split_host_port(address).map_err(|reason| wrong(reason.into()))?;
+fn server_name(address: &str) -> io::Result<ServerName<'static>> {
+    let invalid_input = |reason: String| io::Error::new(io::ErrorKind::InvalidInput, reason);
+    let (host, _) = split_host_port(address).map_err(|reason| invalid_input(reason.into()))?;
     let name = ServerName::try_from(host.to_string());
-    name.map_err(|_| wrong(format!("{host} cannot be the name in a certificate")))
+    name.map_err(|_| invalid_input(format!("{host} cannot be the name in a certificate")))
 }
 
 #[cfg(test)]
@@ -177,15 +184,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_ip_addresses() {
+    fn server_name_accepts_host_names_and_ip_addresses() {
         for (address, name) in [
             ("b.example:4162", "b.example"),
             ("my_host:1", "my_host"),
             ("10.0.0.2:4162", "10.0.0.2"),
             ("[::1]:4162", "::1"),
         ] {
-            assert_eq!(name_of(address).unwrap().to_str(), name);
+            assert_eq!(server_name(address).unwrap().to_str(), name);
         }
-        assert!(name_of("-:1").is_err());
+        assert!(server_name("-:1").is_err());
     }
 }

@@ -23,61 +23,64 @@ use crate::security::x509::expiry;
 
 /// The configurations for connections between members: `client` for outgoing connections, `server` for incoming ones.
 #[derive(Debug, Clone)]
-pub(super) struct PeerTls {
+pub(super) struct PeerTlsConfig {
     pub(super) client: Arc<ClientConfig>,
     pub(super) server: Arc<ServerConfig>,
 }
 
 /// Builds the configurations for connections between members, from a certificate, its key, and the CAs that issue the
 /// members' certificates.
-pub(super) fn for_peers(files: &[Vec<u8>]) -> Result<Loaded<PeerTls>, String> {
+pub(super) fn peer_config(files: &[Vec<u8>]) -> Result<Loaded<PeerTlsConfig>, String> {
     let [certificate, key_file, ca] = files else {
         return Err("a certificate, a key and a CA are required".into());
     };
-    let own = chain(certificate)?;
-    let issuers = chain(ca).map_err(of_ca)?;
-    let expiries = [(0, earliest(&own)), (2, latest(&issuers))];
-    let trusted = Arc::new(authorities(&issuers).map_err(of_ca)?);
-    let private = || key(key_file).map_err(of_key);
-    let provider = provider();
+    let own = parse_chain(certificate)?;
+    let issuers = parse_chain(ca).map_err(ca_file_error)?;
+    let expiries = [(0, earliest_expiry(&own)), (2, latest_expiry(&issuers))];
+    let trusted = Arc::new(root_store(&issuers).map_err(ca_file_error)?);
+    let private_key = || parse_private_key(key_file).map_err(key_file_error);
+    let provider = crypto_provider();
 
-    let clients = WebPkiClientVerifier::builder_with_provider(trusted.clone(), provider.clone())
+    let verifier = WebPkiClientVerifier::builder_with_provider(trusted.clone(), provider.clone())
         .build()
-        .map_err(text)?;
-    check_own(&*clients, &own)?;
+        .map_err(error_to_string)?;
+    verify_own_certificate(&*verifier, &own)?;
     let mut server = ServerConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&TLS13])
-        .map_err(text)?
-        .with_client_cert_verifier(clients)
-        .with_single_cert(own.clone(), private()?)
-        .map_err(text)?;
-    forget_sessions(&mut server);
+        .map_err(error_to_string)?
+        .with_client_cert_verifier(verifier)
+        .with_single_cert(own.clone(), private_key()?)
+        .map_err(error_to_string)?;
+    disable_resumption(&mut server);
 
     let mut client = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])
-        .map_err(text)?
+        .map_err(error_to_string)?
         .with_root_certificates(trusted)
-        .with_client_auth_cert(own, private()?)
-        .map_err(text)?;
+        .with_client_auth_cert(own, private_key()?)
+        .map_err(error_to_string)?;
     client.resumption = Resumption::disabled();
     Ok(Loaded {
-        value: PeerTls {
+        value: PeerTlsConfig {
             client: Arc::new(client),
             server: Arc::new(server),
         },
-        expiries: known(expiries),
+        expiries: known_expiries(expiries),
         warning: None,
     })
 }
 
 /// Checks that the other members, which trust the same CAs, will accept this certificate. The validity period is not
 /// checked, because the result would depend on their clocks.
-fn check_own(members: &dyn ClientCertVerifier, own: &Chain) -> Result<(), String> {
+fn verify_own_certificate(
+    verifier: &dyn ClientCertVerifier,
+    own: &CertChain,
+) -> Result<(), String> {
     use CertificateError as E;
     let Some((first, others)) = own.split_first() else {
         return Ok(());
     };
-    match members.verify_client_cert(first, others, UnixTime::now()) {
+    match verifier.verify_client_cert(first, others, UnixTime::now()) {
         Ok(_) => Ok(()),
         Err(Error::InvalidCertificate(
             E::Expired | E::ExpiredContext { .. } | E::NotValidYet | E::NotValidYetContext { .. },
@@ -91,60 +94,67 @@ fn check_own(members: &dyn ClientCertVerifier, own: &Chain) -> Result<(), String
 
 /// Builds the configuration for HTTPS and for V1 over TLS, from a certificate and its key. With a third file, clients
 /// need a certificate from one of the CAs in that file.
-pub(super) fn for_clients(files: &[Vec<u8>]) -> Result<Loaded<Arc<ServerConfig>>, String> {
+pub(super) fn server_config(files: &[Vec<u8>]) -> Result<Loaded<Arc<ServerConfig>>, String> {
     let [certificate, key_file, ca @ ..] = files else {
         return Err("a certificate and a key are required".into());
     };
-    let own = chain(certificate)?;
-    let mut expiries = vec![(0, earliest(&own))];
-    let provider = provider();
+    let own = parse_chain(certificate)?;
+    let mut expiries = vec![(0, earliest_expiry(&own))];
+    let provider = crypto_provider();
     let builder = ServerConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
-        .map_err(text)?;
+        .map_err(error_to_string)?;
     let builder = match ca.first() {
         Some(ca) => {
-            let issuers = chain(ca).map_err(of_ca)?;
-            expiries.push((2, latest(&issuers)));
-            let trusted = Arc::new(authorities(&issuers).map_err(of_ca)?);
-            let clients = WebPkiClientVerifier::builder_with_provider(trusted, provider);
-            builder.with_client_cert_verifier(clients.build().map_err(text)?)
+            let issuers = parse_chain(ca).map_err(ca_file_error)?;
+            expiries.push((2, latest_expiry(&issuers)));
+            let trusted = Arc::new(root_store(&issuers).map_err(ca_file_error)?);
+            let verifier = WebPkiClientVerifier::builder_with_provider(trusted, provider);
+            builder.with_client_cert_verifier(verifier.build().map_err(error_to_string)?)
         }
         None => builder.with_no_client_auth(),
     };
-    let private = key(key_file).map_err(of_key)?;
-    let mut config = builder.with_single_cert(own, private).map_err(text)?;
+    let private_key = parse_private_key(key_file).map_err(key_file_error)?;
+    let mut config = builder
+        .with_single_cert(own, private_key)
+        .map_err(error_to_string)?;
     if !ca.is_empty() {
-        forget_sessions(&mut config);
+        disable_resumption(&mut config);
     }
     Ok(Loaded {
         value: Arc::new(config),
-        expiries: known(expiries),
+        expiries: known_expiries(expiries),
         warning: None,
     })
 }
 
 /// Builds the configuration of a command that talks to members, from the trusted CAs, which plain HTTP does not need,
 /// and from an optional client certificate with its key.
-pub(crate) fn for_commands(
+pub(crate) fn cli_client_config(
     ca: Option<&[u8]>,
     identity: Option<(&[u8], &[u8])>,
 ) -> Result<ClientConfig, String> {
     let mut trusted = RootCertStore::empty();
     if let Some(ca) = ca {
         // The system's list may have old certificates that cannot be parsed.
-        let (valid, _) = trusted.add_parsable_certificates(chain(ca).map_err(of_ca)?);
+        let (valid, _) = trusted.add_parsable_certificates(parse_chain(ca).map_err(ca_file_error)?);
         if valid == 0 {
-            return Err(of_ca("it has no valid certificate".into()));
+            return Err(ca_file_error("it has no valid certificate".into()));
         }
     }
-    let builder = ClientConfig::builder_with_provider(provider())
+    let builder = ClientConfig::builder_with_provider(crypto_provider())
         .with_safe_default_protocol_versions()
-        .map_err(text)?
+        .map_err(error_to_string)?
         .with_root_certificates(trusted);
     match identity {
-        Some((certificate, private)) => {
-            let (own, private) = (chain(certificate)?, key(private).map_err(of_key)?);
-            builder.with_client_auth_cert(own, private).map_err(text)
+        Some((certificate, private_key)) => {
+            let (own, private_key) = (
+                parse_chain(certificate)?,
+                parse_private_key(private_key).map_err(key_file_error)?,
+            );
+            builder
+                .with_client_auth_cert(own, private_key)
+                .map_err(error_to_string)
         }
         None => Ok(builder.with_no_client_auth()),
     }
@@ -152,26 +162,28 @@ pub(crate) fn for_commands(
 
 /// Builds the configuration of a command that talks to the member on this machine, from the member's own certificate
 /// and key. The command presents the same certificate if the member requires a client certificate.
-pub(crate) fn for_own_member(
+pub(crate) fn local_member_client_config(
     certificate: &[u8],
-    private: Option<&[u8]>,
+    private_key: Option<&[u8]>,
 ) -> Result<ClientConfig, String> {
-    let own = chain(certificate)?;
+    let own = parse_chain(certificate)?;
     let first = own.first().cloned();
-    let provider = provider();
-    let pinned = Pinned {
+    let provider = crypto_provider();
+    let pinned = PinnedCertVerifier {
         certificate: first.ok_or("it has no certificate")?,
         provider: provider.clone(),
     };
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .map_err(text)?
+        .map_err(error_to_string)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(pinned));
-    match private {
-        Some(private) => {
-            let private = key(private).map_err(of_key)?;
-            builder.with_client_auth_cert(own, private).map_err(text)
+    match private_key {
+        Some(private_key) => {
+            let private_key = parse_private_key(private_key).map_err(key_file_error)?;
+            builder
+                .with_client_auth_cert(own, private_key)
+                .map_err(error_to_string)
         }
         None => Ok(builder.with_no_client_auth()),
     }
@@ -179,62 +191,62 @@ pub(crate) fn for_own_member(
 
 /// ring lacks post-quantum algorithms, but rustls' other provider takes minutes to build, and needs cmake.
 #[allow(deprecated)]
-fn provider() -> Arc<CryptoProvider> {
+fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
 /// A resumed session would not verify the client's certificate again, which may have expired.
-fn forget_sessions(config: &mut ServerConfig) {
+fn disable_resumption(config: &mut ServerConfig) {
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
 }
 
 /// When a chain becomes invalid.
-fn earliest(chain: &Chain) -> Option<u64> {
+fn earliest_expiry(chain: &CertChain) -> Option<u64> {
     chain.iter().filter_map(expiry).min()
 }
 
 /// When the last CA expires. During a rotation, the file may still contain the previous CA.
-fn latest(chain: &Chain) -> Option<u64> {
+fn latest_expiry(chain: &CertChain) -> Option<u64> {
     chain.iter().filter_map(expiry).max()
 }
 
-fn known(expiries: impl IntoIterator<Item = (usize, Option<u64>)>) -> Vec<(usize, u64)> {
+fn known_expiries(expiries: impl IntoIterator<Item = (usize, Option<u64>)>) -> Vec<(usize, u64)> {
     expiries
         .into_iter()
         .filter_map(|(at, time)| Some((at, time?)))
         .collect()
 }
 
-fn of_ca(reason: String) -> String {
+fn ca_file_error(reason: String) -> String {
     format!("the CA file: {reason}")
 }
 
-fn of_key(reason: String) -> String {
+fn key_file_error(reason: String) -> String {
     format!("the key file: {reason}")
 }
 
-fn text(error: impl Display) -> String {
+fn error_to_string(error: impl Display) -> String {
     error.to_string()
 }
 
 /// Accepts only the server that has this certificate and its key.
 #[derive(Debug)]
-pub(super) struct Pinned {
+pub(super) struct PinnedCertVerifier {
     pub(super) certificate: CertificateDer<'static>,
     pub(super) provider: Arc<CryptoProvider>,
 }
 
-impl ServerCertVerifier for Pinned {
+impl ServerCertVerifier for PinnedCertVerifier {
     fn verify_server_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         _issuers: &[CertificateDer<'_>],
         _name: &ServerName<'_>,
         _ocsp: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if *shown == self.certificate {
+        if *presented == self.certificate {
             Ok(ServerCertVerified::assertion())
         } else {
             Err(CertificateError::ApplicationVerificationFailure.into())
@@ -269,11 +281,11 @@ impl ServerCertVerifier for Pinned {
 }
 
 /// Certificates, each followed by that of its issuer.
-pub(crate) type Chain = Vec<CertificateDer<'static>>;
+pub(crate) type CertChain = Vec<CertificateDer<'static>>;
 
 /// Parses a certificate and those of its issuers.
-pub(crate) fn chain(pem: &[u8]) -> Result<Chain, String> {
-    let certificates: Result<Chain, _> = CertificateDer::pem_slice_iter(pem).collect();
+pub(crate) fn parse_chain(pem: &[u8]) -> Result<CertChain, String> {
+    let certificates: Result<CertChain, _> = CertificateDer::pem_slice_iter(pem).collect();
     match certificates {
         Ok(certificates) if certificates.is_empty() => {
             Err("it has no certificate: it must be a PEM file with a CERTIFICATE block".into())
@@ -288,14 +300,14 @@ pub(crate) fn chain(pem: &[u8]) -> Result<Chain, String> {
 
 /// Parses a private key.
 /// Errors do not quote the text.
-pub(crate) fn key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
+pub(crate) fn parse_private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     // The library's errors may quote a line.
     PrivateKeyDer::from_pem_slice(pem)
         .map_err(|_| "it has no private key: it must be a PEM file, without a password".into())
 }
 
 /// Builds a trust store from these CA certificates.
-pub(crate) fn authorities(certificates: &Chain) -> Result<RootCertStore, String> {
+pub(crate) fn root_store(certificates: &CertChain) -> Result<RootCertStore, String> {
     let mut store = RootCertStore::empty();
     for (at, certificate) in certificates.iter().enumerate() {
         let added = store.add(certificate.clone());
@@ -311,18 +323,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wrong_files() {
+    fn rejects_files_of_the_wrong_kind() {
         let pair = KeyPair::generate().unwrap();
         let params = CertificateParams::new(vec!["a".into()]).unwrap();
         let certificate = params.self_signed(&pair).unwrap().pem();
-        assert_eq!(chain(certificate.as_bytes()).unwrap().len(), 1);
-        assert!(key(pair.serialize_pem().as_bytes()).is_ok());
+        assert_eq!(parse_chain(certificate.as_bytes()).unwrap().len(), 1);
+        assert!(parse_private_key(pair.serialize_pem().as_bytes()).is_ok());
         for text in ["", "text", &pair.serialize_pem()] {
-            let said = chain(text.as_bytes()).unwrap_err();
-            assert!(said.contains("PEM"), "{said}");
+            let error = parse_chain(text.as_bytes()).unwrap_err();
+            assert!(error.contains("PEM"), "{error}");
         }
         for text in ["", "text", &certificate] {
-            assert!(key(text.as_bytes()).is_err());
+            assert!(parse_private_key(text.as_bytes()).is_err());
         }
     }
 }

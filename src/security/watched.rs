@@ -14,10 +14,10 @@ use crate::metrics::Metrics;
 use crate::user_file;
 
 /// Polling is cheap, because the files are short and few.
-const INTERVAL: Duration = Duration::from_secs(1);
+const RELOAD_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A file, and the flag that names it.
-pub(super) type Named = (&'static str, PathBuf);
+pub(super) type FlaggedFile = (&'static str, PathBuf);
 
 /// A value, and what is known about its files.
 pub(super) struct Loaded<T> {
@@ -40,58 +40,58 @@ impl<T> Loaded<T> {
 }
 
 /// Parses a value from the contents of its files.
-type Parse<T> = fn(&[Vec<u8>]) -> std::result::Result<Loaded<T>, String>;
+type ParseFn<T> = fn(&[Vec<u8>]) -> std::result::Result<Loaded<T>, String>;
 
 /// A value read from files.
-pub(super) struct Watched<T> {
-    files: Vec<Named>,
-    parse: Parse<T>,
+pub(super) struct Reloadable<T> {
+    files: Vec<FlaggedFile>,
+    parse: ParseFn<T>,
     metrics: Arc<Metrics>,
-    unusable: UnusableFiles,
+    unusable_files: UnusableFiles,
     current: watch::Sender<T>,
     /// The contents that were last parsed, whether they were valid or not.
-    parsed: u128,
+    parsed_fingerprint: u128,
     /// Different contents that the last poll found, and that the next poll must confirm.
-    changed: Option<u128>,
+    candidate_fingerprint: Option<u128>,
 }
 
-pub(super) trait Check: Send {
+pub(super) trait Reload: Send {
     /// Reads the files again, and replaces the value if they have changed. A half-written file may still be valid, and
     /// a certificate and its key are replaced one after the other. So unless the operator forces the reload, a change
     /// takes effect only after two consecutive polls have found the same contents.
-    fn check(&mut self, complete: bool);
+    fn reload_if_changed(&mut self, is_forced: bool);
 }
 
-impl<T: Send + Sync> Watched<T> {
+impl<T: Send + Sync> Reloadable<T> {
     /// Reads the value for the first time.
     pub(super) fn load(
-        files: Vec<Named>,
+        files: Vec<FlaggedFile>,
         metrics: &Arc<Metrics>,
-        unusable: &UnusableFiles,
-        parse: Parse<T>,
+        unusable_files: &UnusableFiles,
+        parse: ParseFn<T>,
     ) -> Result<Self> {
-        let wrong = |at: usize, reason: String| {
-            let (flag, file) = files.get(at).cloned().unwrap_or_default();
+        let file_error = |index: usize, reason: String| {
+            let (flag, file) = files.get(index).cloned().unwrap_or_default();
             Error::SettingFile {
                 flag,
                 file: file.display().to_string(),
                 reason,
             }
         };
-        let contents = read(&files).map_err(|(at, reason)| wrong(at, reason))?;
-        let loaded = parse(&contents).map_err(|reason| wrong(0, reason))?;
+        let contents = read_files(&files).map_err(|(index, reason)| file_error(index, reason))?;
+        let loaded = parse(&contents).map_err(|reason| file_error(0, reason))?;
         let (expiries, warning) = (loaded.expiries, loaded.warning);
-        let watched = Watched {
+        let reloadable = Reloadable {
             files,
             parse,
             metrics: metrics.clone(),
-            unusable: unusable.clone(),
+            unusable_files: unusable_files.clone(),
             current: watch::Sender::new(loaded.value),
-            parsed: fingerprint(&contents),
-            changed: None,
+            parsed_fingerprint: fingerprint(&contents),
+            candidate_fingerprint: None,
         };
-        watched.report(&expiries, warning);
-        Ok(watched)
+        reloadable.report(&expiries, warning);
+        Ok(reloadable)
     }
 
     /// Subscribes to the current value.
@@ -100,9 +100,9 @@ impl<T: Send + Sync> Watched<T> {
     }
 
     fn report(&self, expiries: &[(usize, u64)], warning: Option<&str>) {
-        for (at, seconds) in expiries {
-            if let Some((flag, _)) = self.files.get(*at) {
-                self.metrics.certificate_expires(flag, *seconds);
+        for (index, seconds) in expiries {
+            if let Some((flag, _)) = self.files.get(*index) {
+                self.metrics.set_certificate_expiry(flag, *seconds);
             }
         }
         if let Some(warning) = warning {
@@ -111,27 +111,27 @@ impl<T: Send + Sync> Watched<T> {
     }
 
     /// Whether these contents are new, and either confirmed by a second poll or forced.
-    fn is_settled(&mut self, found: u128, complete: bool) -> bool {
-        if found == self.parsed {
-            self.changed = None;
+    fn is_stable_change(&mut self, found: u128, is_forced: bool) -> bool {
+        if found == self.parsed_fingerprint {
+            self.candidate_fingerprint = None;
             return false;
         }
-        if !complete && self.changed != Some(found) {
-            self.changed = Some(found);
+        if !is_forced && self.candidate_fingerprint != Some(found) {
+            self.candidate_fingerprint = Some(found);
             return false;
         }
-        (self.parsed, self.changed) = (found, None);
+        (self.parsed_fingerprint, self.candidate_fingerprint) = (found, None);
         true
     }
 }
 
-impl<T: Send + Sync> Check for Watched<T> {
-    fn check(&mut self, complete: bool) {
-        let contents = read(&self.files);
+impl<T: Send + Sync> Reload for Reloadable<T> {
+    fn reload_if_changed(&mut self, is_forced: bool) {
+        let contents = read_files(&self.files);
         let found = contents
             .as_ref()
             .map_or(0, |contents| fingerprint(contents));
-        if !self.is_settled(found, complete) {
+        if !self.is_stable_change(found, is_forced) {
             return;
         }
         let loaded = contents
@@ -139,7 +139,8 @@ impl<T: Send + Sync> Check for Watched<T> {
             .and_then(|contents| (self.parse)(&contents));
         let (flag, file) = self.files.first().cloned().unwrap_or_default();
         let file = file.display();
-        self.unusable.note(flag, loaded.as_ref().err().cloned());
+        self.unusable_files
+            .note(flag, loaded.as_ref().err().cloned());
         match loaded {
             Ok(loaded) => {
                 tracing::info!(flag, %file, "using the changed files");
@@ -157,38 +158,38 @@ impl<T: Send + Sync> Check for Watched<T> {
 }
 
 /// Polls all files for changes. SIGHUP forces a reload.
-pub(super) async fn watch(mut watched: Vec<Box<dyn Check>>) {
+pub(super) async fn reload_loop(mut reloadables: Vec<Box<dyn Reload>>) {
     let mut hangup = signal(SignalKind::hangup()).ok();
     loop {
-        let told = async {
+        let sighup = async {
             match &mut hangup {
                 Some(hangup) => drop(hangup.recv().await),
                 None => std::future::pending().await,
             }
         };
-        let complete = tokio::select! {
-            () = told => true,
-            () = tokio::time::sleep(INTERVAL) => false,
+        let is_forced = tokio::select! {
+            () = sighup => true,
+            () = tokio::time::sleep(RELOAD_POLL_INTERVAL) => false,
         };
         // A network file system may block.
         let checked = tokio::task::spawn_blocking(move || {
-            watched
+            reloadables
                 .iter_mut()
-                .for_each(|watched| watched.check(complete));
-            watched
+                .for_each(|reloadables| reloadables.reload_if_changed(is_forced));
+            reloadables
         });
         match checked.await {
-            Ok(again) => watched = again,
+            Ok(again) => reloadables = again,
             // The runtime is shutting down.
             Err(_) => return,
         }
     }
 }
 
-fn read(files: &[Named]) -> std::result::Result<Vec<Vec<u8>>, (usize, String)> {
-    let contents = files.iter().enumerate().map(|(at, (_, file))| {
+fn read_files(files: &[FlaggedFile]) -> std::result::Result<Vec<Vec<u8>>, (usize, String)> {
+    let contents = files.iter().enumerate().map(|(index, (_, file))| {
         let read = user_file::read(file);
-        read.map_err(|error| (at, format!("cannot read {}: {error}", file.display())))
+        read.map_err(|error| (index, format!("cannot read {}: {error}", file.display())))
     });
     contents.collect()
 }
@@ -205,7 +206,7 @@ fn fingerprint(contents: &[Vec<u8>]) -> u128 {
 mod tests {
     use super::*;
 
-    fn number(contents: &[Vec<u8>]) -> std::result::Result<Loaded<i32>, String> {
+    fn parse_number(contents: &[Vec<u8>]) -> std::result::Result<Loaded<i32>, String> {
         let text = String::from_utf8_lossy(&contents[0]);
         let value = text.trim().parse().map_err(|_| "no number".to_string())?;
         Ok(Loaded {
@@ -216,56 +217,56 @@ mod tests {
 
     #[test]
     fn changed_files_are_used_when_they_are_complete_and_valid() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("number");
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("number");
         let write = |text: &str| std::fs::write(&file, text).unwrap();
         write("1");
         let files = vec![("tls-cert", file.clone())];
-        let mut watched = Watched::load(
+        let mut reloadable = Reloadable::load(
             files,
             &Arc::new(Metrics::new()),
             &UnusableFiles::default(),
-            number,
+            parse_number,
         )
         .unwrap();
-        let value = watched.subscribe();
-        let (regularly, told) = (false, true);
+        let value = reloadable.subscribe();
+        let (polled, sighup) = (false, true);
         // (content, forced, expected value)
-        for (content, complete, expected) in [
-            (Some("1"), regularly, 1),
-            (Some("2"), regularly, 1),
-            (Some("23"), regularly, 1),
-            (Some("23"), regularly, 23),
-            (Some("4"), told, 4),
-            (Some("x"), told, 4),
-            (Some("x"), regularly, 4),
-            (None, regularly, 4),
-            (None, regularly, 4),
-            (Some("5"), regularly, 4),
-            (None, regularly, 4),
-            (Some("5"), regularly, 4),
-            (Some("5"), regularly, 5),
+        for (content, is_forced, expected) in [
+            (Some("1"), polled, 1),
+            (Some("2"), polled, 1),
+            (Some("23"), polled, 1),
+            (Some("23"), polled, 23),
+            (Some("4"), sighup, 4),
+            (Some("x"), sighup, 4),
+            (Some("x"), polled, 4),
+            (None, polled, 4),
+            (None, polled, 4),
+            (Some("5"), polled, 4),
+            (None, polled, 4),
+            (Some("5"), polled, 4),
+            (Some("5"), polled, 5),
         ] {
             match content {
                 Some(text) => write(text),
                 None => std::fs::remove_file(&file).unwrap_or_default(),
             }
-            watched.check(complete);
+            reloadable.reload_if_changed(is_forced);
             assert_eq!(*value.borrow(), expected, "{content:?}");
         }
     }
 
     #[test]
-    fn the_first_files_must_be_right() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("number");
+    fn initial_load_fails_on_invalid_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("number");
         let load = || {
             let files = vec![("tls-cert", file.clone())];
-            let loaded = Watched::load(
+            let loaded = Reloadable::load(
                 files,
                 &Arc::new(Metrics::new()),
                 &UnusableFiles::default(),
-                number,
+                parse_number,
             );
             loaded.err().unwrap().to_string()
         };

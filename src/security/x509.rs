@@ -6,28 +6,28 @@ use rustls::pki_types::CertificateDer;
 /// When a certificate expires, in seconds since the Unix epoch; `None` if it is invalid.
 pub(super) fn expiry(certificate: &CertificateDer<'_>) -> Option<u64> {
     // Certificate, then its signed part: version, serial number, algorithm, issuer, validity.
-    let (_, signed, _) = value(certificate)?;
-    let (_, mut fields, _) = value(signed)?;
-    if fields.first() == Some(&VERSION) {
-        (_, _, fields) = value(fields)?;
+    let (_, signed, _) = split_der_value(certificate)?;
+    let (_, mut fields, _) = split_der_value(signed)?;
+    if fields.first() == Some(&VERSION_TAG) {
+        (_, _, fields) = split_der_value(fields)?;
     }
     for _ in ["serial number", "algorithm", "issuer"] {
-        (_, _, fields) = value(fields)?;
+        (_, _, fields) = split_der_value(fields)?;
     }
-    let (_, validity, _) = value(fields)?;
-    let (_, _, end) = value(validity)?;
-    let (kind, end, _) = value(end)?;
-    let time = time(kind, str::from_utf8(end).ok()?)?;
+    let (_, validity, _) = split_der_value(fields)?;
+    let (_, _, end) = split_der_value(validity)?;
+    let (tag, end, _) = split_der_value(end)?;
+    let time = parse_time(tag, str::from_utf8(end).ok()?)?;
     u64::try_from(time.and_utc().timestamp()).ok()
 }
 
-const VERSION: u8 = 0xa0;
-const UTC_TIME: u8 = 0x17;
-const GENERALIZED_TIME: u8 = 0x18;
+const VERSION_TAG: u8 = 0xa0;
+const UTC_TIME_TAG: u8 = 0x17;
+const GENERALIZED_TIME_TAG: u8 = 0x18;
 
 /// Splits DER into the first value's tag, its content, and the rest.
-fn value(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
-    let (&[kind, length], rest) = der.split_first_chunk()?;
+fn split_der_value(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
+    let (&[tag, length], rest) = der.split_first_chunk()?;
     let (length, rest) = match usize::from(length) {
         short @ ..0x80 => (short, rest),
         long => {
@@ -39,18 +39,18 @@ fn value(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
         }
     };
     let (content, rest) = rest.split_at_checked(length)?;
-    Some((kind, content, rest))
+    Some((tag, content, rest))
 }
 
 /// Parses `YYMMDDhhmmssZ` or `YYYYMMDDhhmmssZ`.
-fn time(kind: u8, text: &str) -> Option<NaiveDateTime> {
-    let (year, rest) = match kind {
-        UTC_TIME => {
+fn parse_time(tag: u8, text: &str) -> Option<NaiveDateTime> {
+    let (year, rest) = match tag {
+        UTC_TIME_TAG => {
             let (year, rest) = text.split_at_checked(2)?;
             let year: i32 = year.parse().ok()?;
             (if year < 50 { 2000 } else { 1900 } + year, rest)
         }
-        GENERALIZED_TIME => {
+        GENERALIZED_TIME_TAG => {
             let (year, rest) = text.split_at_checked(4)?;
             (year.parse().ok()?, rest)
         }
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expiries() {
+    fn reads_the_expiry_in_both_time_formats() {
         for (year, seconds) in [(2031, 1_924_992_000), (2060, 2_840_140_800)] {
             let mut params = CertificateParams::new(vec!["a".into()]).unwrap();
             params.not_after = date_time_ymd(year, 1, 1);

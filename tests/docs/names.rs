@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::Command;
 
-use raftlookupd::commands::{Chosen, choose};
+use raftlookupd::commands::{CliAction, select_action};
 use raftlookupd::config;
 use raftlookupd::error::Result;
 
@@ -145,9 +145,9 @@ fn without_placeholders<'a>(words: impl Iterator<Item = &'a str>) -> Vec<String>
 fn parse(words: &[String]) -> Result<()> {
     let words = || words.iter().map(OsString::from);
     // Commands need not be complete, because `--help` ends parsing before required arguments are checked.
-    match choose(words().chain(["--help".into()]))? {
-        Chosen::Member(_) => config::read(words(), [], "host1").map(drop),
-        Chosen::Command(_) | Chosen::Print(_) => Ok(()),
+    match select_action(words().chain(["--help".into()]))? {
+        CliAction::RunMember(_) => config::load(words(), [], "host1").map(drop),
+        CliAction::RunCommand(_) | CliAction::Print(_) => Ok(()),
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftlookupd::nsqd::owner::{
-    CloseReason, Effect, Now, Owner, PendingScan, Scope, SessionId, Settings,
+    CloseReason, Effect, Now, Owner, OwnerSettings, PendingScan, PendingScope, SessionId,
 };
 use raftlookupd_raft::owner::Room;
 use raftlookupd_raft::storage::event::{BatchResult, Event, Proposal};
@@ -22,8 +22,8 @@ const ROOM: Room = Room {
 
 fn at(seconds: u64) -> Now {
     Now {
-        moment: Duration::from_secs(seconds),
-        clock: 1_000 * seconds,
+        monotonic: Duration::from_secs(seconds),
+        cluster: 1_000 * seconds,
     }
 }
 
@@ -32,14 +32,14 @@ fn identify(owner: &mut Owner, now: Now) -> SessionId {
         broadcast_address: "h1".into(),
         tcp_port: 4150,
     };
-    let remote = format!("10.0.0.1:{}", now.clock);
+    let remote = format!("10.0.0.1:{}", now.cluster);
     let (session, _) = owner.identify(now, nsqd, PeerInfo::default(), remote, true);
     session
 }
 
 #[test]
 fn the_longest_silent_session_is_closed_if_there_are_too_many() {
-    let mut owner = Owner::new(Settings::with_timeout(Duration::from_secs(300)));
+    let mut owner = Owner::new(OwnerSettings::with_timeout(Duration::from_secs(300)));
     let sessions: Vec<SessionId> = (1..=64).map(|n| identify(&mut owner, at(n))).collect();
     owner.ping(at(65), sessions[0], true);
     owner.take_effects();
@@ -65,7 +65,7 @@ fn settle(member: &mut Member) {
 /// A member with very many registrations must not spend its time on checks that should find nothing.
 #[test]
 fn a_large_producer_is_audited_a_little_at_a_time() {
-    let settings = Settings::with_timeout(Duration::from_secs(300));
+    let settings = OwnerSettings::with_timeout(Duration::from_secs(300));
     let mut member = Member::new(1, 1, settings);
     member.load(at(0), RegistrationDb::new(), 0);
     for _ in 0..2 {
@@ -118,7 +118,7 @@ fn a_large_producer_is_audited_a_little_at_a_time() {
 
 #[test]
 fn an_nsqd_that_returns_while_its_member_loads_has_not_ended() {
-    let mut owner = Owner::new(Settings::with_timeout(Duration::from_secs(60)));
+    let mut owner = Owner::new(OwnerSettings::with_timeout(Duration::from_secs(60)));
     let nsqd = |host: &str| ProducerId {
         broadcast_address: host.into(),
         tcp_port: 4150,
@@ -131,16 +131,16 @@ fn an_nsqd_that_returns_while_its_member_loads_has_not_ended() {
         false,
     );
     let earlier = ["back", "gone"].map(|host| (Arc::new(nsqd(host)), 500));
-    owner.remember(earlier.into());
-    let departed: Vec<_> = owner.departed().into_keys().collect();
+    owner.restore_disconnects(earlier.into());
+    let departed: Vec<_> = owner.pending_disconnects().into_keys().collect();
     assert_eq!(departed, [Arc::new(nsqd("gone"))]);
 }
 
 #[test]
 fn many_pending_registrations_are_found_in_short_steps() {
     let db = RegistrationDb::new();
-    let mut owner = Owner::new(Settings::with_timeout(Duration::from_secs(300)));
-    owner.begin(at(0), 1, 1, false);
+    let mut owner = Owner::new(OwnerSettings::with_timeout(Duration::from_secs(300)));
+    owner.begin_incarnation(at(0), 1, 1, false);
     for number in 0..1_500 {
         let nsqd = ProducerId {
             broadcast_address: format!("h{number}"),
@@ -163,7 +163,7 @@ fn many_pending_registrations_are_found_in_short_steps() {
         tombstone: 0,
         away: 0,
     };
-    let mut scan = PendingScan::new(Scope::Lookup("orders".into()), lifetimes);
+    let mut scan = PendingScan::new(PendingScope::Lookup("orders".into()), lifetimes);
     let mut steps = (1..100).filter_map(|step| Some((step, scan.step(&owner, &db)?)));
     let (steps, pending) = steps.next().unwrap();
     assert!(steps > 8, "{steps} steps");

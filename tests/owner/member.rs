@@ -1,7 +1,9 @@
 //! Simulates a member without sockets, disks or threads: the owner, its registry, and the batcher
 //! between them.
 
-use raftlookupd::nsqd::owner::{Now, Owner, Pending, PendingScan, Scope, Settings};
+use raftlookupd::nsqd::owner::{
+    Now, Owner, OwnerSettings, PendingRegistrations, PendingScan, PendingScope,
+};
 use raftlookupd_raft::owner::Room;
 use raftlookupd_raft::storage::event::{BatchResult, Event, MemberBatch, Proposal, Refusal};
 use raftlookupd_raft::storage::registry::db::{Applying, Lifetimes, RegistrationDb};
@@ -58,7 +60,7 @@ pub struct Member {
 
 impl Member {
     /// Creates a newly started process.
-    pub fn new(id: MemberId, incarnation: u64, settings: Settings) -> Self {
+    pub fn new(id: MemberId, incarnation: u64, settings: OwnerSettings) -> Self {
         Member {
             id,
             incarnation,
@@ -78,7 +80,8 @@ impl Member {
     pub fn load(&mut self, now: Now, db: RegistrationDb, applied: usize) {
         self.db = Some(db);
         self.applied = applied;
-        self.owner.begin(now, self.id, self.incarnation, false);
+        self.owner
+            .begin_incarnation(now, self.id, self.incarnation, false);
     }
 
     /// Installs a snapshot, which starts a new incarnation.
@@ -86,7 +89,8 @@ impl Member {
         self.db = Some(db);
         self.applied = applied;
         self.incarnation += 1;
-        self.owner.begin(now, self.id, self.incarnation, true);
+        self.owner
+            .begin_incarnation(now, self.id, self.incarnation, true);
         self.stage = Stage::Late;
         self.flight = None;
         self.sequence = 0;
@@ -133,7 +137,7 @@ impl Member {
             member: self.id,
             incarnation: self.incarnation,
             sequence: self.sequence + 1,
-            at: now.clock,
+            at: now.cluster,
             events: Vec::new(),
         };
         let mut requests = Vec::new();
@@ -212,7 +216,7 @@ impl Member {
     }
 
     /// Returns the pending registrations that this member adds to a response. The registry must have loaded.
-    pub fn pending(&self, scope: Scope, lifetimes: Lifetimes) -> Pending {
+    pub fn pending(&self, scope: PendingScope, lifetimes: Lifetimes) -> PendingRegistrations {
         let db = self.db.as_ref().expect("the registry has loaded");
         let mut scan = PendingScan::new(scope, lifetimes);
         loop {

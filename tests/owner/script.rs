@@ -36,7 +36,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use raftlookupd::nsqd::owner::{
-    CloseReason, CommandReply, Effect, Now, Scope, SessionId, Settings, Ticket, Verdict,
+    CloseReason, CommandReply, Effect, Now, OwnerSettings, PendingScope, SessionId, Ticket, Verdict,
 };
 use raftlookupd_raft::owner::{GracePeriod, Room};
 use raftlookupd_raft::storage::event::{Event, MemberBatch, Proposal};
@@ -95,7 +95,7 @@ struct Story {
     read_only: BTreeSet<MemberId>,
     /// Members that died before they had stored which nsqds have ended.
     forgetful: BTreeSet<MemberId>,
-    settings: Settings,
+    settings: OwnerSettings,
     operations: u64,
     mark: usize,
 }
@@ -121,7 +121,7 @@ pub fn play(file: &str, stories: &str) {
 }
 
 impl Story {
-    fn new(settings: Settings) -> Self {
+    fn new(settings: OwnerSettings) -> Self {
         let mut story = Story {
             cut: BTreeSet::new(),
             read_only: BTreeSet::new(),
@@ -149,8 +149,8 @@ impl Story {
 
     fn now(&self) -> Now {
         Now {
-            moment: Duration::from_millis(self.millis),
-            clock: BEGIN + self.millis,
+            monotonic: Duration::from_millis(self.millis),
+            cluster: BEGIN + self.millis,
         }
     }
 
@@ -192,12 +192,12 @@ impl Story {
                 return same(&self.recorded(number(member), host), names);
             }
             [member, "adds", "to", topic, expected @ ..] => {
-                let scope = Scope::Lookup(topic.trim_end_matches(':').into());
+                let scope = PendingScope::Lookup(topic.trim_end_matches(':').into());
                 return same(&self.pending(number(member), scope), &expected.join(" "));
             }
             [member, "adds", "nodes:", expected @ ..] => {
                 return same(
-                    &self.pending(number(member), Scope::Nodes),
+                    &self.pending(number(member), PendingScope::Nodes),
                     &expected.join(" "),
                 );
             }
@@ -225,9 +225,9 @@ impl Story {
             [member, "is", "away"] => return self.is_away(number(member), true),
             [member, "is", "not", "away"] => return self.is_away(number(member), false),
             ["limits", session, total] => {
-                *self = Story::new(Settings {
-                    most_undecided: session.parse().unwrap(),
-                    most_undecided_in_total: total.parse().unwrap(),
+                *self = Story::new(OwnerSettings {
+                    max_undecided_bytes_per_session: session.parse().unwrap(),
+                    max_undecided_bytes_total: total.parse().unwrap(),
                     ..settings()
                 });
             }
@@ -337,9 +337,9 @@ impl Story {
                 .filter(|client| client.member == at)
             {
                 match effect {
-                    Effect::Answer(ticket, verdict) if client.answer == Answer::Waits(ticket) => {
+                    Effect::Reply(ticket, verdict) if client.answer == Answer::Waits(ticket) => {
                         client.answer = match verdict {
-                            Verdict::Confirm => Answer::Barrier(ticket),
+                            Verdict::NeedsBarrier => Answer::Barrier(ticket),
                             given => Answer::Given(given),
                         };
                     }
@@ -469,9 +469,9 @@ impl Story {
                 self.leading.hears(OPERATOR, self.millis);
                 let me = ids[0];
                 let db = &self.log.registry;
-                let mut own = self.leading.judge(self.millis, now.clock, &all, me, db);
-                let grace = self.grace.check(now.moment, true);
-                let until = grace.map_or(0, |grace| now.clock - grace.as_millis() as u64);
+                let mut own = self.leading.judge(self.millis, now.cluster, &all, me, db);
+                let grace = self.grace.check(now.monotonic, true);
+                let until = grace.map_or(0, |grace| now.cluster - grace.as_millis() as u64);
                 own.extend(expired(db, until));
                 if db.needs_sweep() {
                     own.push(Event::Sweep);
@@ -498,7 +498,7 @@ impl Story {
             ("tombstone", Some(host)) => Event::Tombstone {
                 topic,
                 node: format!("{host}:0"),
-                at: self.now().clock,
+                at: self.now().cluster,
             },
             other => panic!("{other:?}?"),
         };
@@ -507,7 +507,7 @@ impl Story {
             member: OPERATOR,
             incarnation: 1,
             sequence: self.operations,
-            at: self.now().clock,
+            at: self.now().cluster,
             events: vec![event],
         };
         self.log.commit(Rc::new(Proposal {
@@ -527,7 +527,9 @@ impl Story {
         let mut member = Member::new(id, old.incarnation + 1, self.settings);
         let db = reloaded(old.db.as_ref().unwrap());
         if !self.forgetful.remove(&id) {
-            member.owner.remember(old.owner.departed());
+            member
+                .owner
+                .restore_disconnects(old.owner.pending_disconnects());
         }
         member.load(self.now(), db, old.applied);
         assert_eq!(member.stage, Stage::Late);
@@ -553,13 +555,13 @@ impl Story {
 
     fn lifetimes(&self) -> Lifetimes {
         Lifetimes {
-            now: self.now().clock,
+            now: self.now().cluster,
             tombstone: 45_000,
             away: u64::try_from(TIMEOUT.as_millis()).unwrap(),
         }
     }
 
-    fn pending(&self, member: MemberId, scope: Scope) -> String {
+    fn pending(&self, member: MemberId, scope: PendingScope) -> String {
         let pending = self.members[&member].pending(scope, self.lifetimes());
         let nsqds = pending.nsqds.iter().map(|(id, nsqd)| {
             let topics = nsqd.topics.keys();
@@ -586,8 +588,8 @@ impl Story {
     }
 }
 
-fn settings() -> Settings {
-    Settings::with_timeout(TIMEOUT)
+fn settings() -> OwnerSettings {
+    OwnerSettings::with_timeout(TIMEOUT)
 }
 
 fn producer(host: &str) -> ProducerId {
@@ -601,7 +603,7 @@ fn answer(reply: CommandReply) -> Answer {
     match reply {
         CommandReply::Now(verdict) => Answer::Given(verdict),
         CommandReply::Wait(ticket, _) => Answer::Waits(ticket),
-        CommandReply::Confirm(ticket, _) => Answer::Barrier(ticket),
+        CommandReply::WaitForBarrier(ticket, _) => Answer::Barrier(ticket),
     }
 }
 

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use raftlookupd::nsqd::owner::{CommandReply, Effect, Now, SessionId, Settings, Ticket, Verdict};
+use raftlookupd::nsqd::owner::{
+    CommandReply, Effect, Now, OwnerSettings, SessionId, Ticket, Verdict,
+};
 use raftlookupd_raft::owner::Room;
 use raftlookupd_raft::storage::event::{BatchResult, Proposal};
 use raftlookupd_raft::storage::registry::db::RegistrationDb;
@@ -37,7 +39,7 @@ struct Cluster {
 
 impl Cluster {
     fn new() -> Cluster {
-        let settings = Settings::with_timeout(Duration::from_secs(300));
+        let settings = OwnerSettings::with_timeout(Duration::from_secs(300));
         let mut cluster = Cluster {
             member: Member::new(1, 1, settings),
             session: SessionId(0),
@@ -63,8 +65,8 @@ impl Cluster {
 
     fn now(&self) -> Now {
         Now {
-            moment: Duration::from_millis(self.millis),
-            clock: self.millis,
+            monotonic: Duration::from_millis(self.millis),
+            cluster: self.millis,
         }
     }
 
@@ -115,21 +117,21 @@ impl Cluster {
         match reply {
             CommandReply::Now(verdict) => verdict,
             CommandReply::Wait(ticket, timeout) => {
-                let deadline = self.now().moment + timeout;
-                while self.now().moment < deadline {
+                let deadline = self.now().monotonic + timeout;
+                while self.now().monotonic < deadline {
                     self.step();
                     let effects = self.member.owner.take_effects();
-                    if effects.contains(&Effect::Answer(ticket, Verdict::Done)) {
+                    if effects.contains(&Effect::Reply(ticket, Verdict::Done)) {
                         return Verdict::Done;
                     }
-                    if effects.contains(&Effect::Answer(ticket, Verdict::Confirm)) {
-                        let left = deadline - self.now().moment;
-                        return self.wait(CommandReply::Confirm(ticket, left));
+                    if effects.contains(&Effect::Reply(ticket, Verdict::NeedsBarrier)) {
+                        let left = deadline - self.now().monotonic;
+                        return self.wait(CommandReply::WaitForBarrier(ticket, left));
                     }
                 }
                 self.expire(ticket)
             }
-            CommandReply::Confirm(ticket, timeout) => {
+            CommandReply::WaitForBarrier(ticket, timeout) => {
                 let timeout = u64::try_from(timeout.as_millis()).unwrap();
                 self.run_for(self.barrier_millis.min(timeout));
                 if timeout < self.barrier_millis {

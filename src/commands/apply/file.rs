@@ -8,15 +8,15 @@ use std::fmt;
 use raftlookupd_raft::storage::registry::values::{Listed, is_ephemeral};
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
-use crate::commands::name;
-use crate::suggestion::closest;
+use crate::commands::parse_topic_or_channel;
+use crate::suggestion::closest_match;
 use crate::toml_text;
 
 /// The keys of a file.
 const KEYS: [&str; 2] = ["set", "topics"];
 
 /// Further errors are only counted.
-const MOST_MISTAKES: usize = 20;
+const MAX_REPORTED_ERRORS: usize = 20;
 
 /// What a file declares.
 #[derive(Debug, PartialEq, Eq)]
@@ -29,59 +29,59 @@ pub(super) struct Declaration {
 
 /// A value of either format. Keeps repeated keys, of which JSON's parser would drop all but one.
 #[derive(Debug)]
-enum Item {
+enum RawValue {
     Text(String),
-    List(Vec<Item>),
-    Table(Vec<(String, Item)>),
+    List(Vec<RawValue>),
+    Table(Vec<(String, RawValue)>),
     Other,
 }
 
 impl Declaration {
     /// Parses a file, or returns its errors.
-    pub(super) fn read(content: &[u8]) -> Result<Declaration, Vec<String>> {
-        let text = toml_text::decode(content).map_err(|mistake| vec![mistake])?;
+    pub(super) fn parse(content: &[u8]) -> Result<Declaration, Vec<String>> {
+        let text = toml_text::decode(content).map_err(|message| vec![message])?;
         let is_content = |line: &&str| !line.is_empty() && !line.starts_with(['#', '/']);
         let first_line = text.lines().map(str::trim).find(is_content);
         let item = if first_line.is_some_and(|line| line.starts_with('{')) {
-            serde_json::from_str(text).map_err(|error| explain_json(text, &error))
+            serde_json::from_str(text).map_err(|error| explain_json_error(text, &error))
         } else {
-            toml::from_str(text).map_err(|error| explain_toml(text, &error))
+            toml::from_str(text).map_err(|error| explain_toml_error(text, &error))
         };
-        let Item::Table(keys) = item.map_err(|mistake| vec![mistake])? else {
+        let RawValue::Table(keys) = item.map_err(|message| vec![message])? else {
             return Err(vec!["the file must have a set and its topics".into()]);
         };
-        let mut mistakes = Mistakes::default();
-        let declaration = mistakes.declaration(keys);
-        match declaration.filter(|_| mistakes.errors.is_empty()) {
+        let mut validator = Validator::default();
+        let declaration = validator.check_declaration(keys);
+        match declaration.filter(|_| validator.errors.is_empty()) {
             Some(declaration) => Ok(declaration),
-            None => Err(mistakes.listed()),
+            None => Err(validator.into_errors()),
         }
     }
 }
 
 /// Names the character that the JSON parser has rejected, if it is a common mistake.
-fn explain_json(text: &str, error: &serde_json::Error) -> String {
+fn explain_json_error(text: &str, error: &serde_json::Error) -> String {
     let line = text
         .lines()
         .nth(error.line().saturating_sub(1))
         .unwrap_or_default();
-    let mistake = match line.as_bytes().get(error.column().saturating_sub(1)) {
+    let message = match line.as_bytes().get(error.column().saturating_sub(1)) {
         _ if error.is_eof() => None,
         Some(b'#' | b'/') => {
             Some("JSON has no comments: remove the comment, or write the file in TOML".into())
         }
         Some(b'\'') => Some("JSON needs double quotes, \"".into()),
-        _ => toml_text::odd_character(line),
+        _ => toml_text::explain_non_ascii(line),
     };
-    match mistake {
-        Some(mistake) => format!("line {}: {mistake}", error.line()),
+    match message {
+        Some(message) => format!("line {}: {message}", error.line()),
         None => format!("invalid JSON: {error}"),
     }
 }
 
 /// In TOML, `orders.eu` without quotes is the key `eu` in a table `orders`, which conflicts with a topic `orders`. The
 /// parser reports the conflict, but the mistake is the missing quotes.
-fn explain_toml(text: &str, error: &toml::de::Error) -> String {
+fn explain_toml_error(text: &str, error: &toml::de::Error) -> String {
     let rejected = error
         .span()
         .and_then(|span| text.get(span))
@@ -90,64 +90,65 @@ fn explain_toml(text: &str, error: &toml::de::Error) -> String {
         let key = line.split_once('=')?.0.trim();
         let (table, _) = key.rsplit_once('.')?;
         let conflicts = table.split('.').any(|part| part == rejected);
-        (conflicts && name(key).is_ok() && !key.starts_with("topics.")).then_some((key, number))
+        (conflicts && parse_topic_or_channel(key).is_ok() && !key.starts_with("topics."))
+            .then_some((key, number))
     });
     match dotted {
         Some((key, number)) => {
             format!("line {number}: a name with dots needs quotes, as in \"{key}\" = []")
         }
-        None => toml_text::explain(text, error),
+        None => toml_text::explain_error(text, error),
     }
 }
 
 /// Validates the values of a file, and collects the errors.
 #[derive(Default)]
-struct Mistakes {
+struct Validator {
     errors: Vec<String>,
 }
 
-impl Mistakes {
-    fn note(&mut self, place: &str, mistake: &str) {
+impl Validator {
+    fn add_error(&mut self, location: &str, message: &str) {
         self.errors
-            .push(format!("{}: {mistake}", place.escape_debug()));
+            .push(format!("{}: {message}", location.escape_debug()));
     }
 
-    fn listed(mut self) -> Vec<String> {
-        let more = self.errors.len().saturating_sub(MOST_MISTAKES);
+    fn into_errors(mut self) -> Vec<String> {
+        let more = self.errors.len().saturating_sub(MAX_REPORTED_ERRORS);
         if more > 0 {
-            self.errors.truncate(MOST_MISTAKES);
+            self.errors.truncate(MAX_REPORTED_ERRORS);
             self.errors.push(format!("{more} more mistakes"));
         }
         self.errors
     }
 
-    fn declaration(&mut self, keys: Vec<(String, Item)>) -> Option<Declaration> {
+    fn check_declaration(&mut self, keys: Vec<(String, RawValue)>) -> Option<Declaration> {
         let (mut set, mut names) = (None, None);
-        for (key, item) in self.without_repeated("", keys) {
+        for (key, item) in self.check_unique_keys("", keys) {
             match (&*key, item) {
-                ("set", Item::Text(text)) => set = self.name("set", text),
-                ("set", _) => self.note("set", "must be a name in quotes"),
-                ("topics", Item::Table(topics)) => names = Some(self.topics(topics)),
+                ("set", RawValue::Text(text)) => set = self.check_name("set", text),
+                ("set", _) => self.add_error("set", "must be a name in quotes"),
+                ("topics", RawValue::Table(topics)) => names = Some(self.check_topics(topics)),
                 ("topics", _) => {
-                    self.note("topics", "must be a table, with the channels of each topic")
+                    self.add_error("topics", "must be a table, with the channels of each topic")
                 }
                 (key, _) => {
-                    let advice = match closest(key, KEYS) {
+                    let advice = match closest_match(key, KEYS) {
                         Some(known) => format!("unknown; did you mean {known}?"),
                         None => "unknown; topics belong in the table \"topics\"".into(),
                     };
-                    self.note(key, &advice);
+                    self.add_error(key, &advice);
                 }
             }
         }
         if self.errors.is_empty() && set.is_none() {
-            self.note(
+            self.add_error(
                 "set",
                 "missing; give this set of topics a name, such as \"shop\"",
             );
         }
         if self.errors.is_empty() && names.is_none() {
-            self.note("topics", "missing");
+            self.add_error("topics", "missing");
         }
         Some(Declaration {
             set: set?,
@@ -155,26 +156,29 @@ impl Mistakes {
         })
     }
 
-    fn topics(&mut self, topics: Vec<(String, Item)>) -> BTreeSet<Listed> {
+    fn check_topics(&mut self, topics: Vec<(String, RawValue)>) -> BTreeSet<Listed> {
         let mut names = BTreeSet::new();
-        for (topic, item) in self.without_repeated("topics.", topics) {
-            let place = format!("topics.{topic}");
+        for (topic, item) in self.check_unique_keys("topics.", topics) {
+            let location = format!("topics.{topic}");
             let channels = match item {
-                Item::List(channels) => channels,
-                one @ Item::Text(_) => vec![one],
-                Item::Table(_) => {
-                    self.note(
-                        &place,
+                RawValue::List(channels) => channels,
+                one @ RawValue::Text(_) => vec![one],
+                RawValue::Table(_) => {
+                    self.add_error(
+                        &location,
                         "must be a list of channels; a name with dots needs quotes, as in \"orders.eu\" = []",
                     );
                     continue;
                 }
-                Item::Other => {
-                    self.note(&place, "must be a list of channels, such as [\"billing\"]");
+                RawValue::Other => {
+                    self.add_error(
+                        &location,
+                        "must be a list of channels, such as [\"billing\"]",
+                    );
                     continue;
                 }
             };
-            let Some(topic) = self.name(&place, topic) else {
+            let Some(topic) = self.check_name(&location, topic) else {
                 continue;
             };
             if channels.is_empty() {
@@ -182,19 +186,19 @@ impl Mistakes {
             }
             for channel in channels {
                 match channel {
-                    Item::Text(channel) => {
-                        let channel = self.name(&place, channel);
+                    RawValue::Text(channel) => {
+                        let channel = self.check_name(&location, channel);
                         names.extend(channel.map(|channel| (topic.clone(), Some(channel))));
                     }
-                    _ => self.note(&place, "each channel must be a name in quotes"),
+                    _ => self.add_error(&location, "each channel must be a name in quotes"),
                 }
             }
         }
         names
     }
 
-    fn name(&mut self, place: &str, text: String) -> Option<String> {
-        let mistake = match name(&text) {
+    fn check_name(&mut self, location: &str, text: String) -> Option<String> {
+        let message = match parse_topic_or_channel(&text) {
             Ok(name) if is_ephemeral(&name) => {
                 "#ephemeral names are removed with their last nsqd, so they cannot be declared"
                     .into()
@@ -203,83 +207,85 @@ impl Mistakes {
             Err(rule) => rule,
         };
         let shown: String = text.chars().take(80).collect();
-        self.note(place, &format!("{shown:?}: {mistake}"));
+        self.add_error(location, &format!("{shown:?}: {message}"));
         None
     }
 
-    fn without_repeated(
+    fn check_unique_keys(
         &mut self,
-        place: &str,
-        keys: Vec<(String, Item)>,
-    ) -> BTreeMap<String, Item> {
-        let mut known = BTreeMap::new();
+        location: &str,
+        keys: Vec<(String, RawValue)>,
+    ) -> BTreeMap<String, RawValue> {
+        let mut unique = BTreeMap::new();
         for (key, item) in keys {
-            if let Some(_earlier) = known.insert(key.clone(), item) {
-                self.note(&format!("{place}{key}"), "is listed twice");
+            if let Some(_earlier) = unique.insert(key.clone(), item) {
+                self.add_error(&format!("{location}{key}"), "is listed twice");
             }
         }
-        known
+        unique
     }
 }
 
-impl<'de> Deserialize<'de> for Item {
+impl<'de> Deserialize<'de> for RawValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(AnyItem)
+        deserializer.deserialize_any(RawValueVisitor)
     }
 }
 
-struct AnyItem;
+struct RawValueVisitor;
 
-impl<'de> Visitor<'de> for AnyItem {
-    type Value = Item;
+impl<'de> Visitor<'de> for RawValueVisitor {
+    type Value = RawValue;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("any value")
     }
 
-    fn visit_str<E>(self, text: &str) -> Result<Item, E> {
-        Ok(Item::Text(text.into()))
+    fn visit_str<E>(self, text: &str) -> Result<RawValue, E> {
+        Ok(RawValue::Text(text.into()))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Item, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<RawValue, A::Error> {
         let mut list = Vec::new();
         while let Some(item) = items.next_element()? {
             list.push(item);
         }
-        Ok(Item::List(list))
+        Ok(RawValue::List(list))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut items: A) -> Result<Item, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut items: A) -> Result<RawValue, A::Error> {
         let mut table = Vec::new();
         while let Some(item) = items.next_entry()? {
             table.push(item);
         }
-        Ok(Item::Table(table))
+        Ok(RawValue::Table(table))
     }
 
-    fn visit_bool<E>(self, _: bool) -> Result<Item, E> {
-        Ok(Item::Other)
+    fn visit_bool<E>(self, _: bool) -> Result<RawValue, E> {
+        Ok(RawValue::Other)
     }
 
-    fn visit_i64<E>(self, _: i64) -> Result<Item, E> {
-        Ok(Item::Other)
+    fn visit_i64<E>(self, _: i64) -> Result<RawValue, E> {
+        Ok(RawValue::Other)
     }
 
-    fn visit_u64<E>(self, _: u64) -> Result<Item, E> {
-        Ok(Item::Other)
+    fn visit_u64<E>(self, _: u64) -> Result<RawValue, E> {
+        Ok(RawValue::Other)
     }
 
-    fn visit_f64<E>(self, _: f64) -> Result<Item, E> {
-        Ok(Item::Other)
+    fn visit_f64<E>(self, _: f64) -> Result<RawValue, E> {
+        Ok(RawValue::Other)
     }
 
-    fn visit_unit<E>(self) -> Result<Item, E> {
-        Ok(Item::Other)
+    fn visit_unit<E>(self) -> Result<RawValue, E> {
+        Ok(RawValue::Other)
     }
 }
 
 /// Formats a file that declares these topics with their channels.
-pub(in crate::commands) fn write(topics: &BTreeMap<String, BTreeSet<String>>) -> String {
+pub(in crate::commands) fn format_declaration(
+    topics: &BTreeMap<String, BTreeSet<String>>,
+) -> String {
     let mut text = String::from(
         "# The name of this set. Each file needs its own.\nset = \"default\"\n\n[topics]\n",
     );
@@ -311,13 +317,13 @@ mod tests {
     }
 
     #[test]
-    fn both_formats() {
+    fn toml_and_json_are_accepted() {
         for text in [
             "set = 'shop'\n[topics]\norders = ['b', 'a']\n\"orders.eu\" = 'c'\naudit = []\n",
             "\u{feff}# all\r\nset = \"shop\"\r\ntopics = { orders = [\"a\", \"b\", \"a\"], 'orders.eu' = [\"c\"], audit = [] }",
             r#" {"topics": {"orders": ["a", "b"], "orders.eu": ["c"], "audit": []}, "set": "shop"}"#,
         ] {
-            let read = Declaration::read(text.as_bytes()).unwrap();
+            let read = Declaration::parse(text.as_bytes()).unwrap();
             assert_eq!(read.set, "shop");
             assert_eq!(
                 names(&read),
@@ -327,18 +333,18 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_can_be_read() {
+    fn a_formatted_declaration_can_be_parsed() {
         let channels = |channels: &[&str]| channels.iter().map(ToString::to_string).collect();
         let topics = [
             ("audit".into(), channels(&[])),
             ("orders.eu".into(), channels(&["a", "b.c"])),
         ];
-        let read = Declaration::read(write(&topics.into()).as_bytes()).unwrap();
+        let read = Declaration::parse(format_declaration(&topics.into()).as_bytes()).unwrap();
         assert_eq!(names(&read), ["audit", "orders.eu/a", "orders.eu/b.c"]);
     }
 
     #[test]
-    fn mistakes_are_found_at_once_with_their_places() {
+    fn all_errors_are_reported_with_their_locations() {
         for (text, expected) in [
             ("", &["set: missing"][..]),
             ("set = 'a'", &["topics: missing"]),
@@ -391,15 +397,15 @@ mod tests {
             ),
             ("a\0", &["it is in UTF-16"]),
         ] {
-            let mistakes = Declaration::read(text.as_bytes()).unwrap_err();
-            assert_eq!(mistakes.len(), expected.len(), "{mistakes:?}");
-            for (mistake, expected) in mistakes.iter().zip(expected) {
-                assert!(mistake.starts_with(expected), "{mistake}: {expected}");
+            let errors = Declaration::parse(text.as_bytes()).unwrap_err();
+            assert_eq!(errors.len(), expected.len(), "{errors:?}");
+            for (message, expected) in errors.iter().zip(expected) {
+                assert!(message.starts_with(expected), "{message}: {expected}");
             }
         }
         let many: String = (0..100).map(|number| format!("{number} = 1\n")).collect();
-        let mistakes = Declaration::read(many.as_bytes()).unwrap_err();
-        assert_eq!(mistakes.len(), MOST_MISTAKES + 1);
-        assert_eq!(mistakes[MOST_MISTAKES], "80 more mistakes");
+        let errors = Declaration::parse(many.as_bytes()).unwrap_err();
+        assert_eq!(errors.len(), MAX_REPORTED_ERRORS + 1);
+        assert_eq!(errors[MAX_REPORTED_ERRORS], "80 more mistakes");
     }
 }

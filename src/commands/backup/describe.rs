@@ -9,10 +9,10 @@ use raftlookupd_raft::storage::backup::{Backup, Origin};
 use raftlookupd_raft::storage::registry::db::{Lifetimes, ProducerView, RegistrationDb, Totals};
 use serde::Serialize;
 
-use crate::commands::backup::{open, unusable};
-use crate::commands::output::{Output, named_values, print_text, utc, write_stdout};
+use crate::commands::backup::{open, storage_error};
+use crate::commands::output::{OutputFormat, format_fields, format_utc, print_text, write_stdout};
 use crate::config::join_host_port;
-use crate::error::Failed;
+use crate::error::CliError;
 use crate::json;
 
 /// The origin and contents of a backup, as JSON.
@@ -33,42 +33,42 @@ pub(super) struct Description {
 }
 
 /// Reads a backup completely and describes it.
-pub(super) fn inspect(file: &Path, output: Output) -> Result<(), Failed> {
+pub(super) fn inspect(file: &Path, output: OutputFormat) -> Result<(), CliError> {
     let (description, _) = load(file)?;
     let text = match output {
-        Output::Table => description.table(),
-        Output::Json => serde_json::to_string_pretty(&description).unwrap_or_default() + "\n",
+        OutputFormat::Table => description.to_table(),
+        OutputFormat::Json => serde_json::to_string_pretty(&description).unwrap_or_default() + "\n",
     };
     print_text(&text)
 }
 
 /// Reads a backup completely, as a restore would.
-pub(super) fn verify(file: &Path) -> Result<(), Failed> {
+pub(super) fn verify(file: &Path) -> Result<(), CliError> {
     let backup = open(file)?;
-    let line = line(&backup);
-    backup.load().map_err(unusable)?;
+    let line = summary_line(&backup);
+    backup.load().map_err(storage_error)?;
     print_text(&format!("{}: ok: {line}\n", file.display()))
 }
 
 /// Reads a backup completely.
-pub(super) fn load(file: &Path) -> Result<(Description, RegistrationDb), Failed> {
+pub(super) fn load(file: &Path) -> Result<(Description, RegistrationDb), CliError> {
     let backup = open(file)?;
     let (software, origin) = (backup.software().to_string(), backup.origin().clone());
     let bytes = backup.bytes();
-    let db = backup.load().map_err(unusable)?.db;
+    let db = backup.load().map_err(storage_error)?.db;
     let description = Description::new(software, &origin, bytes, db.totals());
     Ok((description, db))
 }
 
 /// Describes a backup on one line.
-pub(super) fn line<R: Read>(backup: &Backup<R>) -> String {
+pub(super) fn summary_line<R: Read>(backup: &Backup<R>) -> String {
     let origin = backup.origin();
     format!(
         "{} bytes, cluster {:032x} at entry {}, taken {} from {}{}",
         backup.bytes(),
         origin.cluster,
         origin.index,
-        utc(origin.taken_at),
+        format_utc(origin.taken_at),
         origin.member,
         if origin.stale { ", stale" } else { "" },
     )
@@ -80,7 +80,7 @@ impl Description {
             cluster_id: format!("{:032x}", origin.cluster),
             member: origin.member.clone(),
             raftlookupd_version: software,
-            taken_at: utc(origin.taken_at),
+            taken_at: format_utc(origin.taken_at),
             consistency: if origin.stale {
                 "stale"
             } else {
@@ -96,7 +96,7 @@ impl Description {
         }
     }
 
-    fn table(&self) -> String {
+    fn to_table(&self) -> String {
         let consistency = match self.consistency {
             "stale" => "stale: taken without a quorum, may miss acknowledged changes",
             other => other,
@@ -116,7 +116,7 @@ impl Description {
             ("state hash", self.state_hash.clone()),
             ("bytes", self.bytes.to_string()),
         ];
-        named_values(&rows)
+        format_fields(&rows)
     }
 }
 
@@ -140,12 +140,16 @@ struct ExportedTopic<'a> {
 }
 
 /// Prints a backup to standard output, after checking all of it.
-pub(super) fn export(file: &Path) -> Result<(), Failed> {
+pub(super) fn export(file: &Path) -> Result<(), CliError> {
     let (description, db) = load(file)?;
-    write_stdout(|out| write(out, &description, &db)).map(drop)
+    write_stdout(|out| write_export(out, &description, &db)).map(drop)
 }
 
-fn write(mut out: impl Write, description: &Description, db: &RegistrationDb) -> io::Result<()> {
+fn write_export(
+    mut out: impl Write,
+    description: &Description,
+    db: &RegistrationDb,
+) -> io::Result<()> {
     // Include everything that was registered, whatever its age.
     let all = Lifetimes {
         now: 0,
@@ -155,7 +159,7 @@ fn write(mut out: impl Write, description: &Description, db: &RegistrationDb) ->
     write!(out, "{{\"backup\":")?;
     json::to_writer(&mut out, description)?;
     let (producers, _) = db.producers_after(None, None, usize::MAX);
-    list(
+    write_array(
         &mut out,
         "producers",
         producers
@@ -173,18 +177,18 @@ fn write(mut out: impl Write, description: &Description, db: &RegistrationDb) ->
             producers.map(address).collect()
         },
     });
-    list(&mut out, "topics", topics)?;
+    write_array(&mut out, "topics", topics)?;
     writeln!(out, "}}")
 }
 
-fn list(
+fn write_array(
     out: &mut impl Write,
     name: &str,
     items: impl Iterator<Item = impl Serialize>,
 ) -> io::Result<()> {
     write!(out, ",\n\"{name}\":[")?;
-    for (number, item) in items.enumerate() {
-        let comma = if number == 0 { "" } else { "," };
+    for (index, item) in items.enumerate() {
+        let comma = if index == 0 { "" } else { "," };
         writeln!(out, "{comma}")?;
         json::to_writer(&mut *out, &item)?;
     }
@@ -209,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_description_for_people_and_programs() {
+    fn a_backup_is_described_as_table_and_json() {
         let origin = Origin {
             cluster: 0xab,
             member: "a".into(),
@@ -220,7 +224,7 @@ mod tests {
             stale: true,
         };
         let description = Description::new("0.1.0".into(), &origin, 99, Totals::default());
-        let table = description.table();
+        let table = description.to_table();
         assert!(table.contains("taken        2027-01-15T08:00:00Z from a\n"));
         assert!(table.contains("consistency  stale: taken without a quorum"));
         let json = serde_json::to_value(&description).unwrap();

@@ -7,42 +7,42 @@ use raftlookupd_raft::health::{MemberHealth, Role, SILENT, for_people};
 use serde_json::Value;
 
 use crate::api::{Member, Members};
-use crate::commands::endpoints::parse;
-use crate::commands::output::{align, quote};
+use crate::commands::endpoints::parse_response;
+use crate::commands::output::{format_table, shell_quote};
 use crate::config::split_host_port;
-use crate::error::Failed;
+use crate::error::CliError;
 use crate::escape::escape;
 
 /// The port that members use for each other without --peer-address.
-const PEER_PORT: &str = "4162";
+const DEFAULT_PEER_PORT: &str = "4162";
 
 impl Member {
     /// Whether the leader has had contact with the member recently.
-    pub(in crate::commands) fn is_heard(&self) -> bool {
+    pub(in crate::commands) fn has_recent_contact(&self) -> bool {
         self.heard_ms
             .is_some_and(|ago| Duration::from_millis(ago) <= SILENT)
     }
 }
 
 impl Members {
-    pub(super) fn parse(answer: &Value) -> Result<Members, Failed> {
-        parse(answer)
+    pub(super) fn parse(response: &Value) -> Result<Members, CliError> {
+        parse_response(response)
     }
 
     /// Finds a member by name or id.
-    pub(super) fn find(&self, wanted: &str) -> Option<&Member> {
-        let by_id = |member: &&Member| member.id.to_string() == wanted;
+    pub(super) fn find(&self, name_or_id: &str) -> Option<&Member> {
+        let by_id = |member: &&Member| member.id.to_string() == name_or_id;
         self.members
             .iter()
-            .find(|member| member.name == wanted)
+            .find(|member| member.name == name_or_id)
             .or_else(|| self.members.iter().find(by_id))
     }
 
     /// Finds the newest member of this name with at least this id.
-    pub(super) fn newest(&self, name: &str, from: u64) -> Option<&Member> {
+    pub(super) fn find_newest(&self, name: &str, min_id: u64) -> Option<&Member> {
         self.members
             .iter()
-            .filter(|member| member.name == name && member.id >= from)
+            .filter(|member| member.name == name && member.id >= min_id)
             .max_by_key(|member| member.id)
     }
 
@@ -60,24 +60,24 @@ impl Members {
             .collect::<Vec<_>>()
             .join(",");
         let (host, port) = split_host_port(address).unwrap_or((address, ""));
-        let mut words = vec![
+        let mut args = vec![
             "raftlookupd".into(),
             format!("--name={name}"),
             "--data-path=/var/lib/raftlookupd".into(),
             format!("--broadcast-address={host}"),
         ];
-        if port != PEER_PORT {
-            words.push(format!("--peer-address=0.0.0.0:{port}"));
-            words.push(format!("--peer-broadcast-address={address}"));
+        if port != DEFAULT_PEER_PORT {
+            args.push(format!("--peer-address=0.0.0.0:{port}"));
+            args.push(format!("--peer-broadcast-address={address}"));
         }
-        words.push(format!("--initial-cluster={list}"));
-        words.extend(self.security_flags.iter().map(|flag| escape(flag).into()));
-        let words: Vec<String> = words.iter().map(|word| quote(word)).collect();
-        words.join(" ")
+        args.push(format!("--initial-cluster={list}"));
+        args.extend(self.security_flags.iter().map(|flag| escape(flag).into()));
+        let args: Vec<String> = args.iter().map(|arg| shell_quote(arg)).collect();
+        args.join(" ")
     }
 
     /// Lists the problems that the leader knows of.
-    pub(super) fn complaints(&self) -> Vec<String> {
+    pub(super) fn problems(&self) -> Vec<String> {
         let members = self.members.iter().map(|member| MemberHealth {
             id: member.id,
             name: member.name.clone(),
@@ -97,7 +97,7 @@ impl Members {
         members.filter_map(|member| member.complaint()).collect()
     }
 
-    pub(super) fn table(&self) -> String {
+    pub(super) fn to_table(&self) -> String {
         let mut rows = vec![
             [
                 "ID", "NAME", "ADDRESS", "ROLE", "BEHIND", "HEARD", "VERSION", "LEVEL",
@@ -121,15 +121,15 @@ impl Members {
                     format!("{} ago", for_people(Duration::from_millis(ms)))
                 }),
                 member.version.clone().unwrap_or_else(dash),
-                level(member.feature_level),
+                format_level(member.feature_level),
             ]
         }));
-        align(&rows)
+        format_table(&rows)
     }
 }
 
 /// Formats a feature level, if known.
-pub(super) fn level(level: u32) -> String {
+pub(super) fn format_level(level: u32) -> String {
     match level {
         0 => "-".into(),
         level => level.to_string(),
@@ -142,19 +142,19 @@ pub(super) mod tests {
 
     pub(in crate::commands::cluster) fn members(text: &str) -> Members {
         let members = text.split(", ").zip(1..).map(|(text, id)| {
-            let words: Vec<&str> = text.split(' ').collect();
-            let (role, heard) = (words[1], words.get(2));
+            let fields: Vec<&str> = text.split(' ').collect();
+            let (role, last_ack) = (fields[1], fields.get(2));
             Member {
                 id,
-                name: words[0].into(),
-                peer_address: format!("{}:4162", words[0]),
+                name: fields[0].into(),
+                peer_address: format!("{}:4162", fields[0]),
                 tcp_address: None,
                 role: role.replace("leader", "voter"),
                 leader: role == "leader",
                 lag: (role != "announced").then_some(0),
-                heard_ms: heard.map(|ms| ms.parse().unwrap()),
-                version: heard.map(|_| "0.1.0".into()),
-                feature_level: u32::from(heard.is_some()),
+                heard_ms: last_ack.map(|ms| ms.parse().unwrap()),
+                version: last_ack.map(|_| "0.1.0".into()),
+                feature_level: u32::from(last_ack.is_some()),
             }
         });
         Members {
@@ -167,7 +167,7 @@ pub(super) mod tests {
 
     #[test]
     fn members_are_shown_as_a_table() {
-        let table = members("a leader 0, bb voter 12, c announced").table();
+        let table = members("a leader 0, bb voter 12, c announced").to_table();
         assert_eq!(
             table,
             "\
@@ -180,7 +180,7 @@ ID  NAME  ADDRESS  ROLE       BEHIND  HEARD      VERSION  LEVEL
     }
 
     #[test]
-    fn the_command_that_starts_a_member_can_be_pasted() {
+    fn the_start_command_is_quoted_for_a_shell() {
         let members = members("a leader 0, b voter 12");
         assert_eq!(
             members.start_command("c", "host3:4162"),
@@ -197,10 +197,10 @@ ID  NAME  ADDRESS  ROLE       BEHIND  HEARD      VERSION  LEVEL
 
     #[test]
     fn problems_name_the_member() {
-        assert!(members("a leader 0, b voter 12").complaints().is_empty());
-        let wrong = members("a leader 0, b voter 12000, c announced, d learner 1, e learner");
+        assert!(members("a leader 0, b voter 12").problems().is_empty());
+        let unhealthy = members("a leader 0, b voter 12000, c announced, d learner 1, e learner");
         assert_eq!(
-            wrong.complaints(),
+            unhealthy.problems(),
             [
                 "b has not responded for 12 s: start b at b:4162 again. If its disk is lost, start it with an \
                  empty data path",
@@ -214,16 +214,16 @@ ID  NAME  ADDRESS  ROLE       BEHIND  HEARD      VERSION  LEVEL
     #[test]
     fn a_member_is_found_by_name_or_id() {
         let members = members("a leader 0, 1 voter 0");
-        let id = |wanted| members.find(wanted).map(|member| member.id);
+        let id = |name_or_id| members.find(name_or_id).map(|member| member.id);
         assert_eq!((id("a"), id("1"), id("2")), (Some(1), Some(2), Some(2)));
         assert_eq!(id("b"), None);
     }
 
     /// A member that lags behind still lists removed members.
     #[test]
-    fn the_newest_member_of_a_name_ignores_earlier_ones() {
+    fn find_newest_ignores_older_members_of_the_same_name() {
         let members = members("a leader 0, c voter 0, c learner 0");
-        let newest = |from| members.newest("c", from).map(|member| member.id);
+        let newest = |min_id| members.find_newest("c", min_id).map(|member| member.id);
         assert_eq!((newest(2), newest(3), newest(4)), (Some(3), Some(3), None));
     }
 }

@@ -2,189 +2,196 @@
 
 use std::path::{Path, PathBuf};
 
-use super::secured::Secured;
-use crate::commands::dev::{Dev, HOST};
-use crate::commands::output::quote;
-use crate::error::Failed;
+use super::secured::DevCredentials;
+use crate::commands::dev::{DevCommand, HOST};
+use crate::commands::output::shell_quote;
+use crate::error::CliError;
 
 /// Distance between the ports of two members.
-const STRIDE: u16 = 100;
+const PORT_STRIDE: u16 = 100;
 
 /// The number of members and the first port, unless the data path has others.
-const DEFAULTS: Known = Known {
-    members: 3,
+const DEFAULT_LAYOUT: ClusterLayout = ClusterLayout {
+    member_count: 3,
     base_port: 4160,
 };
 
 /// A cluster on this machine.
 #[derive(Debug)]
-pub(in crate::commands) struct TrialCluster {
+pub(in crate::commands) struct ClusterPlan {
     pub(super) program: PathBuf,
     pub(super) data_path: PathBuf,
-    pub(super) members: Vec<Place>,
+    pub(super) members: Vec<MemberSpec>,
     /// Certificates and a token; `None` if everybody may do everything.
-    pub(super) secured: Option<Secured>,
+    pub(super) credentials: Option<DevCredentials>,
     pub(super) member_flags: Vec<String>,
-    pub(super) continues: bool,
+    pub(super) is_existing: bool,
     pub(super) base_port: u16,
 }
 
 /// What an earlier start recorded in the data path.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Known {
-    pub(super) members: u16,
+pub(super) struct ClusterLayout {
+    pub(super) member_count: u16,
     pub(super) base_port: u16,
 }
 
 /// The name, ports and data of one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct MemberSpec {
     pub(super) name: String,
-    pub(super) tcp: u16,
-    pub(super) http: u16,
-    pub(super) peer: u16,
-    pub(super) https: u16,
+    pub(super) tcp_port: u16,
+    pub(super) http_port: u16,
+    pub(super) peer_port: u16,
+    pub(super) https_port: u16,
     data_path: PathBuf,
 }
 
-impl TrialCluster {
+impl ClusterPlan {
     /// Assigns names, ports and data paths. A cluster that has run before must keep its members and ports.
-    pub(super) fn lay_out(
-        args: Dev,
+    pub(super) fn build(
+        args: DevCommand,
         program: PathBuf,
         data_path: PathBuf,
-        known: Option<Known>,
-    ) -> Result<TrialCluster, Failed> {
-        let default = known.unwrap_or(DEFAULTS);
-        let number = args.nodes.unwrap_or(default.members);
+        stored: Option<ClusterLayout>,
+    ) -> Result<ClusterPlan, CliError> {
+        let default = stored.unwrap_or(DEFAULT_LAYOUT);
+        let number = args.nodes.unwrap_or(default.member_count);
         let base_port = args.base_port.unwrap_or(default.base_port);
-        if let Some(known) = known {
+        if let Some(stored) = stored {
             let shown = data_path.display();
-            if number < known.members {
-                return Err(Failed::other(format!(
+            if number < stored.member_count {
+                return Err(CliError::other(format!(
                     "{shown} has the data of {0} members, so {number} may have no quorum: use \
                      --nodes {0} or another --data-path",
-                    known.members
+                    stored.member_count
                 )));
             }
-            if base_port != known.base_port {
-                return Err(Failed::other(format!(
+            if base_port != stored.base_port {
+                return Err(CliError::other(format!(
                     "the members in {shown} use ports starting at {0}: use --base-port {0} or another \
                      --data-path",
-                    known.base_port
+                    stored.base_port
                 )));
             }
         }
-        let last = u32::from(base_port) + u32::from((number - 1) * STRIDE) + 3;
-        if last > u32::from(u16::MAX) {
-            return Err(Failed::other(format!(
-                "--base-port {base_port} is too high: the last port would be {last}"
+        let last_port = u32::from(base_port) + u32::from((number - 1) * PORT_STRIDE) + 3;
+        if last_port > u32::from(u16::MAX) {
+            return Err(CliError::other(format!(
+                "--base-port {base_port} is too high: the last port would be {last_port}"
             )));
         }
         let places = (1..=number).map(|number| {
-            let tcp = base_port + (number - 1) * STRIDE;
-            Place {
+            let tcp = base_port + (number - 1) * PORT_STRIDE;
+            MemberSpec {
                 name: format!("n{number}"),
-                tcp,
-                http: tcp + 1,
-                peer: tcp + 2,
-                https: tcp + 3,
-                data_path: folder(&data_path, number),
+                tcp_port: tcp,
+                http_port: tcp + 1,
+                peer_port: tcp + 2,
+                https_port: tcp + 3,
+                data_path: member_data_path(&data_path, number),
             }
         });
-        Ok(TrialCluster {
+        Ok(ClusterPlan {
             program,
             members: places.collect(),
-            secured: args.secure.then(|| Secured::new(&data_path)),
+            credentials: args.secure.then(|| DevCredentials::new(&data_path)),
             data_path,
             member_flags: args.member_flags,
-            continues: known.is_some(),
+            is_existing: stored.is_some(),
             base_port,
         })
     }
 
     /// The flags of a member.
-    pub(super) fn flags(&self, place: &Place) -> Vec<String> {
-        let others: Vec<String> = self
+    pub(super) fn flags_for(&self, member: &MemberSpec) -> Vec<String> {
+        let peers: Vec<String> = self
             .members
             .iter()
-            .map(|other| format!("{}={HOST}:{}", other.name, other.peer))
+            .map(|other| format!("{}={HOST}:{}", other.name, other.peer_port))
             .collect();
         // The plan's flags come last, to take precedence.
         let mut flags = self.member_flags.clone();
-        if let Some(secured) = &self.secured {
-            flags.extend(secured.flags(place.https));
+        if let Some(credentials) = &self.credentials {
+            flags.extend(credentials.member_flags(member.https_port));
         }
         flags.extend([
-            format!("--name={}", place.name),
-            format!("--tcp-address={HOST}:{}", place.tcp),
-            format!("--http-address={HOST}:{}", place.http),
-            format!("--peer-address={HOST}:{}", place.peer),
+            format!("--name={}", member.name),
+            format!("--tcp-address={HOST}:{}", member.tcp_port),
+            format!("--http-address={HOST}:{}", member.http_port),
+            format!("--peer-address={HOST}:{}", member.peer_port),
             format!("--broadcast-address={HOST}"),
-            format!("--initial-cluster={}", others.join(",")),
-            format!("--data-path={}", place.data_path.display()),
+            format!("--initial-cluster={}", peers.join(",")),
+            format!("--data-path={}", member.data_path.display()),
         ]);
         flags
     }
 
     /// The command that starts a member by hand, from any directory.
-    pub(super) fn command(&self, place: &Place) -> String {
-        let words = self.flags(place);
+    pub(super) fn start_command(&self, member: &MemberSpec) -> String {
+        let args = self.flags_for(member);
         std::iter::once(self.program.display().to_string())
-            .chain(words)
-            .map(|word| quote(&word))
+            .chain(args)
+            .map(|arg| shell_quote(&arg))
             .collect::<Vec<_>>()
             .join(" ")
     }
 
     /// The HTTP ports to watch.
     pub(super) fn http_ports(&self) -> Vec<u16> {
-        self.members.iter().map(|place| place.http).collect()
+        self.members.iter().map(|member| member.http_port).collect()
     }
 
     /// The table of members.
-    pub(super) fn table(&self, pids: &[u32]) -> String {
+    pub(super) fn member_table(&self, pids: &[u32]) -> String {
         let row = |cells: [&str; 6]| {
             let [name, tcp, http, peer, pid, data] = cells;
             format!("  {name:<7} {tcp:<16} {http:<23} {peer:<16} {pid:<8} {data}\n")
         };
         let mut table = row(["member", "nsqd (V1)", "HTTP", "peers", "pid", "data"]);
-        for (place, pid) in self.members.iter().zip(pids) {
+        for (member, pid) in self.members.iter().zip(pids) {
             table += &row([
-                &place.name,
-                &format!("{HOST}:{}", place.tcp),
-                &self.url(place),
-                &format!("{HOST}:{}", place.peer),
+                &member.name,
+                &format!("{HOST}:{}", member.tcp_port),
+                &self.client_url(member),
+                &format!("{HOST}:{}", member.peer_port),
                 &pid.to_string(),
-                &place.data_path.display().to_string(),
+                &member.data_path.display().to_string(),
             ]);
         }
         table
     }
 
     /// Where clients find a member.
-    fn url(&self, place: &Place) -> String {
-        match self.secured {
-            Some(_) => format!("https://{HOST}:{}", place.https),
-            None => format!("http://{HOST}:{}", place.http),
+    fn client_url(&self, member: &MemberSpec) -> String {
+        match self.credentials {
+            Some(_) => format!("https://{HOST}:{}", member.https_port),
+            None => format!("http://{HOST}:{}", member.http_port),
         }
     }
 
     /// Commands to try.
-    pub(super) fn commands(&self, pids: &[u32]) -> String {
-        let each = |flag: &str, port: fn(&Place) -> u16| {
+    pub(super) fn example_commands(&self, pids: &[u32]) -> String {
+        let address_flags = |flag: &str, port: fn(&MemberSpec) -> u16| {
             self.members
                 .iter()
-                .map(|place| format!(" {flag}={HOST}:{}", port(place)))
+                .map(|member| format!(" {flag}={HOST}:{}", port(member)))
                 .collect::<String>()
         };
-        let urls: Vec<String> = self.members.iter().map(|place| self.url(place)).collect();
+        let urls: Vec<String> = self
+            .members
+            .iter()
+            .map(|member| self.client_url(member))
+            .collect();
         let pid = pids.first().copied().unwrap_or(0);
         // nsqadmin cannot send a token.
-        let (nsqadmin, lookup) = match &self.secured {
-            Some(secured) => (String::new(), secured.commands(&self.program, &urls)),
+        let (nsqadmin, lookup) = match &self.credentials {
+            Some(credentials) => (
+                String::new(),
+                credentials.example_commands(&self.program, &urls),
+            ),
             None => {
-                let addresses = each("--lookupd-http-address", |place| place.http);
+                let addresses = address_flags("--lookupd-http-address", |member| member.http_port);
                 let last = urls.last().map_or("", String::as_str);
                 let lookup = format!("curl '{last}/lookup?topic=orders'\n");
                 (format!("nsqadmin{addresses}\n    "), lookup)
@@ -198,13 +205,13 @@ impl TrialCluster {
              {lookup}    \
              kill -9 {pid}\n\n  \
              Press Ctrl-C to stop all members.\n",
-            each("--lookupd-tcp-address", |place| place.tcp),
+            address_flags("--lookupd-tcp-address", |member| member.tcp_port),
         )
     }
 }
 
 /// The data path of the member with this number.
-pub(super) fn folder(data_path: &Path, number: u16) -> PathBuf {
+pub(super) fn member_data_path(data_path: &Path, number: u16) -> PathBuf {
     data_path.join(format!("n{number}"))
 }
 
@@ -212,30 +219,36 @@ pub(super) fn folder(data_path: &Path, number: u16) -> PathBuf {
 pub(super) mod tests {
     use super::*;
 
-    pub(in crate::commands::dev) fn lay_out(
+    pub(in crate::commands::dev) fn build(
         nodes: Option<u16>,
         base_port: Option<u16>,
-        known: Option<(u16, u16)>,
+        stored: Option<(u16, u16)>,
         extra: &[&str],
-    ) -> Result<TrialCluster, Failed> {
-        let args = Dev {
+    ) -> Result<ClusterPlan, CliError> {
+        let args = DevCommand {
             nodes,
             data_path: "data".into(),
             base_port,
             secure: false,
             member_flags: extra.iter().map(ToString::to_string).collect(),
         };
-        let known = known.map(|(members, base_port)| Known { members, base_port });
-        TrialCluster::lay_out(args, "/bin/raft lookupd".into(), "/data".into(), known)
+        let stored = stored.map(|(members, base_port)| ClusterLayout {
+            member_count: members,
+            base_port,
+        });
+        ClusterPlan::build(args, "/bin/raft lookupd".into(), "/data".into(), stored)
     }
 
     #[test]
-    fn ports_and_flags() {
-        let plan = lay_out(None, None, None, &["--name=x", "--log-level=debug"]).unwrap();
+    fn members_get_their_own_ports_and_flags() {
+        let plan = build(None, None, None, &["--name=x", "--log-level=debug"]).unwrap();
         let second = &plan.members[1];
-        assert_eq!((second.tcp, second.http, second.peer), (4260, 4261, 4262));
         assert_eq!(
-            plan.command(second),
+            (second.tcp_port, second.http_port, second.peer_port),
+            (4260, 4261, 4262)
+        );
+        assert_eq!(
+            plan.start_command(second),
             "'/bin/raft lookupd' --name=x --log-level=debug --name=n2 \
              --tcp-address=127.0.0.1:4260 --http-address=127.0.0.1:4261 \
              --peer-address=127.0.0.1:4262 --broadcast-address=127.0.0.1 \
@@ -246,9 +259,9 @@ pub(super) mod tests {
 
     #[test]
     fn an_existing_cluster_is_continued() {
-        let shape = |nodes, base_port, known| {
-            let plan = lay_out(nodes, base_port, known, &[]);
-            plan.map(|plan| (plan.members.len(), plan.members[0].tcp))
+        let shape = |nodes, base_port, stored| {
+            let plan = build(nodes, base_port, stored, &[]);
+            plan.map(|plan| (plan.members.len(), plan.members[0].tcp_port))
         };
         assert_eq!(shape(None, None, None).unwrap(), (3, 4160));
         assert_eq!(shape(Some(1), Some(9000), None).unwrap(), (1, 9000));
@@ -265,10 +278,10 @@ pub(super) mod tests {
                 "use --base-port 9000 or another --data-path",
             ),
         ] {
-            let said = shape(nodes, base_port, Some((3, 9000)))
+            let message = shape(nodes, base_port, Some((3, 9000)))
                 .unwrap_err()
                 .to_string();
-            assert!(said.contains(text), "{said}");
+            assert!(message.contains(text), "{message}");
         }
     }
 }

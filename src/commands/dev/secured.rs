@@ -11,90 +11,89 @@ use rcgen::{
 
 use crate::commands::credentials::authorization;
 use crate::commands::dev::HOST;
-use crate::commands::output::quote;
+use crate::commands::output::shell_quote;
 use crate::commands::token;
-use crate::error::Failed;
+use crate::error::CliError;
 
 /// The credential files of a cluster. All members share one certificate, because they have the same address.
 #[derive(Debug)]
-pub(super) struct Secured {
-    folder: PathBuf,
+pub(super) struct DevCredentials {
+    dir: PathBuf,
     ca: PathBuf,
     certificate: PathBuf,
     key: PathBuf,
     token: PathBuf,
     /// Written last: if it exists, so do the others.
-    auth: PathBuf,
+    auth_file: PathBuf,
 }
 
-impl Secured {
+impl DevCredentials {
     /// Names the files of the cluster in this data path.
-    pub(super) fn new(data_path: &Path) -> Secured {
-        let folder = data_path.join("credentials");
-        Secured {
-            ca: folder.join("ca.crt"),
-            certificate: folder.join("members.crt"),
-            key: folder.join("members.key"),
-            token: folder.join("token"),
-            auth: folder.join("auth.toml"),
-            folder,
+    pub(super) fn new(data_path: &Path) -> DevCredentials {
+        let dir = data_path.join("credentials");
+        DevCredentials {
+            ca: dir.join("ca.crt"),
+            certificate: dir.join("members.crt"),
+            key: dir.join("members.key"),
+            token: dir.join("token"),
+            auth_file: dir.join("auth.toml"),
+            dir,
         }
     }
 
     /// Creates the files, unless an earlier start created them.
-    pub(super) fn prepare(&self) -> Result<(), Failed> {
-        if self.auth.exists() {
+    pub(super) fn create_if_missing(&self) -> Result<(), CliError> {
+        if self.auth_file.exists() {
             return Ok(());
         }
         self.create().map_err(|reason| {
-            let folder = self.folder.display();
-            Failed::other(format!(
-                "cannot generate certificates in {folder}: {reason}"
-            ))
+            let dir = self.dir.display();
+            CliError::other(format!("cannot generate certificates in {dir}: {reason}"))
         })
     }
 
     fn create(&self) -> Result<(), Box<dyn std::error::Error>> {
-        let mut params = named("raftlookupd dev CA", Vec::new())?;
+        let mut params = certificate_params("raftlookupd dev CA", Vec::new())?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         // Its key is not stored, so it cannot issue more certificates.
         let ca = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
-        let mut params = named("raftlookupd dev", vec![HOST.into(), "localhost".into()])?;
+        let mut params =
+            certificate_params("raftlookupd dev", vec![HOST.into(), "localhost".into()])?;
         params.extended_key_usages = vec![
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
         let key = KeyPair::generate()?;
         let certificate = params.signed_by(&key, &ca)?;
-        let (token, entry) = token::for_everything("dev");
+        let (token, entry) = token::with_all_scopes("dev");
 
         // Mode 0700: the directory holds the private key and the token.
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
-            .create(&self.folder)?;
+            .create(&self.dir)?;
         std::fs::write(&self.ca, ca.pem())?;
         std::fs::write(&self.certificate, certificate.pem())?;
         std::fs::write(&self.key, key.serialize_pem())?;
         std::fs::write(&self.token, token + "\n")?;
-        std::fs::write(&self.auth, format!("anonymous = [\"nsqd\"]\n{entry}"))?;
+        std::fs::write(&self.auth_file, format!("anonymous = [\"nsqd\"]\n{entry}"))?;
         Ok(())
     }
 
     /// The flags of a member.
-    pub(super) fn flags(&self, https: u16) -> Vec<String> {
+    pub(super) fn member_flags(&self, https_port: u16) -> Vec<String> {
         let files = [
             ("peer-tls-cert", &self.certificate),
             ("peer-tls-key", &self.key),
             ("peer-tls-root-ca-file", &self.ca),
             ("tls-cert", &self.certificate),
             ("tls-key", &self.key),
-            ("auth-file", &self.auth),
+            ("auth-file", &self.auth_file),
         ];
         let mut flags = files
             .map(|(flag, file)| format!("--{flag}={}", file.display()))
             .to_vec();
-        flags.push(format!("--https-address={HOST}:{https}"));
+        flags.push(format!("--https-address={HOST}:{https_port}"));
         flags
     }
 
@@ -104,9 +103,9 @@ impl Secured {
     }
 
     /// Commands to try, given the program and the members' HTTPS addresses.
-    pub(super) fn commands(&self, program: &Path, addresses: &[String]) -> String {
+    pub(super) fn example_commands(&self, program: &Path, addresses: &[String]) -> String {
         let [program, ca, token] =
-            [program, &self.ca, &self.token].map(|path| quote(&path.display().to_string()));
+            [program, &self.ca, &self.token].map(|path| shell_quote(&path.display().to_string()));
         let last = addresses.last().map_or("", String::as_str);
         let all = addresses.join(",");
         format!(
@@ -117,7 +116,7 @@ impl Secured {
 }
 
 /// The parameters of a certificate with this subject, for these hosts.
-fn named(name: &str, hosts: Vec<String>) -> Result<CertificateParams, rcgen::Error> {
+fn certificate_params(name: &str, hosts: Vec<String>) -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::new(hosts)?;
     params.distinguished_name.push(DnType::CommonName, name);
     Ok(params)

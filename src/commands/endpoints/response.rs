@@ -12,9 +12,9 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
 use crate::api::ErrorMessage;
-use crate::commands::credentials::ADVICE;
-use crate::commands::http_client::{Answer, NoAnswer};
-use crate::error::{Failed, FailureKind};
+use crate::commands::credentials::TOKEN_ADVICE;
+use crate::commands::http_client::{BufferedResponse, RequestError};
+use crate::error::{CliError, FailureKind};
 use crate::escape::escape;
 
 /// How much of a parser's error is shown, in characters. It may quote the response.
@@ -22,7 +22,7 @@ const MAX_REASON_CHARS: usize = 200;
 
 /// A response, or an error response.
 pub(super) struct EndpointResponse<T> {
-    pub(super) content: Result<T, Failed>,
+    pub(super) content: Result<T, CliError>,
     pub(super) freshness: Freshness,
 }
 
@@ -34,26 +34,26 @@ pub(super) enum Freshness {
     /// The member has no quorum, and may have missed the changes of this period.
     Stale(Duration),
     /// The member has no quorum, and says so in the body of its response.
-    Isolated,
+    NoQuorum,
 }
 
 /// Interprets the response to a request for `path`.
 pub(super) fn interpret<T>(
     method: &Method,
     path: &str,
-    response: &Answer,
+    response: &BufferedResponse,
     decode: impl FnOnce(&[u8]) -> serde_json::Result<T>,
-) -> Result<EndpointResponse<T>, Failed> {
+) -> Result<EndpointResponse<T>, CliError> {
     if response.status != StatusCode::OK && !is_health_report(response) {
-        return refusal(method, response);
+        return interpret_error(method, response);
     }
     let content = decode(&response.body).map_err(|error| {
         let error: String = error.to_string().chars().take(MAX_REASON_CHARS).collect();
         let reason = format!("{path} does not look like a lookupd's: {}", escape(&error));
-        Failed::new(FailureKind::WrongServer, reason)
+        CliError::new(FailureKind::WrongServer, reason)
     })?;
     let freshness = if path.starts_with("/cluster/") && lacks_leader(&response.body) {
-        Freshness::Isolated
+        Freshness::NoQuorum
     } else {
         Freshness::Current
     };
@@ -73,90 +73,101 @@ pub(super) fn decode_change(body: &[u8]) -> serde_json::Result<Value> {
 }
 
 /// Interprets an error response.
-pub(super) fn refusal<T>(
+pub(super) fn interpret_error<T>(
     method: &Method,
-    response: &Answer,
-) -> Result<EndpointResponse<T>, Failed> {
+    response: &BufferedResponse,
+) -> Result<EndpointResponse<T>, CliError> {
     let status = response.status;
     let Ok(ErrorMessage { message, reason }) = serde_json::from_slice(&response.body) else {
         let kind = match status.as_u16() {
             429 => FailureKind::RateLimited,
             // A proxy, which may have passed the request on.
-            500.. => after_sending(method),
+            500.. => kind_after_sending(method),
             _ => FailureKind::WrongServer,
         };
-        return Err(Failed::new(
+        return Err(CliError::new(
             kind,
             format!("responded with {}", status.as_u16()),
         ));
     };
-    let text = escape(reason.as_deref().unwrap_or_else(|| explained(&message)));
-    let failed = match &*message {
-        "LOADING" => return Err(Failed::new(FailureKind::Unreachable, text)),
+    let text = escape(
+        reason
+            .as_deref()
+            .unwrap_or_else(|| describe_error_code(&message)),
+    );
+    let error = match &*message {
+        "LOADING" => return Err(CliError::new(FailureKind::Unreachable, text)),
         // nsqlookupd's response to every path under /cluster.
-        "NOT_FOUND" => return Err(Failed::new(FailureKind::WrongServer, text)),
-        "UNAUTHORIZED" => Failed::new(FailureKind::Denied, format!("{text}; {ADVICE}")),
-        _ => match (status.as_u16(), FailureKind::of(status.as_u16(), &message)) {
+        "NOT_FOUND" => return Err(CliError::new(FailureKind::WrongServer, text)),
+        "UNAUTHORIZED" => {
+            CliError::new(FailureKind::AccessDenied, format!("{text}; {TOKEN_ADVICE}"))
+        }
+        _ => match (
+            status.as_u16(),
+            FailureKind::from_response(status.as_u16(), &message),
+        ) {
             // Members use these statuses only with error codes that map to a kind. Some gateways use the same JSON.
-            (502 | 504, FailureKind::Failed) => {
-                return Err(Failed::new(after_sending(method), text));
+            (502 | 504, FailureKind::Other) => {
+                return Err(CliError::new(kind_after_sending(method), text));
             }
-            (_, kind) => Failed::new(kind, text),
+            (_, kind) => CliError::new(kind, text),
         },
     };
-    let freshness = match failed.kind {
-        FailureKind::NoQuorum => Freshness::Isolated,
+    let freshness = match error.kind {
+        FailureKind::NoQuorum => Freshness::NoQuorum,
         _ => Freshness::Current,
     };
     Ok(EndpointResponse {
-        content: Err(failed),
+        content: Err(error),
         freshness: staleness(&response.headers).map_or(freshness, Freshness::Stale),
     })
 }
 
 /// Classifies a request that got no complete response.
-pub(super) fn no_response(method: &Method, error: &NoAnswer) -> Failed {
+pub(super) fn classify_request_error(method: &Method, error: &RequestError) -> CliError {
     let kind = match error {
-        NoAnswer::NotSent(_) => FailureKind::Unreachable,
-        NoAnswer::Lost(_) => after_sending(method),
-        NoAnswer::TooLong(..) => FailureKind::WrongServer,
+        RequestError::NotSent(_) => FailureKind::Unreachable,
+        RequestError::ResponseLost(_) => kind_after_sending(method),
+        RequestError::BodyTooLarge(..) => FailureKind::WrongServer,
     };
-    Failed::new(kind, error.to_string())
+    CliError::new(kind, error.to_string())
 }
 
 /// The kind of a failure after the request may have reached a member.
-fn after_sending(method: &Method) -> FailureKind {
+fn kind_after_sending(method: &Method) -> FailureKind {
     if method.is_safe() {
         FailureKind::Unreachable
     } else {
-        FailureKind::Unknown
+        FailureKind::OutcomeUnknown
     }
 }
 
 /// Combines the failures of all endpoints.
-pub(super) fn all_failed(failures: &[Failed]) -> Failed {
-    let mut kinds = failures.iter().map(|failed| failed.kind);
+pub(super) fn combine_failures(failures: &[CliError]) -> CliError {
+    let mut kinds = failures.iter().map(|error| error.kind);
     let first = kinds.next();
-    let shared = first.filter(|first| kinds.all(|kind| kind == *first));
-    let reasons: Vec<&str> = failures.iter().map(|failed| &*failed.reason).collect();
-    Failed::new(
-        shared.unwrap_or(FailureKind::Unreachable),
+    let common_kind = first.filter(|first| kinds.all(|kind| kind == *first));
+    let reasons: Vec<&str> = failures.iter().map(|error| &*error.reason).collect();
+    CliError::new(
+        common_kind.unwrap_or(FailureKind::Unreachable),
         reasons.join("; "),
     )
 }
 
 /// Once the response to a change was lost, a failure at another endpoint does not prove that nothing was changed. "Not
 /// found" is kept, because it describes the current state.
-pub(super) fn unknown_if_lost(failed: Failed, earlier: &[Failed]) -> Failed {
-    let lost = earlier.iter().find(|one| one.kind == FailureKind::Unknown);
+pub(super) fn unknown_if_lost(error: CliError, earlier: &[CliError]) -> CliError {
+    let lost = earlier
+        .iter()
+        .find(|failure| failure.kind == FailureKind::OutcomeUnknown);
     match lost {
-        Some(lost) if failed.kind != FailureKind::NotFound => Failed::new(
-            FailureKind::Unknown,
+        Some(lost) if error.kind != FailureKind::NotFound => CliError::new(
+            FailureKind::OutcomeUnknown,
             format!(
                 "the response was lost ({lost}), so the change may have been made; check, then retry"
             ),
         ),
-        _ => failed,
+        _ => error,
     }
 }
 
@@ -188,7 +199,7 @@ fn lacks_leader(body: &[u8]) -> bool {
 }
 
 /// Whether this is the 503 response of /cluster/health: the cluster is unhealthy, but the request has not failed.
-fn is_health_report(response: &Answer) -> bool {
+fn is_health_report(response: &BufferedResponse) -> bool {
     #[derive(Deserialize)]
     struct Report {
         healthy: Option<IgnoredAny>,
@@ -198,7 +209,7 @@ fn is_health_report(response: &Answer) -> bool {
 }
 
 /// Translates an error code into a message for the user.
-fn explained(message: &str) -> &str {
+fn describe_error_code(message: &str) -> &str {
     match message {
         "NO_QUORUM" => "nothing was changed, since there is no quorum",
         "OUTCOME_UNKNOWN" => {
@@ -227,15 +238,15 @@ mod tests {
     use super::*;
 
     /// Returns the kind of the failure, and whether the endpoint has served the request.
-    fn kind(method: &Method, status: u16, body: &str) -> (FailureKind, bool) {
-        let response = Answer {
+    fn classify(method: &Method, status: u16, body: &str) -> (FailureKind, bool) {
+        let response = BufferedResponse {
             status: StatusCode::from_u16(status).unwrap(),
             headers: HeaderMap::new(),
             body: body.into(),
         };
         match interpret(method, "/topic/delete", &response, decode_change) {
             Ok(served) => (served.content.unwrap_err().kind, true),
-            Err(failed) => (failed.kind, false),
+            Err(error) => (error.kind, false),
         }
     }
 
@@ -247,31 +258,35 @@ mod tests {
             (504, r#"{"message":"Endpoint request timed out"}"#),
         ] {
             assert_eq!(
-                kind(&Method::POST, status, body),
-                (FailureKind::Unknown, false)
+                classify(&Method::POST, status, body),
+                (FailureKind::OutcomeUnknown, false)
             );
             assert_eq!(
-                kind(&Method::GET, status, body),
+                classify(&Method::GET, status, body),
                 (FailureKind::Unreachable, false)
             );
         }
     }
 
     #[test]
-    fn a_member_says_when_nothing_was_changed() {
+    fn error_codes_map_to_failure_kinds() {
         for (status, message, expected) in [
             (503, "NO_QUORUM", (FailureKind::NoQuorum, true)),
             (503, "LOADING", (FailureKind::Unreachable, false)),
             (429, "TOO_MANY_REQUESTS", (FailureKind::RateLimited, true)),
-            (504, "OUTCOME_UNKNOWN", (FailureKind::Unknown, true)),
+            (504, "OUTCOME_UNKNOWN", (FailureKind::OutcomeUnknown, true)),
         ] {
             let body = format!(r#"{{"message":"{message}"}}"#);
-            assert_eq!(kind(&Method::POST, status, &body), expected, "{message}");
+            assert_eq!(
+                classify(&Method::POST, status, &body),
+                expected,
+                "{message}"
+            );
         }
     }
 
     #[test]
-    fn pending_registrations_are_no_sign_of_a_lost_quorum() {
+    fn pending_registrations_do_not_count_as_staleness() {
         for (reason, expected) in [
             ("pending", None),
             ("no-quorum", Some(Duration::from_secs(2))),
@@ -285,11 +300,14 @@ mod tests {
 
     #[test]
     fn a_later_refusal_does_not_hide_a_lost_response() {
-        let lost = [Failed::new(FailureKind::Unknown, "the connection was lost")];
-        let refused = Failed::new(FailureKind::NoQuorum, "nothing was changed");
+        let lost = [CliError::new(
+            FailureKind::OutcomeUnknown,
+            "the connection was lost",
+        )];
+        let refused = CliError::new(FailureKind::NoQuorum, "nothing was changed");
         assert_eq!(
             unknown_if_lost(refused.clone(), &lost).kind,
-            FailureKind::Unknown
+            FailureKind::OutcomeUnknown
         );
         assert_eq!(unknown_if_lost(refused.clone(), &[]), refused);
     }

@@ -7,10 +7,10 @@ use hyper::header::HeaderValue;
 use serde::de::DeserializeOwned;
 
 use crate::commands::address::Address;
-use crate::commands::credentials::Https;
+use crate::commands::credentials::TlsArgs;
 use crate::commands::endpoints::ClusterClient;
 use crate::commands::retry::{RETRY_TIMEOUT, retry};
-use crate::error::{Failed, FailureKind};
+use crate::error::{CliError, FailureKind};
 
 /// Timeout for one response, including its body. /nodes of a large nsqlookupd is slow.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -30,7 +30,7 @@ pub(super) enum Role {
 
 /// A client of one side of a migration. Requests are retried, so ping it first to report a wrong address immediately.
 #[derive(Clone)]
-pub(super) struct Lookupd {
+pub(super) struct LookupdClient {
     role: Role,
     /// Its addresses, for errors.
     name: Rc<str>,
@@ -38,16 +38,16 @@ pub(super) struct Lookupd {
     pub(super) client: Rc<ClusterClient>,
 }
 
-impl Lookupd {
+impl LookupdClient {
     pub(super) fn new(
         role: Role,
         addresses: Vec<Address>,
-        https: &Https,
+        tls_args: &TlsArgs,
         token: Option<HeaderValue>,
-    ) -> Result<Lookupd, Failed> {
+    ) -> Result<LookupdClient, CliError> {
         let names: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-        let client = ClusterClient::new(addresses, https, token)?;
-        Ok(Lookupd {
+        let client = ClusterClient::new(addresses, tls_args, token)?;
+        Ok(LookupdClient {
             role,
             name: names.join(",").into(),
             client: Rc::new(client.with_timeout(RESPONSE_TIMEOUT)),
@@ -58,35 +58,31 @@ impl Lookupd {
     pub(super) async fn get<T: DeserializeOwned>(
         &self,
         path: &str,
-        arguments: &[(&str, &str)],
+        params: &[(&str, &str)],
         max_bytes: usize,
-    ) -> Result<T, Failed> {
+    ) -> Result<T, CliError> {
         // nsqlookupd ignores this parameter. Without it, a member that has no quorum returns a stale response.
         let consistency = match self.role {
             Role::Source { stale: true } => "stale",
             Role::Source { stale: false } | Role::Target => "linearizable",
         };
-        let arguments = [arguments, &[("consistency", consistency)]].concat();
-        let read = async || self.client.read_as(path, &arguments, max_bytes).await;
+        let params = [params, &[("consistency", consistency)]].concat();
+        let read = async || self.client.get_as(path, &params, max_bytes).await;
         retry(RETRY_TIMEOUT, read)
             .await
-            .map_err(|failed| match (self.role, failed.kind) {
+            .map_err(|error| match (self.role, error.kind) {
                 (Role::Source { .. }, FailureKind::NoQuorum) => {
-                    Failed::other(STALE_ADVICE).context(&self.name)
+                    CliError::other(STALE_ADVICE).context(&self.name)
                 }
                 // These errors already name the endpoint.
-                (_, FailureKind::Unreachable | FailureKind::WrongServer) => failed,
-                _ => failed.context(&self.name),
+                (_, FailureKind::Unreachable | FailureKind::WrongServer) => error,
+                _ => error.context(&self.name),
             })
     }
 
     /// Creates a topic, channel or tombstone, which is safe to repeat.
-    pub(super) async fn create(
-        &self,
-        path: &str,
-        arguments: &[(&str, &str)],
-    ) -> Result<(), Failed> {
-        let post = async || self.client.post_idempotent(path, arguments).await;
+    pub(super) async fn create(&self, path: &str, params: &[(&str, &str)]) -> Result<(), CliError> {
+        let post = async || self.client.post_idempotent(path, params).await;
         retry(RETRY_TIMEOUT, post).await.map(drop)
     }
 }

@@ -6,45 +6,52 @@ use std::process::ExitCode;
 
 use raftlookupd_raft::storage::registry::values::is_ephemeral;
 
-use crate::commands::migrate::Diff;
-use crate::commands::migrate::fetch::Sides;
-use crate::commands::migrate::inventory::{Inventory, Listing, NsqdAddress, TopicContents};
-use crate::commands::output::{note, write_stdout};
-use crate::error::Failed;
+use crate::commands::migrate::DiffArgs;
+use crate::commands::migrate::fetch::Inventories;
+use crate::commands::migrate::inventory::{Inventory, NsqdAddress, ProducerListing, TopicContents};
+use crate::commands::output::{print_note, write_stdout};
+use crate::error::CliError;
 
 /// Reads both sides and prints what differs. The exit status is 1 if anything differs.
-pub(super) async fn run(diff: Diff) -> Result<ExitCode, Failed> {
-    let sides = Sides::read(diff.registries).await?;
-    let differences = compare(&sides.there, &sides.here);
+pub(super) async fn run(diff: DiffArgs) -> Result<ExitCode, CliError> {
+    let inventories = Inventories::fetch(diff.registries).await?;
+    let differences = compare(&inventories.source, &inventories.target);
     write_stdout(|out| {
-        differences
-            .iter()
-            .try_for_each(|one| writeln!(out, "{}", line(one, &sides.each)))
+        differences.iter().try_for_each(|difference| {
+            writeln!(
+                out,
+                "{}",
+                format_difference(difference, &inventories.per_source)
+            )
+        })
     })?;
-    let ephemeral = sides.there.ephemeral_names();
+    let ephemeral = inventories.source.count_ephemeral_names();
     if ephemeral > 0 {
-        note(&format!("skipped: #ephemeral names {ephemeral}"));
+        print_note(&format!("skipped: #ephemeral names {ephemeral}"));
     }
     if differences.is_empty() {
-        let all = sides.there.durable();
-        note(&format!(
+        let totals = inventories.source.durable_totals();
+        print_note(&format!(
             "no difference: topics {}, channels {}, producers of topics {}",
-            all.topics, all.channels, all.producers
+            totals.topics, totals.channels, totals.producers
         ));
         return Ok(ExitCode::SUCCESS);
     }
-    note(&format!("differences: {}", differences.len()));
+    print_note(&format!("differences: {}", differences.len()));
     Ok(ExitCode::FAILURE)
 }
 
 /// Formats a difference, with the nsqlookupds that list the item.
-fn line(Difference { side, item }: &Difference, each: &[(String, Inventory)]) -> String {
+fn format_difference(
+    Difference { side, item }: &Difference,
+    per_source: &[(String, Inventory)],
+) -> String {
     match side {
-        Side::Here => format!("only here: {item}"),
-        Side::There => {
-            let names: Vec<&str> = each
+        Side::Target => format!("only here: {item}"),
+        Side::Source => {
+            let names: Vec<&str> = per_source
                 .iter()
-                .filter(|(_, inventory)| inventory.has(item))
+                .filter(|(_, inventory)| inventory.contains(item))
                 .map(|(name, _)| name.as_str())
                 .collect();
             format!("only at {}: {item}", names.join(","))
@@ -63,9 +70,9 @@ pub(super) struct Difference {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Side {
     /// The nsqlookupds that are compared with a cluster.
-    There,
+    Source,
     /// The cluster.
-    Here,
+    Target,
 }
 
 /// An item that can be listed.
@@ -93,75 +100,86 @@ pub(super) enum Item {
 /// Ephemeral topics and channels themselves are skipped, since nsqlookupd lists them after their last
 /// claim and a cluster does not; the producers of an ephemeral topic are compared. A tombstone is
 /// compared only if both sides list the producer: otherwise that is the difference.
-pub(super) fn compare(there: &Inventory, here: &Inventory) -> Vec<Difference> {
-    let nothing = TopicContents::default();
-    let names: BTreeSet<&String> = there.topics.keys().chain(here.topics.keys()).collect();
-    let mut found = Vec::new();
+pub(super) fn compare(source: &Inventory, target: &Inventory) -> Vec<Difference> {
+    let empty = TopicContents::default();
+    let names: BTreeSet<&String> = source.topics.keys().chain(target.topics.keys()).collect();
+    let mut differences = Vec::new();
     for name in names {
-        let mut differs = |side, item| found.push(Difference { side, item });
-        let (source_topic, cluster_topic) = (there.topics.get(name), here.topics.get(name));
-        let durable = !is_ephemeral(name);
-        match (source_topic, cluster_topic) {
-            (Some(_), None) if durable => differs(Side::There, Item::Topic(name.clone())),
-            (None, Some(_)) if durable => differs(Side::Here, Item::Topic(name.clone())),
+        let mut add_difference = |side, item| differences.push(Difference { side, item });
+        let (source_topic, target_topic) = (source.topics.get(name), target.topics.get(name));
+        let is_durable = !is_ephemeral(name);
+        match (source_topic, target_topic) {
+            (Some(_), None) if is_durable => {
+                add_difference(Side::Source, Item::Topic(name.clone()))
+            }
+            (None, Some(_)) if is_durable => {
+                add_difference(Side::Target, Item::Topic(name.clone()))
+            }
             _ => {}
         }
-        let there = source_topic.unwrap_or(&nothing);
-        let here = cluster_topic.unwrap_or(&nothing);
-        let channels = there.channels.symmetric_difference(&here.channels);
-        for channel in channels.filter(|channel| durable && !is_ephemeral(channel)) {
+        let source = source_topic.unwrap_or(&empty);
+        let target = target_topic.unwrap_or(&empty);
+        let channels = source.channels.symmetric_difference(&target.channels);
+        for channel in channels.filter(|channel| is_durable && !is_ephemeral(channel)) {
             let channel = channel.clone();
-            let side = side(there.channels.contains(&channel));
+            let side = side_of(source.channels.contains(&channel));
             let topic = name.clone();
-            differs(side, Item::Channel { topic, channel });
+            add_difference(side, Item::Channel { topic, channel });
         }
-        let producers: BTreeSet<&NsqdAddress> = there
+        let producers: BTreeSet<&NsqdAddress> = source
             .producers
             .keys()
-            .chain(here.producers.keys())
+            .chain(target.producers.keys())
             .collect();
         for producer in producers {
             let topic = name.clone();
-            let source_listing = there.producers.get(producer);
-            let cluster_listing = here.producers.get(producer);
+            let source_listing = source.producers.get(producer);
+            let target_listing = target.producers.get(producer);
             if let Some((side, item)) =
-                compare_listings(topic, producer, source_listing, cluster_listing)
+                compare_listings(topic, producer, source_listing, target_listing)
             {
-                differs(side, item);
+                add_difference(side, item);
             }
         }
     }
-    found
+    differences
 }
 
 fn compare_listings(
     topic: String,
     producer: &NsqdAddress,
-    there: Option<&Listing>,
-    here: Option<&Listing>,
+    source: Option<&ProducerListing>,
+    target: Option<&ProducerListing>,
 ) -> Option<(Side, Item)> {
     let producer = producer.clone();
-    match (there, here) {
-        (Some(there), Some(here)) if there.tombstoned != here.tombstoned => {
+    match (source, target) {
+        (Some(source), Some(target)) if source.tombstoned != target.tombstoned => {
             let tombstone = Item::Tombstone {
                 topic,
                 producer,
-                http_port: here.http_port,
+                http_port: target.http_port,
             };
-            Some((side(there.tombstoned), tombstone))
+            Some((side_of(source.tombstoned), tombstone))
         }
         (Some(_), Some(_)) | (None, None) => None,
-        (there, _) => Some((side(there.is_some()), Item::Producer { topic, producer })),
+        (source, _) => Some((
+            side_of(source.is_some()),
+            Item::Producer { topic, producer },
+        )),
     }
 }
 
-fn side(there: bool) -> Side {
-    if there { Side::There } else { Side::Here }
+fn side_of(is_source: bool) -> Side {
+    if is_source {
+        Side::Source
+    } else {
+        Side::Target
+    }
 }
 
 impl Inventory {
     /// Whether the inventory lists this item.
-    pub(super) fn has(&self, item: &Item) -> bool {
+    pub(super) fn contains(&self, item: &Item) -> bool {
         match item {
             Item::Topic(topic) => self.topics.contains_key(topic),
             Item::Channel { topic, channel } => {
@@ -200,9 +218,9 @@ pub(super) mod tests {
     pub(in crate::commands::migrate) fn inventory(lines: &[&str]) -> Inventory {
         let mut inventory = Inventory::default();
         for line in lines {
-            let (name, words) = line.split_once(':').unwrap();
+            let (name, items) = line.split_once(':').unwrap();
             let topic = inventory.topics.entry(name.into()).or_default();
-            for word in words.split_whitespace() {
+            for word in items.split_whitespace() {
                 let Some(address) = word.strip_prefix(['+', '-']) else {
                     topic.channels.insert(word.into());
                     continue;
@@ -213,19 +231,19 @@ pub(super) mod tests {
                     broadcast_address: host.into(),
                     tcp_port,
                 };
-                let listing = Listing {
+                let listing = ProducerListing {
                     http_port: tcp_port + 1,
                     tombstoned: word.starts_with('-'),
                 };
-                topic.list(producer, listing);
+                topic.add_producer(producer, listing);
             }
         }
         inventory
     }
 
     #[test]
-    fn what_differs() {
-        for (there, here, expected) in [
+    fn differences_are_listed_by_topic() {
+        for (source, target, expected) in [
             (&[][..], &[][..], &[][..]),
             (&["a: x +h:1 -i:1"], &["a: x +h:1 -i:1"], &[]),
             (&["a:"], &[], &["< topic a"]),
@@ -264,38 +282,42 @@ pub(super) mod tests {
                 &["< producer a#ephemeral h:1"],
             ),
         ] {
-            let differences = compare(&inventory(there), &inventory(here));
+            let differences = compare(&inventory(source), &inventory(target));
             let shown = differences.iter().map(|difference| {
                 let mark = match difference.side {
-                    Side::There => '<',
-                    Side::Here => '>',
+                    Side::Source => '<',
+                    Side::Target => '>',
                 };
                 format!("{mark} {}", difference.item)
             });
-            assert_eq!(shown.collect::<Vec<_>>(), expected, "{there:?} {here:?}");
+            assert_eq!(shown.collect::<Vec<_>>(), expected, "{source:?} {target:?}");
         }
     }
 
     #[test]
-    fn each_side_has_what_only_it_has() {
-        let there = inventory(&["a: x +h:1", "b: -h:1"]);
-        let here = inventory(&["b: y +h:1 +i:1", "c:"]);
-        let differences = compare(&there, &here);
+    fn each_difference_is_listed_on_exactly_one_side() {
+        let source = inventory(&["a: x +h:1", "b: -h:1"]);
+        let target = inventory(&["b: y +h:1 +i:1", "c:"]);
+        let differences = compare(&source, &target);
         assert_eq!(differences.len(), 7);
         for Difference { side, item } in differences {
-            let expected = (side == Side::There, side == Side::Here);
-            assert_eq!((there.has(&item), here.has(&item)), expected, "{item}");
+            let expected = (side == Side::Source, side == Side::Target);
+            assert_eq!(
+                (source.contains(&item), target.contains(&item)),
+                expected,
+                "{item}"
+            );
         }
     }
 
     #[test]
-    fn a_tombstone_is_set_where_the_cluster_finds_the_nsqd() {
-        let there = inventory(&["a: -h:1"]);
-        let mut here = inventory(&["a: +h:1"]);
-        for listing in here.topics.get_mut("a").unwrap().producers.values_mut() {
+    fn a_tombstone_uses_the_http_port_that_the_cluster_recorded() {
+        let source = inventory(&["a: -h:1"]);
+        let mut target = inventory(&["a: +h:1"]);
+        for listing in target.topics.get_mut("a").unwrap().producers.values_mut() {
             listing.http_port = 9;
         }
-        let differences = compare(&there, &here);
+        let differences = compare(&source, &target);
         assert!(
             matches!(
                 &differences[..],
@@ -309,16 +331,16 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn lines_name_who_lists_it() {
-        let each = [
+    fn a_difference_names_the_sources_that_list_it() {
+        let per_source = [
             ("http://a:1".to_string(), inventory(&["t: x y"])),
             ("http://b:1".to_string(), inventory(&["t: y z -h:1"])),
         ];
-        let there = Inventory::union(each.iter().map(|(_, inventory)| inventory));
-        let differences = compare(&there, &inventory(&["t: +h:1", "u:"]));
+        let source = Inventory::union(per_source.iter().map(|(_, inventory)| inventory));
+        let differences = compare(&source, &inventory(&["t: +h:1", "u:"]));
         let lines: Vec<String> = differences
             .iter()
-            .map(|difference| line(difference, &each))
+            .map(|difference| format_difference(difference, &per_source))
             .collect();
         assert_eq!(
             lines,

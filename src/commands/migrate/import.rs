@@ -2,63 +2,67 @@
 
 use std::fmt;
 
-use crate::commands::http_client::each;
-use crate::commands::migrate::Import;
-use crate::commands::migrate::client::Lookupd;
+use crate::commands::http_client::for_each_concurrent;
+use crate::commands::migrate::ImportArgs;
+use crate::commands::migrate::client::LookupdClient;
 use crate::commands::migrate::diff::{Difference, Item, Side, compare};
-use crate::commands::migrate::fetch::Sides;
+use crate::commands::migrate::fetch::Inventories;
 use crate::commands::migrate::inventory::Inventory;
 use crate::commands::migrate::progress::Progress;
 use crate::commands::output::print_text;
-use crate::error::Failed;
+use crate::error::CliError;
 
 /// Reads both sides and creates what is missing; a dry run only prints it. After an error, the items that were already
 /// created are reported and kept.
-pub(super) async fn run(import: Import) -> Result<(), Failed> {
-    let sides = Sides::read(import.registries).await?;
-    let plan = Plan::new(&sides.there, &sides.here);
-    let mut done = Counts::default();
+pub(super) async fn run(import: ImportArgs) -> Result<(), CliError> {
+    let inventories = Inventories::fetch(import.registries).await?;
+    let plan = ImportPlan::new(&inventories.source, &inventories.target);
+    let mut created = Counts::default();
     let (title, outcome) = if import.dry_run {
         let mut steps = plan.steps.iter();
         (
             "to be imported",
-            steps.try_for_each(|step| tick_off(step, &mut done)),
+            steps.try_for_each(|step| report_created(step, &mut created)),
         )
     } else {
         (
             "imported",
-            carry_out(&plan, &sides.cluster, &mut done).await,
+            execute(&plan, &inventories.cluster, &mut created).await,
         )
     };
-    let summary = plan.summary(title, done).join("\n") + "\n";
+    let summary = plan.summary(title, created).join("\n") + "\n";
     outcome.and(print_text(&summary))
 }
 
-async fn carry_out(plan: &Plan, cluster: &Lookupd, done: &mut Counts) -> Result<(), Failed> {
+async fn execute(
+    plan: &ImportPlan,
+    cluster: &LookupdClient,
+    created: &mut Counts,
+) -> Result<(), CliError> {
     let mut progress = Progress::new("importing".into(), plan.steps.len());
     let work = |step: Item| {
         let cluster = cluster.clone();
         async move {
             match create(&cluster, &step).await {
                 Ok(()) => Ok(step),
-                Err(failed) => Err(failed.context(format!("cannot create {step}"))),
+                Err(error) => Err(error.context(format!("cannot create {step}"))),
             }
         }
     };
-    each(plan.steps.iter().cloned(), work, |step| {
-        progress.step();
-        tick_off(&step, done)
+    for_each_concurrent(plan.steps.iter().cloned(), work, |step| {
+        progress.increment();
+        report_created(&step, created)
     })
     .await
 }
 
 /// Creating a channel creates its topic, so the order does not matter.
-async fn create(cluster: &Lookupd, step: &Item) -> Result<(), Failed> {
+async fn create(cluster: &LookupdClient, step: &Item) -> Result<(), CliError> {
     match step {
         Item::Topic(topic) => cluster.create("/topic/create", &[("topic", topic)]).await,
         Item::Channel { topic, channel } => {
-            let arguments = [("topic", topic.as_str()), ("channel", channel)];
-            cluster.create("/channel/create", &arguments).await
+            let params = [("topic", topic.as_str()), ("channel", channel)];
+            cluster.create("/channel/create", &params).await
         }
         Item::Tombstone {
             topic,
@@ -67,29 +71,29 @@ async fn create(cluster: &Lookupd, step: &Item) -> Result<(), Failed> {
         } => {
             // nsqlookupd's form: no brackets around an IPv6 address.
             let node = format!("{}:{http_port}", producer.broadcast_address);
-            let arguments = [("topic", topic.as_str()), ("node", &node)];
-            cluster.create("/topic/tombstone", &arguments).await
+            let params = [("topic", topic.as_str()), ("node", &node)];
+            cluster.create("/topic/tombstone", &params).await
         }
         // Only an nsqd itself can register.
         Item::Producer { .. } => Ok(()),
     }
 }
 
-fn tick_off(step: &Item, done: &mut Counts) -> Result<(), Failed> {
-    done.count(step);
+fn report_created(step: &Item, created: &mut Counts) -> Result<(), CliError> {
+    created.add(step);
     print_text(&format!("+ {step}\n"))
 }
 
 /// The steps of an import.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Plan {
+pub(super) struct ImportPlan {
     /// Topics, channels and tombstones, in the order of their names.
     pub(super) steps: Vec<Item>,
-    there_already: Counts,
+    existing: Counts,
     /// Ephemeral names are removed with their last claim, so they are not imported.
     ephemeral_names: usize,
     /// Tombstones whose nsqds have not registered the topic in the cluster. They would have no effect.
-    idle_tombstones: usize,
+    skipped_tombstones: usize,
 }
 
 /// The number of items that an import creates, by kind.
@@ -100,43 +104,43 @@ pub(super) struct Counts {
     tombstones: usize,
 }
 
-impl Plan {
+impl ImportPlan {
     /// Plans to create what the cluster lacks.
-    pub(super) fn new(there: &Inventory, here: &Inventory) -> Plan {
-        let mut plan = Plan {
-            ephemeral_names: there.ephemeral_names(),
-            ..Plan::default()
+    pub(super) fn new(source: &Inventory, target: &Inventory) -> ImportPlan {
+        let mut plan = ImportPlan {
+            ephemeral_names: source.count_ephemeral_names(),
+            ..ImportPlan::default()
         };
         let mut missing = Counts::default();
-        for Difference { side, item } in compare(there, here) {
+        for Difference { side, item } in compare(source, target) {
             match item {
-                _ if side == Side::Here => {}
+                _ if side == Side::Target => {}
                 Item::Producer { topic, producer } => {
-                    let listing = there.listing(&topic, &producer);
+                    let listing = source.listing(&topic, &producer);
                     if listing.is_some_and(|listing| listing.tombstoned) {
-                        plan.idle_tombstones += 1;
+                        plan.skipped_tombstones += 1;
                     }
                 }
                 step => {
-                    missing.count(&step);
+                    missing.add(&step);
                     plan.steps.push(step);
                 }
             }
         }
-        let all = there.durable();
-        plan.there_already = Counts {
+        let all = source.durable_totals();
+        plan.existing = Counts {
             topics: all.topics - missing.topics,
             channels: all.channels - missing.channels,
-            tombstones: all.tombstones - missing.tombstones - plan.idle_tombstones,
+            tombstones: all.tombstones - missing.tombstones - plan.skipped_tombstones,
         };
         plan
     }
 
     /// The summary: the last lines of the output.
-    pub(super) fn summary(&self, title: &str, done: Counts) -> Vec<String> {
+    pub(super) fn summary(&self, title: &str, created: Counts) -> Vec<String> {
         let mut lines = vec![
-            format!("{title}: {done}"),
-            format!("already there: {}", self.there_already),
+            format!("{title}: {created}"),
+            format!("already there: {}", self.existing),
         ];
         if self.ephemeral_names > 0 {
             lines.push(format!(
@@ -144,16 +148,16 @@ impl Plan {
                 self.ephemeral_names
             ));
         }
-        if self.idle_tombstones > 0 {
+        if self.skipped_tombstones > 0 {
             lines.push(format!(
                 "skipped: tombstones {}, which have no effect until their nsqds register with \
                  the cluster",
-                self.idle_tombstones
+                self.skipped_tombstones
             ));
         }
-        let left = self.steps.len() - done.total();
-        if left > 0 {
-            lines.push(format!("not done: {left} of {}", self.steps.len()));
+        let remaining = self.steps.len() - created.total();
+        if remaining > 0 {
+            lines.push(format!("not done: {remaining} of {}", self.steps.len()));
         }
         lines
     }
@@ -161,7 +165,7 @@ impl Plan {
 
 impl Counts {
     /// Counts an item.
-    pub(super) fn count(&mut self, item: &Item) {
+    pub(super) fn add(&mut self, item: &Item) {
         match item {
             Item::Topic(_) => self.topics += 1,
             Item::Channel { .. } => self.channels += 1,
@@ -194,22 +198,22 @@ mod tests {
     use super::*;
     use crate::commands::migrate::diff::tests::inventory;
 
-    fn shown(there: &[&str], here: &[&str]) -> String {
-        let plan = Plan::new(&inventory(there), &inventory(here));
-        let mut done = Counts::default();
+    fn import_output(source: &[&str], target: &[&str]) -> String {
+        let plan = ImportPlan::new(&inventory(source), &inventory(target));
+        let mut created = Counts::default();
         let steps = plan.steps.iter().map(|step| {
-            done.count(step);
+            created.add(step);
             format!("+ {step}")
         });
         let mut lines: Vec<String> = steps.collect();
-        lines.extend(plan.summary("imported", done));
+        lines.extend(plan.summary("imported", created));
         lines.join("\n")
     }
 
     #[test]
-    fn only_what_is_missing() {
+    fn only_missing_items_are_imported() {
         assert_eq!(
-            shown(
+            import_output(
                 &["a: x y", "b: z +h:1", "c: v -h:1 -i:1 -j:1 +k:1"],
                 &["a: x w", "c: v +h:1 -i:1 +k:1", "d:"],
             ),
@@ -224,9 +228,9 @@ mod tests {
     }
 
     #[test]
-    fn ephemeral_names_stay_where_they_are() {
+    fn ephemeral_names_are_skipped() {
         assert_eq!(
-            shown(
+            import_output(
                 &["a: x#ephemeral", "b#ephemeral: y -h:1"],
                 &["b#ephemeral: +h:1"]
             ),
@@ -239,9 +243,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_done_is_not_planned_again() {
+    fn existing_items_are_not_planned_again() {
         let all = ["a: x", "b: -h:1"];
-        let plan = Plan::new(&inventory(&all), &inventory(&all));
+        let plan = ImportPlan::new(&inventory(&all), &inventory(&all));
         assert_eq!(plan.steps, []);
         assert_eq!(
             plan.summary("imported", Counts::default())[1],
@@ -250,12 +254,12 @@ mod tests {
     }
 
     #[test]
-    fn a_part_is_said_to_be_one() {
-        let plan = Plan::new(&inventory(&["a: x"]), &inventory(&[]));
-        let mut done = Counts::default();
-        done.count(&plan.steps[0]);
+    fn the_summary_reports_a_partial_import() {
+        let plan = ImportPlan::new(&inventory(&["a: x"]), &inventory(&[]));
+        let mut created = Counts::default();
+        created.add(&plan.steps[0]);
         assert_eq!(
-            plan.summary("imported", done),
+            plan.summary("imported", created),
             [
                 "imported: topics 1, channels 0, tombstones 0",
                 "already there: topics 0, channels 0, tombstones 0",

@@ -22,7 +22,7 @@ pub(super) struct TopicContents {
     /// Every name is valid.
     pub(super) channels: BTreeSet<String>,
     /// The active producers, including tombstoned ones.
-    pub(super) producers: BTreeMap<NsqdAddress, Listing>,
+    pub(super) producers: BTreeMap<NsqdAddress, ProducerListing>,
 }
 
 /// Identifies an nsqd across registries.
@@ -34,7 +34,7 @@ pub(super) struct NsqdAddress {
 
 /// How a producer is listed for a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Listing {
+pub(super) struct ProducerListing {
     pub(super) http_port: i64,
     pub(super) tombstoned: bool,
 }
@@ -50,21 +50,24 @@ pub(super) struct Totals {
 
 impl Inventory {
     /// Merges inventories. A producer is tombstoned if any inventory has a tombstone for it.
-    pub(super) fn union<'a>(all: impl IntoIterator<Item = &'a Inventory>) -> Inventory {
+    pub(super) fn union<'a>(inventories: impl IntoIterator<Item = &'a Inventory>) -> Inventory {
         let mut union = Inventory::default();
-        for (name, topic) in all.into_iter().flat_map(|one| &one.topics) {
-            let together = union.topics.entry(name.clone()).or_default();
-            together.channels.extend(topic.channels.iter().cloned());
+        for (name, topic) in inventories
+            .into_iter()
+            .flat_map(|inventory| &inventory.topics)
+        {
+            let merged = union.topics.entry(name.clone()).or_default();
+            merged.channels.extend(topic.channels.iter().cloned());
             for (producer, listing) in &topic.producers {
-                together.list(producer.clone(), *listing);
+                merged.add_producer(producer.clone(), *listing);
             }
         }
         union
     }
 
     /// Adds an nsqd to its topics. A topic that is not listed was deleted between the requests.
-    pub(super) fn list(&mut self, node: ListedNsqd) {
-        for (number, name) in node.topics.iter().enumerate() {
+    pub(super) fn add_nsqd(&mut self, node: ListedNsqd) {
+        for (index, name) in node.topics.iter().enumerate() {
             let Some(topic) = self.topics.get_mut(name) else {
                 continue;
             };
@@ -72,11 +75,11 @@ impl Inventory {
                 broadcast_address: node.producer.broadcast_address.clone(),
                 tcp_port: node.producer.tcp_port,
             };
-            let tombstoned = node.tombstones.get(number).copied().unwrap_or(false);
+            let tombstoned = node.tombstones.get(index).copied().unwrap_or(false);
             let http_port = node.producer.http_port;
-            topic.list(
+            topic.add_producer(
                 producer,
-                Listing {
+                ProducerListing {
                     http_port,
                     tombstoned,
                 },
@@ -85,7 +88,7 @@ impl Inventory {
     }
 
     /// How the producer is listed for the topic.
-    pub(super) fn listing(&self, topic: &str, producer: &NsqdAddress) -> Option<&Listing> {
+    pub(super) fn listing(&self, topic: &str, producer: &NsqdAddress) -> Option<&ProducerListing> {
         self.topics.get(topic)?.producers.get(producer)
     }
 
@@ -102,7 +105,7 @@ impl Inventory {
     }
 
     /// Counts everything except ephemeral names.
-    pub(super) fn durable(&self) -> Totals {
+    pub(super) fn durable_totals(&self) -> Totals {
         let mut totals = Totals::default();
         for (name, topic) in &self.topics {
             if !is_ephemeral(name) {
@@ -118,7 +121,7 @@ impl Inventory {
     }
 
     /// Counts the ephemeral topics, and the ephemeral channels of other topics.
-    pub(super) fn ephemeral_names(&self) -> usize {
+    pub(super) fn count_ephemeral_names(&self) -> usize {
         self.topics
             .iter()
             .map(|(name, topic)| {
@@ -137,7 +140,7 @@ impl Inventory {
 
 impl TopicContents {
     /// Adds a producer. Duplicates are merged, and the result is tombstoned if either of them is.
-    pub(super) fn list(&mut self, producer: NsqdAddress, listing: Listing) {
+    pub(super) fn add_producer(&mut self, producer: NsqdAddress, listing: ProducerListing) {
         let known = self.producers.entry(producer).or_insert(listing);
         known.tombstoned |= listing.tombstoned;
     }
@@ -158,7 +161,7 @@ mod tests {
     use crate::commands::migrate::diff::tests::inventory;
 
     #[test]
-    fn producers_and_their_tombstones() {
+    fn nsqds_are_added_with_their_tombstones() {
         let mut read = inventory(&["a: x", "b:"]);
         let nodes = r#"{"producers":[
             {"remote_address":"1.2.3.4:5","hostname":"h","broadcast_address":"h","tcp_port":1,
@@ -166,12 +169,15 @@ mod tests {
             {"broadcast_address":"h","tcp_port":1,"http_port":2,"tombstones":[false],"topics":["b"]},
             {"broadcast_address":"i","tcp_port":1,"http_port":2,"tombstones":[],"topics":["a"]}]}"#;
         let nodes: Nodes = serde_json::from_str(nodes).unwrap();
-        nodes.producers.into_iter().for_each(|node| read.list(node));
+        nodes
+            .producers
+            .into_iter()
+            .for_each(|node| read.add_nsqd(node));
         assert_eq!(read, inventory(&["a: x +h:1 +i:1", "b: -h:1"]));
     }
 
     #[test]
-    fn together() {
+    fn union_merges_channels_and_tombstones() {
         let one = inventory(&["a: x", "b: +h:1 +i:1"]);
         let other = inventory(&["a: y", "b: -h:1"]);
         assert_eq!(
@@ -182,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn what_counts() {
+    fn totals_exclude_ephemeral_names() {
         let all = inventory(&["a: x y#ephemeral +h:1", "b#ephemeral: z -h:1", "c:"]);
         let durable = Totals {
             topics: 2,
@@ -190,12 +196,12 @@ mod tests {
             producers: 2,
             tombstones: 1,
         };
-        assert_eq!(all.durable(), durable);
-        assert_eq!(all.ephemeral_names(), 2);
+        assert_eq!(all.durable_totals(), durable);
+        assert_eq!(all.count_ephemeral_names(), 2);
     }
 
     #[test]
-    fn a_producer_is_one_line() {
+    fn a_producer_address_is_escaped() {
         let producer = NsqdAddress {
             broadcast_address: "a\nb\u{1b}".into(),
             tcp_port: -1,

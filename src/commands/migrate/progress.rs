@@ -2,35 +2,35 @@
 
 use std::time::{Duration, Instant};
 
-use crate::commands::output::note;
+use crate::commands::output::print_note;
 
 /// The interval between progress lines.
-const INTERVAL: Duration = Duration::from_secs(5);
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The progress of one task.
 pub(super) struct Progress {
-    what: String,
+    label: String,
     total: usize,
     done: usize,
-    said: Instant,
+    last_report: Instant,
 }
 
 impl Progress {
-    pub(super) fn new(what: String, total: usize) -> Progress {
+    pub(super) fn new(label: String, total: usize) -> Progress {
         Progress {
-            what,
+            label,
             total,
             done: 0,
-            said: Instant::now(),
+            last_report: Instant::now(),
         }
     }
 
     /// Counts a finished step.
-    pub(super) fn step(&mut self) {
+    pub(super) fn increment(&mut self) {
         self.done += 1;
-        if self.said.elapsed() >= INTERVAL {
-            self.said = Instant::now();
-            note(&format!("{}: {} of {}", self.what, self.done, self.total));
+        if self.last_report.elapsed() >= REPORT_INTERVAL {
+            self.last_report = Instant::now();
+            print_note(&format!("{}: {} of {}", self.label, self.done, self.total));
         }
     }
 }

@@ -3,61 +3,61 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The members that can be assigned to nsqds: each member's name, and its `host:port` for nsqds.
-pub(super) type Members = BTreeMap<String, String>;
+pub(super) type AssignableMembers = BTreeMap<String, String>;
 
 /// The options of an update.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Wish {
+pub(super) struct PlanOptions {
     /// How many members each nsqd should have; `None` for all.
-    pub(super) each: Option<usize>,
+    pub(super) members_per_nsqd: Option<usize>,
     /// Whether to drop addresses at which nothing responds.
-    pub(super) replace: bool,
+    pub(super) drop_unreachable: bool,
 }
 
 /// An nsqd with its lookupds.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Nsqd {
+pub(super) struct NsqdState {
     /// The members that it is connected to.
     pub(super) connected: BTreeSet<String>,
     /// Its configured list of lookupds.
-    pub(super) list: Vec<Entry>,
+    pub(super) lookupds: Vec<LookupdEntry>,
 }
 
-impl Nsqd {
-    fn lists(&self, member: &str) -> bool {
-        self.list
+impl NsqdState {
+    fn has_in_list(&self, member: &str) -> bool {
+        self.lookupds
             .iter()
             .any(|entry| entry.member.as_deref() == Some(member))
     }
 
     /// Whether the entries of this member are known well enough to be dropped.
     fn can_drop(&self, member: &str) -> bool {
-        self.list
+        self.lookupds
             .iter()
             .any(|entry| entry.member.as_deref() == Some(member) && !entry.is_uncertain)
     }
 
     /// Whether the member is in the nsqd's list, but the nsqd is not connected to it.
-    fn misses(&self, member: &str) -> bool {
-        self.lists(member) && !self.connected.contains(member)
+    fn is_disconnected_from(&self, member: &str) -> bool {
+        self.has_in_list(member) && !self.connected.contains(member)
     }
 }
 
 /// A lookupd in the list of an nsqd.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct LookupdEntry {
     pub(super) address: String,
     /// The member at this address, if it is known.
     pub(super) member: Option<String>,
     /// Whether nothing responds at this address.
-    pub(super) is_gone: bool,
+    pub(super) is_unreachable: bool,
     /// Whether the address may resolve differently for the nsqd than for this command. Such an entry is never dropped.
     pub(super) is_uncertain: bool,
 }
 
 /// What changes in the list of an nsqd.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Change {
+pub(super) struct ListChange {
     /// The names of new members.
     pub(super) added: Vec<String>,
     /// The addresses that are dropped.
@@ -66,7 +66,7 @@ pub(super) struct Change {
     pub(super) kept: Vec<String>,
 }
 
-impl Change {
+impl ListChange {
     pub(super) fn is_empty(&self) -> bool {
         self.added.is_empty() && self.dropped.is_empty()
     }
@@ -74,22 +74,32 @@ impl Change {
 
 /// Plans the change of each nsqd, in the same order. `other_connections` has a member's name for each connection of the
 /// nsqds that are not being changed.
-pub(super) fn plan(members: &Members, nsqds: &[Nsqd], busy: &[String], wish: Wish) -> Vec<Change> {
-    let count = |name| busy.iter().filter(|other| *other == name).count();
-    let mut load: Load<'_> = members.keys().map(|name| (&**name, count(name))).collect();
+pub(super) fn plan_changes(
+    members: &AssignableMembers,
+    nsqds: &[NsqdState],
+    other_connections: &[String],
+    options: PlanOptions,
+) -> Vec<ListChange> {
+    let count = |name| {
+        other_connections
+            .iter()
+            .filter(|other| *other == name)
+            .count()
+    };
+    let mut load: MemberLoad<'_> = members.keys().map(|name| (&**name, count(name))).collect();
     let mut chosen = Vec::new();
     for nsqd in nsqds {
         let mut candidates: Vec<&str> = load.keys().copied().collect();
         candidates.sort_by_key(|name| {
             (
                 !nsqd.connected.contains(*name),
-                nsqd.misses(name),
+                nsqd.is_disconnected_from(name),
                 // A member that cannot be dropped stays anyway, so it should count.
                 nsqd.can_drop(name),
                 load.get(name),
             )
         });
-        candidates.truncate(wish.each.unwrap_or(members.len()));
+        candidates.truncate(options.members_per_nsqd.unwrap_or(members.len()));
         for name in &candidates {
             *load.entry(name).or_default() += 1;
         }
@@ -99,51 +109,55 @@ pub(super) fn plan(members: &Members, nsqds: &[Nsqd], busy: &[String], wish: Wis
     while chosen
         .iter_mut()
         .zip(nsqds)
-        .any(|(chosen, nsqd)| relieve(nsqd, chosen, &mut load).is_some())
+        .any(|(chosen, nsqd)| rebalance_once(nsqd, chosen, &mut load).is_some())
     {}
     chosen
         .iter()
         .zip(nsqds)
-        .map(|(chosen, nsqd)| change(chosen, nsqd, wish))
+        .map(|(chosen, nsqd)| change_for(chosen, nsqd, options))
         .collect()
 }
 
 /// The number of nsqds of each member.
-type Load<'a> = BTreeMap<&'a str, usize>;
+type MemberLoad<'a> = BTreeMap<&'a str, usize>;
 
 /// Replaces the busiest member of an nsqd with the least busy other member; `None` if that would not improve the
 /// balance.
-fn relieve<'a>(nsqd: &Nsqd, chosen: &mut BTreeSet<&'a str>, load: &mut Load<'a>) -> Option<()> {
+fn rebalance_once<'a>(
+    nsqd: &NsqdState,
+    chosen: &mut BTreeSet<&'a str>,
+    load: &mut MemberLoad<'a>,
+) -> Option<()> {
     let members = || load.iter().map(|(name, nsqds)| (*nsqds, *name));
     // Only a member that is recognized in the list can be dropped from it.
-    let can_go = |name: &str| {
+    let can_remove = |name: &str| {
         chosen.contains(name) && (nsqd.can_drop(name) || !nsqd.connected.contains(name))
     };
-    let can_come = |name: &str| !chosen.contains(name) && !nsqd.misses(name);
-    let (most, from) = members().filter(|(_, name)| can_go(name)).max()?;
-    let (least, to) = members().filter(|(_, name)| can_come(name)).min()?;
-    (most > least + 1).then(|| {
+    let can_add = |name: &str| !chosen.contains(name) && !nsqd.is_disconnected_from(name);
+    let (max_load, from) = members().filter(|(_, name)| can_remove(name)).max()?;
+    let (min_load, to) = members().filter(|(_, name)| can_add(name)).min()?;
+    (max_load > min_load + 1).then(|| {
         chosen.remove(from);
         chosen.insert(to);
-        load.extend([(from, most - 1), (to, least + 1)]);
+        load.extend([(from, max_load - 1), (to, min_load + 1)]);
     })
 }
 
-fn change(chosen: &BTreeSet<&str>, nsqd: &Nsqd, wish: Wish) -> Change {
+fn change_for(chosen: &BTreeSet<&str>, nsqd: &NsqdState, options: PlanOptions) -> ListChange {
     let missing = chosen
         .iter()
-        .filter(|name| !nsqd.connected.contains(**name) && !nsqd.lists(name));
+        .filter(|name| !nsqd.connected.contains(**name) && !nsqd.has_in_list(name));
     // Unless every connection matches an entry, an address that is unreachable from here may work for the nsqd.
-    let is_understood = nsqd.connected.iter().all(|name| nsqd.lists(name));
-    let is_surplus = |entry: &&Entry| match &entry.member {
+    let all_connections_match = nsqd.connected.iter().all(|name| nsqd.has_in_list(name));
+    let is_surplus = |entry: &&LookupdEntry| match &entry.member {
         _ if entry.is_uncertain || chosen.is_empty() => false,
-        Some(member) => wish.each.is_some() && !chosen.contains(member.as_str()),
-        None => wish.replace && entry.is_gone && is_understood,
+        Some(member) => options.members_per_nsqd.is_some() && !chosen.contains(member.as_str()),
+        None => options.drop_unreachable && entry.is_unreachable && all_connections_match,
     };
-    Change {
+    ListChange {
         added: missing.map(ToString::to_string).collect(),
         dropped: nsqd
-            .list
+            .lookupds
             .iter()
             .filter(is_surplus)
             .map(|entry| entry.address.clone())
@@ -156,7 +170,7 @@ fn change(chosen: &BTreeSet<&str>, nsqd: &Nsqd, wish: Wish) -> Change {
 mod tests {
     use super::*;
 
-    fn members(names: &[&str]) -> Members {
+    fn members(names: &[&str]) -> AssignableMembers {
         let member = |name: &&str| (name.to_string(), address(name));
         names.iter().map(member).collect()
     }
@@ -166,23 +180,23 @@ mod tests {
     }
 
     /// An nsqd that is connected to all of its lookupds. Those in capital letters are gone.
-    fn nsqd(names: &[&str]) -> Nsqd {
+    fn nsqd(names: &[&str]) -> NsqdState {
         let is_gone = |name: &str| name.chars().all(char::is_uppercase);
-        let entry = |name: &&str| Entry {
+        let entry = |name: &&str| LookupdEntry {
             address: address(name),
             member: (!is_gone(name)).then(|| name.to_string()),
-            is_gone: is_gone(name),
+            is_unreachable: is_gone(name),
             is_uncertain: false,
         };
         let connected = names.iter().filter(|name| !is_gone(name));
-        Nsqd {
+        NsqdState {
             connected: connected.map(ToString::to_string).collect(),
-            list: names.iter().map(entry).collect(),
+            lookupds: names.iter().map(entry).collect(),
         }
     }
 
-    fn shown(changes: &[Change]) -> Vec<String> {
-        let shown = |change: &Change| {
+    fn format_changes(changes: &[ListChange]) -> Vec<String> {
+        let shown = |change: &ListChange| {
             let added = change.added.iter().map(|name| format!("+{name}"));
             let dropped = change.dropped.iter().map(|address| format!("-{address}"));
             added.chain(dropped).collect::<Vec<_>>().join(" ")
@@ -195,34 +209,39 @@ mod tests {
         let all = members(&["a", "b", "c"]);
         let mut unnamed = nsqd(&["a", "b", "c"]);
         // Under another name, such as an IP address.
-        unnamed.list[1].member = None;
+        unnamed.lookupds[1].member = None;
         let nsqds = [nsqd(&["a", "X"]), nsqd(&["a", "b", "c"]), unnamed];
-        let replace = |replace| Wish {
-            each: None,
-            replace,
+        let replace = |replace| PlanOptions {
+            members_per_nsqd: None,
+            drop_unreachable: replace,
         };
         assert_eq!(
-            shown(&plan(&all, &nsqds, &[], replace(false))),
+            format_changes(&plan_changes(&all, &nsqds, &[], replace(false))),
             ["+b +c", "", ""]
         );
         assert_eq!(
-            shown(&plan(&all, &nsqds, &[], replace(true))),
+            format_changes(&plan_changes(&all, &nsqds, &[], replace(true))),
             ["+b +c -X:4160", "", ""]
         );
     }
 
     #[test]
-    fn addresses_that_only_the_nsqd_understands_are_kept() {
+    fn addresses_that_only_the_nsqd_can_reach_are_kept() {
         let mut foreign = nsqd(&["a", "b"]);
-        for entry in &mut foreign.list {
-            (entry.member, entry.is_gone) = (None, true);
+        for entry in &mut foreign.lookupds {
+            (entry.member, entry.is_unreachable) = (None, true);
         }
-        let wish = Wish {
-            each: None,
-            replace: true,
+        let options = PlanOptions {
+            members_per_nsqd: None,
+            drop_unreachable: true,
         };
         assert_eq!(
-            shown(&plan(&members(&["a", "b"]), &[foreign], &[], wish)),
+            format_changes(&plan_changes(
+                &members(&["a", "b"]),
+                &[foreign],
+                &[],
+                options
+            )),
             [""]
         );
     }
@@ -230,30 +249,38 @@ mod tests {
     #[test]
     fn uncertain_entries_are_kept_and_count_as_members() {
         let all = members(&["a", "b", "c"]);
-        let wish = |each| Wish {
-            each: Some(each),
-            replace: true,
+        let options = |each| PlanOptions {
+            members_per_nsqd: Some(each),
+            drop_unreachable: true,
         };
         let mut shared_name = nsqd(&["b"]);
-        (shared_name.list[0].member, shared_name.list[0].is_uncertain) = (None, true);
+        (
+            shared_name.lookupds[0].member,
+            shared_name.lookupds[0].is_uncertain,
+        ) = (None, true);
         let mut two_addresses = nsqd(&["a", "b"]);
-        two_addresses.list[1].is_uncertain = true;
+        two_addresses.lookupds[1].is_uncertain = true;
         for (nsqd, each, expected) in [
             (&shared_name, 1, ""),
             (&shared_name, 2, "+a"),
             (&two_addresses, 1, "-a:4160"),
         ] {
-            let changes = plan(&all, std::slice::from_ref(nsqd), &[], wish(each));
-            assert_eq!(shown(&changes), [expected]);
+            let changes = plan_changes(&all, std::slice::from_ref(nsqd), &[], options(each));
+            assert_eq!(format_changes(&changes), [expected]);
         }
     }
 
     #[test]
-    fn a_member_that_does_not_answer_its_nsqd_is_not_added_again() {
-        let mut cut = nsqd(&["a", "b"]);
-        cut.connected.remove("b");
+    fn a_listed_but_disconnected_member_is_not_added_again() {
+        let mut disconnected = nsqd(&["a", "b"]);
+        disconnected.connected.remove("b");
         assert_eq!(
-            shown(&plan(&members(&["a", "b"]), &[cut], &[], Wish::default())),
+            format_changes(&plan_changes(
+                &members(&["a", "b"]),
+                &[disconnected],
+                &[],
+                PlanOptions::default()
+            )),
             [""]
         );
     }
@@ -262,56 +289,69 @@ mod tests {
     fn nsqds_are_spread_evenly_and_keep_what_they_have() {
         let all = members(&["a", "b", "c", "d", "e"]);
         let nsqds = vec![nsqd(&["a", "b", "c"]); 10];
-        let wish = Wish {
-            each: Some(2),
-            replace: false,
+        let options = PlanOptions {
+            members_per_nsqd: Some(2),
+            drop_unreachable: false,
         };
-        let changes = plan(&all, &nsqds, &[], wish);
-        let mut has: BTreeMap<String, usize> = BTreeMap::new();
+        let changes = plan_changes(&all, &nsqds, &[], options);
+        let mut load: BTreeMap<String, usize> = BTreeMap::new();
         for (change, nsqd) in changes.iter().zip(&nsqds) {
             let kept = nsqd
                 .connected
                 .iter()
                 .filter(|name| !change.dropped.contains(&address(name)));
-            let of_one: Vec<&String> = kept.chain(&change.added).collect();
-            assert_eq!(of_one.len(), 2, "{change:?}");
-            for name in of_one {
-                *has.entry(name.clone()).or_default() += 1;
+            let assigned: Vec<&String> = kept.chain(&change.added).collect();
+            assert_eq!(assigned.len(), 2, "{change:?}");
+            for name in assigned {
+                *load.entry(name.clone()).or_default() += 1;
             }
         }
-        assert_eq!(has.values().copied().collect::<Vec<_>>(), [4; 5]);
-        let settled = plan(&members(&["a", "b", "c"]), &[nsqd(&["b", "c"])], &[], wish);
-        assert_eq!(shown(&settled), [""]);
+        assert_eq!(load.values().copied().collect::<Vec<_>>(), [4; 5]);
+        let settled = plan_changes(
+            &members(&["a", "b", "c"]),
+            &[nsqd(&["b", "c"])],
+            &[],
+            options,
+        );
+        assert_eq!(format_changes(&settled), [""]);
     }
 
     #[test]
-    fn a_new_member_gets_its_share_also_of_nsqds_that_are_named_one_by_one() {
+    fn a_new_member_gets_its_share_even_if_nsqds_are_updated_individually() {
         let (all, old) = (members(&["a", "b", "c"]), nsqd(&["a", "b"]));
-        let wish = Wish {
-            each: Some(2),
-            replace: false,
+        let options = PlanOptions {
+            members_per_nsqd: Some(2),
+            drop_unreachable: false,
         };
-        let changes = plan(&all, &vec![old.clone(); 9], &[], wish);
+        let changes = plan_changes(&all, &vec![old.clone(); 9], &[], options);
         for name in all.keys() {
             let nsqds = changes.iter().filter(|change| change.kept.contains(name));
             assert_eq!(nsqds.count(), 6, "{name}");
         }
-        let busy = ["a".into(), "b".into()];
-        assert_eq!(shown(&plan(&all, &[old], &busy, wish)), ["+c -b:4160"]);
+        let other_connections = ["a".into(), "b".into()];
+        assert_eq!(
+            format_changes(&plan_changes(&all, &[old], &other_connections, options)),
+            ["+c -b:4160"]
+        );
     }
 
     #[test]
-    fn no_move_is_planned_that_cannot_be_made() {
-        let (all, busy) = (members(&["a", "b"]), ["a".into()]);
-        let wish = Wish {
-            each: Some(1),
-            replace: false,
+    fn impossible_moves_are_not_planned() {
+        let (all, other_connections) = (members(&["a", "b"]), ["a".into()]);
+        let options = PlanOptions {
+            members_per_nsqd: Some(1),
+            drop_unreachable: false,
         };
-        let (mut cut, mut unnamed) = (nsqd(&["a", "b"]), nsqd(&["a"]));
-        cut.connected.remove("b");
-        unnamed.list[0].member = None;
+        let (mut disconnected, mut unnamed) = (nsqd(&["a", "b"]), nsqd(&["a"]));
+        disconnected.connected.remove("b");
+        unnamed.lookupds[0].member = None;
         assert_eq!(
-            shown(&plan(&all, &[cut, unnamed], &busy, wish)),
+            format_changes(&plan_changes(
+                &all,
+                &[disconnected, unnamed],
+                &other_connections,
+                options
+            )),
             ["-b:4160", ""]
         );
     }
@@ -319,11 +359,11 @@ mod tests {
     #[test]
     fn without_members_nothing_changes() {
         assert_eq!(
-            shown(&plan(
-                &Members::new(),
+            format_changes(&plan_changes(
+                &AssignableMembers::new(),
                 &[nsqd(&["a"])],
                 &[],
-                Wish::default()
+                PlanOptions::default()
             )),
             [""]
         );

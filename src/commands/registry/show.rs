@@ -9,12 +9,12 @@ use crate::api::{
     Explained, ExplainedConnection, ExplainedProducer, IdleNames, Lookup, Nodes, PinnedNames,
     Producer,
 };
-use crate::commands::output::{align, utc};
+use crate::commands::output::{format_table, format_utc};
 use crate::config::join_host_port;
 use crate::durations::format_duration;
 
 /// Formats names, one per line.
-pub(super) fn names(names: &[String]) -> String {
+pub(super) fn format_names(names: &[String]) -> String {
     names.iter().map(|name| format!("{name}\n")).collect()
 }
 
@@ -27,34 +27,38 @@ impl PinnedNames {
     }
 
     /// Says why unpinning a name does not let it expire, given the pins before the change.
-    pub(super) fn notes_on_unpin(&self, topic: &str, channel: Option<&str>) -> BTreeSet<String> {
-        let mut notes = BTreeSet::new();
+    pub(super) fn reasons_still_kept(
+        &self,
+        topic: &str,
+        channel: Option<&str>,
+    ) -> BTreeSet<String> {
+        let mut reasons = BTreeSet::new();
         for pin in self.pinned.iter().filter(|pin| pin.topic == topic) {
             let is_same_name = pin.channel.as_deref() == channel;
             match (&pin.set, &pin.channel) {
                 (None, _) if is_same_name => {}
                 (Some(set), _) if is_same_name || channel.is_none() => {
-                    notes.insert(format!(
+                    reasons.insert(format!(
                         "it is still kept, because the set {set} declares it"
                     ));
                 }
                 (None, None) => {
-                    notes.insert("it is still kept, because its topic is pinned".into());
+                    reasons.insert("it is still kept, because its topic is pinned".into());
                 }
                 (None, Some(pinned)) if channel.is_none() => {
-                    notes.insert(format!(
+                    reasons.insert(format!(
                         "it is still kept, because its channel {pinned} is pinned"
                     ));
                 }
                 _ => {}
             }
         }
-        notes
+        reasons
     }
 }
 
 impl Lookup {
-    pub(super) fn text(&self, topic: &str) -> String {
+    pub(super) fn to_text(&self, topic: &str) -> String {
         let channels = if self.channels.is_empty() {
             "none".into()
         } else {
@@ -64,16 +68,16 @@ impl Lookup {
             format!("no producers; raftlookupd explain {topic} shows why\n")
         } else {
             let mut rows = vec![["PRODUCER", "HTTP", "HOSTNAME", "VERSION"].map(String::from)];
-            rows.extend(self.producers.iter().map(Producer::cells));
-            align(&rows)
+            rows.extend(self.producers.iter().map(Producer::table_cells));
+            format_table(&rows)
         };
         format!("{producers}\nchannels: {channels}\n")
     }
 }
 
 impl Nodes {
-    pub(super) fn text(&self) -> String {
-        let head = [
+    pub(super) fn to_text(&self) -> String {
+        let header = [
             "PRODUCER",
             "HTTP",
             "HOSTNAME",
@@ -81,7 +85,7 @@ impl Nodes {
             "TOPICS",
             "TOMBSTONED",
         ];
-        let mut rows = vec![head.map(String::from)];
+        let mut rows = vec![header.map(String::from)];
         rows.extend(self.producers.iter().map(|node| {
             let tombstoned: Vec<&str> = node
                 .topics
@@ -90,7 +94,7 @@ impl Nodes {
                 .filter(|(_, tombstoned)| **tombstoned)
                 .map(|(topic, _)| topic.as_str())
                 .collect();
-            let [producer, http, hostname, version] = node.producer.cells();
+            let [producer, http, hostname, version] = node.producer.table_cells();
             let topics = node.topics.len().to_string();
             let tombstoned = if tombstoned.is_empty() {
                 "-".into()
@@ -99,22 +103,27 @@ impl Nodes {
             };
             [producer, http, hostname, version, topics, tombstoned]
         }));
-        align(&rows)
+        format_table(&rows)
     }
 }
 
 impl IdleNames {
-    pub(super) fn text(&self) -> String {
+    pub(super) fn to_text(&self) -> String {
         let dash = || "-".to_string();
         let mut rows =
             vec![["TOPIC", "CHANNEL", "WITHOUT NSQDS SINCE", "REMOVED"].map(String::from)];
         rows.extend(self.idle.iter().map(|name| {
-            let left = name.left_ms.map(|left| Duration::from_secs(left / 1_000));
+            let remaining = name
+                .left_ms
+                .map(|remaining| Duration::from_secs(remaining / 1_000));
             [
                 name.topic.clone(),
                 name.channel.clone().unwrap_or_else(dash),
-                utc(name.since_ms),
-                left.map_or_else(|| "never".into(), |left| format!("in {}", for_people(left))),
+                format_utc(name.since_ms),
+                remaining.map_or_else(
+                    || "never".into(),
+                    |remaining| format!("in {}", for_people(remaining)),
+                ),
             ]
         }));
         rows.extend(self.pinned.iter().map(|name| {
@@ -130,12 +139,12 @@ impl IdleNames {
         } else {
             ""
         };
-        align(&rows) + more
+        format_table(&rows) + more
     }
 }
 
 impl Producer {
-    fn cells(&self) -> [String; 4] {
+    fn table_cells(&self) -> [String; 4] {
         [
             join_host_port(&self.broadcast_address, self.tcp_port),
             self.http_port.to_string(),
@@ -155,82 +164,88 @@ impl ExplainedProducer {
 
 impl Explained {
     /// Formats the explanation of a topic, with a sentence about each of its producers.
-    pub(super) fn of_topic(&self) -> String {
+    pub(super) fn topic_text(&self) -> String {
         let producers = self
             .producers
             .iter()
             .map(|producer| format!("  {}\n", producer.summary));
         let text = format!("{}\n{}", self.summary, producers.collect::<String>());
-        text + &self.former() + &self.deleted()
+        text + &self.former_producers_text() + &self.deleted_channels_text()
     }
 
-    fn former(&self) -> String {
+    fn former_producers_text(&self) -> String {
         self.topic
             .former_producers
             .iter()
-            .map(|one| {
-                let how = match (one.unregistered_ms, one.disconnected_ms) {
-                    (Some(millis), _) => format!("unregistered it {}", ago(millis)),
-                    (None, millis) => format!("disconnected {}", ago(millis.unwrap_or_default())),
+            .map(|entry| {
+                let how = match (entry.unregistered_ms, entry.disconnected_ms) {
+                    (Some(millis), _) => format!("unregistered it {}", format_ago(millis)),
+                    (None, millis) => {
+                        format!("disconnected {}", format_ago(millis.unwrap_or_default()))
+                    }
                 };
-                format!("  {} had it, and {how}\n", one.producer)
+                format!("  {} had it, and {how}\n", entry.producer)
             })
             .collect()
     }
 
     /// Formats the explanation of one producer, with the members that it is connected to. Each member knows only the
     /// PINGs that it receives, so their times come from the responses of `all` endpoints.
-    pub(super) fn of_producer(&self, all: &[Explained]) -> String {
-        let heard_ms = |member: &ExplainedConnection| {
+    pub(super) fn producer_text(&self, all: &[Explained]) -> String {
+        let last_ping_ms = |member: &ExplainedConnection| {
             let known = all
                 .iter()
-                .flat_map(|answer| &answer.producers)
-                .flat_map(|one| &one.members)
+                .flat_map(|response| &response.producers)
+                .flat_map(|entry| &entry.members)
                 .chain([member]);
             known
-                .filter(|one| one.id == member.id)
-                .find_map(|one| one.heard_ms)
+                .filter(|entry| entry.id == member.id)
+                .find_map(|entry| entry.heard_ms)
         };
-        let members: Vec<&ExplainedConnection> =
-            self.producers.iter().flat_map(|one| &one.members).collect();
+        let members: Vec<&ExplainedConnection> = self
+            .producers
+            .iter()
+            .flat_map(|entry| &entry.members)
+            .collect();
         if members.is_empty() {
-            return format!("{}\n{}", self.summary, self.deleted());
+            return format!("{}\n{}", self.summary, self.deleted_channels_text());
         }
-        let head = ["MEMBER", "CONNECTED", "FROM", "LAST PING", "HIDDEN"];
-        let mut rows = vec![head.map(String::from)];
+        let header = ["MEMBER", "CONNECTED", "FROM", "LAST PING", "HIDDEN"];
+        let mut rows = vec![header.map(String::from)];
         rows.extend(members.iter().map(|member| {
-            let (connected, heard) = if member.inherited {
+            let (connected, last_ping) = if member.inherited {
                 ("before its restart".into(), "-".into())
             } else {
                 (
-                    ago(member.connected_ms),
-                    heard_ms(member).map_or_else(|| "?".into(), ago),
+                    format_ago(member.connected_ms),
+                    last_ping_ms(member).map_or_else(|| "?".into(), format_ago),
                 )
             };
             [
                 member.name.clone(),
                 connected,
                 member.remote_address.clone(),
-                heard,
+                last_ping,
                 member.hidden.clone().unwrap_or_else(|| "-".into()),
             ]
         }));
-        let asks = |member: &&ExplainedConnection| heard_ms(member).is_none() && !member.inherited;
-        let unknown = if members.iter().any(asks) {
+        let is_ping_unknown =
+            |member: &&ExplainedConnection| last_ping_ms(member).is_none() && !member.inherited;
+        let footnote = if members.iter().any(is_ping_unknown) {
             "?: unknown, because that member does not respond or is not in --endpoints\n"
         } else {
             ""
         };
-        let (summary, deleted) = (&self.summary, self.deleted());
-        format!("{summary}\n\n{}{unknown}{deleted}", align(&rows))
+        let (summary, deleted) = (&self.summary, self.deleted_channels_text());
+        format!("{summary}\n\n{}{footnote}{deleted}", format_table(&rows))
     }
 
-    fn deleted(&self) -> String {
+    fn deleted_channels_text(&self) -> String {
         let deleted = self.topic.deleted_channels.iter();
         deleted
-            .map(|one| {
-                let by = one.deleted_by.as_ref().map(|by| format!(" by {by}"));
-                let (name, ago) = (&one.name, ago(one.deleted_ms));
+            .map(|entry| {
+                let by = entry.deleted_by.as_ref().map(|by| format!(" by {by}"));
+                let (name, ago) = (&entry.name, format_ago(entry.deleted_ms));
                 format!(
                     "channel {name} was deleted {ago}{}\n",
                     by.unwrap_or_default()
@@ -240,7 +255,7 @@ impl Explained {
     }
 }
 
-fn ago(millis: u64) -> String {
+fn format_ago(millis: u64) -> String {
     let seconds = Duration::from_secs(millis / 1_000);
     format!("{} ago", format_duration(seconds))
 }

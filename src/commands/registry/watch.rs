@@ -8,136 +8,147 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::api::Lookup;
-use crate::commands::endpoints::{AnswerStream, ClusterClient};
-use crate::commands::output::{Output, Pipe, note, utc, write_stdout};
+use crate::commands::endpoints::{ClusterClient, ResponseStream};
+use crate::commands::output::{OutputFormat, PipeState, format_utc, print_note, write_stdout};
 use crate::config::join_host_port;
 use crate::durations::unix_millis;
-use crate::error::{Failed, FailureKind};
+use crate::error::{CliError, FailureKind};
 use crate::escape::escape;
 use crate::json;
 
 /// Delay before the endpoints are tried again.
-const PAUSE: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// What was printed, and where to resume.
 #[derive(Default)]
-struct Followed {
-    shown: Shown,
+struct WatchState {
+    view: TopicView,
     index: String,
 }
 
 /// Why a stream is no longer read.
-enum Ended {
+enum StreamEnd {
     /// Standard output is closed, or cannot be written.
-    Output(Result<(), Failed>),
+    OutputClosed(Result<(), CliError>),
     /// The connection ended or failed. Holds the reason.
-    Stream(String),
+    Disconnected(String),
 }
 
 /// Prints changes until the command is interrupted or its output is closed. After a disconnection, it resumes at any
 /// endpoint that responds, without repeating changes.
 pub(super) async fn watch(
     client: &ClusterClient,
-    output: Output,
+    output: OutputFormat,
     topic: &str,
-) -> Result<(), Failed> {
-    let mut followed = Followed::default();
+) -> Result<(), CliError> {
+    let mut state = WatchState::default();
     let mut stream = client.stream("/watch", &[("topic", topic)]).await?;
     loop {
-        let reason = match followed.follow(stream, output).await {
-            Ended::Stream(reason) => reason,
-            Ended::Output(result) => return result,
+        let reason = match state.print_stream(stream, output).await {
+            StreamEnd::Disconnected(reason) => reason,
+            StreamEnd::OutputClosed(result) => return result,
         };
-        note(&format!("disconnected ({reason}); trying all endpoints"));
+        print_note(&format!("disconnected ({reason}); trying all endpoints"));
         stream = loop {
-            let arguments = [("topic", topic), ("index", &*followed.index)];
-            match client.stream("/watch", &arguments).await {
+            let params = [("topic", topic), ("index", &*state.index)];
+            match client.stream("/watch", &params).await {
                 Ok(stream) => break stream,
-                Err(failed)
-                    if matches!(failed.kind, FailureKind::NotFound | FailureKind::Denied) =>
+                Err(error)
+                    if matches!(
+                        error.kind,
+                        FailureKind::NotFound | FailureKind::AccessDenied
+                    ) =>
                 {
-                    return Err(failed);
+                    return Err(error);
                 }
-                Err(_) => tokio::time::sleep(PAUSE).await,
+                Err(_) => tokio::time::sleep(RECONNECT_DELAY).await,
             }
         };
-        note("connected again");
+        print_note("connected again");
     }
 }
 
-impl Followed {
-    async fn follow(&mut self, mut stream: AnswerStream, output: Output) -> Ended {
-        let mut events = Events::default();
+impl WatchState {
+    async fn print_stream(
+        &mut self,
+        mut stream: ResponseStream,
+        output: OutputFormat,
+    ) -> StreamEnd {
+        let mut parser = EventParser::default();
         loop {
-            let chunk = match stream.next().await {
+            let chunk = match stream.next_chunk().await {
                 Ok(Some(chunk)) => chunk,
-                Ok(None) => return Ended::Stream("the member has closed the stream".into()),
-                Err(reason) => return Ended::Stream(reason.to_string()),
+                Ok(None) => {
+                    return StreamEnd::Disconnected("the member has closed the stream".into());
+                }
+                Err(reason) => return StreamEnd::Disconnected(reason.to_string()),
             };
-            let received = match events.receive(&chunk) {
+            let received = match parser.push_chunk(&chunk) {
                 Ok(received) => received,
-                Err(reason) => return Ended::Stream(reason),
+                Err(reason) => return StreamEnd::Disconnected(reason),
             };
             for event in received {
                 let text = match output {
-                    Output::Json => json::escaped(&format!("{}\n", event.answer)),
-                    Output::Table => match self.shown.changes(&event.answer) {
-                        Ok(lines) => stamped(&lines),
-                        Err(error) => return Ended::Stream(error.to_string()),
+                    OutputFormat::Json => json::escape_serialized(&format!("{}\n", event.lookup)),
+                    OutputFormat::Table => match self.view.update(&event.lookup) {
+                        Ok(lines) => with_timestamps(&lines),
+                        Err(error) => return StreamEnd::Disconnected(error.to_string()),
                     },
                 };
                 self.index = event.index;
                 match write_stdout(|out| out.write_all(text.as_bytes())) {
-                    Ok(Pipe::Open) => {}
-                    written => return Ended::Output(written.map(drop)),
+                    Ok(PipeState::Open) => {}
+                    written => return StreamEnd::OutputClosed(written.map(drop)),
                 }
             }
         }
     }
 }
 
-fn stamped(lines: &[String]) -> String {
-    let now = utc(unix_millis());
+fn with_timestamps(lines: &[String]) -> String {
+    let now = format_utc(unix_millis());
     lines.iter().map(|line| format!("{now} {line}\n")).collect()
 }
 
 /// Size limit of one line of the stream: large enough for a lookup with very many producers.
-const LONGEST: usize = 64 * 1024 * 1024;
+const MAX_LINE_BYTES: usize = 64 * 1024 * 1024;
 
 /// An event of /watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Event {
+pub(super) struct WatchEvent {
     /// The cursor that resumes the stream after this event.
     pub(super) index: String,
     /// The response to the lookup.
-    pub(super) answer: Value,
+    pub(super) lookup: Value,
 }
 
 /// Parses a stream of server-sent events. A member sends `id` and `data`, each once and on one line; everything else is
 /// ignored.
 #[derive(Debug, Default)]
-pub(super) struct Events {
+pub(super) struct EventParser {
     line: Vec<u8>,
     index: String,
 }
 
-impl Events {
+impl EventParser {
     /// Returns the events that are complete with this chunk.
-    pub(super) fn receive(&mut self, chunk: &[u8]) -> Result<Vec<Event>, String> {
+    pub(super) fn push_chunk(&mut self, chunk: &[u8]) -> Result<Vec<WatchEvent>, String> {
         let mut events = Vec::new();
         for part in chunk.split_inclusive(|byte| *byte == b'\n') {
-            if self.line.len() + part.len() > LONGEST {
-                return Err(format!("sent an event with more than {LONGEST} bytes"));
+            if self.line.len() + part.len() > MAX_LINE_BYTES {
+                return Err(format!(
+                    "sent an event with more than {MAX_LINE_BYTES} bytes"
+                ));
             }
             self.line.extend_from_slice(part);
             if let Some(line) = self.line.strip_suffix(b"\n") {
                 if let Some(index) = line.strip_prefix(b"id: ") {
                     self.index = String::from_utf8_lossy(index).into_owned();
                 } else if let Some(data) = line.strip_prefix(b"data: ") {
-                    let answer = serde_json::from_slice(data);
-                    events.push(Event {
+                    let response = serde_json::from_slice(data);
+                    events.push(WatchEvent {
                         index: self.index.clone(),
-                        answer: answer.map_err(|error| format!("sent invalid JSON: {error}"))?,
+                        lookup: response.map_err(|error| format!("sent invalid JSON: {error}"))?,
                     });
                 }
                 self.line.clear();
@@ -149,22 +160,22 @@ impl Events {
 
 /// The producers and channels of the last event.
 #[derive(Debug, Default)]
-pub(super) struct Shown {
+pub(super) struct TopicView {
     names: BTreeSet<String>,
 }
 
-impl Shown {
+impl TopicView {
     /// Returns one line for each name that was added or removed.
-    pub(super) fn changes(&mut self, answer: &Value) -> serde_json::Result<Vec<String>> {
+    pub(super) fn update(&mut self, response: &Value) -> serde_json::Result<Vec<String>> {
         // An error says that there is no such topic.
-        let found = match answer.get("message") {
+        let found = match response.get("message") {
             Some(_) => Lookup::<String>::default(),
-            None => Lookup::deserialize(answer)?,
+            None => Lookup::deserialize(response)?,
         };
-        let producers = found.producers.iter().map(|one| {
+        let producers = found.producers.iter().map(|producer| {
             format!(
                 "producer {}",
-                join_host_port(&one.broadcast_address, one.tcp_port)
+                join_host_port(&producer.broadcast_address, producer.tcp_port)
             )
         });
         let channels = found.channels.iter().map(|name| format!("channel {name}"));
@@ -172,14 +183,14 @@ impl Shown {
             .chain(channels)
             .map(|name| escape(&name).into_owned())
             .collect();
-        let gone = self
+        let removed = self
             .names
             .difference(&names)
             .map(|name| format!("- {name}"));
-        let new = names
+        let added = names
             .difference(&self.names)
             .map(|name| format!("+ {name}"));
-        let lines = gone.chain(new).collect();
+        let lines = removed.chain(added).collect();
         self.names = names;
         Ok(lines)
     }
@@ -192,27 +203,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_arrive_in_pieces_of_any_size() {
+    fn events_are_parsed_from_chunks_of_any_size() {
         let stream = b"retry: 1000\n\nid: 17\ndata: {\"a\":1}\n\n:\n\nid: 18\ndata: {}\n\n";
         for size in 1..=stream.len() {
-            let mut events = Events::default();
-            let found: Vec<Event> = stream
+            let mut parser = EventParser::default();
+            let found: Vec<WatchEvent> = stream
                 .chunks(size)
-                .flat_map(|piece| events.receive(piece).unwrap())
+                .flat_map(|chunk| parser.push_chunk(chunk).unwrap())
                 .collect();
-            let event = |index: &str, answer| Event {
+            let event = |index: &str, response| WatchEvent {
                 index: index.into(),
-                answer,
+                lookup: response,
             };
             let expected = [event("17", json!({ "a": 1 })), event("18", json!({}))];
             assert_eq!(found, expected, "{size}");
         }
-        assert!(Events::default().receive(b"data: <html>\n").is_err());
+        assert!(
+            EventParser::default()
+                .push_chunk(b"data: <html>\n")
+                .is_err()
+        );
     }
 
     #[test]
-    fn changes_are_named() {
-        let mut shown = Shown::default();
+    fn added_and_removed_names_are_listed() {
+        let mut view = TopicView::default();
         let lookup = |hosts: &[&str], channels: &[&str]| {
             let producers: Vec<Value> = hosts
                 .iter()
@@ -220,7 +235,7 @@ mod tests {
                 .collect();
             json!({ "channels": channels, "producers": producers })
         };
-        for (answer, lines) in [
+        for (response, lines) in [
             (
                 lookup(&["h1"], &["billing"]),
                 vec!["+ channel billing", "+ producer h1:4150"],
@@ -234,7 +249,7 @@ mod tests {
                 vec!["- channel billing", "- producer h2:4150"],
             ),
         ] {
-            assert_eq!(shown.changes(&answer).unwrap(), lines);
+            assert_eq!(view.update(&response).unwrap(), lines);
         }
     }
 }

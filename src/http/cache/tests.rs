@@ -12,7 +12,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::http::pages::Sizes;
+use crate::http::pages::PageSizes;
 use crate::nsqd::owner::PendingNsqd;
 
 const TOPICS: [&str; 3] = ["a", "b", "c#ephemeral"];
@@ -20,13 +20,13 @@ const CHANNELS: [&str; 2] = ["x", "y#ephemeral"];
 
 /// A registry with two members, and its clock.
 #[derive(Default)]
-struct World {
+struct TestRegistry {
     db: RegistrationDb,
     now: UnixMillis,
 }
 
-impl World {
-    fn lifetimes(&self) -> Lifetimes {
+impl TestRegistry {
+    fn query_context(&self) -> Lifetimes {
         Lifetimes {
             now: self.now,
             tombstone: 50,
@@ -50,42 +50,52 @@ impl World {
     }
 
     /// Applies an event, moves the clock, or installs a snapshot.
-    fn change(&mut self, random: &mut StdRng) {
-        let member = random.random_range(1..=2);
-        match random.random_range(0..40) {
-            0..8 => self.now += random.random_range(0..30),
+    fn apply_random_change(&mut self, rng: &mut StdRng) {
+        let member = rng.random_range(1..=2);
+        match rng.random_range(0..40) {
+            0..8 => self.now += rng.random_range(0..30),
             // The clock of a new leader may be behind.
-            8 => self.now = self.now.saturating_sub(random.random_range(0..10)),
+            8 => self.now = self.now.saturating_sub(rng.random_range(0..10)),
             9 => {
-                let own = vec![Event::Away {
+                let leader_events = vec![Event::Away {
                     member,
                     last_heard: self.now,
                     at: self.now,
                 }];
                 let batches = Vec::new();
-                self.db.apply(&Proposal { batches, own }).unwrap();
+                self.db
+                    .apply(&Proposal {
+                        batches,
+                        own: leader_events,
+                    })
+                    .unwrap();
             }
             10 => {
-                let mut ahead = World {
+                let mut ahead = TestRegistry {
                     db: self.db.reloaded().unwrap(),
                     now: self.now,
                 };
-                ahead.apply(member, vec![random_event(random, self.now)]);
+                ahead.apply(member, vec![random_event(rng, self.now)]);
                 self.db.replace(ahead.db.reloaded().unwrap());
             }
-            _ => self.apply(member, vec![random_event(random, self.now)]),
+            _ => self.apply(member, vec![random_event(rng, self.now)]),
         }
     }
 
-    fn query<'a>(&self, listing: &'a Listing, pending: &Pending) -> CacheQuery<'a> {
+    fn query<'a>(&self, listing: &'a Listing, pending: &PendingRegistrations) -> CacheQuery<'a> {
         CacheQuery::new(listing, &self.db, pending, self.now)
     }
 
-    fn build(&self, cache: &AnswerCache, listing: &Listing, pending: &Pending) -> Option<Vec<u8>> {
-        let (body, validity) = listing.at_once(&self.db, pending, self.lifetimes())?;
+    fn build_and_cache(
+        &self,
+        cache: &ResponseCache,
+        listing: &Listing,
+        pending: &PendingRegistrations,
+    ) -> Option<Vec<u8>> {
+        let (body, validity) = listing.to_bytes(&self.db, pending, self.query_context())?;
         if let Some(validity) = validity {
             let query = self.query(listing, pending);
-            cache.keep_short(&query, validity, &vec![body.clone().into()].into());
+            cache.insert_small(&query, validity, &vec![body.clone().into()].into());
         }
         Some(body)
     }
@@ -118,12 +128,12 @@ fn claim(producer: ProducerId, topic: &str) -> Event {
     }
 }
 
-fn random_event(random: &mut StdRng, at: UnixMillis) -> Event {
-    let producer = producer(random.random_range(0..3));
-    let topic = TOPICS.choose(random).unwrap().to_string();
-    let name = CHANNELS.choose(random).unwrap().to_string();
-    let channel = random.random_bool(0.5).then(|| name.clone());
-    match random.random_range(0..20) {
+fn random_event(rng: &mut StdRng, at: UnixMillis) -> Event {
+    let producer = producer(rng.random_range(0..3));
+    let topic = TOPICS.choose(rng).unwrap().to_string();
+    let name = CHANNELS.choose(rng).unwrap().to_string();
+    let channel = rng.random_bool(0.5).then(|| name.clone());
+    match rng.random_range(0..20) {
         0..4 => attach(producer, at),
         4..11 => Event::Claim {
             producer,
@@ -138,7 +148,7 @@ fn random_event(random: &mut StdRng, at: UnixMillis) -> Event {
         12 => Event::Detach { producer, at },
         13 => Event::SetActive {
             producer,
-            active: random.random_bool(0.5),
+            active: rng.random_bool(0.5),
         },
         14 => Event::DeleteTopic { topic },
         15 => Event::DeleteChannel {
@@ -153,27 +163,27 @@ fn random_event(random: &mut StdRng, at: UnixMillis) -> Event {
     }
 }
 
-fn random_pending(random: &mut StdRng) -> Pending {
-    let mut pending = Pending::default();
-    if random.random_bool(0.3) {
+fn random_pending(rng: &mut StdRng) -> PendingRegistrations {
+    let mut pending = PendingRegistrations::default();
+    if rng.random_bool(0.3) {
         pending
             .channels
-            .insert(Arc::from(*CHANNELS.choose(random).unwrap()));
+            .insert(Arc::from(*CHANNELS.choose(rng).unwrap()));
     }
-    if random.random_bool(0.3) {
+    if rng.random_bool(0.3) {
         pending
             .topics
-            .insert(Arc::from(*TOPICS.choose(random).unwrap()));
+            .insert(Arc::from(*TOPICS.choose(rng).unwrap()));
     }
-    if random.random_bool(0.4) {
+    if rng.random_bool(0.4) {
         let nsqd = PendingNsqd {
             producer: ProducerCopy {
-                id: producer(random.random_range(2..4)),
-                remote_address: format!("10.0.0.2:{}", random.random_range(0..2)),
+                id: producer(rng.random_range(2..4)),
+                remote_address: format!("10.0.0.2:{}", rng.random_range(0..2)),
                 info: PeerInfo::default(),
                 attached_at: 0,
             },
-            topics: [(Arc::from("a"), random.random_bool(0.5))].into(),
+            topics: [(Arc::from("a"), rng.random_bool(0.5))].into(),
         };
         pending.nsqds.insert(nsqd.producer.id.clone(), nsqd);
     }
@@ -181,14 +191,14 @@ fn random_pending(random: &mut StdRng) -> Pending {
 }
 
 /// A registry that may change between any two reads.
-struct Changing<'a>(RefCell<(&'a mut World, &'a mut StdRng)>);
+struct ChangingSource<'a>(RefCell<(&'a mut TestRegistry, &'a mut StdRng)>);
 
-impl Source for Changing<'_> {
+impl RegistrySource for ChangingSource<'_> {
     fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T {
-        let (world, random) = &mut *self.0.borrow_mut();
-        let result = query(&world.db);
-        if random.random_bool(0.3) {
-            world.apply(1, vec![random_event(random, world.now)]);
+        let (registry, rng) = &mut *self.0.borrow_mut();
+        let result = query(&registry.db);
+        if rng.random_bool(0.3) {
+            registry.apply(1, vec![random_event(rng, registry.now)]);
         }
         result
     }
@@ -196,18 +206,24 @@ impl Source for Changing<'_> {
 
 /// Builds a large response while the registry changes, and caches it.
 fn build_while_changing(
-    world: &mut World,
-    random: &mut StdRng,
-    cache: &AnswerCache,
+    registry: &mut TestRegistry,
+    rng: &mut StdRng,
+    cache: &ResponseCache,
     listing: &Listing,
-    pending: &Pending,
+    pending: &PendingRegistrations,
 ) {
-    let (query, lifetimes) = (world.query(listing, pending), world.lifetimes());
-    let source = Changing(RefCell::new((world, random)));
+    let (query, query_context) = (registry.query(listing, pending), registry.query_context());
+    let source = ChangingSource(RefCell::new((registry, rng)));
     let mut body = Vec::new();
-    let written = listing.write(&source, pending, Sizes::default(), lifetimes, &mut body);
+    let written = listing.write(
+        &source,
+        pending,
+        PageSizes::default(),
+        query_context,
+        &mut body,
+    );
     if let Ok(Some(validity)) = written {
-        cache.keep_long(&query, validity, &vec![body.into()].into());
+        cache.insert_large(&query, validity, &vec![body.into()].into());
     }
 }
 
@@ -216,27 +232,27 @@ fn lookup(topic: &str) -> Listing {
 }
 
 #[tokio::test]
-async fn a_cached_answer_equals_a_fresh_one() {
+async fn a_cached_response_equals_a_fresh_one() {
     let mut listings = vec![Listing::Topics, Listing::Nodes, Listing::Debug];
     listings.extend(TOPICS.map(lookup));
     listings.extend(TOPICS.map(|topic| Listing::Channels(topic.into())));
     let (mut hits, mut hits_with_pending) = (0, 0);
     for seed in 0..20 {
-        let random = &mut StdRng::seed_from_u64(seed);
-        let (mut world, cache) = (World::default(), AnswerCache::default());
-        let mut pending = Pending::default();
+        let rng = &mut StdRng::seed_from_u64(seed);
+        let (mut registry, cache) = (TestRegistry::default(), ResponseCache::default());
+        let mut pending = PendingRegistrations::default();
         for step in 0..200 {
-            world.change(random);
-            if random.random_bool(0.2) {
-                pending = random_pending(random);
+            registry.apply_random_change(rng);
+            if rng.random_bool(0.2) {
+                pending = random_pending(rng);
             }
-            if random.random_bool(0.2) {
-                let listing = listings.choose(random).unwrap();
-                build_while_changing(&mut world, random, &cache, listing, &pending);
+            if rng.random_bool(0.2) {
+                let listing = listings.choose(rng).unwrap();
+                build_while_changing(&mut registry, rng, &cache, listing, &pending);
             }
             for listing in &listings {
-                let cached = cache.get(&world.query(listing, &pending));
-                let fresh = world.build(&cache, listing, &pending);
+                let cached = cache.get(&registry.query(listing, &pending));
+                let fresh = registry.build_and_cache(&cache, listing, &pending);
                 if let Some(cached) = cached {
                     let cached = cached.collect().await.unwrap().to_bytes();
                     let fresh = fresh.unwrap_or_default();
@@ -251,71 +267,87 @@ async fn a_cached_answer_equals_a_fresh_one() {
 }
 
 /// Producer 0 has the topic `a`, and producer 1 has the topic `b`.
-fn two_topics() -> World {
-    let mut world = World::default();
+fn registry_with_two_topics() -> TestRegistry {
+    let mut registry = TestRegistry::default();
     for (host, topic) in [(0, "a"), (1, "b")] {
         let events = vec![attach(producer(host), 0), claim(producer(host), topic)];
-        world.apply(1, events);
+        registry.apply(1, events);
     }
-    world
+    registry
 }
 
 #[test]
-fn changes_of_other_topics_and_their_nsqds_keep_an_answer() {
-    let (mut world, cache, none) = (two_topics(), AnswerCache::default(), Pending::default());
+fn changes_to_other_topics_do_not_invalidate_a_response() {
+    let (mut registry, cache, no_pending) = (
+        registry_with_two_topics(),
+        ResponseCache::default(),
+        PendingRegistrations::default(),
+    );
     let listing = lookup("a");
-    world.build(&cache, &listing, &none);
-    world.apply(2, vec![attach(producer(1), 1), claim(producer(1), "b")]);
-    assert!(cache.get(&world.query(&listing, &none)).is_some());
-    world.apply(2, vec![attach(producer(0), 1)]);
-    assert!(cache.get(&world.query(&listing, &none)).is_none());
+    registry.build_and_cache(&cache, &listing, &no_pending);
+    registry.apply(2, vec![attach(producer(1), 1), claim(producer(1), "b")]);
+    assert!(cache.get(&registry.query(&listing, &no_pending)).is_some());
+    registry.apply(2, vec![attach(producer(0), 1)]);
+    assert!(cache.get(&registry.query(&listing, &no_pending)).is_none());
 }
 
 #[test]
-fn an_nsqd_with_very_many_topics_changes_all_of_them() {
-    let (mut world, cache, none) = (two_topics(), AnswerCache::default(), Pending::default());
+fn a_change_of_an_nsqd_with_very_many_topics_invalidates_all_of_them() {
+    let (mut registry, cache, no_pending) = (
+        registry_with_two_topics(),
+        ResponseCache::default(),
+        PendingRegistrations::default(),
+    );
     let claims = (0..1_500).map(|number| claim(producer(0), &format!("t{number:04}")));
-    world.apply(1, claims.collect());
+    registry.apply(1, claims.collect());
     let listing = lookup("t1499");
-    world.build(&cache, &listing, &none);
-    world.apply(1, vec![attach(producer(0), 1)]);
-    assert!(cache.get(&world.query(&listing, &none)).is_none());
+    registry.build_and_cache(&cache, &listing, &no_pending);
+    registry.apply(1, vec![attach(producer(0), 1)]);
+    assert!(cache.get(&registry.query(&listing, &no_pending)).is_none());
 }
 
 #[test]
-fn a_waiting_request_shares_an_answer_that_was_begun_after_it() {
-    let (mut world, cache, none) = (two_topics(), AnswerCache::default(), Pending::default());
+fn a_waiting_request_shares_a_response_whose_build_started_later() {
+    let (mut registry, cache, no_pending) = (
+        registry_with_two_topics(),
+        ResponseCache::default(),
+        PendingRegistrations::default(),
+    );
     let listing = lookup("a");
-    let waiting = world.query(&listing, &none);
-    world.apply(1, vec![claim(producer(1), "a")]);
-    world.build(&cache, &listing, &none);
-    world.apply(1, vec![attach(producer(0), 1)]);
+    let waiting = registry.query(&listing, &no_pending);
+    registry.apply(1, vec![claim(producer(1), "a")]);
+    registry.build_and_cache(&cache, &listing, &no_pending);
+    registry.apply(1, vec![attach(producer(0), 1)]);
     assert!(cache.get(&waiting).is_some());
-    assert!(cache.get(&world.query(&listing, &none)).is_none());
+    assert!(cache.get(&registry.query(&listing, &no_pending)).is_none());
 }
 
 #[test]
-fn short_and_long_answers_have_separate_limits() {
-    let (world, cache, none) = (World::default(), AnswerCache::default(), Pending::default());
+fn small_and_large_responses_have_separate_limits() {
+    let (registry, cache, no_pending) = (
+        TestRegistry::default(),
+        ResponseCache::default(),
+        PendingRegistrations::default(),
+    );
     let validity = || Validity {
         revision: 0,
-        times: 0..1,
+        time_range: 0..1,
     };
     let body = |length| BuiltBody::from(vec![vec![b'x'; length].into()]);
-    let nodes = world.query(&Listing::Nodes, &none);
+    let nodes = registry.query(&Listing::Nodes, &no_pending);
     for _ in 0..2 {
-        cache.keep_long(&nodes, validity(), &body(1));
-        assert_eq!(cache.bytes(), CHUNK + OVERHEAD);
+        cache.insert_large(&nodes, validity(), &body(1));
+        assert_eq!(cache.size_bytes(), CHUNK_BYTES + ENTRY_OVERHEAD_BYTES);
     }
-    let short = body(MAX_SHORT_BYTES / 10);
+    let small_body = body(MAX_SMALL_CACHE_BYTES / 10);
     for number in 0..100 {
         let listing = lookup(&format!("t{number}"));
-        let query = world.query(&listing, &none);
-        cache.keep_short(&query, validity(), &short);
+        let query = registry.query(&listing, &no_pending);
+        cache.insert_small(&query, validity(), &small_body);
         assert!(cache.get(&query).is_some() && cache.get(&nodes).is_some());
-        assert!(cache.short.lock().bytes <= MAX_SHORT_BYTES);
+        assert!(cache.small.lock().bytes <= MAX_SMALL_CACHE_BYTES);
     }
-    cache.keep_long(&nodes, validity(), &body(MAX_LONG_BYTES / 2));
+    cache.insert_large(&nodes, validity(), &body(MAX_LARGE_CACHE_BYTES / 2));
     assert!(cache.get(&nodes).is_none(), "it is too long");
-    assert_eq!(cache.long.lock().bytes, 0);
+    assert_eq!(cache.large.lock().bytes, 0);
 }

@@ -17,7 +17,7 @@ use crate::access::Grant;
 use crate::http::error::HttpError;
 
 /// Delay before the next check if the socket became ready for another reason, such as the next request.
-const INTERVAL: Duration = Duration::from_millis(250);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The connection of a request. Each request carries it as an extension.
 #[derive(Debug, Clone)]
@@ -59,45 +59,47 @@ impl ClientSocket {
 
     /// Resolves when the client has closed its sending side. Most such clients are gone, but some still wait for the
     /// response.
-    pub(in crate::http) async fn closed(&self) {
-        self.until(Interest::READABLE, Ready::is_read_closed).await;
+    pub(in crate::http) async fn read_closed(&self) {
+        self.wait_until_ready(Interest::READABLE, Ready::is_read_closed)
+            .await;
     }
 
     /// Resolves when the connection is broken, and no response can reach the client.
-    pub(in crate::http) async fn gone(&self) {
-        self.until(Interest::WRITABLE, Ready::is_write_closed).await;
+    pub(in crate::http) async fn disconnected(&self) {
+        self.wait_until_ready(Interest::WRITABLE, Ready::is_write_closed)
+            .await;
     }
 
     /// Resolves when the client has closed its sending side, its token is no longer valid, or the member stops. A
     /// client that waits for changes should then get its response.
-    pub(in crate::http) async fn left(&self) {
-        let withdrawn = async {
+    pub(in crate::http) async fn should_stop_waiting(&self) {
+        let revoked = async {
             match &self.grant {
-                Some(grant) => grant.withdrawn().await,
+                Some(grant) => grant.revoked().await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            () = self.closed() => {}
-            () = withdrawn => {}
+            () = self.read_closed() => {}
+            () = revoked => {}
             () = self.connection.stop.cancelled() => {}
         }
     }
 
-    async fn until(&self, interest: Interest, condition: fn(Ready) -> bool) {
+    async fn wait_until_ready(&self, interest: Interest, condition: fn(Ready) -> bool) {
         while let Some(stream) = self.connection.stream.upgrade() {
             match stream.ready(interest).await {
                 Ok(ready) if !condition(ready) => {}
                 Ok(_) | Err(_) => return,
             }
             drop(stream);
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(RECHECK_INTERVAL).await;
         }
     }
 
     /// Returns a client, with the server's and the client's end of its connection.
     #[cfg(test)]
-    pub(in crate::http) async fn connected() -> (ClientSocket, Arc<TcpStream>, TcpStream) {
+    pub(in crate::http) async fn connected_pair() -> (ClientSocket, Arc<TcpStream>, TcpStream) {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let dialled = TcpStream::connect(listener.local_addr().unwrap());
         let (dialled, accepted) = tokio::join!(dialled, listener.accept());
@@ -124,10 +126,10 @@ mod tests {
     use std::task::Poll;
     use tokio::io::AsyncWriteExt;
 
-    const WATCHDOG: Duration = Duration::from_secs(20);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-    async fn watched<T>(test: impl Future<Output = T>) -> T {
-        tokio::time::timeout(WATCHDOG, test).await.unwrap()
+    async fn with_timeout<T>(test: impl Future<Output = T>) -> T {
+        tokio::time::timeout(TEST_TIMEOUT, test).await.unwrap()
     }
 
     async fn is_pending(future: impl Future<Output = ()>) -> bool {
@@ -138,32 +140,32 @@ mod tests {
 
     #[tokio::test]
     async fn a_closed_client_is_noticed_after_a_pipelined_request() {
-        let (client, server, mut peer) = ClientSocket::connected().await;
+        let (client, server, mut peer) = ClientSocket::connected_pair().await;
         peer.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
-        watched(server.readable()).await.unwrap();
-        assert!(is_pending(client.closed()).await, "it is still there");
+        with_timeout(server.readable()).await.unwrap();
+        assert!(is_pending(client.read_closed()).await, "it is still there");
         peer.shutdown().await.unwrap();
-        watched(client.closed()).await;
-        assert!(is_pending(client.gone()).await, "it may still read");
+        with_timeout(client.read_closed()).await;
+        assert!(is_pending(client.disconnected()).await, "it may still read");
     }
 
     #[tokio::test]
     async fn a_broken_connection_is_noticed() {
-        let (client, _server, peer) = ClientSocket::connected().await;
+        let (client, _server, peer) = ClientSocket::connected_pair().await;
         // Closing resets the connection.
         SockRef::from(&peer)
             .set_linger(Some(Duration::ZERO))
             .unwrap();
         drop(peer);
-        watched(client.gone()).await;
-        watched(client.closed()).await;
+        with_timeout(client.disconnected()).await;
+        with_timeout(client.read_closed()).await;
     }
 
     #[tokio::test]
     async fn a_connection_that_has_ended_has_no_client() {
-        let (client, server, _peer) = ClientSocket::connected().await;
+        let (client, server, _peer) = ClientSocket::connected_pair().await;
         drop(server);
-        watched(client.closed()).await;
-        watched(client.gone()).await;
+        with_timeout(client.read_closed()).await;
+        with_timeout(client.disconnected()).await;
     }
 }

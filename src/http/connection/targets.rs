@@ -4,7 +4,7 @@
 //! nsqlookupd treats `#` as data, and many HTTP clients send it unescaped.
 //!
 //! Only hyper knows where a body ends and the next request begins. So hyper receives at most one head at a time, and
-//! [`Unread`] holds what hyper found in that head: the length of the body that follows.
+//! [`UnreadBodyLen`] holds what hyper found in that head: the length of the body that follows.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -17,26 +17,26 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Stands for the length of a chunked body, which is known only at its end.
-const CHUNKED: u64 = u64::MAX;
+const UNKNOWN_LENGTH: u64 = u64::MAX;
 
 /// What hyper requires after a target. It rejects any other request.
-const VERSION: &[u8] = b"HTTP/1.";
+const HTTP_VERSION_PREFIX: &[u8] = b"HTTP/1.";
 
 /// How much of the current request's body has not been read.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Unread(Arc<AtomicU64>);
+pub(super) struct UnreadBodyLen(Arc<AtomicU64>);
 
-impl Unread {
+impl UnreadBodyLen {
     /// Records the length of a request's body as soon as hyper has parsed the head.
-    pub(super) fn follow(&self, body: Incoming) -> Followed {
+    pub(super) fn track(&self, body: Incoming) -> TrackedBody {
         let length = if body.is_end_stream() {
             0
         } else {
-            body.size_hint().exact().unwrap_or(CHUNKED)
+            body.size_hint().exact().unwrap_or(UNKNOWN_LENGTH)
         };
         self.set(length);
         let unread = self.clone();
-        Followed { body, unread }
+        TrackedBody { body, unread }
     }
 
     /// Whether the body has been read to its end.
@@ -54,12 +54,12 @@ impl Unread {
 }
 
 /// A request's body, which reports its end.
-pub(super) struct Followed {
+pub(super) struct TrackedBody {
     body: Incoming,
-    unread: Unread,
+    unread: UnreadBodyLen,
 }
 
-impl Body for Followed {
+impl Body for TrackedBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -85,7 +85,7 @@ impl Body for Followed {
 
 /// The position within a request.
 #[derive(Debug, Default, Clone, Copy, PartialEq)]
-enum Place {
+enum ParseState {
     /// In the method, or in empty lines before it.
     #[default]
     Method,
@@ -99,23 +99,23 @@ enum Place {
     /// After the head.
     Body,
     /// In a request that hyper rejects.
-    Refused,
+    Invalid,
 }
 
-impl Place {
-    fn after(self, byte: u8) -> Place {
+impl ParseState {
+    fn advance(self, byte: u8) -> ParseState {
         match (self, byte) {
-            (Place::Method, b' ') => Place::Target,
-            (Place::Target, b' ') => Place::Version(0),
-            (Place::Version(count), byte) => match VERSION.get(count) {
-                Some(expected) if *expected == byte => Place::Version(count + 1),
-                Some(_) => Place::Refused,
-                None => Place::Line.after(byte),
+            (ParseState::Method, b' ') => ParseState::Target,
+            (ParseState::Target, b' ') => ParseState::Version(0),
+            (ParseState::Version(count), byte) => match HTTP_VERSION_PREFIX.get(count) {
+                Some(expected) if *expected == byte => ParseState::Version(count + 1),
+                Some(_) => ParseState::Invalid,
+                None => ParseState::Line.advance(byte),
             },
-            (Place::Line, b'\n') => Place::LineStart,
-            (Place::LineStart, b'\r') => Place::LineStart,
-            (Place::LineStart, b'\n') => Place::Body,
-            (Place::LineStart, _) => Place::Line,
+            (ParseState::Line, b'\n') => ParseState::LineStart,
+            (ParseState::LineStart, b'\r') => ParseState::LineStart,
+            (ParseState::LineStart, b'\n') => ParseState::Body,
+            (ParseState::LineStart, _) => ParseState::Line,
             (same, _) => same,
         }
     }
@@ -127,7 +127,7 @@ fn needs_escape(byte: u8) -> bool {
 }
 
 /// Whether this is exactly one head, and nothing in it could need an escape. That is true of most requests, and this
-/// check takes a fraction of the time of calling [`Place::after`] for each byte.
+/// check takes a fraction of the time of calling [`ParseState::advance`] for each byte.
 fn is_plain_head(received: &[u8]) -> bool {
     let Some(lines) = received.strip_suffix(b"\r\n") else {
         return false;
@@ -148,62 +148,62 @@ fn is_plain_head(received: &[u8]) -> bool {
 
 /// Passes on what a client sends, with escaped targets. With TLS, it wraps the decrypted stream.
 #[derive(Debug)]
-pub(super) struct Escaped<S> {
+pub(super) struct EscapingStream<S> {
     stream: S,
-    place: Place,
-    unread: Unread,
+    state: ParseState,
+    unread: UnreadBodyLen,
     /// Escaped bytes that hyper has not read yet.
-    next: Bytes,
+    ready: Bytes,
     /// Bytes that were received after those, and are not examined yet.
-    later: Bytes,
+    unparsed: Bytes,
 }
 
 /// The prefix of the received bytes that may be passed to hyper now.
-struct Piece {
+struct Chunk {
     length: usize,
     /// The prefix with an escaped target, if that makes a difference.
     escaped: Option<Vec<u8>>,
 }
 
-impl<S> Escaped<S> {
-    pub(super) fn new(stream: S, unread: Unread) -> Self {
-        Escaped {
+impl<S> EscapingStream<S> {
+    pub(super) fn new(stream: S, unread: UnreadBodyLen) -> Self {
+        EscapingStream {
             stream,
-            place: Place::default(),
+            state: ParseState::default(),
             unread,
-            next: Bytes::new(),
-            later: Bytes::new(),
+            ready: Bytes::new(),
+            unparsed: Bytes::new(),
         }
     }
 
     /// Returns the next chunk, which ends wherever the next head may begin.
-    fn piece(&mut self, received: &[u8]) -> Piece {
-        let left = self.unread.get();
-        if self.place != Place::Body || left == 0 {
-            return self.piece_of_head(received);
+    fn next_chunk(&mut self, received: &[u8]) -> Chunk {
+        let remaining = self.unread.get();
+        if self.state != ParseState::Body || remaining == 0 {
+            return self.next_head_chunk(received);
         }
-        let length = if left == CHUNKED {
+        let length = if remaining == UNKNOWN_LENGTH {
             // A chunked body can end only at the end of a line.
             let line = received.iter().position(|byte| *byte == b'\n');
             line.map_or(received.len(), |end| end + 1)
         } else {
-            let length = (received.len() as u64).min(left);
-            self.unread.set(left - length);
+            let length = (received.len() as u64).min(remaining);
+            self.unread.set(remaining - length);
             length as usize
         };
-        Piece {
+        Chunk {
             length,
             escaped: None,
         }
     }
 
-    fn piece_of_head(&mut self, received: &[u8]) -> Piece {
-        if self.place == Place::Body {
-            self.place = Place::Method;
+    fn next_head_chunk(&mut self, received: &[u8]) -> Chunk {
+        if self.state == ParseState::Body {
+            self.state = ParseState::Method;
         }
-        if self.place == Place::Method && is_plain_head(received) {
-            self.place = Place::Body;
-            return Piece {
+        if self.state == ParseState::Method && is_plain_head(received) {
+            self.state = ParseState::Body;
+            return Chunk {
                 length: received.len(),
                 escaped: None,
             };
@@ -211,58 +211,58 @@ impl<S> Escaped<S> {
         let mut escaped: Option<Vec<u8>> = None;
         let mut length = 0;
         for byte in received {
-            if self.place == Place::Body {
+            if self.state == ParseState::Body {
                 break;
             }
-            if self.place == Place::Target && needs_escape(*byte) {
+            if self.state == ParseState::Target && needs_escape(*byte) {
                 let escaped = escaped.get_or_insert_with(|| received[..length].to_vec());
                 escaped.extend_from_slice(format!("%{byte:02X}").as_bytes());
             } else if let Some(escaped) = &mut escaped {
                 escaped.push(*byte);
             }
-            self.place = self.place.after(*byte);
+            self.state = self.state.advance(*byte);
             length += 1;
         }
-        Piece { length, escaped }
+        Chunk { length, escaped }
     }
 
     /// Keeps received bytes until hyper asks for them.
-    fn keep(&mut self, mut received: Bytes, piece: Piece) {
-        let next = received.split_to(piece.length);
-        self.next = piece.escaped.map_or(next, Bytes::from);
-        self.later = received;
+    fn buffer_chunk(&mut self, mut received: Bytes, chunk: Chunk) {
+        let next = received.split_to(chunk.length);
+        self.ready = chunk.escaped.map_or(next, Bytes::from);
+        self.unparsed = received;
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Escaped<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for EscapingStream<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.next.is_empty() && this.later.is_empty() {
+        if this.ready.is_empty() && this.unparsed.is_empty() {
             let before = buffer.filled().len();
             ready!(Pin::new(&mut this.stream).poll_read(context, buffer))?;
             let received = &buffer.filled()[before..];
-            let piece = this.piece(received);
-            if piece.length == received.len() && piece.escaped.is_none() {
+            let chunk = this.next_chunk(received);
+            if chunk.length == received.len() && chunk.escaped.is_none() {
                 return Poll::Ready(Ok(()));
             }
-            this.keep(Bytes::copy_from_slice(received), piece);
+            this.buffer_chunk(Bytes::copy_from_slice(received), chunk);
             buffer.set_filled(before);
-        } else if this.next.is_empty() {
-            let received = std::mem::take(&mut this.later);
-            let piece = this.piece(&received);
-            this.keep(received, piece);
+        } else if this.ready.is_empty() {
+            let received = std::mem::take(&mut this.unparsed);
+            let chunk = this.next_chunk(&received);
+            this.buffer_chunk(received, chunk);
         }
-        let length = this.next.len().min(buffer.remaining());
-        buffer.put_slice(&this.next.split_to(length));
+        let length = this.ready.len().min(buffer.remaining());
+        buffer.put_slice(&this.ready.split_to(length));
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Escaped<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for EscapingStream<S> {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -310,11 +310,11 @@ mod tests {
     async fn requests(sent: &[u8], length: usize) -> Vec<String> {
         let (mut client, server) = duplex(length);
         let received = Arc::new(Mutex::new(Vec::new()));
-        let unread = Unread::default();
-        let stream = Escaped::new(server, unread.clone());
+        let unread = UnreadBodyLen::default();
+        let stream = EscapingStream::new(server, unread.clone());
         let service = service_fn(|request: Request<Incoming>| {
             let (head, body) = request.into_parts();
-            let (body, received) = (unread.follow(body), received.clone());
+            let (body, received) = (unread.track(body), received.clone());
             async move {
                 let body = body.collect().await.unwrap().to_bytes();
                 let request = format!("{} {}", head.uri, body.escape_ascii());
@@ -331,8 +331,8 @@ mod tests {
                 write.write_all(sent).await.unwrap();
                 write.shutdown().await.unwrap();
             };
-            let mut answers = Vec::new();
-            let ((), read) = tokio::join!(write, read.read_to_end(&mut answers));
+            let mut responses = Vec::new();
+            let ((), read) = tokio::join!(write, read.read_to_end(&mut responses));
             read.unwrap();
         };
         // Errors are ignored: a test notices a rejected request by its absence.
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_body_is_not_taken_for_a_head() {
+    async fn body_is_not_parsed_as_a_head() {
         // What arrives first looks like a head that is complete.
         let first = b"PUT /a HTTP/1.1\nContent-Length: 6\n\nab\r\n\r\n";
         let sent = [first.as_slice(), b"GET /b#c HTTP/1.1\r\n\r\n"].concat();
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refused_request_is_not_repaired() {
+    async fn invalid_request_stays_invalid() {
         for sent in ["GET # HTTP/1.1\r\n\r\n", "GET /a\x01# HTTP/1.1\r\n\r\n"] {
             assert!(
                 requests(sent.as_bytes(), sent.len()).await.is_empty(),

@@ -6,7 +6,7 @@ use std::fmt::Write;
 use serde_json::Value;
 
 /// Errors of nearly every route, which the sections leave out.
-const COMMON: [&str; 8] = [
+const COMMON_ERRORS: [&str; 8] = [
     "BODY_TOO_LARGE",
     "BODY_TOO_SLOW",
     "CROSS_ORIGIN",
@@ -139,13 +139,17 @@ struct Route<'a> {
     errors: Vec<(&'a str, &'a str, &'a str)>,
 }
 
-pub(super) fn page(description: &Value) -> String {
+pub(super) fn render(description: &Value) -> String {
     let routes = routes(description);
     let mut sections = String::new();
     let mut page = format!("{INTRODUCTION}\n| Route | Scope | Description |\n|---|---|---|\n");
-    for group in list(&description["tags"]) {
-        let title = text(&group["name"]);
-        let _ = writeln!(sections, "\n## {title}\n\n{}", text(&group["description"]));
+    for group in items(&description["tags"]) {
+        let title = as_str(&group["name"]);
+        let _ = writeln!(
+            sections,
+            "\n## {title}\n\n{}",
+            as_str(&group["description"])
+        );
         for (_, example) in EXAMPLES.iter().filter(|(name, _)| *name == title) {
             let _ = writeln!(sections, "\n{example}");
         }
@@ -153,19 +157,19 @@ pub(super) fn page(description: &Value) -> String {
             .iter()
             .filter(|route| route.operation["tags"][0] == group["name"])
         {
-            let section = section(description, route);
+            let section = route_section(description, route);
             let name = if section.is_empty() {
                 format!("`{}`", route.name)
             } else {
                 format!("[`{}`](#{})", route.name, anchor(&route.name))
             };
-            let scope = text(&route.operation["security"][0]["token"][0]);
-            let summary = sentence(text(&route.operation["summary"]));
+            let scope = as_str(&route.operation["security"][0]["token"][0]);
+            let summary = trim_full_stop(as_str(&route.operation["summary"]));
             let _ = writeln!(page, "| {name} | {scope} | {summary} |");
             sections += &section;
         }
     }
-    page + &sections + &errors(&routes)
+    page + &sections + &errors_table(&routes)
 }
 
 fn routes(description: &Value) -> Vec<Route<'_>> {
@@ -175,7 +179,7 @@ fn routes(description: &Value) -> Vec<Route<'_>> {
         for (method, operation) in fields(methods) {
             let responses = fields(&operation["responses"]);
             let errors = responses.flat_map(|(status, response)| {
-                let lines = text(&resolve(description, response)["description"]).lines();
+                let lines = as_str(&resolve(description, response)["description"]).lines();
                 let errors = lines.filter_map(|line| line.strip_prefix('`')?.split_once("`: "));
                 errors.map(move |(message, meaning)| (status.as_str(), message, meaning))
             });
@@ -190,7 +194,7 @@ fn routes(description: &Value) -> Vec<Route<'_>> {
 }
 
 /// What each error means. Errors that differ only in the argument share a row.
-fn errors(routes: &[Route<'_>]) -> String {
+fn errors_table(routes: &[Route<'_>]) -> String {
     let mut rows: BTreeMap<(&str, &str), BTreeSet<&str>> = BTreeMap::new();
     for (status, message, meaning) in routes.iter().flat_map(|route| &route.errors) {
         rows.entry((status, meaning)).or_default().insert(message);
@@ -206,24 +210,24 @@ fn errors(routes: &[Route<'_>]) -> String {
         let _ = writeln!(
             table,
             "| {status} | `{message}`{more} | {} |",
-            sentence(meaning)
+            trim_full_stop(meaning)
         );
     }
     table
 }
 
 /// The arguments, response fields and errors of a route; empty if it has none.
-fn section(description: &Value, route: &Route<'_>) -> String {
+fn route_section(description: &Value, route: &Route<'_>) -> String {
     let mut section = String::new();
     let mut arguments = String::new();
-    for argument in list(&route.operation["parameters"]) {
+    for argument in items(&route.operation["parameters"]) {
         let required = if argument["required"] == true {
             "yes"
         } else {
             "no"
         };
-        let name = text(&argument["name"]);
-        let meaning = sentence(text(&argument["description"]));
+        let name = as_str(&argument["name"]);
+        let meaning = trim_full_stop(as_str(&argument["description"]));
         let _ = writeln!(arguments, "| `{name}` | {required} | {meaning} |");
     }
     if !arguments.is_empty() {
@@ -234,7 +238,7 @@ fn section(description: &Value, route: &Route<'_>) -> String {
     }
     let mut rows = String::new();
     let schema = &route.operation["responses"]["200"]["content"]["application/json"]["schema"];
-    flatten(description, schema, "", &mut rows);
+    write_field_rows(description, schema, "", &mut rows);
     if !rows.is_empty() {
         let _ = write!(
             section,
@@ -245,7 +249,7 @@ fn section(description: &Value, route: &Route<'_>) -> String {
         .errors
         .iter()
         .map(|(_, message, _)| *message)
-        .filter(|message| !COMMON.contains(message) && !message.contains("_ARG_"))
+        .filter(|message| !COMMON_ERRORS.contains(message) && !message.contains("_ARG_"))
         .map(|message| format!("`{message}`"))
         .collect();
     if !errors.is_empty() {
@@ -254,13 +258,13 @@ fn section(description: &Value, route: &Route<'_>) -> String {
     if section.is_empty() {
         section
     } else {
-        let summary = text(&route.operation["summary"]);
+        let summary = as_str(&route.operation["summary"]);
         format!("\n### {}\n\n{summary}\n{section}", route.name)
     }
 }
 
 /// Lists the fields of a type, and those of the types within.
-fn flatten(description: &Value, schema: &Value, path: &str, rows: &mut String) {
+fn write_field_rows(description: &Value, schema: &Value, path: &str, rows: &mut String) {
     let schema = if schema["anyOf"][0].is_object() {
         &schema["anyOf"][0]
     } else {
@@ -268,10 +272,10 @@ fn flatten(description: &Value, schema: &Value, path: &str, rows: &mut String) {
     };
     let schema = resolve(description, schema);
     if schema["items"].is_object() {
-        return flatten(description, &schema["items"], &format!("{path}[]"), rows);
+        return write_field_rows(description, &schema["items"], &format!("{path}[]"), rows);
     }
     if schema["additionalProperties"].is_object() {
-        return flatten(
+        return write_field_rows(
             description,
             &schema["additionalProperties"],
             &format!("{path}*"),
@@ -279,20 +283,20 @@ fn flatten(description: &Value, schema: &Value, path: &str, rows: &mut String) {
         );
     }
     // `required` has the order of the response, unlike `properties`.
-    for name in list(&schema["required"]).map(text) {
+    for name in items(&schema["required"]).map(as_str) {
         let field = &schema["properties"][name];
         let dot = if path.is_empty() { "" } else { "." };
         let path = format!("{path}{dot}{name}");
         let is_nullable = field["type"][1] == "null" || field["anyOf"][1]["type"] == "null";
         let mark = if is_nullable { " (nullable)" } else { "" };
-        let meaning = sentence(text(&field["description"]));
+        let meaning = trim_full_stop(as_str(&field["description"]));
         let _ = writeln!(rows, "| `{path}`{mark} | {meaning} |");
-        flatten(description, field, &path, rows);
+        write_field_rows(description, field, &path, rows);
     }
 }
 
 /// In a table, a single sentence has no full stop.
-fn sentence(text: &str) -> String {
+fn trim_full_stop(text: &str) -> String {
     match text.strip_suffix('.') {
         Some(sentence) if !sentence.contains(". ") => sentence.into(),
         _ => text.into(),
@@ -311,17 +315,17 @@ fn anchor(heading: &str) -> String {
 }
 
 fn resolve<'a>(description: &'a Value, value: &'a Value) -> &'a Value {
-    let target = text(&value["$ref"]).strip_prefix('#');
+    let target = as_str(&value["$ref"]).strip_prefix('#');
     target
         .and_then(|target| description.pointer(target))
         .unwrap_or(value)
 }
 
-fn text(value: &Value) -> &str {
+fn as_str(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-fn list(value: &Value) -> impl Iterator<Item = &Value> {
+fn items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 

@@ -6,13 +6,13 @@ use schemars::generate::SchemaGenerator;
 use schemars::{JsonSchema, Schema};
 use serde_json::{Value, json};
 
-use crate::access::Denied;
+use crate::access::AuthError;
 use crate::api::{
     ChangedMember, Channels, ClusterHealth, ClusterStatus, Explained, History, IdleNames, Info,
     Lookup, Members, Nodes, Nsqds, PinnedNames, Registrations, ScrapeTargets, Topics,
 };
 use crate::http::error::{HttpError, ProfileError};
-use Kind::{Boolean, Name, OneOf, Pattern, Text, UpTo};
+use ArgumentKind::{Boolean, Name, OneOf, Pattern, Text, UpTo};
 
 /// A route with its arguments, response and errors.
 pub(super) struct Operation {
@@ -33,7 +33,7 @@ pub(super) struct Argument {
     pub(super) name: &'static str,
     pub(super) summary: &'static str,
     pub(super) is_required: bool,
-    pub(super) kind: Kind,
+    pub(super) kind: ArgumentKind,
     pub(super) example: &'static str,
     /// A value that is rejected, if there is one.
     pub(super) invalid: &'static [&'static str],
@@ -41,7 +41,7 @@ pub(super) struct Argument {
 
 /// The values that an argument accepts.
 #[derive(Clone, Copy)]
-pub(super) enum Kind {
+pub(super) enum ArgumentKind {
     Text,
     /// A text that matches this regular expression.
     Pattern(&'static str),
@@ -53,7 +53,7 @@ pub(super) enum Kind {
     UpTo(u32),
 }
 
-impl Kind {
+impl ArgumentKind {
     pub(super) fn schema(self) -> Value {
         match self {
             Text => json!({ "type": "string" }),
@@ -78,11 +78,12 @@ impl Argument {
     }
 }
 
-const DURATION: Kind = Pattern(r"^(0|(([0-9]+\.?[0-9]*|\.[0-9]+)(ns|us|µs|ms|s|m|h))+)$");
-const LONG_DURATION: Kind = Pattern(r"^(0|(([0-9]+\.?[0-9]*|\.[0-9]+)(ns|us|µs|ms|s|m|h|d|w))+)$");
-const ID_OR_DURATION: Kind =
+const DURATION: ArgumentKind = Pattern(r"^(0|(([0-9]+\.?[0-9]*|\.[0-9]+)(ns|us|µs|ms|s|m|h))+)$");
+const LONG_DURATION: ArgumentKind =
+    Pattern(r"^(0|(([0-9]+\.?[0-9]*|\.[0-9]+)(ns|us|µs|ms|s|m|h|d|w))+)$");
+const ID_OR_DURATION: ArgumentKind =
     Pattern(r"^([0-9]+|(([0-9]+\.?[0-9]*|\.[0-9]+)(ns|us|µs|ms|s|m|h|d|w))+)$");
-const HOST_AND_PORT: Kind = Pattern("^.+:[0-9]{1,5}$");
+const HOST_AND_PORT: ArgumentKind = Pattern("^.+:[0-9]{1,5}$");
 
 /// The body of a response.
 pub(super) enum Content {
@@ -185,43 +186,49 @@ arguments! {
     "How many seconds to profile for, from 1 to 300. The default is 30."
 }
 
-pub(super) const NSQ: &str = "X-NSQ-Content-Type";
-pub(super) const STALE: [&str; 3] = [
+pub(super) const NSQ_CONTENT_TYPE_HEADER: &str = "X-NSQ-Content-Type";
+pub(super) const STALE_HEADERS: [&str; 3] = [
     "X-Raftlookupd-Consistency",
     "X-Raftlookupd-Staleness-Ms",
     "X-Raftlookupd-Stale-Reason",
 ];
-pub(super) const ANSWER_INDEX: &str = "X-Raftlookupd-Index";
-pub(super) const NO_SNIFF: &str = "X-Content-Type-Options";
-pub(super) const GO_PPROF: &str = "X-Go-Pprof";
-const BROWSER: [&str; 4] = [
+pub(super) const INDEX_HEADER: &str = "X-Raftlookupd-Index";
+pub(super) const NO_SNIFF_HEADER: &str = "X-Content-Type-Options";
+pub(super) const GO_PPROF_HEADER: &str = "X-Go-Pprof";
+const UI_HEADERS: [&str; 4] = [
     "Cache-Control",
     "Content-Security-Policy",
     "Referrer-Policy",
-    NO_SNIFF,
+    NO_SNIFF_HEADER,
 ];
 
 /// All headers.
 pub(super) const HEADERS: [(&str, &str); 15] = [
-    (NSQ, "Always `nsq; version=1.0`, as in nsqlookupd."),
     (
-        STALE[0],
+        NSQ_CONTENT_TYPE_HEADER,
+        "Always `nsq; version=1.0`, as in nsqlookupd.",
+    ),
+    (
+        STALE_HEADERS[0],
         "`stale` if the response may lack recent changes, or if it contains pending registrations.",
     ),
     (
-        STALE[2],
+        STALE_HEADERS[2],
         "Why the response is stale: `no-quorum`, `requested` (by the client), or `pending` (there is a quorum, but the response contains pending registrations).",
     ),
     (
-        STALE[1],
+        STALE_HEADERS[1],
         "How far behind the cluster the response may be, in milliseconds.",
     ),
     (
-        ANSWER_INDEX,
+        INDEX_HEADER,
         "Identifies the response's content. Pass it as `index` to wait for a change.",
     ),
-    (NO_SNIFF, "`nosniff`."),
-    (GO_PPROF, "`1`, so that `go tool pprof` prints the error."),
+    (NO_SNIFF_HEADER, "`nosniff`."),
+    (
+        GO_PPROF_HEADER,
+        "`1`, so that `go tool pprof` prints the error.",
+    ),
     ("Cache-Control", "`no-store` or `no-cache`."),
     ("Content-Disposition", "The suggested file name."),
     ("Content-Encoding", "`gzip` if the client accepts it."),
@@ -246,15 +253,22 @@ const HTML: Content = Content::Other("text/html", &[]);
 const METRICS: Content = Content::Other("text/plain", &["Content-Encoding"]);
 const EVENTS: Content = Content::Other(
     "text/event-stream",
-    &[NSQ, "Cache-Control", "X-Accel-Buffering"],
+    &[
+        NSQ_CONTENT_TYPE_HEADER,
+        "Cache-Control",
+        "X-Accel-Buffering",
+    ],
 );
-const BACKUP: Content = Content::Other("application/octet-stream", &[NSQ, NO_SNIFF]);
+const BACKUP: Content = Content::Other(
+    "application/octet-stream",
+    &[NSQ_CONTENT_TYPE_HEADER, NO_SNIFF_HEADER],
+);
 const PROFILE: Content = Content::Other(
     "application/octet-stream",
-    &[NO_SNIFF, "Content-Disposition"],
+    &[NO_SNIFF_HEADER, "Content-Disposition"],
 );
-const PAGE: Content = Content::Other("text/html", &BROWSER);
-const FILE: Content = Content::Other("*/*", &BROWSER);
+const PAGE: Content = Content::Other("text/html", &UI_HEADERS);
+const FILE: Content = Content::Other("*/*", &UI_HEADERS);
 
 macro_rules! operations {
     ($($group:ident {$($route:literal ($($argument:expr),*) $content:expr => [$($error:expr),*] $summary:literal)*})*) => {
@@ -273,42 +287,42 @@ macro_rules! operations {
 pub(super) fn operations() -> Vec<Operation> {
     use Content::Empty;
     use HttpError::{
-        AnswerTooLarge, Busy, ChannelNotFound, DiskFull, InvalidValue, NotFound, TooManyWatchers,
-        TopicNotFound, ValueSize,
+        Busy, ChannelNotFound, DiskFull, InvalidValue, InvalidValueSize, NotFound,
+        ResponseTooLarge, TooManyWatchers, TopicNotFound,
     };
     let unknown = &HttpError::UnknownMember(String::new());
     let refused = &HttpError::ChangeRefused(String::new());
     let [seconds, no_heap, in_use] = &[
-        ProfileError::Seconds,
-        ProfileError::NoHeap,
+        ProfileError::InvalidSeconds,
+        ProfileError::HeapSamplingDisabled,
         ProfileError::HeapInUse,
     ]
     .map(HttpError::Profile);
     operations! {
         Lookups {
-            "GET /lookup" (TOPIC, CONSISTENCY, WAIT, INDEX) json::<Lookup>() => [TopicNotFound, Busy, AnswerTooLarge]
+            "GET /lookup" (TOPIC, CONSISTENCY, WAIT, INDEX) json::<Lookup>() => [TopicNotFound, Busy, ResponseTooLarge]
             "Returns a topic's channels and the nsqds that its consumers should connect to."
             "GET /watch" (TOPIC, CONSISTENCY, INDEX) EVENTS => [TooManyWatchers]
             "Streams the response of `/lookup` as server-sent events: once immediately, then after every change."
-            "GET /topics" (CONSISTENCY, WAIT, INDEX) json::<Topics>() => [Busy, AnswerTooLarge]
+            "GET /topics" (CONSISTENCY, WAIT, INDEX) json::<Topics>() => [Busy, ResponseTooLarge]
             "Lists all topics."
-            "GET /channels" (TOPIC, CONSISTENCY, WAIT, INDEX) json::<Channels>() => [Busy, AnswerTooLarge]
+            "GET /channels" (TOPIC, CONSISTENCY, WAIT, INDEX) json::<Channels>() => [Busy, ResponseTooLarge]
             "Lists a topic's channels."
-            "GET /nodes" (CONSISTENCY) json::<Nodes>() => [Busy, AnswerTooLarge]
+            "GET /nodes" (CONSISTENCY) json::<Nodes>() => [Busy, ResponseTooLarge]
             "Lists the connected nsqds and their topics."
-            "GET /debug" (CONSISTENCY) json::<Registrations>() => [Busy, AnswerTooLarge]
+            "GET /debug" (CONSISTENCY) json::<Registrations>() => [Busy, ResponseTooLarge]
             "Lists the nsqds of each registration, including inactive nsqds, keyed by `CATEGORY:TOPIC:CHANNEL`."
-            "GET /nsqds" (CONSISTENCY) json::<Nsqds>() => [Busy, AnswerTooLarge]
+            "GET /nsqds" (CONSISTENCY) json::<Nsqds>() => [Busy, ResponseTooLarge]
             "Lists the connected nsqds and the members that each nsqd is connected to."
-            "GET /prometheus/targets" (PORT, CONSISTENCY) json::<ScrapeTargets>() => [Busy, AnswerTooLarge]
+            "GET /prometheus/targets" (PORT, CONSISTENCY) json::<ScrapeTargets>() => [Busy, ResponseTooLarge]
             "Lists the connected nsqds for Prometheus's HTTP service discovery (`http_sd_configs`)."
-            "GET /explain" (TOPIC, PRODUCER, CONSISTENCY) json::<Explained>() => [TopicNotFound, Busy, AnswerTooLarge]
+            "GET /explain" (TOPIC, PRODUCER, CONSISTENCY) json::<Explained>() => [TopicNotFound, Busy, ResponseTooLarge]
             "Explains why lookups of a topic list or hide an nsqd."
             "GET /events" (ONE_TOPIC, PRODUCER, SINCE, LIMIT, CONSISTENCY) json::<History>() => []
             "Returns the event history: what changed, when, and who caused it."
             "GET /idle" (DRY_RUN, CONSISTENCY) json::<IdleNames>() => []
             "Lists the topics and channels that have no nsqd, and when they expire."
-            "GET /pinned" (SET, CONSISTENCY) json::<PinnedNames>() => [Busy, AnswerTooLarge]
+            "GET /pinned" (SET, CONSISTENCY) json::<PinnedNames>() => [Busy, ResponseTooLarge]
             "Lists the topics and channels that are pinned or declared, and therefore do not expire."
         }
         Changes {
@@ -374,7 +388,7 @@ pub(super) fn operations() -> Vec<Operation> {
             "Serves a static file of the web UI."
             "GET /config/log_level" () json::<u8>() => []
             "Returns the log level, from 1 (debug) to 5 (fatal)."
-            "PUT /config/log_level" () json::<u8>() => [InvalidValue, ValueSize]
+            "PUT /config/log_level" () json::<u8>() => [InvalidValue, InvalidValueSize]
             "Sets the member's log level until it restarts. The request body is the level's name, such as `debug`."
             "GET /debug/pprof" () HTML => []
             "Lists the profiles available to `go tool pprof`."
@@ -389,7 +403,7 @@ pub(super) fn operations() -> Vec<Operation> {
 }
 
 /// What an error means, and what to do about it.
-pub(super) fn meaning(error: &HttpError) -> &'static str {
+pub(super) fn error_meaning(error: &HttpError) -> &'static str {
     match error {
         HttpError::InvalidRequest => {
             "The request is incomplete, or its query contains an invalid percent escape, a `;` or invalid UTF-8."
@@ -402,10 +416,10 @@ pub(super) fn meaning(error: &HttpError) -> &'static str {
         }
         HttpError::TopicNotFound | HttpError::TopicDeleted(_) => "The topic does not exist.",
         HttpError::ChannelNotFound => "The channel does not exist.",
-        HttpError::Denied(Denied::Unauthorized(..)) => {
+        HttpError::Auth(AuthError::Unauthorized(..)) => {
             "The route requires a token, and the request has no valid one."
         }
-        HttpError::Denied(Denied::Forbidden(..)) => {
+        HttpError::Auth(AuthError::Forbidden(..)) => {
             "The token lacks the scope that the route requires."
         }
         HttpError::CrossOrigin => {
@@ -416,7 +430,7 @@ pub(super) fn meaning(error: &HttpError) -> &'static str {
             "The path does not support this method. The `Allow` header lists the supported methods."
         }
         HttpError::InvalidValue => "The request body is not the name of a log level.",
-        HttpError::ValueSize => "The request body is empty or too long.",
+        HttpError::InvalidValueSize => "The request body is empty or too long.",
         HttpError::Profile(_) => {
             "The profile could not be recorded. The plain-text body gives the reason."
         }
@@ -439,7 +453,7 @@ pub(super) fn meaning(error: &HttpError) -> &'static str {
             "The member has reached its limit of watchers and long polls. Try another member."
         }
         HttpError::TooManyRequests => "The client has exceeded `--max-request-rate-per-client`.",
-        HttpError::AnswerTooLarge => {
+        HttpError::ResponseTooLarge => {
             "The response exceeds the memory reserved for large responses."
         }
         HttpError::Internal => "An internal error occurred. The member's log has the details.",

@@ -12,63 +12,63 @@ use tokio::fs::File;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::http::answer::{Answer, StaleReason};
+use crate::http::answer::{ApiResponse, StaleReason};
 use crate::http::audit::Requester;
 use crate::http::error::HttpError;
-use crate::http::read::{BARRIER, Consistency};
-use crate::http::{Context, Shared};
-use crate::metrics::Read;
+use crate::http::read::{BARRIER_TIMEOUT, Consistency};
+use crate::http::{AppState, SharedState};
+use crate::metrics::ReadKind;
 use crate::version;
 
 /// GET /cluster/backup[?consistency=stale]. Without a quorum, a backup may miss acknowledged
 /// changes, so the client must request a stale one explicitly.
 pub(in crate::http) async fn backup(
-    State(context): State<Shared>,
+    State(state): State<SharedState>,
     requester: Requester,
     consistency: Consistency,
-) -> Result<Answer, HttpError> {
-    let answer = take(&context, &requester, consistency).await;
-    requester.log("backup", &answer);
-    answer
+) -> Result<ApiResponse, HttpError> {
+    let response = take_backup(&state, &requester, consistency).await;
+    requester.log("backup", &response);
+    response
 }
 
-async fn take(
-    context: &Context,
+async fn take_backup(
+    state: &AppState,
     requester: &Requester,
     consistency: Consistency,
-) -> Result<Answer, HttpError> {
-    let permit = context
-        .backups
+) -> Result<ApiResponse, HttpError> {
+    let permit = state
+        .backup_permits
         .clone()
         .try_acquire_owned()
         .map_err(|_| HttpError::Busy)?;
-    let registry = context.registry().await?;
+    let registry = state.registry().await?;
     let stale = consistency == Consistency::Stale;
     if !stale {
-        registry.barrier(BARRIER).await?;
+        registry.barrier(BARRIER_TIMEOUT).await?;
     }
-    context.metrics.read(if stale {
-        Read::Stale
+    state.metrics.record_read(if stale {
+        ReadKind::Stale
     } else {
-        Read::Linearizable
+        ReadKind::Linearizable
     });
     let staleness = stale.then(|| registry.staleness());
-    let taken = registry
-        .backup(version::RAFTLOOKUPD, stale)
+    let backup = registry
+        .backup(version::RAFTLOOKUPD_VERSION, stale)
         .await
         .inspect_err(|error| tracing::warn!(%error, "a backup could not be taken"))?;
-    let (index, bytes) = (taken.origin.index, taken.bytes());
+    let (index, bytes) = (backup.origin.index, backup.bytes());
     tracing::info!(index, bytes, stale, "sending a backup over HTTP");
     requester.record(&registry, "backup");
-    let answer = Answer::backup(axum::body::Body::new(BackupBody::new(taken, permit)));
+    let response = ApiResponse::backup(axum::body::Body::new(BackupBody::new(backup, permit)));
     Ok(match staleness {
-        Some(staleness) => answer.stale(StaleReason::Requested, staleness),
-        None => answer,
+        Some(staleness) => response.mark_stale(StaleReason::Requested, staleness),
+        None => response,
     })
 }
 
 /// Bytes read and sent at once.
-const CHUNK: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// A backup that is being sent. Its file may be deleted in the meantime.
 #[derive(Debug)]
@@ -77,18 +77,18 @@ struct BackupBody {
     header: Option<Bytes>,
     snapshot: File,
     /// Bytes of the snapshot that are not sent yet.
-    left: u64,
+    remaining_bytes: u64,
     chunk: Vec<u8>,
     _permit: OwnedSemaphorePermit,
 }
 
 impl BackupBody {
-    fn new(taken: ReadyBackup, permit: OwnedSemaphorePermit) -> BackupBody {
+    fn new(backup: ReadyBackup, permit: OwnedSemaphorePermit) -> BackupBody {
         BackupBody {
-            header: Some(taken.header.into()),
-            snapshot: File::from_std(taken.snapshot),
-            left: taken.snapshot_bytes,
-            chunk: vec![0; CHUNK],
+            header: Some(backup.header.into()),
+            snapshot: File::from_std(backup.snapshot),
+            remaining_bytes: backup.snapshot_bytes,
+            chunk: vec![0; CHUNK_BYTES],
             _permit: permit,
         }
     }
@@ -100,33 +100,33 @@ impl Body for BackupBody {
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
-        context: &mut task::Context<'_>,
+        cx: &mut task::Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let body = &mut *self;
         if let Some(header) = body.header.take() {
             return Poll::Ready(Some(Ok(Frame::data(header))));
         }
-        if body.left == 0 {
+        if body.remaining_bytes == 0 {
             return Poll::Ready(None);
         }
-        let most = body.left.min(CHUNK as u64) as usize;
-        let mut chunk = ReadBuf::new(&mut body.chunk[..most]);
-        ready!(pin!(&mut body.snapshot).poll_read(context, &mut chunk))?;
+        let length = body.remaining_bytes.min(CHUNK_BYTES as u64) as usize;
+        let mut chunk = ReadBuf::new(&mut body.chunk[..length]);
+        ready!(pin!(&mut body.snapshot).poll_read(cx, &mut chunk))?;
         let read = Bytes::copy_from_slice(chunk.filled());
         if read.is_empty() {
             // The connection is closed, so the client sees that the backup is incomplete.
             return Poll::Ready(Some(Err(ErrorKind::UnexpectedEof.into())));
         }
-        body.left -= read.len() as u64;
+        body.remaining_bytes -= read.len() as u64;
         Poll::Ready(Some(Ok(Frame::data(read))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.header.is_none() && self.left == 0
+        self.header.is_none() && self.remaining_bytes == 0
     }
 
     fn size_hint(&self) -> SizeHint {
         let header = self.header.as_ref().map_or(0, Bytes::len);
-        SizeHint::with_exact(self.left + header as u64)
+        SizeHint::with_exact(self.remaining_bytes + header as u64)
     }
 }

@@ -8,63 +8,63 @@ use raftlookupd_raft::storage::event::{Event, Refusal};
 use raftlookupd_raft::storage::registry::values::is_ephemeral;
 use raftlookupd_raft::{Error, Registry};
 
-use crate::http::Context;
-use crate::http::answer::Answer;
-use crate::http::arguments::Arguments;
+use crate::http::AppState;
+use crate::http::answer::ApiResponse;
+use crate::http::arguments::QueryParams;
 use crate::http::audit::Requester;
 use crate::http::error::HttpError;
-use crate::nsqd::owner::{PendingScan, Scope};
-use crate::nsqd::protocol::identify::LONGEST_TEXTS;
+use crate::nsqd::owner::{PendingScan, PendingScope};
+use crate::nsqd::protocol::identify::MAX_TOTAL_STRING_BYTES;
 use crate::nsqd::protocol::is_valid_name;
 
 /// A broadcast address, a colon, and an HTTP port of up to 20 characters.
-const LONGEST_NODE: usize = LONGEST_TEXTS + 21;
+const MAX_NODE_LEN: usize = MAX_TOTAL_STRING_BYTES + 21;
 
 /// The event that a request asks for; `None` if it would have no effect.
 pub(in crate::http) type RequestedEvent = Result<Option<Event>, HttpError>;
 
 /// POST /topic/create.
-pub(in crate::http) fn create_topic(arguments: &Arguments) -> RequestedEvent {
-    let topic = arguments.require_name("topic", "TOPIC")?;
+pub(in crate::http) fn create_topic(query: &QueryParams) -> RequestedEvent {
+    let topic = query.require_name("topic", "TOPIC")?;
     Ok(Some(Event::CreateTopic { topic }))
 }
 
 /// POST /topic/delete. As in nsqlookupd, it succeeds for any name, even unknown ones.
-pub(in crate::http) fn delete_topic(arguments: &Arguments) -> RequestedEvent {
-    let topic = arguments.require("topic", "TOPIC")?;
+pub(in crate::http) fn delete_topic(query: &QueryParams) -> RequestedEvent {
+    let topic = query.require("topic", "TOPIC")?;
     // No topic can have an invalid name, and one of arbitrary length must not enter the log.
     Ok(is_valid_name(topic.as_bytes()).then_some(Event::DeleteTopic { topic }))
 }
 
 /// POST /channel/create.
-pub(in crate::http) fn create_channel(arguments: &Arguments) -> RequestedEvent {
-    let (topic, channel) = topic_and_channel(arguments)?;
+pub(in crate::http) fn create_channel(query: &QueryParams) -> RequestedEvent {
+    let (topic, channel) = topic_and_channel(query)?;
     Ok(Some(Event::CreateChannel { topic, channel }))
 }
 
 /// POST /channel/delete.
-pub(in crate::http) fn delete_channel(arguments: &Arguments) -> RequestedEvent {
-    let (topic, channel) = topic_and_channel(arguments)?;
+pub(in crate::http) fn delete_channel(query: &QueryParams) -> RequestedEvent {
+    let (topic, channel) = topic_and_channel(query)?;
     Ok(Some(Event::DeleteChannel { topic, channel }))
 }
 
 /// POST /topic/tombstone. Succeeds even if nothing matches.
-pub(in crate::http) fn tombstone(arguments: &Arguments) -> RequestedEvent {
-    let topic = arguments.require("topic", "TOPIC")?;
-    let node = arguments.require("node", "NODE")?;
+pub(in crate::http) fn tombstone(query: &QueryParams) -> RequestedEvent {
+    let topic = query.require("topic", "TOPIC")?;
+    let node = query.require("node", "NODE")?;
     // As in `delete_topic`.
-    let can_match = is_valid_name(topic.as_bytes()) && node.len() <= LONGEST_NODE;
+    let can_match = is_valid_name(topic.as_bytes()) && node.len() <= MAX_NODE_LEN;
     Ok(can_match.then_some(Event::Tombstone { topic, node, at: 0 }))
 }
 
 /// POST /topic/pin, and /topic/unpin.
-pub(in crate::http) fn pin_topic<const PINNED: bool>(arguments: &Arguments) -> RequestedEvent {
-    pin(arguments.require_name("topic", "TOPIC")?, None, PINNED)
+pub(in crate::http) fn pin_topic<const PINNED: bool>(query: &QueryParams) -> RequestedEvent {
+    pin(query.require_name("topic", "TOPIC")?, None, PINNED)
 }
 
 /// POST /channel/pin, and /channel/unpin.
-pub(in crate::http) fn pin_channel<const PINNED: bool>(arguments: &Arguments) -> RequestedEvent {
-    let (topic, channel) = topic_and_channel(arguments)?;
+pub(in crate::http) fn pin_channel<const PINNED: bool>(query: &QueryParams) -> RequestedEvent {
+    let (topic, channel) = topic_and_channel(query)?;
     pin(topic, Some(channel), PINNED)
 }
 
@@ -84,36 +84,36 @@ fn pin(topic: String, channel: Option<String>, pinned: bool) -> RequestedEvent {
 }
 
 /// POST /declare, and /withdraw.
-pub(in crate::http) fn declare<const DECLARED: bool>(arguments: &Arguments) -> RequestedEvent {
+pub(in crate::http) fn declare<const DECLARED: bool>(query: &QueryParams) -> RequestedEvent {
     Ok(Some(Event::Declare {
-        set: arguments.require_name("set", "SET")?,
-        topic: arguments.require_name("topic", "TOPIC")?,
-        channel: arguments.name("channel", "CHANNEL")?,
+        set: query.require_name("set", "SET")?,
+        topic: query.require_name("topic", "TOPIC")?,
+        channel: query.optional_name("channel", "CHANNEL")?,
         declared: DECLARED,
     }))
 }
 
-fn topic_and_channel(arguments: &Arguments) -> Result<(String, String), HttpError> {
-    let topic = arguments.require_name("topic", "TOPIC")?;
-    let channel = arguments.require_name("channel", "CHANNEL")?;
+fn topic_and_channel(query: &QueryParams) -> Result<(String, String), HttpError> {
+    let topic = query.require_name("topic", "TOPIC")?;
+    let channel = query.require_name("channel", "CHANNEL")?;
     Ok((topic, channel))
 }
 
 /// Commits the event that a request asks for, and logs the result.
-pub(in crate::http) async fn change(
-    context: &Context,
+pub(in crate::http) async fn submit_event(
+    state: &AppState,
     requester: &Requester,
     requested: RequestedEvent,
-) -> Result<Answer, HttpError> {
+) -> Result<ApiResponse, HttpError> {
     let Some(mut event) = requested? else {
-        return Ok(Answer::empty());
+        return Ok(ApiResponse::empty());
     };
-    let change = command(&event);
+    let change = to_cli_command(&event);
     let changed: Result<(), HttpError> = async {
-        let registry = context.registry().await?;
-        prepare(&registry, &mut event, context.change_deadline).await?;
-        let deletes_pending = deletes_pending_channel(context, &registry, &event).await;
-        let written = registry.write(event, Some(requester.recorded()), context.change_deadline);
+        let registry = state.registry().await?;
+        prepare(&registry, &mut event, state.write_timeout).await?;
+        let deletes_pending = deletes_pending_channel(state, &registry, &event).await;
+        let written = registry.write(event, Some(requester.to_stored()), state.write_timeout);
         match written.await {
             Err(Error::Refused(Refusal::ChannelNotFound)) if deletes_pending => Ok(()),
             written => Ok(written?),
@@ -121,21 +121,21 @@ pub(in crate::http) async fn change(
     }
     .await;
     requester.log(change, &changed);
-    changed.map(|()| Answer::empty())
+    changed.map(|()| ApiResponse::empty())
 }
 
 /// Whether the event deletes a channel that this member lists although the registry does not have it.
-async fn deletes_pending_channel(context: &Context, registry: &Registry, event: &Event) -> bool {
+async fn deletes_pending_channel(state: &AppState, registry: &Registry, event: &Event) -> bool {
     let Event::DeleteChannel { topic, channel } = event else {
         return false;
     };
-    if !context.keeper.may_have_pending() {
+    if !state.owner.may_have_pending() {
         return false;
     }
-    let scope = Scope::Channels(topic.as_str().into());
-    let mut scan = PendingScan::new(scope, context.lifetimes(registry));
+    let scope = PendingScope::Channels(topic.as_str().into());
+    let mut scan = PendingScan::new(scope, state.query_context(registry));
     loop {
-        if let Some(pending) = context.keeper.scan_pending(&mut scan, registry) {
+        if let Some(pending) = state.owner.scan_pending(&mut scan, registry) {
             return pending.channels.contains(channel.as_str());
         }
         tokio::task::yield_now().await;
@@ -146,12 +146,12 @@ async fn deletes_pending_channel(context: &Context, registry: &Registry, event: 
 async fn prepare(
     registry: &Registry,
     event: &mut Event,
-    deadline: Duration,
+    timeout: Duration,
 ) -> Result<(), HttpError> {
     match event {
         Event::Tombstone { at, .. } => {
             // The barrier also updates the cluster's clock.
-            registry.barrier(deadline).await?;
+            registry.barrier(timeout).await?;
             *at = registry.now();
         }
         // Only listed names can be pinned, so that a misspelt one is an error. Pins outlive their names.
@@ -160,7 +160,7 @@ async fn prepare(
             channel,
             pinned: true,
         } => {
-            registry.barrier(deadline).await?;
+            registry.barrier(timeout).await?;
             let is_listed = registry.read(|db| {
                 let mut channels = db.channels(topic)?;
                 let channel = channel.as_ref();
@@ -176,7 +176,7 @@ async fn prepare(
 }
 
 /// The CLI command that makes the same change, for the log.
-fn command(event: &Event) -> String {
+fn to_cli_command(event: &Event) -> String {
     match event {
         Event::CreateTopic { topic } => format!("topic create {topic}"),
         Event::DeleteTopic { topic } => format!("topic delete {topic}"),

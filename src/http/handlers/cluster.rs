@@ -8,27 +8,29 @@ use raftlookupd_raft::health::Role;
 use raftlookupd_raft::{Changed, MembershipChange, Progress, Registry};
 
 use crate::api::{ChangedMember, Member, Members};
-use crate::config::{check_host_port, parse_name};
-use crate::http::answer::Answer;
-use crate::http::arguments::Arguments;
+use crate::config::{check_host_port, parse_member_name};
+use crate::http::answer::ApiResponse;
+use crate::http::arguments::QueryParams;
 use crate::http::audit::Requester;
 use crate::http::error::HttpError;
-use crate::http::{Context, Shared};
+use crate::http::{AppState, SharedState};
 use crate::security_settings::flags_in_use;
 
 /// Time after which the outcome of a change is reported as unknown, or as not started. Allows for an election, and for
 /// sending the last entries to a new leader.
-const CHANGE: Duration = Duration::from_secs(15);
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The same limit as in the handshake between members.
-const LONGEST_NAME: usize = 255;
+const MAX_MEMBER_NAME_LEN: usize = 255;
 
 /// The longest possible host name, and a port.
-const LONGEST_ADDRESS: usize = 262;
+const MAX_ADDRESS_LEN: usize = 262;
 
 /// GET /cluster/members. Works without a quorum, from this member's state.
-pub(in crate::http) async fn members(State(context): State<Shared>) -> Result<Answer, HttpError> {
-    let registry = context.registry().await?;
+pub(in crate::http) async fn members(
+    State(state): State<SharedState>,
+) -> Result<ApiResponse, HttpError> {
+    let registry = state.registry().await?;
     let progress: BTreeMap<u64, Progress> = registry
         .progress()
         .await
@@ -36,7 +38,7 @@ pub(in crate::http) async fn members(State(context): State<Shared>) -> Result<An
         .iter()
         .map(|peer| (peer.id, *peer))
         .collect();
-    let of = |id| progress.get(&id);
+    let progress_of = |id| progress.get(&id);
     let status = registry.status();
     if status.members.is_empty() {
         // This member has just joined, and learns the membership from the log.
@@ -46,8 +48,8 @@ pub(in crate::http) async fn members(State(context): State<Shared>) -> Result<An
         id: member.id,
         role: Role::of(member.joined, member.voter).name().into(),
         leader: status.leader == Some(member.id),
-        lag: of(member.id).and_then(|peer| peer.lag),
-        heard_ms: of(member.id)
+        lag: progress_of(member.id).and_then(|peer| peer.lag),
+        heard_ms: progress_of(member.id)
             .and_then(|peer| peer.heard)
             .map(|heard| heard.as_millis() as u64),
         version: member.version,
@@ -56,7 +58,7 @@ pub(in crate::http) async fn members(State(context): State<Shared>) -> Result<An
         peer_address: member.peer_address,
         tcp_address: member.tcp_address,
     });
-    Answer::json(&Members {
+    ApiResponse::json(&Members {
         leader: status.leader,
         feature_level: status.feature_level,
         members: members.collect(),
@@ -68,19 +70,19 @@ pub(in crate::http) async fn members(State(context): State<Shared>) -> Result<An
 pub(in crate::http) type RequestedChange = Result<MembershipChange, HttpError>;
 
 /// POST /cluster/add?name=NAME&address=HOST:PORT.
-pub(in crate::http) fn add(arguments: &Arguments) -> RequestedChange {
-    let name = arguments.require("name", "NAME")?;
-    let address = require_address(arguments)?;
-    if parse_name(&name).is_err() || name.len() > LONGEST_NAME {
+pub(in crate::http) fn add(query: &QueryParams) -> RequestedChange {
+    let name = query.require("name", "NAME")?;
+    let address = require_address(query)?;
+    if parse_member_name(&name).is_err() || name.len() > MAX_MEMBER_NAME_LEN {
         return Err(HttpError::InvalidArg("NAME"));
     }
     Ok(MembershipChange::Add { name, address })
 }
 
 /// POST /cluster/remove?name=NAME_OR_ID[&force=true].
-pub(in crate::http) fn remove(arguments: &Arguments) -> RequestedChange {
-    let member = arguments.require("name", "NAME")?;
-    let force = match arguments.get("force").as_deref() {
+pub(in crate::http) fn remove(query: &QueryParams) -> RequestedChange {
+    let member = query.require("name", "NAME")?;
+    let force = match query.get("force").as_deref() {
         None | Some("false") => false,
         Some("true" | "") => true,
         Some(_) => return Err(HttpError::InvalidArg("FORCE")),
@@ -89,40 +91,42 @@ pub(in crate::http) fn remove(arguments: &Arguments) -> RequestedChange {
 }
 
 /// POST /cluster/move?name=NAME_OR_ID&address=HOST:PORT.
-pub(in crate::http) fn relocate(arguments: &Arguments) -> RequestedChange {
-    let member = arguments.require("name", "NAME")?;
-    let address = require_address(arguments)?;
+pub(in crate::http) fn move_member(query: &QueryParams) -> RequestedChange {
+    let member = query.require("name", "NAME")?;
+    let address = require_address(query)?;
     Ok(MembershipChange::Move { member, address })
 }
 
 /// POST /cluster/transfer-leader[?to=NAME_OR_ID].
-pub(in crate::http) fn transfer_leader(arguments: &Arguments) -> RequestedChange {
-    let to = arguments.get("to").map(String::from);
+pub(in crate::http) fn transfer_leader(query: &QueryParams) -> RequestedChange {
+    let to = query.get("to").map(String::from);
     Ok(MembershipChange::TransferLeader { to })
 }
 
-fn require_address(arguments: &Arguments) -> Result<String, HttpError> {
-    let address = arguments.require("address", "ADDRESS")?;
-    if check_host_port(&address).is_err() || address.len() > LONGEST_ADDRESS {
+fn require_address(query: &QueryParams) -> Result<String, HttpError> {
+    let address = query.require("address", "ADDRESS")?;
+    if check_host_port(&address).is_err() || address.len() > MAX_ADDRESS_LEN {
         return Err(HttpError::InvalidArg("ADDRESS"));
     }
     Ok(address)
 }
 
 /// Makes a membership change, and logs the result.
-pub(in crate::http) async fn change(
-    context: &Context,
+pub(in crate::http) async fn change_membership(
+    state: &AppState,
     requester: &Requester,
     change: MembershipChange,
-) -> Result<Answer, HttpError> {
+) -> Result<ApiResponse, HttpError> {
     let command = format!("cluster {change}");
     let changed: Result<Changed, HttpError> = async {
-        let registry = context.registry().await?;
-        let removes_itself = removes(&change, &registry);
+        let registry = state.registry().await?;
+        let removes_itself = removes_this_member(&change, &registry);
         if removes_itself {
             requester.record_before(&registry, &command).await;
         }
-        let changed = registry.change_membership(change, CHANGE).await?;
+        let changed = registry
+            .change_membership(change, MEMBERSHIP_CHANGE_TIMEOUT)
+            .await?;
         if !removes_itself {
             requester.record(&registry, &command);
         }
@@ -131,11 +135,11 @@ pub(in crate::http) async fn change(
     .await;
     requester.log(command, &changed);
     let Changed { id, name } = changed?;
-    Answer::json(&ChangedMember { id, name })
+    ApiResponse::json(&ChangedMember { id, name })
 }
 
 /// Whether the change removes this member, which can then no longer write to the registry.
-fn removes(change: &MembershipChange, registry: &Registry) -> bool {
+fn removes_this_member(change: &MembershipChange, registry: &Registry) -> bool {
     let MembershipChange::Remove { member, .. } = change else {
         return false;
     };

@@ -15,52 +15,66 @@ use crate::api::{
     Explained, ExplainedProducer, ExplainedTopic, History, HistoryEvent, IdleName, IdleNames,
     PinnedName,
 };
-use crate::durations::{format_duration, millis, parse_long_duration};
-use crate::http::Shared;
-use crate::http::answer::Answer;
-use crate::http::arguments::Arguments;
+use crate::durations::{format_duration, parse_duration_with_days, to_millis};
+use crate::http::SharedState;
+use crate::http::answer::ApiResponse;
+use crate::http::arguments::QueryParams;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
-use crate::http::explanation::{Around, sentence};
-use crate::http::long_answers::{AnswerPool, Page};
+use crate::http::explanation::{ExplainContext, event_summary};
+use crate::http::long_answers::{BodyWriter, PoolKind};
 use crate::http::pages;
-use crate::http::read::{BARRIER, Consistency, begin_read};
-use crate::nsqd::keeper::Keeper;
-use crate::nsqd::owner::{Pending, Scope};
+use crate::http::read::{BARRIER_TIMEOUT, Consistency, begin_read};
+use crate::nsqd::keeper::OwnerHandle;
+use crate::nsqd::owner::{PendingRegistrations, PendingScope};
 
 /// GET /explain?topic=TOPIC[&producer=ADDRESS:PORT]. Without a producer, it explains all producers that have registered
 /// the topic. It runs on the thread for large responses, because a topic may have thousands of producers.
 pub(in crate::http) async fn explain(
-    State(context): State<Shared>,
+    State(state): State<SharedState>,
     client: ClientSocket,
-    arguments: Arguments,
-) -> Result<Answer, HttpError> {
-    let topic = arguments.require("topic", "TOPIC")?;
-    let producer = arguments
+    query: QueryParams,
+) -> Result<ApiResponse, HttpError> {
+    let topic = query.require("topic", "TOPIC")?;
+    let producer = query
         .get("producer")
         .map(|text| parse_producer(&text))
         .transpose()?;
-    let read = begin_read(&context, Consistency::of(&arguments)?, BARRIER).await?;
-    let keeper = context.keeper.clone();
-    let long = read.long_with_pending(
-        &context,
+    let read = begin_read(&state, Consistency::from_params(&query)?, BARRIER_TIMEOUT).await?;
+    let owner = state.owner.clone();
+    let long = read.respond_large_with_pending(
+        &state,
         &client,
-        AnswerPool::Topic,
-        Some(Scope::Lookup(topic.as_str().into())),
-        move |registry, pending, page, lifetimes| {
-            let around = around(registry, lifetimes);
+        PoolKind::Topic,
+        Some(PendingScope::Lookup(topic.as_str().into())),
+        move |registry, pending, writer, query_context| {
+            let explain_context = explain_context(registry, query_context);
             // An explanation does not list channels.
             pending.channels.clear();
             let found = if let Some(producer) = producer {
                 explain_one(
-                    registry, &keeper, pending, &topic, &producer, &around, lifetimes,
+                    registry,
+                    &owner,
+                    pending,
+                    &topic,
+                    &producer,
+                    &explain_context,
+                    query_context,
                 )
-                .map(|explained| page.json(&explained))
+                .map(|explained| writer.write_json(&explained))
             } else {
-                let heard = |producer: &ProducerId| keeper.silence(producer);
-                pages::explain(registry, pending, &topic, lifetimes, heard, &around, page)?
+                let since_last_ping = |producer: &ProducerId| owner.since_last_ping(producer);
+                pages::write_explanation(
+                    registry,
+                    pending,
+                    &topic,
+                    query_context,
+                    since_last_ping,
+                    &explain_context,
+                    writer,
+                )?
             };
-            found.ok_or_else(|| not_found(registry, &topic, &around))
+            found.ok_or_else(|| not_found(registry, &topic, &explain_context))
         },
     );
     Ok(long.await)
@@ -69,65 +83,68 @@ pub(in crate::http) async fn explain(
 /// Returns `None` if the topic is not listed. Removes all other nsqds from `pending`.
 fn explain_one(
     registry: &Registry,
-    keeper: &Keeper,
-    pending: &mut Pending,
+    owner: &OwnerHandle,
+    pending: &mut PendingRegistrations,
     topic: &str,
-    asked: &ProducerId,
-    around: &Around,
-    lifetimes: Lifetimes,
+    requested: &ProducerId,
+    explain_context: &ExplainContext,
+    query_context: Lifetimes,
 ) -> Option<Explained> {
     pending.nsqds.retain(|id, nsqd| {
-        id.broadcast_address == asked.broadcast_address
-            && [id.tcp_port, nsqd.producer.info.http_port].contains(&asked.tcp_port)
+        id.broadcast_address == requested.broadcast_address
+            && [id.tcp_port, nsqd.producer.info.http_port].contains(&requested.tcp_port)
     });
     let (explanation, of_topic) = registry.read(|db| {
-        let known = db.find_producer(&asked.broadcast_address, asked.tcp_port);
+        let known = db.find_producer(&requested.broadcast_address, requested.tcp_port);
         (
-            db.explain(topic, known.unwrap_or(asked), lifetimes),
+            db.explain(topic, known.unwrap_or(requested), query_context),
             db.explain_topic(topic),
         )
     });
     let producer = match pending.nsqds.first_key_value() {
-        Some((id, nsqd)) => {
-            ExplainedProducer::pending(topic, &nsqd.producer, keeper.silence(id), around)
-        }
+        Some((id, nsqd)) => ExplainedProducer::pending(
+            topic,
+            &nsqd.producer,
+            owner.since_last_ping(id),
+            explain_context,
+        ),
         None => {
             let is_topic_pending = !pending.topics.is_empty();
-            let explanation =
-                explanation.or_else(|| is_topic_pending.then(|| Explanation::unknown(asked)))?;
-            let heard = keeper.silence(&explanation.producer);
-            ExplainedProducer::new(topic, explanation, heard, around)
+            let explanation = explanation
+                .or_else(|| is_topic_pending.then(|| Explanation::unknown(requested)))?;
+            let since_last_ping = owner.since_last_ping(&explanation.producer);
+            ExplainedProducer::new(topic, explanation, since_last_ping, explain_context)
         }
     };
     Some(Explained {
-        topic: ExplainedTopic::new(topic, of_topic, around),
+        topic: ExplainedTopic::new(topic, of_topic, explain_context),
         summary: producer.summary.clone(),
         producers: vec![producer],
     })
 }
 
 /// The error for a topic that is not listed, with who deleted it if that is known.
-fn not_found(registry: &Registry, topic: &str, around: &Around) -> HttpError {
+fn not_found(registry: &Registry, topic: &str, context: &ExplainContext) -> HttpError {
     let deletion = registry.read(|db| db.deletion(topic).cloned());
     deletion.map_or(HttpError::TopicNotFound, |deletion| {
-        let member = deletion.member.map(|member| around.name(member));
-        let what = sentence(&deletion, member.as_deref().unwrap_or_default());
-        let ago = Duration::from_secs(around.now.saturating_sub(deletion.at) / 1_000);
+        let member = deletion.member.map(|member| context.member_name(member));
+        let what = event_summary(&deletion, member.as_deref().unwrap_or_default());
+        let ago = Duration::from_secs(context.now.saturating_sub(deletion.at) / 1_000);
         HttpError::TopicDeleted(format!("{what}, {} ago", format_duration(ago)))
     })
 }
 
-pub(super) fn around(registry: &Registry, lifetimes: Lifetimes) -> Around {
+pub(super) fn explain_context(registry: &Registry, query_context: Lifetimes) -> ExplainContext {
     let names: BTreeMap<_, _> = registry
         .status()
         .members
         .into_iter()
         .map(|member| (member.id, member.name))
         .collect();
-    Around {
-        here: registry.member_id(),
+    ExplainContext {
+        local_member: registry.member_id(),
         names,
-        now: lifetimes.now,
+        now: query_context.now,
         is_read_only: registry.is_read_only(),
     }
 }
@@ -148,33 +165,33 @@ fn parse_producer(text: &str) -> Result<ProducerId, HttpError> {
     })
 }
 
-const LIMIT: usize = 100;
+const DEFAULT_EVENTS_LIMIT: usize = 100;
 
-const MOST: usize = 1_000;
+const MAX_EVENTS_LIMIT: usize = 1_000;
 
 /// GET /events[?topic=TOPIC][&producer=ADDRESS:PORT][&since=ID or DURATION][&limit=N], oldest first. Returns the first
 /// events after the given id or, without an id, the newest events.
 pub(in crate::http) async fn events(
-    State(context): State<Shared>,
-    arguments: Arguments,
-) -> Result<Answer, HttpError> {
-    let producer = arguments
+    State(state): State<SharedState>,
+    query: QueryParams,
+) -> Result<ApiResponse, HttpError> {
+    let producer = query
         .get("producer")
         .map(|text| parse_producer(&text))
         .transpose()?;
-    let since = arguments
+    let since = query
         .get("since")
         .map(|text| parse_since(&text))
         .transpose()?;
-    let limit = arguments
+    let limit = query
         .get("limit")
         .map(|text| parse_limit(&text))
         .transpose()?;
-    let topic = arguments.get("topic").map(Into::into);
-    let read = begin_read(&context, Consistency::of(&arguments)?, BARRIER).await?;
+    let topic = query.get("topic").map(Into::into);
+    let read = begin_read(&state, Consistency::from_params(&query)?, BARRIER_TIMEOUT).await?;
     let is_stale = read.is_stale();
-    Ok(read.reads(|registry, lifetimes| {
-        let around = around(registry, lifetimes);
+    Ok(read.respond_small(|registry, query_context| {
+        let explain_context = explain_context(registry, query_context);
         let (entries, next) = registry.read(|db| {
             // Either port of a connected nsqd will do.
             let known = producer.as_ref().and_then(|producer| {
@@ -184,7 +201,7 @@ pub(in crate::http) async fn events(
                 topic,
                 producer: known.cloned().or(producer.clone()),
                 since: match since {
-                    Some(Since::Ago(ago)) => Some(lifetimes.now.saturating_sub(ago)),
+                    Some(Since::Ago(ago)) => Some(query_context.now.saturating_sub(ago)),
                     _ => None,
                 },
                 after: match since {
@@ -192,17 +209,17 @@ pub(in crate::http) async fn events(
                     _ => None,
                 },
             };
-            let (entries, next) = db.history(&filter, limit.unwrap_or(LIMIT));
+            let (entries, next) = db.history(&filter, limit.unwrap_or(DEFAULT_EVENTS_LIMIT));
             // A lagging member must not move the client's cursor back to entries that the client has seen elsewhere.
             (
                 entries,
                 next.max(filter.after.filter(|_| is_stale).unwrap_or(0)),
             )
         });
-        let events = entries
-            .into_iter()
-            .map(|(id, entry)| HistoryEvent::new(id, entry, |member| around.name(member)));
-        Answer::json(&History {
+        let events = entries.into_iter().map(|(id, entry)| {
+            HistoryEvent::new(id, entry, |member| explain_context.member_name(member))
+        });
+        ApiResponse::json(&History {
             events: events.collect(),
             next,
         })
@@ -222,42 +239,40 @@ fn parse_since(text: &str) -> Result<Since, HttpError> {
     if let Ok(id) = text.parse() {
         return Ok(Since::Entry(id));
     }
-    let ago = parse_long_duration(text).map_err(|_| HttpError::InvalidArg("SINCE"))?;
-    Ok(Since::Ago(millis(ago)))
+    let ago = parse_duration_with_days(text).map_err(|_| HttpError::InvalidArg("SINCE"))?;
+    Ok(Since::Ago(to_millis(ago)))
 }
 
 fn parse_limit(text: &str) -> Result<usize, HttpError> {
     text.parse()
         .ok()
-        .filter(|limit| (1..=MOST).contains(limit))
+        .filter(|limit| (1..=MAX_EVENTS_LIMIT).contains(limit))
         .ok_or(HttpError::InvalidArg("LIMIT"))
 }
 
 /// Limit of names in each list of the response.
-const MOST_IDLE: usize = 1_000;
+const MAX_IDLE_NAMES: usize = 1_000;
 
 /// GET /idle[?dry_run=DURATION]. With a duration, it returns only what a retention of that length
 /// would remove.
 pub(in crate::http) async fn idle(
-    State(context): State<Shared>,
-    arguments: Arguments,
-) -> Result<Answer, HttpError> {
-    let dry_run = arguments
+    State(state): State<SharedState>,
+    query: QueryParams,
+) -> Result<ApiResponse, HttpError> {
+    let dry_run = query
         .get("dry_run")
-        .map(|text| parse_long_duration(&text))
+        .map(|text| parse_duration_with_days(&text))
         .transpose()
         .map_err(|_| HttpError::InvalidArg("DRY_RUN"))?;
-    let read = begin_read(&context, Consistency::of(&arguments)?, BARRIER).await?;
-    Ok(
-        read.reads(|registry, _| {
-            Answer::json(&registry.read(|db| report(db, dry_run.map(millis))))
-        }),
-    )
+    let read = begin_read(&state, Consistency::from_params(&query)?, BARRIER_TIMEOUT).await?;
+    Ok(read.respond_small(|registry, _| {
+        ApiResponse::json(&registry.read(|db| idle_names(db, dry_run.map(to_millis))))
+    }))
 }
 
-fn report(db: &RegistrationDb, dry_run: Option<u64>) -> IdleNames {
+fn idle_names(db: &RegistrationDb, dry_run: Option<u64>) -> IdleNames {
     let retention = Some(dry_run.unwrap_or(db.retention())).filter(|retention| *retention > 0);
-    let (idle, more) = db.idle(MOST_IDLE);
+    let (idle, more) = db.idle(MAX_IDLE_NAMES);
     let idle: Vec<IdleName> = idle
         .into_iter()
         .map(|idle| {
@@ -273,14 +288,14 @@ fn report(db: &RegistrationDb, dry_run: Option<u64>) -> IdleNames {
         .filter(|name| dry_run.is_none() || name.left_ms == Some(0))
         .collect();
     let mut pinned = match dry_run {
-        None => db.pinned_after(None, MOST_IDLE + 1),
+        None => db.pinned_after(None, MAX_IDLE_NAMES + 1),
         Some(_) => Vec::new(),
     };
-    let more_pinned = pinned.len() > MOST_IDLE;
-    pinned.truncate(MOST_IDLE);
+    let more_pinned = pinned.len() > MAX_IDLE_NAMES;
+    pinned.truncate(MAX_IDLE_NAMES);
     IdleNames {
         retention_ms: retention,
-        more: more && idle.len() == MOST_IDLE || more_pinned,
+        more: more && idle.len() == MAX_IDLE_NAMES || more_pinned,
         idle,
         pinned: pinned.into_iter().map(PinnedName::from).collect(),
     }

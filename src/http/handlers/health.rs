@@ -11,97 +11,107 @@ use raftlookupd_raft::Registry;
 use raftlookupd_raft::health::{Health, MemberHealth, for_people};
 
 use crate::api::{ChangingVoters, ClusterHealth, HealthMember, MemberAlarm};
-use crate::http::Shared;
-use crate::http::answer::Answer;
-use crate::http::arguments::Arguments;
+use crate::http::SharedState;
+use crate::http::answer::ApiResponse;
+use crate::http::arguments::QueryParams;
 use crate::http::error::HttpError;
 use crate::security_settings::compare;
 
 /// How long the leader may take to report the members' progress.
-const LEADER: Duration = Duration::from_millis(75);
+const LEADER_REPORT_TIMEOUT: Duration = Duration::from_millis(75);
 
 /// A member that may have missed changes for longer is not in sync.
-const IN_SYNC: Duration = Duration::from_secs(3);
+const MAX_STALENESS: Duration = Duration::from_secs(3);
 
 /// One check of a probe, with its failure.
-struct Check {
+struct ProbeCheck {
     name: &'static str,
-    wrong: Option<String>,
+    failure: Option<String>,
     /// Whether a failure of this check fails the probe.
-    required: bool,
+    is_required: bool,
 }
 
-impl Check {
-    fn new(name: &'static str, passes: bool, otherwise: impl FnOnce() -> String) -> Check {
-        Check {
+impl ProbeCheck {
+    fn new(
+        name: &'static str,
+        passes: bool,
+        describe_failure: impl FnOnce() -> String,
+    ) -> ProbeCheck {
+        ProbeCheck {
             name,
-            wrong: (!passes).then(otherwise),
-            required: true,
+            failure: (!passes).then(describe_failure),
+            is_required: true,
         }
     }
 }
 
 /// GET /livez: the process serves requests. A process that cannot continue exits by itself.
-pub(in crate::http) async fn alive(arguments: Arguments) -> Answer {
-    let checks = [Check::new("http", true, String::new)];
-    report("livez", &checks, is_set(&arguments, "verbose"))
+pub(in crate::http) async fn livez(query: QueryParams) -> ApiResponse {
+    let checks = [ProbeCheck::new("http", true, String::new)];
+    probe_response("livez", &checks, is_set(&query, "verbose"))
 }
 
 /// GET /readyz: the member has loaded and serves lookups. With `?sync`, it must also know a leader with a quorum, have
 /// been up to date within the last few seconds, and have its writes committed in time. `?verbose` reports a lost quorum
 /// even without `?sync`.
-pub(in crate::http) async fn ready(State(context): State<Shared>, arguments: Arguments) -> Answer {
-    let registry = context.registry.borrow().clone();
-    let mut checks = vec![Check::new("loaded", registry.is_some(), || {
-        let reason = context.loading().reason().map(Cow::into_owned);
+pub(in crate::http) async fn readyz(
+    State(state): State<SharedState>,
+    query: QueryParams,
+) -> ApiResponse {
+    let registry = state.registry.borrow().clone();
+    let mut checks = vec![ProbeCheck::new("loaded", registry.is_some(), || {
+        let reason = state.loading_error().reason().map(Cow::into_owned);
         reason.unwrap_or_else(|| "the member is reading its data".into())
     })];
-    let (sync, verbose) = (is_set(&arguments, "sync"), is_set(&arguments, "verbose"));
+    let (sync, verbose) = (is_set(&query, "sync"), is_set(&query, "verbose"));
     if sync || verbose && registry.is_some() {
-        let wrong = lost_quorum(registry.as_ref()).await;
+        let failure = quorum_failure(registry.as_ref()).await;
         // Without a quorum, lookups are still served.
-        if sync || wrong.is_some() {
-            checks.push(Check {
+        if sync || failure.is_some() {
+            checks.push(ProbeCheck {
                 name: "leader",
-                wrong,
-                required: sync,
+                failure,
+                is_required: sync,
             });
         }
     }
     if sync {
         checks.extend(sync_checks(registry.as_ref()));
     }
-    report("readyz", &checks, verbose)
+    probe_response("readyz", &checks, verbose)
 }
 
 /// Why there is no leader with a quorum; `None` if there is one.
-async fn lost_quorum(registry: Option<&Registry>) -> Option<String> {
+async fn quorum_failure(registry: Option<&Registry>) -> Option<String> {
     match registry {
         None => Some("no leader with a quorum is known".into()),
         Some(registry) if registry.status().leader.is_some() => None,
-        Some(registry) => registry.health(LEADER).await.lost_quorum(),
+        Some(registry) => registry.health(LEADER_REPORT_TIMEOUT).await.lost_quorum(),
     }
 }
 
-fn sync_checks(registry: Option<&Registry>) -> [Check; 2] {
+fn sync_checks(registry: Option<&Registry>) -> [ProbeCheck; 2] {
     let staleness = registry.map(Registry::staleness);
     let writes = registry.and_then(Registry::write_times);
     let slow = writes
         .filter(|writes| writes.slow_for.is_some())
         .map(|writes| writes.slowest);
-    let in_sync = staleness.is_some_and(|staleness| staleness <= IN_SYNC);
+    let in_sync = staleness.is_some_and(|staleness| staleness <= MAX_STALENESS);
     [
-        Check::new("sync", in_sync, || {
-            registry.map_or("the member has not loaded its data".into(), out_of_sync)
+        ProbeCheck::new("sync", in_sync, || {
+            registry.map_or(
+                "the member has not loaded its data".into(),
+                describe_staleness,
+            )
         }),
-        Check::new("writes", slow.is_none(), || {
+        ProbeCheck::new("writes", slow.is_none(), || {
             format!("they take {}", for_people(slow.unwrap_or_default()))
         }),
     ]
 }
 
 /// How stale the member is, and its alarms: one of them may be the reason, such as a full disk.
-fn out_of_sync(registry: &Registry) -> String {
+fn describe_staleness(registry: &Registry) -> String {
     let (time, name) = (for_people(registry.staleness()), registry.status().name);
     let mut parts = vec![format!("changes of the last {time} may be missing")];
     parts.extend(
@@ -114,46 +124,48 @@ fn out_of_sync(registry: &Registry) -> String {
 }
 
 /// Whether a parameter is present, and not `false` or `0`.
-fn is_set(arguments: &Arguments, name: &str) -> bool {
-    arguments
+fn is_set(query: &QueryParams, name: &str) -> bool {
+    query
         .get(name)
         .is_some_and(|value| !matches!(&*value, "false" | "0"))
 }
 
 /// Responds with `ok`, or with one line per check if that was requested or the probe has failed.
-fn report(probe: &str, checks: &[Check], verbose: bool) -> Answer {
+fn probe_response(probe: &str, checks: &[ProbeCheck], verbose: bool) -> ApiResponse {
     let passed = checks
         .iter()
-        .all(|check| check.wrong.is_none() || !check.required);
+        .all(|check| check.failure.is_none() || !check.is_required);
     if passed && !verbose {
-        return Answer::probe(true, "ok".into());
+        return ApiResponse::probe(true, "ok".into());
     }
     let mut text = String::new();
     for check in checks {
         let name = check.name;
         // Writing to a string does not fail.
-        let _ = match &check.wrong {
+        let _ = match &check.failure {
             None => writeln!(text, "[+]{name} ok"),
-            Some(wrong) if check.required => writeln!(text, "[-]{name} failed: {wrong}"),
-            Some(wrong) => writeln!(text, "[-]{name} failed, but is not required: {wrong}"),
+            Some(failure) if check.is_required => writeln!(text, "[-]{name} failed: {failure}"),
+            Some(failure) => writeln!(text, "[-]{name} failed, but is not required: {failure}"),
         };
     }
     let outcome = if passed { "passed" } else { "failed" };
     let _ = writeln!(text, "{probe} check {outcome}");
-    Answer::probe(passed, text)
+    ApiResponse::probe(passed, text)
 }
 
 /// GET /cluster/health: 503 with a list of problems if there are any.
-pub(in crate::http) async fn cluster(State(context): State<Shared>) -> Result<Answer, HttpError> {
+pub(in crate::http) async fn cluster_health(
+    State(state): State<SharedState>,
+) -> Result<ApiResponse, HttpError> {
     // A probe does not wait for the registry to load.
-    let registry = context
+    let registry = state
         .registry
         .borrow()
         .clone()
-        .ok_or_else(|| context.loading())?;
-    let health = registry.health(LEADER).await;
-    let complaints = health.complaints();
-    let (healthy, writes) = (complaints.is_empty(), health.writes);
+        .ok_or_else(|| state.loading_error())?;
+    let health = registry.health(LEADER_REPORT_TIMEOUT).await;
+    let problems = health.complaints();
+    let (healthy, writes) = (problems.is_empty(), health.writes);
     let voter_change = health.voter_change.clone();
     let alarms = health.alarms.iter().cloned();
     let body = ClusterHealth {
@@ -167,7 +179,7 @@ pub(in crate::http) async fn cluster(State(context): State<Shared>) -> Result<An
         }),
         slowest_write_ms: writes.map(|writes| writes.slowest.as_millis() as u64),
         writes_slow: writes.is_some_and(|writes| writes.slow_for.is_some()),
-        complaints,
+        complaints: problems,
         warnings: compare(&registry.settings_by_member()).warnings,
         alarms: alarms
             .map(|alarm| MemberAlarm {
@@ -178,12 +190,12 @@ pub(in crate::http) async fn cluster(State(context): State<Shared>) -> Result<An
             .collect(),
         members: members(health),
     };
-    Ok(Answer::json(&body)?.with_health(healthy))
+    Ok(ApiResponse::json(&body)?.with_health(healthy))
 }
 
 fn members(health: Health) -> Vec<HealthMember> {
     let (leader, surveyed) = (health.leader, health.surveyed);
-    let of = |member: MemberHealth| HealthMember {
+    let to_api = |member: MemberHealth| HealthMember {
         id: member.id,
         role: member.role.name().into(),
         leader: leader == Some(member.id),
@@ -194,5 +206,5 @@ fn members(health: Health) -> Vec<HealthMember> {
         version: member.version,
         name: member.name,
     };
-    health.members.into_iter().map(of).collect()
+    health.members.into_iter().map(to_api).collect()
 }

@@ -7,155 +7,169 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::HeaderMap;
 
-use crate::http::Shared;
-use crate::http::answer::{Answer, Index};
-use crate::http::arguments::Arguments;
+use crate::http::SharedState;
+use crate::http::answer::{ApiResponse, BodyHash};
+use crate::http::arguments::QueryParams;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
-use crate::http::handlers::explain::around;
-use crate::http::long_answers::AnswerPool;
-use crate::http::pages::{self, Listing, Sizes};
-use crate::http::read::{BARRIER, Consistency, begin_read};
-use crate::http::watching::{Events, LongPoll, Watcher};
-use crate::nsqd::owner::Scope;
+use crate::http::handlers::explain::explain_context;
+use crate::http::long_answers::PoolKind;
+use crate::http::pages::{self, Listing, PageSizes};
+use crate::http::read::{BARRIER_TIMEOUT, Consistency, begin_read};
+use crate::http::watching::{EventStream, LongPoll, Watcher};
+use crate::nsqd::owner::PendingScope;
 
 /// nsqd requests the channels of a new topic before it accepts the topic's first message, and continues without the
 /// channels if it does not receive them in time.
-const CHANNELS_BARRIER: Duration = Duration::from_millis(400);
+const CHANNELS_BARRIER_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// GET /lookup.
 pub(in crate::http) async fn lookup(
-    State(context): State<Shared>,
+    State(state): State<SharedState>,
     client: ClientSocket,
-    arguments: Arguments,
+    query: QueryParams,
     poll: LongPoll,
-) -> Result<Answer, HttpError> {
-    let topic = arguments.require("topic", "TOPIC")?;
-    let read = begin_read(&context, Consistency::of(&arguments)?, BARRIER).await?;
-    poll.answer(&context, &client, Listing::Lookup(topic), read)
+) -> Result<ApiResponse, HttpError> {
+    let topic = query.require("topic", "TOPIC")?;
+    let read = begin_read(&state, Consistency::from_params(&query)?, BARRIER_TIMEOUT).await?;
+    poll.respond(&state, &client, Listing::Lookup(topic), read)
         .await
 }
 
 /// GET /topics.
 pub(in crate::http) async fn topics(
-    State(context): State<Shared>,
+    State(state): State<SharedState>,
     client: ClientSocket,
     consistency: Consistency,
     poll: LongPoll,
-) -> Result<Answer, HttpError> {
-    let read = begin_read(&context, consistency, BARRIER).await?;
-    poll.answer(&context, &client, Listing::Topics, read).await
+) -> Result<ApiResponse, HttpError> {
+    let read = begin_read(&state, consistency, BARRIER_TIMEOUT).await?;
+    poll.respond(&state, &client, Listing::Topics, read).await
 }
 
 /// GET /channels.
 pub(in crate::http) async fn channels(
-    State(context): State<Shared>,
+    State(state): State<SharedState>,
     client: ClientSocket,
-    arguments: Arguments,
+    query: QueryParams,
     poll: LongPoll,
-) -> Result<Answer, HttpError> {
-    let topic = arguments.require("topic", "TOPIC")?;
-    let read = begin_read(&context, Consistency::of(&arguments)?, CHANNELS_BARRIER).await?;
-    poll.answer(&context, &client, Listing::Channels(topic), read)
+) -> Result<ApiResponse, HttpError> {
+    let topic = query.require("topic", "TOPIC")?;
+    let read = begin_read(
+        &state,
+        Consistency::from_params(&query)?,
+        CHANNELS_BARRIER_TIMEOUT,
+    )
+    .await?;
+    poll.respond(&state, &client, Listing::Channels(topic), read)
         .await
 }
 
 /// GET /nodes.
 pub(in crate::http) async fn nodes(
-    State(context): State<Shared>,
+    State(state): State<SharedState>,
     client: ClientSocket,
     consistency: Consistency,
-) -> Result<Answer, HttpError> {
-    let read = begin_read(&context, consistency, BARRIER).await?;
-    Ok(read.list(&context, &client, &Listing::Nodes).await)
+) -> Result<ApiResponse, HttpError> {
+    let read = begin_read(&state, consistency, BARRIER_TIMEOUT).await?;
+    Ok(read.serve_listing(&state, &client, &Listing::Nodes).await)
 }
 
 /// GET /nsqds.
 pub(in crate::http) async fn nsqds(
-    State(context): State<Shared>,
+    State(state): State<SharedState>,
     client: ClientSocket,
     consistency: Consistency,
-) -> Result<Answer, HttpError> {
-    let read = begin_read(&context, consistency, BARRIER).await?;
-    let keeper = context.keeper.clone();
-    let long = read.long_with_pending(
-        &context,
+) -> Result<ApiResponse, HttpError> {
+    let read = begin_read(&state, consistency, BARRIER_TIMEOUT).await?;
+    let owner = state.owner.clone();
+    let future = read.respond_large_with_pending(
+        &state,
         &client,
-        AnswerPool::Registry,
-        Some(Scope::Connections),
-        move |registry, pending, page, lifetimes| {
-            let around = around(registry, lifetimes);
-            let connections = |nsqd: &_| keeper.remote_addresses(nsqd);
-            Ok(pages::nsqds(
+        PoolKind::Registry,
+        Some(PendingScope::Connections),
+        move |registry, pending, writer, query_context| {
+            let explain_context = explain_context(registry, query_context);
+            let connections = |nsqd: &_| owner.remote_addresses(nsqd);
+            Ok(pages::write_nsqds(
                 registry,
                 pending,
-                Sizes::default(),
-                lifetimes,
-                &around,
+                PageSizes::default(),
+                query_context,
+                &explain_context,
                 connections,
-                page,
+                writer,
             )?)
         },
     );
-    Ok(long.await)
+    Ok(future.await)
 }
 
 /// GET /prometheus/targets[?port=PORT].
 pub(in crate::http) async fn scrape_targets(
-    State(context): State<Shared>,
+    State(state): State<SharedState>,
     client: ClientSocket,
-    arguments: Arguments,
-) -> Result<Answer, HttpError> {
-    let port = arguments
+    query: QueryParams,
+) -> Result<ApiResponse, HttpError> {
+    let port = query
         .get("port")
         .map(|port| match port.parse() {
             Ok(0) | Err(_) => Err(HttpError::InvalidArg("PORT")),
             Ok(port) => Ok(port),
         })
         .transpose()?;
-    let read = begin_read(&context, Consistency::of(&arguments)?, BARRIER).await?;
-    let long = read.long(
-        &context,
+    let read = begin_read(&state, Consistency::from_params(&query)?, BARRIER_TIMEOUT).await?;
+    let future = read.respond_large(
+        &state,
         &client,
-        AnswerPool::Registry,
-        move |registry, page, lifetimes| {
-            let sizes = Sizes::default();
-            Ok(pages::scrape_targets(
-                registry, sizes, lifetimes, port, page,
+        PoolKind::Registry,
+        move |registry, writer, query_context| {
+            let sizes = PageSizes::default();
+            Ok(pages::write_scrape_targets(
+                registry,
+                sizes,
+                query_context,
+                port,
+                writer,
             )?)
         },
     );
-    Ok(long.await)
+    Ok(future.await)
 }
 
 /// GET /pinned[?set=SET].
 pub(in crate::http) async fn pinned(
-    State(context): State<Shared>,
+    State(state): State<SharedState>,
     client: ClientSocket,
-    arguments: Arguments,
-) -> Result<Answer, HttpError> {
-    let set = arguments.name("set", "SET")?;
-    let read = begin_read(&context, Consistency::of(&arguments)?, BARRIER).await?;
-    let long = read.long(
-        &context,
+    query: QueryParams,
+) -> Result<ApiResponse, HttpError> {
+    let set = query.optional_name("set", "SET")?;
+    let read = begin_read(&state, Consistency::from_params(&query)?, BARRIER_TIMEOUT).await?;
+    let future = read.respond_large(
+        &state,
         &client,
-        AnswerPool::Registry,
-        move |registry, page, _| {
-            let sizes = Sizes::default();
-            Ok(pages::pinned(registry, sizes, set.as_deref(), page)?)
+        PoolKind::Registry,
+        move |registry, writer, _| {
+            let sizes = PageSizes::default();
+            Ok(pages::write_pinned(
+                registry,
+                sizes,
+                set.as_deref(),
+                writer,
+            )?)
         },
     );
-    Ok(long.await)
+    Ok(future.await)
 }
 
 /// GET /debug.
 pub(in crate::http) async fn debug(
-    State(context): State<Shared>,
+    State(state): State<SharedState>,
     client: ClientSocket,
     consistency: Consistency,
-) -> Result<Answer, HttpError> {
-    let read = begin_read(&context, consistency, BARRIER).await?;
-    Ok(read.list(&context, &client, &Listing::Debug).await)
+) -> Result<ApiResponse, HttpError> {
+    let read = begin_read(&state, consistency, BARRIER_TIMEOUT).await?;
+    Ok(read.serve_listing(&state, &client, &Listing::Debug).await)
 }
 
 /// The header with which browsers resume a stream.
@@ -164,28 +178,28 @@ const LAST_EVENT_ID: &str = "last-event-id";
 /// GET /watch?topic=TOPIC[&index=INDEX]. Without a quorum it fails, unless the client accepts stale responses, because
 /// the client may already have a newer response from another member.
 pub(in crate::http) async fn watch(
-    State(context): State<Shared>,
+    State(state): State<SharedState>,
     client: ClientSocket,
-    arguments: Arguments,
+    query: QueryParams,
     headers: HeaderMap,
-) -> Result<Answer, HttpError> {
-    let topic = arguments.require("topic", "TOPIC")?;
-    let consistency = match Consistency::of(&arguments)? {
+) -> Result<ApiResponse, HttpError> {
+    let topic = query.require("topic", "TOPIC")?;
+    let consistency = match Consistency::from_params(&query)? {
         Consistency::Default => Consistency::Linearizable,
         other => other,
     };
-    let read = begin_read(&context, consistency, BARRIER).await?;
+    let read = begin_read(&state, consistency, BARRIER_TIMEOUT).await?;
     // A browser that reconnects repeats the query, so the header is newer.
-    let resumed = headers
+    let last_event_id = headers
         .get(LAST_EVENT_ID)
-        .and_then(|index| Index::parse(index.to_str().ok()?));
-    let seen = resumed.or_else(|| Index::parse(&arguments.get("index")?));
+        .and_then(|index| BodyHash::parse(index.to_str().ok()?));
+    let client_hash = last_event_id.or_else(|| BodyHash::parse(&query.get("index")?));
     let watcher = Watcher::new(
-        &context,
+        &state,
         &client,
         Listing::Lookup(topic),
-        read.again(&context),
+        read.without_new_barrier(&state),
     );
-    let events = Events::new(context, watcher, seen)?;
-    Ok(read.marked(Ok(Answer::events(Body::new(events))), false))
+    let events = EventStream::new(state, watcher, client_hash)?;
+    Ok(read.mark_if_stale(Ok(ApiResponse::event_stream(Body::new(events))), false))
 }

@@ -3,49 +3,51 @@
 use axum::body::Bytes;
 use axum::extract::State;
 
-use crate::http::Shared;
-use crate::http::answer::Answer;
+use crate::http::SharedState;
+use crate::http::answer::ApiResponse;
 use crate::http::audit::Requester;
 use crate::http::error::HttpError;
-use crate::http::limits::KEPT;
+use crate::http::limits::BODY_PREFIX_BYTES;
 use crate::logging::LogLevel;
 
-const LONGEST_VALUE: usize = 16;
+const MAX_VALUE_BYTES: usize = 16;
 
 // Otherwise the start of a longer body could be mistaken for a value.
-const _: () = assert!(KEPT > LONGEST_VALUE);
+const _: () = assert!(BODY_PREFIX_BYTES > MAX_VALUE_BYTES);
 
 /// GET: the level as nsqd numbers them, 1 (debug) to 5 (fatal).
-pub(in crate::http) async fn log_level(State(context): State<Shared>) -> Result<Answer, HttpError> {
-    Answer::json(&context.log.level().number())
+pub(in crate::http) async fn log_level(
+    State(state): State<SharedState>,
+) -> Result<ApiResponse, HttpError> {
+    ApiResponse::json(&state.log.level().number())
 }
 
 /// PUT: the level's name as the body, in any case, without quotes. Applies until this member
 /// restarts.
 pub(in crate::http) async fn set_log_level(
-    State(context): State<Shared>,
+    State(state): State<SharedState>,
     requester: Requester,
     body: Bytes,
-) -> Result<Answer, HttpError> {
-    if body.is_empty() || body.len() > LONGEST_VALUE {
-        return Err(HttpError::ValueSize);
+) -> Result<ApiResponse, HttpError> {
+    if body.is_empty() || body.len() > MAX_VALUE_BYTES {
+        return Err(HttpError::InvalidValueSize);
     }
     let name = std::str::from_utf8(&body).map_err(|_| HttpError::InvalidValue)?;
     let level: LogLevel = name.parse().map_err(|_| HttpError::InvalidValue)?;
-    let before = context.log.level();
+    let before = state.log.level();
     let change = format!("log level {}", name.to_ascii_lowercase());
     if level.number() > before.number() {
         // Afterwards, the line might be filtered out.
         requester.log(&change, &Ok(()));
     }
-    context.log.set_level(level);
+    state.log.set_level(level);
     if level.number() < before.number() {
         requester.log(&change, &Ok(()));
     }
     if level != before
-        && let Some(registry) = &*context.registry.borrow()
+        && let Some(registry) = &*state.registry.borrow()
     {
         requester.record(registry, &change);
     }
-    Answer::json(&level.number())
+    ApiResponse::json(&level.number())
 }

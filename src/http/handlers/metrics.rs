@@ -9,67 +9,71 @@ use flate2::write::GzEncoder;
 use raftlookupd_raft::Registry;
 use raftlookupd_raft::storage::registry::db::{Lifetimes, ProducerCount, ProducerStates};
 
-use crate::http::answer::Answer;
+use crate::http::answer::ApiResponse;
 use crate::http::error::HttpError;
-use crate::http::{Context, Shared};
-use crate::metrics::{Format, Scraped};
+use crate::http::{AppState, SharedState};
+use crate::metrics::{MetricsFormat, ScrapeInput};
 
 /// GET /metrics, for Prometheus. Works in every state of the member. Uses the OpenMetrics format and
 /// compression if the client requests them, as Prometheus does.
 pub(in crate::http) async fn metrics(
-    State(context): State<Shared>,
+    State(state): State<SharedState>,
     headers: HeaderMap,
-) -> Result<Answer, HttpError> {
-    let registry = context.registry.borrow().clone();
+) -> Result<ApiResponse, HttpError> {
+    let registry = state.registry.borrow().clone();
     let producers = match &registry {
-        Some(registry) => count_producers(registry, context.lifetimes(registry)).await,
+        Some(registry) => count_producers(registry, state.query_context(registry)).await,
         None => ProducerStates::default(),
     };
     let format = if accepts(&headers, header::ACCEPT, "application/openmetrics-text") {
-        Format::OpenMetrics
+        MetricsFormat::OpenMetrics
     } else {
-        Format::Text
+        MetricsFormat::Text
     };
     let is_gzip_accepted = accepts(&headers, header::ACCEPT_ENCODING, "gzip");
-    let turn = context.metrics.turn().await.ok_or(HttpError::Busy)?;
+    let permit = state
+        .metrics
+        .acquire_scrape_permit()
+        .await
+        .ok_or(HttpError::Busy)?;
     // Some metrics are sizes of files. If their disk hangs, so does this thread, but nothing else.
     let built = tokio::task::spawn_blocking(move || {
-        let _turn = turn;
-        let text = scrape(&context, registry.as_ref(), producers, format);
+        let _permit = permit;
+        let text = scrape(&state, registry.as_ref(), producers, format);
         let compressed = is_gzip_accepted.then(|| gzip(&text));
         match compressed {
-            Some(Ok(compressed)) => Answer::metrics(format, compressed).gzipped(),
-            _ => Answer::metrics(format, text),
+            Some(Ok(compressed)) => ApiResponse::metrics(format, compressed).gzipped(),
+            _ => ApiResponse::metrics(format, text),
         }
     });
     built.await.map_err(|_| HttpError::Internal)
 }
 
 fn scrape(
-    context: &Context,
+    state: &AppState,
     registry: Option<&Registry>,
     producers: ProducerStates,
-    format: Format,
+    format: MetricsFormat,
 ) -> String {
-    let scraped = Scraped {
-        registry: registry.map(|registry| (registry, context.lifetimes(registry))),
+    let input = ScrapeInput {
+        registry: registry.map(|registry| (registry, state.query_context(registry))),
         producers,
-        sessions: context.keeper.counts(),
-        connections: [("tcp", &context.tcp_slots), ("http", &context.http_slots)],
-        watchers: &context.watch_slots,
-        long_answers: context.long_answers.building(),
-        long_answer_bytes: context.long_answers.bytes(),
-        cache_bytes: context.cache.bytes(),
-        lines_lost: context.log.lost(),
+        sessions: state.owner.counts(),
+        connections: [("tcp", &state.tcp_limiter), ("http", &state.http_limiter)],
+        watchers: &state.watch_limiter,
+        responses_in_progress: state.response_pools.builds_in_progress(),
+        response_bytes: state.response_pools.allocated_bytes(),
+        cache_bytes: state.cache.size_bytes(),
+        dropped_log_lines: state.log.dropped_lines(),
     };
-    context.metrics.text(format, &scraped)
+    state.metrics.encode(format, &input)
 }
 
 /// Counts in steps. Between them, other tasks run, and the registry can change.
-async fn count_producers(registry: &Registry, lifetimes: Lifetimes) -> ProducerStates {
+async fn count_producers(registry: &Registry, query_context: Lifetimes) -> ProducerStates {
     let mut count = ProducerCount::default();
     loop {
-        if let Some(states) = registry.read(|db| count.step(db, lifetimes)) {
+        if let Some(states) = registry.read(|db| count.step(db, query_context)) {
             return states;
         }
         tokio::task::yield_now().await;
@@ -83,7 +87,7 @@ fn gzip(text: &str) -> std::io::Result<Vec<u8>> {
 }
 
 /// Returns whether an `Accept` or `Accept-Encoding` header accepts this value.
-fn accepts(headers: &HeaderMap, name: HeaderName, word: &str) -> bool {
+fn accepts(headers: &HeaderMap, name: HeaderName, value: &str) -> bool {
     headers
         .get_all(name)
         .iter()
@@ -91,11 +95,11 @@ fn accepts(headers: &HeaderMap, name: HeaderName, word: &str) -> bool {
         .flat_map(|list| list.split(','))
         .any(|item| {
             let mut parts = item.split(';').map(str::trim);
-            let is_meant = parts
+            let is_match = parts
                 .next()
-                .is_some_and(|what| what.eq_ignore_ascii_case(word));
+                .is_some_and(|what| what.eq_ignore_ascii_case(value));
             let quality = parts.find_map(|part| part.strip_prefix("q=")?.parse::<f32>().ok());
-            is_meant && quality != Some(0.0)
+            is_match && quality != Some(0.0)
         })
 }
 
@@ -104,9 +108,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_client_accepts() {
+    fn parses_accept_headers() {
         let prometheus = "application/openmetrics-text;version=1.0.0,text/plain;q=0.5, */*;q=0.1";
-        for (accepted, word, expected) in [
+        for (accepted, value, expected) in [
             (prometheus, "application/openmetrics-text", true),
             ("text/plain", "application/openmetrics-text", false),
             ("deflate, GZIP;q=0.5", "gzip", true),
@@ -116,7 +120,7 @@ mod tests {
             let mut headers = HeaderMap::new();
             headers.insert(header::ACCEPT, accepted.parse().unwrap());
             assert_eq!(
-                accepts(&headers, header::ACCEPT, word),
+                accepts(&headers, header::ACCEPT, value),
                 expected,
                 "{accepted}"
             );

@@ -6,17 +6,17 @@ mod profilers;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
-use crate::http::answer::Answer;
-use crate::http::arguments::Arguments;
+use crate::http::answer::ApiResponse;
+use crate::http::arguments::QueryParams;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::{HttpError, ProfileError};
 
 /// The same default as in Go.
-const SECONDS: u64 = 30;
+const DEFAULT_PROFILE_SECONDS: u64 = 30;
 
-const MOST_SECONDS: u64 = 300;
+const MAX_PROFILE_SECONDS: u64 = 300;
 
-const INDEX: &str = "<!DOCTYPE html>
+const INDEX_HTML: &str = "<!DOCTYPE html>
 <title>/debug/pprof</title>
 <h1>/debug/pprof</h1>
 <p>For <code>go tool pprof http://THIS:PORT/debug/pprof/...</code>
@@ -34,43 +34,43 @@ takes 200 MB of memory, of which 80 MB stay
 ";
 
 /// GET /debug/pprof: the list of profiles.
-pub(in crate::http) async fn index() -> Answer {
-    Answer::html(INDEX)
+pub(in crate::http) async fn index() -> ApiResponse {
+    ApiResponse::html(INDEX_HTML)
 }
 
 /// GET /debug/pprof/cmdline.
-pub(in crate::http) async fn cmdline() -> Answer {
-    let words: Vec<_> = std::env::args_os().collect();
-    let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
-    Answer::text(words.join(&0))
+pub(in crate::http) async fn cmdline() -> ApiResponse {
+    let args: Vec<_> = std::env::args_os().collect();
+    let args: Vec<&[u8]> = args.iter().map(|arg| arg.as_bytes()).collect();
+    ApiResponse::text(args.join(&0))
 }
 
 /// GET /debug/pprof/profile. Takes the requested time, plus some to resolve symbols.
 pub(in crate::http) async fn profile(
     client: ClientSocket,
-    arguments: Arguments,
-) -> Result<Answer, HttpError> {
-    let seconds = seconds(&arguments).ok_or(ProfileError::Seconds)?;
+    query: QueryParams,
+) -> Result<ApiResponse, HttpError> {
+    let seconds = parse_seconds(&query).ok_or(ProfileError::InvalidSeconds)?;
     let profile = tokio::select! {
         profile = profilers::cpu(Duration::from_secs(seconds)) => profile?,
         // As in Go. Otherwise the next client could not take a profile for up to five minutes.
-        () = client.closed() => return Err(ProfileError::Left.into()),
+        () = client.read_closed() => return Err(ProfileError::ClientDisconnected.into()),
     };
-    Ok(Answer::profile("profile", profile))
+    Ok(ApiResponse::profile("profile", profile))
 }
 
 /// GET /debug/pprof/heap.
-pub(in crate::http) async fn heap() -> Result<Answer, HttpError> {
-    Ok(Answer::profile("heap", profilers::heap().await?))
+pub(in crate::http) async fn heap() -> Result<ApiResponse, HttpError> {
+    Ok(ApiResponse::profile("heap", profilers::heap().await?))
 }
 
-fn seconds(arguments: &Arguments) -> Option<u64> {
-    let Some(text) = arguments.get("seconds") else {
-        return Some(SECONDS);
+fn parse_seconds(query: &QueryParams) -> Option<u64> {
+    let Some(text) = query.get("seconds") else {
+        return Some(DEFAULT_PROFILE_SECONDS);
     };
     text.parse()
         .ok()
-        .filter(|seconds| (1..=MOST_SECONDS).contains(seconds))
+        .filter(|seconds| (1..=MAX_PROFILE_SECONDS).contains(seconds))
 }
 
 /// Replaces the profilers in programs that are built without them, as `cargo dev` does.
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations() {
+    fn parses_and_bounds_the_profile_duration() {
         for (query, expected) in [
             ("", Some(30)),
             ("seconds=1", Some(1)),
@@ -105,7 +105,7 @@ mod tests {
             ("seconds=99999999999999999999", None),
         ] {
             assert_eq!(
-                seconds(&Arguments::parse(query).unwrap()),
+                parse_seconds(&QueryParams::parse(query).unwrap()),
                 expected,
                 "{query}"
             );

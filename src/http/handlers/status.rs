@@ -5,46 +5,46 @@ use axum::extract::State;
 use raftlookupd_raft::{MemberStatus, Status};
 
 use crate::api::{ClusterStatus, Info, StatusMember};
-use crate::http::Shared;
-use crate::http::answer::Answer;
+use crate::http::SharedState;
+use crate::http::answer::ApiResponse;
 use crate::http::error::HttpError;
 use crate::version;
 
 /// GET /ping.
-pub(in crate::http) async fn ping() -> Answer {
-    Answer::text("OK")
+pub(in crate::http) async fn ping() -> ApiResponse {
+    ApiResponse::text("OK")
 }
 
 /// GET /info: nsqlookupd's only field.
-pub(in crate::http) async fn info() -> Result<Answer, HttpError> {
-    Answer::json(&Info {
-        version: version::NSQLOOKUPD.into(),
+pub(in crate::http) async fn info() -> Result<ApiResponse, HttpError> {
+    ApiResponse::json(&Info {
+        version: version::NSQLOOKUPD_VERSION.into(),
     })
 }
 
 /// GET /openapi.json: the description of the HTTP interface.
-pub(in crate::http) async fn openapi() -> Answer {
-    Answer::built(vec![Bytes::from_static(include_bytes!("../openapi.json"))].into())
+pub(in crate::http) async fn openapi() -> ApiResponse {
+    ApiResponse::from_json_body(vec![Bytes::from_static(include_bytes!("../openapi.json"))].into())
 }
 
 /// GET /cluster/status.
 pub(in crate::http) async fn cluster_status(
-    State(context): State<Shared>,
-) -> Result<Answer, HttpError> {
-    let registry = context.registry().await?;
+    State(state): State<SharedState>,
+) -> Result<ApiResponse, HttpError> {
+    let registry = state.registry().await?;
     let status: Status = registry.status();
     let totals = registry.read(|db| db.totals());
     let initial = status
         .initial
         .iter()
         .map(|(name, address)| format!("{name}={address}"));
-    Answer::json(&ClusterStatus {
-        version: version::RAFTLOOKUPD.into(),
+    ApiResponse::json(&ClusterStatus {
+        version: version::RAFTLOOKUPD_VERSION.into(),
         commit: version::COMMIT.into(),
         cluster_id: status.cluster_id,
         id: status.id,
         name: status.name,
-        http_address: Some(context.announced_address.clone()),
+        http_address: Some(state.announced_address.clone()),
         initial_cluster: initial.collect(),
         leader: status.leader,
         term: status.term,
@@ -60,7 +60,7 @@ pub(in crate::http) async fn cluster_status(
         damage_found: status.scrubbed.damage(),
         state_hash: status.state_hash,
         pending_events: status.pending_events,
-        pending_registrations: context.keeper.counts().pending,
+        pending_registrations: state.owner.counts().pending,
         committed_events: status.committed_events,
         staleness_ms: registry.staleness().as_millis() as u64,
         topics: totals.topics,

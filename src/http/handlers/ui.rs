@@ -2,18 +2,18 @@
 
 use axum::http::{HeaderValue, Uri};
 
-use crate::http::answer::Answer;
+use crate::http::answer::ApiResponse;
 use crate::http::error::HttpError;
 
 /// The path, content type and content of a file.
-type File = (&'static str, &'static str, &'static str);
+type Asset = (&'static str, &'static str, &'static str);
 
 const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
 const SVG: &str = "image/svg+xml";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-const FILES: [File; 10] = [
+const ASSETS: [Asset; 10] = [
     ("/ui", HTML, include_str!("../ui/index.html")),
     ("/ui/style.css", CSS, include_str!("../ui/style.css")),
     ("/ui/icon.svg", SVG, include_str!("../ui/icon.svg")),
@@ -28,14 +28,14 @@ const FILES: [File; 10] = [
 
 /// The paths of the web UI and its files.
 pub(in crate::http) fn paths() -> impl Iterator<Item = &'static str> {
-    FILES.iter().map(|(path, _, _)| *path)
+    ASSETS.iter().map(|(path, _, _)| *path)
 }
 
 /// GET /ui, and the files that it loads.
-pub(in crate::http) async fn file(uri: Uri) -> Result<Answer, HttpError> {
-    let found = FILES.iter().find(|(path, _, _)| *path == uri.path());
+pub(in crate::http) async fn asset(uri: Uri) -> Result<ApiResponse, HttpError> {
+    let found = ASSETS.iter().find(|(path, _, _)| *path == uri.path());
     let (_, content_type, content) = found.ok_or(HttpError::NotFound)?;
-    Ok(Answer::file(
+    Ok(ApiResponse::ui_asset(
         HeaderValue::from_static(content_type),
         content,
     ))

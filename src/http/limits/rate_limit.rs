@@ -10,32 +10,32 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use raftlookupd_raft::RateLimit;
 
-use crate::accept::client_of;
+use crate::accept::client_key;
 use crate::http::error::HttpError;
 
 /// Applies the rate limit to the requests of all connections, and logs rejections.
 #[derive(Debug)]
-pub(crate) struct RequestLimit {
-    rate: Mutex<Rate>,
-    lines: RateLimit,
+pub(crate) struct RequestLimiter {
+    limiter: Mutex<RateLimiter>,
+    log_limiter: RateLimit,
 }
 
-impl RequestLimit {
+impl RequestLimiter {
     /// Allows each client this many requests a second.
-    pub(crate) fn new(most: u32) -> RequestLimit {
-        RequestLimit {
-            rate: Mutex::new(Rate::new(most, Instant::now())),
-            lines: RateLimit::default(),
+    pub(crate) fn new(per_second: u32) -> RequestLimiter {
+        RequestLimiter {
+            limiter: Mutex::new(RateLimiter::new(per_second, Instant::now())),
+            log_limiter: RateLimit::default(),
         }
     }
 
     /// Counts a request from this address.
     pub(in crate::http) fn check(&self, address: IpAddr) -> Result<(), HttpError> {
-        let (client, now) = (client_of(address), Instant::now());
-        if self.rate.lock().allows(client, now) {
+        let (client, now) = (client_key(address), Instant::now());
+        if self.limiter.lock().allows(client, now) {
             return Ok(());
         }
-        if self.lines.allows(&client.to_string(), now) {
+        if self.log_limiter.allows(&client.to_string(), now) {
             tracing::warn!(%client, "HTTP: refusing requests beyond --max-request-rate-per-client");
         }
         Err(HttpError::TooManyRequests)
@@ -43,45 +43,51 @@ impl RequestLimit {
 }
 
 /// The capacity of a client's bucket, as the time that it takes to refill.
-const ALLOWANCE: Duration = Duration::from_secs(1);
+const BURST_WINDOW: Duration = Duration::from_secs(1);
 
 /// Further clients are not limited: a sender with this many addresses can send as much as it likes anyway, and must not
 /// make the member reject other clients.
-const MOST_CLIENTS: usize = 16_384;
+const MAX_TRACKED_CLIENTS: usize = 16_384;
 
 /// The token buckets of all clients.
 #[derive(Debug)]
-struct Rate {
+struct RateLimiter {
     /// The time in which a bucket refills by one request.
     interval: Duration,
     /// When each client's bucket is full again.
-    complete: HashMap<IpAddr, Instant>,
+    refilled_at: HashMap<IpAddr, Instant>,
     /// When to remove full buckets again, which is slow.
     sweep_at: Instant,
 }
 
-impl Rate {
+impl RateLimiter {
     /// Allows this many requests a second.
-    fn new(most: u32, now: Instant) -> Rate {
-        Rate {
-            interval: ALLOWANCE / most.max(1),
-            complete: HashMap::new(),
+    fn new(per_second: u32, now: Instant) -> RateLimiter {
+        RateLimiter {
+            interval: BURST_WINDOW / per_second.max(1),
+            refilled_at: HashMap::new(),
             sweep_at: now,
         }
     }
 
     /// Whether a client may send a request now.
     fn allows(&mut self, client: IpAddr, now: Instant) -> bool {
-        if self.complete.len() >= MOST_CLIENTS && now >= self.sweep_at {
-            self.complete.retain(|_, complete| *complete > now);
-            self.sweep_at = now + ALLOWANCE;
+        if self.refilled_at.len() >= MAX_TRACKED_CLIENTS && now >= self.sweep_at {
+            self.refilled_at.retain(|_, refilled_at| *refilled_at > now);
+            self.sweep_at = now + BURST_WINDOW;
         }
-        let complete = self.complete.get(&client).copied().unwrap_or(now).max(now) + self.interval;
-        if complete > now + ALLOWANCE {
+        let refilled_at = self
+            .refilled_at
+            .get(&client)
+            .copied()
+            .unwrap_or(now)
+            .max(now)
+            + self.interval;
+        if refilled_at > now + BURST_WINDOW {
             return false;
         }
-        if self.complete.len() < MOST_CLIENTS || self.complete.contains_key(&client) {
-            self.complete.insert(client, complete);
+        if self.refilled_at.len() < MAX_TRACKED_CLIENTS || self.refilled_at.contains_key(&client) {
+            self.refilled_at.insert(client, refilled_at);
         }
         true
     }
@@ -96,14 +102,14 @@ mod tests {
     }
 
     /// How many of a hundred requests at this time are allowed.
-    fn allowed(rate: &mut Rate, client: u32, now: Instant) -> usize {
-        (0..100).filter(|_| rate.allows(ip(client), now)).count()
+    fn allowed(limiter: &mut RateLimiter, client: u32, now: Instant) -> usize {
+        (0..100).filter(|_| limiter.allows(ip(client), now)).count()
     }
 
     #[test]
-    fn the_allowance_refills() {
+    fn bucket_refills_at_the_configured_rate() {
         let start = Instant::now();
-        let mut rate = Rate::new(10, start);
+        let mut limiter = RateLimiter::new(10, start);
         // (client, milliseconds, allowed requests)
         for (client, at, expected) in [
             (1, 0, 10),
@@ -116,7 +122,7 @@ mod tests {
         ] {
             let now = start + Duration::from_millis(at);
             assert_eq!(
-                allowed(&mut rate, client, now),
+                allowed(&mut limiter, client, now),
                 expected,
                 "{client} at {at}"
             );
@@ -126,17 +132,20 @@ mod tests {
     #[test]
     fn clients_are_remembered_up_to_a_limit() {
         let start = Instant::now();
-        let mut rate = Rate::new(1, start);
-        let most = u32::try_from(MOST_CLIENTS).unwrap();
-        for client in 0..=most {
-            assert!(rate.allows(ip(client), start));
+        let mut limiter = RateLimiter::new(1, start);
+        let max_clients = u32::try_from(MAX_TRACKED_CLIENTS).unwrap();
+        for client in 0..=max_clients {
+            assert!(limiter.allows(ip(client), start));
         }
-        assert_eq!(rate.complete.len(), MOST_CLIENTS);
-        assert!(!rate.allows(ip(0), start));
-        assert!(rate.allows(ip(most), start), "it is not remembered");
-        let later = start + ALLOWANCE;
-        assert!(rate.allows(ip(most), later));
-        assert_eq!(rate.complete.len(), 1);
-        assert!(!rate.allows(ip(most), later));
+        assert_eq!(limiter.refilled_at.len(), MAX_TRACKED_CLIENTS);
+        assert!(!limiter.allows(ip(0), start));
+        assert!(
+            limiter.allows(ip(max_clients), start),
+            "it is not remembered"
+        );
+        let later = start + BURST_WINDOW;
+        assert!(limiter.allows(ip(max_clients), later));
+        assert_eq!(limiter.refilled_at.len(), 1);
+        assert!(!limiter.allows(ip(max_clients), later));
     }
 }

@@ -7,14 +7,14 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 /// Much longer than anything in these tests takes.
-const WATCHDOG: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-async fn watched<T>(test: impl Future<Output = T>) -> T {
-    tokio::time::timeout(WATCHDOG, test).await.unwrap()
+async fn with_timeout<T>(test: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TEST_TIMEOUT, test).await.unwrap()
 }
 
-async fn until(condition: impl Fn() -> bool) {
-    watched(async {
+async fn wait_until(condition: impl Fn() -> bool) {
+    with_timeout(async {
         while !condition() {
             tokio::task::yield_now().await;
         }
@@ -23,16 +23,16 @@ async fn until(condition: impl Fn() -> bool) {
 }
 
 /// A client and both ends of its connection.
-struct Caller {
+struct TestConnection {
     client: ClientSocket,
     _server: Arc<TcpStream>,
     peer: TcpStream,
 }
 
-impl Caller {
-    async fn new() -> Caller {
-        let (client, server, peer) = ClientSocket::connected().await;
-        Caller {
+impl TestConnection {
+    async fn new() -> TestConnection {
+        let (client, server, peer) = ClientSocket::connected_pair().await;
+        TestConnection {
             client,
             _server: server,
             peer,
@@ -44,56 +44,59 @@ impl Pool {
     async fn build<T: Send + 'static>(
         &self,
         client: &ClientSocket,
-        build: impl FnOnce(&mut PooledPage) -> Result<T, NotBuilt> + Send + 'static,
-    ) -> Result<(T, BuiltBody), NotBuilt> {
-        self.turn(client).await?.build(build).await
+        build: impl FnOnce(&mut PooledWriter) -> Result<T, BuildError> + Send + 'static,
+    ) -> Result<(T, BuiltBody), BuildError> {
+        self.acquire(client).await?.build(build).await
     }
 }
 
 fn pool(chunks: usize) -> Arc<Pool> {
-    Arc::new(Pool::new(chunks, WATCHDOG))
+    Arc::new(Pool::new(chunks, TEST_TIMEOUT))
 }
 
 /// Builds a response of this length.
-async fn fill(pool: &Pool, bytes: usize) -> Result<BuiltBody, NotBuilt> {
-    let caller = Caller::new().await;
-    let build = move |page: &mut PooledPage| {
-        for some in vec![b'x'; bytes].chunks(1000) {
-            page.raw(some);
-            page.done()?;
+async fn build_body(pool: &Pool, bytes: usize) -> Result<BuiltBody, BuildError> {
+    let connection = TestConnection::new().await;
+    let build = move |writer: &mut PooledWriter| {
+        for piece in vec![b'x'; bytes].chunks(1000) {
+            writer.write_raw(piece);
+            writer.end_page()?;
         }
-        Ok::<(), NotBuilt>(())
+        Ok::<(), BuildError>(())
     };
-    let built = watched(pool.build(&caller.client, build)).await;
+    let built = with_timeout(pool.build(&connection.client, build)).await;
     built.map(|((), body)| body)
 }
 
 /// The result at the end of each page.
-type Pages = mpsc::UnboundedReceiver<Result<(), NotBuilt>>;
+type PageResults = mpsc::UnboundedReceiver<Result<(), BuildError>>;
 
 /// Builds pages until the build is cancelled.
-fn endless(pool: &Arc<Pool>, caller: &Caller) -> (JoinHandle<Result<(), NotBuilt>>, Pages) {
-    let (pages, written) = mpsc::unbounded_channel();
-    let (pool, client) = (pool.clone(), caller.client.clone());
+fn spawn_endless_build(
+    pool: &Arc<Pool>,
+    connection: &TestConnection,
+) -> (JoinHandle<Result<(), BuildError>>, PageResults) {
+    let (sender, results) = mpsc::unbounded_channel();
+    let (pool, client) = (pool.clone(), connection.client.clone());
     let task = tokio::spawn(async move {
-        let build = move |page: &mut PooledPage| -> Result<(), NotBuilt> {
+        let build = move |writer: &mut PooledWriter| -> Result<(), BuildError> {
             loop {
-                let page = page.done();
-                let _ = pages.send(page);
-                page?;
+                let writer = writer.end_page();
+                let _ = sender.send(writer);
+                writer?;
                 std::thread::yield_now();
             }
         };
         pool.build(&client, build).await.map(|((), _)| ())
     });
-    (task, written)
+    (task, results)
 }
 
 /// Returns the error that has ended a build.
-async fn end_of(written: &mut Pages) -> NotBuilt {
-    watched(async {
+async fn wait_for_build_error(results: &mut PageResults) -> BuildError {
+    with_timeout(async {
         loop {
-            if let Some(Err(reason)) = written.recv().await {
+            if let Some(Err(reason)) = results.recv().await {
                 return reason;
             }
         }
@@ -104,212 +107,241 @@ async fn end_of(written: &mut Pages) -> NotBuilt {
 #[tokio::test]
 async fn memory_is_freed_chunk_by_chunk_as_it_is_sent() {
     let pool = pool(10);
-    let mut body = fill(&pool, 2 * CHUNK + 5).await.unwrap();
-    assert_eq!((pool.held(), pool.building()), (3, 0));
-    assert_eq!(body.size_hint().exact(), Some(2 * CHUNK as u64 + 5));
+    let mut body = build_body(&pool, 2 * CHUNK_BYTES + 5).await.unwrap();
+    assert_eq!((pool.allocated_chunks(), pool.builds_in_progress()), (3, 0));
+    assert_eq!(body.size_hint().exact(), Some(2 * CHUNK_BYTES as u64 + 5));
     let chunk = body.frame().await.unwrap().unwrap().into_data().unwrap();
-    let half_sent = chunk.slice(CHUNK / 2..);
+    let half_sent = chunk.slice(CHUNK_BYTES / 2..);
     drop(chunk);
-    assert_eq!(pool.held(), 3, "a part of it is still to be sent");
+    assert_eq!(
+        pool.allocated_chunks(),
+        3,
+        "a part of it is still to be sent"
+    );
     drop(half_sent);
-    assert_eq!(pool.held(), 2);
-    assert_eq!(body.size_hint().exact(), Some(CHUNK as u64 + 5));
+    assert_eq!(pool.allocated_chunks(), 2);
+    assert_eq!(body.size_hint().exact(), Some(CHUNK_BYTES as u64 + 5));
     drop(body);
-    assert_eq!(pool.held(), 0);
+    assert_eq!(pool.allocated_chunks(), 0);
 }
 
 #[tokio::test]
 async fn bytes_arrive_as_they_were_written() {
-    let caller = Caller::new().await;
+    let connection = TestConnection::new().await;
     let pool = pool(10);
     let numbers: Vec<u32> = (0..50_000).collect();
     let expected = serde_json::to_vec(&numbers).unwrap();
-    let build = move |page: &mut PooledPage| {
-        page.json(&numbers);
-        Ok::<(), NotBuilt>(())
+    let build = move |writer: &mut PooledWriter| {
+        writer.write_json(&numbers);
+        Ok::<(), BuildError>(())
     };
-    let ((), body) = watched(pool.build(&caller.client, build)).await.unwrap();
+    let ((), body) = with_timeout(pool.build(&connection.client, build))
+        .await
+        .unwrap();
     assert_eq!(body.collect().await.unwrap().to_bytes(), expected);
-    let nothing = fill(&pool, 0).await.unwrap();
-    assert!(nothing.is_end_stream());
+    let empty = build_body(&pool, 0).await.unwrap();
+    assert!(empty.is_end_stream());
 }
 
 #[tokio::test]
-async fn an_answer_without_memory_fails_and_frees_its_chunks() {
+async fn a_build_without_memory_fails_and_frees_its_chunks() {
     let pool = Arc::new(Pool::new(3, Duration::from_millis(50)));
-    let unread = fill(&pool, 2 * CHUNK).await.unwrap();
+    let unread = build_body(&pool, 2 * CHUNK_BYTES).await.unwrap();
     assert_eq!(
-        fill(&pool, 2 * CHUNK).await.unwrap_err(),
-        NotBuilt::Busy,
+        build_body(&pool, 2 * CHUNK_BYTES).await.unwrap_err(),
+        BuildError::Busy,
         "one chunk is left"
     );
-    assert_eq!((pool.held(), pool.building()), (2, 0));
+    assert_eq!((pool.allocated_chunks(), pool.builds_in_progress()), (2, 0));
     drop(unread);
-    fill(&pool, 2 * CHUNK).await.unwrap();
+    build_body(&pool, 2 * CHUNK_BYTES).await.unwrap();
 }
 
 #[tokio::test]
-async fn an_answer_continues_when_another_one_was_sent() {
+async fn a_build_continues_when_another_response_frees_its_memory() {
     let pool = pool(3);
-    let unread = fill(&pool, 2 * CHUNK).await.unwrap();
+    let unread = build_body(&pool, 2 * CHUNK_BYTES).await.unwrap();
     let sent = async {
-        until(|| pool.held() == 3).await;
+        wait_until(|| pool.allocated_chunks() == 3).await;
         drop(unread);
     };
-    let (built, ()) = tokio::join!(fill(&pool, 3 * CHUNK), sent);
-    assert_eq!(built.unwrap().size_hint().exact(), Some(3 * CHUNK as u64));
+    let (built, ()) = tokio::join!(build_body(&pool, 3 * CHUNK_BYTES), sent);
+    assert_eq!(
+        built.unwrap().size_hint().exact(),
+        Some(3 * CHUNK_BYTES as u64)
+    );
 }
 
 #[tokio::test]
-async fn answers_that_each_need_most_of_the_memory_are_all_built() {
+async fn responses_that_each_need_most_of_the_memory_are_all_built() {
     let pool = pool(4);
     let tasks: Vec<_> = (0..20)
         .map(|_| {
             let pool = pool.clone();
             tokio::spawn(async move {
-                let body = fill(&pool, 3 * CHUNK).await.unwrap();
-                assert!(pool.building() <= 1);
+                let body = build_body(&pool, 3 * CHUNK_BYTES).await.unwrap();
+                assert!(pool.builds_in_progress() <= 1);
                 body.collect().await.unwrap().to_bytes().len()
             })
         })
         .collect();
     for task in tasks {
-        assert_eq!(watched(task).await.unwrap(), 3 * CHUNK);
+        assert_eq!(with_timeout(task).await.unwrap(), 3 * CHUNK_BYTES);
     }
-    assert_eq!((pool.held(), pool.building()), (0, 0));
+    assert_eq!((pool.allocated_chunks(), pool.builds_in_progress()), (0, 0));
 }
 
 #[tokio::test]
-async fn an_answer_that_can_never_fit_is_refused() {
+async fn a_response_larger_than_the_pool_is_refused() {
     let pool = pool(3);
-    fill(&pool, 3 * CHUNK).await.unwrap();
-    let refused = fill(&pool, 3 * CHUNK + 1).await.unwrap_err();
-    assert_eq!(refused, NotBuilt::TooLarge);
-    assert_eq!((pool.held(), pool.building()), (0, 0));
+    build_body(&pool, 3 * CHUNK_BYTES).await.unwrap();
+    let refused = build_body(&pool, 3 * CHUNK_BYTES + 1).await.unwrap_err();
+    assert_eq!(refused, BuildError::TooLarge);
+    assert_eq!((pool.allocated_chunks(), pool.builds_in_progress()), (0, 0));
 }
 
 #[tokio::test]
-async fn waiting_for_a_turn_times_out() {
+async fn waiting_for_the_build_permit_times_out() {
     let pool = Arc::new(Pool::new(3, Duration::from_millis(50)));
-    let caller = Caller::new().await;
-    let (task, mut written) = endless(&pool, &caller);
-    watched(written.recv()).await.unwrap().unwrap();
-    assert_eq!(fill(&pool, 1).await.unwrap_err(), NotBuilt::Busy);
+    let connection = TestConnection::new().await;
+    let (task, mut results) = spawn_endless_build(&pool, &connection);
+    with_timeout(results.recv()).await.unwrap().unwrap();
+    assert_eq!(build_body(&pool, 1).await.unwrap_err(), BuildError::Busy);
     task.abort();
-    assert_eq!(end_of(&mut written).await, NotBuilt::Abandoned);
+    assert_eq!(
+        wait_for_build_error(&mut results).await,
+        BuildError::Abandoned
+    );
 }
 
 #[tokio::test]
 async fn the_pools_do_not_wait_for_each_other() {
-    let answers = LongAnswers {
-        registry: Pool::new(1, WATCHDOG),
-        topic: Pool::new(1, WATCHDOG),
+    let pools = ResponsePools {
+        registry: Pool::new(1, TEST_TIMEOUT),
+        topic: Pool::new(1, TEST_TIMEOUT),
     };
-    let caller = Caller::new().await;
-    let (begun, is_begun) = tokio::sync::oneshot::channel();
-    let (end, is_over) = std::sync::mpsc::channel::<()>();
-    let registry = answers.registry.build(&caller.client, move |page| {
-        page.raw(b"registry");
-        begun.send(()).unwrap();
-        is_over.recv().unwrap();
-        Ok::<(), NotBuilt>(())
+    let connection = TestConnection::new().await;
+    let (started, has_started) = tokio::sync::oneshot::channel();
+    let (finish, may_finish) = std::sync::mpsc::channel::<()>();
+    let registry = pools.registry.build(&connection.client, move |writer| {
+        writer.write_raw(b"registry");
+        started.send(()).unwrap();
+        may_finish.recv().unwrap();
+        Ok::<(), BuildError>(())
     });
     let topic = async {
-        is_begun.await.unwrap();
-        let build = |page: &mut PooledPage| {
-            page.raw(b"topic");
-            Ok::<(), NotBuilt>(())
+        has_started.await.unwrap();
+        let build = |writer: &mut PooledWriter| {
+            writer.write_raw(b"topic");
+            Ok::<(), BuildError>(())
         };
-        let turn = answers.turn(AnswerPool::Topic, &caller.client).await;
+        let turn = pools.acquire(PoolKind::Topic, &connection.client).await;
         let topic = turn.unwrap().build(build).await;
-        assert_eq!((answers.building(), answers.bytes()), (1, 2 * CHUNK));
-        end.send(()).unwrap();
+        assert_eq!(
+            (pools.builds_in_progress(), pools.allocated_bytes()),
+            (1, 2 * CHUNK_BYTES)
+        );
+        finish.send(()).unwrap();
         topic
     };
-    let (registry, topic) = watched(async { tokio::join!(registry, topic) }).await;
+    let (registry, topic) = with_timeout(async { tokio::join!(registry, topic) }).await;
     drop((registry.unwrap(), topic.unwrap()));
-    assert_eq!((answers.building(), answers.bytes()), (0, 0));
+    assert_eq!(
+        (pools.builds_in_progress(), pools.allocated_bytes()),
+        (0, 0)
+    );
 }
 
 #[tokio::test]
-async fn a_dropped_request_ends_its_build() {
+async fn a_dropped_request_cancels_its_build() {
     let pool = pool(3);
-    let caller = Caller::new().await;
-    let (task, mut written) = endless(&pool, &caller);
-    watched(written.recv()).await.unwrap().unwrap();
+    let connection = TestConnection::new().await;
+    let (task, mut results) = spawn_endless_build(&pool, &connection);
+    with_timeout(results.recv()).await.unwrap().unwrap();
     task.abort();
-    assert_eq!(end_of(&mut written).await, NotBuilt::Abandoned);
-    fill(&pool, 1).await.unwrap();
+    assert_eq!(
+        wait_for_build_error(&mut results).await,
+        BuildError::Abandoned
+    );
+    build_body(&pool, 1).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_dropped_request_does_not_wait_for_memory() {
     let pool = pool(3);
-    let unread = fill(&pool, 2 * CHUNK).await.unwrap();
+    let unread = build_body(&pool, 2 * CHUNK_BYTES).await.unwrap();
     let dropped = tokio::spawn({
         let pool = pool.clone();
-        async move { fill(&pool, 2 * CHUNK).await }
+        async move { build_body(&pool, 2 * CHUNK_BYTES).await }
     });
-    until(|| pool.held() == 3).await;
+    wait_until(|| pool.allocated_chunks() == 3).await;
     dropped.abort();
-    until(|| pool.building() == 0).await;
-    assert_eq!(pool.held(), 2);
+    wait_until(|| pool.builds_in_progress() == 0).await;
+    assert_eq!(pool.allocated_chunks(), 2);
     drop(unread);
 }
 
 #[tokio::test]
-async fn a_client_whose_connection_breaks_ends_its_build() {
+async fn a_connection_reset_cancels_the_build() {
     let pool = pool(3);
-    let caller = Caller::new().await;
-    let (task, mut written) = endless(&pool, &caller);
-    watched(written.recv()).await.unwrap().unwrap();
+    let connection = TestConnection::new().await;
+    let (task, mut results) = spawn_endless_build(&pool, &connection);
+    with_timeout(results.recv()).await.unwrap().unwrap();
     // Closing resets the connection.
-    SockRef::from(&caller.peer)
+    SockRef::from(&connection.peer)
         .set_linger(Some(Duration::ZERO))
         .unwrap();
-    drop(caller.peer);
-    assert_eq!(end_of(&mut written).await, NotBuilt::Abandoned);
+    drop(connection.peer);
     assert_eq!(
-        watched(task).await.unwrap().unwrap_err(),
-        NotBuilt::Abandoned
+        wait_for_build_error(&mut results).await,
+        BuildError::Abandoned
+    );
+    assert_eq!(
+        with_timeout(task).await.unwrap().unwrap_err(),
+        BuildError::Abandoned
     );
 }
 
 #[tokio::test]
-async fn a_half_closed_client_is_answered_unless_others_wait() {
+async fn a_half_closed_client_is_served_unless_others_wait() {
     let pool = pool(3);
-    let caller = Caller::new().await;
-    SockRef::from(&caller.peer)
+    let connection = TestConnection::new().await;
+    SockRef::from(&connection.peer)
         .shutdown(std::net::Shutdown::Write)
         .unwrap();
-    watched(caller.client.closed()).await;
-    let build = |page: &mut PooledPage| {
-        page.raw(b"all of it");
-        page.done()
+    with_timeout(connection.client.read_closed()).await;
+    let build = |writer: &mut PooledWriter| {
+        writer.write_raw(b"all of it");
+        writer.end_page()
     };
-    let ((), body) = watched(pool.build(&caller.client, build)).await.unwrap();
+    let ((), body) = with_timeout(pool.build(&connection.client, build))
+        .await
+        .unwrap();
     let sent = body.collect().await.unwrap().to_bytes();
     assert_eq!(sent.as_ref(), b"all of it");
 
-    let (_task, mut written) = endless(&pool, &caller);
-    watched(written.recv()).await.unwrap().unwrap();
-    fill(&pool, 1).await.unwrap();
-    assert_eq!(end_of(&mut written).await, NotBuilt::Busy);
+    let (_task, mut results) = spawn_endless_build(&pool, &connection);
+    with_timeout(results.recv()).await.unwrap().unwrap();
+    build_body(&pool, 1).await.unwrap();
+    assert_eq!(wait_for_build_error(&mut results).await, BuildError::Busy);
 }
 
 #[tokio::test]
 async fn a_half_closed_client_does_not_queue() {
     let pool = pool(3);
-    let first = Caller::new().await;
-    let (task, mut written) = endless(&pool, &first);
-    watched(written.recv()).await.unwrap().unwrap();
-    let caller = Caller::new().await;
-    SockRef::from(&caller.peer)
+    let first = TestConnection::new().await;
+    let (task, mut results) = spawn_endless_build(&pool, &first);
+    with_timeout(results.recv()).await.unwrap().unwrap();
+    let connection = TestConnection::new().await;
+    SockRef::from(&connection.peer)
         .shutdown(std::net::Shutdown::Write)
         .unwrap();
-    let build = |page: &mut PooledPage| page.done();
-    let refused = watched(pool.build(&caller.client, build)).await;
-    assert_eq!(refused.unwrap_err(), NotBuilt::Busy);
+    let build = |writer: &mut PooledWriter| writer.end_page();
+    let refused = with_timeout(pool.build(&connection.client, build)).await;
+    assert_eq!(refused.unwrap_err(), BuildError::Busy);
     task.abort();
-    assert_eq!(end_of(&mut written).await, NotBuilt::Abandoned);
+    assert_eq!(
+        wait_for_build_error(&mut results).await,
+        BuildError::Abandoned
+    );
 }

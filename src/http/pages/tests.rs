@@ -10,7 +10,7 @@ use rand::{Rng, SeedableRng};
 use super::*;
 use crate::api::{Channels, Lookup, Nodes, Registrations, Topics};
 
-const LIFETIMES: Lifetimes = Lifetimes {
+const QUERY_CONTEXT: Lifetimes = Lifetimes {
     now: 1_000,
     tombstone: 500,
     away: 500,
@@ -20,66 +20,66 @@ const LIFETIMES: Lifetimes = Lifetimes {
 const TOPICS: [&str; 6] = ["a", "a-b", "a.b", "a#ephemeral", "ab", "b"];
 
 /// A registry that changes between any two reads.
-struct Changing {
+struct ChangingSource {
     db: RefCell<RegistrationDb>,
-    random: RefCell<StdRng>,
+    rng: RefCell<StdRng>,
     sequence: Cell<u64>,
     /// The producers that each topic has ever listed.
-    listed: RefCell<BTreeSet<(String, String)>>,
+    ever_listed: RefCell<BTreeSet<(String, String)>>,
 }
 
-impl Changing {
+impl ChangingSource {
     fn new(seed: u64) -> Self {
-        let changing = Changing {
+        let source = ChangingSource {
             db: RefCell::default(),
-            random: RefCell::new(StdRng::seed_from_u64(seed)),
+            rng: RefCell::new(StdRng::seed_from_u64(seed)),
             sequence: Cell::new(0),
-            listed: RefCell::default(),
+            ever_listed: RefCell::default(),
         };
         for _ in 0..5 {
-            changing.change();
+            source.apply_random_change();
         }
-        changing
+        source
     }
 
-    fn change(&self) {
-        let random = &mut *self.random.borrow_mut();
+    fn apply_random_change(&self) {
+        let rng = &mut *self.rng.borrow_mut();
         let sequence = self.sequence.get() + 1;
         self.sequence.set(sequence);
         let mut events = Vec::new();
-        for _ in 0..random.random_range(1..4) {
-            let producer = producer(random.random_range(0..5));
-            if random.random_bool(0.4) {
+        for _ in 0..rng.random_range(1..4) {
+            let producer = producer(rng.random_range(0..5));
+            if rng.random_bool(0.4) {
                 events.push(Event::Detach {
                     producer,
                     at: sequence,
                 });
                 continue;
             }
-            attach(random, &mut events, producer, 1);
+            push_attach_events(rng, &mut events, producer, 1);
         }
-        if random.random_bool(0.3) {
-            let topic = TOPICS[random.random_range(0..TOPICS.len())].into();
+        if rng.random_bool(0.3) {
+            let topic = TOPICS[rng.random_range(0..TOPICS.len())].into();
             events.push(Event::DeleteTopic { topic });
         }
         let mut db = self.db.borrow_mut();
         apply(&mut db, 1, sequence, events);
         for topic in TOPICS {
             let listed = db
-                .producers(topic, LIFETIMES)
+                .producers(topic, QUERY_CONTEXT)
                 .into_iter()
                 .flatten()
                 .map(|view| (topic.into(), view.id.broadcast_address.clone()));
-            self.listed.borrow_mut().extend(listed);
+            self.ever_listed.borrow_mut().extend(listed);
         }
     }
 }
 
-impl Source for Changing {
+impl RegistrySource for ChangingSource {
     fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T {
-        let answer = query(&self.db.borrow());
-        self.change();
-        answer
+        let result = query(&self.db.borrow());
+        self.apply_random_change();
+        result
     }
 }
 
@@ -106,7 +106,12 @@ fn apply(db: &mut RegistrationDb, member: u64, sequence: u64, events: Vec<Event>
 }
 
 /// Appends the events that attach a producer with a few claims.
-fn attach(random: &mut StdRng, events: &mut Vec<Event>, producer: ProducerId, member: u64) {
+fn push_attach_events(
+    rng: &mut StdRng,
+    events: &mut Vec<Event>,
+    producer: ProducerId,
+    member: u64,
+) {
     let host = producer.broadcast_address.clone();
     events.push(Event::Attach {
         producer: producer.clone(),
@@ -117,31 +122,31 @@ fn attach(random: &mut StdRng, events: &mut Vec<Event>, producer: ProducerId, me
             version: "1.3.0".into(),
             ..PeerInfo::default()
         },
-        at: random.random_range(0..9),
+        at: rng.random_range(0..9),
     });
-    for _ in 0..random.random_range(0..8) {
-        let channel = format!("c{}", random.random_range(0..4));
+    for _ in 0..rng.random_range(0..8) {
+        let channel = format!("c{}", rng.random_range(0..4));
         events.push(Event::Claim {
             producer: producer.clone(),
-            topic: TOPICS[random.random_range(0..TOPICS.len())].into(),
-            channel: random.random_bool(0.7).then_some(channel),
+            topic: TOPICS[rng.random_range(0..TOPICS.len())].into(),
+            channel: rng.random_bool(0.7).then_some(channel),
         });
     }
     events.push(Event::SetActive {
         producer,
-        active: random.random_bool(0.8),
+        active: rng.random_bool(0.8),
     });
 }
 
 fn random_registry(seed: u64) -> RegistrationDb {
-    let mut random = StdRng::seed_from_u64(seed);
+    let mut rng = StdRng::seed_from_u64(seed);
     let mut db = RegistrationDb::new();
     for member in 1..=3 {
         let mut events = Vec::new();
-        for host in 0..random.random_range(0..5) {
-            attach(&mut random, &mut events, producer(host), member);
+        for host in 0..rng.random_range(0..5) {
+            push_attach_events(&mut rng, &mut events, producer(host), member);
         }
-        let topic = TOPICS[random.random_range(0..TOPICS.len())].to_string();
+        let topic = TOPICS[rng.random_range(0..TOPICS.len())].to_string();
         let node = "h1:4151".to_string();
         events.push(Event::Tombstone {
             topic,
@@ -154,26 +159,40 @@ fn random_registry(seed: u64) -> RegistrationDb {
 }
 
 /// Returns `None` if the topic is not listed.
-fn paged(listing: &Listing, source: &impl Source, size: usize) -> Option<String> {
-    let sizes = Sizes {
+fn write_with_page_size(
+    listing: &Listing,
+    source: &impl RegistrySource,
+    size: usize,
+) -> Option<String> {
+    let sizes = PageSizes {
         names: size,
         producers: size,
     };
     let mut body = Vec::new();
     listing
-        .write(source, &Pending::default(), sizes, LIFETIMES, &mut body)
+        .write(
+            source,
+            &PendingRegistrations::default(),
+            sizes,
+            QUERY_CONTEXT,
+            &mut body,
+        )
         .ok()?;
     Some(String::from_utf8(body).unwrap())
 }
 
 /// Parses the response, which must be the same for all page sizes, and exactly the JSON of its declared type.
-fn answer<T>(listing: &Listing, db: &RegistrationDb) -> Option<T>
+fn parse_response<T>(listing: &Listing, db: &RegistrationDb) -> Option<T>
 where
     T: serde::Serialize + serde::de::DeserializeOwned,
 {
-    let whole = paged(listing, db, 100)?;
+    let whole = write_with_page_size(listing, db, 100)?;
     for size in [1, 2] {
-        assert_eq!(paged(listing, db, size).unwrap(), whole, "{listing:?}");
+        assert_eq!(
+            write_with_page_size(listing, db, size).unwrap(),
+            whole,
+            "{listing:?}"
+        );
     }
     let parsed = serde_json::from_str(&whole).unwrap();
     assert_eq!(serde_json::to_string(&parsed).unwrap(), whole);
@@ -181,24 +200,24 @@ where
 }
 
 #[test]
-fn answers_do_not_depend_on_the_size_of_pages() {
+fn responses_do_not_depend_on_the_page_size() {
     for seed in 0..60 {
         let db = random_registry(seed);
-        answer::<Registrations>(&Listing::Debug, &db).unwrap();
-        let nodes: Nodes = answer(&Listing::Nodes, &db).unwrap();
-        let all: Topics = answer(&Listing::Topics, &db).unwrap();
+        parse_response::<Registrations>(&Listing::Debug, &db).unwrap();
+        let nodes: Nodes = parse_response(&Listing::Nodes, &db).unwrap();
+        let all: Topics = parse_response(&Listing::Topics, &db).unwrap();
         assert!(db.topics().eq(&all.topics), "seed {seed}");
         for topic in TOPICS {
-            let known: Channels = answer(&Listing::Channels(topic.into()), &db).unwrap();
+            let known: Channels = parse_response(&Listing::Channels(topic.into()), &db).unwrap();
             let channels = db.channels(topic).into_iter().flatten();
             assert!(channels.eq(&known.channels), "seed {seed}, {topic}");
-            let found = answer::<Lookup>(&Listing::Lookup(topic.into()), &db);
+            let found = parse_response::<Lookup>(&Listing::Lookup(topic.into()), &db);
             assert_eq!(found.is_some(), db.channels(topic).is_some());
             let found = found.unwrap_or_default();
             assert_eq!(found.channels, known.channels);
 
             let hosts = || found.producers.iter().map(|nsqd| &nsqd.broadcast_address);
-            let listed = db.producers(topic, LIFETIMES).into_iter().flatten();
+            let listed = db.producers(topic, QUERY_CONTEXT).into_iter().flatten();
             assert!(
                 hosts().eq(listed.map(|view| &view.id.broadcast_address)),
                 "seed {seed}"
@@ -217,31 +236,35 @@ fn answers_do_not_depend_on_the_size_of_pages() {
 
 /// A response must be well-formed, and must not contain anything that was never true.
 #[test]
-fn answers_stay_valid_if_the_registry_changes_between_pages() {
+fn responses_stay_valid_if_the_registry_changes_between_pages() {
     for seed in 0..60 {
-        let was_listed = |source: &Changing, topic: &str, nsqd: &Producer| {
-            let fact = (topic.to_string(), nsqd.broadcast_address.clone());
+        let assert_was_listed = |source: &ChangingSource, topic: &str, nsqd: &Producer| {
+            let pair = (topic.to_string(), nsqd.broadcast_address.clone());
             assert!(
-                source.listed.borrow().contains(&fact),
-                "seed {seed}, {fact:?}"
+                source.ever_listed.borrow().contains(&pair),
+                "seed {seed}, {pair:?}"
             );
         };
-        let (source, topic) = (Changing::new(seed), TOPICS[seed as usize % TOPICS.len()]);
-        if let Some(answer) = paged(&Listing::Lookup(topic.into()), &source, 1) {
-            for nsqd in serde_json::from_str::<Lookup>(&answer).unwrap().producers {
-                was_listed(&source, topic, &nsqd);
+        let (source, topic) = (
+            ChangingSource::new(seed),
+            TOPICS[seed as usize % TOPICS.len()],
+        );
+        if let Some(response) = write_with_page_size(&Listing::Lookup(topic.into()), &source, 1) {
+            for nsqd in serde_json::from_str::<Lookup>(&response).unwrap().producers {
+                assert_was_listed(&source, topic, &nsqd);
             }
         }
-        let source = Changing::new(seed);
-        let answer = paged(&Listing::Nodes, &source, 1).unwrap();
-        for node in serde_json::from_str::<Nodes>(&answer).unwrap().producers {
+        let source = ChangingSource::new(seed);
+        let response = write_with_page_size(&Listing::Nodes, &source, 1).unwrap();
+        for node in serde_json::from_str::<Nodes>(&response).unwrap().producers {
             assert_eq!(node.tombstones.len(), node.topics.len());
             for topic in &node.topics {
-                was_listed(&source, topic, &node.producer);
+                assert_was_listed(&source, topic, &node.producer);
             }
         }
-        let answer = paged(&Listing::Debug, &Changing::new(seed), 1).unwrap();
-        serde_json::from_str::<Registrations>(&answer).unwrap();
+        let response =
+            write_with_page_size(&Listing::Debug, &ChangingSource::new(seed), 1).unwrap();
+        serde_json::from_str::<Registrations>(&response).unwrap();
     }
 }
 
@@ -262,14 +285,14 @@ fn pending_registrations_are_merged_in_order_and_only_once() {
             .collect();
         (producer.id.clone(), PendingNsqd { producer, topics })
     };
-    let pending = Pending {
+    let pending = PendingRegistrations {
         topics: names(&["0", "a.b", "aa", "z"]),
         channels: names(&["0", "c1", "z"]),
         nsqds: [0, 1, 99].map(nsqd).into(),
     };
     for seed in 0..60 {
         let db = random_registry(seed);
-        let merged = |listing: Listing| listing.at_once(&db, &pending, LIFETIMES).unwrap().0;
+        let merged = |listing: Listing| listing.to_bytes(&db, &pending, QUERY_CONTEXT).unwrap().0;
         let union = |listed: Vec<&str>, pending: &BTreeSet<Arc<str>>| -> Vec<String> {
             let names = listed.into_iter().chain(pending.iter().map(|name| &**name));
             BTreeSet::from_iter(names)
@@ -285,18 +308,22 @@ fn pending_registrations_are_merged_in_order_and_only_once() {
         assert_eq!(lookup.channels, union(channels, &pending.channels));
         let nodes: Nodes = serde_json::from_slice(&merged(Listing::Nodes)).unwrap();
         for id in pending.nsqds.keys() {
-            let is_it = |nsqd: &Producer| {
+            let is_match = |nsqd: &Producer| {
                 (&nsqd.broadcast_address, nsqd.tcp_port) == (&id.broadcast_address, id.tcp_port)
             };
             assert_eq!(
-                lookup.producers.iter().filter(|nsqd| is_it(nsqd)).count(),
+                lookup
+                    .producers
+                    .iter()
+                    .filter(|nsqd| is_match(nsqd))
+                    .count(),
                 1,
                 "seed {seed}"
             );
             let found: Vec<_> = nodes
                 .producers
                 .iter()
-                .filter(|node| is_it(&node.producer))
+                .filter(|node| is_match(&node.producer))
                 .collect();
             assert_eq!(found.len(), 1, "seed {seed}");
             assert!(
@@ -329,7 +356,7 @@ fn a_producer_is_written_as_the_serializer_writes_it() {
         };
         let (mut written, mut serialized) = (Vec::new(), Vec::new());
         write_producer(nsqd.view(), &mut written);
-        serialized.json(&Producer::from(nsqd.view()));
+        serialized.write_json(&Producer::from(nsqd.view()));
         assert_eq!(written, serialized, "{character:?}");
     }
 }

@@ -13,7 +13,10 @@ use crate::http::error::HttpError;
 
 /// Passes a request on unless it is a cross-origin change. A valid token makes no difference, because a proxy may
 /// have added it.
-pub(super) async fn refuse_changes(request: Request, next: Next) -> Result<Response, HttpError> {
+pub(super) async fn reject_cross_origin_writes(
+    request: Request,
+    next: Next,
+) -> Result<Response, HttpError> {
     if !request.method().is_safe() && is_cross_origin(request.headers()) {
         return Err(HttpError::CrossOrigin);
     }
@@ -43,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_browser_decides_if_it_can_and_otherwise_the_host() {
+    fn sec_fetch_site_takes_precedence_over_origin() {
         for (site, origin, expected) in [
             (None, None, false),
             (Some("same-origin"), Some("https://proxy.example"), false),

@@ -7,10 +7,10 @@ use std::time::Duration;
 use raftlookupd_raft::storage::registry::db::{Name, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
-use super::budget::{Latency, Started};
-use super::producer::{Fact, MOST_LISTED, Producer, Want, Withdrawn};
+use super::budget::{LatencyTracker, SampleStart};
+use super::producer::{MAX_QUEUED_NAMES, ProducerState, ProposedChange, WaitCondition, Withdrawal};
 use super::{CloseReason, CommandReply, Effect, Now, SessionId, Ticket, Verdict};
-use super::{Owner, Waiting};
+use super::{Owner, WaitingCommand};
 
 impl Owner {
     /// Makes a command wait for its change, for at most `timeout`. Replies at once if the timeout is zero.
@@ -18,16 +18,16 @@ impl Owner {
         &mut self,
         session: SessionId,
         id: &Arc<ProducerId>,
-        want: Want,
+        condition: WaitCondition,
         timeout: Duration,
     ) -> CommandReply {
         if timeout.is_zero() {
-            self.mark_overdue(session, &want);
-            return CommandReply::Now(want.verdict_if_uncommitted());
+            self.mark_overdue(session, &condition);
+            return CommandReply::Now(condition.verdict_if_uncommitted());
         }
-        let ticket = self.ticket(session, id, want.clone(), None);
+        let ticket = self.issue_ticket(session, id, condition.clone(), None);
         if let Some(producer) = self.producers.get_mut(id) {
-            producer.waiters.entry(want).or_default().push(ticket);
+            producer.waiters.entry(condition).or_default().push(ticket);
         }
         CommandReply::Wait(ticket, timeout)
     }
@@ -38,41 +38,41 @@ impl Owner {
         &mut self,
         session: SessionId,
         id: &Arc<ProducerId>,
-        want: Want,
+        condition: WaitCondition,
         db: &RegistrationDb,
     ) -> Option<CommandReply> {
-        let timeout = self.timeout(session, &self.barrier_latency);
+        let timeout = self.wait_timeout(session, &self.barrier_latency);
         if timeout.is_zero() {
             return None;
         }
-        let ticket = self.ticket(session, id, want, Some(self.started(db)));
-        Some(CommandReply::Confirm(ticket, timeout))
+        let ticket = self.issue_ticket(session, id, condition, Some(self.start_sample(db)));
+        Some(CommandReply::WaitForBarrier(ticket, timeout))
     }
 
-    fn ticket(
+    fn issue_ticket(
         &mut self,
         session: SessionId,
         id: &Arc<ProducerId>,
-        want: Want,
-        barrier: Option<Started>,
+        condition: WaitCondition,
+        barrier: Option<SampleStart>,
     ) -> Ticket {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
-        let waiting = Waiting {
+        let waiting = WaitingCommand {
             session,
             producer: id.clone(),
-            want,
-            registers: self.registers,
-            since: self.now.moment,
+            condition,
+            last_register: self.last_register,
+            started_at: self.now.monotonic,
             barrier,
         };
         self.tickets.insert(ticket, waiting);
         ticket
     }
 
-    pub(super) fn started(&self, db: &RegistrationDb) -> Started {
-        Started {
-            at: self.now.moment,
+    pub(super) fn start_sample(&self, db: &RegistrationDb) -> SampleStart {
+        SampleStart {
+            at: self.now.monotonic,
             applied_events: db.applied_events(),
         }
     }
@@ -82,21 +82,21 @@ impl Owner {
         if !can_commit {
             return Duration::ZERO;
         }
-        self.timeout(session, &self.commit_latency)
+        self.wait_timeout(session, &self.commit_latency)
     }
 
-    fn timeout(&self, session: SessionId, latency: &Latency) -> Duration {
+    fn wait_timeout(&self, session: SessionId, latency: &LatencyTracker) -> Duration {
         self.sessions
             .get(&session)
             .map_or(Duration::ZERO, |session| {
                 session
                     .budget
-                    .timeout(self.now.moment, self.settings.patience, latency)
+                    .timeout(self.now.monotonic, self.settings.commit_timeout, latency)
             })
     }
 
     /// Charges the wait of a command to its session.
-    fn charge(&mut self, waiting: &Waiting) {
+    fn charge_wait(&mut self, waiting: &WaitingCommand) {
         let latency = match waiting.barrier {
             Some(_) => &self.barrier_latency,
             None => &self.commit_latency,
@@ -104,7 +104,7 @@ impl Owner {
         if let Some(session) = self.sessions.get_mut(&waiting.session) {
             session
                 .budget
-                .charge(waiting.since, self.now.moment, latency);
+                .charge(waiting.started_at, self.now.monotonic, latency);
         }
     }
 
@@ -114,99 +114,106 @@ impl Owner {
         let Some(waiting) = self.tickets.remove(&ticket) else {
             return Verdict::Unavailable;
         };
-        if now.moment.saturating_sub(waiting.since) >= self.settings.patience {
+        if now.monotonic.saturating_sub(waiting.started_at) >= self.settings.commit_timeout {
             match waiting.barrier {
-                Some(_) => self.barrier_latency.record_timeout(self.settings.patience),
-                None => self.commit_latency.record_timeout(self.settings.patience),
+                Some(_) => self
+                    .barrier_latency
+                    .record_timeout(self.settings.commit_timeout),
+                None => self
+                    .commit_latency
+                    .record_timeout(self.settings.commit_timeout),
             }
         }
-        self.charge(&waiting);
-        self.mark_overdue(waiting.session, &waiting.want);
+        self.charge_wait(&waiting);
+        self.mark_overdue(waiting.session, &waiting.condition);
         let Some(producer) = self.producers.get_mut(&waiting.producer) else {
-            return waiting.want.verdict_if_uncommitted();
+            return waiting.condition.verdict_if_uncommitted();
         };
-        if let Some(others) = producer.waiters.get_mut(&waiting.want) {
+        if let Some(others) = producer.waiters.get_mut(&waiting.condition) {
             others.retain(|other| *other != ticket);
             if others.is_empty() {
-                producer.waiters.remove(&waiting.want);
+                producer.waiters.remove(&waiting.condition);
             }
         }
-        if let Want::Claim(name) = &waiting.want
+        if let WaitCondition::Claim(name) = &waiting.condition
             && self.sessions.contains_key(&waiting.session)
         {
             producer.registered.insert(name.clone());
-            self.wake(&waiting.producer);
+            self.enqueue(&waiting.producer);
         }
-        waiting.want.verdict_if_uncommitted()
+        waiting.condition.verdict_if_uncommitted()
     }
 
-    pub(super) fn answer(&mut self, ticket: Ticket, verdict: Verdict) {
+    pub(super) fn reply(&mut self, ticket: Ticket, verdict: Verdict) {
         let Some(waiting) = self.tickets.remove(&ticket) else {
             return;
         };
-        self.charge(&waiting);
-        self.effects.push(Effect::Answer(ticket, verdict));
+        self.charge_wait(&waiting);
+        self.effects.push(Effect::Reply(ticket, verdict));
     }
 
     /// Replies to the commands that wait for a committed change, except REGISTERs after this number.
-    pub(super) fn answer_decided(&mut self, fact: &Fact, registers: u64) {
-        let Some(producer) = self.producers.get_mut(fact.producer()) else {
+    pub(super) fn reply_to_committed(&mut self, change: &ProposedChange, last_register: u64) {
+        let Some(producer) = self.producers.get_mut(change.producer()) else {
             return;
         };
         let mut tickets = Vec::new();
-        let mut take = |want: &Want| tickets.extend(producer.waiters.remove(want));
-        match fact {
-            Fact::Attached(_) => take(&Want::Attached),
-            Fact::Detached(_) | Fact::Vacated(_) => take(&Want::Ended),
-            Fact::Active(..) => take(&Want::Active),
-            Fact::Claimed(_, name) => take(&Want::Claim(name.clone())),
-            Fact::Released(_, name) => take(&Want::Release(name.clone())),
+        let mut take =
+            |condition: &WaitCondition| tickets.extend(producer.waiters.remove(condition));
+        match change {
+            ProposedChange::Attached(_) => take(&WaitCondition::Attached),
+            ProposedChange::Detached(_) | ProposedChange::Vacated(_) => {
+                take(&WaitCondition::SessionEnded)
+            }
+            ProposedChange::Active(..) => take(&WaitCondition::Active),
+            ProposedChange::Claimed(_, name) => take(&WaitCondition::Claim(name.clone())),
+            ProposedChange::Released(_, name) => take(&WaitCondition::Release(name.clone())),
         }
         let mut later = Vec::new();
         for ticket in tickets.into_iter().flatten() {
             let waiting = self.tickets.get(&ticket);
-            let is_claim = matches!(fact, Fact::Claimed(..));
-            if waiting.is_some_and(|waiting| is_claim && waiting.registers > registers) {
+            let is_claim = matches!(change, ProposedChange::Claimed(..));
+            if waiting.is_some_and(|waiting| is_claim && waiting.last_register > last_register) {
                 later.push(ticket);
             } else {
-                self.answer(ticket, Verdict::Done);
+                self.reply(ticket, Verdict::Done);
             }
         }
-        if let Fact::Claimed(id, name) = fact
+        if let ProposedChange::Claimed(id, name) = change
             && !later.is_empty()
             && let Some(producer) = self.producers.get_mut(id)
         {
-            let waiters = producer.waiters.entry(Want::Claim(name.clone()));
+            let waiters = producer.waiters.entry(WaitCondition::Claim(name.clone()));
             waiters.or_default().extend(later);
         }
     }
 
     /// Replies to closing sessions once their claims are removed.
-    pub(super) fn resolve_ended(&mut self, id: &Arc<ProducerId>) {
+    pub(super) fn reply_to_closing_sessions(&mut self, id: &Arc<ProducerId>) {
         let Some(producer) = self.producers.get_mut(id) else {
             return;
         };
         if !producer.has_withdrawn_all() {
             return;
         }
-        if producer.sessions.is_empty() && producer.inherits_until.is_none() {
+        if producer.sessions.is_empty() && producer.keep_claims_until.is_none() {
             // The commit of the `Detach` completes the wait.
             return;
         }
-        let waiting = producer.waiters.remove(&Want::Ended);
+        let waiting = producer.waiters.remove(&WaitCondition::SessionEnded);
         for ticket in waiting.into_iter().flatten() {
-            self.answer(ticket, Verdict::Done);
+            self.reply(ticket, Verdict::Done);
         }
     }
 
-    pub(super) fn forget_if_idle(&mut self, id: &Arc<ProducerId>) {
-        self.resolve_ended(id);
-        if self.producers.get(id).is_some_and(Producer::is_idle) {
+    pub(super) fn drop_if_idle(&mut self, id: &Arc<ProducerId>) {
+        self.reply_to_closing_sessions(id);
+        if self.producers.get(id).is_some_and(ProducerState::is_idle) {
             self.producers.remove(id);
         }
     }
 
-    /// Continues a command after the barrier of its [`CommandReply::Confirm`].
+    /// Continues a command after the barrier of its [`CommandReply::WaitForBarrier`].
     pub fn confirm(&mut self, now: Now, ticket: Ticket, db: &RegistrationDb) -> CommandReply {
         self.now = now;
         let Some(waiting) = self.tickets.remove(&ticket) else {
@@ -214,57 +221,58 @@ impl Owner {
         };
         if let Some(started) = waiting.barrier {
             self.barrier_latency
-                .record(started, now.moment, db.applied_events());
+                .record(started, now.monotonic, db.applied_events());
         }
-        self.charge(&waiting);
-        let Waiting {
+        self.charge_wait(&waiting);
+        let WaitingCommand {
             session,
             producer: id,
-            want,
-            registers,
+            condition,
+            last_register,
             ..
         } = waiting;
-        match want {
-            Want::Claim(name) => {
-                if self.is_settled(&id, &name, db) {
-                    self.proven(&id, name, registers);
+        match condition {
+            WaitCondition::Claim(name) => {
+                if self.is_claim_settled(&id, &name, db) {
+                    self.confirm_registers(&id, name, last_register);
                     return CommandReply::Now(Verdict::Done);
                 }
                 if let Some(producer) = self.producers.get_mut(&id) {
                     producer.registered.insert(name.clone());
                 }
-                self.wake(&id);
+                self.enqueue(&id);
                 let timeout = self.commit_timeout(session, true);
-                self.wait_for(session, &id, Want::Claim(name), timeout)
+                self.wait_for(session, &id, WaitCondition::Claim(name), timeout)
             }
-            Want::Release(name) if self.needs_release(&id, &name, db) => {
-                let withdrawn = Withdrawn::spoken(&name);
-                self.release(session, &id, name, withdrawn, true)
+            WaitCondition::Release(name) if self.needs_release(&id, &name, db) => {
+                let withdrawn = Withdrawal::explicit(&name);
+                self.queue_release(session, &id, name, withdrawn, true)
             }
-            Want::Release(_) | Want::Attached | Want::Active | Want::Ended => {
-                CommandReply::Now(Verdict::Done)
-            }
+            WaitCondition::Release(_)
+            | WaitCondition::Attached
+            | WaitCondition::Active
+            | WaitCondition::SessionEnded => CommandReply::Now(Verdict::Done),
         }
     }
 
     /// Whether the claim is recorded, and no change of it or of its attachment is undecided.
-    pub(super) fn is_settled(
+    pub(super) fn is_claim_settled(
         &self,
         id: &Arc<ProducerId>,
         name: &Name,
         db: &RegistrationDb,
     ) -> bool {
-        let (Some(me), Some(producer)) = (self.me, self.producers.get(id)) else {
+        let (Some(local), Some(producer)) = (self.local, self.producers.get(id)) else {
             return false;
         };
         let is_current = || {
-            let attached = db.recorded(me.member, id);
-            attached.is_some_and(|known| known.incarnation == me.incarnation && !known.vacant)
+            let attached = db.recorded(local.member, id);
+            attached.is_some_and(|known| known.incarnation == local.incarnation && !known.vacant)
         };
         let (topic, channel) = name;
         !producer.undecided.attachment
-            && db.is_recorded(me.member, id, topic, channel.as_deref())
-            && !producer.undecided.has(name)
+            && db.is_recorded(local.member, id, topic, channel.as_deref())
+            && !producer.undecided.contains(name)
             && is_current()
     }
 
@@ -277,7 +285,7 @@ impl Owner {
     ) -> bool {
         let (topic, channel) = name;
         let channel = channel.as_deref();
-        let (Some(producer), Some(me)) = (self.producers.get(id), self.me) else {
+        let (Some(producer), Some(local)) = (self.producers.get(id), self.local) else {
             return true;
         };
         let is_wanted = producer.sessions.iter().any(|session| {
@@ -285,52 +293,57 @@ impl Owner {
                 .get(session)
                 .is_some_and(|session| session.claims.contains(topic, channel))
         });
-        let is_open = producer.undecided.attachment
+        let is_undecided = producer.undecided.attachment
             || match channel {
                 // An undecided claim of a channel includes the topic.
-                None => producer.undecided.has_below(topic),
-                Some(_) => producer.undecided.has(name),
+                None => producer.undecided.contains_topic_or_channels(topic),
+                Some(_) => producer.undecided.contains(name),
             };
         !is_wanted
-            && (is_open
-                || db.is_recorded(me.member, id, topic, channel)
-                || db.release_matters(me.member, id, topic, channel))
+            && (is_undecided
+                || db.is_recorded(local.member, id, topic, channel)
+                || db.release_matters(local.member, id, topic, channel))
     }
 
-    pub(super) fn release(
+    pub(super) fn queue_release(
         &mut self,
         session: SessionId,
         id: &Arc<ProducerId>,
         name: Name,
-        withdrawn: Withdrawn,
+        withdrawn: Withdrawal,
         can_commit: bool,
     ) -> CommandReply {
         if let Some(producer) = self.producers.get_mut(id) {
             producer.withdrawn.push_back(withdrawn);
-            if producer.withdrawn.len() > MOST_LISTED {
-                self.end(session, CloseReason::TooMuchUndecided);
+            if producer.withdrawn.len() > MAX_QUEUED_NAMES {
+                self.force_close(session, CloseReason::TooMuchUndecided);
                 return CommandReply::Now(Verdict::Unavailable);
             }
         }
-        self.wake(id);
+        self.enqueue(id);
         let timeout = self.commit_timeout(session, can_commit);
-        self.wait_for(session, id, Want::Release(name), timeout)
+        self.wait_for(session, id, WaitCondition::Release(name), timeout)
     }
 
     /// Confirms the REGISTERs of a name up to this number.
-    pub(super) fn proven(&mut self, id: &Arc<ProducerId>, name: Name, registers: u64) {
+    pub(super) fn confirm_registers(
+        &mut self,
+        id: &Arc<ProducerId>,
+        name: Name,
+        last_register: u64,
+    ) {
         let sessions = self
             .producers
             .get(id)
             .map(|producer| producer.sessions.clone());
         for session in sessions.into_iter().flatten() {
-            self.account(session, |session| session.confirm(&name, registers));
+            self.update_session(session, |session| session.confirm(&name, last_register));
         }
-        self.register_unconfirmed(id, name);
+        self.requeue_if_unconfirmed(id, name);
     }
 
     /// Queues a name for comparison while a REGISTER of it is unconfirmed.
-    pub(super) fn register_unconfirmed(&mut self, id: &Arc<ProducerId>, name: Name) {
+    pub(super) fn requeue_if_unconfirmed(&mut self, id: &Arc<ProducerId>, name: Name) {
         let Some(producer) = self.producers.get_mut(id) else {
             return;
         };
@@ -341,7 +354,7 @@ impl Owner {
             .any(|session| session.is_unconfirmed(&name));
         if is_unconfirmed {
             producer.registered.insert(name);
-            self.wake(id);
+            self.enqueue(id);
         }
     }
 }

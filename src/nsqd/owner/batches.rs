@@ -10,43 +10,43 @@ use raftlookupd_raft::storage::event::{Event, Refusal};
 use raftlookupd_raft::storage::registry::db::{Name, Note, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
-use super::budget::Latency;
-use super::producer::{Fact, Withdrawn};
-use super::reconcile::{Found, Reconciler};
+use super::budget::LatencyTracker;
+use super::producer::{ProposedChange, Withdrawal};
+use super::reconcile::{ReconcileStep, Reconciler};
 use super::{Effect, Now, Ticket, Verdict};
-use super::{Flight, MOST_FLIGHTS, Me, Owner};
+use super::{InFlightBatch, LocalMember, MAX_IN_FLIGHT_BATCHES, Owner};
 
 /// Limit of changes that one producer adds to a batch before other producers have their turn.
-const TURN: usize = 64;
+const MAX_CHANGES_PER_TURN: usize = 64;
 
-const LOOKS: usize = 1024;
+const MAX_COMPARISONS_PER_BATCH: usize = 1024;
 
 /// The size of an event without its names.
-const EVENT_BYTES: usize = 64;
+const EVENT_OVERHEAD_BYTES: usize = 64;
 
 /// Delay before a rejected change is retried.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-struct Draft<'a> {
+struct BatchBuilder<'a> {
     db: &'a RegistrationDb,
-    room: Room,
-    me: Me,
+    budget: Room,
+    local: LocalMember,
     events: Vec<Event>,
-    facts: Vec<Fact>,
+    changes: Vec<ProposedChange>,
     bytes: usize,
     /// How many more names may be compared.
-    looks: usize,
+    comparisons_left: usize,
     /// Commands whose change turned out to be recorded already.
-    done: Vec<Ticket>,
+    already_recorded: Vec<Ticket>,
     /// Commands that need a barrier.
-    unproven: Vec<Ticket>,
+    need_barrier: Vec<Ticket>,
     /// Recorded names whose REGISTERs the batch confirms.
     unconfirmed: Vec<(Arc<ProducerId>, Name)>,
 }
 
-impl Draft<'_> {
+impl BatchBuilder<'_> {
     fn has_room(&self) -> bool {
-        self.events.len() < self.room.events && self.bytes < self.room.bytes
+        self.events.len() < self.budget.events && self.bytes < self.budget.bytes
     }
 }
 
@@ -56,118 +56,122 @@ impl Owner {
         &mut self,
         now: Now,
         sequence: u64,
-        room: Room,
+        budget: Room,
         db: &RegistrationDb,
     ) -> Vec<Event> {
         self.now = now;
-        let Some(me) = self.me else {
+        let Some(local) = self.local else {
             return Vec::new();
         };
-        if std::mem::replace(&mut self.was_removals_only, room.removals_only) && !room.removals_only
+        if std::mem::replace(&mut self.was_removals_only, budget.removals_only)
+            && !budget.removals_only
         {
             // Any producer may have changes that were held back.
-            self.wake_all();
+            self.enqueue_all();
         }
-        let mut draft = Draft {
+        let mut builder = BatchBuilder {
             db,
-            room,
-            me,
+            budget,
+            local,
             events: Vec::new(),
-            facts: Vec::new(),
+            changes: Vec::new(),
             bytes: 0,
-            looks: LOOKS,
-            done: Vec::new(),
-            unproven: Vec::new(),
+            comparisons_left: MAX_COMPARISONS_PER_BATCH,
+            already_recorded: Vec::new(),
+            need_barrier: Vec::new(),
             unconfirmed: Vec::new(),
         };
-        while self.flights.len() < MOST_FLIGHTS
-            && draft.has_room()
-            && draft.looks > 0
-            && let Some(id) = self.ready.pop_front()
+        while self.in_flight.len() < MAX_IN_FLIGHT_BATCHES
+            && builder.has_room()
+            && builder.comparisons_left > 0
+            && let Some(id) = self.producer_queue.pop_front()
         {
-            self.take_turn(&id, &mut draft);
+            self.reconcile_producer(&id, &mut builder);
         }
-        for ticket in std::mem::take(&mut draft.done) {
-            self.answer(ticket, Verdict::Done);
+        for ticket in std::mem::take(&mut builder.already_recorded) {
+            self.reply(ticket, Verdict::Done);
         }
-        for ticket in std::mem::take(&mut draft.unproven) {
+        for ticket in std::mem::take(&mut builder.need_barrier) {
             if self.tickets.contains_key(&ticket) {
-                self.effects.push(Effect::Answer(ticket, Verdict::Confirm));
+                self.effects
+                    .push(Effect::Reply(ticket, Verdict::NeedsBarrier));
             }
         }
-        if draft.events.is_empty() {
-            self.repeat_one(&mut draft);
+        if builder.events.is_empty() {
+            self.repeat_one_claim(&mut builder);
         }
-        if !draft.facts.is_empty() {
-            self.flights.push_back(Flight {
+        if !builder.changes.is_empty() {
+            self.in_flight.push_back(InFlightBatch {
                 sequence,
-                first: room.first,
-                facts: draft.facts,
-                registers: self.registers,
-                unconfirmed: draft.unconfirmed,
-                started: self.started(db),
+                first_position: budget.first,
+                changes: builder.changes,
+                last_register: self.last_register,
+                unconfirmed: builder.unconfirmed,
+                started: self.start_sample(db),
                 committed_at: None,
                 is_overdue: false,
             });
         }
-        draft.events
+        builder.events
     }
 
     /// Adds the missing changes of one producer, up to the limit per turn.
-    fn take_turn(&mut self, id: &Arc<ProducerId>, draft: &mut Draft<'_>) {
+    fn reconcile_producer(&mut self, id: &Arc<ProducerId>, builder: &mut BatchBuilder<'_>) {
         let Some(producer) = self.producers.get_mut(id) else {
             return;
         };
-        producer.is_ready = false;
-        if producer.not_before.is_some_and(|at| at > self.now.moment) {
+        producer.is_queued = false;
+        if producer.retry_at.is_some_and(|at| at > self.now.monotonic) {
             return;
         }
         let mut reconciler = Reconciler {
             id,
             producer,
             sessions: &self.sessions,
-            db: draft.db,
-            member: draft.me.member,
-            incarnation: draft.me.incarnation,
-            now: self.now.moment,
-            timeout: self.settings.inactive_producer_timeout,
-            clock: self.now.clock,
-            removals_only: draft.room.removals_only,
-            looks: &mut draft.looks,
-            done: &mut draft.done,
-            unproven: &mut draft.unproven,
-            unconfirmed: &mut draft.unconfirmed,
-            audits: &mut self.audits,
+            db: builder.db,
+            member: builder.local.member,
+            incarnation: builder.local.incarnation,
+            now: self.now.monotonic,
+            inactive_timeout: self.settings.inactive_producer_timeout,
+            clock: self.now.cluster,
+            removals_only: builder.budget.removals_only,
+            comparisons_left: &mut builder.comparisons_left,
+            already_recorded: &mut builder.already_recorded,
+            need_barrier: &mut builder.need_barrier,
+            unconfirmed: &mut builder.unconfirmed,
+            audit_budget: &mut self.audit_budget,
             repairs: &mut self.repairs,
         };
-        let mut more = true;
-        for _ in 0..TURN {
-            if draft.events.len() >= draft.room.events || draft.bytes >= draft.room.bytes {
+        let mut has_more = true;
+        for _ in 0..MAX_CHANGES_PER_TURN {
+            if builder.events.len() >= builder.budget.events
+                || builder.bytes >= builder.budget.bytes
+            {
                 break;
             }
-            match reconciler.next() {
-                Found::Change(event, fact) => {
-                    draft.bytes += size_of(&event);
-                    draft.events.push(*event);
-                    draft.facts.push(fact);
+            match reconciler.next_step() {
+                ReconcileStep::Change(event, change) => {
+                    builder.bytes += event_size(&event);
+                    builder.events.push(*event);
+                    builder.changes.push(change);
                 }
-                Found::Nothing => {
-                    more = false;
+                ReconcileStep::Idle => {
+                    has_more = false;
                     break;
                 }
-                Found::Pause => break,
+                ReconcileStep::BudgetExhausted => break,
             }
         }
-        if more {
-            self.wake(id);
+        if has_more {
+            self.enqueue(id);
         } else {
-            self.forget_if_idle(id);
+            self.drop_if_idle(id);
         }
     }
 
     /// Records one name again, so that there is a batch that can confirm its REGISTER.
-    fn repeat_one(&mut self, draft: &mut Draft<'_>) {
-        let Some((id, name)) = draft.unconfirmed.first() else {
+    fn repeat_one_claim(&mut self, builder: &mut BatchBuilder<'_>) {
+        let Some((id, name)) = builder.unconfirmed.first() else {
             return;
         };
         let Some(producer) = self.producers.get_mut(id) else {
@@ -175,17 +179,19 @@ impl Owner {
         };
         producer.undecided.names.insert(name.clone());
         let (topic, channel) = name;
-        draft.events.push(Event::Claim {
+        builder.events.push(Event::Claim {
             producer: (**id).clone(),
             topic: topic.to_string(),
             channel: channel.as_deref().map(String::from),
         });
-        draft.facts.push(Fact::Claimed(id.clone(), name.clone()));
+        builder
+            .changes
+            .push(ProposedChange::Claimed(id.clone(), name.clone()));
     }
 }
 
 /// The approximate size of an event.
-fn size_of(event: &Event) -> usize {
+fn event_size(event: &Event) -> usize {
     let (producer, names) = match event {
         Event::Attach {
             producer,
@@ -219,131 +225,136 @@ fn size_of(event: &Event) -> usize {
         | Event::Vacate { producer, .. }
         | Event::SetActive { producer, .. } => (producer, 0),
         // The owner proposes no other events.
-        _ => return EVENT_BYTES,
+        _ => return EVENT_OVERHEAD_BYTES,
     };
-    producer.broadcast_address.len() + names + EVENT_BYTES
+    producer.broadcast_address.len() + names + EVENT_OVERHEAD_BYTES
 }
 
 impl Owner {
     /// Replies to the commands that wait for a batch that is now committed.
-    pub fn committed(&mut self, now: Now, sequence: u64, refused: &[(u32, Refusal)]) {
+    pub fn committed(&mut self, now: Now, sequence: u64, rejected: &[(u32, Refusal)]) {
         self.now = now;
-        let Some(flight) = self
-            .flights
+        let Some(batch) = self
+            .in_flight
             .iter_mut()
-            .find(|flight| flight.sequence == sequence)
+            .find(|batch| batch.sequence == sequence)
         else {
             return;
         };
-        if flight.committed_at.is_some() {
+        if batch.committed_at.is_some() {
             return;
         }
-        flight.committed_at = Some(now.moment);
-        let (first, registers) = (flight.first, flight.registers);
-        let facts = std::mem::take(&mut flight.facts);
-        let mut refused = positions_from(first, refused);
-        for (position, fact) in (first..).zip(&facts) {
-            if refused.next_if_eq(&position).is_none() {
-                self.answer_decided(fact, registers);
+        batch.committed_at = Some(now.monotonic);
+        let (first, last_register) = (batch.first_position, batch.last_register);
+        let changes = std::mem::take(&mut batch.changes);
+        let mut rejected = positions_from(first, rejected);
+        for (position, change) in (first..).zip(&changes) {
+            if rejected.next_if_eq(&position).is_none() {
+                self.reply_to_committed(change, last_register);
             }
         }
-        if let Some(flight) = self
-            .flights
+        if let Some(batch) = self
+            .in_flight
             .iter_mut()
-            .find(|flight| flight.sequence == sequence)
+            .find(|batch| batch.sequence == sequence)
         {
-            flight.facts = facts;
+            batch.changes = changes;
         }
     }
 
     /// Handles applied log entries, given their effects on this member and the registry after them.
-    pub fn applied(&mut self, now: Now, notes: Vec<Note>, db: &RegistrationDb) {
+    pub fn applied(&mut self, now: Now, notifications: Vec<Note>, db: &RegistrationDb) {
         self.now = now;
-        for note in notes {
-            match note {
+        for notification in notifications {
+            match notification {
                 Note::Batch {
                     incarnation,
                     sequence,
-                    refused,
+                    refused: rejected,
                 } => {
-                    if self.is(incarnation) {
-                        self.batch_applied(sequence, &refused, db);
+                    if self.is_incarnation(incarnation) {
+                        self.on_batch_applied(sequence, &rejected, db);
                     }
                 }
                 Note::Deleted {
                     topic,
                     channel,
                     holders,
-                } => self.deleted(&topic, channel.as_ref(), holders),
+                } => self.on_deleted(&topic, channel.as_ref(), holders),
                 Note::ChannelNotFound { topic, channel } => {
-                    self.forget_overdue(&topic, Some(&channel))
+                    self.remove_overdue_name(&topic, Some(&channel))
                 }
-                Note::Taken { producer, name } => self.taken(producer, name),
+                Note::Taken { producer, name } => self.on_removed_remotely(producer, name),
             }
         }
     }
 
-    fn batch_applied(&mut self, sequence: u64, refused: &[(u32, Refusal)], db: &RegistrationDb) {
+    fn on_batch_applied(
+        &mut self,
+        sequence: u64,
+        rejected: &[(u32, Refusal)],
+        db: &RegistrationDb,
+    ) {
         // The leader's result may arrive later than the entry, or never.
-        self.committed(self.now, sequence, refused);
+        self.committed(self.now, sequence, rejected);
         let Some(position) = self
-            .flights
+            .in_flight
             .iter()
-            .position(|flight| flight.sequence == sequence)
+            .position(|batch| batch.sequence == sequence)
         else {
             return;
         };
-        let Some(flight) = self.flights.remove(position) else {
+        let Some(batch) = self.in_flight.remove(position) else {
             return;
         };
-        let committed_at = flight.committed_at.unwrap_or(self.now.moment);
+        let committed_at = batch.committed_at.unwrap_or(self.now.monotonic);
         self.commit_latency
-            .record(flight.started, committed_at, db.applied_events());
+            .record(batch.started, committed_at, db.applied_events());
         if self.commit_latency.is_fast() {
             // A commit includes the round trip that a barrier needs.
-            self.barrier_latency = Latency::default();
+            self.barrier_latency = LatencyTracker::default();
         }
-        let mut refused = positions_from(flight.first, refused);
+        let mut rejected = positions_from(batch.first_position, rejected);
         let mut last: Option<Arc<ProducerId>> = None;
-        for (position, fact) in (flight.first..).zip(flight.facts) {
-            let is_refused = refused.next_if_eq(&position).is_some();
-            let id = fact.producer().clone();
-            self.fact_applied(fact, is_refused, flight.registers, db);
+        for (position, change) in (batch.first_position..).zip(batch.changes) {
+            let is_rejected = rejected.next_if_eq(&position).is_some();
+            let id = change.producer().clone();
+            self.on_change_applied(change, is_rejected, batch.last_register, db);
             if last.as_ref().is_some_and(|last| *last != id) {
-                self.facts_applied(last.take());
+                self.on_producer_changes_applied(last.take());
             }
             last = Some(id);
         }
-        self.facts_applied(last);
-        for (id, name) in flight.unconfirmed {
-            self.recorded_already(&id, name, flight.registers, db);
+        self.on_producer_changes_applied(last);
+        for (id, name) in batch.unconfirmed {
+            self.confirm_if_still_recorded(&id, name, batch.last_register, db);
         }
     }
 
     /// Confirms the REGISTERs of a name up to this number, if the name is still recorded. It was already recorded when
     /// the applied batch was built.
-    fn recorded_already(
+    fn confirm_if_still_recorded(
         &mut self,
         id: &Arc<ProducerId>,
         name: Name,
-        registers: u64,
+        last_register: u64,
         db: &RegistrationDb,
     ) {
-        let (Some(me), Some(producer)) = (self.me, self.producers.get(id)) else {
+        let (Some(local), Some(producer)) = (self.local, self.producers.get(id)) else {
             return;
         };
         let (topic, channel) = &name;
-        if db.is_recorded(me.member, id, topic, channel.as_deref())
-            && !producer.undecided.has(&name)
+        if db.is_recorded(local.member, id, topic, channel.as_deref())
+            && !producer.undecided.contains(&name)
         {
-            self.proven(id, name, registers);
+            self.confirm_registers(id, name, last_register);
         } else {
-            self.register_unconfirmed(id, name);
+            self.requeue_if_unconfirmed(id, name);
         }
     }
 
     /// Continues with a producer once all its changes in the batch are applied.
-    fn facts_applied(&mut self, id: Option<Arc<ProducerId>>) {
+    fn on_producer_changes_applied(&mut self, id: Option<Arc<ProducerId>>) {
         let Some(id) = id else {
             return;
         };
@@ -351,61 +362,73 @@ impl Owner {
             return;
         };
         producer.unblock();
-        if producer.not_before.is_none() {
-            self.wake(&id);
+        if producer.retry_at.is_none() {
+            self.enqueue(&id);
         }
-        self.resolve_ended(&id);
+        self.reply_to_closing_sessions(&id);
     }
 
-    fn fact_applied(&mut self, fact: Fact, is_refused: bool, registers: u64, db: &RegistrationDb) {
-        let id = fact.producer().clone();
-        let (Some(producer), Some(me)) = (self.producers.get_mut(&id), self.me) else {
+    fn on_change_applied(
+        &mut self,
+        change: ProposedChange,
+        is_rejected: bool,
+        last_register: u64,
+        db: &RegistrationDb,
+    ) {
+        let id = change.producer().clone();
+        let (Some(producer), Some(local)) = (self.producers.get_mut(&id), self.local) else {
             return;
         };
-        let recorded = || db.recorded(me.member, &id);
+        let recorded = || db.recorded(local.member, &id);
         let mut disagrees = false;
-        match fact {
-            Fact::Attached(_) => {
+        match change {
+            ProposedChange::Attached(_) => {
                 producer.undecided.attachment = false;
-                disagrees = recorded().is_none_or(|known| known.incarnation != me.incarnation);
+                disagrees = recorded().is_none_or(|known| known.incarnation != local.incarnation);
             }
-            Fact::Detached(_) => {
+            ProposedChange::Detached(_) => {
                 producer.undecided.attachment = false;
                 disagrees = recorded().is_some();
             }
-            Fact::Vacated(_) => {
+            ProposedChange::Vacated(_) => {
                 producer.undecided.attachment = false;
                 disagrees = recorded().is_some_and(|known| !known.vacant);
             }
-            Fact::Active(_, active) => {
+            ProposedChange::Active(_, active) => {
                 producer.undecided.activity = false;
                 producer.is_active = active;
                 disagrees = recorded().is_some_and(|known| known.active != active);
             }
-            Fact::Claimed(_, name) => {
+            ProposedChange::Claimed(_, name) => {
                 producer.undecided.names.remove(&name);
-                if is_refused {
+                if is_rejected {
                     disagrees = true;
                     producer.registered.insert(name);
-                    producer.start_review();
+                    producer.start_full_scan();
                 } else {
-                    self.claimed(&id, name, registers, db);
+                    self.on_claim_applied(&id, name, last_register, db);
                 }
             }
-            Fact::Released(_, (topic, None)) => {
+            ProposedChange::Released(_, (topic, None)) => {
                 producer.undecided.topics.remove(&topic);
             }
-            Fact::Released(_, name) => {
+            ProposedChange::Released(_, name) => {
                 producer.undecided.names.remove(&name);
             }
         }
         if disagrees && let Some(producer) = self.producers.get_mut(&id) {
             // Retry, but not at once: whatever undid the change may do so every time.
-            producer.not_before = Some(self.now.moment + AGAIN);
+            producer.retry_at = Some(self.now.monotonic + RETRY_DELAY);
         }
     }
 
-    fn claimed(&mut self, id: &Arc<ProducerId>, name: Name, registers: u64, db: &RegistrationDb) {
+    fn on_claim_applied(
+        &mut self,
+        id: &Arc<ProducerId>,
+        name: Name,
+        last_register: u64,
+        db: &RegistrationDb,
+    ) {
         let (topic, channel) = &name;
         let name = db.shared_name(topic, channel.as_deref()).unwrap_or(name);
         let (topic, channel) = &name;
@@ -421,20 +444,20 @@ impl Owner {
                 .is_some_and(|session| session.claims.contains(topic, channel.as_deref()));
             if wants {
                 is_wanted = true;
-                self.account(session, |session| session.confirm(&name, registers));
+                self.update_session(session, |session| session.confirm(&name, last_register));
             }
         }
-        self.register_unconfirmed(id, name.clone());
-        let (Some(producer), Some(me)) = (self.producers.get_mut(id), self.me) else {
+        self.requeue_if_unconfirmed(id, name.clone());
+        let (Some(producer), Some(local)) = (self.producers.get_mut(id), self.local) else {
             return;
         };
         if !is_wanted {
             // The session that registered the name has ended.
-            producer.withdrawn.push_back(Withdrawn {
-                spoken: false,
-                ..Withdrawn::spoken(&name)
+            producer.withdrawn.push_back(Withdrawal {
+                is_explicit: false,
+                ..Withdrawal::explicit(&name)
             });
-        } else if !db.is_recorded(me.member, id, topic, channel.as_deref()) {
+        } else if !db.is_recorded(local.member, id, topic, channel.as_deref()) {
             // Deleted right after the claim.
             producer.registered.insert(name);
         }
@@ -444,9 +467,9 @@ impl Owner {
 /// The positions of the rejected events from `first` on, in ascending order.
 fn positions_from(
     first: usize,
-    refused: &[(u32, Refusal)],
+    rejected: &[(u32, Refusal)],
 ) -> Peekable<impl Iterator<Item = usize>> {
-    refused
+    rejected
         .iter()
         .filter_map(|(position, _)| usize::try_from(*position).ok())
         .skip_while(move |at| *at < first)
@@ -454,13 +477,13 @@ fn positions_from(
 }
 
 impl Owner {
-    pub(super) fn deleted(
+    pub(super) fn on_deleted(
         &mut self,
         topic: &Arc<str>,
         channel: Option<&Arc<str>>,
         holders: Vec<ProducerId>,
     ) {
-        self.forget_overdue(topic, channel.map(|channel| &**channel));
+        self.remove_overdue_name(topic, channel.map(|channel| &**channel));
         let mut ids: Vec<Arc<ProducerId>> = Vec::new();
         for holder in holders {
             ids.extend(
@@ -471,9 +494,9 @@ impl Owner {
         }
         // Other producers have no recorded claim on the name, but may have an undecided one.
         let unsettled = self.producers.iter().filter(|(_, producer)| {
-            producer.all_taken
-                || !producer.taken.is_empty()
-                || producer.review.is_some()
+            producer.all_removed_remotely
+                || !producer.removed_remotely.is_empty()
+                || producer.full_scan.is_some()
                 || !producer.is_settled()
         });
         ids.extend(unsettled.map(|(id, _)| id.clone()));
@@ -481,31 +504,31 @@ impl Owner {
             let Some(producer) = self.producers.get_mut(&id) else {
                 continue;
             };
-            let of_name = |(other, sub): &Name| {
+            let is_deleted = |(other, sub): &Name| {
                 other == topic && channel.is_none_or(|channel| sub.as_ref() == Some(channel))
             };
-            producer.taken.retain(|name| !of_name(name));
+            producer.removed_remotely.retain(|name| !is_deleted(name));
             for session in producer.sessions.clone() {
                 let Some(session) = self.sessions.get_mut(&session) else {
                     continue;
                 };
                 match channel {
-                    None => self.discarded.extend(session.topic_deleted(topic)),
-                    Some(channel) => session.channel_deleted(topic, channel),
+                    None => self.discarded.extend(session.on_topic_deleted(topic)),
+                    Some(channel) => session.on_channel_deleted(topic, channel),
                 }
                 // Unconfirmed REGISTERs are ordered after the delete, so they must still be recorded.
-                let waiting = session.unconfirmed_of(topic);
+                let waiting = session.unconfirmed_names_of_topic(topic);
                 producer.registered.extend(waiting);
             }
-            self.wake(&id);
+            self.enqueue(&id);
         }
     }
 
-    pub(super) fn taken(&mut self, producer: ProducerId, name: Option<Name>) {
+    pub(super) fn on_removed_remotely(&mut self, producer: ProducerId, name: Option<Name>) {
         let Some(producer) = self.producers.get_mut(&producer) else {
             return;
         };
-        producer.was_taken = true;
+        producer.needs_restore = true;
         for session in &producer.sessions {
             if let Some(session) = self.sessions.get_mut(session) {
                 session.recorded_until = None;
@@ -513,9 +536,9 @@ impl Owner {
         }
         match name {
             // Without a session, there is nothing to record again.
-            None => producer.all_taken = !producer.sessions.is_empty(),
+            None => producer.all_removed_remotely = !producer.sessions.is_empty(),
             Some(name) => {
-                producer.taken.insert(name);
+                producer.removed_remotely.insert(name);
             }
         }
     }

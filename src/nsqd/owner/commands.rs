@@ -8,25 +8,25 @@ use raftlookupd_raft::storage::registry::db::{Name, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 
 use super::Owner;
-use super::producer::{Producer, Want, Withdrawn};
+use super::producer::{ProducerState, WaitCondition, Withdrawal};
 use super::session::Session;
 use super::{CloseReason, CommandReply, Effect, Now, SessionId, Verdict};
 
 /// How long a closing session waits for the release of its claims before the connection is closed.
-const FAREWELL: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long the response to the first PING of an inactive producer waits for the producer to be listed again.
-const REACTIVATED: Duration = Duration::from_millis(250);
+const REACTIVATION_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How long the registrations of an old connection are kept while the new one has not sent its
 /// first PING. nsqd sends one every 15 seconds.
-const RECONNECTS: Duration = Duration::from_secs(20);
+const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(20);
 
 /// Two paths to a member and some half-open connections add up to only a handful of sessions.
-const MOST_SESSIONS: usize = 64;
+const MAX_SESSIONS_PER_PRODUCER: usize = 64;
 
 /// Minimum time between two warnings about duplicate sessions of the same producer.
-const SHARED_AGAIN: Duration = Duration::from_secs(60);
+const DUPLICATE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Owner {
     /// Handles IDENTIFY, which starts a session. The response does not depend on the outcome, but waiting gives the
@@ -42,30 +42,34 @@ impl Owner {
         self.now = now;
         self.last_session += 1;
         let session = SessionId(self.last_session);
-        let id = self.shared_id(producer);
-        self.departed.remove(&id);
-        let begun = self.me.map_or(now.moment, |me| me.since.max(now.moment));
-        let inherits_until = begun + self.settings.inactive_producer_timeout;
-        let known = self.producers.get_or_insert_with(id.clone(), || Producer {
-            inherits_until: Some(inherits_until),
-            is_active: true,
-            ..Producer::default()
-        });
-        if known.sessions.is_empty() && known.inherits_until.is_none() {
+        let id = self.intern_id(producer);
+        self.pending_disconnects.remove(&id);
+        let started_at = self
+            .local
+            .map_or(now.monotonic, |local| local.started_at.max(now.monotonic));
+        let keep_claims_until = started_at + self.settings.inactive_producer_timeout;
+        let state = self
+            .producers
+            .get_or_insert_with(id.clone(), || ProducerState {
+                keep_claims_until: Some(keep_claims_until),
+                is_active: true,
+                ..ProducerState::default()
+            });
+        if state.sessions.is_empty() && state.keep_claims_until.is_none() {
             // Its recorded claims were about to be released.
-            known.inherits_until = Some(now.moment + RECONNECTS);
-            known.is_reconnecting = true;
+            state.keep_claims_until = Some(now.monotonic + RECONNECT_GRACE_PERIOD);
+            state.is_reconnecting = true;
         }
-        known.sessions.push(session);
-        let opened = Session::new(id.clone(), remote_address, info, now.clock, now.moment);
+        state.sessions.push(session);
+        let opened = Session::new(id.clone(), remote_address, info, now.cluster, now.monotonic);
         self.sessions.insert(session, opened);
-        self.report_shared(&id);
-        self.bound_sessions(&id);
-        self.wake(&id);
+        self.report_duplicate(&id);
+        self.enforce_session_limit(&id);
+        self.enqueue(&id);
         let timeout = self.commit_timeout(session, can_commit);
         (
             session,
-            self.wait_for(session, &id, Want::Attached, timeout),
+            self.wait_for(session, &id, WaitCondition::Attached, timeout),
         )
     }
 
@@ -83,25 +87,25 @@ impl Owner {
         let Some((id, name)) = self.producer_and_name(session, topic, channel, db) else {
             return CommandReply::Now(Verdict::Unavailable);
         };
-        self.registers += 1;
-        let number = self.registers;
-        self.account(session, |session| session.register(&name, number));
+        self.last_register += 1;
+        let number = self.last_register;
+        self.update_session(session, |session| session.register(&name, number));
         let Some(producer) = self.producers.get_mut(&id) else {
             return CommandReply::Now(Verdict::Unavailable);
         };
-        let is_back = producer.taken.remove(&name) && channel.is_none();
-        if std::mem::take(&mut producer.all_taken) || is_back {
-            producer.start_review();
+        let is_topic_restored = producer.removed_remotely.remove(&name) && channel.is_none();
+        if std::mem::take(&mut producer.all_removed_remotely) || is_topic_restored {
+            producer.start_full_scan();
         }
-        if self.bound(session) {
+        if self.enforce_undecided_limits(session) {
             return CommandReply::Now(Verdict::Unavailable);
         }
         let mut timeout = self.commit_timeout(session, can_commit);
         if let Some(db) = db
             && can_commit
-            && self.is_settled(&id, &name, db)
+            && self.is_claim_settled(&id, &name, db)
         {
-            match self.wait_for_barrier(session, &id, Want::Claim(name.clone()), db) {
+            match self.wait_for_barrier(session, &id, WaitCondition::Claim(name.clone()), db) {
                 Some(reply) => return reply,
                 None => timeout = Duration::ZERO,
             }
@@ -109,8 +113,8 @@ impl Owner {
         if let Some(producer) = self.producers.get_mut(&id) {
             producer.registered.insert(name.clone());
         }
-        self.wake(&id);
-        self.wait_for(session, &id, Want::Claim(name), timeout)
+        self.enqueue(&id);
+        self.wait_for(session, &id, WaitCondition::Claim(name), timeout)
     }
 
     /// Handles UNREGISTER. All earlier commands of the session have their responses.
@@ -127,21 +131,21 @@ impl Owner {
         let Some((id, name)) = self.producer_and_name(session, topic, channel, db) else {
             return CommandReply::Now(Verdict::Unavailable);
         };
-        self.overdue.touch(&id);
+        self.overdue.mark_changed(&id);
         let mut channels = None;
-        self.account(session, |session| match &name {
+        self.update_session(session, |session| match &name {
             (topic, None) => channels = session.unregister_topic(topic),
             (topic, Some(channel)) => session.unregister_channel(topic, channel),
         });
         self.dequeue_unwanted(&id, &name);
-        let mut withdrawn = Withdrawn::spoken(&name);
+        let mut withdrawn = Withdrawal::explicit(&name);
         if channel.is_none() {
             withdrawn.channels = channels.unwrap_or_default();
         }
         if let Some(producer) = self.producers.get_mut(&id)
-            && std::mem::take(&mut producer.all_taken)
+            && std::mem::take(&mut producer.all_removed_remotely)
         {
-            producer.start_review();
+            producer.start_full_scan();
         }
         self.withdraw(session, &id, name, withdrawn, db, can_commit)
     }
@@ -149,66 +153,72 @@ impl Owner {
     /// Handles PING: the nsqd is alive, and has registered all its topics and channels.
     pub fn ping(&mut self, now: Now, session: SessionId, can_commit: bool) -> CommandReply {
         self.now = now;
-        let Some(heard) = self.sessions.get_mut(&session) else {
+        let Some(state) = self.sessions.get_mut(&session) else {
             return CommandReply::Now(Verdict::Done);
         };
-        heard.heard = now.moment;
-        heard.pinged = true;
-        let id = heard.producer.clone();
+        state.last_ping = now.monotonic;
+        state.has_pinged = true;
+        let id = state.producer.clone();
         let Some(producer) = self.producers.get_mut(&id) else {
             return CommandReply::Now(Verdict::Done);
         };
         let mut changed = false;
-        if producer.inherits_until.take().is_some() {
+        if producer.keep_claims_until.take().is_some() {
             producer.is_reconnecting = false;
-            producer.start_review();
+            producer.start_full_scan();
             changed = true;
         }
-        if std::mem::take(&mut producer.all_taken) {
-            producer.start_review();
+        if std::mem::take(&mut producer.all_removed_remotely) {
+            producer.start_full_scan();
             changed = true;
         }
-        if !producer.taken.is_empty() {
+        if !producer.removed_remotely.is_empty() {
             let wanted: Vec<Name> = producer
-                .taken
+                .removed_remotely
                 .iter()
-                .filter(|(topic, channel)| heard.claims.contains(topic, channel.as_deref()))
+                .filter(|(topic, channel)| state.claims.contains(topic, channel.as_deref()))
                 .cloned()
                 .collect();
             for name in wanted {
-                producer.taken.remove(&name);
+                producer.removed_remotely.remove(&name);
                 if let (_, None) = name {
                     // The topic's channels were removed with it.
-                    producer.start_review();
+                    producer.start_full_scan();
                 }
                 producer.registered.insert(name);
                 changed = true;
             }
             if producer.sessions.len() == 1 {
                 // No other session can want the remaining names.
-                producer.taken.clear();
+                producer.removed_remotely.clear();
             }
         }
         let reactivates = !producer.is_active;
         if changed || reactivates {
-            self.overdue.touch(&id);
-            self.wake(&id);
+            self.overdue.mark_changed(&id);
+            self.enqueue(&id);
         }
         if !reactivates {
             return CommandReply::Now(Verdict::Done);
         }
-        let timeout = self.commit_timeout(session, can_commit).min(REACTIVATED);
-        self.wait_for(session, &id, Want::Active, timeout)
+        let timeout = self
+            .commit_timeout(session, can_commit)
+            .min(REACTIVATION_TIMEOUT);
+        self.wait_for(session, &id, WaitCondition::Active, timeout)
     }
 
     /// Ends a session. The reply resolves when its registrations are removed.
     pub fn close(&mut self, now: Now, session: SessionId, can_commit: bool) -> CommandReply {
         self.now = now;
-        let Some(id) = self.remove(session) else {
+        let Some(id) = self.remove_session(session) else {
             return CommandReply::Now(Verdict::Done);
         };
-        let timeout = if can_commit { FAREWELL } else { Duration::ZERO };
-        self.wait_for(session, &id, Want::Ended, timeout)
+        let timeout = if can_commit {
+            CLOSE_TIMEOUT
+        } else {
+            Duration::ZERO
+        };
+        self.wait_for(session, &id, WaitCondition::SessionEnded, timeout)
     }
 
     /// Returns the producer of a session and the name in its command, if the session is open.
@@ -257,7 +267,7 @@ impl Owner {
         session: SessionId,
         id: &Arc<ProducerId>,
         name: Name,
-        withdrawn: Withdrawn,
+        withdrawn: Withdrawal,
         db: Option<&RegistrationDb>,
         can_commit: bool,
     ) -> CommandReply {
@@ -268,7 +278,7 @@ impl Owner {
             && let Some(producer) = self.producers.get_mut(id)
         {
             producer.registered.insert(topic_name);
-            self.wake(id);
+            self.enqueue(id);
         }
         // Another session may want the topic, but not all of its channels.
         if let Some(db) = db
@@ -276,44 +286,45 @@ impl Owner {
             && withdrawn.channels.is_empty()
             && !self.needs_release(id, &name, db)
         {
-            let reply = self.wait_for_barrier(session, id, Want::Release(name), db);
+            let reply = self.wait_for_barrier(session, id, WaitCondition::Release(name), db);
             return reply.unwrap_or(CommandReply::Now(Verdict::Unavailable));
         }
-        self.release(session, id, name, withdrawn, can_commit)
+        self.queue_release(session, id, name, withdrawn, can_commit)
     }
 
     /// Closes a session on this member's initiative.
-    pub(super) fn end(&mut self, session: SessionId, reason: CloseReason) {
-        if self.remove(session).is_some() {
+    pub(super) fn force_close(&mut self, session: SessionId, reason: CloseReason) {
+        if self.remove_session(session).is_some() {
             self.effects.push(Effect::Close(session, reason));
         }
     }
 
     /// Forgets a session, and withdraws the names that only it wanted.
-    pub(super) fn remove(&mut self, session: SessionId) -> Option<Arc<ProducerId>> {
+    pub(super) fn remove_session(&mut self, session: SessionId) -> Option<Arc<ProducerId>> {
         let closed = self.sessions.remove(&session)?;
         self.undecided_bytes -= closed.undecided_bytes();
         let id = closed.producer.clone();
-        self.overdue.touch(&id);
+        self.overdue.mark_changed(&id);
         if let Some(producer) = self.producers.get_mut(&id) {
             producer.sessions.retain(|open| *open != session);
-            producer.ended = self.now.clock;
+            producer.disconnected_at = self.now.cluster;
             // Sessions are ordered by start.
             let newest = producer.sessions.last().copied();
-            let newest_pinged = newest.and_then(|newest| Some(self.sessions.get(&newest)?.pinged));
-            let comes_back = newest > Some(session) && newest_pinged == Some(false);
-            if comes_back && producer.inherits_until.is_none() {
-                producer.inherits_until = Some(self.now.moment + RECONNECTS);
+            let newest_pinged =
+                newest.and_then(|newest| Some(self.sessions.get(&newest)?.has_pinged));
+            let is_reconnecting = newest > Some(session) && newest_pinged == Some(false);
+            if is_reconnecting && producer.keep_claims_until.is_none() {
+                producer.keep_claims_until = Some(self.now.monotonic + RECONNECT_GRACE_PERIOD);
                 producer.is_reconnecting = true;
             }
             if producer.is_reconnecting && newest_pinged != Some(false) {
                 producer.is_reconnecting = false;
-                producer.inherits_until = None;
-                producer.start_review();
+                producer.keep_claims_until = None;
+                producer.start_full_scan();
             }
             producer.withdraw_all(closed.claims);
-            if producer.has_much_to_compare() {
-                producer.compare_all();
+            if producer.is_queue_over_limit() {
+                producer.replace_queue_with_full_scan();
             }
             if producer.sessions.is_empty() {
                 producer.registered.clear();
@@ -321,49 +332,50 @@ impl Owner {
                 self.overdue.remove(&id);
             }
         }
-        self.wake(&id);
+        self.enqueue(&id);
         Some(id)
     }
 
     /// Closes a session if there are too many undecided changes. Returns whether the given session was closed.
-    fn bound(&mut self, session: SessionId) -> bool {
+    fn enforce_undecided_limits(&mut self, session: SessionId) -> bool {
         let bytes = self.sessions.get(&session).map(Session::undecided_bytes);
-        if bytes.is_some_and(|bytes| bytes > self.settings.most_undecided) {
-            self.end(session, CloseReason::TooMuchUndecided);
+        if bytes.is_some_and(|bytes| bytes > self.settings.max_undecided_bytes_per_session) {
+            self.force_close(session, CloseReason::TooMuchUndecided);
             return true;
         }
-        if self.undecided_bytes <= self.settings.most_undecided_in_total {
+        if self.undecided_bytes <= self.settings.max_undecided_bytes_total {
             return false;
         }
-        let Some((&most, _)) = self
+        let Some((&largest, _)) = self
             .sessions
             .iter()
             .max_by_key(|(_, session)| session.undecided_bytes())
         else {
             return false;
         };
-        self.end(most, CloseReason::MostUndecided);
-        most == session
+        self.force_close(largest, CloseReason::MostUndecided);
+        largest == session
     }
 
     /// Closes the longest silent session of a producer that has too many. The limit bounds the cost of comparing each
     /// name with all sessions.
-    fn bound_sessions(&mut self, id: &Arc<ProducerId>) {
+    fn enforce_session_limit(&mut self, id: &Arc<ProducerId>) {
         let Some(producer) = self.producers.get(id) else {
             return;
         };
-        if producer.sessions.len() <= MOST_SESSIONS {
+        if producer.sessions.len() <= MAX_SESSIONS_PER_PRODUCER {
             return;
         }
-        let heard = |session: &SessionId| self.sessions.get(session).map(|session| session.heard);
-        let longest = producer.sessions.iter().copied().min_by_key(heard);
-        if let Some(session) = longest {
-            self.end(session, CloseReason::TooManySessions);
+        let last_ping =
+            |session: &SessionId| self.sessions.get(session).map(|session| session.last_ping);
+        let longest_silent = producer.sessions.iter().copied().min_by_key(last_ping);
+        if let Some(session) = longest_silent {
+            self.force_close(session, CloseReason::TooManySessions);
         }
     }
 
     /// Changes a session, and updates the total of undecided bytes.
-    pub(super) fn account(&mut self, session: SessionId, change: impl FnOnce(&mut Session)) {
+    pub(super) fn update_session(&mut self, session: SessionId, change: impl FnOnce(&mut Session)) {
         let Some(session) = self.sessions.get_mut(&session) else {
             return;
         };
@@ -372,16 +384,16 @@ impl Owner {
         self.undecided_bytes = self.undecided_bytes - before + session.undecided_bytes();
     }
 
-    fn report_shared(&mut self, id: &Arc<ProducerId>) {
-        let now = self.now.moment;
+    fn report_duplicate(&mut self, id: &Arc<ProducerId>) {
+        let now = self.now.monotonic;
         let Some(producer) = self.producers.get_mut(id) else {
             return;
         };
         let [.., other, newest] = producer.sessions.as_slice() else {
             return;
         };
-        let logged = producer.shared_logged;
-        if logged.is_some_and(|at| now.saturating_sub(at) < SHARED_AGAIN) {
+        let logged = producer.duplicate_logged_at;
+        if logged.is_some_and(|at| now.saturating_sub(at) < DUPLICATE_LOG_INTERVAL) {
             return;
         }
         let address = |session: &SessionId| {
@@ -389,8 +401,8 @@ impl Owner {
             session.map_or_else(String::new, |session| session.remote_address.clone())
         };
         let remote_addresses = [address(newest), address(other)];
-        producer.shared_logged = Some(now);
-        self.effects.push(Effect::Shared {
+        producer.duplicate_logged_at = Some(now);
+        self.effects.push(Effect::DuplicateSessions {
             producer: (**id).clone(),
             remote_addresses,
         });

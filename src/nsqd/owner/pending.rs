@@ -4,7 +4,7 @@
 //! A lone nsqlookupd lists every nsqd that is connected to it, and so must a member without a quorum or disk space.
 //! Responses therefore consist of the registry plus what is pending. Nothing here is replicated or stored.
 //!
-//! The owner only remembers which producers are [`Overdue`]. A [`PendingScan`] compares their sessions with the registry
+//! The owner only remembers which producers are [`OverdueProducers`]. A [`PendingScan`] compares their sessions with the registry
 //! for each response, so a name stops being pending as soon as it is committed or withdrawn, or its session ends or falls
 //! silent.
 //!
@@ -22,7 +22,7 @@ use std::sync::Arc;
 use raftlookupd_raft::storage::registry::db::{Lifetimes, Name, ProducerCopy, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId};
 
-use super::producer::{Fact, Producer, Want};
+use super::producer::{ProducerState, ProposedChange, WaitCondition};
 use super::session::Session;
 use super::{Owner, SessionId};
 
@@ -31,13 +31,13 @@ const MAX_SCAN_STEP: usize = 512;
 
 /// The producers that may have pending registrations.
 #[derive(Debug, Default)]
-pub(super) struct Overdue {
+pub(super) struct OverdueProducers {
     producers: BTreeSet<Arc<ProducerId>>,
     /// Whether their pending registrations may have changed since watchers were last notified.
     changed: bool,
 }
 
-impl Overdue {
+impl OverdueProducers {
     fn insert(&mut self, id: &Arc<ProducerId>) {
         self.changed |= self.producers.insert(id.clone());
     }
@@ -51,14 +51,14 @@ impl Overdue {
     }
 
     /// Records that the wanted names of a producer have changed.
-    pub(super) fn touch(&mut self, id: &ProducerId) {
+    pub(super) fn mark_changed(&mut self, id: &ProducerId) {
         self.changed |= self.producers.contains(id);
     }
 }
 
 /// The kind of response for which pending registrations are collected.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Scope {
+pub enum PendingScope {
     /// The channels and nsqds of a topic.
     Lookup(Arc<str>),
     /// The channels of a topic.
@@ -73,7 +73,7 @@ pub enum Scope {
 
 /// What one response has to add to the registry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub struct Pending {
+pub struct PendingRegistrations {
     /// Topics that the registry does not list.
     pub topics: BTreeSet<Arc<str>>,
     /// Channels of the scope's topic that the registry does not list.
@@ -87,24 +87,24 @@ pub struct Pending {
 pub struct PendingNsqd {
     /// The nsqd, as its newest session describes it.
     pub producer: ProducerCopy,
-    /// In [`Scope::Nodes`], its missing topics, each with whether a tombstone hides the nsqd there.
+    /// In [`PendingScope::Nodes`], its missing topics, each with whether a tombstone hides the nsqd there.
     pub topics: BTreeMap<Arc<str>, bool>,
 }
 
-impl Pending {
+impl PendingRegistrations {
     /// Whether there is nothing to add.
     pub fn is_empty(&self) -> bool {
         self.topics.is_empty() && self.channels.is_empty() && self.nsqds.is_empty()
     }
 
-    fn nsqd(&mut self, session: &Session) -> &mut PendingNsqd {
+    fn nsqd_entry(&mut self, session: &Session) -> &mut PendingNsqd {
         let id = &*session.producer;
         self.nsqds.entry(id.clone()).or_insert_with(|| PendingNsqd {
             producer: ProducerCopy {
                 id: id.clone(),
                 remote_address: session.remote_address.clone(),
                 info: session.info.clone(),
-                attached_at: session.at,
+                attached_at: session.identified_at,
             },
             topics: BTreeMap::new(),
         })
@@ -116,40 +116,40 @@ impl Pending {
 /// Read the registry for the response afterwards: whatever is committed in between is then found twice, not missed.
 #[derive(Debug)]
 pub struct PendingScan {
-    scope: Scope,
-    lifetimes: Lifetimes,
-    found: Pending,
+    scope: PendingScope,
+    context: Lifetimes,
+    found: PendingRegistrations,
     /// The last producer that the previous step examined.
-    producer: Option<Arc<ProducerId>>,
+    producer_cursor: Option<Arc<ProducerId>>,
     /// The last topic or channel of that producer that was examined, if there may be more.
-    name: Option<Arc<str>>,
+    name_cursor: Option<Arc<str>>,
 }
 
 impl PendingScan {
     /// Starts a scan.
-    pub fn new(scope: Scope, lifetimes: Lifetimes) -> Self {
+    pub fn new(scope: PendingScope, context: Lifetimes) -> Self {
         PendingScan {
             scope,
-            lifetimes,
-            found: Pending::default(),
-            producer: None,
-            name: None,
+            context,
+            found: PendingRegistrations::default(),
+            producer_cursor: None,
+            name_cursor: None,
         }
     }
 
     /// Examines some more producers and names. Returns the result once all are examined.
-    pub fn step(&mut self, owner: &Owner, db: &RegistrationDb) -> Option<Pending> {
-        let from = match (self.producer.take(), &self.name) {
+    pub fn step(&mut self, owner: &Owner, db: &RegistrationDb) -> Option<PendingRegistrations> {
+        let from = match (self.producer_cursor.take(), &self.name_cursor) {
             (None, _) => Unbounded,
             (Some(id), Some(_)) if owner.overdue.producers.contains(&id) => Included(id),
             (Some(id), _) => {
-                self.name = None;
+                self.name_cursor = None;
                 Excluded(id)
             }
         };
         let mut work = 0;
         for id in owner.overdue.producers.range((from, Unbounded)) {
-            let after = self.name.take();
+            let after = self.name_cursor.take();
             if let Some(wanted) = owner.wanted(id, db) {
                 if after.is_none() {
                     self.add_producer(&wanted);
@@ -158,43 +158,45 @@ impl PendingScan {
             }
             work += 1;
             if work >= MAX_SCAN_STEP {
-                self.producer = Some(id.clone());
+                self.producer_cursor = Some(id.clone());
                 return None;
             }
         }
         Some(std::mem::take(&mut self.found))
     }
 
-    fn add_producer(&mut self, wanted: &Wanted<'_>) {
-        let (db, id, lifetimes) = (wanted.db, wanted.id, self.lifetimes);
+    fn add_producer(&mut self, wanted: &WantedView<'_>) {
+        let (db, id, context) = (wanted.db, wanted.id, self.context);
         let is_missing = match &self.scope {
-            Scope::Lookup(topic) => {
+            PendingScope::Lookup(topic) => {
                 let is_served = wanted.is_served(&(topic.clone(), None));
                 if is_served && db.channels(topic).is_none() {
                     self.found.topics.insert(topic.clone());
                 }
                 is_served
-                    && !db.lists_topic(id, topic, lifetimes)
-                    && !db.is_tombstoned(id, topic, lifetimes)
+                    && !db.lists_topic(id, topic, context)
+                    && !db.is_tombstoned(id, topic, context)
             }
-            Scope::Nodes => !db.lists_producer(id, lifetimes),
-            Scope::Connections => !wanted.is_active() || db.is_hidden(wanted.member, lifetimes),
-            Scope::Channels(_) | Scope::Topics => false,
+            PendingScope::Nodes => !db.lists_producer(id, context),
+            PendingScope::Connections => {
+                !wanted.is_active() || db.is_hidden(wanted.member, context)
+            }
+            PendingScope::Channels(_) | PendingScope::Topics => false,
         };
         if is_missing {
-            self.found.nsqd(wanted.newest);
+            self.found.nsqd_entry(wanted.newest);
         }
     }
 
     /// Examines the next page of the producer's topics or channels. Returns its length.
-    fn add_names(&mut self, wanted: &Wanted<'_>, after: Option<&Arc<str>>) -> usize {
+    fn add_names(&mut self, wanted: &WantedView<'_>, after: Option<&Arc<str>>) -> usize {
         let topic = match &self.scope {
-            Scope::Lookup(topic) | Scope::Channels(topic) => Some(topic),
-            Scope::Topics | Scope::Nodes => None,
-            Scope::Connections => return 0,
+            PendingScope::Lookup(topic) | PendingScope::Channels(topic) => Some(topic),
+            PendingScope::Topics | PendingScope::Nodes => None,
+            PendingScope::Connections => return 0,
         };
-        let (db, id, lifetimes) = (wanted.db, wanted.id, self.lifetimes);
-        let page = wanted.page(topic, after);
+        let (db, id, context) = (wanted.db, wanted.id, self.context);
+        let page = wanted.next_page(topic, after);
         for name in &page {
             if let Some(topic) = topic {
                 if db.shared_name(topic, Some(name)).is_none()
@@ -202,36 +204,35 @@ impl PendingScan {
                 {
                     self.found.channels.insert(name.clone());
                 }
-            } else if self.scope == Scope::Topics {
+            } else if self.scope == PendingScope::Topics {
                 if db.channels(name).is_none() && wanted.is_served(&(name.clone(), None)) {
                     self.found.topics.insert(name.clone());
                 }
-            } else if !db.lists_topic(id, name, lifetimes)
-                && wanted.is_served(&(name.clone(), None))
+            } else if !db.lists_topic(id, name, context) && wanted.is_served(&(name.clone(), None))
             {
-                let is_tombstoned = db.is_tombstoned(id, name, lifetimes);
+                let is_tombstoned = db.is_tombstoned(id, name, context);
                 self.found
-                    .nsqd(wanted.newest)
+                    .nsqd_entry(wanted.newest)
                     .topics
                     .insert(name.clone(), is_tombstoned);
             }
         }
-        self.name = page.last().filter(|_| page.len() == MAX_SCAN_STEP).cloned();
+        self.name_cursor = page.last().filter(|_| page.len() == MAX_SCAN_STEP).cloned();
         page.len()
     }
 }
 
 /// What the live sessions of one producer want.
-struct Wanted<'a> {
+struct WantedView<'a> {
     id: &'a ProducerId,
-    producer: &'a Producer,
+    producer: &'a ProducerState,
     sessions: Vec<&'a Session>,
     newest: &'a Session,
     member: MemberId,
     db: &'a RegistrationDb,
 }
 
-impl Wanted<'_> {
+impl WantedView<'_> {
     /// Whether responses must contain the name: the table at the top of this file.
     fn is_served(&self, name: &Name) -> bool {
         let (topic, channel) = name;
@@ -240,12 +241,12 @@ impl Wanted<'_> {
             session.overdue.contains(topic, channel)
                 || session.claims.contains(topic, channel)
                     && (self.db.is_recorded(self.member, self.id, topic, channel)
-                        || session.is_confirmed(name) && !self.producer.is_taken(name))
+                        || session.is_confirmed(name) && !self.producer.is_removed_remotely(name))
         })
     }
 
     /// The next channels of this topic or, without one, the next topics.
-    fn page(&self, topic: Option<&Arc<str>>, after: Option<&Arc<str>>) -> Vec<Arc<str>> {
+    fn next_page(&self, topic: Option<&Arc<str>>, after: Option<&Arc<str>>) -> Vec<Arc<str>> {
         let mut names = BTreeSet::new();
         for session in &self.sessions {
             match topic {
@@ -274,7 +275,7 @@ impl Wanted<'_> {
             || self.producer.undecided.attachment
             || self.producer.undecided.activity
             || member.is_some_and(|member| member.away.is_some())
-            || self.producer.was_taken && self.producer.is_reconciling()
+            || self.producer.needs_restore && self.producer.is_reconciling()
     }
 }
 
@@ -307,24 +308,26 @@ impl Owner {
     }
 
     /// Records that a command gets its response although the registry may not show its change.
-    pub(super) fn mark_overdue(&mut self, session: SessionId, want: &Want) {
+    pub(super) fn mark_overdue(&mut self, session: SessionId, condition: &WaitCondition) {
         let Some(session) = self.sessions.get_mut(&session) else {
             return;
         };
-        match want {
-            Want::Claim(name) if session.is_unconfirmed(name) => {
+        match condition {
+            WaitCondition::Claim(name) if session.is_unconfirmed(name) => {
                 session.overdue.insert(name);
                 session.recorded_until = None;
             }
-            Want::Attached | Want::Active => {}
-            Want::Claim(_) | Want::Release(_) | Want::Ended => return,
+            WaitCondition::Attached | WaitCondition::Active => {}
+            WaitCondition::Claim(_) | WaitCondition::Release(_) | WaitCondition::SessionEnded => {
+                return;
+            }
         }
         self.overdue.insert(&session.producer);
         self.overdue.changed = true;
     }
 
     /// Stops serving a name that was deleted over HTTP. Otherwise, nsqds would create a deleted channel again.
-    pub(super) fn forget_overdue(&mut self, topic: &str, channel: Option<&str>) {
+    pub(super) fn remove_overdue_name(&mut self, topic: &str, channel: Option<&str>) {
         for session in self.sessions.values_mut() {
             self.overdue.changed |= session.overdue.remove(topic, channel);
         }
@@ -333,26 +336,29 @@ impl Owner {
     /// Marks as overdue the names that got `OK` a while ago, but that this member has not applied: the leader may have
     /// failed before it sent the new commit index.
     pub(super) fn mark_unapplied(&mut self) {
-        let deadline = self.now.moment.saturating_sub(self.settings.patience);
+        let deadline = self
+            .now
+            .monotonic
+            .saturating_sub(self.settings.commit_timeout);
         let mut claims = Vec::new();
-        for flight in &mut self.flights {
-            if flight.committed_at.is_some_and(|at| at <= deadline)
-                && !std::mem::replace(&mut flight.is_overdue, true)
+        for batch in &mut self.in_flight {
+            if batch.committed_at.is_some_and(|at| at <= deadline)
+                && !std::mem::replace(&mut batch.is_overdue, true)
             {
-                claims.extend(flight.facts.iter().cloned());
+                claims.extend(batch.changes.iter().cloned());
             }
         }
-        for fact in claims {
-            let Fact::Claimed(id, name) = fact else {
+        for change in claims {
+            let ProposedChange::Claimed(id, name) = change else {
                 continue;
             };
             let sessions = self
                 .producers
                 .get(&id)
                 .map(|producer| producer.sessions.clone());
-            let want = Want::Claim(name);
+            let condition = WaitCondition::Claim(name);
             for session in sessions.into_iter().flatten() {
-                self.mark_overdue(session, &want);
+                self.mark_overdue(session, &condition);
             }
         }
     }
@@ -362,19 +368,20 @@ impl Owner {
     pub(super) fn check_overdue(&mut self, id: &Arc<ProducerId>, db: &RegistrationDb) {
         let has_names = self.skip_recorded(id, db);
         let wanted = self.wanted(id, db);
-        let needs_repair = wanted.as_ref().is_some_and(Wanted::needs_repair);
+        let needs_repair = wanted.as_ref().is_some_and(WantedView::needs_repair);
         let has_names = has_names && wanted.is_some();
         let Some(producer) = self.producers.get_mut(id) else {
             return;
         };
-        let now = self.now.moment;
-        producer.was_taken &=
-            producer.all_taken || !producer.taken.is_empty() || producer.is_reconciling();
+        let now = self.now.monotonic;
+        producer.needs_restore &= producer.all_removed_remotely
+            || !producer.removed_remotely.is_empty()
+            || producer.is_reconciling();
         producer.needs_repair_since =
             needs_repair.then(|| producer.needs_repair_since.unwrap_or(now));
         let is_late = producer
             .needs_repair_since
-            .is_some_and(|since| since + self.settings.patience <= now);
+            .is_some_and(|since| since + self.settings.commit_timeout <= now);
         if has_names || is_late {
             self.overdue.insert(id);
         } else if !needs_repair {
@@ -385,14 +392,14 @@ impl Owner {
     /// Skips overdue names that the registry has anyway, as when nsqds reconnect to a restarted member that has no
     /// quorum. Otherwise every response would have to examine all of these nsqds. Returns whether any name is left.
     fn skip_recorded(&mut self, id: &Arc<ProducerId>, db: &RegistrationDb) -> bool {
-        let (Some(me), Some(producer)) = (self.me, self.producers.get(id)) else {
+        let (Some(local), Some(producer)) = (self.local, self.producers.get(id)) else {
             return false;
         };
         let stays_recorded = |name: &Name| {
             let (topic, channel) = name;
             !producer.undecided.attachment
-                && !producer.undecided.has(name)
-                && db.is_recorded(me.member, id, topic, channel.as_deref())
+                && !producer.undecided.contains(name)
+                && db.is_recorded(local.member, id, topic, channel.as_deref())
         };
         let mut is_any_left = false;
         for session in &producer.sessions {
@@ -402,7 +409,7 @@ impl Owner {
             for _ in 0..MAX_SCAN_STEP {
                 let next = session
                     .overdue
-                    .after(session.recorded_until.as_ref(), 1)
+                    .names_after(session.recorded_until.as_ref(), 1)
                     .pop();
                 let Some(name) = next.filter(stays_recorded) else {
                     break;
@@ -411,7 +418,7 @@ impl Owner {
             }
             is_any_left |= !session
                 .overdue
-                .after(session.recorded_until.as_ref(), 1)
+                .names_after(session.recorded_until.as_ref(), 1)
                 .is_empty();
         }
         is_any_left
@@ -419,21 +426,21 @@ impl Owner {
 
     /// Returns `None` if the producer has no live session, or if another member has removed its attachment and the nsqd
     /// has sent nothing since.
-    fn wanted<'a>(&'a self, id: &'a ProducerId, db: &'a RegistrationDb) -> Option<Wanted<'a>> {
+    fn wanted<'a>(&'a self, id: &'a ProducerId, db: &'a RegistrationDb) -> Option<WantedView<'a>> {
         let producer = self
             .producers
             .get(id)
-            .filter(|producer| !producer.all_taken)?;
+            .filter(|producer| !producer.all_removed_remotely)?;
         let sessions: Vec<&Session> = self
             .sessions_of(id)
             .filter(|session| !self.is_silent(session))
             .collect();
-        Some(Wanted {
+        Some(WantedView {
             id,
             producer,
             newest: sessions.last()?,
             sessions,
-            member: self.me?.member,
+            member: self.local?.member,
             db,
         })
     }

@@ -11,55 +11,55 @@ use raftlookupd_raft::storage::event::Event;
 use raftlookupd_raft::storage::registry::db::{Name, Recorded, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 
-use super::producer::{Fact, Producer, Review, Want, Withdrawn};
+use super::producer::{FullScan, ProducerState, ProposedChange, WaitCondition, Withdrawal};
 use super::session::Session;
-use super::{Moment, SessionId, Ticket};
+use super::{MonotonicTime, SessionId, Ticket};
 
 /// Number of names that a full scan fetches at once.
-const PAGE: usize = 128;
+const SCAN_PAGE_LEN: usize = 128;
 
 /// The result of a step of the reconciler.
-pub(super) enum Found {
+pub(super) enum ReconcileStep {
     /// This change is missing.
-    Change(Box<Event>, Fact),
+    Change(Box<Event>, ProposedChange),
     /// Nothing is missing, for now.
-    Nothing,
+    Idle,
     /// The limit of names compared for this batch is reached.
-    Pause,
+    BudgetExhausted,
 }
 
 /// One producer, with everything needed for the comparison.
 pub(super) struct Reconciler<'a> {
     pub(super) id: &'a Arc<ProducerId>,
-    pub(super) producer: &'a mut Producer,
+    pub(super) producer: &'a mut ProducerState,
     pub(super) sessions: &'a BTreeMap<SessionId, Session>,
     pub(super) db: &'a RegistrationDb,
     pub(super) member: MemberId,
     pub(super) incarnation: u64,
-    pub(super) now: Moment,
-    pub(super) timeout: Moment,
+    pub(super) now: MonotonicTime,
+    pub(super) inactive_timeout: MonotonicTime,
     pub(super) clock: UnixMillis,
     /// Whether changes that would list something have to wait, because the member is read-only.
     pub(super) removals_only: bool,
     /// How many more names may be compared for this batch.
-    pub(super) looks: &'a mut usize,
+    pub(super) comparisons_left: &'a mut usize,
     /// Commands whose change turned out to be recorded already.
-    pub(super) done: &'a mut Vec<Ticket>,
+    pub(super) already_recorded: &'a mut Vec<Ticket>,
     /// Commands that need a barrier.
-    pub(super) unproven: &'a mut Vec<Ticket>,
+    pub(super) need_barrier: &'a mut Vec<Ticket>,
     /// Recorded names with unconfirmed REGISTERs for which no command waits.
     pub(super) unconfirmed: &'a mut Vec<(Arc<ProducerId>, Name)>,
     /// How many more names may be audited before the next tick.
-    pub(super) audits: &'a mut usize,
+    pub(super) audit_budget: &'a mut usize,
     /// Number of differences found by audits.
     pub(super) repairs: &'a mut u64,
 }
 
 impl Reconciler<'_> {
     /// The next change that is missing.
-    pub(super) fn next(&mut self) -> Found {
+    pub(super) fn next_step(&mut self) -> ReconcileStep {
         if self.producer.undecided.attachment {
-            return Found::Nothing;
+            return ReconcileStep::Idle;
         }
         let recorded = self.db.recorded(self.member, self.id);
         let newest = self
@@ -67,76 +67,76 @@ impl Reconciler<'_> {
             .sessions
             .last()
             .and_then(|newest| self.sessions.get(newest));
-        let is_kept = self.is_inherited();
+        let is_kept = self.keeps_unwanted_claims();
         // The table of cases in `owner.rs`, in its order.
         match (newest, recorded) {
             (Some(_), Some(known)) if known.incarnation >= self.incarnation && !known.vacant => {
-                self.show_or_hide(known.active)
-                    .unwrap_or_else(|| self.next_name())
+                self.reconcile_activity(known.active)
+                    .unwrap_or_else(|| self.next_name_change())
             }
-            (Some(_), _) if self.producer.all_taken => Found::Nothing,
+            (Some(_), _) if self.producer.all_removed_remotely => ReconcileStep::Idle,
             (Some(_), known) if self.removals_only => known
-                .and_then(|known| self.show_or_hide(known.active))
-                .unwrap_or_else(|| self.next_name()),
+                .and_then(|known| self.reconcile_activity(known.active))
+                .unwrap_or_else(|| self.next_name_change()),
             (Some(newest), known) => self.attach(newest, known.is_none()),
             (None, Some(_)) if !is_kept => self.detach(),
-            (None, Some(known)) if self.has_unrecorded_end(known) => self.vacate(),
-            (None, Some(_)) => self.next_name(),
+            (None, Some(known)) if self.has_unrecorded_disconnect(known) => self.vacate(),
+            (None, Some(_)) => self.next_name_change(),
             (None, None) => {
-                self.forget();
-                Found::Nothing
+                self.clear_queued_names();
+                ReconcileStep::Idle
             }
         }
     }
 
     /// Whether the claims are kept although the last session has ended, and the registry does not record that end yet.
     /// Always false until all members can read the event that records it.
-    fn has_unrecorded_end(&self, known: Recorded) -> bool {
-        self.producer.ended > 0 && !known.vacant && self.db.keeps_history()
+    fn has_unrecorded_disconnect(&self, known: Recorded) -> bool {
+        self.producer.disconnected_at > 0 && !known.vacant && self.db.keeps_history()
     }
 
     /// Records whether any session sends PINGs, if that has changed.
-    fn show_or_hide(&mut self, recorded: bool) -> Option<Found> {
-        let active = self.is_heard();
+    fn reconcile_activity(&mut self, recorded: bool) -> Option<ReconcileStep> {
+        let active = self.has_live_session();
         let is_missing = recorded != active && !self.producer.undecided.activity;
         let is_allowed = !active || !self.removals_only;
         (is_missing && is_allowed).then(|| self.set_active(active))
     }
 
     /// Compares the names that have changed.
-    fn next_name(&mut self) -> Found {
-        let waiting = self.producer.waiters.remove(&Want::Attached);
-        self.done.extend(waiting.into_iter().flatten());
+    fn next_name_change(&mut self) -> ReconcileStep {
+        let waiting = self.producer.waiters.remove(&WaitCondition::Attached);
+        self.already_recorded.extend(waiting.into_iter().flatten());
         loop {
-            if *self.looks == 0 {
-                return Found::Pause;
+            if *self.comparisons_left == 0 {
+                return ReconcileStep::BudgetExhausted;
             }
-            *self.looks -= 1;
+            *self.comparisons_left -= 1;
             let found = if let Some(withdrawn) = self.producer.withdrawn.pop_front() {
-                self.withdraw(withdrawn)
+                self.reconcile_withdrawn(withdrawn)
             } else if !self.removals_only
                 && let Some(name) = self.producer.registered.pop_first()
             {
-                self.register(name)
-            } else if let Some(review) = self
+                self.reconcile_registered(name)
+            } else if let Some(scan) = self
                 .producer
-                .review
-                .take_if(|review| !review.is_audit || *self.audits > 0)
+                .full_scan
+                .take_if(|scan| !scan.is_audit || *self.audit_budget > 0)
             {
-                *self.audits -= usize::from(review.is_audit);
-                self.review(review);
+                *self.audit_budget -= usize::from(scan.is_audit);
+                self.advance_scan(scan);
                 None
             } else {
-                return Found::Nothing;
+                return ReconcileStep::Idle;
             };
-            if let Some((event, fact)) = found {
-                return Found::Change(Box::new(event), fact);
+            if let Some((event, change)) = found {
+                return ReconcileStep::Change(Box::new(event), change);
             }
         }
     }
 
-    fn register(&mut self, name: Name) -> Option<(Event, Fact)> {
-        if self.producer.undecided.has(&name) {
+    fn reconcile_registered(&mut self, name: Name) -> Option<(Event, ProposedChange)> {
+        if self.producer.undecided.contains(&name) {
             self.producer.blocked.registered.insert(name);
             return None;
         }
@@ -146,8 +146,12 @@ impl Reconciler<'_> {
         if self.is_recorded(&name) {
             // Recorded by an earlier incarnation or for another session, so only a barrier proves
             // that it is current.
-            match self.producer.waiters.remove(&Want::Claim(name.clone())) {
-                Some(waiting) => self.unproven.extend(waiting),
+            match self
+                .producer
+                .waiters
+                .remove(&WaitCondition::Claim(name.clone()))
+            {
+                Some(waiting) => self.need_barrier.extend(waiting),
                 None if self.is_unconfirmed(&name) => {
                     self.unconfirmed.push((self.id.clone(), name));
                 }
@@ -162,48 +166,53 @@ impl Reconciler<'_> {
             topic: topic.to_string(),
             channel: channel.as_deref().map(String::from),
         };
-        Some((event, Fact::Claimed(self.id.clone(), name)))
+        Some((event, ProposedChange::Claimed(self.id.clone(), name)))
     }
 
-    fn withdraw(&mut self, mut withdrawn: Withdrawn) -> Option<(Event, Fact)> {
+    fn reconcile_withdrawn(
+        &mut self,
+        mut withdrawn: Withdrawal,
+    ) -> Option<(Event, ProposedChange)> {
         let topic = withdrawn.topic.clone();
-        if withdrawn.whole {
-            if self.producer.undecided.has_below(&topic) {
+        if withdrawn.is_whole_topic {
+            if self.producer.undecided.contains_topic_or_channels(&topic) {
                 self.producer.blocked.withdrawn.push(withdrawn);
                 return None;
             }
             let name = (topic.clone(), None);
             if !self.is_wanted(&name) {
-                return self.release(name, withdrawn.spoken);
+                return self.release(name, withdrawn.is_explicit);
             }
             // Another session wants the topic, but perhaps not all of these channels.
-            withdrawn.whole = false;
+            withdrawn.is_whole_topic = false;
             match withdrawn.channels.last_key_value() {
-                Some((last, ())) => self.answer_with(&name, (topic.clone(), Some(last.clone()))),
-                None => self.resolve_release(&name),
+                Some((last, ())) => {
+                    self.move_release_waiters(&name, (topic.clone(), Some(last.clone())))
+                }
+                None => self.complete_release_waiters(&name),
             }
         }
         let (channel, ()) = withdrawn.channels.pop_first()?;
-        let spoken = withdrawn.spoken;
+        let is_explicit = withdrawn.is_explicit;
         if !withdrawn.channels.is_empty() {
             self.producer.withdrawn.push_front(withdrawn);
         }
         let name = (topic, Some(channel));
-        if self.producer.undecided.has(&name) {
-            let mut blocked = Withdrawn::spoken(&name);
-            blocked.spoken = spoken;
+        if self.producer.undecided.contains(&name) {
+            let mut blocked = Withdrawal::explicit(&name);
+            blocked.is_explicit = is_explicit;
             self.producer.blocked.withdrawn.push(blocked);
             return None;
         }
         if self.is_wanted(&name) {
-            self.resolve_release(&name);
+            self.complete_release_waiters(&name);
             return None;
         }
-        self.release(name, spoken)
+        self.release(name, is_explicit)
     }
 
-    fn release(&mut self, name: Name, spoken: bool) -> Option<(Event, Fact)> {
-        if !spoken && self.is_inherited() {
+    fn release(&mut self, name: Name, is_explicit: bool) -> Option<(Event, ProposedChange)> {
+        if !is_explicit && self.keeps_unwanted_claims() {
             return None;
         }
         let (topic, channel) = &name;
@@ -211,9 +220,9 @@ impl Reconciler<'_> {
             self.db
                 .release_matters(self.member, self.id, topic, channel.as_deref())
         };
-        let matters = self.is_recorded(&name) || (spoken && matters_elsewhere());
+        let matters = self.is_recorded(&name) || (is_explicit && matters_elsewhere());
         if !matters {
-            self.resolve_release(&name);
+            self.complete_release_waiters(&name);
             return None;
         }
         match channel {
@@ -225,13 +234,13 @@ impl Reconciler<'_> {
             topic: topic.to_string(),
             channel: channel.as_deref().map(String::from),
         };
-        Some((event, Fact::Released(self.id.clone(), name)))
+        Some((event, ProposedChange::Released(self.id.clone(), name)))
     }
 
-    fn attach(&mut self, newest: &Session, is_new: bool) -> Found {
+    fn attach(&mut self, newest: &Session, is_new: bool) -> ReconcileStep {
         if is_new {
             // Earlier incarnations have recorded nothing.
-            self.producer.inherits_until = None;
+            self.producer.keep_claims_until = None;
             self.producer.is_reconnecting = false;
         }
         self.producer.undecided.attachment = true;
@@ -240,68 +249,77 @@ impl Reconciler<'_> {
             producer: (**self.id).clone(),
             remote_address: newest.remote_address.clone(),
             info: newest.info.clone(),
-            at: newest.at,
+            at: newest.identified_at,
         };
-        Found::Change(Box::new(event), Fact::Attached(self.id.clone()))
+        ReconcileStep::Change(Box::new(event), ProposedChange::Attached(self.id.clone()))
     }
 
-    fn detach(&mut self) -> Found {
-        self.forget();
+    fn detach(&mut self) -> ReconcileStep {
+        self.clear_queued_names();
         self.producer.undecided.attachment = true;
         let event = Event::Detach {
             producer: (**self.id).clone(),
-            at: match self.producer.ended {
+            at: match self.producer.disconnected_at {
                 0 => self.clock,
                 ended => ended,
             },
         };
-        Found::Change(Box::new(event), Fact::Detached(self.id.clone()))
+        ReconcileStep::Change(Box::new(event), ProposedChange::Detached(self.id.clone()))
     }
 
     /// Records the end of the last session although its claims are kept: this member may stop before
     /// it removes them.
-    fn vacate(&mut self) -> Found {
+    fn vacate(&mut self) -> ReconcileStep {
         self.producer.undecided.attachment = true;
         let event = Event::Vacate {
             producer: (**self.id).clone(),
-            at: self.producer.ended,
+            at: self.producer.disconnected_at,
         };
-        Found::Change(Box::new(event), Fact::Vacated(self.id.clone()))
+        ReconcileStep::Change(Box::new(event), ProposedChange::Vacated(self.id.clone()))
     }
 
-    fn set_active(&mut self, active: bool) -> Found {
+    fn set_active(&mut self, active: bool) -> ReconcileStep {
         self.producer.undecided.activity = true;
         self.producer.is_active = active;
         let producer = (**self.id).clone();
         let event = Event::SetActive { producer, active };
-        Found::Change(Box::new(event), Fact::Active(self.id.clone(), active))
+        ReconcileStep::Change(
+            Box::new(event),
+            ProposedChange::Active(self.id.clone(), active),
+        )
     }
 
     /// Forgets the names to compare, because there is no session or no attachment.
-    fn forget(&mut self) {
+    fn clear_queued_names(&mut self) {
         self.producer.withdrawn.clear();
         self.producer.registered.clear();
-        self.producer.review = None;
-        self.producer.taken.clear();
-        self.producer.all_taken = false;
+        self.producer.full_scan = None;
+        self.producer.removed_remotely.clear();
+        self.producer.all_removed_remotely = false;
         if !self.producer.undecided.attachment && self.db.recorded(self.member, self.id).is_none() {
-            let waiting = self.producer.waiters.remove(&Want::Ended);
-            self.done.extend(waiting.into_iter().flatten());
+            let waiting = self.producer.waiters.remove(&WaitCondition::SessionEnded);
+            self.already_recorded.extend(waiting.into_iter().flatten());
         }
     }
 
     /// Makes commands that wait for the release of one name wait for the release of another.
-    fn answer_with(&mut self, name: &Name, other: Name) {
-        let waiting = self.producer.waiters.remove(&Want::Release(name.clone()));
+    fn move_release_waiters(&mut self, name: &Name, other: Name) {
+        let waiting = self
+            .producer
+            .waiters
+            .remove(&WaitCondition::Release(name.clone()));
         if let Some(waiting) = waiting {
-            let others = self.producer.waiters.entry(Want::Release(other));
+            let others = self.producer.waiters.entry(WaitCondition::Release(other));
             others.or_default().extend(waiting);
         }
     }
 
-    fn resolve_release(&mut self, name: &Name) {
-        let waiting = self.producer.waiters.remove(&Want::Release(name.clone()));
-        self.done.extend(waiting.into_iter().flatten());
+    fn complete_release_waiters(&mut self, name: &Name) {
+        let waiting = self
+            .producer
+            .waiters
+            .remove(&WaitCondition::Release(name.clone()));
+        self.already_recorded.extend(waiting.into_iter().flatten());
     }
 
     /// Whether an open session has registered the name.
@@ -329,39 +347,42 @@ impl Reconciler<'_> {
     }
 
     /// Whether recorded but unwanted claims are kept, because the nsqd may still register them.
-    fn is_inherited(&self) -> bool {
-        self.producer.inherits_until.is_some()
+    fn keeps_unwanted_claims(&self) -> bool {
+        self.producer.keep_claims_until.is_some()
     }
 
-    fn is_heard(&self) -> bool {
+    fn has_live_session(&self) -> bool {
         self.open_sessions()
-            .any(|session| self.now.saturating_sub(session.heard) <= self.timeout)
+            .any(|session| self.now.saturating_sub(session.last_ping) <= self.inactive_timeout)
     }
 
     /// Compares one name of the scan's page, or fetches the next page.
-    pub(super) fn review(&mut self, mut review: Review) {
-        if let Some(name) = review.page.pop_front() {
-            match review.session {
-                None => self.review_recorded(name, review.is_audit),
-                Some(_) => self.review_wanted(name, review.is_audit),
+    pub(super) fn advance_scan(&mut self, mut scan: FullScan) {
+        if let Some(name) = scan.page.pop_front() {
+            match scan.session {
+                None => self.scan_recorded_name(name, scan.is_audit),
+                Some(_) => self.scan_wanted_name(name, scan.is_audit),
             }
-            self.producer.review = Some(review);
+            self.producer.full_scan = Some(scan);
             return;
         }
-        let page = match review.session {
+        let page = match scan.session {
             None => {
-                let after = review.after.as_ref();
-                self.db.recorded_after(self.member, self.id, after, PAGE)
+                let after = scan.cursor.as_ref();
+                self.db
+                    .recorded_after(self.member, self.id, after, SCAN_PAGE_LEN)
             }
             Some(session) => {
                 let session = self.sessions.get(&session);
                 session.map_or_else(Vec::new, |session| {
-                    session.claims.after(review.after.as_ref(), PAGE)
+                    session
+                        .claims
+                        .names_after(scan.cursor.as_ref(), SCAN_PAGE_LEN)
                 })
             }
         };
         match page.last() {
-            Some(last) => review.after = Some(last.clone()),
+            Some(last) => scan.cursor = Some(last.clone()),
             None => {
                 // Sessions are ordered by start; any of them may have ended meanwhile.
                 let next = self
@@ -369,34 +390,37 @@ impl Reconciler<'_> {
                     .sessions
                     .iter()
                     .copied()
-                    .filter(|id| Some(*id) > review.session)
+                    .filter(|id| Some(*id) > scan.session)
                     .min();
                 if next.is_none() {
                     return;
                 }
-                review.after = None;
-                review.session = next;
+                scan.cursor = None;
+                scan.session = next;
             }
         }
-        review.page = page.into();
-        self.producer.review = Some(review);
+        scan.page = page.into();
+        self.producer.full_scan = Some(scan);
     }
 
-    fn review_recorded(&mut self, name: Name, is_audit: bool) {
-        let is_open = self.producer.undecided.has(&name);
-        if is_open || self.is_wanted(&name) || self.is_inherited() {
+    fn scan_recorded_name(&mut self, name: Name, is_audit: bool) {
+        let is_undecided = self.producer.undecided.contains(&name);
+        if is_undecided || self.is_wanted(&name) || self.keeps_unwanted_claims() {
             return;
         }
         if !self.is_recorded(&name) {
             return;
         }
         *self.repairs += u64::from(is_audit && self.producer.is_settled());
-        self.producer.withdrawn.push_back(Withdrawn::spoken(&name));
+        self.producer
+            .withdrawn
+            .push_back(Withdrawal::explicit(&name));
     }
 
-    fn review_wanted(&mut self, name: Name, is_audit: bool) {
-        let is_open = self.producer.undecided.has(&name) || self.producer.is_taken(&name);
-        if is_open || self.is_recorded(&name) || self.comes_with_channel(&name) {
+    fn scan_wanted_name(&mut self, name: Name, is_audit: bool) {
+        let is_undecided =
+            self.producer.undecided.contains(&name) || self.producer.is_removed_remotely(&name);
+        if is_undecided || self.is_recorded(&name) || self.is_implied_by_channel(&name) {
             return;
         }
         *self.repairs += u64::from(is_audit && self.producer.is_settled());
@@ -404,7 +428,7 @@ impl Reconciler<'_> {
     }
 
     /// Whether this is a topic that will be recorded with the claim of a channel.
-    fn comes_with_channel(&self, (topic, channel): &Name) -> bool {
+    fn is_implied_by_channel(&self, (topic, channel): &Name) -> bool {
         channel.is_none()
             && self
                 .open_sessions()
@@ -412,7 +436,7 @@ impl Reconciler<'_> {
                 .any(|first| {
                     !self
                         .producer
-                        .is_taken(&(topic.clone(), Some(first.clone())))
+                        .is_removed_remotely(&(topic.clone(), Some(first.clone())))
                 })
     }
 }

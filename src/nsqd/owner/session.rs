@@ -9,11 +9,11 @@ use raftlookupd_raft::storage::compact_map::CompactMap;
 use raftlookupd_raft::storage::registry::db::Name;
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId, UnixMillis};
 
-use super::Moment;
+use super::MonotonicTime;
 use super::budget::WaitBudget;
 
 /// Memory used by an unconfirmed name in addition to its text: set entries and allocations.
-const NAME_BYTES: usize = 200;
+const NAME_OVERHEAD_BYTES: usize = 200;
 
 /// The channels of one topic. There is a set for each topic of each nsqd.
 pub(super) type Channels = CompactMap<Arc<str>, ()>;
@@ -92,14 +92,14 @@ impl Claims {
 
     /// Keeps only these channels of a topic. If there are none, the topic is removed unless `keep_topic` is set.
     /// Returns its previous channels.
-    fn keep_only(
+    fn retain_channels(
         &mut self,
         topic: &str,
         kept: Vec<Arc<str>>,
-        topic_kept: bool,
+        keep_topic: bool,
     ) -> Option<Channels> {
         let removed = self.0.remove(topic)?;
-        if topic_kept || !kept.is_empty() {
+        if keep_topic || !kept.is_empty() {
             let kept = kept.into_iter().map(|channel| (channel, ()));
             self.0.insert(topic.into(), kept.collect());
         }
@@ -107,22 +107,22 @@ impl Claims {
     }
 
     /// Returns at most `limit` names after this one, each topic before its channels.
-    pub(super) fn after(&self, after: Option<&Name>, most: usize) -> Vec<Name> {
+    pub(super) fn names_after(&self, after: Option<&Name>, limit: usize) -> Vec<Name> {
         let mut names = Vec::new();
         let mut from = Unbounded;
         if let Some((topic, channel)) = after {
             from = Excluded(topic.clone());
             if let Some(channels) = self.0.get(topic) {
-                let rest = channels.after(channel.as_ref()).take(most);
+                let rest = channels.after(channel.as_ref()).take(limit);
                 names.extend(rest.map(|(channel, ())| (topic.clone(), Some(channel.clone()))));
             }
         }
         for (topic, channels) in self.0.range((from, Unbounded)) {
-            if names.len() >= most {
+            if names.len() >= limit {
                 break;
             }
             names.push((topic.clone(), None));
-            let left = most - names.len();
+            let left = limit - names.len();
             let channels = channels.keys().take(left);
             names.extend(channels.map(|channel| (topic.clone(), Some(channel.clone()))));
         }
@@ -141,11 +141,11 @@ pub(super) struct Session {
     pub(super) remote_address: String,
     pub(super) info: PeerInfo,
     /// On the cluster's clock.
-    pub(super) at: UnixMillis,
+    pub(super) identified_at: UnixMillis,
     /// The time of the last PING, or of IDENTIFY.
-    pub(super) heard: Moment,
+    pub(super) last_ping: MonotonicTime,
     /// nsqd registers all its names before its first PING.
-    pub(super) pinged: bool,
+    pub(super) has_pinged: bool,
     pub(super) claims: Claims,
     /// Names whose REGISTER is not confirmed yet, with the number of that REGISTER. A delete that is applied in the
     /// meantime is ordered before the REGISTER.
@@ -163,22 +163,22 @@ impl Session {
         producer: Arc<ProducerId>,
         remote_address: String,
         info: PeerInfo,
-        at: UnixMillis,
-        heard: Moment,
+        identified_at: UnixMillis,
+        last_ping: MonotonicTime,
     ) -> Self {
         Session {
             producer,
             remote_address,
             info,
-            at,
-            heard,
-            pinged: false,
+            identified_at,
+            last_ping,
+            has_pinged: false,
             claims: Claims::default(),
             unconfirmed: BTreeMap::new(),
             unconfirmed_bytes: 0,
             overdue: Claims::default(),
             recorded_until: None,
-            budget: WaitBudget::new(heard),
+            budget: WaitBudget::new(last_ping),
         }
     }
 
@@ -186,32 +186,32 @@ impl Session {
     pub(super) fn register(&mut self, name: &Name, number: u64) {
         self.claims.insert(name);
         if self.unconfirmed.insert(name.clone(), number).is_none() {
-            self.unconfirmed_bytes += bytes(name);
+            self.unconfirmed_bytes += name_bytes(name);
         }
     }
 
     /// Confirms REGISTERs of the name up to this number: the claim is recorded.
-    pub(super) fn confirm(&mut self, name: &Name, until: u64) {
+    pub(super) fn confirm(&mut self, name: &Name, last_register: u64) {
         if self
             .unconfirmed
             .get(name)
-            .is_some_and(|number| *number <= until)
+            .is_some_and(|number| *number <= last_register)
         {
-            self.forget(name);
+            self.remove_unconfirmed(name);
             self.overdue.remove_recorded(name);
         }
     }
 
-    fn forget(&mut self, name: &Name) {
+    fn remove_unconfirmed(&mut self, name: &Name) {
         if self.unconfirmed.remove(name).is_some() {
-            self.unconfirmed_bytes -= bytes(name);
+            self.unconfirmed_bytes -= name_bytes(name);
         }
     }
 
     /// Removes the topic. Returns its channels, if the topic was wanted.
     pub(super) fn unregister_topic(&mut self, topic: &Arc<str>) -> Option<Channels> {
-        for name in self.unconfirmed_of(topic) {
-            self.forget(&name);
+        for name in self.unconfirmed_names_of_topic(topic) {
+            self.remove_unconfirmed(&name);
         }
         self.overdue.remove_topic(topic);
         self.claims.remove_topic(topic)
@@ -221,7 +221,7 @@ impl Session {
     pub(super) fn unregister_channel(&mut self, topic: &Arc<str>, channel: &Arc<str>) {
         let name = (topic.clone(), Some(channel.clone()));
         if let Some(number) = self.unconfirmed.get(&name).copied() {
-            self.forget(&name);
+            self.remove_unconfirmed(&name);
             self.register(&(topic.clone(), None), number);
         }
         self.overdue.remove_channel(topic, channel);
@@ -229,16 +229,16 @@ impl Session {
     }
 
     /// Handles a delete of the topic: its confirmed names are no longer wanted.
-    pub(super) fn topic_deleted(&mut self, topic: &Arc<str>) -> Option<Channels> {
-        let waiting = self.unconfirmed_of(topic);
+    pub(super) fn on_topic_deleted(&mut self, topic: &Arc<str>) -> Option<Channels> {
+        let waiting = self.unconfirmed_names_of_topic(topic);
         let topic_waits = waiting.iter().any(|(_, channel)| channel.is_none());
         let channels = waiting.into_iter().filter_map(|(_, channel)| channel);
         self.claims
-            .keep_only(topic, channels.collect(), topic_waits)
+            .retain_channels(topic, channels.collect(), topic_waits)
     }
 
     /// Handles a delete of the channel.
-    pub(super) fn channel_deleted(&mut self, topic: &Arc<str>, channel: &Arc<str>) {
+    pub(super) fn on_channel_deleted(&mut self, topic: &Arc<str>, channel: &Arc<str>) {
         if !self.is_unconfirmed(&(topic.clone(), Some(channel.clone()))) {
             self.claims.remove_channel(topic, channel);
         }
@@ -263,7 +263,7 @@ impl Session {
     }
 
     /// Names of the topic whose REGISTERs are not confirmed.
-    pub(super) fn unconfirmed_of(&self, topic: &Arc<str>) -> Vec<Name> {
+    pub(super) fn unconfirmed_names_of_topic(&self, topic: &Arc<str>) -> Vec<Name> {
         self.unconfirmed
             .range((topic.clone(), None)..)
             .map(|(name, _)| name)
@@ -273,8 +273,8 @@ impl Session {
     }
 }
 
-fn bytes((topic, channel): &Name) -> usize {
-    NAME_BYTES + topic.len() + channel.as_ref().map_or(0, |channel| channel.len())
+fn name_bytes((topic, channel): &Name) -> usize {
+    NAME_OVERHEAD_BYTES + topic.len() + channel.as_ref().map_or(0, |channel| channel.len())
 }
 
 #[cfg(test)]
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn names_come_in_order_page_by_page() {
+    fn pages_return_all_names_in_order() {
         let mut claims = Claims::default();
         let all = [
             name("a", None),
@@ -299,17 +299,17 @@ mod tests {
         for name in &all {
             claims.insert(name);
         }
-        for most in 1..8 {
+        for limit in 1..8 {
             let mut found: Vec<Name> = Vec::new();
             loop {
-                let page = claims.after(found.last(), most);
-                assert!(page.len() <= most);
+                let page = claims.names_after(found.last(), limit);
+                assert!(page.len() <= limit);
                 if page.is_empty() {
                     break;
                 }
                 found.extend(page);
             }
-            assert_eq!(found, all, "{most} at a time");
+            assert_eq!(found, all, "{limit} at a time");
         }
     }
 
@@ -321,7 +321,7 @@ mod tests {
         assert!(claims.remove_channel("a", "x"));
         assert!(claims.contains("a", None) && !claims.contains("a", Some("x")));
         claims.insert(&name("a", Some("y")));
-        let removed = claims.keep_only("a", vec!["z".into()], false);
+        let removed = claims.retain_channels("a", vec!["z".into()], false);
         assert_eq!(removed.map(|channels| channels.len()), Some(1));
         assert!(claims.contains("a", Some("z")) && !claims.contains("a", Some("y")));
     }

@@ -8,58 +8,59 @@ use raftlookupd_raft::owner::Departed;
 use raftlookupd_raft::storage::registry::db::RegistrationDb;
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
-use crate::durations::millis;
-use crate::nsqd::owner::producer::{Producer, Review};
+use crate::durations::to_millis;
+use crate::nsqd::owner::producer::{FullScan, ProducerState};
 use crate::nsqd::owner::session::Session;
-use crate::nsqd::owner::{CloseReason, Effect, Moment, Now, SessionId};
-use crate::nsqd::owner::{Me, Owner};
+use crate::nsqd::owner::{CloseReason, Effect, MonotonicTime, Now, SessionId};
+use crate::nsqd::owner::{LocalMember, Owner};
 
 /// Minimum number of producers checked per tick.
-const LOOKED_AT_ONCE: usize = 64;
+const MIN_CHECKS_PER_TICK: usize = 64;
 
 /// Number of inherited attachments checked per tick: less than half a millisecond of work.
-const ATTENDED_AT_ONCE: usize = 512;
+const MAX_INHERITED_CHECKS_PER_TICK: usize = 512;
 
 /// Limit of names audited per tick, about half a millisecond of work. A million registrations of one nsqd
 /// take a quarter of an hour.
-const AUDITED_AT_ONCE: usize = 256;
+const MAX_AUDITS_PER_TICK: usize = 256;
 
 impl Owner {
     /// Checks some of the producers. Eight calls cover all of them.
     pub fn tick(&mut self, now: Now, db: Option<&RegistrationDb>, has_quorum: bool) {
         self.now = now;
-        let grace = self.grace.check(now.moment, has_quorum);
-        self.returned_by = grace
-            .and_then(|grace| now.clock.checked_sub(millis(grace)))
+        let grace = self.grace.check(now.monotonic, has_quorum);
+        self.grace_cutoff = grace
+            .and_then(|grace| now.cluster.checked_sub(to_millis(grace)))
             .unwrap_or(0);
-        let limit = LOOKED_AT_ONCE.max(self.producers.len() / 8 + 1);
-        let from = self.looked_at.clone().map_or(Unbounded, Excluded);
+        let limit = MIN_CHECKS_PER_TICK.max(self.producers.len() / 8 + 1);
+        let from = self.check_cursor.clone().map_or(Unbounded, Excluded);
         let ids: Vec<Arc<ProducerId>> = self
             .producers
             .range::<Arc<ProducerId>, _>((from, Unbounded))
             .take(limit)
             .map(|(id, _)| id.clone())
             .collect();
-        self.looked_at = ids.last().cloned();
+        self.check_cursor = ids.last().cloned();
         for id in ids {
-            self.forget_in_vain(&id, db);
-            self.look_at(&id);
+            self.drop_if_unrecorded(&id, db);
+            self.check_producer(&id);
             if let Some(db) = db {
                 self.check_overdue(&id, db);
             }
         }
         self.mark_unapplied();
-        self.ready.retain(|id| self.producers.contains_key(id));
-        if let Some((me, db)) = self.me.zip(db) {
-            self.find_abandoned(me, db);
+        self.producer_queue
+            .retain(|id| self.producers.contains_key(id));
+        if let Some((local, db)) = self.local.zip(db) {
+            self.release_abandoned(local, db);
             self.audit();
         }
     }
 
     /// When any session of a producer last sent a PING, or else its IDENTIFY.
-    pub fn last_heard(&self, producer: &ProducerId) -> Option<Moment> {
+    pub fn last_ping(&self, producer: &ProducerId) -> Option<MonotonicTime> {
         self.sessions_of(producer)
-            .map(|session| session.heard)
+            .map(|session| session.last_ping)
             .max()
     }
 
@@ -78,54 +79,56 @@ impl Owner {
             .filter_map(|session| self.sessions.get(session))
     }
 
-    fn look_at(&mut self, id: &Arc<ProducerId>) {
+    fn check_producer(&mut self, id: &Arc<ProducerId>) {
         self.close_presumed_dead(id);
-        let now = self.now.moment;
-        let heard = self.is_heard(id);
+        let now = self.now.monotonic;
+        let is_live = self.has_live_session(id);
         let Some(producer) = self.producers.get_mut(id) else {
             return;
         };
-        let mut wakes = producer.not_before.take_if(|at| *at <= now).is_some();
+        let mut should_enqueue = producer.retry_at.take_if(|at| *at <= now).is_some();
         let has_sessions = !producer.sessions.is_empty();
         if !has_sessions || producer.is_reconnecting {
-            let is_gone = !has_sessions && (1..=self.returned_by).contains(&producer.ended);
+            let is_gone =
+                !has_sessions && (1..=self.grace_cutoff).contains(&producer.disconnected_at);
             let inherits = producer
-                .inherits_until
+                .keep_claims_until
                 .take_if(|until| *until <= now || is_gone);
-            wakes |= inherits.is_some();
+            should_enqueue |= inherits.is_some();
             if inherits.is_some() && std::mem::take(&mut producer.is_reconnecting) {
-                producer.start_review();
+                producer.start_full_scan();
             }
         }
-        if has_sessions && producer.is_active != heard && !producer.undecided.activity {
-            if std::mem::replace(&mut producer.logged_inactive, !heard) == heard {
-                let active = Effect::Active((**id).clone(), heard);
+        if has_sessions && producer.is_active != is_live && !producer.undecided.activity {
+            if std::mem::replace(&mut producer.logged_inactive, !is_live) == is_live {
+                let active = Effect::ActivityChanged((**id).clone(), is_live);
                 self.effects.push(active);
             }
-            wakes = true;
+            should_enqueue = true;
         }
-        if wakes {
-            self.wake(id);
+        if should_enqueue {
+            self.enqueue(id);
         } else {
-            self.forget_if_idle(id);
+            self.drop_if_idle(id);
         }
     }
 
     /// Forgets the names of a producer that has neither sessions nor recorded claims. They would
     /// accumulate without a quorum.
-    fn forget_in_vain(&mut self, id: &Arc<ProducerId>, db: Option<&RegistrationDb>) {
+    fn drop_if_unrecorded(&mut self, id: &Arc<ProducerId>, db: Option<&RegistrationDb>) {
         let Some(producer) = self.producers.get_mut(id) else {
             return;
         };
-        let recorded = |(me, db): (Me, &RegistrationDb)| db.recorded(me.member, id).is_some();
-        let is_recorded = self.me.zip(db).is_some_and(recorded);
+        let recorded =
+            |(local, db): (LocalMember, &RegistrationDb)| db.recorded(local.member, id).is_some();
+        let is_recorded = self.local.zip(db).is_some_and(recorded);
         if !producer.sessions.is_empty() || !producer.undecided.is_empty() || is_recorded {
             return;
         }
-        self.discarded.extend(producer.forget_names());
-        producer.inherits_until = None;
-        producer.not_before = None;
-        producer.is_ready = false;
+        self.discarded.extend(producer.clear_queued_names());
+        producer.keep_claims_until = None;
+        producer.retry_at = None;
+        producer.is_queued = false;
     }
 
     /// Closes silent sessions if another one is not silent, since the nsqd has reconnected.
@@ -145,7 +148,7 @@ impl Owner {
             .collect();
         let alive = sessions
             .iter()
-            .any(|(_, session)| session.pinged && !is_silent(session));
+            .any(|(_, session)| session.has_pinged && !is_silent(session));
         if !alive {
             return;
         }
@@ -155,64 +158,71 @@ impl Owner {
             .map(|(id, _)| *id)
             .collect();
         for session in silent {
-            self.end(session, CloseReason::PresumedDead);
+            self.force_close(session, CloseReason::PresumedDead);
         }
     }
 
-    fn find_abandoned(&mut self, me: Me, db: &RegistrationDb) {
+    fn release_abandoned(&mut self, local: LocalMember, db: &RegistrationDb) {
         // Before the first batch of this incarnation is applied, the clock may not be the cluster's.
-        let fenced = db.member(me.member);
-        if fenced.is_none_or(|row| row.incarnation != me.incarnation) {
+        let fenced = db.member(local.member);
+        if fenced.is_none_or(|row| row.incarnation != local.incarnation) {
             return;
         }
-        let timeout = millis(self.settings.inactive_producer_timeout);
-        let until = self.now.clock.saturating_sub(timeout);
-        let mut found = db.abandoned(me.member, me.incarnation, until, LOOKED_AT_ONCE);
-        found.extend(self.find_unattended(me, db));
+        let timeout = to_millis(self.settings.inactive_producer_timeout);
+        let until = self.now.cluster.saturating_sub(timeout);
+        let mut found = db.abandoned(local.member, local.incarnation, until, MIN_CHECKS_PER_TICK);
+        found.extend(self.find_not_reconnected(local, db));
         let mut abandoned = 0;
         for id in found {
-            let id = self.shared_id(id);
-            abandoned += usize::from(self.give_up(&id, self.now.clock));
+            let id = self.intern_id(id);
+            abandoned += usize::from(self.release_producer(&id, self.now.cluster));
         }
         if abandoned > 0 {
             self.effects.push(Effect::Abandoned(abandoned));
         }
-        for (id, ended) in self.find_departed(me, db) {
-            self.give_up(&id, ended);
+        for (id, ended) in self.unrecorded_disconnects(local, db) {
+            self.release_producer(&id, ended);
         }
     }
 
     /// Queues the release of what is recorded for an nsqd without a session. Returns whether the nsqd was not queued
     /// before.
-    fn give_up(&mut self, id: &Arc<ProducerId>, ended: UnixMillis) -> bool {
-        let producer = self.producers.get_or_insert_with(id.clone(), || Producer {
-            is_active: true,
-            ..Producer::default()
-        });
+    fn release_producer(&mut self, id: &Arc<ProducerId>, disconnected_at: UnixMillis) -> bool {
+        let producer = self
+            .producers
+            .get_or_insert_with(id.clone(), || ProducerState {
+                is_active: true,
+                ..ProducerState::default()
+            });
         if !producer.sessions.is_empty() || producer.undecided.attachment {
             return false;
         }
-        producer.inherits_until = None;
-        producer.ended = ended;
-        let is_new = !producer.is_ready;
-        self.wake(id);
+        producer.keep_claims_until = None;
+        producer.disconnected_at = disconnected_at;
+        let is_new = !producer.is_queued;
+        self.enqueue(id);
         is_new
     }
 
     /// Finds inherited attachments whose nsqds have not reconnected to any member within their grace period.
-    fn find_unattended(&mut self, me: Me, db: &RegistrationDb) -> Vec<ProducerId> {
-        let age = millis(self.now.moment.saturating_sub(me.since));
-        if self.now.clock.saturating_sub(age) > self.returned_by {
+    fn find_not_reconnected(&mut self, local: LocalMember, db: &RegistrationDb) -> Vec<ProducerId> {
+        let age = to_millis(self.now.monotonic.saturating_sub(local.started_at));
+        if self.now.cluster.saturating_sub(age) > self.grace_cutoff {
             return Vec::new();
         }
-        let (until, behind) = (self.returned_by, self.attended);
-        let (mut found, next) =
-            db.unattended(me.member, me.incarnation, until, behind, ATTENDED_AT_ONCE);
-        self.attended = next;
+        let (until, cursor) = (self.grace_cutoff, self.inherited_cursor);
+        let (mut found, next) = db.unattended(
+            local.member,
+            local.incarnation,
+            until,
+            cursor,
+            MAX_INHERITED_CHECKS_PER_TICK,
+        );
+        self.inherited_cursor = next;
         // The nsqd may have reconnected here without that being recorded.
         found.retain(|id| {
             let known = self.producers.get(id);
-            known.is_none_or(|known| known.ended <= self.returned_by)
+            known.is_none_or(|known| known.disconnected_at <= self.grace_cutoff)
         });
         found
     }
@@ -220,83 +230,87 @@ impl Owner {
     /// Continues the audit of the current producer, or starts that of the next. An audit is a full scan that should
     /// find no difference.
     fn audit(&mut self) {
-        self.audits = AUDITED_AT_ONCE;
-        if let Some(id) = self.audited.clone()
+        self.audit_budget = MAX_AUDITS_PER_TICK;
+        if let Some(id) = self.audit_cursor.clone()
             && let Some(producer) = self.producers.get(&id)
-            && let Some(Review { is_audit: true, .. }) = producer.review
+            && let Some(FullScan { is_audit: true, .. }) = producer.full_scan
         {
-            return self.wake(&id);
+            return self.enqueue(&id);
         }
-        let from = self.audited.clone().map_or(Unbounded, Excluded);
+        let from = self.audit_cursor.clone().map_or(Unbounded, Excluded);
         let next = self
             .producers
             .range::<Arc<ProducerId>, _>((from, Unbounded))
             .next();
-        self.audited = next.map(|(id, _)| id.clone());
-        if let Some(id) = self.audited.clone()
+        self.audit_cursor = next.map(|(id, _)| id.clone());
+        if let Some(id) = self.audit_cursor.clone()
             && let Some(producer) = self.producers.get_mut(&id)
-            && producer.review.is_none()
+            && producer.full_scan.is_none()
             && !producer.sessions.is_empty()
         {
-            producer.review = Some(Review {
+            producer.full_scan = Some(FullScan {
                 is_audit: true,
-                ..Review::default()
+                ..FullScan::default()
             });
-            self.wake(&id);
+            self.enqueue(&id);
         }
     }
 
     pub(super) fn is_silent(&self, session: &Session) -> bool {
-        let silence = self.now.moment.saturating_sub(session.heard);
+        let silence = self.now.monotonic.saturating_sub(session.last_ping);
         silence > self.settings.inactive_producer_timeout
     }
 
-    fn is_heard(&self, id: &Arc<ProducerId>) -> bool {
+    fn has_live_session(&self, id: &Arc<ProducerId>) -> bool {
         self.sessions_of(id).any(|session| !self.is_silent(session))
     }
 }
 
 /// Limit of disconnects of earlier incarnations that are checked per tick.
-const AT_ONCE: usize = 512;
+const MAX_DISCONNECT_CHECKS_PER_TICK: usize = 512;
 
 impl Owner {
     /// The nsqds whose last session has ended, but whose disconnect is not recorded. Some of them may never have been
     /// recorded at all.
-    pub fn departed(&self) -> Departed {
-        let mut departed = self.departed.clone();
+    pub fn pending_disconnects(&self) -> Departed {
+        let mut departed = self.pending_disconnects.clone();
         // Whatever is unrecorded waits for a batch.
-        if !self.ready.is_empty() || !self.flights.is_empty() {
+        if !self.producer_queue.is_empty() || !self.in_flight.is_empty() {
             let ended = self
                 .producers
                 .iter()
-                .filter(|(_, known)| has_departed(known));
-            departed.extend(ended.map(|(id, known)| (id.clone(), known.ended)));
+                .filter(|(_, known)| has_disconnected(known));
+            departed.extend(ended.map(|(id, known)| (id.clone(), known.disconnected_at)));
         }
         departed
     }
 
     /// Restores the pending disconnects of an earlier process, except those of nsqds that have already reconnected.
-    pub fn remember(&mut self, departed: Departed) {
+    pub fn restore_disconnects(&mut self, departed: Departed) {
         let earlier = departed
             .into_iter()
             .filter(|(id, _)| !self.producers.contains_key(id));
-        self.departed.extend(earlier);
+        self.pending_disconnects.extend(earlier);
     }
 
     /// Returns the disconnects of earlier incarnations that must still be recorded, and forgets the other ones.
-    fn find_departed(&mut self, me: Me, db: &RegistrationDb) -> Vec<(Arc<ProducerId>, UnixMillis)> {
+    fn unrecorded_disconnects(
+        &mut self,
+        local: LocalMember,
+        db: &RegistrationDb,
+    ) -> Vec<(Arc<ProducerId>, UnixMillis)> {
         let mut disconnects: Vec<_> = self
-            .departed
+            .pending_disconnects
             .iter()
-            .take(AT_ONCE)
+            .take(MAX_DISCONNECT_CHECKS_PER_TICK)
             .map(|(id, ended)| (id.clone(), *ended))
             .collect();
         disconnects.retain(|(id, ended)| {
-            let recorded = db.recorded(me.member, id);
+            let recorded = db.recorded(local.member, id);
             // Otherwise, the nsqd has reconnected since, or its disconnect is recorded.
             let is_missing = recorded.is_some_and(|recorded| recorded.at <= *ended);
             if !is_missing {
-                self.departed.remove(id);
+                self.pending_disconnects.remove(id);
             }
             is_missing && !self.producers.contains_key(id)
         });
@@ -305,6 +319,8 @@ impl Owner {
 }
 
 /// Whether the last session has ended, and its names are not kept for a reconnect.
-fn has_departed(producer: &Producer) -> bool {
-    producer.sessions.is_empty() && producer.inherits_until.is_none() && producer.ended > 0
+fn has_disconnected(producer: &ProducerState) -> bool {
+    producer.sessions.is_empty()
+        && producer.keep_claims_until.is_none()
+        && producer.disconnected_at > 0
 }

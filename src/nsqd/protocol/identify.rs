@@ -10,7 +10,7 @@ use crate::nsqd::protocol::ProtocolError;
 
 /// Limit of all strings together, in bytes, since they are replicated and stored with every
 /// attachment. Unknown fields do not count.
-pub(crate) const LONGEST_TEXTS: usize = 16 * 1024;
+pub(crate) const MAX_TOTAL_STRING_BYTES: usize = 16 * 1024;
 
 /// Parses an IDENTIFY body.
 ///
@@ -19,14 +19,15 @@ pub(crate) const LONGEST_TEXTS: usize = 16 * 1024;
 pub(crate) fn parse(body: &[u8]) -> Result<(ProducerId, PeerInfo), ProtocolError> {
     let text = String::from_utf8_lossy(body);
     let not_json = |_| ProtocolError::BodyNotJson;
-    let body: Option<Fields> = serde_json::from_str(&whole_surrogates(&text)).map_err(not_json)?;
+    let body: Option<IdentifyBody> =
+        serde_json::from_str(&replace_lone_surrogates(&text)).map_err(not_json)?;
     let fields = body.unwrap_or_default();
     let complete = !fields.broadcast_address.is_empty()
         && fields.tcp_port != 0
         && fields.http_port != 0
         && !fields.version.is_empty();
     if !complete {
-        return Err(ProtocolError::BodyIncomplete);
+        return Err(ProtocolError::MissingFields);
     }
     let texts = [
         &fields.broadcast_address,
@@ -35,7 +36,7 @@ pub(crate) fn parse(body: &[u8]) -> Result<(ProducerId, PeerInfo), ProtocolError
         &fields.topology_zone,
         &fields.topology_region,
     ];
-    if texts.into_iter().map(String::len).sum::<usize>() > LONGEST_TEXTS {
+    if texts.into_iter().map(String::len).sum::<usize>() > MAX_TOTAL_STRING_BYTES {
         return Err(ProtocolError::BodySizeInvalid);
     }
     let id = ProducerId {
@@ -53,7 +54,7 @@ pub(crate) fn parse(body: &[u8]) -> Result<(ProducerId, PeerInfo), ProtocolError
 }
 
 #[derive(Default)]
-struct Fields {
+struct IdentifyBody {
     broadcast_address: String,
     tcp_port: i64,
     http_port: i64,
@@ -65,35 +66,35 @@ struct Fields {
 
 /// Reads the object key by key. serde's derived code would reject duplicate keys, and would match keys
 /// case-sensitively.
-impl<'de> Deserialize<'de> for Fields {
+impl<'de> Deserialize<'de> for IdentifyBody {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(FieldsVisitor)
+        deserializer.deserialize_map(IdentifyBodyVisitor)
     }
 }
 
-struct FieldsVisitor;
+struct IdentifyBodyVisitor;
 
-impl<'de> serde::de::Visitor<'de> for FieldsVisitor {
-    type Value = Fields;
+impl<'de> serde::de::Visitor<'de> for IdentifyBodyVisitor {
+    type Value = IdentifyBody;
 
     fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.write_str("an object")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Fields, A::Error> {
-        let mut fields = Fields::default();
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<IdentifyBody, A::Error> {
+        let mut fields = IdentifyBody::default();
         // Type-checked, although the socket's address replaces it.
         let mut remote_address = String::new();
         while let Some(key) = map.next_key::<String>()? {
             match key.to_lowercase().as_str() {
-                "broadcast_address" => text(&mut map, &mut fields.broadcast_address)?,
-                "hostname" => text(&mut map, &mut fields.hostname)?,
-                "version" => text(&mut map, &mut fields.version)?,
-                "topology_zone" => text(&mut map, &mut fields.topology_zone)?,
-                "topology_region" => text(&mut map, &mut fields.topology_region)?,
-                "remote_address" => text(&mut map, &mut remote_address)?,
-                "tcp_port" => integer(&mut map, &mut fields.tcp_port)?,
-                "http_port" => integer(&mut map, &mut fields.http_port)?,
+                "broadcast_address" => read_string(&mut map, &mut fields.broadcast_address)?,
+                "hostname" => read_string(&mut map, &mut fields.hostname)?,
+                "version" => read_string(&mut map, &mut fields.version)?,
+                "topology_zone" => read_string(&mut map, &mut fields.topology_zone)?,
+                "topology_region" => read_string(&mut map, &mut fields.topology_region)?,
+                "remote_address" => read_string(&mut map, &mut remote_address)?,
+                "tcp_port" => read_integer(&mut map, &mut fields.tcp_port)?,
+                "http_port" => read_integer(&mut map, &mut fields.http_port)?,
                 _ => drop(map.next_value::<IgnoredAny>()?),
             }
         }
@@ -101,14 +102,14 @@ impl<'de> serde::de::Visitor<'de> for FieldsVisitor {
     }
 }
 
-fn text<'de, A: MapAccess<'de>>(map: &mut A, field: &mut String) -> Result<(), A::Error> {
+fn read_string<'de, A: MapAccess<'de>>(map: &mut A, field: &mut String) -> Result<(), A::Error> {
     if let Some(text) = map.next_value()? {
         *field = text;
     }
     Ok(())
 }
 
-fn integer<'de, A: MapAccess<'de>>(map: &mut A, field: &mut i64) -> Result<(), A::Error> {
+fn read_integer<'de, A: MapAccess<'de>>(map: &mut A, field: &mut i64) -> Result<(), A::Error> {
     if let Some(number) = map.next_value()? {
         *field = number;
     }
@@ -116,18 +117,18 @@ fn integer<'de, A: MapAccess<'de>>(map: &mut A, field: &mut i64) -> Result<(), A
 }
 
 /// Replaces unpaired surrogates in JSON with U+FFFD.
-fn whole_surrogates(json: &str) -> Cow<'_, str> {
-    let mut whole = String::new();
+fn replace_lone_surrogates(json: &str) -> Cow<'_, str> {
+    let mut replaced = String::new();
     let mut copied = 0;
     let mut at = 0;
     while let Some(found) = json[at..].find('\\') {
         at += found;
-        let next = json.get(at + 6..).and_then(escaped);
-        let length = match (escaped(&json[at..]), next) {
+        let next = json.get(at + 6..).and_then(parse_unicode_escape);
+        let length = match (parse_unicode_escape(&json[at..]), next) {
             (Some(0xd800..0xdc00), Some(0xdc00..0xe000)) => 12,
             (Some(0xd800..0xe000), _) => {
-                whole.push_str(&json[copied..at]);
-                whole.push_str("\\ufffd");
+                replaced.push_str(&json[copied..at]);
+                replaced.push_str("\\ufffd");
                 copied = at + 6;
                 6
             }
@@ -139,12 +140,12 @@ fn whole_surrogates(json: &str) -> Cow<'_, str> {
     if copied == 0 {
         return json.into();
     }
-    whole.push_str(&json[copied..]);
-    whole.into()
+    replaced.push_str(&json[copied..]);
+    replaced.into()
 }
 
 /// Parses the UTF-16 code unit at the start of the text, written as `\u` and four digits.
-fn escaped(text: &str) -> Option<u16> {
+fn parse_unicode_escape(text: &str) -> Option<u16> {
     let digits = text.strip_prefix("\\u")?.get(..4)?;
     let all_digits = digits.bytes().all(|digit| digit.is_ascii_hexdigit());
     all_digits.then(|| u16::from_str_radix(digits, 16).ok())?
@@ -154,11 +155,11 @@ fn escaped(text: &str) -> Option<u16> {
 mod tests {
     use super::*;
 
-    const WHOLE: &str =
+    const VALID_BODY: &str =
         r#"{"broadcast_address":"h1","tcp_port":4150,"http_port":4151,"version":"1.3.0"}"#;
 
     #[test]
-    fn reads_what_nsqd_sends() {
+    fn parses_the_body_that_nsqd_sends() {
         let body = r#"{"broadcast_address":"h1","hostname":"box","http_port":-1,"tcp_port":4150,
             "version":"1.3.0","topology_zone":"z","topology_region":"r","unknown":[{}]}"#;
         let (id, info) = parse(body.as_bytes()).unwrap();
@@ -171,47 +172,51 @@ mod tests {
     }
 
     #[test]
-    fn has_gos_quirks() {
+    fn matches_the_quirks_of_the_go_decoder() {
         let same = [
             r#"{"broadcast_address":"x","BROADCAST_ADDRESS":"h1","tcp_port":4150,"http_port":4151,"version":"1.3.0"}"#,
             r#"{"tcp_port":7,"broadcast_address":"h1","tcp_port":null,"tcp_port":4150,"http_port":4151,"version":"1.3.0"}"#,
         ];
         for body in same {
-            assert_eq!(parse(body.as_bytes()), parse(WHOLE.as_bytes()), "{body}");
+            assert_eq!(
+                parse(body.as_bytes()),
+                parse(VALID_BODY.as_bytes()),
+                "{body}"
+            );
         }
         let broken =
             b"{\"broadcast_address\":\"h\xff\",\"tcp_port\":1,\"http_port\":1,\"version\":\"v\"}";
         assert_eq!(parse(broken).unwrap().0.broadcast_address, "h\u{fffd}");
-        let half = WHOLE.replace("h1", "\\ud800h\\udc00\\ud83d\\ude00");
+        let half = VALID_BODY.replace("h1", "\\ud800h\\udc00\\ud83d\\ude00");
         let (id, _) = parse(half.as_bytes()).unwrap();
         assert_eq!(id.broadcast_address, "\u{fffd}h\u{fffd}\u{1f600}");
-        let backslash = WHOLE.replace("h1", "\\\\ud800");
+        let backslash = VALID_BODY.replace("h1", "\\\\ud800");
         let (id, _) = parse(backslash.as_bytes()).unwrap();
         assert_eq!(id.broadcast_address, "\\ud800");
-        let unknown = WHOLE.replace('}', ",\"\\ud800\":\"\\ud800\"}");
-        assert_eq!(parse(unknown.as_bytes()), parse(WHOLE.as_bytes()));
+        let unknown = VALID_BODY.replace('}', ",\"\\ud800\":\"\\ud800\"}");
+        assert_eq!(parse(unknown.as_bytes()), parse(VALID_BODY.as_bytes()));
     }
 
     #[test]
-    fn strings_are_bounded() {
+    fn rejects_strings_over_the_limit() {
         let with = |field: &str| {
-            let long = format!(",\"{field}\":\"{}\"}}", "x".repeat(LONGEST_TEXTS));
-            parse(WHOLE.replace('}', &long).as_bytes())
+            let long = format!(",\"{field}\":\"{}\"}}", "x".repeat(MAX_TOTAL_STRING_BYTES));
+            parse(VALID_BODY.replace('}', &long).as_bytes())
         };
         assert_eq!(with("hostname"), Err(ProtocolError::BodySizeInvalid));
         assert!(with("unknown").is_ok());
     }
 
     #[test]
-    fn refuses_invalid_bodies() {
-        let with = |field: &str| WHOLE.replace('}', &format!(",{field}}}"));
+    fn rejects_invalid_bodies() {
+        let with = |field: &str| VALID_BODY.replace('}', &format!(",{field}}}"));
         for body in [
             "",
             "{",
             "[]",
             "7",
             "\"x\"",
-            &format!("{WHOLE}x"),
+            &format!("{VALID_BODY}x"),
             &with("\"hostname\":\"a\nb\""),
             &with("\"hostname\":\"\\u12\""),
             &with("\"hostname\":\"\\"),
@@ -238,7 +243,7 @@ mod tests {
         ] {
             assert_eq!(
                 parse(body.as_bytes()),
-                Err(ProtocolError::BodyIncomplete),
+                Err(ProtocolError::MissingFields),
                 "{body}"
             );
         }

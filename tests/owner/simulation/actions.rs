@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use raftlookupd::nsqd::owner::Settings;
+use raftlookupd::nsqd::owner::OwnerSettings;
 
 use super::names::{CHANNELS, Name, TOPICS};
 use super::random::Random;
@@ -115,8 +115,8 @@ impl Weather {
         }
     }
 
-    pub fn settings(self) -> Settings {
-        Settings::with_timeout(Duration::from_millis(self.timeout))
+    pub fn settings(self) -> OwnerSettings {
+        OwnerSettings::with_timeout(Duration::from_millis(self.timeout))
     }
 
     /// When all faults are healed.

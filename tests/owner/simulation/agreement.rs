@@ -321,7 +321,7 @@ impl World {
             (Http::Tombstone(nsqd), _) => Event::Tombstone {
                 topic,
                 node: format!("h{nsqd}:4151"),
-                at: self.time_at(place).clock,
+                at: self.time_at(place).cluster,
             },
         };
         self.last_request += 1;

@@ -136,7 +136,7 @@ impl World {
         node.incarnation = node.incarnation.max(node.member.incarnation) + 1;
         let (id, incarnation) = (node.member.id, node.incarnation);
         node.member = Member::new(id, incarnation, self.weather.settings());
-        node.member.owner.remember(node.departed.clone());
+        node.member.owner.restore_disconnects(node.departed.clone());
         trace!(
             self,
             "m{} starts as incarnation {incarnation} of {id}",
@@ -287,9 +287,9 @@ impl World {
         }
         let has_quorum = self.reaches_leader(place);
         let node = &mut self.nodes[place];
-        let grace = node.grace.check(now.moment, has_quorum);
+        let grace = node.grace.check(now.monotonic, has_quorum);
         if let Some(grace) = grace {
-            node.returned_by = now.clock - grace.as_millis() as u64;
+            node.returned_by = now.cluster - grace.as_millis() as u64;
         }
         let member = &mut node.member;
         if member.is_recorded_away() {
@@ -298,7 +298,7 @@ impl World {
         // The member measures its free space regularly, and wakes the batcher when there is enough again.
         member.woken |= (self.now.saturating_sub(TICK)..=self.now).contains(&node.read_only_until);
         member.owner.tick(now, member.db.as_ref(), has_quorum);
-        node.departed = member.owner.departed();
+        node.departed = member.owner.pending_disconnects();
         self.carry_out(place);
         let process = self.process(place);
         self.after(TICK, What::Tick(process));
@@ -436,14 +436,16 @@ impl World {
         let effects = self.nodes[place].member.owner.take_effects();
         for effect in effects {
             match effect {
-                Effect::Answer(ticket, Verdict::Confirm) => self.begin_barrier(place, ticket),
-                Effect::Answer(ticket, verdict) => {
+                Effect::Reply(ticket, Verdict::NeedsBarrier) => self.begin_barrier(place, ticket),
+                Effect::Reply(ticket, verdict) => {
                     if let Some(held) = self.nodes[place].tickets.remove(&ticket) {
                         self.answer(held, verdict);
                     }
                 }
                 Effect::Close(session, reason) => self.close_session(place, session, reason),
-                Effect::Shared { .. } | Effect::Active(..) | Effect::Abandoned(_) => {}
+                Effect::DuplicateSessions { .. }
+                | Effect::ActivityChanged(..)
+                | Effect::Abandoned(_) => {}
             }
         }
         let node = &mut self.nodes[place];
@@ -505,7 +507,8 @@ impl World {
             CommandReply::Now(verdict) => {
                 self.answer(held, verdict);
             }
-            CommandReply::Wait(ticket, patience) | CommandReply::Confirm(ticket, patience) => {
+            CommandReply::Wait(ticket, patience)
+            | CommandReply::WaitForBarrier(ticket, patience) => {
                 let patience = patience.as_millis() as Time;
                 let until = self.now + patience;
                 self.nodes[place]
@@ -513,7 +516,7 @@ impl World {
                     .insert(ticket, Held { until, ..held });
                 let process = self.process(place);
                 self.after(patience, What::Expire(process, ticket));
-                if matches!(reply, CommandReply::Confirm(..)) {
+                if matches!(reply, CommandReply::WaitForBarrier(..)) {
                     self.begin_barrier(place, ticket);
                 }
             }

@@ -1,7 +1,7 @@
 //! Checks that a member that has its data lists every nsqd with a live session there, unless the nsqd is tombstoned or
 //! the name was deleted, and that it adds nothing else to its registry.
 
-use raftlookupd::nsqd::owner::Scope;
+use raftlookupd::nsqd::owner::PendingScope;
 use raftlookupd_raft::storage::event::{Event, Proposal};
 use raftlookupd_raft::storage::registry::db::Lifetimes;
 use raftlookupd_raft::storage::registry::values::ProducerId;
@@ -79,7 +79,7 @@ impl World {
 
     fn lifetimes_at(&self, place: usize) -> Lifetimes {
         Lifetimes {
-            now: self.time_at(place).clock,
+            now: self.time_at(place).cluster,
             tombstone: TOMBSTONE,
             away: self.weather.timeout,
         }
@@ -99,7 +99,7 @@ impl World {
         }
         let (db, lifetimes) = (node.member.db.as_ref()?, self.lifetimes_at(session.place));
         let id = &*self.producers[session.producer];
-        let nodes = node.member.pending(Scope::Nodes, lifetimes);
+        let nodes = node.member.pending(PendingScope::Nodes, lifetimes);
         if !db.lists_producer(id, lifetimes) && !nodes.nsqds.contains_key(id) {
             return Some(format!("h{}", session.producer));
         }
@@ -108,7 +108,9 @@ impl World {
         });
         let mut missing = wanted.filter(|name| {
             let topic = name.topic_text();
-            let pending = node.member.pending(Scope::Lookup(topic.into()), lifetimes);
+            let pending = node
+                .member
+                .pending(PendingScope::Lookup(topic.into()), lifetimes);
             let is_served = match name.channel_text() {
                 Some(channel) => {
                     db.shared_name(topic, Some(channel)).is_some()
@@ -139,7 +141,7 @@ impl World {
             .filter(|name| name.is_topic())
             .find_map(|topic| {
                 let pending = member.pending(
-                    Scope::Lookup(topic.topic_text().into()),
+                    PendingScope::Lookup(topic.topic_text().into()),
                     self.lifetimes_at(place),
                 );
                 let has_nsqd = |id: &ProducerId| {

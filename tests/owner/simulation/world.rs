@@ -336,8 +336,8 @@ impl World {
     /// Returns the time as seen by a member.
     pub fn time_at(&self, place: usize) -> Now {
         Now {
-            moment: Duration::from_millis(self.now),
-            clock: NOON + self.now - self.nodes[place].late,
+            monotonic: Duration::from_millis(self.now),
+            cluster: NOON + self.now - self.nodes[place].late,
         }
     }
 

@@ -14,33 +14,33 @@ use tokio::runtime::Handle;
 use crate::http::error::ProfileError;
 
 /// Samples per second of CPU time, as in Go's runtime.
-const FREQUENCY: i32 = 100;
+const SAMPLE_FREQUENCY_HZ: i32 = 100;
 
 /// Code that is not sampled, because it may hold locks that stack unwinding needs.
-const LEFT_ALONE: [&str; 4] = ["libc", "libgcc", "pthread", "vdso"];
+const BLOCKLIST: [&str; 4] = ["libc", "libgcc", "pthread", "vdso"];
 
 /// The profiler's own frames at the top of each stack, which `go tool pprof` drops.
-const PROFILER: &str = "perf_signal_handler|.*pprof::backtrace::.*";
+const PROFILER_FRAMES: &str = "perf_signal_handler|.*pprof::backtrace::.*";
 
 /// Samples the whole process for this time, or until the future is dropped.
 pub(super) async fn cpu(duration: Duration) -> Result<Vec<u8>, ProfileError> {
     // The first start reads the program's symbols, which takes a moment.
     let guard = tokio::task::spawn_blocking(start).await;
-    let running = Running::new(guard.map_err(|error| failed(&error))??);
+    let running = RunningProfile::new(guard.map_err(|error| log_failure(&error))??);
     tokio::time::sleep(duration).await;
     let profile = tokio::task::spawn_blocking(move || running.finish()).await;
-    profile.map_err(|error| failed(&error))?
+    profile.map_err(|error| log_failure(&error))?
 }
 
 /// A profile that is being taken, until it is dropped.
-struct Running {
+struct RunningProfile {
     guard: Option<ProfilerGuard<'static>>,
     runtime: Handle,
 }
 
-impl Running {
+impl RunningProfile {
     fn new(guard: ProfilerGuard<'static>) -> Self {
-        Running {
+        RunningProfile {
             guard: Some(guard),
             runtime: Handle::current(),
         }
@@ -53,7 +53,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningProfile {
     fn drop(&mut self) {
         if let Some(guard) = self.guard.take() {
             // Resetting the profiler's tables takes too long for a thread that serves sockets.
@@ -64,12 +64,12 @@ impl Drop for Running {
 
 fn start() -> Result<ProfilerGuard<'static>, ProfileError> {
     ProfilerGuardBuilder::default()
-        .frequency(FREQUENCY)
-        .blocklist(&LEFT_ALONE)
+        .frequency(SAMPLE_FREQUENCY_HZ)
+        .blocklist(&BLOCKLIST)
         .build()
         .map_err(|error| match error {
             Error::Running => ProfileError::CpuInUse,
-            error => failed(&error),
+            error => log_failure(&error),
         })
 }
 
@@ -78,13 +78,13 @@ fn finish(guard: &ProfilerGuard<'_>) -> Result<Vec<u8>, ProfileError> {
         .report()
         .build()
         .and_then(|report| report.pprof())
-        .map_err(|error| failed(&error))?;
-    name_program(&mut profile);
-    encode(profile, PROFILER).map_err(|error| failed(&error))
+        .map_err(|error| log_failure(&error))?;
+    add_executable_mapping(&mut profile);
+    encode(profile, PROFILER_FRAMES).map_err(|error| log_failure(&error))
 }
 
 /// Adds the program's path; `go tool pprof` warns if it is missing.
-fn name_program(profile: &mut Profile) {
+fn add_executable_mapping(profile: &mut Profile) {
     let path = std::env::current_exe().unwrap_or_default();
     profile.mapping = vec![Mapping {
         id: 1,
@@ -97,22 +97,23 @@ fn name_program(profile: &mut Profile) {
 }
 
 /// The allocator's own frames at the top of each stack, which `go tool pprof` drops.
-const ALLOCATOR: &str = "_rjem_.*|prof_.*|do_rallocx|.*tikv_jemallocator::Jemalloc.*|__rustc::.*";
+const ALLOCATOR_FRAMES: &str =
+    "_rjem_.*|prof_.*|do_rallocx|.*tikv_jemallocator::Jemalloc.*|__rustc::.*";
 
 /// Returns the live allocations by allocating stack.
 pub(super) async fn heap() -> Result<Vec<u8>, ProfileError> {
     // Absent if _RJEM_MALLOC_CONF=prof:false is set, or jemalloc was built without our settings.
     let mut control = jemalloc_pprof::PROF_CTL
         .clone()
-        .ok_or(ProfileError::NoHeap)?
+        .ok_or(ProfileError::HeapSamplingDisabled)?
         .try_lock_owned()
         .map_err(|_| ProfileError::HeapInUse)?;
     let profile = tokio::task::spawn_blocking(move || {
-        let profile = control.dump_pprof().map_err(|error| failed(&error))?;
-        let profile = decode(&profile).map_err(|error| failed(&error))?;
-        encode(profile, ALLOCATOR).map_err(|error| failed(&error))
+        let profile = control.dump_pprof().map_err(|error| log_failure(&error))?;
+        let profile = decode(&profile).map_err(|error| log_failure(&error))?;
+        encode(profile, ALLOCATOR_FRAMES).map_err(|error| log_failure(&error))
     });
-    profile.await.map_err(|error| failed(&error))?
+    profile.await.map_err(|error| log_failure(&error))?
 }
 
 /// Encodes as gzipped protobuf, like Go's runtime. The tool drops calls that match `drop_frames`
@@ -144,7 +145,7 @@ fn decode(bytes: &[u8]) -> io::Result<Profile> {
 }
 
 /// Logs why a profile could not be taken.
-fn failed(error: &dyn Display) -> ProfileError {
+fn log_failure(error: &dyn Display) -> ProfileError {
     tracing::warn!(%error, "no profile");
     ProfileError::Failed
 }
