@@ -11,14 +11,14 @@ use raftlookupd_raft::storage::event::{Event, MemberBatch, Proposal};
 use raftlookupd_raft::storage::registry::db::{Lifetimes, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 
-const LIFETIMES: Lifetimes = Lifetimes {
+const QUERY_CONTEXT: Lifetimes = Lifetimes {
     now: 1_700_000_000_000,
     tombstone: 45_000,
     away: 300_000,
 };
 
 /// Creates a registry in which these nsqds have all topics, with two channels each.
-fn registry(nsqds: u64, topics: usize) -> RegistrationDb {
+fn build_registry(nsqds: u64, topics: usize) -> RegistrationDb {
     let mut db = RegistrationDb::new();
     for number in 0..nsqds {
         let host = format!("nsqd-{number}.example.org");
@@ -60,42 +60,42 @@ fn registry(nsqds: u64, topics: usize) -> RegistrationDb {
     db
 }
 
-fn lookup(criterion: &mut Criterion) {
+fn bench_lookup(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("lookup");
     for nsqds in [1, 10, 100] {
-        let db = registry(nsqds, 1);
+        let db = build_registry(nsqds, 1);
         let lookup = Listing::Lookup("topic-00000".into());
-        let answer = || {
+        let encode = || {
             let (body, _) = black_box(&lookup)
-                .to_bytes(&db, &PendingRegistrations::default(), LIFETIMES)
+                .to_bytes(&db, &PendingRegistrations::default(), QUERY_CONTEXT)
                 .expect("a topic");
             body
         };
-        group.throughput(Throughput::Bytes(answer().len() as u64));
+        group.throughput(Throughput::Bytes(encode().len() as u64));
         group.bench_function(BenchmarkId::new("producers", nsqds), |bencher| {
-            bencher.iter(answer);
+            bencher.iter(encode);
         });
     }
     group.finish();
 }
 
-fn nodes(criterion: &mut Criterion) {
+fn bench_nodes(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("nodes");
     for topics in [10, 1_000, 20_000] {
-        let db = registry(10, topics);
-        let answer = || {
+        let db = build_registry(10, topics);
+        let encode = || {
             let (body, _) = Listing::Nodes
-                .to_bytes(&db, &PendingRegistrations::default(), LIFETIMES)
+                .to_bytes(&db, &PendingRegistrations::default(), QUERY_CONTEXT)
                 .expect("a list");
             body
         };
-        group.throughput(Throughput::Bytes(answer().len() as u64));
+        group.throughput(Throughput::Bytes(encode().len() as u64));
         group.bench_function(BenchmarkId::new("topics", topics), |bencher| {
-            bencher.iter(answer);
+            bencher.iter(encode);
         });
     }
     group.finish();
 }
 
-criterion_group!(benches, lookup, nodes);
+criterion_group!(benches, bench_lookup, bench_nodes);
 criterion_main!(benches);

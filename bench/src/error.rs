@@ -19,13 +19,13 @@ pub(crate) enum Error {
     },
     /// The other side closed the connection.
     #[error("the connection was closed by the other side")]
-    Closed,
+    ConnectionClosed,
     /// The other side sent an unexpected response.
     #[error("unexpected response: {0}")]
-    Answer(String),
+    UnexpectedResponse(String),
     /// An expected condition did not occur in time.
     #[error("timed out after {} s waiting for {what}", waited.as_secs())]
-    Waited {
+    Timeout {
         /// The condition.
         what: String,
         /// The time waited.
@@ -33,7 +33,7 @@ pub(crate) enum Error {
     },
     /// Some scenarios failed; each has printed its error.
     #[error("{0} scenarios failed; their results are missing")]
-    Incomplete(usize),
+    ScenariosFailed(usize),
 }
 
 impl Error {

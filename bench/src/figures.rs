@@ -58,16 +58,16 @@ impl Figures {
     }
 
     /// Formats the figures, each with the ratio of its median to that of the first target.
-    pub(crate) fn table(&self) -> String {
-        let mut text = row("figure", "target", ["median", "min", "max", "to first"]);
+    pub(crate) fn format_table(&self) -> String {
+        let mut text = format_row("figure", "target", ["median", "min", "max", "to first"]);
         for group in self.0.chunk_by(|a, b| a.name == b.name) {
             for figure in group {
                 if figure.name.ends_with("refused") && figure.max == 0.0 {
                     continue;
                 }
                 let ratio = figure.median / group[0].median;
-                let cells = [figure.median, figure.min, figure.max, ratio].map(number);
-                text += &row(&figure.name, &figure.target, cells);
+                let cells = [figure.median, figure.min, figure.max, ratio].map(format_number);
+                text += &format_row(&figure.name, &figure.target, cells);
             }
         }
         text
@@ -75,13 +75,13 @@ impl Figures {
 }
 
 /// Formats one line of a table.
-pub(crate) fn row(name: &str, target: &str, cells: [impl std::fmt::Display; 4]) -> String {
+pub(crate) fn format_row(name: &str, target: &str, cells: [impl std::fmt::Display; 4]) -> String {
     let cells = cells.map(|cell| format!("{cell:>12}")).concat();
     format!("{name:<36}{target:<12}{cells}\n")
 }
 
 /// Formats a number with its significant digits.
-pub(crate) fn number(value: f64) -> String {
+pub(crate) fn format_number(value: f64) -> String {
     match value {
         _ if !value.is_finite() => "-".into(),
         100.0.. => format!("{value:.0}"),
@@ -104,11 +104,11 @@ mod tests {
         figures.add("b", "new", 900.0);
         figures.add("b", "new", 100.0);
         let rows = [
-            row("b", "old", ["200", "100", "900", "1.00"]),
-            row("b", "new", ["500", "100", "900", "2.50"]),
-            row("a", "old", ["100", "100", "100", "1.00"]),
+            format_row("b", "old", ["200", "100", "900", "1.00"]),
+            format_row("b", "new", ["500", "100", "900", "2.50"]),
+            format_row("a", "old", ["100", "100", "100", "1.00"]),
         ];
-        let table = figures.table();
+        let table = figures.format_table();
         assert!(table.ends_with(&rows.concat()), "{table}");
     }
 }

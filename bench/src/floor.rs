@@ -19,27 +19,27 @@ use tokio::runtime::Runtime;
 use crate::error::{Error, Result};
 
 /// The length of raftlookupd's response to /lookup in a small registry.
-const LOOKUP_BYTES: usize = 2062;
+const LOOKUP_RESPONSE_BYTES: usize = 2062;
 
 /// The length of one nsqd in the response for a fleet, which is requested with `?nsqds=N`.
-const NSQD_BYTES: usize = 208;
+const BYTES_PER_NSQD: usize = 208;
 
 /// The length of the response for a fleet of 100,000 nsqds.
-const MAX_LOOKUP_BYTES: usize = 100_000 * NSQD_BYTES;
+const MAX_RESPONSE_BYTES: usize = 100_000 * BYTES_PER_NSQD;
 
 /// The length of a log entry with one registration.
 const ENTRY_BYTES: usize = 100;
 
 /// The file is overwritten from the beginning after this many entries, which keeps its blocks allocated, as
 /// raftlookupd's WAL does.
-const ENTRIES: u64 = 10_000;
+const MAX_ENTRIES: u64 = 10_000;
 
 /// Serves until the process is killed.
-pub(crate) fn serve(tcp: SocketAddr, http: SocketAddr, folder: &Path) -> Result<()> {
+pub(crate) fn serve(tcp: SocketAddr, http: SocketAddr, dir: &Path) -> Result<()> {
     let listener = TcpListener::bind(tcp).map_err(Error::io(format!("listen on {tcp}")))?;
-    let file = folder.join("entries");
+    let file = dir.join("entries");
     let written = File::create(&file).and_then(|mut file| {
-        file.write_all(&vec![0; ENTRY_BYTES * ENTRIES as usize])?;
+        file.write_all(&vec![0; ENTRY_BYTES * MAX_ENTRIES as usize])?;
         file.sync_all()?;
         Ok(file)
     });
@@ -60,53 +60,53 @@ async fn serve_http(address: SocketAddr) -> Result<()> {
     let listener = tokio::net::TcpListener::bind(address)
         .await
         .map_err(Error::io(format!("listen on {address}")))?;
-    let body = Bytes::from(vec![b'x'; MAX_LOOKUP_BYTES]);
+    let body = Bytes::from(vec![b'x'; MAX_RESPONSE_BYTES]);
     loop {
         let (stream, _) = listener.accept().await.map_err(Error::io("accept"))?;
         stream.set_nodelay(true).map_err(Error::io("accept"))?;
         let body = body.clone();
-        let answer = service_fn(move |request: Request<_>| {
-            let length = lookup_bytes(request.uri());
+        let service = service_fn(move |request: Request<_>| {
+            let length = response_len(request.uri());
             let mut response = Response::new(Full::new(body.slice(..length)));
             let json = HeaderValue::from_static("application/json; charset=utf-8");
             response.headers_mut().insert("content-type", json);
             async { Ok::<_, Infallible>(response) }
         });
-        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), answer));
+        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
     }
 }
 
-fn lookup_bytes(uri: &Uri) -> usize {
+fn response_len(uri: &Uri) -> usize {
     uri.query()
         .and_then(|query| query.strip_prefix("nsqds=")?.parse().ok())
-        .map_or(LOOKUP_BYTES, |nsqds: usize| {
-            nsqds.saturating_mul(NSQD_BYTES).min(MAX_LOOKUP_BYTES)
+        .map_or(LOOKUP_RESPONSE_BYTES, |nsqds: usize| {
+            nsqds.saturating_mul(BYTES_PER_NSQD).min(MAX_RESPONSE_BYTES)
         })
 }
 
 /// Serves one V1 connection, until either side closes it.
 fn serve_nsqd(stream: TcpStream, mut file: File) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
-    let mut answers = stream.try_clone()?;
-    let mut commands = BufReader::new(stream);
+    let mut writer = stream.try_clone()?;
+    let mut reader = BufReader::new(stream);
     let mut line = Vec::new();
     for number in 0.. {
         line.clear();
-        if commands.read_until(b'\n', &mut line)? == 0 {
+        if reader.read_until(b'\n', &mut line)? == 0 {
             break;
         }
         if line.ends_with(b"IDENTIFY\n") {
             let mut length = [0; 4];
-            commands.read_exact(&mut length)?;
-            let mut body = commands.by_ref().take(u32::from_be_bytes(length).into());
+            reader.read_exact(&mut length)?;
+            let mut body = reader.by_ref().take(u32::from_be_bytes(length).into());
             std::io::copy(&mut body, &mut std::io::sink())?;
-            answers.write_all(b"\0\0\0\x02{}")?;
+            writer.write_all(b"\0\0\0\x02{}")?;
             continue;
         }
-        file.seek(SeekFrom::Start(number % ENTRIES * ENTRY_BYTES as u64))?;
+        file.seek(SeekFrom::Start(number % MAX_ENTRIES * ENTRY_BYTES as u64))?;
         file.write_all(&[1; ENTRY_BYTES])?;
         file.sync_data()?;
-        answers.write_all(b"\0\0\0\x02OK")?;
+        writer.write_all(b"\0\0\0\x02OK")?;
     }
     Ok(())
 }

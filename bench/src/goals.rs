@@ -3,14 +3,14 @@
 
 use serde::Serialize;
 
-use crate::figures::{Figures, number, row};
-use crate::targets::Kind::{self, Etcd, Floor, Nsqlookupd, Raftlookupd};
-use crate::targets::Program;
+use crate::figures::{Figures, format_number, format_row};
+use crate::targets::TargetKind::{self, Etcd, Floor, Nsqlookupd, Raftlookupd};
+use crate::targets::TargetSpec;
 use Bound::{AtLeast, AtMost};
-use Measure::{Max, Median, RatioTo, RatioToFive};
+use Statistic::{Max, Median, RatioTo, RatioToFiveMembers};
 
 /// The goals of a raftlookupd cluster with three members.
-const GOALS: [(&str, Measure, Bound); 17] = [
+const GOALS: [(&str, Statistic, Bound); 17] = [
     ("register-64 /s", RatioTo(Etcd), AtLeast(3.0)),
     ("register-512 /s", RatioTo(Etcd), AtLeast(3.0)),
     ("register-1-leader p50 ms", RatioTo(Etcd), AtMost(0.5)),
@@ -24,7 +24,7 @@ const GOALS: [(&str, Measure, Bound); 17] = [
     ),
     ("visibility small p50 ms", Median, AtMost(1.0)),
     ("memory-empty small MB", Median, AtMost(12.0)),
-    ("register-64 /s", RatioToFive, AtMost(1.4)),
+    ("register-64 /s", RatioToFiveMembers, AtMost(1.4)),
     ("stop-write-gap ms", Max, AtMost(30.0)),
     ("fleet-lookup 100 /s", RatioTo(Nsqlookupd), AtLeast(3.0)),
     ("fleet-lookup 1000 /s", RatioTo(Nsqlookupd), AtLeast(4.0)),
@@ -36,14 +36,14 @@ const GOALS: [(&str, Measure, Bound); 17] = [
 
 /// The number that a goal limits.
 #[derive(Debug, Clone, Copy)]
-enum Measure {
+enum Statistic {
     Median,
     /// The largest value of all repetitions.
     Max,
     /// The median, divided by that of another program.
-    RatioTo(Kind),
+    RatioTo(TargetKind),
     /// The median, divided by that of the same binary with five members.
-    RatioToFive,
+    RatioToFiveMembers,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -54,7 +54,7 @@ enum Bound {
 
 /// The result of checking one goal for one target.
 #[derive(Debug, Serialize)]
-pub(crate) struct Verdict<'a> {
+pub(crate) struct GoalResult<'a> {
     figure: &'a str,
     target: &'a str,
     /// `median`, `max`, or the target that `value` is a ratio to.
@@ -65,29 +65,29 @@ pub(crate) struct Verdict<'a> {
 }
 
 /// Checks every raftlookupd with three members. Goals without results are omitted.
-pub(crate) fn judge<'a>(programs: &'a [Program], figures: &Figures) -> Vec<Verdict<'a>> {
-    let check = |ours: &'a Program, (name, measure, bound)| {
-        let figure = figures.get(name, &ours.name)?;
-        let ratio_to = |matches: &dyn Fn(&&Program) -> bool| {
+pub(crate) fn evaluate<'a>(programs: &'a [TargetSpec], figures: &Figures) -> Vec<GoalResult<'a>> {
+    let check = |candidate: &'a TargetSpec, (name, statistic, bound)| {
+        let figure = figures.get(name, &candidate.name)?;
+        let ratio_to = |matches: &dyn Fn(&&TargetSpec) -> bool| {
             let other = programs.iter().find(matches)?.name.as_str();
             Some((other, figure.median / figures.get(name, other)?.median))
         };
-        let (basis, value) = match measure {
+        let (basis, value) = match statistic {
             Median => ("median", figure.median),
             Max => ("max", figure.max),
             RatioTo(Etcd) => ratio_to(&|other| other.kind == Etcd && other.members == 3)?,
             RatioTo(kind) => ratio_to(&|other| other.kind == kind)?,
-            RatioToFive => ratio_to(&|other| {
-                (&other.path, &other.flags, other.members) == (&ours.path, &ours.flags, 5)
+            RatioToFiveMembers => ratio_to(&|other| {
+                (&other.path, &other.flags, other.members) == (&candidate.path, &candidate.flags, 5)
             })?,
         };
         let (goal, met) = match bound {
             AtLeast(limit) => (format!(">= {limit}"), value >= limit),
             AtMost(limit) => (format!("<= {limit}"), value <= limit),
         };
-        Some(Verdict {
+        Some(GoalResult {
             figure: name,
-            target: &ours.name,
+            target: &candidate.name,
             basis,
             value,
             goal,
@@ -97,18 +97,23 @@ pub(crate) fn judge<'a>(programs: &'a [Program], figures: &Figures) -> Vec<Verdi
     programs
         .iter()
         .filter(|program| program.kind == Raftlookupd && program.members == 3)
-        .flat_map(|ours| GOALS.map(|goal| check(ours, goal)))
+        .flat_map(|candidate| GOALS.map(|goal| check(candidate, goal)))
         .flatten()
         .collect()
 }
 
 /// Formats the verdicts.
-pub(crate) fn table(verdicts: &[Verdict<'_>]) -> String {
-    let mut text = row("figure", "target", ["basis", "value", "goal", "result"]);
-    for verdict in verdicts {
-        let result = if verdict.met { "met" } else { "MISSED" };
-        let cells = [verdict.basis, &number(verdict.value), &verdict.goal, result];
-        text += &row(verdict.figure, verdict.target, cells);
+pub(crate) fn format_table(goal_results: &[GoalResult<'_>]) -> String {
+    let mut text = format_row("figure", "target", ["basis", "value", "goal", "result"]);
+    for goal_result in goal_results {
+        let result = if goal_result.met { "met" } else { "MISSED" };
+        let cells = [
+            goal_result.basis,
+            &format_number(goal_result.value),
+            &goal_result.goal,
+            result,
+        ];
+        text += &format_row(goal_result.figure, goal_result.target, cells);
     }
     text
 }
@@ -118,14 +123,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_binary_is_judged_by_the_goals_that_have_results() {
+    fn each_binary_is_checked_against_the_goals_that_have_results() {
         let programs = [
             "raftlookupd=a,name=old",
             "raftlookupd=b,name=new",
             "raftlookupd=b,name=five,members=5",
             "etcd=c",
         ]
-        .map(|text| text.parse::<Program>().unwrap());
+        .map(|text| text.parse::<TargetSpec>().unwrap());
         let mut figures = Figures::default();
         for (program, rate) in programs.iter().zip([240.0, 300.0, 250.0, 100.0]) {
             figures.add("register-64 /s", &program.name, rate);
@@ -133,9 +138,16 @@ mod tests {
         for gap in [15.0, 106.0, 16.0] {
             figures.add("stop-write-gap ms", "new", gap);
         }
-        let verdicts: Vec<_> = judge(&programs, &figures)
+        let goal_results: Vec<_> = evaluate(&programs, &figures)
             .iter()
-            .map(|verdict| (verdict.target, verdict.basis, verdict.value, verdict.met))
+            .map(|goal_result| {
+                (
+                    goal_result.target,
+                    goal_result.basis,
+                    goal_result.value,
+                    goal_result.met,
+                )
+            })
             .collect();
         let expected = [
             ("old", "etcd", 2.4, false),
@@ -143,6 +155,6 @@ mod tests {
             ("new", "five", 1.2, true),
             ("new", "max", 106.0, false),
         ];
-        assert_eq!(verdicts, expected);
+        assert_eq!(goal_results, expected);
     }
 }

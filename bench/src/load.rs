@@ -12,17 +12,17 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 use crate::error::{Error, Result};
-use crate::targets::PATIENCE;
+use crate::targets::WAIT_TIMEOUT;
 
 /// Performs operations one after the other, on its own connection.
 pub(crate) trait Worker: Send + 'static {
     /// Performs one operation.
-    fn operate(&mut self) -> impl Future<Output = Result<Done>> + Send;
+    fn run_operation(&mut self) -> impl Future<Output = Result<Outcome>> + Send;
 }
 
 /// The outcome of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Done {
+pub(crate) enum Outcome {
     /// It succeeded.
     Ok,
     /// The target refused it temporarily.
@@ -30,10 +30,10 @@ pub(crate) enum Done {
 }
 
 /// The shortest distinguishable latency, in nanoseconds.
-const SHORTEST: u64 = 1_000;
+const MIN_LATENCY_NANOS: u64 = 1_000;
 
 /// One minute, in nanoseconds. Longer latencies saturate.
-const LONGEST: u64 = 60_000_000_000;
+const MAX_LATENCY_NANOS: u64 = 60_000_000_000;
 
 /// A histogram of latencies with three significant digits.
 #[derive(Debug, Clone)]
@@ -42,23 +42,26 @@ pub(crate) struct Latencies(Histogram<u64>);
 impl Latencies {
     #[expect(clippy::expect_used, reason = "the bounds are constant")]
     pub(crate) fn new() -> Self {
-        Latencies(Histogram::new_with_bounds(SHORTEST, LONGEST, 3).expect("valid bounds"))
+        Latencies(
+            Histogram::new_with_bounds(MIN_LATENCY_NANOS, MAX_LATENCY_NANOS, 3)
+                .expect("valid bounds"),
+        )
     }
 
     pub(crate) fn record(&mut self, duration: Duration) {
-        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(LONGEST);
-        self.0.saturating_record(nanos.min(LONGEST));
+        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(MAX_LATENCY_NANOS);
+        self.0.saturating_record(nanos.min(MAX_LATENCY_NANOS));
     }
 
     /// Returns a quantile in milliseconds.
-    pub(crate) fn millis_at(&self, quantile: f64) -> f64 {
+    pub(crate) fn quantile_millis(&self, quantile: f64) -> f64 {
         self.0.value_at_quantile(quantile) as f64 / 1e6
     }
 }
 
 /// The operations that ended within the measured time.
 #[derive(Debug, Clone)]
-pub(crate) struct Tally {
+pub(crate) struct LoadStats {
     /// Includes refused operations.
     pub(crate) latencies: Latencies,
     pub(crate) ok: usize,
@@ -67,61 +70,66 @@ pub(crate) struct Tally {
 
 /// State shared by the workers. They run on one thread, so the lock is never contended.
 #[derive(Debug)]
-struct Run {
-    from: Instant,
-    until: Instant,
-    tally: Mutex<Tally>,
+struct LoadRun {
+    measure_from: Instant,
+    measure_until: Instant,
+    stats: Mutex<LoadStats>,
 }
 
-impl Run {
-    async fn work<W: Worker>(self: Arc<Self>, mut worker: W) -> Result<W> {
+impl LoadRun {
+    async fn run_worker<W: Worker>(self: Arc<Self>, mut worker: W) -> Result<W> {
         let mut now = Instant::now();
-        while now < self.until {
-            let began = now;
-            let done = worker.operate().await?;
+        while now < self.measure_until {
+            let started = now;
+            let outcome = worker.run_operation().await?;
             now = Instant::now();
             // Count operations that end within the measured time, whenever they began.
             // Otherwise slow operations would be underrepresented.
-            if now >= self.from && now < self.until {
-                self.note(done, now - began);
+            if now >= self.measure_from && now < self.measure_until {
+                self.record(outcome, now - started);
             }
         }
         Ok(worker)
     }
 
-    fn note(&self, done: Done, took: Duration) {
-        let mut tally = self.tally.lock();
-        tally.latencies.record(took);
-        match done {
-            Done::Ok => tally.ok += 1,
-            Done::Refused => tally.refused += 1,
+    fn record(&self, outcome: Outcome, elapsed: Duration) {
+        let mut stats = self.stats.lock();
+        stats.latencies.record(elapsed);
+        match outcome {
+            Outcome::Ok => stats.ok += 1,
+            Outcome::Refused => stats.refused += 1,
         }
     }
 }
 
 /// Runs the workers for `duration`, after a tenth of it as warm-up. Returns them with the result.
-pub(crate) async fn run<W: Worker>(workers: Vec<W>, duration: Duration) -> Result<(Vec<W>, Tally)> {
-    let from = Instant::now() + duration / 10;
-    let run = Arc::new(Run {
-        from,
-        until: from + duration,
-        tally: Mutex::new(Tally {
+pub(crate) async fn run<W: Worker>(
+    workers: Vec<W>,
+    duration: Duration,
+) -> Result<(Vec<W>, LoadStats)> {
+    let measure_from = Instant::now() + duration / 10;
+    let run = Arc::new(LoadRun {
+        measure_from,
+        measure_until: measure_from + duration,
+        stats: Mutex::new(LoadStats {
             latencies: Latencies::new(),
             ok: 0,
             refused: 0,
         }),
     });
-    let work = workers.into_iter().map(|worker| run.clone().work(worker));
-    let waited = duration + PATIENCE;
-    let finished = tokio::time::timeout(waited, together(work)).await;
+    let futures = workers
+        .into_iter()
+        .map(|worker| run.clone().run_worker(worker));
+    let waited = duration + WAIT_TIMEOUT;
+    let finished = tokio::time::timeout(waited, try_join_all(futures)).await;
     let what = "the workers to finish".to_string();
-    let workers = finished.map_err(|_| Error::Waited { what, waited })??;
-    let tally = run.tally.lock().clone();
-    Ok((workers, tally))
+    let workers = finished.map_err(|_| Error::Timeout { what, waited })??;
+    let stats = run.stats.lock().clone();
+    Ok((workers, stats))
 }
 
 /// Runs futures concurrently, and returns their results in order.
-pub(crate) async fn together<T, F>(futures: impl IntoIterator<Item = F>) -> Result<Vec<T>>
+pub(crate) async fn try_join_all<T, F>(futures: impl IntoIterator<Item = F>) -> Result<Vec<T>>
 where
     T: Send + 'static,
     F: Future<Output = Result<T>> + Send + 'static,
@@ -130,13 +138,13 @@ where
     for (position, future) in futures.into_iter().enumerate() {
         tasks.spawn(async move { (position, future.await) });
     }
-    let mut ended = Vec::with_capacity(tasks.len());
+    let mut results = Vec::with_capacity(tasks.len());
     while let Some(task) = tasks.join_next().await {
         let (position, result) = task.map_err(|error| Error::io("a task")(error.into()))?;
-        ended.push((position, result?));
+        results.push((position, result?));
     }
-    ended.sort_by_key(|(position, _)| *position);
-    Ok(ended.into_iter().map(|(_, result)| result).collect())
+    results.sort_by_key(|(position, _)| *position);
+    Ok(results.into_iter().map(|(_, result)| result).collect())
 }
 
 #[cfg(test)]
@@ -144,28 +152,28 @@ mod tests {
     use super::*;
 
     /// Takes 200 ms for the first operation, and no time for the others.
-    struct Hesitant {
+    struct StallingWorker {
         is_first: bool,
     }
 
-    impl Worker for Hesitant {
-        async fn operate(&mut self) -> Result<Done> {
+    impl Worker for StallingWorker {
+        async fn run_operation(&mut self) -> Result<Outcome> {
             if std::mem::take(&mut self.is_first) {
                 tokio::time::sleep(Duration::from_millis(200)).await;
-                return Ok(Done::Refused);
+                return Ok(Outcome::Refused);
             }
             tokio::task::yield_now().await;
-            Ok(Done::Ok)
+            Ok(Outcome::Ok)
         }
     }
 
     #[tokio::test]
     async fn a_stall_is_one_slow_operation() {
         let duration = Duration::from_millis(400);
-        let workers = vec![Hesitant { is_first: true }];
+        let workers = vec![StallingWorker { is_first: true }];
         let (_, measured) = run(workers, duration).await.unwrap();
         assert_eq!(measured.refused, 1);
-        assert!(measured.latencies.millis_at(0.5) < 100.0);
-        assert!(measured.latencies.millis_at(1.0) > 190.0);
+        assert!(measured.latencies.quantile_millis(0.5) < 100.0);
+        assert!(measured.latencies.quantile_millis(1.0) > 190.0);
     }
 }

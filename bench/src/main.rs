@@ -30,8 +30,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use error::{Error, Result};
 use figures::Figures;
-use targets::{Kind, Program, Target};
-use workloads::{Scenario, Size, Stage};
+use targets::{Target, TargetKind, TargetSpec};
+use workloads::{RegistrySize, Scenario, ScenarioContext};
 
 /// Benchmarks raftlookupd, and compares it with nsqlookupd and etcd.
 ///
@@ -43,7 +43,7 @@ struct Args {
     /// ",members=N" (default 3; nsqlookupd has 1), ",name=NAME" (default: the kind), ",delay=MS"
     /// (between members, in each direction) and ",--FLAG" for its members; or "floor", a server that does the least possible work
     #[arg(long, value_name = "KIND=PATH", required_unless_present_any = ["list", "serve_floor"])]
-    start: Vec<Program>,
+    start: Vec<TargetSpec>,
     /// Size of the registry
     #[arg(
         long,
@@ -51,7 +51,7 @@ struct Args {
         value_delimiter = ',',
         default_value = "small"
     )]
-    size: Vec<Size>,
+    size: Vec<RegistrySize>,
     /// Also measure fleets of this many nsqds
     #[arg(long, value_name = "N", value_delimiter = ',')]
     fleet: Vec<usize>,
@@ -68,7 +68,7 @@ struct Args {
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     repeat: u32,
     /// Duration of each measurement in seconds
-    #[arg(long, value_name = "S", default_value_t = 5.0, value_parser = positive)]
+    #[arg(long, value_name = "S", default_value_t = 5.0, value_parser = parse_positive)]
     seconds: f64,
     /// Also write the results to this file as JSON
     #[arg(long, value_name = "FILE")]
@@ -89,19 +89,19 @@ struct Args {
 
 impl Args {
     /// Whether `--only` selects the workload.
-    fn wants(&self, workload: &str) -> bool {
+    fn is_selected(&self, workload: &str) -> bool {
         self.only.is_empty() || self.only.iter().any(|word| workload.contains(word))
     }
 
     /// Returns a name that several targets share.
-    fn ambiguous_name(&self) -> Option<&str> {
+    fn duplicate_target_name(&self) -> Option<&str> {
         let mut seen = HashSet::new();
         let mut names = self.start.iter().map(|program| program.name.as_str());
         names.find(|name| !seen.insert(*name))
     }
 }
 
-fn positive(text: &str) -> Result<f64, String> {
+fn parse_positive(text: &str) -> Result<f64, String> {
     match text.parse() {
         Ok(number) if number > 0.0 && number < 1e9 => Ok(number),
         _ => Err("must be a number above 0".into()),
@@ -130,7 +130,7 @@ fn raise_file_limit() {
 }
 
 async fn run(args: Args) -> ExitCode {
-    if let Some(name) = args.ambiguous_name() {
+    if let Some(name) = args.duplicate_target_name() {
         eprintln!("several targets are named {name}; add \",name=NAME\" to tell them apart");
         return ExitCode::from(2);
     }
@@ -139,21 +139,21 @@ async fn run(args: Args) -> ExitCode {
         for scenario in scenarios {
             println!(
                 "{scenario}: {}",
-                scenario.workloads(Kind::Raftlookupd).join(", ")
+                scenario.workloads(TargetKind::Raftlookupd).join(", ")
             );
         }
         return ExitCode::SUCCESS;
     }
     // Dropping the future kills all started processes.
-    let outcome = tokio::select! {
-        outcome = measure(&args, &scenarios) => outcome,
-        code = stopped() => return ExitCode::from(code),
+    let result = tokio::select! {
+        result = run_scenarios(&args, &scenarios) => result,
+        code = shutdown_signal() => return ExitCode::from(code),
     };
-    exit_code(outcome)
+    exit_code(result)
 }
 
-fn exit_code(outcome: Result<()>) -> ExitCode {
-    match outcome {
+fn exit_code(result: Result<()>) -> ExitCode {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("{error}");
@@ -163,7 +163,7 @@ fn exit_code(outcome: Result<()>) -> ExitCode {
 }
 
 /// Waits for SIGINT or SIGTERM, and returns the matching exit status.
-async fn stopped() -> u8 {
+async fn shutdown_signal() -> u8 {
     let Ok(mut terminated) = signal(SignalKind::terminate()) else {
         return pending().await;
     };
@@ -174,27 +174,27 @@ async fn stopped() -> u8 {
 }
 
 /// Runs all scenarios on all targets, for each repetition, and reports the results.
-async fn measure(args: &Args, scenarios: &[Scenario<'_>]) -> Result<()> {
+async fn run_scenarios(args: &Args, scenarios: &[Scenario<'_>]) -> Result<()> {
     let mut figures = Figures::default();
     let mut failures = 0;
     for repetition in 1..=args.repeat {
         for scenario in scenarios {
             for program in &args.start {
                 let mut workloads = scenario.workloads(program.kind);
-                workloads.retain(|workload| args.wants(workload));
+                workloads.retain(|workload| args.is_selected(workload));
                 if workloads.is_empty() {
                     continue;
                 }
                 let heading = format!("{repetition}/{}: {scenario}, {}", args.repeat, program.name);
                 println!("{heading}");
-                let mut stage = Stage {
+                let mut context = ScenarioContext {
                     target: Target::start(program, &args.folder).await?,
                     scenario: *scenario,
                     workloads,
                     duration: Duration::from_secs_f64(args.seconds),
                     figures: &mut figures,
                 };
-                if let Err(error) = scenario.run(&mut stage).await {
+                if let Err(error) = scenario.run(&mut context).await {
                     // Continue with the other scenarios.
                     eprintln!("{heading}: {error}");
                     failures += 1;
@@ -202,21 +202,25 @@ async fn measure(args: &Args, scenarios: &[Scenario<'_>]) -> Result<()> {
             }
         }
     }
-    let verdicts = goals::judge(&args.start, &figures);
-    print!("\n{}\n{}", figures.table(), goals::table(&verdicts));
+    let goal_results = goals::evaluate(&args.start, &figures);
+    print!(
+        "\n{}\n{}",
+        figures.format_table(),
+        goals::format_table(&goal_results)
+    );
     if let Some(path) = &args.json {
         let report = serde_json::json!({
             "arguments": std::env::args().skip(1).collect::<Vec<_>>(),
             "targets": args.start,
             "figures": figures,
-            "goals": verdicts,
+            "goals": goal_results,
         });
         std::fs::write(path, format!("{report:#}\n"))
             .map_err(Error::io(format!("write {}", path.display())))?;
     }
     match failures {
         0 => Ok(()),
-        failures => Err(Error::Incomplete(failures)),
+        failures => Err(Error::ScenariosFailed(failures)),
     }
 }
 
@@ -232,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_flags_are_refused() {
+    fn invalid_flags_are_rejected() {
         let parse = |line: &str| Args::try_parse_from(line.split(' '));
         for line in [
             "bench",
@@ -244,6 +248,6 @@ mod tests {
         }
         assert!(parse("bench --list").is_ok());
         let args = parse("bench --start etcd=x --start etcd=y,members=1").unwrap();
-        assert_eq!(args.ambiguous_name(), Some("etcd"));
+        assert_eq!(args.duplicate_target_name(), Some("etcd"));
     }
 }

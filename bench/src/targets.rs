@@ -17,19 +17,19 @@ use process::Process;
 use relay::Relay;
 
 /// Limit of started members, because all share one machine.
-const MOST_MEMBERS: usize = 7;
+const MAX_MEMBERS: usize = 7;
 
 /// Timeout for starting a target, and for other conditions. A million registrations take time, and the machine may be
 /// busy.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Interval between checks of a condition.
-const POLL: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The kind of program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Kind {
+pub(crate) enum TargetKind {
     /// This project.
     Raftlookupd,
     /// The original: members are independent, and keep no state.
@@ -40,24 +40,24 @@ pub(crate) enum Kind {
     Floor,
 }
 
-impl Kind {
+impl TargetKind {
     /// Whether its members replicate their state.
     pub(crate) fn is_replicated(self) -> bool {
-        matches!(self, Kind::Raftlookupd | Kind::Etcd)
+        matches!(self, TargetKind::Raftlookupd | TargetKind::Etcd)
     }
 
     /// Whether it supports NSQ's protocols.
     pub(crate) fn is_lookupd(self) -> bool {
-        matches!(self, Kind::Raftlookupd | Kind::Nsqlookupd)
+        matches!(self, TargetKind::Raftlookupd | TargetKind::Nsqlookupd)
     }
 }
 
 /// A target as given on the command line.
 #[derive(Debug, Serialize, Clone)]
-pub(crate) struct Program {
+pub(crate) struct TargetSpec {
     /// Its name in the report.
     pub(crate) name: String,
-    pub(crate) kind: Kind,
+    pub(crate) kind: TargetKind,
     pub(crate) path: PathBuf,
     pub(crate) members: usize,
     /// The time that a message takes from one member to another; `None` for no relays.
@@ -66,24 +66,24 @@ pub(crate) struct Program {
     pub(crate) flags: Vec<String>,
 }
 
-impl FromStr for Program {
+impl FromStr for TargetSpec {
     type Err = String;
 
     /// Parses `KIND=PATH[,members=N][,name=NAME][,delay=MS][,--FLAG...]`, or `floor`, which is this program.
-    fn from_str(text: &str) -> Result<Program, String> {
+    fn from_str(text: &str) -> Result<TargetSpec, String> {
         let mut parts = text
             .split(',')
             .map(|part| part.split_once('=').unwrap_or((part, "")));
         let (mut name, path) = parts.next().unwrap_or_default();
         let (kind, path) = match (name, path) {
             ("floor", "") => (
-                Kind::Floor,
+                TargetKind::Floor,
                 std::env::current_exe().map_err(|error| error.to_string())?,
             ),
             (_, "") => return Err("must be KIND=PATH or floor".into()),
-            ("raftlookupd", path) => (Kind::Raftlookupd, path.into()),
-            ("nsqlookupd", path) => (Kind::Nsqlookupd, path.into()),
-            ("etcd", path) => (Kind::Etcd, path.into()),
+            ("raftlookupd", path) => (TargetKind::Raftlookupd, path.into()),
+            ("nsqlookupd", path) => (TargetKind::Nsqlookupd, path.into()),
+            ("etcd", path) => (TargetKind::Etcd, path.into()),
             _ => return Err("KIND must be raftlookupd, nsqlookupd or etcd".into()),
         };
         let mut members = if kind.is_replicated() { 3 } else { 1 };
@@ -99,13 +99,13 @@ impl FromStr for Program {
                 _ => return Err("only members, name, delay and --FLAG may follow the path".into()),
             }
         }
-        if !(1..=MOST_MEMBERS).contains(&members) {
-            return Err(format!("members must be 1 to {MOST_MEMBERS}"));
+        if !(1..=MAX_MEMBERS).contains(&members) {
+            return Err(format!("members must be 1 to {MAX_MEMBERS}"));
         }
         if members > 1 && !kind.is_replicated() {
             return Err(format!("{name} is not replicated; omit members"));
         }
-        Ok(Program {
+        Ok(TargetSpec {
             name: name.into(),
             kind,
             path,
@@ -145,28 +145,28 @@ struct Status {
 
 impl Member {
     /// Whether it responds, and has a quorum if it needs one.
-    async fn is_ready(&self, kind: Kind) -> Result<bool> {
+    async fn is_ready(&self, kind: TargetKind) -> Result<bool> {
         let path = match kind {
-            Kind::Raftlookupd => "/topics?consistency=linearizable",
-            Kind::Nsqlookupd | Kind::Floor => "/ping",
-            Kind::Etcd => {
-                let mut client = etcd::Client::open(self.http).await?;
-                return Ok(client.has("ready".into()).await.is_ok());
+            TargetKind::Raftlookupd => "/topics?consistency=linearizable",
+            TargetKind::Nsqlookupd | TargetKind::Floor => "/ping",
+            TargetKind::Etcd => {
+                let mut client = etcd::Client::connect(self.http).await?;
+                return Ok(client.contains_key("ready".into()).await.is_ok());
             }
         };
         let (status, _) = http::fetch_once(self.http, path).await?;
         Ok(status == 200)
     }
 
-    async fn leads(&self, kind: Kind) -> Result<bool> {
+    async fn is_leader(&self, kind: TargetKind) -> Result<bool> {
         match kind {
-            Kind::Raftlookupd => {
+            TargetKind::Raftlookupd => {
                 let (_, body) = http::fetch_once(self.http, "/cluster/status").await?;
                 let status = serde_json::from_slice::<Status>(&body);
                 Ok(status.is_ok_and(|status| status.leader == Some(status.id)))
             }
-            Kind::Etcd => etcd::Client::open(self.http).await?.leads().await,
-            Kind::Nsqlookupd | Kind::Floor => Ok(true),
+            TargetKind::Etcd => etcd::Client::connect(self.http).await?.is_leader().await,
+            TargetKind::Nsqlookupd | TargetKind::Floor => Ok(true),
         }
     }
 }
@@ -175,24 +175,24 @@ impl Member {
 #[derive(Debug)]
 pub(crate) struct Target {
     pub(crate) name: String,
-    pub(crate) kind: Kind,
+    pub(crate) kind: TargetKind,
     pub(crate) members: Vec<Member>,
     /// Data of the started members; dropped after their processes.
-    folder: TempDir,
+    dir: TempDir,
 }
 
 impl Target {
     /// Starts an empty cluster, and waits until it is ready.
-    pub(crate) async fn start(program: &Program, folder: &Path) -> Result<Target> {
-        let folder = tempfile::Builder::new()
+    pub(crate) async fn start(program: &TargetSpec, dir: &Path) -> Result<Target> {
+        let dir = tempfile::Builder::new()
             .prefix("raftlookupd-bench-")
-            .tempdir_in(folder)
+            .tempdir_in(dir)
             .map_err(Error::io(format!(
                 "create a directory in {}",
-                folder.display()
+                dir.display()
             )))?;
         let kind = program.kind;
-        let members = process::start_members(program, folder.path())?;
+        let members = process::start_members(program, dir.path())?;
         let what = format!("a member of {} to respond", program.name);
         for member in &members {
             wait_until(&what, || async {
@@ -204,13 +204,13 @@ impl Target {
             name: program.name.clone(),
             kind,
             members,
-            folder,
+            dir,
         })
     }
 
     /// Starts an nsqd with this metadata that connects to all members. Returns it with its HTTP address.
     pub(crate) fn start_nsqd(&self, path: &Path, metadata: &str) -> Result<(Process, SocketAddr)> {
-        process::start_nsqd(path, metadata, &self.members, self.folder.path())
+        process::start_nsqd(path, metadata, &self.members, self.dir.path())
     }
 
     /// Returns the member for a client number.
@@ -222,7 +222,7 @@ impl Target {
     pub(crate) async fn leader(&self) -> Result<usize> {
         wait_for("a leader", || async {
             for (position, member) in self.members.iter().enumerate() {
-                if member.leads(self.kind).await.unwrap_or(false) {
+                if member.is_leader(self.kind).await.unwrap_or(false) {
                     return Some(position);
                 }
             }
@@ -237,52 +237,52 @@ impl Target {
     }
 
     /// Returns the resident memory of the largest member.
-    pub(crate) fn megabytes(&self) -> Result<f64> {
-        self.largest("VmRSS:")
+    pub(crate) fn resident_megabytes(&self) -> Result<f64> {
+        self.max_megabytes("VmRSS:")
     }
 
     /// Returns the highest resident memory that any member has reached.
-    pub(crate) fn peak_megabytes(&self) -> Result<f64> {
-        self.largest("VmHWM:")
+    pub(crate) fn peak_resident_megabytes(&self) -> Result<f64> {
+        self.max_megabytes("VmHWM:")
     }
 
-    fn largest(&self, field: &str) -> Result<f64> {
-        let mut most = 0;
+    fn max_megabytes(&self, field: &str) -> Result<f64> {
+        let mut max_bytes = 0;
         for member in &self.members {
-            most = most.max(member.process.memory(field)?);
+            max_bytes = max_bytes.max(member.process.memory_bytes(field)?);
         }
-        Ok(most as f64 / 1e6)
+        Ok(max_bytes as f64 / 1e6)
     }
 }
 
 /// Polls until there is a value.
-async fn wait_for<T, F>(what: &str, mut look: impl FnMut() -> F) -> Result<T>
+async fn wait_for<T, F>(what: &str, mut poll: impl FnMut() -> F) -> Result<T>
 where
     F: Future<Output = Option<T>>,
 {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
-        if let Some(found) = look().await {
+        if let Some(found) = poll().await {
             return Ok(found);
         }
-        if began.elapsed() > PATIENCE {
-            return Err(Error::Waited {
+        if started.elapsed() > WAIT_TIMEOUT {
+            return Err(Error::Timeout {
                 what: what.into(),
-                waited: PATIENCE,
+                waited: WAIT_TIMEOUT,
             });
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Polls until a condition is true.
-pub(crate) async fn wait_until<F>(what: &str, mut is_so: impl FnMut() -> F) -> Result<()>
+pub(crate) async fn wait_until<F>(what: &str, mut condition: impl FnMut() -> F) -> Result<()>
 where
     F: Future<Output = bool>,
 {
     wait_for(what, || {
-        let is_so = is_so();
-        async move { is_so.await.then_some(()) }
+        let condition = condition();
+        async move { condition.await.then_some(()) }
     })
     .await
 }
@@ -292,13 +292,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_have_a_name_a_path_and_members() {
+    fn target_specs_have_a_name_a_path_and_members() {
         for (text, name, path, members) in [
             ("etcd=/bin/etcd", "etcd", "/bin/etcd", 3),
             ("nsqlookupd=x", "nsqlookupd", "x", 1),
             ("raftlookupd=a=b,members=5,name=five", "five", "a=b", 5),
         ] {
-            let program: Program = text.parse().unwrap();
+            let program: TargetSpec = text.parse().unwrap();
             assert_eq!((program.name.as_str(), program.members), (name, members));
             assert_eq!(program.path, Path::new(path));
         }
@@ -306,12 +306,12 @@ mod tests {
 
     #[test]
     fn flags_are_passed_on() {
-        let program: Program = "raftlookupd=a,--read-lease,--b=c".parse().unwrap();
+        let program: TargetSpec = "raftlookupd=a,--read-lease,--b=c".parse().unwrap();
         assert_eq!(program.flags, ["--read-lease", "--b=c"]);
     }
 
     #[test]
-    fn invalid_programs_are_refused() {
+    fn invalid_target_specs_are_rejected() {
         for text in [
             "etcd",
             "consul=x",
@@ -321,7 +321,7 @@ mod tests {
             "etcd=x,delay=-1",
             "nsqlookupd=x,members=3",
         ] {
-            assert!(text.parse::<Program>().is_err(), "{text}");
+            assert!(text.parse::<TargetSpec>().is_err(), "{text}");
         }
     }
 }

@@ -4,14 +4,14 @@
 //! or differently ordered keys do not match. The order of lists is ignored, because nsqlookupd's
 //! lists have the random order of Go maps.
 
-use crate::text::Remotes;
+use crate::text::RemoteAddresses;
 
 /// A value, or a pattern for one.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Json {
     String(String),
     /// A number, `true`, `false` or `null`, as written.
-    Plain(String),
+    Literal(String),
     List(Vec<Json>),
     Object(Object),
     /// `<any>`: any value.
@@ -30,65 +30,74 @@ pub enum Json {
 pub struct Object {
     fields: Vec<(String, Json)>,
     /// `...`: there may be more keys.
-    open: bool,
+    allows_more_keys: bool,
 }
 
 impl Json {
     /// Parses a response.
-    pub fn received(text: &str) -> Result<Json, String> {
-        Parser::whole(text, false)
+    pub fn parse(text: &str) -> Result<Json, String> {
+        Parser::parse_all(text, false)
     }
 
     /// Parses a pattern.
-    pub fn pattern(text: &str) -> Result<Json, String> {
-        Parser::whole(text, true)
+    pub fn parse_pattern(text: &str) -> Result<Json, String> {
+        Parser::parse_all(text, true)
     }
 
     /// Whether a received value matches this pattern.
-    pub fn matches(&self, got: &Json, remotes: &Remotes) -> bool {
-        match (self, got) {
+    pub fn matches(&self, actual: &Json, remotes: &RemoteAddresses) -> bool {
+        match (self, actual) {
             (Json::Any, _) => true,
             (Json::Text, Json::String(text)) => !text.is_empty(),
-            (Json::Number, Json::Plain(text)) => text.parse::<u64>().is_ok_and(|n| n > 0),
-            (Json::Negative, Json::Plain(text)) => text.parse::<i64>().is_ok_and(|n| n < 0),
-            (Json::Remote(who), Json::String(text)) => remotes.get(who) == Some(text),
-            (Json::List(wanted), Json::List(got)) => same_in_any_order(wanted, got, remotes),
-            (Json::Object(wanted), Json::Object(got)) => wanted.matches(got, remotes),
-            _ => self == got,
+            (Json::Number, Json::Literal(text)) => text.parse::<u64>().is_ok_and(|n| n > 0),
+            (Json::Negative, Json::Literal(text)) => text.parse::<i64>().is_ok_and(|n| n < 0),
+            (Json::Remote(connection), Json::String(text)) => remotes.get(connection) == Some(text),
+            (Json::List(expected), Json::List(actual)) => {
+                matches_in_any_order(expected, actual, remotes)
+            }
+            (Json::Object(expected), Json::Object(actual)) => expected.matches(actual, remotes),
+            _ => self == actual,
         }
     }
 }
 
-fn same_in_any_order(wanted: &[Json], got: &[Json], remotes: &Remotes) -> bool {
-    let Some((first, others)) = wanted.split_first() else {
-        return got.is_empty();
+fn matches_in_any_order(expected: &[Json], actual: &[Json], remotes: &RemoteAddresses) -> bool {
+    let Some((first, others)) = expected.split_first() else {
+        return actual.is_empty();
     };
-    (0..got.len()).any(|at| {
-        first.matches(&got[at], remotes)
-            && same_in_any_order(others, &[&got[..at], &got[at + 1..]].concat(), remotes)
+    (0..actual.len()).any(|at| {
+        first.matches(&actual[at], remotes)
+            && matches_in_any_order(
+                others,
+                &[&actual[..at], &actual[at + 1..]].concat(),
+                remotes,
+            )
     })
 }
 
 impl Object {
-    fn matches(&self, got: &Object, remotes: &Remotes) -> bool {
-        let (wanted, got) = (self.paired(), got.paired());
-        let mut rest = got.iter();
+    fn matches(&self, actual: &Object, remotes: &RemoteAddresses) -> bool {
+        let (expected, actual) = (
+            self.fields_with_paired_tombstones(),
+            actual.fields_with_paired_tombstones(),
+        );
+        let mut rest = actual.iter();
         let mut found = |key: &str| {
-            if self.open {
+            if self.allows_more_keys {
                 rest.find(|(name, _)| name == key)
             } else {
                 rest.next().filter(|(name, _)| name == key)
             }
         };
-        let all = wanted
-            .iter()
-            .all(|(key, value)| found(key).is_some_and(|(_, got)| value.matches(got, remotes)));
-        all && (self.open || rest.next().is_none())
+        let all = expected.iter().all(|(key, value)| {
+            found(key).is_some_and(|(_, actual)| value.matches(actual, remotes))
+        });
+        all && (self.allows_more_keys || rest.next().is_none())
     }
 
     /// Combines a node's parallel lists `tombstones` and `topics` into one list of pairs, whose
     /// order is ignored.
-    fn paired(&self) -> Vec<(String, Json)> {
+    fn fields_with_paired_tombstones(&self) -> Vec<(String, Json)> {
         let list = |key: &str| {
             self.fields.iter().find_map(|(name, value)| match value {
                 Json::List(list) if name == key => Some(list),
@@ -117,14 +126,14 @@ impl Object {
 
 struct Parser<'a> {
     rest: &'a str,
-    pattern: bool,
+    is_pattern: bool,
 }
 
 impl<'a> Parser<'a> {
-    fn whole(text: &'a str, pattern: bool) -> Result<Json, String> {
+    fn parse_all(text: &'a str, is_pattern: bool) -> Result<Json, String> {
         let mut parser = Parser {
             rest: text,
-            pattern,
+            is_pattern,
         };
         let value = parser.value()?;
         match parser.rest {
@@ -134,27 +143,27 @@ impl<'a> Parser<'a> {
     }
 
     fn value(&mut self) -> Result<Json, String> {
-        if self.takes("{") {
+        if self.consume("{") {
             self.object().map(Json::Object)
-        } else if self.takes("[") {
+        } else if self.consume("[") {
             self.list().map(Json::List)
         } else if self.rest.starts_with('"') {
             self.string().map(Json::String)
-        } else if self.pattern && self.takes("<") {
+        } else if self.is_pattern && self.consume("<") {
             self.placeholder()
         } else {
-            self.plain()
+            self.literal()
         }
     }
 
     fn object(&mut self) -> Result<Object, String> {
-        let (mut fields, mut open) = (Vec::new(), false);
-        while !self.takes("}") {
+        let (mut fields, mut allows_more_keys) = (Vec::new(), false);
+        while !self.consume("}") {
             if !fields.is_empty() {
                 self.expect(",")?;
             }
-            if self.pattern && self.takes("...") {
-                open = true;
+            if self.is_pattern && self.consume("...") {
+                allows_more_keys = true;
                 self.expect("}")?;
                 break;
             }
@@ -162,12 +171,15 @@ impl<'a> Parser<'a> {
             self.expect(":")?;
             fields.push((key, self.value()?));
         }
-        Ok(Object { fields, open })
+        Ok(Object {
+            fields,
+            allows_more_keys,
+        })
     }
 
     fn list(&mut self) -> Result<Vec<Json>, String> {
         let mut values = Vec::new();
-        while !self.takes("]") {
+        while !self.consume("]") {
             if !values.is_empty() {
                 self.expect(",")?;
             }
@@ -197,33 +209,33 @@ impl<'a> Parser<'a> {
             None if name == "text" => Ok(Json::Text),
             None if name == "number" => Ok(Json::Number),
             None if name == "negative" => Ok(Json::Negative),
-            Some(("remote", who)) => Ok(Json::Remote(who.into())),
+            Some(("remote", connection)) => Ok(Json::Remote(connection.into())),
             _ => Err(format!("no placeholder: <{name}>")),
         }
     }
 
-    fn plain(&mut self) -> Result<Json, String> {
+    fn literal(&mut self) -> Result<Json, String> {
         let end = self.rest.find([',', ']', '}']).unwrap_or(self.rest.len());
         let (token, rest) = self.rest.split_at(end);
-        let plain = match token {
+        let is_literal = match token {
             "true" | "false" | "null" => true,
             _ => token.starts_with(['-', '0', '1', '2', '3', '4', '5', '6', '7', '8', '9']),
         };
-        if !plain || token.contains(char::is_whitespace) {
+        if !is_literal || token.contains(char::is_whitespace) {
             return Err(format!("no value: {:?}", self.rest));
         }
         self.rest = rest;
-        Ok(Json::Plain(token.into()))
+        Ok(Json::Literal(token.into()))
     }
 
-    fn takes(&mut self, token: &str) -> bool {
+    fn consume(&mut self, token: &str) -> bool {
         let rest = self.rest.strip_prefix(token);
         self.rest = rest.unwrap_or(self.rest);
         rest.is_some()
     }
 
     fn expect(&mut self, token: &str) -> Result<(), String> {
-        if self.takes(token) {
+        if self.consume(token) {
             Ok(())
         } else {
             Err(format!("{token} is expected before {:?}", self.rest))
@@ -236,15 +248,17 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn fits(pattern: &str, got: &str) -> bool {
-        let remotes = Remotes::from([("c1".into(), "127.0.0.1:7".into())]);
-        let got = Json::received(got).unwrap();
-        Json::pattern(pattern).unwrap().matches(&got, &remotes)
+    fn matches_pattern(pattern: &str, actual: &str) -> bool {
+        let remotes = RemoteAddresses::from([("c1".into(), "127.0.0.1:7".into())]);
+        let actual = Json::parse(actual).unwrap();
+        Json::parse_pattern(pattern)
+            .unwrap()
+            .matches(&actual, &remotes)
     }
 
     #[test]
     fn values_match_patterns() {
-        for (pattern, got, expected) in [
+        for (pattern, actual, expected) in [
             (r#"{"a":1,"b":"x"}"#, r#"{"a":1,"b":"x"}"#, true),
             (r#"{"a":1,"b":"x"}"#, r#"{"b":"x","a":1}"#, false),
             (r#"{"a":1}"#, r#"{"a":1,"b":2}"#, false),
@@ -264,22 +278,29 @@ mod tests {
             ("<remote c1>", r#""127.0.0.1:7""#, true),
             ("<remote c1>", r#""127.0.0.1:8""#, false),
         ] {
-            assert_eq!(fits(pattern, got), expected, "{pattern} {got}");
+            assert_eq!(
+                matches_pattern(pattern, actual),
+                expected,
+                "{pattern} {actual}"
+            );
         }
     }
 
     #[test]
     fn tombstones_belong_to_their_topics() {
         let node = r#"{"tombstones":[true,false],"topics":["a","b"]}"#;
-        assert!(fits(
+        assert!(matches_pattern(
             node,
             r#"{"tombstones":[false,true],"topics":["b","a"]}"#
         ));
-        assert!(!fits(
+        assert!(!matches_pattern(
             node,
             r#"{"tombstones":[false,true],"topics":["a","b"]}"#
         ));
-        assert!(!fits(node, r#"{"tombstones":[true],"topics":["a","b"]}"#));
+        assert!(!matches_pattern(
+            node,
+            r#"{"tombstones":[true],"topics":["a","b"]}"#
+        ));
     }
 
     #[test]
@@ -288,8 +309,8 @@ mod tests {
             "", "{", "[1", "[1,]", "{1:2}", "\"x", "[1, 2]", "{}\n", " {}", "<any>", "{...}",
             "nul", "x",
         ] {
-            assert!(Json::received(text).is_err(), "{text}");
+            assert!(Json::parse(text).is_err(), "{text}");
         }
-        assert!(Json::pattern("<what>").is_err());
+        assert!(Json::parse_pattern("<what>").is_err());
     }
 }

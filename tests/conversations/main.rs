@@ -70,31 +70,31 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use player::Player;
+use player::ConversationRunner;
 use script::Script;
-use servers::{Kind, Servers};
+use servers::{ServerKind, Servers};
 
 #[test]
-fn one_member() {
-    hold_all(&Kind::OneMember);
+fn conversations_pass_with_one_member() {
+    run_all_scripts(&ServerKind::OneMember);
 }
 
 #[test]
-fn three_members() {
-    hold_all(&Kind::ThreeMembers);
+fn conversations_pass_with_three_members() {
+    run_all_scripts(&ServerKind::ThreeMembers);
 }
 
 #[test]
-fn nsqlookupd() {
-    if let Some(program) = support::real::find("nsqlookupd") {
-        hold_all(&Kind::Nsqlookupd(program));
+fn conversations_pass_with_nsqlookupd() {
+    if let Some(program) = support::real::find_program("nsqlookupd") {
+        run_all_scripts(&ServerKind::Nsqlookupd(program));
     }
 }
 
 /// Runs all scripts. Scripts with the same flags share their servers.
-fn hold_all(kind: &Kind) {
+fn run_all_scripts(server_kind: &ServerKind) {
     let mut by_flags: BTreeMap<Vec<String>, Vec<(String, Script)>> = BTreeMap::new();
-    for (name, script) in scripts() {
+    for (name, script) in load_scripts() {
         let scripts = by_flags.entry(script.flags.clone()).or_default();
         scripts.push((name, script));
     }
@@ -103,11 +103,11 @@ fn hold_all(kind: &Kind) {
             .iter()
             .map(|(flags, scripts)| {
                 scope.spawn(move || {
-                    let servers = Servers::start(kind, flags);
-                    let held = scripts
+                    let servers = Servers::start(server_kind, flags);
+                    let failures_of_thread = scripts
                         .iter()
-                        .flat_map(|(name, script)| hold(kind, &servers, name, script));
-                    held.collect::<Vec<String>>()
+                        .flat_map(|(name, script)| run_script(server_kind, &servers, name, script));
+                    failures_of_thread.collect::<Vec<String>>()
                 })
             })
             .collect();
@@ -123,37 +123,44 @@ fn hold_all(kind: &Kind) {
 }
 
 /// Runs a script, and returns its failures.
-fn hold(kind: &Kind, servers: &Servers, name: &str, script: &Script) -> Vec<String> {
+fn run_script(
+    server_kind: &ServerKind,
+    servers: &Servers,
+    name: &str,
+    script: &Script,
+) -> Vec<String> {
     let mut failures = Vec::new();
     for (number, conversation) in script.conversations.iter().enumerate() {
-        let skipped = match kind {
-            Kind::OneMember => false,
-            Kind::ThreeMembers => conversation.starts_programs(),
-            Kind::Nsqlookupd(_) => conversation.differs,
+        let skipped = match server_kind {
+            ServerKind::OneMember => false,
+            ServerKind::ThreeMembers => conversation.starts_programs(),
+            ServerKind::Nsqlookupd(_) => conversation.differs,
         };
         if skipped {
             continue;
         }
-        let mut player = Player::new(kind, servers.ports(), number);
-        let played = player.play(conversation);
+        let mut runner = ConversationRunner::new(server_kind, servers.ports(), number);
+        let result = runner.run(conversation);
         // The next conversation needs an empty registry, even after a failure.
-        let cleaned = player.clean_up();
-        if let Err(error) = played.and(cleaned) {
-            let (title, kind) = (&conversation.title, kind.name());
-            failures.push(format!("{name}:{error}\nin \"{title}\", with {kind}"));
+        let cleaned = runner.clean_up();
+        if let Err(error) = result.and(cleaned) {
+            let (title, server_kind) = (&conversation.title, server_kind.name());
+            failures.push(format!(
+                "{name}:{error}\nin \"{title}\", with {server_kind}"
+            ));
         }
     }
     failures
 }
 
-fn scripts() -> Vec<(String, Script)> {
-    let wanted = std::env::var("CONVERSATIONS").unwrap_or_default();
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/conversations");
+fn load_scripts() -> Vec<(String, Script)> {
+    let filter = std::env::var("CONVERSATIONS").unwrap_or_default();
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/conversations");
     let mut scripts = Vec::new();
-    for file in fs::read_dir(folder).unwrap() {
+    for file in fs::read_dir(dir).unwrap() {
         let path = file.unwrap().path();
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
-        if name.ends_with(".txt") && name.contains(&wanted) {
+        if name.ends_with(".txt") && name.contains(&filter) {
             let script = Script::parse(&fs::read_to_string(path).unwrap());
             scripts.push((
                 name.clone(),
@@ -161,7 +168,7 @@ fn scripts() -> Vec<(String, Script)> {
             ));
         }
     }
-    assert!(!scripts.is_empty(), "no script has {wanted:?} in its name");
+    assert!(!scripts.is_empty(), "no script has {filter:?} in its name");
     scripts.sort_by(|(left, _), (right, _)| left.cmp(right));
     scripts
 }

@@ -3,54 +3,59 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::connection::{Connection, Received};
+use crate::connection::{Connection, HttpResponse};
 use crate::json::Json;
 use crate::script::{
-    Answer, Conversation, Greeting, Program, Request, Response, Say, Step, Stream, When, identify,
+    BodyPattern, ConnectMode, Conversation, ExpectedResponse, ProgramStep, Request, SendAction,
+    Step, Stream, When, encode_identify,
 };
-use crate::servers::{Kind, Ports, Process};
-use crate::support::DEADLINE;
-use crate::text::{Remotes, Text};
+use crate::servers::{Ports, Process, ServerKind};
+use crate::support::WAIT_TIMEOUT;
+use crate::text::{RemoteAddresses, TextPattern};
 
 /// Interval between the attempts of an `eventually`.
-const PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-pub struct Player<'a> {
-    kind: &'a Kind,
+pub struct ConversationRunner<'a> {
+    kind: &'a ServerKind,
     ports: Vec<Ports>,
     /// The member that the nsqds connect to, and the one that received the last HTTP request.
-    tcp: usize,
-    http: usize,
+    tcp_member: usize,
+    last_http_member: usize,
     connections: BTreeMap<String, Connection>,
-    remotes: Remotes,
+    remotes: RemoteAddresses,
     program: Option<Process>,
     /// The start of the previous step.
-    before: Instant,
+    previous_step_start: Instant,
 }
 
-impl<'a> Player<'a> {
+impl<'a> ConversationRunner<'a> {
     /// Starts a conversation. In a cluster, the nsqds connect to a different member in each
     /// conversation.
-    pub fn new(kind: &'a Kind, ports: Vec<Ports>, number: usize) -> Player<'a> {
-        Player {
-            kind,
+    pub fn new(
+        server_kind: &'a ServerKind,
+        ports: Vec<Ports>,
+        number: usize,
+    ) -> ConversationRunner<'a> {
+        ConversationRunner {
+            kind: server_kind,
             ports,
-            tcp: number,
-            http: number,
+            tcp_member: number,
+            last_http_member: number,
             connections: BTreeMap::new(),
-            remotes: Remotes::new(),
+            remotes: RemoteAddresses::new(),
             program: None,
-            before: Instant::now(),
+            previous_step_start: Instant::now(),
         }
     }
 
     /// Runs the conversation. The error names the line of the script and the difference.
-    pub fn play(&mut self, conversation: &Conversation) -> Result<(), String> {
+    pub fn run(&mut self, conversation: &Conversation) -> Result<(), String> {
         for (line, step) in &conversation.steps {
-            let begun = Instant::now();
-            let played = self.step(step);
-            played.map_err(|error| format!("{line}: {error}"))?;
-            self.before = begun;
+            let started = Instant::now();
+            let result = self.run_step(step);
+            result.map_err(|error| format!("{line}: {error}"))?;
+            self.previous_step_start = started;
         }
         Ok(())
     }
@@ -58,152 +63,159 @@ impl<'a> Player<'a> {
     /// Empties the registry.
     pub fn clean_up(mut self) -> Result<(), String> {
         for connection in self.connections.values_mut() {
-            connection.end_input();
+            connection.shutdown_write();
         }
         for connection in self.connections.values_mut() {
-            connection.rest()?;
+            connection.read_to_end()?;
         }
         self.connections.clear();
         if self.program.is_some() {
             return Ok(());
         }
-        let topics = self.ask("GET", "/topics")?;
+        let topics = self.simple_request("GET", "/topics")?;
         let topics: serde_json::Value =
             serde_json::from_slice(&topics.body).map_err(|error| error.to_string())?;
         for topic in topics["topics"].as_array().into_iter().flatten() {
             let topic = topic.as_str().unwrap_or_default().replace('#', "%23");
-            self.ask("POST", &format!("/topic/delete?topic={topic}"))?;
+            self.simple_request("POST", &format!("/topic/delete?topic={topic}"))?;
         }
         let started = Instant::now();
         // The server may notice a reset connection a little later.
-        while self.ask("GET", "/debug")?.body != b"{}" {
-            if started.elapsed() > DEADLINE {
+        while self.simple_request("GET", "/debug")?.body != b"{}" {
+            if started.elapsed() > WAIT_TIMEOUT {
                 return Err("the registry does not become empty afterwards".into());
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
 
-    fn step(&mut self, step: &Step) -> Result<(), String> {
+    fn run_step(&mut self, step: &Step) -> Result<(), String> {
         match step {
-            Step::Connect(who, greeting) => self.connect(who, greeting),
-            Step::Say(who, say) => self.say(who, say),
-            Step::Hear(who, wanted, times) => (0..*times).try_for_each(|_| self.hear(who, wanted)),
-            Step::IsClosed(who) => match &self.connection(who)?.rest()?[..] {
+            Step::Connect(name, connect_mode) => self.connect(name, connect_mode),
+            Step::Send(name, action) => self.send(name, action),
+            Step::ExpectV1(name, expected, times) => {
+                (0..*times).try_for_each(|_| self.expect_v1_response(name, expected))
+            }
+            Step::ExpectClosed(name) => match &self.connection(name)?.read_to_end()?[..] {
                 b"" => Ok(()),
                 rest => Err(format!("not closed, but \"{}\"", rest.escape_ascii())),
             },
-            Step::HearHttp(who, wanted) => {
-                let received = self.connection(who)?.response()?;
-                self.compare(wanted, &received)
+            Step::ExpectHttp(name, expected) => {
+                let response = self.connection(name)?.read_http_response()?;
+                self.check_response(expected, &response)
             }
-            Step::Ask(request, When::Now, wanted) => {
-                let received = self.request(request)?;
-                self.compare(wanted, &received)
+            Step::Request(request, When::Now, expected) => {
+                let response = self.request(request)?;
+                self.check_response(expected, &response)
             }
-            Step::Ask(request, When::Eventually(not_before), wanted) => {
-                self.eventually(request, *not_before, wanted)
+            Step::Request(request, When::Eventually(not_before), expected) => {
+                self.eventually(request, *not_before, expected)
             }
             Step::Wait(duration) => {
                 std::thread::sleep(*duration);
                 Ok(())
             }
-            Step::Program(step) => self.program(step),
+            Step::Program(step) => self.run_program_step(step),
         }
     }
 
-    fn connection(&mut self, who: &str) -> Result<&mut Connection, String> {
-        let found = self.connections.get_mut(who);
-        found.ok_or(format!("{who} is not connected"))
+    fn connection(&mut self, name: &str) -> Result<&mut Connection, String> {
+        let found = self.connections.get_mut(name);
+        found.ok_or(format!("{name} is not connected"))
     }
 
-    fn connect(&mut self, who: &str, greeting: &Greeting) -> Result<(), String> {
-        let http = matches!(greeting, Greeting::Http);
-        let port = if http { self.next_http() } else { self.tcp() };
+    fn connect(&mut self, name: &str, connect_mode: &ConnectMode) -> Result<(), String> {
+        let http = matches!(connect_mode, ConnectMode::Http);
+        let port = if http {
+            self.next_http_port()
+        } else {
+            self.tcp_port()
+        };
         let mut connection = Connection::open(port)?;
-        self.remotes.insert(who.into(), connection.remote());
-        if matches!(greeting, Greeting::Magic | Greeting::Nsqd(_)) {
+        self.remotes
+            .insert(name.into(), connection.remote_address());
+        if matches!(connect_mode, ConnectMode::Magic | ConnectMode::Nsqd(_)) {
             connection.send(b"  V1");
         }
-        self.connections.insert(who.into(), connection);
-        if let Greeting::Nsqd(host) = greeting {
+        self.connections.insert(name.into(), connection);
+        if let ConnectMode::Nsqd(host) = connect_mode {
             let body = format!(
                 r#"{{"broadcast_address":"{host}","hostname":"{host}","tcp_port":4150,"http_port":4151,"version":"1.3.0"}}"#
             );
-            let identify = identify(body.as_bytes());
-            self.say(who, &Say::Command(identify))?;
-            let known = Answer::Json(Json::pattern(r#"{"tcp_port":<number>,...}"#)?);
-            self.hear(who, &known)?;
+            let identify = encode_identify(body.as_bytes());
+            self.send(name, &SendAction::Command(identify))?;
+            let known = BodyPattern::Json(Json::parse_pattern(r#"{"tcp_port":<number>,...}"#)?);
+            self.expect_v1_response(name, &known)?;
         }
         Ok(())
     }
 
-    fn tcp(&self) -> u16 {
-        self.ports[self.tcp % self.ports.len()].tcp
+    fn tcp_port(&self) -> u16 {
+        self.ports[self.tcp_member % self.ports.len()].tcp
     }
 
-    fn next_http(&mut self) -> u16 {
-        self.http += 1;
-        self.ports[self.http % self.ports.len()].http
+    fn next_http_port(&mut self) -> u16 {
+        self.last_http_member += 1;
+        self.ports[self.last_http_member % self.ports.len()].http
     }
 
-    fn say(&mut self, who: &str, say: &Say) -> Result<(), String> {
-        let connection = self.connection(who)?;
+    fn send(&mut self, name: &str, action: &SendAction) -> Result<(), String> {
+        let connection = self.connection(name)?;
         connection.last_command = None;
-        match say {
-            Say::Command(bytes) => connection.send_command(bytes),
-            Say::Bytes(bytes) => connection.send(bytes),
-            Say::Keep(bytes) => connection.kept = Some(bytes.clone()),
-            Say::NoMore => connection.end_input(),
-            Say::Leave => {
-                connection.end_input();
-                connection.rest()?;
-                self.connections.remove(who);
+        match action {
+            SendAction::Command(bytes) => connection.send_command(bytes),
+            SendAction::Bytes(bytes) => connection.send(bytes),
+            SendAction::RepeatedCommand(bytes) => connection.repeated_command = Some(bytes.clone()),
+            SendAction::ShutdownWrite => connection.shutdown_write(),
+            SendAction::Close => {
+                connection.shutdown_write();
+                connection.read_to_end()?;
+                self.connections.remove(name);
             }
-            Say::BreakOff => {
-                if let Some(connection) = self.connections.remove(who) {
-                    connection.break_off();
+            SendAction::Reset => {
+                if let Some(connection) = self.connections.remove(name) {
+                    connection.reset();
                 }
             }
         }
         Ok(())
     }
 
-    fn hear(&mut self, who: &str, wanted: &Answer) -> Result<(), String> {
+    fn expect_v1_response(&mut self, name: &str, expected: &BodyPattern) -> Result<(), String> {
         let started = Instant::now();
         loop {
-            let connection = self.connection(who)?;
-            let answer = connection
-                .answer()?
+            let connection = self.connection(name)?;
+            let response = connection
+                .read_v1_response()?
                 .ok_or("the connection is closed instead")?;
             // Not a failure on a busy machine.
-            if answer.starts_with(b"E_UNAVAILABLE")
-                && started.elapsed() < DEADLINE
+            if response.starts_with(b"E_UNAVAILABLE")
+                && started.elapsed() < WAIT_TIMEOUT
                 && let Some(command) = connection.last_command.clone()
             {
                 connection.send(&command);
                 continue;
             }
-            return if self.fits(wanted, &answer) {
+            return if self.matches(expected, &response) {
                 Ok(())
             } else {
-                Err(format!("answered \"{}\"", answer.escape_ascii()))
+                Err(format!("answered \"{}\"", response.escape_ascii()))
             };
         }
     }
 
-    fn fits(&self, wanted: &Answer, got: &[u8]) -> bool {
-        match wanted {
-            Answer::Text(text) => text.matches(got, &self.remotes),
-            Answer::Json(json) => std::str::from_utf8(got)
+    fn matches(&self, expected: &BodyPattern, actual: &[u8]) -> bool {
+        match expected {
+            BodyPattern::Text(text) => text.matches(actual, &self.remotes),
+            BodyPattern::Json(json) => std::str::from_utf8(actual)
                 .ok()
-                .and_then(|got| Json::received(got).ok())
-                .is_some_and(|got| json.matches(&got, &self.remotes)),
+                .and_then(|actual| Json::parse(actual).ok())
+                .is_some_and(|actual| json.matches(&actual, &self.remotes)),
         }
     }
 
-    fn ask(&mut self, method: &str, target: &str) -> Result<Received, String> {
+    fn simple_request(&mut self, method: &str, target: &str) -> Result<HttpResponse, String> {
         self.request(&Request {
             method: method.into(),
             target: target.into(),
@@ -214,19 +226,19 @@ impl<'a> Player<'a> {
 
     /// Sends a request, and retries if the member has no quorum, which is not a failure on a busy
     /// machine.
-    fn request(&mut self, request: &Request) -> Result<Received, String> {
+    fn request(&mut self, request: &Request) -> Result<HttpResponse, String> {
         let started = Instant::now();
         loop {
-            let received = self.exchange(request)?;
-            let stale = received.header("x-raftlookupd-consistency") == Some("stale");
-            let late = stale || matches!(received.status, 503 | 504);
-            if !late || started.elapsed() > DEADLINE {
-                return Ok(received);
+            let response = self.exchange(request)?;
+            let stale = response.header("x-raftlookupd-consistency") == Some("stale");
+            let should_retry = stale || matches!(response.status, 503 | 504);
+            if !should_retry || started.elapsed() > WAIT_TIMEOUT {
+                return Ok(response);
             }
         }
     }
 
-    fn exchange(&mut self, request: &Request) -> Result<Received, String> {
+    fn exchange(&mut self, request: &Request) -> Result<HttpResponse, String> {
         let Request {
             method,
             target,
@@ -240,70 +252,88 @@ impl<'a> Player<'a> {
         if method == "POST" || !body.is_empty() {
             head.push_str(&format!("Content-Length: {}\r\n", body.len()));
         }
-        let mut connection = Connection::open(self.next_http())?;
+        let mut connection = Connection::open(self.next_http_port())?;
         connection.send(&[head.as_bytes(), b"\r\n", body].concat());
-        connection.response()
+        connection.read_http_response()
     }
 
     fn eventually(
         &mut self,
         request: &Request,
         not_before: Duration,
-        wanted: &Response,
+        expected: &ExpectedResponse,
     ) -> Result<(), String> {
-        let (started, earliest) = (Instant::now(), self.before + not_before);
+        let (started, earliest) = (Instant::now(), self.previous_step_start + not_before);
         loop {
             for connection in self.connections.values_mut() {
-                if let Some(command) = connection.kept.clone() {
+                if let Some(command) = connection.repeated_command.clone() {
                     connection.send(&command);
-                    connection.answer()?;
+                    connection.read_v1_response()?;
                 }
             }
-            let received = self.request(request)?;
-            match self.compare(wanted, &received) {
+            let response = self.request(request)?;
+            match self.check_response(expected, &response) {
                 Ok(()) if Instant::now() < earliest => return Err("too early".into()),
-                Err(error) if started.elapsed() > DEADLINE => return Err(error),
+                Err(error) if started.elapsed() > WAIT_TIMEOUT => return Err(error),
                 Ok(()) => return Ok(()),
-                Err(_) => std::thread::sleep(PAUSE),
+                Err(_) => std::thread::sleep(POLL_INTERVAL),
             }
         }
     }
 
-    fn compare(&self, wanted: &Response, got: &Received) -> Result<(), String> {
-        let compared = if got.status != wanted.status {
+    fn check_response(
+        &self,
+        expected: &ExpectedResponse,
+        actual: &HttpResponse,
+    ) -> Result<(), String> {
+        let compared = if actual.status != expected.status {
             Err("another status".to_string())
-        } else if !self.fits(&wanted.body, &got.body) {
+        } else if !self.matches(&expected.body, &actual.body) {
             Err("another body".to_string())
         } else {
-            self.compare_headers(wanted, got)
+            self.check_headers(expected, actual)
         };
         compared.map_err(|error| {
-            let body = String::from_utf8_lossy(&got.body);
-            format!("{error}: {} {body}\n{:?}", got.status, got.headers)
+            let body = String::from_utf8_lossy(&actual.body);
+            format!("{error}: {} {body}\n{:?}", actual.status, actual.headers)
         })
     }
 
-    fn compare_headers(&self, wanted: &Response, got: &Received) -> Result<(), String> {
-        for (name, value) in &wanted.headers {
-            let found = got.header(name).ok_or(format!("no header {name}"))?;
+    fn check_headers(
+        &self,
+        expected: &ExpectedResponse,
+        actual: &HttpResponse,
+    ) -> Result<(), String> {
+        for (name, value) in &expected.headers {
+            let found = actual.header(name).ok_or(format!("no header {name}"))?;
             if !value.matches(found.as_bytes(), &self.remotes) {
                 return Err(format!("another {name}"));
             }
         }
         let ours = |name: &str| name.starts_with("x-raftlookupd-");
-        let named = |name: &str| wanted.headers.iter().any(|(wanted, _)| wanted == name);
-        let mut names = got.headers.iter().map(|(name, _)| name.as_str());
+        let named = |name: &str| {
+            expected
+                .headers
+                .iter()
+                .any(|(expected, _)| expected == name)
+        };
+        let mut names = actual.headers.iter().map(|(name, _)| name.as_str());
         let surplus = names.find(|name| {
-            let unexpected = wanted.complete && !named(name) && !ours(name);
-            unexpected || wanted.absent.iter().any(|absent| absent == name)
+            let unexpected = expected.forbids_other_headers && !named(name) && !ours(name);
+            unexpected || expected.absent_headers.iter().any(|absent| absent == name)
         });
         surplus.map_or(Ok(()), |name| Err(format!("a header {name}")))
     }
 
-    fn program(&mut self, step: &Program) -> Result<(), String> {
-        if let Program::Start { flags, file, stays } = step {
+    fn run_program_step(&mut self, step: &ProgramStep) -> Result<(), String> {
+        if let ProgramStep::Start {
+            flags,
+            file,
+            keeps_running,
+        } = step
+        {
             let process = Process::start(self.kind, flags, file);
-            if *stays {
+            if *keeps_running {
                 process.wait_ready();
                 self.ports = vec![process.ports];
             }
@@ -312,21 +342,24 @@ impl<'a> Player<'a> {
         }
         let program = self.program.as_mut().ok_or("no program was started")?;
         match step {
-            Program::Start { .. } => Ok(()),
-            Program::StartAgain => {
-                program.start_again();
+            ProgramStep::Start { .. } => Ok(()),
+            ProgramStep::Restart => {
+                program.restart();
                 Ok(())
             }
-            Program::Signal(name) => {
+            ProgramStep::Signal(name) => {
                 program.signal(name);
                 Ok(())
             }
-            Program::Exit(code) => match program.wait_for_exit() {
-                Some(got) if got == *code => Ok(()),
-                got => Err(format!("exit code {got:?}: {}", program.printed("stderr"))),
+            ProgramStep::ExpectExit(code) => match program.wait_for_exit() {
+                Some(actual) if actual == *code => Ok(()),
+                actual => Err(format!(
+                    "exit code {actual:?}: {}",
+                    program.output("stderr")
+                )),
             },
-            Program::Prints(stream, line) => self.prints(*stream, line),
-            Program::PrintsNothing(stream) => match program.printed(stream.name()).as_str() {
+            ProgramStep::ExpectLine(stream, line) => self.expect_output_line(*stream, line),
+            ProgramStep::ExpectNoOutput(stream) => match program.output(stream.name()).as_str() {
                 "" => Ok(()),
                 printed => Err(format!("it printed {printed:?}")),
             },
@@ -334,20 +367,20 @@ impl<'a> Player<'a> {
     }
 
     /// Waits for a printed line, which may appear a little after the response.
-    fn prints(&mut self, stream: Stream, line: &Text) -> Result<(), String> {
+    fn expect_output_line(&mut self, stream: Stream, line: &TextPattern) -> Result<(), String> {
         let started = Instant::now();
         let program = self.program.as_mut().ok_or("no program was started")?;
         loop {
-            let over = program.has_ended() || started.elapsed() > DEADLINE;
-            let printed = program.printed(stream.name());
+            let is_over = program.has_exited() || started.elapsed() > WAIT_TIMEOUT;
+            let printed = program.output(stream.name());
             let mut lines = printed.lines();
             if lines.any(|printed| line.matches(printed.as_bytes(), &self.remotes)) {
                 return Ok(());
             }
-            if over {
+            if is_over {
                 return Err(format!("it printed {printed:?}"));
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }
@@ -355,8 +388,8 @@ impl<'a> Player<'a> {
 impl Stream {
     fn name(self) -> &'static str {
         match self {
-            Stream::Out => "stdout",
-            Stream::Err => "stderr",
+            Stream::Stdout => "stdout",
+            Stream::Stderr => "stderr",
         }
     }
 }

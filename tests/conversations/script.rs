@@ -5,7 +5,7 @@ use std::iter::Peekable;
 use std::time::Duration;
 
 use crate::json::Json;
-use crate::text::{Text, expand, unescape};
+use crate::text::{TextPattern, expand_repeats, unescape};
 
 #[derive(Debug)]
 pub struct Script {
@@ -33,42 +33,42 @@ impl Conversation {
 
 #[derive(Debug)]
 pub enum Step {
-    Connect(String, Greeting),
-    Say(String, Say),
+    Connect(String, ConnectMode),
+    Send(String, SendAction),
     /// Expects these responses on this connection.
-    Hear(String, Answer, usize),
-    IsClosed(String),
-    HearHttp(String, Response),
-    Ask(Request, When, Response),
+    ExpectV1(String, BodyPattern, usize),
+    ExpectClosed(String),
+    ExpectHttp(String, ExpectedResponse),
+    Request(Request, When, ExpectedResponse),
     Wait(Duration),
-    Program(Program),
+    Program(ProgramStep),
 }
 
 #[derive(Debug)]
-pub enum Greeting {
+pub enum ConnectMode {
     Magic,
-    Silence,
+    WithoutMagic,
     Http,
     /// Connects and identifies as an nsqd on this host.
     Nsqd(String),
 }
 
 #[derive(Debug)]
-pub enum Say {
+pub enum SendAction {
     /// Sends one command, and repeats it if the member has no quorum.
     Command(Vec<u8>),
     Bytes(Vec<u8>),
     /// Sends this repeatedly during each `eventually`.
-    Keep(Vec<u8>),
-    NoMore,
-    Leave,
-    BreakOff,
+    RepeatedCommand(Vec<u8>),
+    ShutdownWrite,
+    Close,
+    Reset,
 }
 
 #[derive(Debug)]
-pub enum Answer {
+pub enum BodyPattern {
     Json(Json),
-    Text(Text),
+    Text(TextPattern),
 }
 
 #[derive(Debug)]
@@ -88,37 +88,37 @@ pub enum When {
 }
 
 #[derive(Debug)]
-pub struct Response {
+pub struct ExpectedResponse {
     pub status: u16,
-    pub body: Answer,
+    pub body: BodyPattern,
     /// By name, in lower case.
-    pub headers: Vec<(String, Text)>,
-    pub absent: Vec<String>,
+    pub headers: Vec<(String, TextPattern)>,
+    pub absent_headers: Vec<String>,
     /// Whether these must be the only headers.
-    pub complete: bool,
+    pub forbids_other_headers: bool,
 }
 
 #[derive(Debug)]
-pub enum Program {
+pub enum ProgramStep {
     /// Starts the program with these flags and this file. If it keeps running, the conversation
     /// continues with it.
     Start {
         flags: Vec<String>,
         file: String,
-        stays: bool,
+        keeps_running: bool,
     },
-    StartAgain,
+    Restart,
     Signal(String),
-    Exit(i32),
+    ExpectExit(i32),
     /// Expects a line on standard output or standard error.
-    Prints(Stream, Text),
-    PrintsNothing(Stream),
+    ExpectLine(Stream, TextPattern),
+    ExpectNoOutput(Stream),
 }
 
 #[derive(Debug, Clone, Copy)]
 pub enum Stream {
-    Out,
-    Err,
+    Stdout,
+    Stderr,
 }
 
 const METHODS: [&str; 8] = [
@@ -142,7 +142,7 @@ impl Script {
             conversations.push(Conversation {
                 title: plain.unwrap_or(title).into(),
                 differs: plain.is_some(),
-                steps: steps(&mut lines)?,
+                steps: parse_steps(&mut lines)?,
             });
         }
         Ok(Script {
@@ -163,14 +163,17 @@ fn logical_lines(text: &str) -> Vec<(usize, String)> {
             _ => lines.push((number, line.into())),
         }
     }
-    lines.iter().map(|(at, line)| (*at, expand(line))).collect()
+    lines
+        .iter()
+        .map(|(at, line)| (*at, expand_repeats(line)))
+        .collect()
 }
 
 fn words(text: &str) -> impl Iterator<Item = String> {
     text.split_whitespace().map(str::to_string)
 }
 
-fn steps(
+fn parse_steps(
     lines: &mut Peekable<impl Iterator<Item = (usize, String)>>,
 ) -> Result<Vec<(usize, Step)>, String> {
     let mut steps = Vec::new();
@@ -180,7 +183,7 @@ fn steps(
         while let Some((_, line)) = lines.next_if(|(_, line)| is_detail(line)) {
             rest.push(line);
         }
-        let step = step(&line, &rest, &mut http);
+        let step = parse_step(&line, &rest, &mut http);
         steps.push((
             number,
             step.map_err(|error| format!("line {number}: {error}"))?,
@@ -197,101 +200,105 @@ fn is_detail(line: &str) -> bool {
     is_status || starts.iter().any(|start| line.starts_with(start))
 }
 
-fn step(line: &str, details: &[String], http: &mut BTreeSet<String>) -> Result<Step, String> {
+fn parse_step(line: &str, details: &[String], http: &mut BTreeSet<String>) -> Result<Step, String> {
     let (first, rest) = line.split_once(' ').unwrap_or((line, ""));
     if METHODS.contains(&first) {
-        return ask(line, When::Now, details);
+        return parse_request(line, When::Now, details);
     }
     if first == "eventually" {
         let (not_before, request) = match rest.strip_prefix("not before ") {
             Some(rest) => rest.split_once(' ').ok_or("a request is expected")?,
             None => ("0ms", rest),
         };
-        return ask(request, When::Eventually(duration(not_before)?), details);
+        return parse_request(
+            request,
+            When::Eventually(parse_duration(not_before)?),
+            details,
+        );
     }
     if line == "start again" {
-        return Ok(Step::Program(Program::StartAgain));
+        return Ok(Step::Program(ProgramStep::Restart));
     }
     if first == "start" || first == "run" {
-        return start(rest, first == "start", details);
+        return parse_start(rest, first == "start", details);
     }
-    if let Some(answer) = rest.strip_prefix("< ")
+    if let Some(pattern) = rest.strip_prefix("< ")
         && http.contains(first)
     {
-        let details = [&[answer.to_string()], details].concat();
-        return Ok(Step::HearHttp(first.into(), response(&details)?));
+        let details = [&[pattern.to_string()], details].concat();
+        return Ok(Step::ExpectHttp(first.into(), parse_response(&details)?));
     }
     if let Some(detail) = details.first() {
         return Err(format!("nothing is asked for before {detail:?}"));
     }
-    if let Some(step) = program(first, rest)? {
+    if let Some(step) = parse_program_step(first, rest)? {
         return Ok(Step::Program(step));
     }
     if first == "wait" {
-        return Ok(Step::Wait(duration(rest)?));
+        return Ok(Step::Wait(parse_duration(rest)?));
     }
-    let who = first.to_string();
+    let name = first.to_string();
     if rest == "connects to HTTP" {
-        http.insert(who.clone());
+        http.insert(name.clone());
     }
-    connection(who, rest)
+    parse_connection_step(name, rest)
 }
 
-fn connection(who: String, what: &str) -> Result<Step, String> {
+fn parse_connection_step(name: String, what: &str) -> Result<Step, String> {
     let (verb, object) = what.split_once(' ').unwrap_or((what, ""));
     Ok(match (verb, object) {
-        ("connects", "") => Step::Connect(who, Greeting::Magic),
-        ("connects", "without magic") => Step::Connect(who, Greeting::Silence),
-        ("connects", "to HTTP") => Step::Connect(who, Greeting::Http),
-        ("is", "closed") => Step::IsClosed(who),
+        ("connects", "") => Step::Connect(name, ConnectMode::Magic),
+        ("connects", "without magic") => Step::Connect(name, ConnectMode::WithoutMagic),
+        ("connects", "to HTTP") => Step::Connect(name, ConnectMode::Http),
+        ("is", "closed") => Step::ExpectClosed(name),
         ("is", _) => match object.strip_prefix("nsqd ") {
-            Some(host) => Step::Connect(who, Greeting::Nsqd(host.into())),
+            Some(host) => Step::Connect(name, ConnectMode::Nsqd(host.into())),
             None => return Err(format!("what is {object:?}?")),
         },
-        (">", _) => Step::Say(who, Say::Command(command(object)?)),
-        ("sends", _) => Step::Say(who, Say::Bytes(unescape(object)?)),
+        (">", _) => Step::Send(name, SendAction::Command(encode_command(object)?)),
+        ("sends", _) => Step::Send(name, SendAction::Bytes(unescape(object)?)),
         ("keeps", _) => match object.strip_prefix("sending ") {
-            Some(line) => Step::Say(who, Say::Keep(command(line)?)),
+            Some(line) => Step::Send(name, SendAction::RepeatedCommand(encode_command(line)?)),
             None => return Err(format!("keeps what? {object:?}")),
         },
-        ("says", "no more") => Step::Say(who, Say::NoMore),
-        ("leaves", "") => Step::Say(who, Say::Leave),
-        ("breaks", "off") => Step::Say(who, Say::BreakOff),
+        ("says", "no more") => Step::Send(name, SendAction::ShutdownWrite),
+        ("leaves", "") => Step::Send(name, SendAction::Close),
+        ("breaks", "off") => Step::Send(name, SendAction::Reset),
         ("<", _) => {
             let repeated = object.strip_suffix(" times").and_then(|rest| {
-                let (answer, times) = rest.rsplit_once(", ")?;
-                Some((answer, times.parse().ok()?))
+                let (pattern, times) = rest.rsplit_once(", ")?;
+                Some((pattern, times.parse().ok()?))
             });
             let (text, times) = repeated.unwrap_or((object, 1));
-            Step::Hear(who, answer(text)?, times)
+            Step::ExpectV1(name, parse_body_pattern(text)?, times)
         }
-        _ => return Err(format!("what does it mean that {who} {what:?}?")),
+        _ => return Err(format!("what does it mean that {name} {what:?}?")),
     })
 }
 
 /// Encodes a command with its LF, and the body of an IDENTIFY with its length.
-fn command(line: &str) -> Result<Vec<u8>, String> {
+fn encode_command(line: &str) -> Result<Vec<u8>, String> {
     match line.strip_prefix("IDENTIFY ") {
-        Some(body) if body.starts_with('{') => Ok(identify(body.as_bytes())),
-        Some(body) => Ok(identify(&unescape(body)?)),
+        Some(body) if body.starts_with('{') => Ok(encode_identify(body.as_bytes())),
+        Some(body) => Ok(encode_identify(&unescape(body)?)),
         None => Ok([unescape(line)?, b"\n".to_vec()].concat()),
     }
 }
 
 /// Encodes an IDENTIFY with this body.
-pub fn identify(body: &[u8]) -> Vec<u8> {
+pub fn encode_identify(body: &[u8]) -> Vec<u8> {
     let length = (body.len() as u32).to_be_bytes();
     [b"IDENTIFY\n", &length[..], body].concat()
 }
 
-fn answer(text: &str) -> Result<Answer, String> {
+fn parse_body_pattern(text: &str) -> Result<BodyPattern, String> {
     if text.starts_with('{') {
-        return Ok(Answer::Json(Json::pattern(text)?));
+        return Ok(BodyPattern::Json(Json::parse_pattern(text)?));
     }
-    Ok(Answer::Text(Text::parse(text)?))
+    Ok(BodyPattern::Text(TextPattern::parse(text)?))
 }
 
-fn ask(request: &str, when: When, details: &[String]) -> Result<Step, String> {
+fn parse_request(request: &str, when: When, details: &[String]) -> Result<Step, String> {
     let (method, target) = request.split_once(' ').ok_or("a target is expected")?;
     let mut request = Request {
         method: method.into(),
@@ -310,29 +317,29 @@ fn ask(request: &str, when: When, details: &[String]) -> Result<Step, String> {
             None => request.headers.push(line.to_string()),
         }
     }
-    let response = response(&details[with.len()..])?;
-    Ok(Step::Ask(request, when, response))
+    let response = parse_response(&details[with.len()..])?;
+    Ok(Step::Request(request, when, response))
 }
 
-fn response(details: &[String]) -> Result<Response, String> {
+fn parse_response(details: &[String]) -> Result<ExpectedResponse, String> {
     let (first, headers) = details.split_first().ok_or("its answer is missing")?;
     let (status, body) = first.split_once(' ').unwrap_or((first, ""));
-    let mut response = Response {
+    let mut response = ExpectedResponse {
         status: status.parse().map_err(|_| format!("no status: {status}"))?,
-        body: answer(body)?,
+        body: parse_body_pattern(body)?,
         headers: Vec::new(),
-        absent: Vec::new(),
-        complete: false,
+        absent_headers: Vec::new(),
+        forbids_other_headers: false,
     };
     for line in headers {
         if let Some(header) = line.strip_prefix("header ") {
             let (name, value) = header.split_once(": ").ok_or("a header needs its value")?;
-            let value = Text::parse(value)?;
+            let value = TextPattern::parse(value)?;
             response.headers.push((name.to_ascii_lowercase(), value));
         } else if let Some(name) = line.strip_prefix("no header ") {
-            response.absent.push(name.to_ascii_lowercase());
+            response.absent_headers.push(name.to_ascii_lowercase());
         } else if line == "no other header" {
-            response.complete = true;
+            response.forbids_other_headers = true;
         } else {
             return Err(format!("not expected here: {line:?}"));
         }
@@ -340,7 +347,7 @@ fn response(details: &[String]) -> Result<Response, String> {
     Ok(response)
 }
 
-fn start(flags: &str, stays: bool, details: &[String]) -> Result<Step, String> {
+fn parse_start(flags: &str, keeps_running: bool, details: &[String]) -> Result<Step, String> {
     let mut file = String::new();
     for line in details {
         let line = line
@@ -351,32 +358,32 @@ fn start(flags: &str, stays: bool, details: &[String]) -> Result<Step, String> {
     let flags = words(flags)
         .map(|word| unescape(&word))
         .map(|flag| String::from_utf8(flag?).map_err(|error| error.to_string()));
-    Ok(Step::Program(Program::Start {
+    Ok(Step::Program(ProgramStep::Start {
         flags: flags.collect::<Result<_, _>>()?,
         file,
-        stays,
+        keeps_running,
     }))
 }
 
-fn program(first: &str, rest: &str) -> Result<Option<Program>, String> {
+fn parse_program_step(first: &str, rest: &str) -> Result<Option<ProgramStep>, String> {
     let stream = match first {
-        "stdout" => Stream::Out,
-        "stderr" => Stream::Err,
-        "signal" => return Ok(Some(Program::Signal(rest.into()))),
+        "stdout" => Stream::Stdout,
+        "stderr" => Stream::Stderr,
+        "signal" => return Ok(Some(ProgramStep::Signal(rest.into()))),
         "exit" => {
             let code = rest.parse().map_err(|_| format!("no exit code: {rest}"))?;
-            return Ok(Some(Program::Exit(code)));
+            return Ok(Some(ProgramStep::ExpectExit(code)));
         }
         _ => return Ok(None),
     };
     Ok(Some(match rest {
-        "is empty" => Program::PrintsNothing(stream),
-        _ => Program::Prints(stream, Text::parse(rest)?),
+        "is empty" => ProgramStep::ExpectNoOutput(stream),
+        _ => ProgramStep::ExpectLine(stream, TextPattern::parse(rest)?),
     }))
 }
 
 /// Parses `300ms` or `2s`.
-fn duration(text: &str) -> Result<Duration, String> {
+fn parse_duration(text: &str) -> Result<Duration, String> {
     let number = |digits: &str| digits.parse().map_err(|_| format!("no duration: {text}"));
     match text.strip_suffix("ms") {
         Some(digits) => Ok(Duration::from_millis(number(digits)?)),
@@ -408,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn sent_bytes() {
+    fn commands_are_encoded_to_bytes() {
         for (line, bytes) in [
             ("c1 > PING", &b"PING\n"[..]),
             (r"c1 > \x20PING\r", b" PING\r\n"),
@@ -421,23 +428,25 @@ mod tests {
             ("c1 sends a\n  b\n  c", b"abc"),
         ] {
             let steps = steps_of(line);
-            let [(2, Step::Say(_, Say::Command(said) | Say::Bytes(said)))] = &steps[..] else {
+            let [(2, Step::Send(_, SendAction::Command(sent) | SendAction::Bytes(sent)))] =
+                &steps[..]
+            else {
                 panic!("{line} is {steps:?}");
             };
-            assert_eq!(said, bytes, "{line}");
+            assert_eq!(sent, bytes, "{line}");
         }
     }
 
     #[test]
-    fn requests_and_responses() {
+    fn requests_and_responses_are_parsed() {
         let steps = steps_of(
             "POST /a#b\nwith X: y\nwith body b\\0\n200\nno header Allow\n\
              eventually not before 900ms GET /c\n404 {\"message\":\n  \"X\"}\nheader A-B: <any>\n\
              no other header",
         );
         let [
-            (2, Step::Ask(post, When::Now, done)),
-            (7, Step::Ask(get, when, found)),
+            (2, Step::Request(post, When::Now, done)),
+            (7, Step::Request(get, when, found)),
         ] = &steps[..]
         else {
             panic!("{steps:?}");
@@ -451,14 +460,14 @@ mod tests {
             (&["X: y".into()][..], &b"b\0"[..])
         );
         assert_eq!(
-            (done.status, &done.absent[..]),
+            (done.status, &done.absent_headers[..]),
             (200, &["allow".into()][..])
         );
-        assert!(!done.complete && matches!(done.body, Answer::Text(_)));
+        assert!(!done.forbids_other_headers && matches!(done.body, BodyPattern::Text(_)));
         assert_eq!(get.method, "GET");
         assert!(matches!(when, When::Eventually(time) if time.as_millis() == 900));
         assert_eq!((found.status, found.headers[0].0.as_str()), (404, "a-b"));
-        assert!(found.complete && matches!(found.body, Answer::Json(_)));
+        assert!(found.forbids_other_headers && matches!(found.body, BodyPattern::Json(_)));
     }
 
     #[test]

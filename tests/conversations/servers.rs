@@ -17,19 +17,19 @@ pub struct Ports {
 }
 
 #[derive(Debug, Clone)]
-pub enum Kind {
+pub enum ServerKind {
     OneMember,
     ThreeMembers,
     /// The real nsqlookupd at this path.
     Nsqlookupd(PathBuf),
 }
 
-impl Kind {
+impl ServerKind {
     pub fn name(&self) -> &'static str {
         match self {
-            Kind::OneMember => "one member",
-            Kind::ThreeMembers => "three members",
-            Kind::Nsqlookupd(_) => "nsqlookupd",
+            ServerKind::OneMember => "one member",
+            ServerKind::ThreeMembers => "three members",
+            ServerKind::Nsqlookupd(_) => "nsqlookupd",
         }
     }
 }
@@ -41,8 +41,8 @@ pub enum Servers {
 }
 
 impl Servers {
-    pub fn start(kind: &Kind, flags: &[String]) -> Servers {
-        if matches!(kind, Kind::ThreeMembers) {
+    pub fn start(server_kind: &ServerKind, flags: &[String]) -> Servers {
+        if matches!(server_kind, ServerKind::ThreeMembers) {
             let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
             return Servers::Three(Cluster::start(3, &flags));
         }
@@ -50,7 +50,7 @@ impl Servers {
             .iter()
             .map(ToString::to_string);
         let flags: Vec<String> = addresses.chain(flags.iter().cloned()).collect();
-        let process = Process::start(kind, &flags, "");
+        let process = Process::start(server_kind, &flags, "");
         process.wait_ready();
         Servers::One(Box::new(process))
     }
@@ -61,8 +61,8 @@ impl Servers {
             Servers::Three(cluster) => {
                 let members = cluster.members.iter();
                 let ports = members.map(|member| Ports {
-                    tcp: member.tcp,
-                    http: member.http,
+                    tcp: member.tcp_port,
+                    http: member.http_port,
                 });
                 ports.collect()
             }
@@ -75,24 +75,24 @@ pub struct Process {
     pub ports: Ports,
     command: Command,
     process: Child,
-    folder: TempDir,
+    dir: TempDir,
 }
 
 impl Process {
     /// Starts a process. In the flags and in the file, `<tcp>` and `<http>` are replaced by free
     /// addresses, and `<file>` by the path of the file.
-    pub fn start(kind: &Kind, flags: &[String], file: &str) -> Process {
-        let folder = tempfile::tempdir().unwrap();
+    pub fn start(server_kind: &ServerKind, flags: &[String], file: &str) -> Process {
+        let dir = tempfile::tempdir().unwrap();
         let (tcp, http) = (free_port(), free_port());
-        let file_path = folder.path().join("nsqlookupd.cfg");
+        let file_path = dir.path().join("nsqlookupd.cfg");
         let fill = |text: &str| {
             text.replace("<tcp>", &format!("127.0.0.1:{tcp}"))
                 .replace("<http>", &format!("127.0.0.1:{http}"))
                 .replace("<file>", &file_path.display().to_string())
         };
         fs::write(&file_path, fill(file)).unwrap();
-        let output = |name: &str| File::create(folder.path().join(name)).unwrap();
-        let mut command = program(kind, folder.path());
+        let output = |name: &str| File::create(dir.path().join(name)).unwrap();
+        let mut command = server_command(server_kind, dir.path());
         command
             .args(flags.iter().map(|flag| fill(flag)))
             .stdin(Stdio::null())
@@ -102,12 +102,12 @@ impl Process {
             ports: Ports { tcp, http },
             process: command.spawn().unwrap(),
             command,
-            folder,
+            dir,
         }
     }
 
     /// Waits for the process to exit, and restarts it.
-    pub fn start_again(&mut self) {
+    pub fn restart(&mut self) {
         self.wait_for_exit();
         self.process = self.command.spawn().unwrap();
         self.wait_ready();
@@ -115,8 +115,8 @@ impl Process {
 
     pub fn wait_ready(&self) {
         wait_until("it answers", || {
-            let answer = http::request(self.ports.http, "GET", "/topics");
-            answer.is_some_and(|answer| answer.status == 200 && !answer.is_stale())
+            let response = http::request(self.ports.http, "GET", "/topics");
+            response.is_some_and(|response| response.status == 200 && !response.is_stale())
         });
     }
 
@@ -124,7 +124,7 @@ impl Process {
         signal(name, self.process.id());
     }
 
-    pub fn has_ended(&mut self) -> bool {
+    pub fn has_exited(&mut self) -> bool {
         self.process.try_wait().unwrap().is_some()
     }
 
@@ -134,8 +134,8 @@ impl Process {
     }
 
     /// Returns the output so far, of `stdout` or `stderr`.
-    pub fn printed(&self, name: &str) -> String {
-        fs::read_to_string(self.folder.path().join(name)).unwrap()
+    pub fn output(&self, name: &str) -> String {
+        fs::read_to_string(self.dir.path().join(name)).unwrap()
     }
 }
 
@@ -147,15 +147,15 @@ impl Drop for Process {
 }
 
 /// Prepares the program, with the settings that nsqlookupd does not have.
-fn program(kind: &Kind, folder: &Path) -> Command {
-    if let Kind::Nsqlookupd(path) = kind {
+fn server_command(server_kind: &ServerKind, dir: &Path) -> Command {
+    if let ServerKind::Nsqlookupd(path) = server_kind {
         return Command::new(path);
     }
     let mut command = Command::new(env!("CARGO_BIN_EXE_raftlookupd"));
     let peer = format!("127.0.0.1:{}", free_port());
     command
         // These are variables instead of flags, because the conversation's first argument must come first.
-        .env("RAFTLOOKUPD_DATA_PATH", folder.join("data"))
+        .env("RAFTLOOKUPD_DATA_PATH", dir.join("data"))
         .env("RAFTLOOKUPD_PEER_ADDRESS", &peer)
         .env("RAFTLOOKUPD_PEER_BROADCAST_ADDRESS", &peer);
     command

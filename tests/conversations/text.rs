@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 /// The remote address of each connection as seen by the server, by the connection's name.
-pub type Remotes = BTreeMap<String, String>;
+pub type RemoteAddresses = BTreeMap<String, String>;
 
-/// Expands every `<TEXT*COUNT>`.
-pub fn expand(line: &str) -> String {
+/// Expands every `<TEXT*NAME_COUNT>`.
+pub fn expand_repeats(line: &str) -> String {
     let mut expanded = String::new();
     let mut rest = line;
     while let Some(start) = rest.find('<') {
@@ -59,7 +59,7 @@ pub fn unescape(text: &str) -> Result<Vec<u8>, String> {
 
 /// Text with placeholders: `<any>`, `<number>`, `<remote NAME>`.
 #[derive(Debug, Clone)]
-pub struct Text(Vec<Piece>);
+pub struct TextPattern(Vec<Piece>);
 
 #[derive(Debug, Clone)]
 enum Piece {
@@ -69,8 +69,8 @@ enum Piece {
     Remote(String),
 }
 
-impl Text {
-    pub fn parse(text: &str) -> Result<Text, String> {
+impl TextPattern {
+    pub fn parse(text: &str) -> Result<TextPattern, String> {
         let mut pieces = Vec::new();
         let mut rest = text;
         while let Some((before, tail)) = rest.split_once('<') {
@@ -79,33 +79,38 @@ impl Text {
             pieces.push(match name.split_once(' ') {
                 None if name == "any" => Piece::Any,
                 None if name == "number" => Piece::Number,
-                Some(("remote", who)) => Piece::Remote(who.into()),
+                Some(("remote", connection)) => Piece::Remote(connection.into()),
                 _ => return Err(format!("no placeholder: <{name}>")),
             });
             rest = after;
         }
         pieces.push(Piece::Bytes(unescape(rest)?));
-        Ok(Text(pieces))
+        Ok(TextPattern(pieces))
     }
 
-    pub fn matches(&self, got: &[u8], remotes: &Remotes) -> bool {
-        matches(&self.0, got, remotes)
+    pub fn matches(&self, actual: &[u8], remotes: &RemoteAddresses) -> bool {
+        matches(&self.0, actual, remotes)
     }
 }
 
-fn matches(pieces: &[Piece], got: &[u8], remotes: &Remotes) -> bool {
+fn matches(pieces: &[Piece], actual: &[u8], remotes: &RemoteAddresses) -> bool {
     let Some((piece, others)) = pieces.split_first() else {
-        return got.is_empty();
+        return actual.is_empty();
     };
-    let go_on = |rest: &[u8]| matches(others, rest, remotes);
-    let after = |literal: &[u8]| got.strip_prefix(literal).is_some_and(go_on);
+    let matches_rest = |rest: &[u8]| matches(others, rest, remotes);
+    let after = |literal: &[u8]| actual.strip_prefix(literal).is_some_and(matches_rest);
     match piece {
         Piece::Bytes(literal) => after(literal),
-        Piece::Remote(who) => remotes.get(who).is_some_and(|it| after(it.as_bytes())),
-        Piece::Any => (0..=got.len()).any(|length| go_on(&got[length..])),
+        Piece::Remote(connection) => remotes
+            .get(connection)
+            .is_some_and(|it| after(it.as_bytes())),
+        Piece::Any => (0..=actual.len()).any(|length| matches_rest(&actual[length..])),
         Piece::Number => {
-            let digits = got.iter().take_while(|byte| byte.is_ascii_digit()).count();
-            digits > 0 && go_on(&got[digits..])
+            let digits = actual
+                .iter()
+                .take_while(|byte| byte.is_ascii_digit())
+                .count();
+            digits > 0 && matches_rest(&actual[digits..])
         }
     }
 }
@@ -122,12 +127,12 @@ mod tests {
             ("< *2>|", "  |"),
             ("c1 < <x*2>", "c1 < xx"),
         ] {
-            assert_eq!(expand(line), expanded);
+            assert_eq!(expand_repeats(line), expanded);
         }
     }
 
     #[test]
-    fn escapes() {
+    fn escapes_are_decoded() {
         assert_eq!(
             unescape(r"a\n\r\t\0\\\xffé").unwrap(),
             b"a\n\r\t\0\\\xff\xc3\xa9"
@@ -138,9 +143,9 @@ mod tests {
     }
 
     #[test]
-    fn patterns() {
-        let remotes = Remotes::from([("c1".into(), "127.0.0.1:7".into())]);
-        for (pattern, got, fits) in [
+    fn text_matches_patterns() {
+        let remotes = RemoteAddresses::from([("c1".into(), "127.0.0.1:7".into())]);
+        for (pattern, actual, fits) in [
             ("OK", "OK", true),
             ("OK", "OK\n", false),
             ("v<number>.<any>!", "v12.3!!", true),
@@ -149,10 +154,14 @@ mod tests {
             ("<remote c1>,", "127.0.0.1:7,", true),
             ("<remote c2>", "127.0.0.1:7", false),
         ] {
-            let pattern = Text::parse(pattern).unwrap();
-            assert_eq!(pattern.matches(got.as_bytes(), &remotes), fits, "{got}");
+            let pattern = TextPattern::parse(pattern).unwrap();
+            assert_eq!(
+                pattern.matches(actual.as_bytes(), &remotes),
+                fits,
+                "{actual}"
+            );
         }
-        assert!(Text::parse("<what>").is_err());
-        assert!(Text::parse("1 < 2").is_err());
+        assert!(TextPattern::parse("<what>").is_err());
+        assert!(TextPattern::parse("1 < 2").is_err());
     }
 }

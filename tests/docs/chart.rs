@@ -5,17 +5,17 @@
 
 use std::process::{Command, Output};
 
-use crate::{read, root};
+use crate::{read_repo_file, repo_root};
 
 /// Lines that differ between versions.
-const VERSIONS: [&str; 2] = ["helm.sh/chart:", "app.kubernetes.io/version:"];
+const VERSION_LABELS: [&str; 2] = ["helm.sh/chart:", "app.kubernetes.io/version:"];
 
 #[test]
 fn kubernetes_chart_renders_as_recorded() {
     if !has_helm() {
         return;
     }
-    let recorded = read("tests/docs/chart.txt");
+    let recorded = read_repo_file("tests/docs/chart.txt");
     let mut sections = recorded.split("\n$ ");
     let defaults = render("");
     let mut found = defaults.join("\n");
@@ -26,7 +26,7 @@ fn kubernetes_chart_renders_as_recorded() {
     for flags in flags {
         found += &format!(
             "\n\n$ {flags}\n{}",
-            added(&defaults, &render(flags)).join("\n")
+            added_lines(&defaults, &render(flags)).join("\n")
         );
     }
     assert_eq!(
@@ -39,7 +39,7 @@ fn kubernetes_chart_renders_as_recorded() {
 #[test]
 fn chart_and_manifests_have_the_same_quorum_checks() {
     let checks = |file: &str| {
-        let text = read(file);
+        let text = read_repo_file(file);
         let (_, rest) = text.split_once("startupProbe:").unwrap();
         let (checks, _) = rest.split_once("sleep \"$pause\"").unwrap();
         checks.to_string()
@@ -100,7 +100,7 @@ fn template(flags: &str) -> Output {
         // Helm applies --set after --set-json, whatever their order.
         .arg("--set-json=image.tag=\"TAG\"")
         .args(flags.split_whitespace())
-        .arg(root().join("deploy/helm/raftlookupd"))
+        .arg(repo_root().join("deploy/helm/raftlookupd"))
         .output()
         .unwrap()
 }
@@ -114,13 +114,13 @@ fn render(flags: &str) -> Vec<String> {
         let line = line.trim();
         !line.is_empty()
             && !line.starts_with('#')
-            && !VERSIONS.iter().any(|key| line.starts_with(key))
+            && !VERSION_LABELS.iter().any(|key| line.starts_with(key))
     };
     text.lines().filter(is_kept).map(Into::into).collect()
 }
 
 /// The lines that `rendered` has in addition to all of `defaults`.
-fn added(defaults: &[String], rendered: &[String]) -> Vec<String> {
+fn added_lines(defaults: &[String], rendered: &[String]) -> Vec<String> {
     let mut expected = defaults.iter().peekable();
     let is_new = |line: &&String| expected.next_if_eq(line).is_none();
     let added = rendered.iter().filter(is_new).cloned().collect();

@@ -3,39 +3,41 @@
 use std::path::Path;
 
 use crate::markdown::Page;
-use crate::{page, pages, root};
+use crate::{page_paths, parse_page, repo_root};
 
 #[test]
 fn links_have_targets() {
-    let broken: Vec<String> = pages()
+    let broken: Vec<String> = page_paths()
         .iter()
         .flat_map(|file| {
-            let page = page(file);
+            let page = parse_page(file);
             let broken = page
                 .links
                 .iter()
-                .filter(|(_, link)| !exists(file, &page, link));
-            let shown = broken.map(|(line, link)| format!("{file}:{line}: {link}"));
-            shown.collect::<Vec<_>>()
+                .filter(|(_, link)| !has_target(file, &page, link));
+            let messages = broken.map(|(line, link)| format!("{file}:{line}: {link}"));
+            messages.collect::<Vec<_>>()
         })
         .collect();
     assert!(broken.is_empty(), "{broken:#?}");
 }
 
-fn exists(from: &str, page: &Page, link: &str) -> bool {
+fn has_target(from: &str, page: &Page, link: &str) -> bool {
     if link.contains("://") {
         return true;
     }
     let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
-    let target = root().join(from).with_file_name(file);
+    let target = repo_root().join(from).with_file_name(file);
     match (file, anchor) {
-        ("", anchor) => has(page, anchor),
+        ("", anchor) => has_anchor(page, anchor),
         (_, "") => target.exists(),
-        (_, anchor) => is_page(&target) && has(&Page::parse(&text(&target)), anchor),
+        (_, anchor) => {
+            is_page(&target) && has_anchor(&Page::parse(&read_or_empty(&target)), anchor)
+        }
     }
 }
 
-fn has(page: &Page, anchor: &str) -> bool {
+fn has_anchor(page: &Page, anchor: &str) -> bool {
     page.anchors.iter().any(|known| known == anchor)
 }
 
@@ -43,6 +45,6 @@ fn is_page(file: &Path) -> bool {
     file.extension().is_some_and(|extension| extension == "md")
 }
 
-fn text(file: &Path) -> String {
+fn read_or_empty(file: &Path) -> String {
     std::fs::read_to_string(file).unwrap_or_default()
 }

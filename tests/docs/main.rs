@@ -19,26 +19,27 @@ use std::path::Path;
 use markdown::Page;
 
 /// Returns the root directory of the repository.
-fn root() -> &'static Path {
+fn repo_root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-fn read(file: &str) -> String {
-    std::fs::read_to_string(root().join(file)).unwrap_or_else(|error| panic!("{file}: {error}"))
+fn read_repo_file(file: &str) -> String {
+    std::fs::read_to_string(repo_root().join(file))
+        .unwrap_or_else(|error| panic!("{file}: {error}"))
 }
 
-fn page(file: &str) -> Page {
-    Page::parse(&read(file))
+fn parse_page(file: &str) -> Page {
+    Page::parse(&read_repo_file(file))
 }
 
 /// All pages, relative to the repository.
-fn pages() -> Vec<String> {
-    let folders = ["", "docs/"].into_iter();
-    let mut pages: Vec<String> = folders
-        .flat_map(|folder| {
-            let entries = std::fs::read_dir(root().join(folder)).unwrap();
+fn page_paths() -> Vec<String> {
+    let dirs = ["", "docs/"].into_iter();
+    let mut pages: Vec<String> = dirs
+        .flat_map(|dir| {
+            let entries = std::fs::read_dir(repo_root().join(dir)).unwrap();
             let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-            names.map(move |name| format!("{folder}{name}"))
+            names.map(move |name| format!("{dir}{name}"))
         })
         .filter(|page| page.ends_with(".md"))
         .collect();

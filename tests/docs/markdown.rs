@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 pub(crate) struct Page {
     pub(crate) blocks: Vec<(usize, Block)>,
     /// Inline code.
-    pub(crate) spans: Vec<(usize, String)>,
+    pub(crate) code_spans: Vec<(usize, String)>,
     /// The targets of all links and images.
     pub(crate) links: Vec<(usize, String)>,
     /// The anchors of all headings, as GitHub makes them.
@@ -33,7 +33,7 @@ impl Block {
     pub(crate) fn commands(&self) -> Option<String> {
         match self.language.as_str() {
             "sh" => Some(self.text.clone()),
-            "console" => Some(entered(&self.text)),
+            "console" => Some(transcript_commands(&self.text)),
             _ => None,
         }
     }
@@ -44,7 +44,7 @@ impl Block {
 }
 
 /// Returns the commands of a terminal transcript, without their output.
-fn entered(text: &str) -> String {
+fn transcript_commands(text: &str) -> String {
     let mut continues = false;
     let lines = text.lines().filter_map(|line| {
         let command = line
@@ -70,7 +70,7 @@ impl Page {
                 let indent = line.len() - line.trim_start().len();
                 let block = Block {
                     language: language.into(),
-                    text: unindented(lines.by_ref().map(|(_, line)| line), indent),
+                    text: read_block_text(lines.by_ref().map(|(_, line)| line), indent),
                 };
                 page.blocks.push((number, block));
             } else if trimmed.is_empty() {
@@ -82,7 +82,8 @@ impl Page {
                 if let Some(heading) = line.trim_start_matches('#').strip_prefix(' ')
                     && line.starts_with('#')
                 {
-                    page.anchors.push(unique(anchor(heading), &mut anchors));
+                    page.anchors
+                        .push(unique_anchor(heading_anchor(heading), &mut anchors));
                 }
                 paragraph.text += line;
                 paragraph.text += "\n";
@@ -99,7 +100,7 @@ impl Page {
             if index % 2 == 1 {
                 // Bars are escaped in tables, because they end a cell even in code.
                 let code = part.replace("\\|", "|").replace('\n', " ");
-                self.spans.push((line, code));
+                self.code_spans.push((line, code));
             } else {
                 let links = part.split("](").skip(1);
                 let targets = links
@@ -114,14 +115,14 @@ impl Page {
 }
 
 /// The lines of a block up to its end.
-fn unindented<'a>(lines: impl Iterator<Item = &'a str>, indent: usize) -> String {
+fn read_block_text<'a>(lines: impl Iterator<Item = &'a str>, indent: usize) -> String {
     let lines = lines
         .take_while(|line| line.trim() != "```")
         .map(|line| format!("{}\n", line.get(indent..).unwrap_or_default()));
     lines.collect()
 }
 
-fn anchor(heading: &str) -> String {
+fn heading_anchor(heading: &str) -> String {
     let kept = heading
         .chars()
         .filter(|c| c.is_alphanumeric() || " -_".contains(*c));
@@ -129,7 +130,7 @@ fn anchor(heading: &str) -> String {
 }
 
 /// Numbers repeated anchors.
-fn unique(anchor: String, seen: &mut BTreeMap<String, usize>) -> String {
+fn unique_anchor(anchor: String, seen: &mut BTreeMap<String, usize>) -> String {
     let times = seen.entry(anchor.clone()).or_default();
     *times += 1;
     match *times {
@@ -139,7 +140,7 @@ fn unique(anchor: String, seen: &mut BTreeMap<String, usize>) -> String {
 }
 
 #[test]
-fn blocks() {
+fn code_blocks_are_parsed() {
     let page = Page::parse(
         "Text\n\n```sh\na\n  b\n```\n\n1. Item\n\n   ```console\n   $ c \\\n     d\n   e\n   ```\n\n```toml\nf\n```\n",
     );
@@ -159,12 +160,12 @@ fn blocks() {
 }
 
 #[test]
-fn code_links_and_anchors() {
+fn inline_code_links_and_anchors_are_parsed() {
     let page = Page::parse(
         "# It's `--a`\n\nSee [the\ntext](d.md#e) and `f\ng \\| h`.\n\n```sh\n# no [x](y)\n```\n\n## Twice\n\n## Twice\n",
     );
-    let spans = [(1, "--a".into()), (4, "f g | h".into())];
-    assert_eq!(page.spans, spans);
+    let code_spans = [(1, "--a".into()), (4, "f g | h".into())];
+    assert_eq!(page.code_spans, code_spans);
     assert_eq!(page.links, [(3, "d.md#e".into())]);
     assert_eq!(page.anchors, ["its---a", "twice", "twice-1"]);
 }

@@ -10,11 +10,11 @@ use raftlookupd::config;
 use raftlookupd::error::Result;
 
 use crate::markdown::Page;
-use crate::stories::play;
-use crate::{page, pages, read, root};
+use crate::stories::run_story;
+use crate::{page_paths, parse_page, read_repo_file, repo_root};
 
 /// Flags of other programs, and of the benchmark.
-const FOREIGN: [&str; 12] = [
+const FOREIGN_FLAGS: [&str; 12] = [
     "--admin-user",
     "--broadcast-tcp-port",
     "--consumer-opt",
@@ -30,7 +30,7 @@ const FOREIGN: [&str; 12] = [
 ];
 
 /// File system paths, which look like endpoints.
-const FOLDERS: [&str; 9] = [
+const FILE_SYSTEM_PATHS: [&str; 9] = [
     "/data",
     "/dev",
     "/etc",
@@ -43,7 +43,7 @@ const FOLDERS: [&str; 9] = [
 ];
 
 /// A script that prints the endpoints and metrics that members do not have.
-const UNKNOWN: &str = r#"
+const PRINT_UNKNOWN_SCRIPT: &str = r#"
 cluster
 metrics=$(curl -s 127.0.0.1:4161/metrics)
 for name in $names; do
@@ -55,51 +55,51 @@ done
 "#;
 
 /// Returns `FILE:LINE: REASON` for everything that fails a check.
-fn refused<T>(
+fn check_all_pages<T>(
     find: impl Fn(&Page) -> Vec<(usize, T)>,
     check: impl Fn(&T) -> std::result::Result<(), String>,
 ) -> Vec<String> {
-    let mut refused = Vec::new();
-    for file in pages() {
-        for (line, found) in find(&page(&file)) {
+    let mut failures = Vec::new();
+    for file in page_paths() {
+        for (line, found) in find(&parse_page(&file)) {
             if let Err(reason) = check(&found) {
-                refused.push(format!("{file}:{line}: {reason}"));
+                failures.push(format!("{file}:{line}: {reason}"));
             }
         }
     }
-    refused
+    failures
 }
 
 #[test]
 fn commands_and_their_flags_exist() {
-    let refused = refused(
+    let failures = check_all_pages(
         |page| {
-            let code = code(page).into_iter();
+            let code = code_of_page(page).into_iter();
             let commands = code.flat_map(|(line, code)| {
-                let commands = commands(&code).into_iter();
+                let commands = invocations(&code).into_iter();
                 commands.map(move |command| (line, command))
             });
             commands.collect()
         },
-        |words| {
-            let read = parse(words);
-            read.map_err(|error| format!("raftlookupd {}: {error}", words.join(" ")))
+        |args| {
+            let read = parse_command_line(args);
+            read.map_err(|error| format!("raftlookupd {}: {error}", args.join(" ")))
         },
     );
-    assert!(refused.is_empty(), "{refused:#?}");
+    assert!(failures.is_empty(), "{failures:#?}");
 }
 
 /// Returns the inline code of a page, and the commands in its blocks.
-fn code(page: &Page) -> Vec<(usize, String)> {
+fn code_of_page(page: &Page) -> Vec<(usize, String)> {
     let blocks = page
         .blocks
         .iter()
         .filter_map(|(line, block)| Some((*line, block.commands()?)));
-    page.spans.iter().cloned().chain(blocks).collect()
+    page.code_spans.iter().cloned().chain(blocks).collect()
 }
 
 /// Returns the arguments of each invocation of `raftlookupd`, or of `rl`, its short form on Kubernetes.
-fn commands(code: &str) -> Vec<Vec<String>> {
+fn invocations(code: &str) -> Vec<Vec<String>> {
     let joined = code.replace("\\\n", " ");
     let without_notes = joined.lines().filter_map(|line| line.split(" #").next());
     let parts = without_notes.flat_map(|line| line.split([';', '|', '&', '(', ')', '<', '>']));
@@ -142,11 +142,11 @@ fn without_placeholders<'a>(words: impl Iterator<Item = &'a str>) -> Vec<String>
 }
 
 /// Parses a command line like the program does.
-fn parse(words: &[String]) -> Result<()> {
-    let words = || words.iter().map(OsString::from);
+fn parse_command_line(args: &[String]) -> Result<()> {
+    let args = || args.iter().map(OsString::from);
     // Commands need not be complete, because `--help` ends parsing before required arguments are checked.
-    match select_action(words().chain(["--help".into()]))? {
-        CliAction::RunMember(_) => config::load(words(), [], "host1").map(drop),
+    match select_action(args().chain(["--help".into()]))? {
+        CliAction::RunMember(_) => config::load(args(), [], "host1").map(drop),
         CliAction::RunCommand(_) | CliAction::Print(_) => Ok(()),
     }
 }
@@ -168,13 +168,13 @@ fn flags_and_variables_exist() {
         let flag = format!("--{}", flag.to_lowercase().replace('_', "-"));
         name == "RAFTLOOKUPD_TOKEN" || flags.contains(flag.as_str())
     };
-    let refused = refused(code, |code| {
+    let failures = check_all_pages(code_of_page, |code| {
         let words = code.split(|c: char| !c.is_ascii_alphanumeric() && !"-_".contains(c));
         let variables = words.filter(|word| word.starts_with("RAFTLOOKUPD_"));
         let unknown = variables.filter(|name| !is_variable(name));
         let flag = code.split(['=', ' ']).next().unwrap_or_default();
         let is_flag = flag.starts_with("--") && flag.len() > 2;
-        let is_known = !is_flag || flags.contains(flag) || FOREIGN.contains(&flag);
+        let is_known = !is_flag || flags.contains(flag) || FOREIGN_FLAGS.contains(&flag);
         let unknown: Vec<&str> = unknown.chain((!is_known).then_some(flag)).collect();
         if unknown.is_empty() {
             Ok(())
@@ -182,7 +182,7 @@ fn flags_and_variables_exist() {
             Err(unknown.join(" "))
         }
     });
-    assert!(refused.is_empty(), "{refused:#?}");
+    assert!(failures.is_empty(), "{failures:#?}");
 }
 
 #[test]
@@ -190,16 +190,16 @@ fn the_reference_has_every_setting() {
     let usage = config::usage();
     let (_, after_heading) = usage.split_once("with one dash or two:").unwrap();
     let (flags, _) = after_heading.split_once("\nEach flag can also").unwrap();
-    let rows = flags.split("\n  -").skip(1).map(setting);
+    let rows = flags.split("\n  -").skip(1).map(setting_row);
     let table: String = rows.collect();
     assert!(
-        read("docs/reference.md").contains(&table),
+        read_repo_file("docs/reference.md").contains(&table),
         "the table of settings in docs/reference.md must be:\n{table}"
     );
 }
 
 /// Formats a table row from a flag's entry in the usage text, which is given without its first dash.
-fn setting(usage: &str) -> String {
+fn setting_row(usage: &str) -> String {
     let usage = usage.split("\n\n").next().unwrap();
     // raftlookupd's own flags are in columns. nsqlookupd's flags have their help on the next line, and no type if they
     // are switches.
@@ -238,9 +238,9 @@ fn setting(usage: &str) -> String {
 fn endpoints_and_metrics_exist() {
     let mut names = BTreeSet::new();
     // The changelog also mentions names that were removed.
-    for file in pages().iter().filter(|file| *file != "CHANGELOG.md") {
-        for (_, code) in page(file).spans {
-            names.extend(endpoint(&code).or_else(|| metric(&code)));
+    for file in page_paths().iter().filter(|file| *file != "CHANGELOG.md") {
+        for (_, code) in parse_page(file).code_spans {
+            names.extend(endpoint_path(&code).or_else(|| metric_name(&code)));
         }
     }
     assert!(
@@ -248,10 +248,14 @@ fn endpoints_and_metrics_exist() {
         "{names:?}"
     );
     let names: Vec<String> = names.into_iter().collect();
-    let folder = tempfile::tempdir().unwrap();
-    let story = folder.path().join("names.sh");
-    std::fs::write(&story, format!("names='{}'\n{UNKNOWN}", names.join(" "))).unwrap();
-    if let Some(unknown) = play(
+    let dir = tempfile::tempdir().unwrap();
+    let story = dir.path().join("names.sh");
+    std::fs::write(
+        &story,
+        format!("names='{}'\n{PRINT_UNKNOWN_SCRIPT}", names.join(" ")),
+    )
+    .unwrap();
+    if let Some(unknown) = run_story(
         "the names of endpoints and metrics",
         &Page::default(),
         &story,
@@ -260,18 +264,18 @@ fn endpoints_and_metrics_exist() {
     }
 }
 
-fn endpoint(code: &str) -> Option<String> {
+fn endpoint_path(code: &str) -> Option<String> {
     let methods = ["GET ", "POST ", "PUT "];
     let code = methods
         .iter()
         .fold(code, |code, method| code.trim_start_matches(method));
     let path = code.split(['?', '[', ' ']).next()?;
     let is_path = path.len() > 1 && path.starts_with('/') && !path.starts_with("//");
-    let is_folder = FOLDERS.iter().any(|folder| path.starts_with(folder));
-    (is_path && !is_folder).then(|| path.into())
+    let is_dir = FILE_SYSTEM_PATHS.iter().any(|dir| path.starts_with(dir));
+    (is_path && !is_dir).then(|| path.into())
 }
 
-fn metric(code: &str) -> Option<String> {
+fn metric_name(code: &str) -> Option<String> {
     let name = code.split('{').next()?;
     name.starts_with("nsqlookup_").then(|| name.into())
 }
@@ -279,13 +283,13 @@ fn metric(code: &str) -> Option<String> {
 #[test]
 fn source_files_exist() {
     let mut files = Vec::new();
-    for folder in [
+    for dir in [
         "bench", "benches", "deploy", "docs", "raft", "src", "storage", "tests",
     ] {
-        find(&root().join(folder), &mut files);
+        collect_files(&repo_root().join(dir), &mut files);
     }
-    let refused = refused(
-        |page| page.spans.clone(),
+    let failures = check_all_pages(
+        |page| page.code_spans.clone(),
         |code| {
             let is_file = [".rs", ".txt", ".js"].iter().any(|end| code.ends_with(end));
             let name = code
@@ -303,14 +307,14 @@ fn source_files_exist() {
             }
         },
     );
-    assert!(refused.is_empty(), "{refused:#?}");
+    assert!(failures.is_empty(), "{failures:#?}");
 }
 
-fn find(folder: &Path, files: &mut Vec<String>) {
-    for entry in std::fs::read_dir(folder).unwrap() {
+fn collect_files(dir: &Path, files: &mut Vec<String>) {
+    for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            find(&path, files);
+            collect_files(&path, files);
         } else {
             files.push(path.display().to_string());
         }
@@ -318,10 +322,10 @@ fn find(folder: &Path, files: &mut Vec<String>) {
 }
 
 #[test]
-fn commands_in_code() {
+fn invocations_are_found_in_code() {
     let code = "for a in b; do raftlookupd import --to $a \\\n --dry-run; done # raftlookupd x\n\
                 E=1 | rl status > 'f'\ninstall raftlookupd\nraftlookupd explain TOPIC [A:PORT] --since=DURATION";
-    let found = commands(code).into_iter().map(|words| words.join(" "));
+    let found = invocations(code).into_iter().map(|words| words.join(" "));
     let expected = ["import --to host1:4161 --dry-run", "status", "explain"];
     assert_eq!(found.collect::<Vec<_>>(), expected);
 }

@@ -10,16 +10,16 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::markdown::Page;
 use crate::skip::skip;
-use crate::{page, pages, root};
+use crate::{page_paths, parse_page, repo_root};
 
 /// Seconds after which a story stops waiting. The slowest story takes twenty on an idle machine.
-const DEADLINE: &str = "240";
+const WAIT_TIMEOUT_SECS: &str = "240";
 
 /// Seconds after which everything that a story has started is killed, even if it hangs.
-const LIMIT: &str = "270";
+const KILL_TIMEOUT_SECS: &str = "270";
 
 /// Runs a story in its own network and PID namespaces, so that everything that it has started ends with it.
-const ISOLATED: [&str; 9] = [
+const UNSHARE_COMMAND: [&str; 9] = [
     "unshare",
     "--map-root-user",
     "--net",
@@ -32,10 +32,10 @@ const ISOLATED: [&str; 9] = [
 ];
 
 /// The documented ports, which a story needs if it cannot be isolated.
-const PORTS: [u16; 4] = [4150, 4160, 4161, 4162];
+const DOCUMENTED_PORTS: [u16; 4] = [4150, 4160, 4161, 4162];
 
 /// Pages whose commands only build, test or publish.
-const WITHOUT_STORY: [&str; 5] = [
+const PAGES_WITHOUT_STORY: [&str; 5] = [
     "CONTRIBUTING.md",
     "SECURITY.md",
     "docs/performance.md",
@@ -48,7 +48,7 @@ macro_rules! stories {
         const STORIES: &[&str] = &[$($file),*];
         $(#[test]
         fn $name() {
-            run($file);
+            run_story_of_page($file);
         })*
     };
 }
@@ -75,13 +75,17 @@ stories! {
 #[test]
 fn every_page_with_commands_has_a_story() {
     let has_commands = |file: &&String| {
-        let page = page(file);
+        let page = parse_page(file);
         page.blocks
             .iter()
             .any(|(_, block)| block.commands().is_some())
     };
-    let has_story = |file: &&String| [STORIES, &WITHOUT_STORY].concat().contains(&file.as_str());
-    let pages = pages();
+    let has_story = |file: &&String| {
+        [STORIES, &PAGES_WITHOUT_STORY]
+            .concat()
+            .contains(&file.as_str())
+    };
+    let pages = page_paths();
     let missing: Vec<_> = pages
         .iter()
         .filter(has_commands)
@@ -90,13 +94,13 @@ fn every_page_with_commands_has_a_story() {
     assert!(missing.is_empty(), "{missing:?}");
 }
 
-fn run(file: &str) {
+fn run_story_of_page(file: &str) {
     let name = Path::new(file).with_extension("sh");
-    let story = root()
+    let story = repo_root()
         .join("tests/docs/stories")
         .join(name.file_name().unwrap());
-    if let Some(shown) = play(file, &page(file), &story) {
-        for line in shown.lines() {
+    if let Some(stdout) = run_story(file, &parse_page(file), &story) {
+        for line in stdout.lines() {
             match line.strip_prefix("SKIPPED: ") {
                 Some(reason) => skip(reason),
                 None => eprintln!("{line}"),
@@ -106,75 +110,80 @@ fn run(file: &str) {
 }
 
 /// Runs a story and returns its output, or `None` if curl is missing or the ports are taken.
-pub(crate) fn play(file: &str, page: &Page, story: &Path) -> Option<String> {
+pub(crate) fn run_story(file: &str, page: &Page, story: &Path) -> Option<String> {
     if Command::new("curl").arg("--version").output().is_err() {
         skip("no curl on PATH");
         return None;
     }
-    let Some((_alone, isolation)) = isolation() else {
-        skip(&format!("no network namespaces, and {PORTS:?} are in use"));
+    let Some((_guard, isolation)) = isolation() else {
+        skip(&format!(
+            "no network namespaces, and {DOCUMENTED_PORTS:?} are in use"
+        ));
         return None;
     };
-    let folder = tempfile::tempdir().unwrap();
-    write_blocks(page, folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    write_blocks(page, dir.path());
     let output = Command::new("timeout")
-        .args(["--signal=KILL", LIMIT])
+        .args(["--signal=KILL", KILL_TIMEOUT_SECS])
         .args(isolation)
         .arg("bash")
-        .arg(root().join("tests/docs/shell.sh"))
+        .arg(repo_root().join("tests/docs/shell.sh"))
         .arg(story)
-        .current_dir(&folder)
+        .current_dir(&dir)
         .env_clear()
-        .env("PATH", programs())
+        .env("PATH", search_path())
         .env("PAGE", file)
-        .env("REPOSITORY", root())
-        .env("DEADLINE", DEADLINE)
+        .env("REPOSITORY", repo_root())
+        .env("DEADLINE", WAIT_TIMEOUT_SECS)
         .stdin(Stdio::null())
         .output()
         .unwrap();
-    let [shown, errors] =
+    let [stdout, errors] =
         [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
     assert!(
         output.status.success(),
-        "{}: {shown}{errors}",
+        "{}: {stdout}{errors}",
         output.status
     );
-    Some(shown.into())
+    Some(stdout.into())
 }
 
 /// Writes each block to a file that is named after its line number. Blocks with commands, which the story must run, get
 /// the extension `.sh`.
-fn write_blocks(page: &Page, folder: &Path) {
-    let blocks = folder.join("blocks");
+fn write_blocks(page: &Page, dir: &Path) {
+    let blocks = dir.join("blocks");
     std::fs::create_dir(&blocks).unwrap();
     for (line, block) in &page.blocks {
-        let (end, text) = match block.commands() {
+        let (extension, text) = match block.commands() {
             Some(commands) => ("sh", commands),
             None => ("text", block.text().into()),
         };
-        std::fs::write(blocks.join(format!("{line:04}.{end}")), text).unwrap();
+        std::fs::write(blocks.join(format!("{line:04}.{extension}")), text).unwrap();
     }
 }
 
 /// Returns the command prefix that isolates a story. Without namespaces, returns a lock instead, so that stories run
 /// one after the other on the real ports.
 fn isolation() -> Option<(Option<MutexGuard<'static, ()>>, &'static [&'static str])> {
-    static ALONE: Mutex<()> = Mutex::new(());
-    let [program, flags @ ..] = ISOLATED;
-    let tried = Command::new(program).args(flags).arg("true").output();
-    if tried.is_ok_and(|tried| tried.status.success()) {
-        return Some((None, &ISOLATED));
+    static PORTS_LOCK: Mutex<()> = Mutex::new(());
+    let [program, flags @ ..] = UNSHARE_COMMAND;
+    let output = Command::new(program).args(flags).arg("true").output();
+    if output.is_ok_and(|output| output.status.success()) {
+        return Some((None, &UNSHARE_COMMAND));
     }
-    let alone = ALONE.lock();
+    let guard = PORTS_LOCK.lock();
     let free = |port: &u16| TcpListener::bind(("0.0.0.0", *port)).is_ok();
-    PORTS.iter().all(free).then_some((Some(alone), &[]))
+    DOCUMENTED_PORTS
+        .iter()
+        .all(free)
+        .then_some((Some(guard), &[]))
 }
 
 /// Returns a `PATH` that begins with the directories of raftlookupd and of NSQ's programs.
-fn programs() -> OsString {
+fn search_path() -> OsString {
     let ours = Path::new(env!("CARGO_BIN_EXE_raftlookupd")).parent();
     let nsq = std::env::var_os("NSQ_BIN_DIR").map(PathBuf::from);
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let folders = ours.map(Into::into).into_iter().chain(nsq);
-    std::env::join_paths(folders.chain(std::env::split_paths(&path))).unwrap()
+    let dirs = ours.map(Into::into).into_iter().chain(nsq);
+    std::env::join_paths(dirs.chain(std::env::split_paths(&path))).unwrap()
 }

@@ -7,9 +7,9 @@ pub type Graph = BTreeMap<String, BTreeSet<String>>;
 
 /// Returns cycles, each ending with its first node. Removing their last edges makes the graph
 /// acyclic.
-pub fn cycles(mut graph: Graph) -> Vec<Vec<String>> {
+pub fn find_cycles(mut graph: Graph) -> Vec<Vec<String>> {
     let mut found = Vec::new();
-    while let Some(cycle) = cycle(&graph) {
+    while let Some(cycle) = find_cycle(&graph) {
         if let [.., from, to] = cycle.as_slice() {
             graph.entry(from.clone()).or_default().remove(to);
         }
@@ -18,32 +18,32 @@ pub fn cycles(mut graph: Graph) -> Vec<Vec<String>> {
     found
 }
 
-fn cycle(graph: &Graph) -> Option<Vec<String>> {
-    let mut done = BTreeSet::new();
+fn find_cycle(graph: &Graph) -> Option<Vec<String>> {
+    let mut visited = BTreeSet::new();
     let mut nodes = graph.keys();
-    nodes.find_map(|node| search(graph, node, &mut Vec::new(), &mut done))
+    nodes.find_map(|node| search(graph, node, &mut Vec::new(), &mut visited))
 }
 
 fn search(
     graph: &Graph,
     node: &str,
-    way: &mut Vec<String>,
-    done: &mut BTreeSet<String>,
+    stack: &mut Vec<String>,
+    visited: &mut BTreeSet<String>,
 ) -> Option<Vec<String>> {
-    if let Some(start) = way.iter().position(|before| before == node) {
-        let mut found = way.split_off(start);
+    if let Some(start) = stack.iter().position(|before| before == node) {
+        let mut found = stack.split_off(start);
         found.push(node.to_string());
         return Some(found);
     }
-    if !done.contains(node) {
-        way.push(node.to_string());
+    if !visited.contains(node) {
+        stack.push(node.to_string());
         for next in graph.get(node).into_iter().flatten() {
-            if let Some(found) = search(graph, next, way, done) {
+            if let Some(found) = search(graph, next, stack, visited) {
                 return Some(found);
             }
         }
-        way.pop();
-        done.insert(node.to_string());
+        stack.pop();
+        visited.insert(node.to_string());
     }
     None
 }
@@ -61,8 +61,11 @@ fn cycles_are_found() {
         graph
     };
     let none: [Vec<String>; 0] = [];
-    assert_eq!(cycles(graph(&[("a", "b"), ("a", "c"), ("b", "c")])), none);
-    let found = cycles(graph(&[
+    assert_eq!(
+        find_cycles(graph(&[("a", "b"), ("a", "c"), ("b", "c")])),
+        none
+    );
+    let found = find_cycles(graph(&[
         ("a", "b"),
         ("b", "c"),
         ("c", "d"),

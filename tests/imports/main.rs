@@ -15,40 +15,40 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use graph::{Graph, cycles};
+use graph::{Graph, find_cycles};
 
 /// The source directories of the crates.
-const CRATES: [&str; 3] = ["storage/src", "raft/src", "src"];
+const SOURCE_DIRS: [&str; 3] = ["storage/src", "raft/src", "src"];
 
 #[test]
-fn no_folder_has_a_cycle() {
-    let folders = CRATES.map(|sources| {
-        let folders = by_folder(&graph_of(sources)).into_iter();
-        let found = folders.map(|(folder, graph)| {
-            let folder = format!("{sources}/{folder}");
-            shown(folder.trim_end_matches('/'), cycles(graph))
+fn no_directory_has_an_import_cycle() {
+    let dirs = SOURCE_DIRS.map(|sources| {
+        let dirs = group_by_dir(&import_graph(sources)).into_iter();
+        let found = dirs.map(|(dir, graph)| {
+            let dir = format!("{sources}/{dir}");
+            format_cycles(dir.trim_end_matches('/'), find_cycles(graph))
         });
         found.collect::<String>()
     });
-    assert!(folders.concat().is_empty(), "{}", folders.concat());
+    assert!(dirs.concat().is_empty(), "{}", dirs.concat());
 }
 
-fn shown(folder: &str, cycles: Vec<Vec<String>>) -> String {
-    let shown = cycles.iter().map(|cycle| {
+fn format_cycles(dir: &str, cycles: Vec<Vec<String>>) -> String {
+    let lines = cycles.iter().map(|cycle| {
         let names: Vec<&str> = cycle
             .iter()
             .map(|name| if name.is_empty() { "lib" } else { name })
             .collect();
-        format!("\nin {folder}: {}", names.join(" -> "))
+        format!("\nin {dir}: {}", names.join(" -> "))
     });
-    shown.collect()
+    lines.collect()
 }
 
 /// Returns the imports of each file of a crate, by module path (`a::b`).
-fn graph_of(sources: &str) -> Graph {
+fn import_graph(sources: &str) -> Graph {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(sources);
     let mut files = Vec::new();
-    find(&root, &mut files);
+    collect_files(&root, &mut files);
     let modules: BTreeMap<String, PathBuf> = files
         .into_iter()
         .filter_map(|file| Some((module_of(file.strip_prefix(&root).ok()?)?, file)))
@@ -56,18 +56,22 @@ fn graph_of(sources: &str) -> Graph {
     assert!(modules.len() > 3, "{sources} has no code");
     let known: BTreeSet<String> = modules.keys().cloned().collect();
     let imports = |(module, file): (&String, &PathBuf)| {
-        let code =
-            source::without_tests(&source::without_texts(&fs::read_to_string(file).unwrap()));
-        (module.clone(), paths::imported(&code, module, &known))
+        let code = source::strip_tests(&source::strip_comments_and_literals(
+            &fs::read_to_string(file).unwrap(),
+        ));
+        (
+            module.clone(),
+            paths::imported_modules(&code, module, &known),
+        )
     };
     modules.iter().map(imports).collect()
 }
 
-fn find(folder: &Path, files: &mut Vec<PathBuf>) {
-    for entry in fs::read_dir(folder).unwrap() {
+fn collect_files(dir: &Path, files: &mut Vec<PathBuf>) {
+    for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            find(&path, files);
+            collect_files(&path, files);
         } else {
             files.push(path);
         }
@@ -90,8 +94,8 @@ fn module_of(file: &Path) -> Option<String> {
 }
 
 /// Groups the imports by directory, and counts submodules as part of their module.
-fn by_folder(files: &Graph) -> BTreeMap<String, Graph> {
-    let mut folders: BTreeMap<String, Graph> = BTreeMap::new();
+fn group_by_dir(files: &Graph) -> BTreeMap<String, Graph> {
+    let mut dirs: BTreeMap<String, Graph> = BTreeMap::new();
     for (from, imports) in files {
         for to in imports {
             let (from, to): (Vec<&str>, Vec<&str>) = (split(from), split(to));
@@ -104,14 +108,14 @@ fn by_folder(files: &Graph) -> BTreeMap<String, Graph> {
             let (Some(one), Some(other)) = (from.get(shared), to.get(shared)) else {
                 continue;
             };
-            let graph = folders.entry(from[..shared].join("/")).or_default();
+            let graph = dirs.entry(from[..shared].join("/")).or_default();
             graph
                 .entry((*one).into())
                 .or_default()
                 .insert((*other).into());
         }
     }
-    folders
+    dirs
 }
 
 fn split(module: &str) -> Vec<&str> {

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 /// Returns the modules that a module imports.
-pub fn imported(code: &str, module: &str, known: &BTreeSet<String>) -> BTreeSet<String> {
+pub fn imported_modules(code: &str, module: &str, known: &BTreeSet<String>) -> BTreeSet<String> {
     let here: Vec<&str> = module.split("::").filter(|part| !part.is_empty()).collect();
     let mut found = BTreeSet::new();
-    for path in paths(&tokens(code)) {
+    for path in find_paths(&tokenize(code)) {
         if let Some(to) = resolve(&path, &here, known) {
             found.insert(to);
         }
@@ -16,7 +16,7 @@ pub fn imported(code: &str, module: &str, known: &BTreeSet<String>) -> BTreeSet<
 }
 
 /// Splits code into words, `::`, and other single characters.
-fn tokens(code: &str) -> Vec<&str> {
+fn tokenize(code: &str) -> Vec<&str> {
     let mut tokens = Vec::new();
     let mut rest = code.trim_start();
     while let Some(first) = rest.chars().next() {
@@ -35,7 +35,7 @@ fn tokens(code: &str) -> Vec<&str> {
 }
 
 /// Returns all paths in the code. `a::b::{c, d::e}` counts as two.
-fn paths<'a>(tokens: &[&'a str]) -> Vec<Vec<&'a str>> {
+fn find_paths<'a>(tokens: &[&'a str]) -> Vec<Vec<&'a str>> {
     let mut found = Vec::new();
     let mut at = 0;
     while at < tokens.len() {
@@ -59,10 +59,10 @@ fn paths<'a>(tokens: &[&'a str]) -> Vec<Vec<&'a str>> {
 fn read_tree<'a>(
     tokens: &[&'a str],
     mut at: usize,
-    before: &[&'a str],
+    prefix: &[&'a str],
     found: &mut Vec<Vec<&'a str>>,
 ) -> usize {
-    let mut path = before.to_vec();
+    let mut path = prefix.to_vec();
     while let Some(token) = tokens.get(at) {
         if *token == "{" && (!path.is_empty() && tokens[at - 1] == "::") {
             at += 1;
@@ -87,7 +87,7 @@ fn read_tree<'a>(
         }
         at += 1;
     }
-    if path.len() > before.len() {
+    if path.len() > prefix.len() {
         found.push(path);
     } else {
         at += 1;
@@ -136,7 +136,7 @@ fn resolve(path: &[&str], here: &[&str], known: &BTreeSet<String>) -> Option<Str
 }
 
 #[test]
-fn what_a_module_imports() {
+fn imports_of_a_module_are_found() {
     let known: BTreeSet<String> = ["", "a", "a::b", "a::b::c", "d", "d::e"]
         .map(String::from)
         .into();
@@ -153,7 +153,7 @@ fn what_a_module_imports() {
         ("use std::d::X; let x: Self = Self::new();", &[]),
         ("let x = a::<u8>::b; if x { crate::d::f::<u8>() }", &["d"]),
     ] {
-        let found: Vec<String> = imported(code, "a::b", &known).into_iter().collect();
+        let found: Vec<String> = imported_modules(code, "a::b", &known).into_iter().collect();
         assert_eq!(found, expected, "{code}");
     }
 }

@@ -5,24 +5,29 @@ use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::nsqd::Nsqd;
+use crate::support::nsqd::FakeNsqd;
 use crate::support::wait_until;
 
 /// nsqd 1.3.0 reconnects within this time.
-const NSQD_RETURNS: Duration = Duration::from_secs(30);
+const NSQD_RECONNECT_DELAY: Duration = Duration::from_secs(30);
 
-fn at_both(cluster: &Cluster, members: [usize; 2], host: &str, topics: &[&str]) -> [Nsqd; 2] {
+fn register_at_both(
+    cluster: &Cluster,
+    members: [usize; 2],
+    host: &str,
+    topics: &[&str],
+) -> [FakeNsqd; 2] {
     members.map(|member| {
-        let mut nsqd = cluster.members[member].nsqd(host);
+        let mut nsqd = cluster.members[member].connect_nsqd(host);
         for topic in topics {
-            nsqd.registered(topic, "billing");
+            nsqd.register_with_retry(topic, "billing");
         }
         assert_eq!(nsqd.command("PING").unwrap(), "OK");
         nsqd
     })
 }
 
-fn lists(member: &Member, topic: &str, host: &str) -> bool {
+fn lists_host(member: &Member, topic: &str, host: &str) -> bool {
     member
         .lookup(topic)
         .is_some_and(|hosts| hosts.contains(&host.to_string()))
@@ -30,11 +35,11 @@ fn lists(member: &Member, topic: &str, host: &str) -> bool {
 
 /// Waits until the condition is true, and asserts that it takes at most this long.
 #[track_caller]
-fn within(most: Duration, what: &str, condition: impl FnMut() -> bool) -> Duration {
+fn wait_within(limit: Duration, what: &str, condition: impl FnMut() -> bool) -> Duration {
     let started = Instant::now();
     wait_until(what, condition);
     let took = started.elapsed();
-    assert!(took < most, "{what}: {took:?}");
+    assert!(took < limit, "{what}: {took:?}");
     took
 }
 
@@ -43,36 +48,37 @@ fn an_nsqd_that_stops_while_a_member_is_down_is_unlisted_within_a_minute() {
     let mut cluster = Cluster::start(3, &[]);
     let down = (cluster.leader() + 1) % 3;
     let (up, third) = ((down + 1) % 3, (down + 2) % 3);
-    let start = |host| at_both(&cluster, [down, up], host, &["orders"]);
+    let start = |host| register_at_both(&cluster, [down, up], host, &["orders"]);
     let [_with_member, ends_at_once] = start("at-once");
     let [_with_member, ends_later] = start("later");
     let [_with_member, returns] = start("returns");
     let [_with_member, mut lives] = start("lives");
-    let all =
-        |member: &Member, hosts: &[&str]| hosts.iter().all(|host| lists(member, "orders", host));
+    let all = |member: &Member, hosts: &[&str]| {
+        hosts.iter().all(|host| lists_host(member, "orders", host))
+    };
     cluster.members[down].kill();
     // Simulates a host that dies with its member and its nsqd, before the member is recorded as away.
-    ends_at_once.leave();
+    ends_at_once.disconnect();
     let up_member = &cluster.members[up];
     assert!(all(up_member, &["at-once", "later", "returns", "lives"]));
     wait_until("the member is found away", || {
         up_member.log().contains("member away: ")
     });
-    ends_later.leave();
-    returns.leave();
+    ends_later.disconnect();
+    returns.disconnect();
     let left = Instant::now();
-    let mut returned = up_member.nsqd("returns");
-    returned.registered("orders", "billing");
-    within(Duration::from_secs(60), "both are gone", || {
+    let mut returned = up_member.connect_nsqd("returns");
+    returned.register_with_retry("orders", "billing");
+    wait_within(Duration::from_secs(60), "both are gone", || {
         assert_eq!(lives.command("PING").unwrap(), "OK");
         assert!(all(&cluster.members[third], &["returns", "lives"]));
-        let later = lists(&cluster.members[third], "orders", "later");
+        let later = lists_host(&cluster.members[third], "orders", "later");
         assert!(
-            later || left.elapsed() > NSQD_RETURNS,
+            later || left.elapsed() > NSQD_RECONNECT_DELAY,
             "{:?}",
             left.elapsed()
         );
-        !later && !lists(&cluster.members[third], "orders", "at-once")
+        !later && !lists_host(&cluster.members[third], "orders", "at-once")
     });
 
     cluster.members[down].start();
@@ -81,8 +87,8 @@ fn an_nsqd_that_stops_while_a_member_is_down_is_unlisted_within_a_minute() {
         let hosts = member.lookup("orders").unwrap();
         assert_eq!(hosts, ["lives", "returns"], "{}", member.name);
     }
-    let mut nsqd = cluster.members[down].nsqd("lives");
-    nsqd.registered("orders", "billing");
+    let mut nsqd = cluster.members[down].connect_nsqd("lives");
+    nsqd.register_with_retry("orders", "billing");
     assert_eq!(nsqd.command("PING").unwrap(), "OK");
     let hosts = cluster.members[up].lookup("orders").unwrap();
     assert_eq!(hosts, ["lives", "returns"]);
@@ -94,47 +100,47 @@ fn a_topic_unregistered_while_a_member_is_down_is_unlisted_within_seconds() {
     let down = (cluster.leader() + 1) % 3;
     let (up, third) = ((down + 1) % 3, (down + 2) % 3);
     let topics = ["at-once", "later", "kept"];
-    let [_with_member, mut nsqd] = at_both(&cluster, [down, up], "h1", &topics);
+    let [_with_member, mut nsqd] = register_at_both(&cluster, [down, up], "h1", &topics);
     cluster.members[down].kill();
     assert_eq!(nsqd.command("UNREGISTER at-once").unwrap(), "OK");
-    within(Duration::from_secs(15), "it is gone", || {
-        !lists(&cluster.members[third], "at-once", "h1")
+    wait_within(Duration::from_secs(15), "it is gone", || {
+        !lists_host(&cluster.members[third], "at-once", "h1")
     });
     // The member is known to be away, so this takes effect at once.
     assert_eq!(nsqd.command("UNREGISTER later billing").unwrap(), "OK");
     assert_eq!(nsqd.command("UNREGISTER later").unwrap(), "OK");
     for member in [up, third] {
-        assert!(!lists(&cluster.members[member], "later", "h1"));
-        assert!(lists(&cluster.members[member], "kept", "h1"));
+        assert!(!lists_host(&cluster.members[member], "later", "h1"));
+        assert!(lists_host(&cluster.members[member], "kept", "h1"));
     }
 
     cluster.members[down].start();
     cluster.members[down].wait_ready();
-    let mut back = cluster.members[down].nsqd("h1");
-    back.registered("kept", "billing");
+    let mut back = cluster.members[down].connect_nsqd("h1");
+    back.register_with_retry("kept", "billing");
     assert_eq!(back.command("PING").unwrap(), "OK");
     for member in &cluster.members {
-        assert!(!lists(member, "at-once", "h1"), "{}", member.name);
-        assert!(!lists(member, "later", "h1"), "{}", member.name);
-        assert!(lists(member, "kept", "h1"), "{}", member.name);
+        assert!(!lists_host(member, "at-once", "h1"), "{}", member.name);
+        assert!(!lists_host(member, "later", "h1"), "{}", member.name);
+        assert!(lists_host(member, "kept", "h1"), "{}", member.name);
     }
     // Topics that no other member has are kept for the reconnecting nsqd.
-    nsqd.leave();
-    assert!(lists(&cluster.members[third], "kept", "h1"));
-    back.leave();
-    assert!(!lists(&cluster.members[third], "kept", "h1"));
+    nsqd.disconnect();
+    assert!(lists_host(&cluster.members[third], "kept", "h1"));
+    back.disconnect();
+    assert!(!lists_host(&cluster.members[third], "kept", "h1"));
 }
 
 #[test]
-fn an_end_that_could_not_be_recorded_survives_a_restart() {
+fn an_uncommitted_disconnect_survives_a_restart() {
     let mut cluster = Cluster::start(3, &[]);
-    let mut gone = cluster.members[0].nsqd("gone");
-    gone.registered("orders", "billing");
+    let mut gone = cluster.members[0].connect_nsqd("gone");
+    gone.register_with_retry("orders", "billing");
     assert_eq!(gone.command("PING").unwrap(), "OK");
     for other in [1, 2] {
         cluster.members[other].kill();
     }
-    gone.leave_patiently();
+    gone.disconnect_with_long_timeout();
     let record = cluster.members[0].data_path.join("departed");
     wait_until("the end is on disk", || record.exists());
     cluster.members[0].kill();
@@ -143,8 +149,8 @@ fn an_end_that_could_not_be_recorded_survives_a_restart() {
     }
     cluster.wait_ready();
     // Without the record on disk, the nsqd would have 45 seconds to reconnect.
-    within(Duration::from_secs(20), "it is unlisted", || {
-        !lists(&cluster.members[1], "orders", "gone")
+    wait_within(Duration::from_secs(20), "it is unlisted", || {
+        !lists_host(&cluster.members[1], "orders", "gone")
     });
     wait_until("the record is empty", || {
         std::fs::metadata(&record).is_ok_and(|found| found.len() < 10)

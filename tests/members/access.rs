@@ -9,35 +9,35 @@ use std::process::Command;
 use crate::support::cluster::Cluster;
 use crate::support::http;
 use crate::support::member::Member;
-use crate::support::nsqd::Nsqd;
-use crate::support::operator::{Done, raftlookupd};
-use crate::support::{DEADLINE, wait_for, wait_until};
+use crate::support::nsqd::FakeNsqd;
+use crate::support::operator::{CommandOutput, run_cli};
+use crate::support::{WAIT_TIMEOUT, wait_for, wait_until};
 
 /// Runs `raftlookupd token`, appends its lines to the file, and returns the token.
 pub(crate) fn new_token(file: &Path, name: &str, scope: &str) -> String {
-    let made = Command::new(Member::this_version())
+    let output = Command::new(Member::current_binary())
         .args(["token", name, "--scope", scope])
         .output()
         .unwrap();
-    assert!(made.status.success());
-    let lines = String::from_utf8(made.stdout).unwrap();
+    assert!(output.status.success());
+    let lines = String::from_utf8(output.stdout).unwrap();
     let text = fs::read_to_string(file).unwrap_or_default();
     fs::write(file, text + &lines).unwrap();
-    String::from_utf8(made.stderr).unwrap().trim().to_string()
+    String::from_utf8(output.stderr).unwrap().trim().to_string()
 }
 
 /// Runs a command with a token from a file.
-fn with_token(member: &Member, token: &str, words: &[&str]) -> Done {
+fn run_with_token(member: &Member, token: &str, args: &[&str]) -> CommandOutput {
     let file = member.data_path.with_extension("token");
     fs::write(&file, token).unwrap();
     let flag = format!("--token-file={}", file.display());
-    raftlookupd(&[member.http], &[words, &[&flag]].concat())
+    run_cli(&[member.http_port], &[args, &[&flag]].concat())
 }
 
 #[test]
 fn tokens_decide_who_may_write() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("auth.toml");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("auth.toml");
     fs::write(&file, "anonymous = [\"nsqd\", \"read\"]\n").unwrap();
     let reader = new_token(&file, "reader", "read");
     let writer = new_token(&file, "writer", "read,write");
@@ -46,20 +46,28 @@ fn tokens_decide_who_may_write() {
     let member = &cluster.members[0];
     let create = ["topic", "create", "orders"];
 
-    let none = raftlookupd(&[member.http], &create).expect(1);
+    let none = run_cli(&[member.http_port], &create).expect_code(1);
     let advice = "this request requires a token with the scope write; provide a token with --token-file or \
                   RAFTLOOKUPD_TOKEN";
-    assert!(none.err.contains(advice), "{none:?}");
-    let stolen = with_token(member, &reader, &create).expect(1);
-    let said = "the token reader does not have the scope write";
-    assert!(stolen.err.contains(said), "{stolen:?}");
-    with_token(member, &writer, &create).expect(0);
+    assert!(none.stderr.contains(advice), "{none:?}");
+    let stolen = run_with_token(member, &reader, &create).expect_code(1);
+    let message = "the token reader does not have the scope write";
+    assert!(stolen.stderr.contains(message), "{stolen:?}");
+    run_with_token(member, &writer, &create).expect_code(0);
     // A cross-site form cannot send the header, whatever its body contains.
     let form = format!("Authorization=Bearer+{writer}");
-    let posted = http::send(member.http, "POST", "/topic/delete?topic=orders", &form).unwrap();
+    let posted = http::request_with_body(
+        member.http_port,
+        "POST",
+        "/topic/delete?topic=orders",
+        &form,
+    )
+    .unwrap();
     assert_eq!(posted.status, 401, "{posted:?}");
     assert_eq!(
-        raftlookupd(&[member.http], &["topics"]).expect(0).out,
+        run_cli(&[member.http_port], &["topics"])
+            .expect_code(0)
+            .stdout,
         "orders\n"
     );
 
@@ -67,12 +75,12 @@ fn tokens_decide_who_may_write() {
     // has.
     let text = fs::read_to_string(&file).unwrap();
     fs::write(&file, "anonymous = \"all\"").unwrap();
-    let said = "cannot use the changed files, keeping the previous ones: correct them";
-    wait_until("it is reported", || member.log().contains(said));
-    let health = with_token(member, &reader, &["status"]).expect(1);
+    let message = "cannot use the changed files, keeping the previous ones: correct them";
+    wait_until("it is reported", || member.log().contains(message));
+    let health = run_with_token(member, &reader, &["status"]).expect_code(1);
     let alarm = "a cannot use its changed --auth-file, and would not start again";
-    assert!(health.out.contains(alarm), "{health:?}");
-    with_token(member, &writer, &["topic", "create", "mails"]).expect(0);
+    assert!(health.stdout.contains(alarm), "{health:?}");
+    run_with_token(member, &writer, &["topic", "create", "mails"]).expect_code(0);
     fs::write(
         &file,
         text.replace("tokens.writer", "tokens.gone")
@@ -80,26 +88,26 @@ fn tokens_decide_who_may_write() {
     )
     .unwrap();
     wait_until("the token cannot write any longer", || {
-        let created = with_token(member, &writer, &["topic", "create", "mails"]);
-        created.code == Some(1) && created.err.contains("the token gone does not have")
+        let created = run_with_token(member, &writer, &["topic", "create", "mails"]);
+        created.code == Some(1) && created.stderr.contains("the token gone does not have")
     });
-    assert_eq!(member.log().matches(said).count(), 1);
+    assert_eq!(member.log().matches(message).count(), 1);
 }
 
 #[test]
-fn a_stream_ends_with_its_token() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("auth.toml");
+fn a_watch_stream_ends_when_its_token_is_revoked() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("auth.toml");
     fs::write(&file, "anonymous = [\"nsqd\"]\n").unwrap();
     let stays = new_token(&file, "stays", "read");
     let text = fs::read_to_string(&file).unwrap();
     let stolen = new_token(&file, "stolen", "read");
-    let mut member = Member::new("a", folder.path());
+    let mut member = Member::new("a", dir.path());
     member.args = vec![format!("--auth-file={}", file.display())];
     member.start();
     let watch = |token: &str| {
-        let mut stream = TcpStream::connect(("127.0.0.1", member.http)).ok()?;
-        stream.set_read_timeout(Some(DEADLINE)).unwrap();
+        let mut stream = TcpStream::connect(("127.0.0.1", member.http_port)).ok()?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let header = format!("Authorization: Bearer {token}");
         write!(stream, "GET /watch?topic=a HTTP/1.0\r\n{header}\r\n\r\n").unwrap();
         let mut status = String::new();
@@ -118,13 +126,15 @@ fn a_stream_ends_with_its_token() {
 }
 
 #[test]
-fn clients_may_send_a_limited_number_of_requests() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", folder.path());
+fn requests_are_rate_limited_per_client() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = Member::new("a", dir.path());
     member.args = vec!["--max-request-rate-per-client=1".into()];
     member.start();
     let refused = wait_for("a request is refused", || {
-        member.get("/info").filter(|answer| answer.status != 200)
+        member
+            .get("/info")
+            .filter(|response| response.status != 200)
     });
     let probe = member.get("/livez").unwrap();
     assert_eq!(probe.status, 200, "probes are not limited");
@@ -134,65 +144,65 @@ fn clients_may_send_a_limited_number_of_requests() {
     wait_until("another is allowed", || {
         member.get("/info").unwrap().status == 200
     });
-    let said = "refusing requests beyond --max-request-rate-per-client";
-    assert_eq!(member.log().matches(said).count(), 1);
+    let message = "refusing requests beyond --max-request-rate-per-client";
+    assert_eq!(member.log().matches(message).count(), 1);
 }
 
 #[test]
 fn an_unusable_auth_file_prevents_the_start() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", folder.path());
-    let file = folder.path().join("auth.toml");
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = Member::new("a", dir.path());
+    let file = dir.path().join("auth.toml");
     member.args = vec![format!("--auth-file={}", file.display())];
-    let (code, log) = member.run_to_its_end();
+    let (code, log) = member.run_until_exit();
     assert_eq!(code, Some(1), "{log}");
     assert!(log.contains("--auth-file: cannot read "), "{log}");
     fs::write(&file, "[tokens.a]\n").unwrap();
-    let (code, log) = member.run_to_its_end();
+    let (code, log) = member.run_until_exit();
     assert_eq!(code, Some(1), "{log}");
     assert!(log.contains("--auth-file: line 1: missing field"), "{log}");
 }
 
 /// Sends an IDENTIFY, and returns the response; `None` if the connection was closed instead.
-fn identified(member: &Member, host: &str) -> Option<String> {
-    Nsqd::connect(member.tcp).ok()?.identify(host).ok()
+fn try_identify(member: &Member, host: &str) -> Option<String> {
+    FakeNsqd::connect(member.tcp_port).ok()?.identify(host).ok()
 }
 
 #[test]
-fn networks_that_may_connect_and_announce() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", folder.path());
+fn allowlists_restrict_tcp_clients_and_broadcast_addresses() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = Member::new("a", dir.path());
     member.args = vec!["--announce-allow=127.0.0.0/8=10.0.0.0/8,127.0.0.1=*.example.com".into()];
     member.start();
     member.wait_ready();
     for host in ["10.1.2.3", "h1.example.com"] {
         assert!(
-            identified(&member, host).unwrap().starts_with('{'),
+            try_identify(&member, host).unwrap().starts_with('{'),
             "{host}"
         );
     }
-    let refused = identified(&member, "elsewhere").unwrap();
+    let refused = try_identify(&member, "elsewhere").unwrap();
     assert_eq!(
         refused,
         "E_INVALID IDENTIFY broadcast address is not allowed from here"
     );
-    let said = "refused an nsqd: --announce-allow does not permit its broadcast address";
-    wait_until("it is reported", || member.log().contains(said));
+    let message = "refused an nsqd: --announce-allow does not permit its broadcast address";
+    wait_until("it is reported", || member.log().contains(message));
 
     member.terminate();
     member.args = vec!["--tcp-allow=10.0.0.0/8,::1".into()];
     member.start();
     member.wait_ready();
     for _ in 0..3 {
-        assert_eq!(identified(&member, "10.1.2.3"), None);
+        assert_eq!(try_identify(&member, "10.1.2.3"), None);
     }
-    let said = "TCP: refused a client whose address is not in --tcp-allow";
-    wait_until("it is reported", || member.log().contains(said));
-    assert_eq!(member.log().matches(said).count(), 1);
+    let message = "TCP: refused a client whose address is not in --tcp-allow";
+    wait_until("it is reported", || member.log().contains(message));
+    assert_eq!(member.log().matches(message).count(), 1);
 }
 
 #[test]
-fn members_need_a_network_that_may_connect() {
+fn the_peer_allowlist_refuses_other_networks() {
     let mut cluster = Cluster::prepare(3, &["--peer-allow=127.0.0.0/8"]);
     cluster.members[2]
         .args
@@ -200,37 +210,37 @@ fn members_need_a_network_that_may_connect() {
     for member in &mut cluster.members {
         member.start();
     }
-    let said = "the address is not in --peer-allow";
+    let message = "the address is not in --peer-allow";
     wait_until("a refusal is reported", || {
-        cluster.members[2].log().contains(said)
+        cluster.members[2].log().contains(message)
     });
 }
 
 #[test]
-fn all_members_remember_who_changed_what() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("auth.toml");
+fn all_members_record_who_requested_each_change() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("auth.toml");
     fs::write(&file, "anonymous = [\"read\", \"debug\"]\n").unwrap();
     let token = new_token(&file, "ops", "read,write,cluster");
     let cluster = Cluster::start(3, &[&format!("--auth-file={}", file.display())]);
     let member = &cluster.members[0];
     let events = |member: &Member| {
-        let answer = member.get("/events?limit=1000&consistency=linearizable")?;
-        (answer.status == 200).then(|| answer.json()["events"].as_array().unwrap().clone())
+        let response = member.get("/events?limit=1000&consistency=linearizable")?;
+        (response.status == 200).then(|| response.json()["events"].as_array().unwrap().clone())
     };
     // The history starts when the leader knows that all members support it.
     wait_until("the history has begun", || {
-        with_token(member, &token, &["topic", "create", "first"]).expect(0);
-        with_token(member, &token, &["topic", "delete", "first"]).expect(0);
+        run_with_token(member, &token, &["topic", "create", "first"]).expect_code(0);
+        run_with_token(member, &token, &["topic", "delete", "first"]).expect_code(0);
         events(member).is_some_and(|events| !events.is_empty())
     });
-    with_token(member, &token, &["topic", "create", "orders"]).expect(0);
-    with_token(member, &token, &["topic", "delete", "orders"]).expect(0);
-    with_token(member, &token, &["cluster", "add", "d", "127.0.0.1:1"]).expect(0);
-    with_token(member, &token, &["cluster", "remove", "e"]).expect(5);
-    let backup = folder.path().join("a.backup");
-    with_token(member, &token, &["backup", backup.to_str().unwrap()]).expect(0);
-    http::send(member.http, "PUT", "/config/log_level", "debug").unwrap();
+    run_with_token(member, &token, &["topic", "create", "orders"]).expect_code(0);
+    run_with_token(member, &token, &["topic", "delete", "orders"]).expect_code(0);
+    run_with_token(member, &token, &["cluster", "add", "d", "127.0.0.1:1"]).expect_code(0);
+    run_with_token(member, &token, &["cluster", "remove", "e"]).expect_code(5);
+    let backup = dir.path().join("a.backup");
+    run_with_token(member, &token, &["backup", backup.to_str().unwrap()]).expect_code(0);
+    http::request_with_body(member.http_port, "PUT", "/config/log_level", "debug").unwrap();
 
     let expected = [
         ("deleted", None, Some("ops")),

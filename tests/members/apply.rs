@@ -5,38 +5,42 @@ use std::path::{Path, PathBuf};
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::operator::raftlookupd;
-use crate::support::real::{Real, find, publish};
+use crate::support::operator::run_cli;
+use crate::support::real::{NsqProcess, find_program, publish};
 use crate::support::{http, wait_until};
 
 /// Writes a file that declares these topics.
-fn file(folder: &Path, set: &str, topics: &str) -> PathBuf {
-    let path = folder.join(format!("{set}.toml"));
+fn write_declaration_file(dir: &Path, set: &str, topics: &str) -> PathBuf {
+    let path = dir.join(format!("{set}.toml"));
     std::fs::write(&path, format!("set = \"{set}\"\n[topics]\n{topics}")).unwrap();
     path
 }
 
 fn channels(member: &Member, topic: &str) -> String {
-    let answer = member.get(&format!("/channels?topic={topic}"));
-    answer.map_or(String::new(), |answer| answer.body)
+    let response = member.get(&format!("/channels?topic={topic}"));
+    response.map_or(String::new(), |response| response.body)
 }
 
 #[test]
 fn names_are_kept_for_as_long_as_a_set_declares_them() {
     let cluster = Cluster::start(3, &["--registration-retention=2s"]);
-    let ports: Vec<u16> = cluster.members.iter().map(|member| member.http).collect();
-    let folder = tempfile::tempdir().unwrap();
+    let ports: Vec<u16> = cluster
+        .members
+        .iter()
+        .map(|member| member.http_port)
+        .collect();
+    let dir = tempfile::tempdir().unwrap();
     let apply = |file: &Path, flag: &str| {
-        let ran = raftlookupd(&ports, &["apply", file.to_str().unwrap(), flag]);
-        let out = ran.expect(0).out;
+        let output = run_cli(&ports, &["apply", file.to_str().unwrap(), flag]);
+        let out = output.expect_code(0).stdout;
         out.lines().last().unwrap().to_string()
     };
-    let shop = file(
-        folder.path(),
+    let shop = write_declaration_file(
+        dir.path(),
         "shop",
         "orders = ['billing', 'old']\naudit = []",
     );
-    let mail = file(folder.path(), "mail", "orders = ['mail', 'old']");
+    let mail = write_declaration_file(dir.path(), "mail", "orders = ['mail', 'old']");
     let planned = apply(&shop, "--dry-run");
     assert_eq!(planned, "would be declared: 3, withdrawn: 0, unchanged: 0");
     let declared = apply(&shop, "--wait");
@@ -50,8 +54,8 @@ fn names_are_kept_for_as_long_as_a_set_declares_them() {
         "declared: 2, withdrawn: 0, unchanged: 0"
     );
 
-    file(folder.path(), "shop", "orders = ['billing']");
-    file(folder.path(), "mail", "orders = ['mail']");
+    write_declaration_file(dir.path(), "shop", "orders = ['billing']");
+    write_declaration_file(dir.path(), "mail", "orders = ['mail']");
     assert_eq!(
         apply(&shop, "--wait"),
         "declared: 0, withdrawn: 0, unchanged: 1"
@@ -62,7 +66,7 @@ fn names_are_kept_for_as_long_as_a_set_declares_them() {
     );
     wait_until("the retention removes the topic that nobody keeps", || {
         let topics = cluster.members[1].get("/topics");
-        topics.is_some_and(|answer| answer.body == r#"{"topics":["orders"]}"#)
+        topics.is_some_and(|response| response.body == r#"{"topics":["orders"]}"#)
     });
     let all = r#"{"channels":["billing","mail","old"]}"#;
     assert_eq!(channels(&cluster.members[2], "orders"), all);
@@ -76,7 +80,7 @@ fn names_are_kept_for_as_long_as_a_set_declares_them() {
     );
 
     // A name that an operator has deleted is declared again.
-    raftlookupd(&ports, &["topic", "delete", "orders"]).expect(0);
+    run_cli(&ports, &["topic", "delete", "orders"]).expect_code(0);
     assert_eq!(
         apply(&mail, "--prune"),
         "declared: 1, withdrawn: 0, unchanged: 0"
@@ -88,17 +92,17 @@ fn names_are_kept_for_as_long_as_a_set_declares_them() {
 }
 
 #[test]
-fn a_file_with_mistakes_changes_nothing() {
+fn an_invalid_file_changes_nothing() {
     let cluster = Cluster::start(1, &[]);
-    let ports = [cluster.members[0].http];
-    let folder = tempfile::tempdir().unwrap();
-    let file = file(
-        folder.path(),
+    let ports = [cluster.members[0].http_port];
+    let dir = tempfile::tempdir().unwrap();
+    let file = write_declaration_file(
+        dir.path(),
         "shop",
         "orders = ['billing']\n'a b' = []\nc = 1",
     );
-    let ran = raftlookupd(&ports, &["apply", file.to_str().unwrap()]).expect(2);
-    let lines: Vec<&str> = ran.err.lines().collect();
+    let output = run_cli(&ports, &["apply", file.to_str().unwrap()]).expect_code(2);
+    let lines: Vec<&str> = output.stderr.lines().collect();
     assert!(lines[0].contains("topics.a b: "), "{lines:?}");
     assert!(lines[1].contains("topics.c: "), "{lines:?}");
     assert_eq!(lines.len(), 2, "{lines:?}");
@@ -108,15 +112,25 @@ fn a_file_with_mistakes_changes_nothing() {
 
 #[test]
 fn the_first_message_reaches_every_declared_channel() {
-    let Some(program) = find("nsqd") else { return };
+    let Some(program) = find_program("nsqd") else {
+        return;
+    };
     let cluster = Cluster::start(3, &[]);
-    let ports: Vec<u16> = cluster.members.iter().map(|member| member.http).collect();
-    let folder = tempfile::tempdir().unwrap();
-    let file = file(folder.path(), "shop", "orders = ['billing', 'shipping']");
-    let words = ["apply", file.to_str().unwrap(), "--wait"];
-    raftlookupd(&ports, &words).expect(0);
-    let tcp: Vec<u16> = cluster.members.iter().map(|member| member.tcp).collect();
-    let nsqd = Real::nsqd(&program, folder.path(), &tcp);
+    let ports: Vec<u16> = cluster
+        .members
+        .iter()
+        .map(|member| member.http_port)
+        .collect();
+    let dir = tempfile::tempdir().unwrap();
+    let file = write_declaration_file(dir.path(), "shop", "orders = ['billing', 'shipping']");
+    let args = ["apply", file.to_str().unwrap(), "--wait"];
+    run_cli(&ports, &args).expect_code(0);
+    let tcp: Vec<u16> = cluster
+        .members
+        .iter()
+        .map(|member| member.tcp_port)
+        .collect();
+    let nsqd = NsqProcess::nsqd(&program, dir.path(), &tcp);
     // nsqd asks only the lookupds that it is connected to.
     wait_until("nsqd is registered at every member", || {
         let connected = |member: &Member| member.log().contains(": IDENTIFY Address:");
@@ -124,12 +138,12 @@ fn the_first_message_reaches_every_declared_channel() {
     });
     wait_until("nsqd knows its lookupds", || {
         publish(&nsqd, "probe", "first");
-        raftlookupd(&ports, &["lookup", "probe"])
-            .out
+        run_cli(&ports, &["lookup", "probe"])
+            .stdout
             .contains("127.0.0.1")
     });
     publish(&nsqd, "orders", "first");
-    let stats = http::request(nsqd.http, "GET", "/stats?format=json&topic=orders")
+    let stats = http::request(nsqd.http_port, "GET", "/stats?format=json&topic=orders")
         .unwrap()
         .json();
     let channels = stats["topics"][0]["channels"].as_array().unwrap();

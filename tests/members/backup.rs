@@ -9,13 +9,13 @@ use std::thread;
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::operator::Done;
+use crate::support::operator::CommandOutput;
 use crate::support::wait_until;
 
-/// Runs `raftlookupd` with these arguments and this standard input.
-fn run(words: &[&str], input: &[u8]) -> (Done, Vec<u8>) {
+/// Runs `run_command` with these arguments and this standard input.
+fn run_with_input(args: &[&str], input: &[u8]) -> (CommandOutput, Vec<u8>) {
     let mut process = Command::new(env!("CARGO_BIN_EXE_raftlookupd"))
-        .args(words)
+        .args(args)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -23,52 +23,52 @@ fn run(words: &[&str], input: &[u8]) -> (Done, Vec<u8>) {
         .unwrap();
     // The command may exit before it has read everything.
     let _ = process.stdin.take().unwrap().write_all(input);
-    let output = process.wait_with_output().unwrap();
-    let done = Done {
-        code: output.status.code(),
-        out: String::from_utf8_lossy(&output.stdout).into_owned(),
-        err: String::from_utf8(output.stderr).unwrap(),
+    let process_output = process.wait_with_output().unwrap();
+    let output = CommandOutput {
+        code: process_output.status.code(),
+        stdout: String::from_utf8_lossy(&process_output.stdout).into_owned(),
+        stderr: String::from_utf8(process_output.stderr).unwrap(),
     };
-    (done, output.stdout)
+    (output, process_output.stdout)
 }
 
-fn raftlookupd(words: &[&str]) -> Done {
-    let (done, _) = run(words, b"");
-    done
+fn run_command(args: &[&str]) -> CommandOutput {
+    let (output, _) = run_with_input(args, b"");
+    output
 }
 
 /// Takes a backup from a member.
-fn backup(member: &Member, file: &str, more: &[&str]) -> Done {
-    let endpoints = format!("--endpoints=127.0.0.1:{}", member.http);
-    raftlookupd(&[&["backup", file, &endpoints], more].concat())
+fn backup(member: &Member, file: &str, extra_args: &[&str]) -> CommandOutput {
+    let endpoints = format!("--endpoints=127.0.0.1:{}", member.http_port);
+    run_command(&[&["backup", file, &endpoints], extra_args].concat())
 }
 
 /// Restores a backup into a member's data path.
-fn restore(member: &Member, file: &str) -> Done {
+fn restore(member: &Member, file: &str) -> CommandOutput {
     let data_path = format!("--data-path={}", member.data_path.display());
     let name = format!("--name={}", member.name);
-    let words = ["restore", file, &data_path, &name];
+    let args = ["restore", file, &data_path, &name];
     let list = member
         .args
         .iter()
         .filter(|flag| flag.starts_with("--initial-cluster"));
-    let words: Vec<&str> = words.into_iter().chain(list.map(String::as_str)).collect();
-    raftlookupd(&words)
+    let args: Vec<&str> = args.into_iter().chain(list.map(String::as_str)).collect();
+    run_command(&args)
 }
 
 /// Returns the path of a file in a directory.
-fn path(folder: &Path, name: &str) -> String {
-    folder.join(name).display().to_string()
+fn path_string(dir: &Path, name: &str) -> String {
+    dir.join(name).display().to_string()
 }
 
-fn create(member: &Member, topic: &str) -> bool {
-    let answer = member.post(&format!("/topic/create?topic={topic}"));
-    answer.is_some_and(|answer| answer.status == 200)
+fn create_topic(member: &Member, topic: &str) -> bool {
+    let response = member.post(&format!("/topic/create?topic={topic}"));
+    response.is_some_and(|response| response.status == 200)
 }
 
 fn topics(member: &Member) -> Vec<String> {
-    let answer = member.get("/topics?consistency=linearizable").unwrap();
-    serde_json::from_value(answer.json()["topics"].clone()).unwrap()
+    let response = member.get("/topics?consistency=linearizable").unwrap();
+    serde_json::from_value(response.json()["topics"].clone()).unwrap()
 }
 
 fn cluster_id(member: &Member) -> String {
@@ -77,18 +77,18 @@ fn cluster_id(member: &Member) -> String {
 }
 
 /// A workload that creates topics until it is stopped.
-struct Load {
+struct Workload {
     stop: AtomicBool,
     created: AtomicUsize,
 }
 
-impl Load {
+impl Workload {
     fn run(&self, member: &Member) {
         for number in 0.. {
             if self.stop.load(Ordering::Relaxed) {
                 return;
             }
-            if create(member, &format!("load{number}")) {
+            if create_topic(member, &format!("load{number}")) {
                 self.created.fetch_add(1, Ordering::Relaxed);
             }
         }
@@ -96,44 +96,46 @@ impl Load {
 }
 
 /// Stops the workload when dropped, even if an assertion fails.
-struct Ending<'a>(&'a Load);
+struct StopGuard<'a>(&'a Workload);
 
-impl Drop for Ending<'_> {
+impl Drop for StopGuard<'_> {
     fn drop(&mut self) {
         self.0.stop.store(true, Ordering::Relaxed);
     }
 }
 
 #[test]
-fn a_backup_under_load_from_a_follower_becomes_three_members_of_a_new_cluster() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = path(folder.path(), "a.backup");
+fn a_backup_from_a_follower_under_load_restores_a_new_three_member_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = path_string(dir.path(), "a.backup");
     let old = Cluster::start(3, &[]);
-    let mut nsqd = old.members[0].nsqd("host");
+    let mut nsqd = old.members[0].connect_nsqd("host");
     nsqd.register("orders", "billing").unwrap();
     let follower = &old.members[(old.leader() + 1) % 3];
-    let load = Load {
+    let load = Workload {
         stop: AtomicBool::new(false),
         created: AtomicUsize::new(0),
     };
     let before = thread::scope(|scope| {
-        let ending = Ending(&load);
+        let stop_guard = StopGuard(&load);
         scope.spawn(|| load.run(&old.members[old.leader()]));
         wait_until("there is load", || {
             load.created.load(Ordering::Relaxed) > 50
         });
         let before = load.created.load(Ordering::Relaxed);
-        let done = backup(follower, &file, &[]).expect(0);
-        drop(ending);
-        assert!(done.out.contains(&cluster_id(follower)), "{done:?}");
+        let output = backup(follower, &file, &[]).expect_code(0);
+        drop(stop_guard);
+        assert!(output.stdout.contains(&cluster_id(follower)), "{output:?}");
         before
     });
-    raftlookupd(&["backup", "verify", &file]).expect(0);
-    let inspected = raftlookupd(&["backup", "inspect", &file, "--output=json"]).expect(0);
+    run_command(&["backup", "verify", &file]).expect_code(0);
+    let inspected = run_command(&["backup", "inspect", &file, "--output=json"]).expect_code(0);
     assert_eq!(inspected.json()["cluster_id"], cluster_id(follower));
     assert_eq!(inspected.json()["consistency"], "linearizable");
-    let exported = raftlookupd(&["backup", "export", &file]).expect(0).json();
-    let held: Vec<&str> = exported["topics"]
+    let exported = run_command(&["backup", "export", &file])
+        .expect_code(0)
+        .json();
+    let exported_topics: Vec<&str> = exported["topics"]
         .as_array()
         .unwrap()
         .iter()
@@ -141,17 +143,20 @@ fn a_backup_under_load_from_a_follower_becomes_three_members_of_a_new_cluster() 
         .collect();
     for number in 0..before {
         let topic = format!("load{number}");
-        assert!(held.contains(&&*topic), "{topic} was acknowledged before");
+        assert!(
+            exported_topics.contains(&&*topic),
+            "{topic} was acknowledged before"
+        );
     }
     assert_eq!(exported["producers"][0]["broadcast_address"], "host");
-    assert_eq!(inspected.json()["topics"], held.len());
+    assert_eq!(inspected.json()["topics"], exported_topics.len());
 
     let mut new = Cluster::prepare(3, &[]);
     for member in &mut new.members {
-        let done = restore(member, &file).expect(0);
-        assert!(done.out.contains("of the new cluster"), "{done:?}");
-        let again = restore(member, &file).expect(1);
-        assert!(again.err.contains("is not empty"), "{again:?}");
+        let output = restore(member, &file).expect_code(0);
+        assert!(output.stdout.contains("of the new cluster"), "{output:?}");
+        let again = restore(member, &file).expect_code(1);
+        assert!(again.stderr.contains("is not empty"), "{again:?}");
         member.start();
     }
     new.wait_ready();
@@ -159,19 +164,19 @@ fn a_backup_under_load_from_a_follower_becomes_three_members_of_a_new_cluster() 
     assert!(ids.iter().all(|id| *id == ids[0]), "{ids:?}");
     assert_ne!(ids[0], cluster_id(follower));
     for member in &new.members {
-        assert_eq!(topics(member), held);
+        assert_eq!(topics(member), exported_topics);
         assert_eq!(member.lookup("orders"), Some(vec!["host".to_string()]));
         let status = member.status().unwrap();
         assert_eq!(status["members"].as_array().unwrap().len(), 3);
     }
     let hashes = new.state_hashes();
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
-    goes_on(&mut new);
+    assert_cluster_works(&mut new);
 }
 
 /// Checks that the cluster accepts writes, keeps them over a restart, and replaces a lost disk.
-fn goes_on(cluster: &mut Cluster) {
-    assert!(create(&cluster.members[0], "afterwards"));
+fn assert_cluster_works(cluster: &mut Cluster) {
+    assert!(create_topic(&cluster.members[0], "afterwards"));
     for member in &mut cluster.members {
         member.kill();
         member.start();
@@ -188,15 +193,15 @@ fn goes_on(cluster: &mut Cluster) {
 }
 
 #[test]
-fn a_cluster_of_one_is_restored_under_another_name() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = path(folder.path(), "a.backup");
+fn a_backup_is_restored_to_a_single_member_with_another_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = path_string(dir.path(), "a.backup");
     let old = Cluster::start(3, &[]);
-    let mut nsqd = old.members[0].nsqd("host");
+    let mut nsqd = old.members[0].connect_nsqd("host");
     nsqd.register("orders", "billing").unwrap();
-    backup(&old.members[1], &file, &[]).expect(0);
-    let mut solo = Member::new("solo", folder.path());
-    restore(&solo, &file).expect(0);
+    backup(&old.members[1], &file, &[]).expect_code(0);
+    let mut solo = Member::new("solo", dir.path());
+    restore(&solo, &file).expect_code(0);
     solo.start();
     solo.wait_ready();
     assert_eq!(topics(&solo), ["orders"]);
@@ -204,15 +209,15 @@ fn a_cluster_of_one_is_restored_under_another_name() {
     wait_until("the nsqd is unlisted", || {
         solo.lookup("orders") == Some(Vec::new())
     });
-    let mut nsqd = solo.nsqd("host");
+    let mut nsqd = solo.connect_nsqd("host");
     nsqd.register("orders", "billing").unwrap();
     assert_eq!(solo.lookup("orders"), Some(vec!["host".to_string()]));
     // A different cluster from the same backup.
-    let mut other = Member::new("solo", folder.path());
-    other.data_path = folder.path().join("other.data");
+    let mut other = Member::new("solo", dir.path());
+    other.data_path = dir.path().join("other.data");
     let data_path = format!("--data-path={}", other.data_path.display());
-    let words = ["restore", &file, &data_path, "--name=solo", "--token=2"];
-    raftlookupd(&words).expect(0);
+    let args = ["restore", &file, &data_path, "--name=solo", "--token=2"];
+    run_command(&args).expect_code(0);
     other.start();
     other.wait_ready();
     assert_ne!(cluster_id(&other), cluster_id(&solo));
@@ -220,13 +225,13 @@ fn a_cluster_of_one_is_restored_under_another_name() {
 
 #[test]
 fn an_interrupted_restore_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", folder.path());
-    restore(&member, FORMAT_1).expect(0);
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = Member::new("a", dir.path());
+    restore(&member, FORMAT_1_BACKUP).expect_code(0);
     // The identity is written last.
     std::fs::remove_file(member.data_path.join("identity")).unwrap();
     for _ in 0..2 {
-        let (code, log) = member.run_to_its_end();
+        let (code, log) = member.run_until_exit();
         assert_eq!(code, Some(74), "{log}");
         assert!(log.contains("its identity is missing"), "{log}");
     }
@@ -234,19 +239,20 @@ fn an_interrupted_restore_is_refused() {
 
 /// A backup in format 1, which every later version must restore. It contains topics, channels, a
 /// tombstone, and an nsqd that was connected to member a.
-const FORMAT_1: &str = concat!(
+const FORMAT_1_BACKUP: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/tests/fixtures/format-1.backup"
 );
 
 #[test]
 fn a_backup_of_the_first_format_is_restored() {
-    let inspected = raftlookupd(&["backup", "inspect", FORMAT_1, "--output=json"]).expect(0);
+    let inspected =
+        run_command(&["backup", "inspect", FORMAT_1_BACKUP, "--output=json"]).expect_code(0);
     let hash = "a847cf40718f380f2b74cc62d7ab5488";
     assert_eq!(inspected.json()["state_hash"], hash);
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", folder.path());
-    restore(&member, FORMAT_1).expect(0);
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = Member::new("a", dir.path());
+    restore(&member, FORMAT_1_BACKUP).expect_code(0);
     member.start();
     member.wait_ready();
     assert_eq!(
@@ -255,89 +261,91 @@ fn a_backup_of_the_first_format_is_restored() {
     );
     let listed = member.lookup("topic-00002");
     assert_eq!(listed, Some(vec!["nsqd1".to_string()]));
-    let answer = member.get("/channels?topic=orders").unwrap().json();
-    assert_eq!(answer["channels"], serde_json::json!(["billing"]));
+    let response = member.get("/channels?topic=orders").unwrap().json();
+    assert_eq!(response["channels"], serde_json::json!(["billing"]));
 }
 
 #[test]
 fn without_a_quorum_only_stale_backups_are_possible() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = path(folder.path(), "a.backup");
+    let dir = tempfile::tempdir().unwrap();
+    let file = path_string(dir.path(), "a.backup");
     let mut cluster = Cluster::start(3, &[]);
-    assert!(create(&cluster.members[0], "orders"));
+    assert!(create_topic(&cluster.members[0], "orders"));
     wait_until("all have it", || topics(&cluster.members[0]) == ["orders"]);
     cluster.members[1].kill();
     cluster.members[2].kill();
     let alone = &cluster.members[0];
     let mut refused = None;
     wait_until("the quorum is missed", || {
-        let done = backup(alone, &file, &[]);
-        let missed = done.code == Some(4);
-        refused = Some(done);
+        let output = backup(alone, &file, &[]);
+        let missed = output.code == Some(4);
+        refused = Some(output);
         missed
     });
     let refused = refused.unwrap();
-    assert!(refused.err.contains("--stale"), "{refused:?}");
-    backup(alone, &file, &["--stale"]).expect(0);
-    let inspected = raftlookupd(&["backup", "inspect", &file]).expect(0);
-    assert!(inspected.out.contains("stale: taken without a quorum"));
-    let exported = raftlookupd(&["backup", "export", &file]).expect(0).json();
+    assert!(refused.stderr.contains("--stale"), "{refused:?}");
+    backup(alone, &file, &["--stale"]).expect_code(0);
+    let inspected = run_command(&["backup", "inspect", &file]).expect_code(0);
+    assert!(inspected.stdout.contains("stale: taken without a quorum"));
+    let exported = run_command(&["backup", "export", &file])
+        .expect_code(0)
+        .json();
     assert_eq!(exported["topics"][0]["topic"], "orders");
     // No other file is left behind.
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
 }
 
 #[test]
 fn damaged_and_newer_backups_are_refused_with_one_line() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(1, &[]);
     for number in 0..50 {
-        assert!(create(&cluster.members[0], &format!("t{number}")));
+        assert!(create_topic(&cluster.members[0], &format!("t{number}")));
     }
     // Use standard output and input.
-    let endpoints = format!("--endpoints=127.0.0.1:{}", cluster.members[0].http);
-    let (done, whole) = run(&["backup", "-", &endpoints], b"");
-    done.expect(0);
-    let (verified, _) = run(&["backup", "verify", "-"], &whole);
-    verified.expect(0);
-    let mut flipped = whole.clone();
-    flipped[whole.len() / 2] ^= 1;
-    let mut newer = whole.clone();
+    let endpoints = format!("--endpoints=127.0.0.1:{}", cluster.members[0].http_port);
+    let (output, valid) = run_with_input(&["backup", "-", &endpoints], b"");
+    output.expect_code(0);
+    let (verified, _) = run_with_input(&["backup", "verify", "-"], &valid);
+    verified.expect_code(0);
+    let mut flipped = valid.clone();
+    flipped[valid.len() / 2] ^= 1;
+    let mut newer = valid.clone();
     newer[8] += 1;
-    let member = Member::new("a", folder.path());
-    for (bytes, said) in [
+    let member = Member::new("a", dir.path());
+    for (bytes, message) in [
         (&flipped[..], "at byte"),
-        (&whole[..whole.len() - 1], "truncated, at byte"),
-        (&whole[..20], "ends in its header, at byte 20"),
+        (&valid[..valid.len() - 1], "truncated, at byte"),
+        (&valid[..20], "ends in its header, at byte 20"),
         (&newer, "written by raftlookupd"),
         (b"{}", "ends in its header"),
         (b"{\"topics\":[]}", "not a raftlookupd backup"),
     ] {
-        let file = path(folder.path(), "bad.backup");
+        let file = path_string(dir.path(), "bad.backup");
         std::fs::write(&file, bytes).unwrap();
         for refused in [
-            raftlookupd(&["backup", "verify", &file]),
-            raftlookupd(&["backup", "inspect", &file]),
-            raftlookupd(&["backup", "export", &file]),
+            run_command(&["backup", "verify", &file]),
+            run_command(&["backup", "inspect", &file]),
+            run_command(&["backup", "export", &file]),
             restore(&member, &file),
         ] {
-            let refused = refused.expect(74);
-            assert!(refused.err.contains(said), "{refused:?}");
-            assert_eq!(refused.err.lines().count(), 1, "{refused:?}");
-            assert_eq!(refused.out, "");
+            let refused = refused.expect_code(74);
+            assert!(refused.stderr.contains(message), "{refused:?}");
+            assert_eq!(refused.stderr.lines().count(), 1, "{refused:?}");
+            assert_eq!(refused.stdout, "");
         }
         assert!(!member.data_path.exists());
     }
-    let missing = path(folder.path(), "missing.backup");
-    raftlookupd(&["backup", "verify", &missing]).expect(74);
-    let nowhere = path(folder.path(), "missing/a.backup");
-    backup(&cluster.members[0], &nowhere, &[]).expect(74);
+    let missing = path_string(dir.path(), "missing.backup");
+    run_command(&["backup", "verify", &missing]).expect_code(74);
+    let nowhere = path_string(dir.path(), "missing/a.backup");
+    backup(&cluster.members[0], &nowhere, &[]).expect_code(74);
 }
 
 #[test]
 fn an_interrupted_download_keeps_the_old_file() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = path(folder.path(), "a.backup");
+    let dir = tempfile::tempdir().unwrap();
+    let file = path_string(dir.path(), "a.backup");
     std::fs::write(&file, "old").unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoints = format!("--endpoints={}", listener.local_addr().unwrap());
@@ -349,20 +357,22 @@ fn an_interrupted_download_keeps_the_old_file() {
             .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1000\r\n\r\nRLBACKUP")
             .unwrap();
     });
-    let broken = raftlookupd(&["backup", &file, &endpoints]).expect(1);
+    let broken = run_command(&["backup", &file, &endpoints]).expect_code(1);
     server.join().unwrap();
     assert!(
-        broken.err.contains("was interrupted after 8 of 1000 bytes"),
+        broken
+            .stderr
+            .contains("was interrupted after 8 of 1000 bytes"),
         "{broken:?}"
     );
     assert_eq!(std::fs::read(&file).unwrap(), b"old");
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
-    raftlookupd(&["backup", &file, &endpoints]).expect(3);
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
+    run_command(&["backup", &file, &endpoints]).expect_code(3);
 }
 
 /// Returns the backups in a directory, oldest first.
-fn backups(folder: &Path) -> Vec<PathBuf> {
-    let mut files: Vec<PathBuf> = std::fs::read_dir(folder)
+fn list_backups(dir: &Path) -> Vec<PathBuf> {
+    let mut files: Vec<PathBuf> = std::fs::read_dir(dir)
         .unwrap()
         .filter_map(|file| Some(file.ok()?.path()))
         .filter(|path| path.extension().is_some_and(|kind| kind == "backup"))
@@ -381,22 +391,24 @@ fn metric(member: &Member, name: &str) -> f64 {
 }
 
 #[test]
-fn the_leader_takes_backups_at_an_interval_and_keeps_some() {
-    let folder = tempfile::tempdir().unwrap();
-    let flag = format!("--backup-folder={}", folder.path().display());
+fn the_leader_takes_scheduled_backups_and_removes_old_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let flag = format!("--backup-folder={}", dir.path().display());
     let flags = [&*flag, "--backup-interval=1s", "--backup-keep=2"];
     let mut cluster = Cluster::start(3, &flags);
-    assert!(create(&cluster.members[0], "orders"));
+    assert!(create_topic(&cluster.members[0], "orders"));
     let mut seen = std::collections::BTreeSet::new();
-    let mut watch = |more: usize| {
+    let mut wait_for_backups = |more: usize| {
         let wanted = seen.len() + more;
         wait_until("backups are taken", || {
-            seen.extend(backups(folder.path()));
+            seen.extend(list_backups(dir.path()));
             seen.len() >= wanted
         });
     };
-    watch(4);
-    wait_until("old ones are removed", || backups(folder.path()).len() == 2);
+    wait_for_backups(4);
+    wait_until("old ones are removed", || {
+        list_backups(dir.path()).len() == 2
+    });
     let leader = cluster.leader();
     let last = metric(
         &cluster.members[leader],
@@ -406,18 +418,18 @@ fn the_leader_takes_backups_at_an_interval_and_keeps_some() {
     let log = cluster.members[leader].log();
     assert!(log.contains("scheduled backup written"), "{log}");
     cluster.members[leader].kill();
-    watch(2);
+    wait_for_backups(2);
     wait_until("the newest can be used", || {
-        let newest = backups(folder.path()).pop().unwrap();
-        let verified = raftlookupd(&["backup", "verify", &newest.display().to_string()]);
+        let newest = list_backups(dir.path()).pop().unwrap();
+        let verified = run_command(&["backup", "verify", &newest.display().to_string()]);
         verified.code == Some(0)
     });
 }
 
 #[test]
 fn a_scheduled_backup_that_fails_is_counted_and_logged() {
-    let folder = tempfile::tempdir().unwrap();
-    let missing = folder.path().join("missing");
+    let dir = tempfile::tempdir().unwrap();
+    let missing = dir.path().join("missing");
     let flag = format!("--backup-folder={}", missing.display());
     let cluster = Cluster::start(1, &[&flag, "--backup-interval=1s"]);
     let member = &cluster.members[0];
@@ -427,27 +439,27 @@ fn a_scheduled_backup_that_fails_is_counted_and_logged() {
     let log = member.log();
     assert!(log.contains("a scheduled backup failed"), "{log}");
     std::fs::create_dir(&missing).unwrap();
-    wait_until("one is taken", || backups(&missing).len() == 1);
+    wait_until("one is taken", || list_backups(&missing).len() == 1);
 }
 
 #[test]
-fn a_missing_folder_is_reported_until_it_is_created() {
+fn a_missing_backup_directory_is_reported_until_it_is_created() {
     let parent = tempfile::tempdir().unwrap();
-    let folder = parent.path().join("backups");
-    let cluster = Cluster::start(3, &[&format!("--backup-folder={}", folder.display())]);
-    let complaints = || {
+    let dir = parent.path().join("backups");
+    let cluster = Cluster::start(3, &[&format!("--backup-folder={}", dir.display())]);
+    let problems = || {
         let health = cluster.members[0].get("/cluster/health").unwrap();
         health.json()["complaints"].to_string()
     };
     wait_until("all complain", || {
-        complaints().matches("does not exist").count() == 3
+        problems().matches("does not exist").count() == 3
     });
-    std::fs::create_dir(&folder).unwrap();
+    std::fs::create_dir(&dir).unwrap();
     let created = std::time::Instant::now();
-    wait_until("none does", || complaints() == "[]");
+    wait_until("none does", || problems() == "[]");
     assert!(
         created.elapsed().as_secs() < 40,
         "not only with the next retry, after a minute"
     );
-    assert_eq!(backups(&folder).len(), 1);
+    assert_eq!(list_backups(&dir).len(), 1);
 }

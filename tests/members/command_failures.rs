@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::support::cluster::Cluster;
-use crate::support::operator::{Done, finish, raftlookupd, start};
+use crate::support::operator::{CommandOutput, run_cli, spawn_cli, wait_for_output};
 use crate::support::{free_port, http, scripted, wait_until};
 
 /// A command with `RAFTLOOKUPD_ENDPOINTS` set to this port.
-fn command(port: u16, args: &[&str]) -> Command {
+fn command_with_endpoint(port: u16, args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_raftlookupd"));
     command
         .args(args)
@@ -22,13 +22,13 @@ fn command(port: u16, args: &[&str]) -> Command {
     command
 }
 
-fn run(command: &mut Command) -> Done {
-    finish(command.spawn().unwrap())
+fn run(command: &mut Command) -> CommandOutput {
+    wait_for_output(command.spawn().unwrap())
 }
 
 /// Starts a proxy that forwards every request to a member, and replaces the responses to POST requests with 502.
 /// Returns its port, and counts those requests.
-fn lossy_proxy(member: u16, changes: &Arc<AtomicUsize>) -> u16 {
+fn start_lossy_proxy(member: u16, changes: &Arc<AtomicUsize>) -> u16 {
     let changes = Arc::clone(changes);
     scripted::serve(move |method, target| {
         let response = http::request(member, method, target).unwrap();
@@ -41,34 +41,34 @@ fn lossy_proxy(member: u16, changes: &Arc<AtomicUsize>) -> u16 {
 }
 
 #[test]
-fn a_change_whose_response_is_lost_is_repeated_only_if_that_is_safe() {
+fn a_change_whose_response_is_lost_is_retried_only_if_that_is_safe() {
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
     let changes = Arc::new(AtomicUsize::new(0));
-    let [one, two] = [(); 2].map(|()| lossy_proxy(member.http, &changes));
+    let [one, two] = [(); 2].map(|()| start_lossy_proxy(member.http_port, &changes));
 
-    raftlookupd(&[one, member.http], &["topic", "create", "orders"]).expect(0);
-    let create = raftlookupd(&[one, free_port()], &["topic", "create", "orders"]).expect(1);
-    assert!(create.err.contains("may have been made"), "{create:?}");
+    run_cli(&[one, member.http_port], &["topic", "create", "orders"]).expect_code(0);
+    let create = run_cli(&[one, free_port()], &["topic", "create", "orders"]).expect_code(1);
+    assert!(create.stderr.contains("may have been made"), "{create:?}");
 
     for args in [
         &["topic", "delete", "orders"][..],
         &["cluster", "transfer-leader"],
     ] {
         changes.store(0, Ordering::SeqCst);
-        let done = raftlookupd(&[one, two], args).expect(1);
-        assert!(done.err.contains("may have been made"), "{done:?}");
+        let output = run_cli(&[one, two], args).expect_code(1);
+        assert!(output.stderr.contains("may have been made"), "{output:?}");
         assert_eq!(changes.load(Ordering::SeqCst), 1, "{args:?}");
     }
     assert_eq!(member.lookup("orders"), None);
-    raftlookupd(&[free_port()], &["topic", "delete", "orders"]).expect(3);
+    run_cli(&[free_port()], &["topic", "delete", "orders"]).expect_code(3);
 }
 
 #[test]
 fn output_that_cannot_be_written_fails_the_command_unless_the_pipe_is_closed() {
     let cluster = Cluster::start(1, &[]);
-    let port = cluster.members[0].http;
-    raftlookupd(&[port], &["channel", "create", "orders", "billing"]).expect(0);
+    let port = cluster.members[0].http_port;
+    run_cli(&[port], &["channel", "create", "orders", "billing"]).expect_code(0);
     let directory = tempfile::tempdir().unwrap();
     let backup = directory.path().join("a.backup").display().to_string();
     for args in [
@@ -83,22 +83,25 @@ fn output_that_cannot_be_written_fails_the_command_unless_the_pipe_is_closed() {
         &["version"],
     ] {
         let full = File::options().write(true).open("/dev/full").unwrap();
-        let lost = run(command(port, args).stdout(full)).expect(1);
-        assert!(lost.err.contains("standard output"), "{args:?}: {lost:?}");
+        let lost = run(command_with_endpoint(port, args).stdout(full)).expect_code(1);
+        assert!(
+            lost.stderr.contains("standard output"),
+            "{args:?}: {lost:?}"
+        );
 
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
-        let unread = run(command(port, args).stdout(writer)).expect(0);
-        assert_eq!(unread.err, "", "{args:?}");
+        let unread = run(command_with_endpoint(port, args).stdout(writer)).expect_code(0);
+        assert_eq!(unread.stderr, "", "{args:?}");
     }
 }
 
 #[test]
-fn a_follower_of_events_ends_when_its_reader_leaves() {
+fn events_follow_exits_when_its_output_pipe_is_closed() {
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
     member.post("/topic/create?topic=first").unwrap();
-    let mut follower = start(&[member.http], &["events", "--follow"]);
+    let mut follower = spawn_cli(&[member.http_port], &["events", "--follow"]);
     let mut lines = BufReader::new(follower.stdout.take().unwrap()).lines();
     lines.next().unwrap().unwrap();
     drop(lines);
@@ -108,7 +111,7 @@ fn a_follower_of_events_ends_when_its_reader_leaves() {
         member.post(&format!("/topic/create?topic=t{topics}"));
         follower.try_wait().unwrap().is_some()
     });
-    finish(follower).expect(0);
+    wait_for_output(follower).expect_code(0);
 }
 
 #[test]
@@ -118,10 +121,10 @@ fn apply_slows_down_to_the_rate_limit() {
     let file = directory.path().join("topics.toml");
     let topics: String = (0..250).map(|number| format!("t{number} = []\n")).collect();
     std::fs::write(&file, format!("set = \"shop\"\n[topics]\n{topics}")).unwrap();
-    let port = [cluster.members[0].http];
-    raftlookupd(&port, &["apply", file.to_str().unwrap()]).expect(0);
-    let listed = raftlookupd(&port, &["topics"]).expect(0);
-    assert_eq!(listed.out.lines().count(), 250);
+    let port = [cluster.members[0].http_port];
+    run_cli(&port, &["apply", file.to_str().unwrap()]).expect_code(0);
+    let listed = run_cli(&port, &["topics"]).expect_code(0);
+    assert_eq!(listed.stdout.lines().count(), 250);
 }
 
 #[test]
@@ -129,14 +132,22 @@ fn import_diff_and_health_use_the_endpoints_in_the_environment() {
     let (old, new) = (Cluster::start(1, &[]), Cluster::start(1, &[]));
     let (old, new) = (&old.members[0], &new.members[0]);
     old.post("/topic/create?topic=orders").unwrap();
-    let from = format!("--from=127.0.0.1:{}", old.http);
-    run(&mut command(new.http, &["diff", &from])).expect(1);
-    run(&mut command(new.http, &["import", &from])).expect(0);
+    let from = format!("--from=127.0.0.1:{}", old.http_port);
+    run(&mut command_with_endpoint(new.http_port, &["diff", &from])).expect_code(1);
+    run(&mut command_with_endpoint(
+        new.http_port,
+        &["import", &from],
+    ))
+    .expect_code(0);
     assert_eq!(new.lookup("orders"), Some(vec![]));
-    raftlookupd(&[new.http], &["diff", &from]).expect(0);
-    let same = run(&mut command(old.http, &["import", &from])).expect(2);
-    assert!(same.err.contains("RAFTLOOKUPD_ENDPOINTS"), "{same:?}");
+    run_cli(&[new.http_port], &["diff", &from]).expect_code(0);
+    let same = run(&mut command_with_endpoint(
+        old.http_port,
+        &["import", &from],
+    ))
+    .expect_code(2);
+    assert!(same.stderr.contains("RAFTLOOKUPD_ENDPOINTS"), "{same:?}");
 
-    run(&mut command(new.http, &["health"])).expect(0);
-    run(&mut command(free_port(), &["health"])).expect(3);
+    run(&mut command_with_endpoint(new.http_port, &["health"])).expect_code(0);
+    run(&mut command_with_endpoint(free_port(), &["health"])).expect_code(3);
 }

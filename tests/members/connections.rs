@@ -6,23 +6,23 @@ use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::nsqd::Nsqd;
+use crate::support::nsqd::FakeNsqd;
 use crate::support::wait_until;
 
 /// nsqd gives a lookupd one second for each command.
-const NSQD_WAITS: Duration = Duration::from_millis(900);
+const NSQD_COMMAND_TIMEOUT: Duration = Duration::from_millis(900);
 
-fn h1() -> Option<Vec<String>> {
+fn only_h1() -> Option<Vec<String>> {
     Some(vec!["h1".to_string()])
 }
 
-fn nobody() -> Option<Vec<String>> {
+fn no_producers() -> Option<Vec<String>> {
     Some(vec![])
 }
 
 /// Asserts that every member lists these producers for a topic.
 #[track_caller]
-fn all_list(cluster: &Cluster, topic: &str, expected: &Option<Vec<String>>) {
+fn assert_all_members_list(cluster: &Cluster, topic: &str, expected: &Option<Vec<String>>) {
     for member in &cluster.members {
         assert_eq!(member.lookup(topic), *expected, "{topic}, {}", member.name);
     }
@@ -33,33 +33,33 @@ fn all_list(cluster: &Cluster, topic: &str, expected: &Option<Vec<String>>) {
 #[test]
 fn a_late_identify_of_an_abandoned_connection_removes_nothing() {
     let cluster = Cluster::start(3, &[]);
-    let mut abandoned = Nsqd::connect(cluster.members[0].tcp).unwrap();
-    let mut nsqd = cluster.members[0].nsqd("h1");
-    nsqd.registered("orders", "billing");
+    let mut abandoned = FakeNsqd::connect(cluster.members[0].tcp_port).unwrap();
+    let mut nsqd = cluster.members[0].connect_nsqd("h1");
+    nsqd.register_with_retry("orders", "billing");
     assert_eq!(nsqd.command("PING").unwrap(), "OK");
     assert!(abandoned.identify("h1").unwrap().starts_with('{'));
-    all_list(&cluster, "orders", &h1());
-    nsqd.registered("mails", "");
-    all_list(&cluster, "mails", &h1());
-    abandoned.leave();
-    all_list(&cluster, "orders", &h1());
-    all_list(&cluster, "mails", &h1());
+    assert_all_members_list(&cluster, "orders", &only_h1());
+    nsqd.register_with_retry("mails", "");
+    assert_all_members_list(&cluster, "mails", &only_h1());
+    abandoned.disconnect();
+    assert_all_members_list(&cluster, "orders", &only_h1());
+    assert_all_members_list(&cluster, "mails", &only_h1());
     let channels = cluster.members[1].get("/channels?topic=orders").unwrap();
     assert_eq!(channels.body, r#"{"channels":["billing"]}"#);
-    nsqd.leave();
-    all_list(&cluster, "orders", &nobody());
+    nsqd.disconnect();
+    assert_all_members_list(&cluster, "orders", &no_producers());
 }
 
 #[test]
 fn a_closed_connection_removes_only_names_that_no_other_has() {
     let cluster = Cluster::start(3, &[]);
     for newer_ends in [true, false] {
-        let mut older = cluster.members[0].nsqd("h1");
-        older.registered("orders", "");
-        older.registered("of-older", "");
-        let mut newer = cluster.members[0].nsqd("h1");
-        newer.registered("orders", "");
-        newer.registered("of-newer", "");
+        let mut older = cluster.members[0].connect_nsqd("h1");
+        older.register_with_retry("orders", "");
+        older.register_with_retry("of-older", "");
+        let mut newer = cluster.members[0].connect_nsqd("h1");
+        newer.register_with_retry("orders", "");
+        newer.register_with_retry("of-newer", "");
         // Without a PING, the nsqd may not have registered everything, and all claims would be
         // kept.
         for nsqd in [&mut older, &mut newer] {
@@ -70,18 +70,18 @@ fn a_closed_connection_removes_only_names_that_no_other_has() {
         } else {
             (older, newer)
         };
-        ends.leave();
-        let kept = |is_kept: bool| if is_kept { h1() } else { nobody() };
-        all_list(&cluster, "orders", &h1());
-        all_list(&cluster, "of-older", &kept(newer_ends));
-        all_list(&cluster, "of-newer", &kept(!newer_ends));
+        ends.disconnect();
+        let kept = |is_kept: bool| if is_kept { only_h1() } else { no_producers() };
+        assert_all_members_list(&cluster, "orders", &only_h1());
+        assert_all_members_list(&cluster, "of-older", &kept(newer_ends));
+        assert_all_members_list(&cluster, "of-newer", &kept(!newer_ends));
         // The remaining connection still works, and what it registers is listed.
-        stays.registered("after", "");
-        all_list(&cluster, "after", &h1());
+        stays.register_with_retry("after", "");
+        assert_all_members_list(&cluster, "after", &only_h1());
         assert_eq!(stays.command("UNREGISTER orders").unwrap(), "OK");
-        all_list(&cluster, "orders", &nobody());
-        stays.leave();
-        all_list(&cluster, "after", &nobody());
+        assert_all_members_list(&cluster, "orders", &no_producers());
+        stays.disconnect();
+        assert_all_members_list(&cluster, "after", &no_producers());
     }
 }
 
@@ -90,64 +90,68 @@ fn a_topic_registered_while_another_connection_ends_stays() {
     let cluster = Cluster::start(3, &[]);
     for (number, member) in cluster.members.iter().cycle().take(30).enumerate() {
         let topic = format!("t{number}");
-        let mut older = member.nsqd("h1");
-        older.registered(&topic, "billing");
-        let mut newer = member.nsqd("h1");
+        let mut older = member.connect_nsqd("h1");
+        older.register_with_retry(&topic, "billing");
+        let mut newer = member.connect_nsqd("h1");
         std::thread::scope(|threads| {
-            threads.spawn(|| older.leave());
-            newer.registered(&topic, "billing");
+            threads.spawn(|| older.disconnect());
+            newer.register_with_retry(&topic, "billing");
         });
-        assert_eq!(member.lookup(&topic), h1(), "{topic}");
-        newer.leave();
-        assert_eq!(member.lookup(&topic), nobody(), "{topic}");
+        assert_eq!(member.lookup(&topic), only_h1(), "{topic}");
+        newer.disconnect();
+        assert_eq!(member.lookup(&topic), no_producers(), "{topic}");
     }
 }
 
 #[test]
 fn two_nsqds_with_one_address_are_listed_with_the_topics_of_both() {
     let cluster = Cluster::start(3, &[]);
-    let mut one = cluster.members[0].nsqd("h1");
-    let mut other = cluster.members[0].nsqd("h1");
+    let mut one = cluster.members[0].connect_nsqd("h1");
+    let mut other = cluster.members[0].connect_nsqd("h1");
     for round in 0..3 {
-        one.registered("orders", "");
-        other.registered("mails", "");
+        one.register_with_retry("orders", "");
+        other.register_with_retry("mails", "");
         for nsqd in [&mut one, &mut other] {
             assert_eq!(nsqd.command("PING").unwrap(), "OK");
         }
-        all_list(&cluster, "orders", &h1());
-        all_list(&cluster, "mails", &h1());
+        assert_all_members_list(&cluster, "orders", &only_h1());
+        assert_all_members_list(&cluster, "mails", &only_h1());
         let nsqd = [&mut one, &mut other][round % 2].command("UNREGISTER orders");
         assert_eq!(nsqd.unwrap(), "OK");
         // A session that has not registered the topic cannot remove it.
-        let expected = if round % 2 == 0 { nobody() } else { h1() };
-        all_list(&cluster, "orders", &expected);
+        let expected = if round % 2 == 0 {
+            no_producers()
+        } else {
+            only_h1()
+        };
+        assert_all_members_list(&cluster, "orders", &expected);
     }
-    let said = "two connections identify as the same nsqd; their registrations are combined";
+    let message = "two connections identify as the same nsqd; their registrations are combined";
     let log = cluster.members[0].log();
-    assert_eq!(log.matches(said).count(), 1, "{log}");
+    assert_eq!(log.matches(message).count(), 1, "{log}");
     assert_eq!(
         cluster.members[0].metric("nsqlookup_nsqd_sessions_surplus"),
         1
     );
-    one.leave();
-    all_list(&cluster, "orders", &nobody());
-    all_list(&cluster, "mails", &h1());
+    one.disconnect();
+    assert_all_members_list(&cluster, "orders", &no_producers());
+    assert_all_members_list(&cluster, "mails", &only_h1());
 }
 
 #[test]
 fn a_silent_connection_is_closed_if_another_one_is_active() {
     let cluster = Cluster::start(3, &["--inactive-producer-timeout=1s"]);
     let member = &cluster.members[0];
-    let mut silent = member.nsqd("h1");
-    silent.registered("orders", "");
-    silent.registered("dropped", "");
-    let mut nsqd = member.nsqd("h1");
-    nsqd.registered("orders", "");
-    all_list(&cluster, "dropped", &h1());
+    let mut silent = member.connect_nsqd("h1");
+    silent.register_with_retry("orders", "");
+    silent.register_with_retry("dropped", "");
+    let mut nsqd = member.connect_nsqd("h1");
+    nsqd.register_with_retry("orders", "");
+    assert_all_members_list(&cluster, "dropped", &only_h1());
     wait_until("what only the silent connection has is gone", || {
         assert_eq!(nsqd.command("PING").unwrap(), "OK");
-        assert_eq!(member.lookup("orders"), h1());
-        member.lookup("dropped") == nobody()
+        assert_eq!(member.lookup("orders"), only_h1());
+        member.lookup("dropped") == no_producers()
     });
     let ended = silent.command("PING").unwrap_err();
     let endings = [
@@ -162,32 +166,32 @@ fn a_silent_connection_is_closed_if_another_one_is_active() {
 }
 
 /// Returns a cluster of three without a quorum, and the index of its running member.
-fn without_a_quorum() -> (Cluster, usize) {
+fn cluster_without_quorum() -> (Cluster, usize) {
     let mut cluster = Cluster::start(3, &[]);
-    let left = cluster.leader();
-    for other in (0..3).filter(|member| *member != left) {
+    let survivor = cluster.leader();
+    for other in (0..3).filter(|member| *member != survivor) {
         cluster.members[other].kill();
     }
-    (cluster, left)
+    (cluster, survivor)
 }
 
 #[test]
 fn unavailable_registrations_are_recorded_later_unless_the_connection_ended() {
-    let (mut cluster, left) = without_a_quorum();
-    let mut stays = cluster.members[left].nsqd("h1");
-    let mut ends = cluster.members[left].nsqd("h2");
+    let (mut cluster, survivor) = cluster_without_quorum();
+    let mut stays = cluster.members[survivor].connect_nsqd("h1");
+    let mut ends = cluster.members[survivor].connect_nsqd("h2");
     for nsqd in [&mut stays, &mut ends] {
         for topic in ["orders", "dropped"] {
-            let answer = nsqd.register(topic, "billing").unwrap();
-            assert!(answer.starts_with("E_UNAVAILABLE"), "{answer}");
+            let response = nsqd.register(topic, "billing").unwrap();
+            assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
         }
         // The name must not be in a batch in flight, because it could still be recorded.
-        let answer = nsqd.command("UNREGISTER dropped").unwrap();
-        assert!(answer.starts_with("E_UNAVAILABLE"), "{answer}");
+        let response = nsqd.command("UNREGISTER dropped").unwrap();
+        assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
         assert_eq!(nsqd.command("PING").unwrap(), "OK");
     }
-    ends.leave();
-    let other = (left + 1) % 3;
+    ends.disconnect();
+    let other = (survivor + 1) % 3;
     cluster.members[other].start();
     let member = &cluster.members[other];
     wait_until("the open connection's topic is recorded", || {
@@ -196,10 +200,10 @@ fn unavailable_registrations_are_recorded_later_unless_the_connection_ended() {
             .is_some_and(|hosts| hosts.contains(&"h1".into()))
     });
     wait_until("the other's is not, or no longer", || {
-        member.lookup("orders") == h1()
+        member.lookup("orders") == only_h1()
     });
-    stays.registered("after", "");
-    assert_eq!(member.lookup("orders"), h1());
+    stays.register_with_retry("after", "");
+    assert_eq!(member.lookup("orders"), only_h1());
     assert!(
         member
             .lookup("dropped")
@@ -208,27 +212,30 @@ fn unavailable_registrations_are_recorded_later_unless_the_connection_ended() {
 }
 
 #[test]
-fn identify_succeeds_before_the_cluster_has_formed() {
+fn identify_succeeds_before_the_cluster_is_bootstrapped() {
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.members[0].start();
     wait_until("it listens", || {
-        Nsqd::connect(cluster.members[0].tcp).is_ok()
+        FakeNsqd::connect(cluster.members[0].tcp_port).is_ok()
     });
-    let mut nsqd = Nsqd::connect(cluster.members[0].tcp).unwrap();
-    let in_time = |what: &str, command: &mut dyn FnMut() -> String| {
+    let mut nsqd = FakeNsqd::connect(cluster.members[0].tcp_port).unwrap();
+    let assert_in_time = |what: &str, command: &mut dyn FnMut() -> String| {
         let started = Instant::now();
-        let answer = command();
+        let response = command();
         let took = started.elapsed();
-        assert!(took < NSQD_WAITS, "{what}: {took:?}");
-        answer
+        assert!(took < NSQD_COMMAND_TIMEOUT, "{what}: {took:?}");
+        response
     };
-    let answer = in_time("IDENTIFY", &mut || nsqd.identify("h1").unwrap());
-    assert!(answer.contains("broadcast_address"), "{answer}");
-    let answer = in_time("REGISTER", &mut || {
+    let response = assert_in_time("IDENTIFY", &mut || nsqd.identify("h1").unwrap());
+    assert!(response.contains("broadcast_address"), "{response}");
+    let response = assert_in_time("REGISTER", &mut || {
         nsqd.register("orders", "billing").unwrap()
     });
-    assert!(answer.starts_with("E_UNAVAILABLE"), "{answer}");
-    assert_eq!(in_time("PING", &mut || nsqd.command("PING").unwrap()), "OK");
+    assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
+    assert_eq!(
+        assert_in_time("PING", &mut || nsqd.command("PING").unwrap()),
+        "OK"
+    );
     // nsqd requests the channels, and would trust an empty response.
     let channels = cluster.members[0].get("/channels?topic=orders").unwrap();
     assert_eq!(channels.status, 503, "{}", channels.body);
@@ -237,20 +244,20 @@ fn identify_succeeds_before_the_cluster_has_formed() {
         member.start();
     }
     wait_until("what it registered is recorded", || {
-        let lookup = |member: &Member| member.lookup("orders") == h1();
+        let lookup = |member: &Member| member.lookup("orders") == only_h1();
         cluster.members.iter().all(lookup)
     });
-    nsqd.registered("orders", "billing");
-    nsqd.leave();
-    assert_eq!(cluster.members[1].lookup("orders"), nobody());
+    nsqd.register_with_retry("orders", "billing");
+    nsqd.disconnect();
+    assert_eq!(cluster.members[1].lookup("orders"), no_producers());
 }
 
 #[test]
 fn a_client_with_endless_registrations_is_closed_without_affecting_others() {
-    let (mut cluster, left) = without_a_quorum();
-    let member = &cluster.members[left];
-    let mut nsqd = member.nsqd("h1");
-    let flood = member.nsqd("flood");
+    let (mut cluster, survivor) = cluster_without_quorum();
+    let member = &cluster.members[survivor];
+    let mut nsqd = member.connect_nsqd("h1");
+    let flood = member.connect_nsqd("flood");
     let mut longest = Duration::ZERO;
     let sent = std::thread::scope(|threads| {
         let flooding = threads.spawn(|| register_until_closed(flood));
@@ -272,18 +279,21 @@ fn a_client_with_endless_registrations_is_closed_without_affecting_others() {
         }
         flooding.join().unwrap()
     });
-    assert!(longest < 3 * NSQD_WAITS, "{longest:?}, {sent} were sent");
+    assert!(
+        longest < 3 * NSQD_COMMAND_TIMEOUT,
+        "{longest:?}, {sent} were sent"
+    );
     let log = member.log();
-    let said = "too many registrations from this client are waiting for a quorum";
-    assert_eq!(log.matches(said).count(), 1, "after {sent}: {log}");
+    let message = "too many registrations from this client are waiting for a quorum";
+    assert_eq!(log.matches(message).count(), 1, "after {sent}: {log}");
 
-    let other = (left + 1) % 3;
+    let other = (survivor + 1) % 3;
     cluster.members[other].start();
     cluster.members[other].wait_ready();
     wait_until("the other's topics are recorded", || {
-        cluster.members[other].lookup("own0") == h1()
+        cluster.members[other].lookup("own0") == only_h1()
     });
-    nsqd.registered("after", "");
+    nsqd.register_with_retry("after", "");
     let topics = cluster.members[other].get("/topics").unwrap().json();
     let topics = topics["topics"].as_array().unwrap().len();
     // Only the registrations that were in a batch when the connection ended are recorded.
@@ -291,7 +301,7 @@ fn a_client_with_endless_registrations_is_closed_without_affecting_others() {
 }
 
 /// Returns the number of sent commands.
-fn register_until_closed(mut nsqd: Nsqd) -> usize {
+fn register_until_closed(mut nsqd: FakeNsqd) -> usize {
     let window = 200;
     for round in 0.. {
         let numbers = round * window..(round + 1) * window;
@@ -301,8 +311,8 @@ fn register_until_closed(mut nsqd: Nsqd) -> usize {
             return round * window;
         }
         for _ in 0..window {
-            match nsqd.answer() {
-                Ok(answer) => assert!(answer.starts_with("E_UNAVAILABLE"), "{answer}"),
+            match nsqd.read_response() {
+                Ok(response) => assert!(response.starts_with("E_UNAVAILABLE"), "{response}"),
                 Err(_) => return round * window,
             }
         }

@@ -4,24 +4,24 @@ use crate::support::cluster::Cluster;
 use crate::support::wait_until;
 
 /// Starts a member and registers 200 topics.
-fn with_topics(snapshot_count: &str) -> Cluster {
+fn start_with_topics(snapshot_count: &str) -> Cluster {
     let cluster = Cluster::start(1, &[snapshot_count]);
-    let mut nsqd = cluster.members[0].nsqd("h1");
+    let mut nsqd = cluster.members[0].connect_nsqd("h1");
     for number in 0..200 {
-        nsqd.registered(&format!("t{number}"), "");
+        nsqd.register_with_retry(&format!("t{number}"), "");
     }
     cluster
 }
 
 #[test]
-fn a_damaged_log_is_refused_if_no_snapshot_covers_it() {
-    let mut cluster = with_topics("--snapshot-count=10000");
+fn a_damaged_wal_is_refused_if_no_snapshot_covers_it() {
+    let mut cluster = start_with_topics("--snapshot-count=10000");
     let member = &mut cluster.members[0];
     // Stop gracefully, because the hard state may not cover the last second before a crash.
     assert_eq!(member.terminate(), Some(0));
     let files = files_below(&member.data_path);
-    damage(&member.data_path.join("log"));
-    let (code, lines) = member.run_to_its_end();
+    damage_largest_file(&member.data_path.join("log"));
+    let (code, lines) = member.run_until_exit();
     assert_eq!(code, Some(74), "{lines}");
     assert!(lines.contains("damaged"), "{lines}");
     assert!(!lines.contains("panicked"), "{lines}");
@@ -30,17 +30,19 @@ fn a_damaged_log_is_refused_if_no_snapshot_covers_it() {
 
 #[test]
 fn damaged_tables_are_rebuilt() {
-    let mut cluster = with_topics("--snapshot-count=50");
+    let mut cluster = start_with_topics("--snapshot-count=50");
     let member = &mut cluster.members[0];
     // Before the first snapshot, the tables are almost empty.
     wait_until("a snapshot", || member.log().contains("snapshot taken"));
     assert_eq!(member.terminate(), Some(0));
-    damage(&member.data_path.join("sled"));
+    damage_largest_file(&member.data_path.join("sled"));
     member.start();
     for number in [0, 100, 199] {
         let path = format!("/channels?topic=t{number}");
         wait_until("the registry is there", || {
-            member.get(&path).is_some_and(|answer| answer.status == 200)
+            member
+                .get(&path)
+                .is_some_and(|response| response.status == 200)
         });
     }
     assert!(member.log().contains("rebuilt"), "{}", member.log());
@@ -49,8 +51,8 @@ fn damaged_tables_are_rebuilt() {
 }
 
 /// Overwrites the middle of the largest file with zeros.
-fn damage(folder: &std::path::Path) {
-    let files = files_below(folder);
+fn damage_largest_file(dir: &std::path::Path) {
+    let files = files_below(dir);
     let length = |file: &std::path::PathBuf| file.metadata().unwrap().len();
     let largest = files.into_iter().max_by_key(length).unwrap();
     let mut damaged = std::fs::read(&largest).unwrap();
@@ -60,9 +62,9 @@ fn damage(folder: &std::path::Path) {
     std::fs::write(&largest, &damaged).unwrap();
 }
 
-fn files_below(folder: &std::path::Path) -> Vec<std::path::PathBuf> {
+fn files_below(dir: &std::path::Path) -> Vec<std::path::PathBuf> {
     let mut files = Vec::new();
-    for entry in std::fs::read_dir(folder).unwrap() {
+    for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
             files.extend(files_below(&path));

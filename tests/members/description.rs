@@ -6,13 +6,13 @@ use serde_json::Value;
 
 use crate::access::new_token;
 use crate::support::cluster::Cluster;
-use crate::support::http::{self, Answer};
+use crate::support::http::{self, Response};
 use crate::support::member::Member;
 use crate::support::wait_until;
 use crate::support::watcher::Watcher;
 
 /// Headers that any response may have without being documented.
-const TRANSPORT: [&str; 6] = [
+const TRANSPORT_HEADERS: [&str; 6] = [
     "connection",
     "content-length",
     "content-type",
@@ -22,18 +22,18 @@ const TRANSPORT: [&str; 6] = [
 ];
 
 /// The OpenAPI document.
-struct Interface(Value);
+struct OpenApiDocument(Value);
 
 /// An operation of the OpenAPI document.
 struct Operation<'a> {
     method: String,
     path: &'a str,
-    content: &'a Value,
+    spec: &'a Value,
 }
 
-impl Interface {
-    fn of(member: &Member) -> Interface {
-        Interface(member.get("/openapi.json").unwrap().json())
+impl OpenApiDocument {
+    fn fetch(member: &Member) -> OpenApiDocument {
+        OpenApiDocument(member.get("/openapi.json").unwrap().json())
     }
 
     fn operations(&self) -> impl Iterator<Item = Operation<'_>> {
@@ -44,7 +44,7 @@ impl Interface {
             operations.map(move |(method, content)| Operation {
                 method: method.to_uppercase(),
                 path,
-                content,
+                spec: content,
             })
         })
     }
@@ -57,28 +57,31 @@ impl Interface {
     }
 
     /// Panics unless the operation documents this response.
-    fn check(&self, operation: &Operation<'_>, answer: &Answer) {
-        let case = format!("{} {}: {answer:?}", operation.method, operation.path);
-        let response = self.resolve(&operation.content["responses"][answer.status.to_string()]);
-        assert!(response.is_object(), "the status is not described: {case}");
-        let described = response["headers"].as_object().unwrap();
-        for line in answer.head.lines() {
+    fn assert_documented(&self, operation: &Operation<'_>, actual: &Response) {
+        let case = format!("{} {}: {actual:?}", operation.method, operation.path);
+        let documented = self.resolve(&operation.spec["responses"][actual.status.to_string()]);
+        assert!(
+            documented.is_object(),
+            "the status is not described: {case}"
+        );
+        let described = documented["headers"].as_object().unwrap();
+        for line in actual.head.lines() {
             let name = line.split([':', '/']).next().unwrap().to_lowercase();
             let is_known = described
                 .keys()
                 .any(|known| known.eq_ignore_ascii_case(&name));
             assert!(
-                is_known || TRANSPORT.contains(&&*name),
+                is_known || TRANSPORT_HEADERS.contains(&&*name),
                 "{name} is not described: {case}"
             );
         }
-        let media_type = answer
+        let media_type = actual
             .header("content-type")
             .and_then(|value| value.split(';').next());
-        let content = response["content"].as_object().unwrap();
+        let content = documented["content"].as_object().unwrap();
         let Some(media_type) = media_type else {
             return assert!(
-                content.is_empty() && answer.body.is_empty(),
+                content.is_empty() && actual.body.is_empty(),
                 "a body is missing: {case}"
             );
         };
@@ -87,12 +90,16 @@ impl Interface {
             .or_else(|| content.get("*/*"))
             .unwrap_or_else(|| panic!("{media_type} is not described: {case}"));
         if media_type == "application/json" {
-            let body = answer.json();
-            assert_eq!(self.mismatch(&found["schema"], &body), None, "{case}");
+            let body = actual.json();
+            assert_eq!(
+                self.schema_mismatch(&found["schema"], &body),
+                None,
+                "{case}"
+            );
             if let Some(message) = body["message"].as_str() {
-                let says = response["description"].as_str().unwrap();
+                let description = documented["description"].as_str().unwrap();
                 assert!(
-                    says.contains(&format!("`{message}`")),
+                    description.contains(&format!("`{message}`")),
                     "{message} is not described: {case}"
                 );
             }
@@ -100,11 +107,13 @@ impl Interface {
     }
 
     /// Returns why a value does not match this schema. Undocumented fields are errors, too.
-    fn mismatch(&self, schema: &Value, value: &Value) -> Option<String> {
+    fn schema_mismatch(&self, schema: &Value, value: &Value) -> Option<String> {
         let schema = self.resolve(schema);
         if let Some(any) = schema["anyOf"].as_array() {
-            let reasons: Option<Vec<String>> =
-                any.iter().map(|one| self.mismatch(one, value)).collect();
+            let reasons: Option<Vec<String>> = any
+                .iter()
+                .map(|one| self.schema_mismatch(one, value))
+                .collect();
             return reasons.map(|reasons| reasons.join(", and "));
         }
         let kind = match value {
@@ -126,7 +135,7 @@ impl Interface {
         match value {
             Value::Array(items) => items
                 .iter()
-                .find_map(|item| self.mismatch(&schema["items"], item)),
+                .find_map(|item| self.schema_mismatch(&schema["items"], item)),
             Value::Object(fields) => {
                 let mut required = schema["required"]
                     .as_array()
@@ -141,8 +150,8 @@ impl Interface {
                         match (&schema["properties"][name], &schema["additionalProperties"]) {
                             (Value::Null, Value::Null) => Some(format!("{name} is not described")),
                             (Value::Null, Value::Bool(true)) => None,
-                            (Value::Null, other) => self.mismatch(other, value),
-                            (field, _) => self.mismatch(field, value),
+                            (Value::Null, other) => self.schema_mismatch(other, value),
+                            (field, _) => self.schema_mismatch(field, value),
                         }
                     })
                 })
@@ -156,12 +165,12 @@ impl Operation<'_> {
     /// Returns a request target with the example of each parameter, and with this consistency if the operation accepts
     /// one.
     fn target(&self, consistency: &str) -> String {
-        let arguments: Vec<String> = self.content["parameters"]
+        let parameters: Vec<String> = self.spec["parameters"]
             .as_array()
             .into_iter()
             .flatten()
-            .filter_map(|argument| {
-                let (name, example) = (argument["name"].as_str()?, &argument["example"]);
+            .filter_map(|parameter| {
+                let (name, example) = (parameter["name"].as_str()?, &parameter["example"]);
                 let example = example
                     .as_str()
                     .map_or_else(|| example.to_string(), String::from);
@@ -176,14 +185,14 @@ impl Operation<'_> {
         format!(
             "{}?{}",
             self.path.replace("{file}", "page.js"),
-            arguments.join("&")
+            parameters.join("&")
         )
     }
 
-    fn ask(&self, member: &Member, consistency: &str) -> Answer {
+    fn send(&self, member: &Member, consistency: &str) -> Response {
         let target = self.target(consistency);
-        let answer = http::patiently(member.http, &self.method, &target);
-        answer.unwrap_or_else(|| panic!("{} {target} is not answered", self.method))
+        let response = http::request_with_long_timeout(member.http_port, &self.method, &target);
+        response.unwrap_or_else(|| panic!("{} {target} is not answered", self.method))
     }
 
     fn is_stream(&self) -> bool {
@@ -192,41 +201,45 @@ impl Operation<'_> {
 }
 
 /// Checks a member's responses to all operations, with this consistency. Returns their statuses.
-fn compare(interface: &Interface, member: &Member, consistency: &str) -> Vec<(String, u16)> {
+fn check_all_operations(
+    document: &OpenApiDocument,
+    member: &Member,
+    consistency: &str,
+) -> Vec<(String, u16)> {
     // In parallel, because some requests take as long as an election.
     thread::scope(|scope| {
-        let operations = interface.operations();
+        let operations = document.operations();
         // A profile takes seconds and does not depend on the member's state. Writes do not depend on the consistency.
-        let asked: Vec<_> = operations
+        let request_threads: Vec<_> = operations
             .filter(|operation| operation.path != "/debug/pprof/profile")
             .filter(|operation| operation.method == "GET" || consistency.is_empty())
             .map(|operation| {
                 scope.spawn(move || {
-                    let answer = operation.ask(member, consistency);
-                    interface.check(&operation, &answer);
+                    let response = operation.send(member, consistency);
+                    document.assert_documented(&operation, &response);
                     (
                         format!("{} {}", operation.method, operation.path),
-                        answer.status,
+                        response.status,
                     )
                 })
             })
             .collect();
-        asked
+        request_threads
             .into_iter()
-            .map(|asked| asked.join().unwrap())
+            .map(|request_threads| request_threads.join().unwrap())
             .collect()
     })
 }
 
 #[test]
-fn answers_match_their_description() {
+fn responses_match_the_openapi_document() {
     let mut cluster = Cluster::start(3, &[]);
     let member = &cluster.members[0];
-    let interface = Interface::of(member);
-    let mut h1 = member.nsqd("h1");
-    h1.registered("orders", "billing");
-    let mut h2 = member.nsqd("h2");
-    h2.registered("orders", "gone");
+    let document = OpenApiDocument::fetch(member);
+    let mut h1 = member.connect_nsqd("h1");
+    h1.register_with_retry("orders", "billing");
+    let mut h2 = member.connect_nsqd("h2");
+    h2.register_with_retry("orders", "gone");
     drop(h2);
     wait_until("h2 is not listed", || {
         member.lookup("orders") == Some(vec!["h1".into()])
@@ -241,17 +254,19 @@ fn answers_match_their_description() {
 
     // Reads come first, because the writes delete what the reads return.
     let operations = || {
-        interface
+        document
             .operations()
             .filter(|operation| !operation.is_stream())
     };
     let (reads, changes): (Vec<_>, Vec<_>) =
         operations().partition(|operation| operation.method == "GET");
-    let event = Watcher::start(member.http, "orders", "").next().unwrap();
-    let lookup = &interface.0["components"]["schemas"]["Lookup"];
-    assert_eq!(interface.mismatch(lookup, &event.lookup), None);
+    let event = Watcher::start(member.http_port, "orders", "")
+        .next_event()
+        .unwrap();
+    let lookup = &document.0["components"]["schemas"]["Lookup"];
+    assert_eq!(document.schema_mismatch(lookup, &event.lookup), None);
     for operation in reads.iter().chain(&changes) {
-        interface.check(operation, &operation.ask(member, ""));
+        document.assert_documented(operation, &operation.send(member, ""));
     }
 
     cluster.members[1].kill();
@@ -260,10 +275,10 @@ fn answers_match_their_description() {
     wait_until("the quorum is gone", || {
         member
             .get("/topics")
-            .is_some_and(|answer| answer.is_stale())
+            .is_some_and(|response| response.is_stale())
     });
     for consistency in ["", "linearizable"] {
-        let statuses = compare(&interface, member, consistency);
+        let statuses = check_all_operations(&document, member, consistency);
         let expected = if consistency.is_empty() { 200 } else { 503 };
         assert!(
             statuses.contains(&("GET /nodes".into(), expected)),
@@ -273,10 +288,10 @@ fn answers_match_their_description() {
 }
 
 #[test]
-fn refusals_match_their_description() {
+fn error_responses_match_the_openapi_document() {
     let mut cluster = Cluster::prepare(2, &[]);
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("auth.toml");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("auth.toml");
     std::fs::write(&file, "anonymous = []\n").unwrap();
     new_token(&file, "nobody", "nsqd");
     cluster.members[1].args = vec![format!("--auth-file={}", file.display())];
@@ -285,19 +300,20 @@ fn refusals_match_their_description() {
         let member = &mut cluster.members[member];
         member.start();
         wait_until("it answers", || member.get("/ping").is_some());
-        let interface = Interface::of(member);
-        let statuses = compare(&interface, member, "");
+        let document = OpenApiDocument::fetch(member);
+        let statuses = check_all_operations(&document, member, "");
         assert!(
             statuses.contains(&("GET /lookup".into(), status)),
             "{statuses:?}"
         );
-        let is_required = |argument: &Value| argument["required"] == true;
-        for operation in interface.operations() {
-            let arguments = operation.content["parameters"].as_array().unwrap();
-            if arguments.iter().any(is_required) {
-                let answer = http::request(member.http, &operation.method, operation.path).unwrap();
-                interface.check(&operation, &answer);
-                assert!([400, 401].contains(&answer.status), "{answer:?}");
+        let is_required = |parameter: &Value| parameter["required"] == true;
+        for operation in document.operations() {
+            let parameters = operation.spec["parameters"].as_array().unwrap();
+            if parameters.iter().any(is_required) {
+                let response =
+                    http::request(member.http_port, &operation.method, operation.path).unwrap();
+                document.assert_documented(&operation, &response);
+                assert!([400, 401].contains(&response.status), "{response:?}");
             }
         }
         member.kill();

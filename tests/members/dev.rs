@@ -10,58 +10,58 @@ use crate::support::skip::skip;
 use crate::support::{http, signal, wait_for, wait_until};
 
 /// A running `raftlookupd dev`.
-struct Dev {
+struct DevProcess {
     process: Child,
-    screen: PathBuf,
+    stdout_path: PathBuf,
 }
 
-impl Dev {
-    fn start(folder: &Path, base_port: u16) -> Dev {
-        Dev::start_with(folder, base_port, &[])
+impl DevProcess {
+    fn start(dir: &Path, base_port: u16) -> DevProcess {
+        DevProcess::start_with(dir, base_port, &[])
     }
 
-    fn start_with(folder: &Path, base_port: u16, flags: &[&str]) -> Dev {
-        let screen = folder.join("screen");
+    fn start_with(dir: &Path, base_port: u16, flags: &[&str]) -> DevProcess {
+        let stdout_path = dir.join("screen");
         let process = Command::new(env!("CARGO_BIN_EXE_raftlookupd"))
             .arg("dev")
             .arg(format!("--base-port={base_port}"))
-            .arg(format!("--data-path={}", folder.join("data").display()))
+            .arg(format!("--data-path={}", dir.join("data").display()))
             .args(flags)
             .stdin(Stdio::null())
-            .stdout(File::create(&screen).unwrap())
-            .stderr(File::create(folder.join("stderr")).unwrap())
+            .stdout(File::create(&stdout_path).unwrap())
+            .stderr(File::create(dir.join("stderr")).unwrap())
             .spawn();
-        Dev {
+        DevProcess {
             process: process.unwrap(),
-            screen,
+            stdout_path,
         }
     }
 
-    fn shown(&self) -> String {
-        std::fs::read_to_string(&self.screen).unwrap()
+    fn stdout(&self) -> String {
+        std::fs::read_to_string(&self.stdout_path).unwrap()
     }
 
-    fn wait_for(&self, text: &str) {
-        wait_until(text, || self.shown().contains(text));
+    fn wait_for_output(&self, text: &str) {
+        wait_until(text, || self.stdout().contains(text));
     }
 
     /// Reads a pid from the table of members.
     fn pid(&self, member: &str) -> u32 {
-        let shown = self.shown();
-        let row = shown
+        let stdout = self.stdout();
+        let row = stdout
             .lines()
             .find(|line| line.split_whitespace().next() == Some(member));
         let pid = row.unwrap().split_whitespace().nth(4);
         pid.unwrap().parse().unwrap()
     }
 
-    fn end(mut self, by: &str) -> Option<i32> {
-        signal(by, self.process.id());
+    fn stop_with_signal(mut self, signal_name: &str) -> Option<i32> {
+        signal(signal_name, self.process.id());
         wait_for("dev ends", || self.process.try_wait().unwrap()).code()
     }
 }
 
-impl Drop for Dev {
+impl Drop for DevProcess {
     fn drop(&mut self) {
         // The members stop with it.
         let _ = self.process.kill();
@@ -82,70 +82,70 @@ fn free_base_port() -> u16 {
     })
 }
 
-fn nobody_listens(base_port: u16) -> bool {
+fn are_ports_closed(base_port: u16) -> bool {
     [1, 101, 201]
         .iter()
         .all(|http_port| http::request(base_port + http_port, "GET", "/ping").is_none())
 }
 
 #[test]
-fn a_member_dies_and_is_started_by_the_printed_command() {
-    let folder = tempfile::tempdir().unwrap();
+fn a_killed_member_is_restarted_by_the_printed_command() {
+    let dir = tempfile::tempdir().unwrap();
     let base_port = free_base_port();
-    let dev = Dev::start(folder.path(), base_port);
-    dev.wait_for("==> ready: ");
+    let dev = DevProcess::start(dir.path(), base_port);
+    dev.wait_for_output("==> ready: ");
     wait_until("the topic is created", || {
         let created = http::request(base_port + 201, "POST", "/topic/create?topic=orders");
         created.is_some_and(|created| created.status == 200)
     });
 
     signal("KILL", dev.pid("n2"));
-    dev.wait_for("was killed by signal 9; to start it again");
-    let shown = dev.shown();
-    let command = shown.lines().find(|line| line.contains(" --name=n2 "));
+    dev.wait_for_output("was killed by signal 9; to start it again");
+    let stdout = dev.stdout();
+    let command = stdout.lines().find(|line| line.contains(" --name=n2 "));
     let mut by_hand = Command::new("sh")
         .args(["-c", &format!("exec {}", command.unwrap())])
         .stdin(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    dev.wait_for("==> n2 is back");
+    dev.wait_for_output("==> n2 is back");
     let topics = || http::request(base_port + 101, "GET", "/topics");
     wait_until("n2 knows the topic", || {
-        topics().is_some_and(|answer| answer.body.contains("orders"))
+        topics().is_some_and(|response| response.body.contains("orders"))
     });
 
-    let screen = dev.screen.clone();
-    assert_eq!(dev.end("TERM"), Some(0));
-    let shown = std::fs::read_to_string(screen).unwrap();
+    let stdout_path = dev.stdout_path.clone();
+    assert_eq!(dev.stop_with_signal("TERM"), Some(0));
+    let stdout = std::fs::read_to_string(stdout_path).unwrap();
     assert!(
-        shown.contains("n2 was started by hand and is still running"),
-        "{shown}"
+        stdout.contains("n2 was started by hand and is still running"),
+        "{stdout}"
     );
     signal("TERM", by_hand.id());
     assert_eq!(by_hand.wait().unwrap().code(), Some(0));
-    assert!(nobody_listens(base_port));
+    assert!(are_ports_closed(base_port));
 
-    let again = Dev::start(folder.path(), base_port);
-    again.wait_for("==> ready: ");
+    let again = DevProcess::start(dir.path(), base_port);
+    again.wait_for_output("==> ready: ");
     wait_until("the topic is still there", || {
-        topics().is_some_and(|answer| answer.body.contains("orders"))
+        topics().is_some_and(|response| response.body.contains("orders"))
     });
-    assert_eq!(again.end("INT"), Some(0));
+    assert_eq!(again.stop_with_signal("INT"), Some(0));
 }
 
 #[test]
 fn the_printed_commands_reach_a_secure_cluster() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let base_port = free_base_port();
-    let dev = Dev::start_with(folder.path(), base_port, &["--secure"]);
-    dev.wait_for("==> ready: ");
-    let shown = dev.shown();
+    let dev = DevProcess::start_with(dir.path(), base_port, &["--secure"]);
+    dev.wait_for_output("==> ready: ");
+    let stdout = dev.stdout();
     let run = |start: &str, rest: &str| {
-        let command = shown.lines().find(|line| line.contains(start)).unwrap();
+        let command = stdout.lines().find(|line| line.contains(start)).unwrap();
         let command = format!("{command} {rest}");
-        let ran = Command::new("sh").args(["-c", &command]).output().unwrap();
-        String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap()
+        let output = Command::new("sh").args(["-c", &command]).output().unwrap();
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
     };
     let status = run("raftlookupd status ", "");
     assert!(status.contains("n3"), "{status}");
@@ -158,31 +158,31 @@ fn the_printed_commands_reach_a_secure_cluster() {
     }
     let refused = http::request(base_port + 1, "GET", "/topics").unwrap();
     assert_eq!(refused.status, 401);
-    assert_eq!(dev.end("INT"), Some(0));
+    assert_eq!(dev.stop_with_signal("INT"), Some(0));
 }
 
 #[test]
 fn the_members_stop_even_if_dev_is_killed() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let base_port = free_base_port();
-    let dev = Dev::start(folder.path(), base_port);
-    dev.wait_for("==> ready: ");
-    assert_eq!(dev.end("KILL"), None);
-    wait_until("the members end", || nobody_listens(base_port));
+    let dev = DevProcess::start(dir.path(), base_port);
+    dev.wait_for_output("==> ready: ");
+    assert_eq!(dev.stop_with_signal("KILL"), None);
+    wait_until("the members end", || are_ports_closed(base_port));
 }
 
 #[test]
-fn a_taken_port_is_named_before_anything_starts() {
-    let folder = tempfile::tempdir().unwrap();
+fn a_port_in_use_is_reported_before_anything_starts() {
+    let dir = tempfile::tempdir().unwrap();
     let base_port = free_base_port();
     let _taken = TcpListener::bind(("127.0.0.1", base_port + 102)).unwrap();
-    let mut dev = Dev::start(folder.path(), base_port);
+    let mut dev = DevProcess::start(dir.path(), base_port);
     let status = wait_for("dev ends", || dev.process.try_wait().unwrap());
     assert_eq!(status.code(), Some(1));
-    let said = std::fs::read_to_string(folder.path().join("stderr")).unwrap();
+    let stderr = std::fs::read_to_string(dir.path().join("stderr")).unwrap();
     let text = format!("{} (n2 peers: address already in use)", base_port + 102);
-    assert!(said.contains(&text), "{said}");
-    assert_eq!(said.lines().count(), 1, "{said}");
-    assert_eq!(dev.shown(), "");
-    assert!(!folder.path().join("data").exists());
+    assert!(stderr.contains(&text), "{stderr}");
+    assert_eq!(stderr.lines().count(), 1, "{stderr}");
+    assert_eq!(dev.stdout(), "");
+    assert!(!dir.path().join("data").exists());
 }

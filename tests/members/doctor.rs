@@ -6,23 +6,23 @@ use std::thread;
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::nsqd::Nsqd;
-use crate::support::operator::{Done, raftlookupd};
-use crate::support::real::{Real, find};
+use crate::support::nsqd::FakeNsqd;
+use crate::support::operator::{CommandOutput, run_cli};
+use crate::support::real::{NsqProcess, find_program};
 use crate::support::{free_port, wait_until};
 
 /// Announces an nsqd at 127.0.0.1 to these members.
-fn announce(members: &[Member], tcp_port: u16, http_port: u16) -> Vec<Nsqd> {
+fn announce(members: &[Member], tcp_port: u16, http_port: u16) -> Vec<FakeNsqd> {
     let body = format!(
         r#"{{"broadcast_address":"127.0.0.1","hostname":"h1","tcp_port":{tcp_port},"http_port":{http_port},"version":"1.3.0"}}"#
     );
     let length = u32::try_from(body.len()).unwrap().to_be_bytes();
     let identify = [b"IDENTIFY\n", &length[..], body.as_bytes()].concat();
     let sessions = members.iter().map(|member| {
-        let mut nsqd = Nsqd::connect(member.tcp).unwrap();
+        let mut nsqd = FakeNsqd::connect(member.tcp_port).unwrap();
         nsqd.send(&identify).unwrap();
-        nsqd.answer().unwrap();
-        nsqd.registered("orders", "billing");
+        nsqd.read_response().unwrap();
+        nsqd.register_with_retry("orders", "billing");
         nsqd
     });
     sessions.collect()
@@ -54,90 +54,108 @@ fn serve_info(tcp_port: u16) -> u16 {
     port
 }
 
-fn kinds(done: &Done) -> Vec<String> {
-    let found = done.json()["findings"].as_array().unwrap().clone();
+fn finding_kinds(output: &CommandOutput) -> Vec<String> {
+    let found = output.json()["findings"].as_array().unwrap().clone();
     let kinds = found.iter().map(|found| found["kind"].as_str().unwrap());
     kinds.map(String::from).collect()
 }
 
 #[test]
-fn the_doctor_dials_what_nsqds_announce() {
+fn doctor_dials_the_addresses_that_nsqds_announce() {
     let mut cluster = Cluster::start(3, &[]);
-    let ports: Vec<u16> = cluster.members.iter().map(|member| member.http).collect();
+    let ports: Vec<u16> = cluster
+        .members
+        .iter()
+        .map(|member| member.http_port)
+        .collect();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let tcp_port = listener.local_addr().unwrap().port();
     let http_port = serve_info(tcp_port);
 
     let right = announce(&cluster.members, tcp_port, http_port);
-    let done = raftlookupd(&ports, &["doctor", "orders"]).expect(0);
-    assert_eq!(done.out, "nothing is wrong: 3 members and 1 nsqd\n");
+    let output = run_cli(&ports, &["doctor", "orders"]).expect_code(0);
+    assert_eq!(output.stdout, "nothing is wrong: 3 members and 1 nsqd\n");
 
     let twin = announce(&cluster.members, tcp_port, http_port);
-    let done = raftlookupd(&ports, &["doctor", "--output=json"]).expect(1);
-    assert_eq!(kinds(&done), ["one-address"], "{done:?}");
+    let output = run_cli(&ports, &["doctor", "--output=json"]).expect_code(1);
+    assert_eq!(finding_kinds(&output), ["one-address"], "{output:?}");
     drop(twin);
     wait_until("the twin is gone", || {
-        kinds(&raftlookupd(&ports, &["doctor", "--output=json"])).is_empty()
+        finding_kinds(&run_cli(&ports, &["doctor", "--output=json"])).is_empty()
     });
 
     // Another nsqd has taken over the HTTP port, and nothing listens on the TCP port.
     let other = announce(&cluster.members[..1], free_port(), http_port);
-    let done = raftlookupd(&ports, &["doctor", "--output=json"]).expect(1);
-    assert_eq!(kinds(&done), ["unreachable", "one-member"], "{done:?}");
+    let output = run_cli(&ports, &["doctor", "--output=json"]).expect_code(1);
+    assert_eq!(
+        finding_kinds(&output),
+        ["unreachable", "one-member"],
+        "{output:?}"
+    );
     drop(other);
 
     let mistaken = TcpListener::bind("127.0.0.1:0").unwrap();
     let mistaken_port = mistaken.local_addr().unwrap().port();
     let other = announce(&cluster.members, mistaken_port, http_port);
-    let done = raftlookupd(&ports, &["doctor", "--output=json"]).expect(1);
-    assert!(kinds(&done).contains(&"another-nsqd".into()), "{done:?}");
+    let output = run_cli(&ports, &["doctor", "--output=json"]).expect_code(1);
+    assert!(
+        finding_kinds(&output).contains(&"another-nsqd".into()),
+        "{output:?}"
+    );
     drop((right, other));
 
     cluster.members[2].kill();
-    let done = raftlookupd(&ports, &["doctor", "--output=json"]).expect(1);
-    assert!(kinds(&done).contains(&"member-silent".into()), "{done:?}");
-    raftlookupd(&[free_port()], &["doctor"]).expect(3);
+    let output = run_cli(&ports, &["doctor", "--output=json"]).expect_code(1);
+    assert!(
+        finding_kinds(&output).contains(&"member-silent".into()),
+        "{output:?}"
+    );
+    run_cli(&[free_port()], &["doctor"]).expect_code(3);
 }
 
 #[test]
-fn the_doctor_requests_channels_where_a_member_tells_nsqds_to() {
+fn doctor_checks_the_broadcast_address_of_members() {
     // The member listens only on 127.0.0.1.
     let cluster = Cluster::start(1, &["--broadcast-address=127.0.0.2"]);
     let member = &cluster.members[0];
-    let done = raftlookupd(&[member.http], &["doctor", "--output=json"]).expect(1);
-    assert_eq!(kinds(&done), ["member-address"], "{done:?}");
+    let output = run_cli(&[member.http_port], &["doctor", "--output=json"]).expect_code(1);
+    assert_eq!(finding_kinds(&output), ["member-address"], "{output:?}");
     assert!(
-        done.out.contains(&format!("127.0.0.2:{}", member.http)),
-        "{done:?}"
+        output
+            .stdout
+            .contains(&format!("127.0.0.2:{}", member.http_port)),
+        "{output:?}"
     );
 }
 
 #[test]
 fn a_real_nsqd_behind_a_port_mapping_is_healthy_until_it_is_tombstoned() {
-    let Some(program) = find("nsqd") else { return };
+    let Some(program) = find_program("nsqd") else {
+        return;
+    };
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
     let directory = tempfile::tempdir().unwrap();
     let mapping = TcpListener::bind("127.0.0.1:0").unwrap();
     let flags = [
         format!("--data-path={}", directory.path().display()),
-        format!("--lookupd-tcp-address=127.0.0.1:{}", member.tcp),
+        format!("--lookupd-tcp-address=127.0.0.1:{}", member.tcp_port),
         format!(
             "--broadcast-tcp-port={}",
             mapping.local_addr().unwrap().port()
         ),
     ];
-    let nsqd = Real::start(&program, flags);
+    let nsqd = NsqProcess::start(&program, flags);
     nsqd.create_channel("orders", "billing");
     wait_until("it is listed", || {
         member
             .lookup("orders")
             .is_some_and(|hosts| hosts.len() == 1)
     });
-    raftlookupd(&[member.http], &["doctor", "orders"]).expect(0);
+    run_cli(&[member.http_port], &["doctor", "orders"]).expect_code(0);
 
-    let address = format!("127.0.0.1:{}", nsqd.http);
-    raftlookupd(&[member.http], &["tombstone", "orders", &address]).expect(0);
-    let done = raftlookupd(&[member.http], &["doctor", "--output=json"]).expect(1);
-    assert_eq!(kinds(&done), ["tombstoned"], "{done:?}");
+    let address = format!("127.0.0.1:{}", nsqd.http_port);
+    run_cli(&[member.http_port], &["tombstone", "orders", &address]).expect_code(0);
+    let output = run_cli(&[member.http_port], &["doctor", "--output=json"]).expect_code(1);
+    assert_eq!(finding_kinds(&output), ["tombstoned"], "{output:?}");
 }

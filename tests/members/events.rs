@@ -10,14 +10,14 @@ use serde_json::Value;
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::operator::raftlookupd;
-use crate::support::{DEADLINE, wait_for, wait_until};
+use crate::support::operator::run_cli;
+use crate::support::{WAIT_TIMEOUT, wait_for, wait_until};
 
 /// Returns a member's events, with a linearizable read.
 fn events(member: &Member) -> Value {
     wait_for("the events", || {
-        let answer = member.get("/events?limit=1000&consistency=linearizable")?;
-        (answer.status == 200).then(|| answer.json()["events"].clone())
+        let response = member.get("/events?limit=1000&consistency=linearizable")?;
+        (response.status == 200).then(|| response.json()["events"].clone())
     })
 }
 
@@ -29,39 +29,43 @@ fn assert_same_events(cluster: &Cluster) {
     });
 }
 
-fn post(member: &Member, target: &str) {
+fn post_with_retry(member: &Member, target: &str) {
     wait_until(target, || {
         member
             .post(target)
-            .is_some_and(|answer| answer.status == 200)
+            .is_some_and(|response| response.status == 200)
     });
 }
 
 #[test]
-fn all_members_remember_who_deleted_a_topic() {
+fn all_members_record_who_deleted_a_topic() {
     let mut cluster = Cluster::start(3, &["--snapshot-count=20"]);
     wait_until("the history has begun", || {
-        post(&cluster.members[0], "/topic/create?topic=first");
-        post(&cluster.members[0], "/topic/delete?topic=first");
+        post_with_retry(&cluster.members[0], "/topic/create?topic=first");
+        post_with_retry(&cluster.members[0], "/topic/delete?topic=first");
         !events(&cluster.members[0]).as_array().unwrap().is_empty()
     });
-    let mut h1 = cluster.members[1].nsqd("h1");
-    h1.registered("orders", "billing");
-    post(&cluster.members[2], "/topic/delete?topic=orders");
+    let mut h1 = cluster.members[1].connect_nsqd("h1");
+    h1.register_with_retry("orders", "billing");
+    post_with_retry(&cluster.members[2], "/topic/delete?topic=orders");
     assert_same_events(&cluster);
 
-    let ports: Vec<u16> = cluster.members.iter().map(|member| member.http).collect();
-    let shown = raftlookupd(&ports, &["events", "--topic=orders"]).expect(0);
-    let lines: Vec<&str> = shown.out.lines().collect();
-    assert!(lines.len() >= 2, "{shown:?}");
+    let ports: Vec<u16> = cluster
+        .members
+        .iter()
+        .map(|member| member.http_port)
+        .collect();
+    let output = run_cli(&ports, &["events", "--topic=orders"]).expect_code(0);
+    let lines: Vec<&str> = output.stdout.lines().collect();
+    assert!(lines.len() >= 2, "{output:?}");
     assert!(
         lines[0].ends_with("  channel billing of orders was created by nsqd h1:4150"),
-        "{shown:?}"
+        "{output:?}"
     );
     let deleted = "  topic orders was deleted by the HTTP client 127.0.0.1:";
-    assert!(lines[lines.len() - 1].contains(deleted), "{shown:?}");
-    let explained = raftlookupd(&ports, &["explain", "orders"]).expect(5);
-    assert!(explained.err.contains(deleted.trim()), "{explained:?}");
+    assert!(lines[lines.len() - 1].contains(deleted), "{output:?}");
+    let explained = run_cli(&ports, &["explain", "orders"]).expect_code(5);
+    assert!(explained.stderr.contains(deleted.trim()), "{explained:?}");
 
     // One member restarts, and another one loses its disk.
     cluster.members[0].kill();
@@ -70,7 +74,7 @@ fn all_members_remember_who_deleted_a_topic() {
     cluster.members[1].wipe();
     for number in 0..30 {
         let target = format!("/topic/create?topic=later-{number}");
-        post(&cluster.members[2], &target);
+        post_with_retry(&cluster.members[2], &target);
     }
     cluster.members[1].start();
     cluster.wait_ready();
@@ -78,13 +82,13 @@ fn all_members_remember_who_deleted_a_topic() {
     let known = events(&cluster.members[1]);
     let mut deleted = known.as_array().unwrap().iter();
     assert!(deleted.any(|event| event["event"] == "deleted" && event["topic"] == "orders"));
-    follow(&cluster);
+    assert_follow_prints_new_events(&cluster);
 }
 
 /// Checks that `raftlookupd events --follow` prints what happens after its start.
-fn follow(cluster: &Cluster) {
-    let endpoint = format!("--endpoints=127.0.0.1:{}", cluster.members[0].http);
-    let mut follower = Command::new(Member::this_version())
+fn assert_follow_prints_new_events(cluster: &Cluster) {
+    let endpoint = format!("--endpoints=127.0.0.1:{}", cluster.members[0].http_port);
+    let mut follower = Command::new(Member::current_binary())
         .args(["events", "--follow", "--limit=1", &endpoint])
         .stdout(Stdio::piped())
         .spawn()
@@ -96,13 +100,13 @@ fn follow(cluster: &Cluster) {
             .map_while(Result::ok)
             .try_for_each(|line| printed.send(line))
     });
-    let first = line.recv_timeout(DEADLINE);
-    let begun = Instant::now();
-    let mut attempts = (0..).take_while(|_| first.is_ok() && begun.elapsed() < DEADLINE);
+    let first = line.recv_timeout(WAIT_TIMEOUT);
+    let started = Instant::now();
+    let mut attempts = (0..).take_while(|_| first.is_ok() && started.elapsed() < WAIT_TIMEOUT);
     let followed = attempts.find_map(|number| {
         // The history does not record every name if many change within a second.
         let target = format!("/topic/create?topic=followed-{number}");
-        post(&cluster.members[2], &target);
+        post_with_retry(&cluster.members[2], &target);
         let printed = line.recv_timeout(Duration::from_secs(2)).ok();
         printed.filter(|line| line.contains("followed"))
     });
@@ -118,14 +122,14 @@ fn a_removal_is_dated_when_it_happens_and_a_stale_member_keeps_the_cursor() {
     let leader = cluster.leader();
     let removed = (leader + 1) % 4;
     wait_until("the history has begun", || {
-        post(&cluster.members[leader], "/topic/create?topic=marker");
-        post(&cluster.members[leader], "/topic/delete?topic=marker");
+        post_with_retry(&cluster.members[leader], "/topic/create?topic=marker");
+        post_with_retry(&cluster.members[leader], "/topic/delete?topic=marker");
         events(&cluster.members[leader])
             .to_string()
             .contains("deleted")
     });
     let name = &cluster.members[removed].name;
-    post(
+    post_with_retry(
         &cluster.members[leader],
         &format!("/cluster/remove?name={name}"),
     );
@@ -140,8 +144,8 @@ fn a_removal_is_dated_when_it_happens_and_a_stale_member_keeps_the_cursor() {
     let removed_at = wait_for("the removal is recorded", || time_of("removed"));
     assert!(Some(removed_at) >= time_of("deleted"));
 
-    let answer = cluster.members[leader]
+    let response = cluster.members[leader]
         .get("/events?since=1000000&consistency=stale")
         .unwrap();
-    assert_eq!(answer.json()["next"], 1_000_000);
+    assert_eq!(response.json()["next"], 1_000_000);
 }

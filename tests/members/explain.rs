@@ -4,41 +4,41 @@ use serde_json::Value;
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::operator::raftlookupd;
+use crate::support::operator::run_cli;
 use crate::support::{wait_for, wait_until};
 
 fn explain(member: &Member, target: &str) -> Value {
-    let answer = wait_for("an explanation", || member.get(target));
-    assert_eq!(answer.status, 200, "{}", answer.body);
-    answer.json()
+    let response = wait_for("an explanation", || member.get(target));
+    assert_eq!(response.status, 200, "{}", response.body);
+    response.json()
 }
 
 #[test]
-fn a_producer_whose_member_is_gone() {
+fn a_producer_whose_member_is_down_is_explained() {
     let mut cluster = Cluster::start(3, &[]);
-    let mut h1 = cluster.members[0].nsqd("h1");
-    h1.registered("orders", "billing");
-    let h1_alone = "/explain?topic=orders&producer=h1:4150";
+    let mut h1 = cluster.members[0].connect_nsqd("h1");
+    h1.register_with_retry("orders", "billing");
+    let h1_target = "/explain?topic=orders&producer=h1:4150";
     for (at, member) in cluster.members.iter().enumerate() {
-        let explained = explain(member, h1_alone);
+        let explained = explain(member, h1_target);
         let producer = &explained["producers"][0];
         assert_eq!(producer["listed"], true, "{explained}");
         let summary = "h1:4150 is listed for orders: it is connected to a";
         assert_eq!(explained["summary"], summary);
         // Only the member that receives the PINGs knows when the last one arrived.
-        let heard = &producer["members"][0]["heard_ms"];
-        assert_eq!(heard.is_u64(), at == 0, "{explained}");
+        let last_ping = &producer["members"][0]["heard_ms"];
+        assert_eq!(last_ping.is_u64(), at == 0, "{explained}");
     }
-    let ports = [cluster.members[1].http, cluster.members[0].http];
+    let ports = [cluster.members[1].http_port, cluster.members[0].http_port];
     wait_until("the command asks that member, too", || {
-        let shown = raftlookupd(&ports, &["explain", "orders", "h1:4150"]).expect(0);
-        shown.out.contains("LAST PING") && !shown.out.contains('?')
+        let output = run_cli(&ports, &["explain", "orders", "h1:4150"]).expect_code(0);
+        output.stdout.contains("LAST PING") && !output.stdout.contains('?')
     });
     cluster.members[0].kill();
     let still = "h1:4150 is listed for orders: it was connected to a, which has been away for ";
     for member in &cluster.members[1..] {
         let explained = wait_for("it is found away", || {
-            let explained = explain(member, h1_alone);
+            let explained = explain(member, h1_target);
             let member = &explained["producers"][0]["members"][0];
             member["away_ms"].is_u64().then_some(explained)
         });

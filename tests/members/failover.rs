@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::nsqd::Nsqd;
+use crate::support::nsqd::FakeNsqd;
 use crate::support::{free_port, http, wait_for, wait_until};
 
 /// The ports of a member, which the workload uses while the test kills the member.
@@ -18,7 +18,7 @@ struct Ports {
 
 /// Continuous registrations and lookups, with their results.
 #[derive(Default)]
-struct Load {
+struct Workload {
     stop: AtomicBool,
     /// Topics whose REGISTER got the response `OK`.
     acknowledged: Mutex<Vec<String>>,
@@ -29,30 +29,32 @@ struct Load {
 }
 
 /// Stops the workload when dropped, so that a failed test does not wait for it indefinitely.
-struct Ending<'a>(&'a Load);
+struct StopGuard<'a>(&'a Workload);
 
-impl Drop for Ending<'_> {
+impl Drop for StopGuard<'_> {
     fn drop(&mut self) {
         self.0.stop.store(true, Ordering::Relaxed);
     }
 }
 
-impl Load {
-    fn is_over(&self) -> bool {
+impl Workload {
+    fn is_stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
 
     /// Registers topics one by one at one member, and keeps the session open. After a broken
     /// connection it reconnects and repeats everything, like a real nsqd.
-    fn register(&self, at: Ports, host: &str) {
-        let mut own: Vec<String> = Vec::new();
-        let mut session: Option<Nsqd> = None;
+    fn run_nsqd(&self, at: Ports, host: &str) {
+        let mut registered: Vec<String> = Vec::new();
+        let mut session: Option<FakeNsqd> = None;
         let mut number = 0;
-        while !self.is_over() {
+        while !self.is_stopped() {
             let Some(nsqd) = session.as_mut() else {
-                session = Nsqd::identified(at.tcp, host).ok();
+                session = FakeNsqd::connect_and_identify(at.tcp, host).ok();
                 if let Some(nsqd) = session.as_mut() {
-                    let repeated = own.iter().all(|topic| nsqd.register(topic, "").is_ok());
+                    let repeated = registered
+                        .iter()
+                        .all(|topic| nsqd.register(topic, "").is_ok());
                     if !repeated || nsqd.command("PING").is_err() {
                         session = None;
                     }
@@ -62,7 +64,7 @@ impl Load {
             };
             number += 1;
             let topic = format!("{host}-{number}");
-            own.push(topic.clone());
+            registered.push(topic.clone());
             match nsqd.register(&topic, "").as_deref() {
                 Ok("OK") => self.acknowledged.lock().unwrap().push(topic),
                 Ok(_) => {
@@ -76,9 +78,9 @@ impl Load {
     }
 
     /// Looks up acknowledged topics at one surviving member: the newest, and random ones.
-    fn look_up(&self, at: Ports) {
+    fn run_consumer(&self, at: Ports) {
         let mut turn: usize = 7;
-        while !self.is_over() {
+        while !self.is_stopped() {
             let topic = {
                 let acknowledged = self.acknowledged.lock().unwrap();
                 if acknowledged.is_empty() {
@@ -89,18 +91,18 @@ impl Load {
                 acknowledged[acknowledged.len() - 1 - back].clone()
             };
             let started = Instant::now();
-            let answer = http::request(at.http, "GET", &format!("/lookup?topic={topic}"));
+            let response = http::request(at.http, "GET", &format!("/lookup?topic={topic}"));
             let took = started.elapsed();
             self.lookups.fetch_add(1, Ordering::Relaxed);
-            let problem = match answer {
+            let problem = match response {
                 None => Some("no answer".to_string()),
                 Some(_) if took > Duration::from_secs(3) => Some(format!("took {took:?}")),
-                Some(answer) if answer.is_stale() => {
+                Some(response) if response.is_stale() => {
                     self.stale.fetch_add(1, Ordering::Relaxed);
                     None
                 }
-                Some(answer) if answer.status == 200 && answer.body.contains("\"h") => None,
-                Some(answer) => Some(format!("{} {}", answer.status, answer.body)),
+                Some(response) if response.status == 200 && response.body.contains("\"h") => None,
+                Some(response) => Some(format!("{} {}", response.status, response.body)),
             };
             if let Some(problem) = problem {
                 let violation = format!("{topic} at {}: {problem}", at.http);
@@ -112,8 +114,8 @@ impl Load {
 
 fn ports(member: &Member) -> Ports {
     Ports {
-        tcp: member.tcp,
-        http: member.http,
+        tcp: member.tcp_port,
+        http: member.http_port,
     }
 }
 
@@ -127,17 +129,17 @@ fn no_acknowledged_registration_is_missing_while_members_are_killed() {
     order.swap(1, 2);
 
     for victim in order {
-        let load = Load::default();
+        let load = Workload::default();
         let survivors: Vec<Ports> = (0..3)
             .filter(|member| *member != victim)
             .map(|member| ports(&cluster.members[member]))
             .collect();
         std::thread::scope(|threads| {
-            let _ending = Ending(&load);
+            let _stop_guard = StopGuard(&load);
             for (number, at) in survivors.iter().enumerate() {
                 let (load, at) = (&load, *at);
-                threads.spawn(move || load.register(at, &format!("h{victim}{number}")));
-                threads.spawn(move || load.look_up(at));
+                threads.spawn(move || load.run_nsqd(at, &format!("h{victim}{number}")));
+                threads.spawn(move || load.run_consumer(at));
             }
             let count = || load.acknowledged.lock().unwrap().len();
             wait_until("registrations before the kill", || count() > 100);
@@ -184,9 +186,9 @@ fn no_acknowledged_registration_is_missing_while_members_are_killed() {
 #[test]
 fn the_registry_survives_the_death_of_all_members() {
     let mut cluster = Cluster::start(3, &[]);
-    let mut nsqd = cluster.members[1].nsqd("h1");
+    let mut nsqd = cluster.members[1].connect_nsqd("h1");
     for number in 0..50 {
-        nsqd.registered(&format!("t{number}"), "billing");
+        nsqd.register_with_retry(&format!("t{number}"), "billing");
     }
     for member in &mut cluster.members {
         member.kill();
@@ -206,11 +208,11 @@ fn the_registry_survives_the_death_of_all_members() {
 }
 
 #[test]
-fn a_cluster_of_one_keeps_its_registry() {
+fn a_single_member_cluster_keeps_its_registry() {
     let mut cluster = Cluster::start(1, &[]);
     cluster.members[0].args.clear();
-    let mut nsqd = cluster.members[0].nsqd("h1");
-    nsqd.registered("orders", "billing");
+    let mut nsqd = cluster.members[0].connect_nsqd("h1");
+    nsqd.register_with_retry("orders", "billing");
     cluster.members[0].kill();
     cluster.members[0].start();
     cluster.members[0].wait_ready();
@@ -218,17 +220,17 @@ fn a_cluster_of_one_keeps_its_registry() {
 }
 
 #[test]
-fn a_graceful_stop_detaches_nothing_and_hands_leadership_on() {
+fn a_graceful_stop_detaches_nothing_and_transfers_leadership() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.leader();
-    let mut nsqd = cluster.members[leader].nsqd("h1");
-    nsqd.registered("orders", "");
+    let mut nsqd = cluster.members[leader].connect_nsqd("h1");
+    nsqd.register_with_retry("orders", "");
     let stopped = Instant::now();
     assert_eq!(cluster.members[leader].terminate(), Some(0));
     let took = stopped.elapsed();
     assert!(took < Duration::from_secs(5), "{took:?}");
     let survivor = (leader + 1) % 3;
-    let mut writer = cluster.members[survivor].nsqd("h2");
+    let mut writer = cluster.members[survivor].connect_nsqd("h2");
     wait_until("a write after the leader has left", || {
         writer.register("mails", "").unwrap() == "OK"
     });
@@ -236,7 +238,7 @@ fn a_graceful_stop_detaches_nothing_and_hands_leadership_on() {
 }
 
 /// Returns the longest time between two writes at one member while another member stops.
-fn write_gap(at: Ports, stopped: &mut Member) -> Duration {
+fn longest_write_gap(at: Ports, stopped: &mut Member) -> Duration {
     std::thread::scope(|threads| {
         let (mut number, mut last) = (0, None);
         let (mut longest, mut since) = (Duration::ZERO, 0);
@@ -256,10 +258,10 @@ fn write_gap(at: Ports, stopped: &mut Member) -> Duration {
                 let stopped = stopped.take().unwrap();
                 stopping = Some(threads.spawn(|| assert_eq!(stopped.terminate(), Some(0))));
             }
-            let is_over = stopping
+            let has_stopped = stopping
                 .as_ref()
                 .is_some_and(|stopping| stopping.is_finished());
-            since += usize::from(is_over);
+            since += usize::from(has_stopped);
         }
         longest
     })
@@ -267,12 +269,12 @@ fn write_gap(at: Ports, stopped: &mut Member) -> Duration {
 
 /// The other members do not have to detect the loss of the leader, which would take at least 400 ms.
 #[test]
-fn a_leader_that_is_stopped_leaves_a_short_gap() {
+fn a_graceful_stop_of_the_leader_interrupts_writes_only_briefly() {
     let mut cluster = Cluster::start(3, &[]);
     let gaps = [(); 5].map(|()| {
         let leader = cluster.leader();
         let at = ports(&cluster.members[(leader + 1) % 3]);
-        let gap = write_gap(at, &mut cluster.members[leader]);
+        let gap = longest_write_gap(at, &mut cluster.members[leader]);
         cluster.members[leader].start();
         cluster.wait_ready();
         gap
@@ -286,12 +288,12 @@ fn a_leader_that_is_stopped_leaves_a_short_gap() {
 }
 
 #[test]
-fn an_outdated_member_catches_up_from_a_snapshot() {
+fn a_lagging_member_catches_up_from_a_snapshot() {
     let mut cluster = Cluster::start(3, &["--snapshot-count=40"]);
     let away = (cluster.leader() + 1) % 3;
     let present = (away + 1) % 3;
     cluster.members[away].kill();
-    fill(&cluster.members[present]);
+    fill_log(&cluster.members[present]);
     cluster.members[away].start();
     cluster.members[away].wait_ready();
     wait_until("it says so", || {
@@ -311,7 +313,7 @@ fn a_member_that_lost_its_disk_rejoins_as_a_new_one() {
     let lost = (cluster.leader() + 1) % 3;
     let present = (lost + 1) % 3;
     let old_id = cluster.members[lost].status().unwrap()["id"].clone();
-    fill(&cluster.members[present]);
+    fill_log(&cluster.members[present]);
     cluster.members[lost].wipe();
     cluster.members[lost].start();
     cluster.members[lost].wait_ready();
@@ -334,7 +336,7 @@ fn a_member_that_lost_its_disk_rejoins_as_a_new_one() {
         .find(|other| ![lost, present].contains(other))
         .unwrap();
     cluster.members[other].kill();
-    let mut nsqd = cluster.members[lost].nsqd("h2");
+    let mut nsqd = cluster.members[lost].connect_nsqd("h2");
     wait_until("a write with the new member's vote", || {
         nsqd.register("after", "").unwrap() == "OK"
     });
@@ -342,11 +344,11 @@ fn a_member_that_lost_its_disk_rejoins_as_a_new_one() {
 }
 
 /// Kills a member, and restarts it at an address that the other members do not know.
-fn is_found_at_another_address(cluster: &mut Cluster, moved: usize) {
+fn assert_rejoins_at_another_address(cluster: &mut Cluster, moved: usize) {
     let present = (moved + 1) % 3;
     cluster.members[moved].kill();
-    cluster.members[moved].peer = free_port();
-    let address = format!("127.0.0.1:{}", cluster.members[moved].peer);
+    cluster.members[moved].peer_port = free_port();
+    let address = format!("127.0.0.1:{}", cluster.members[moved].peer_port);
     cluster.members[moved].start();
     wait_until("the others know the new address", || {
         let status = cluster.members[present].status();
@@ -356,7 +358,7 @@ fn is_found_at_another_address(cluster: &mut Cluster, moved: usize) {
     // Its vote counts: the cluster survives the loss of the third member.
     let third = 3 - moved - present;
     cluster.members[third].kill();
-    let mut nsqd = cluster.members[present].nsqd("h1");
+    let mut nsqd = cluster.members[present].connect_nsqd("h1");
     wait_until("a write with its vote", || {
         nsqd.register("orders", "").unwrap() == "OK"
     });
@@ -367,7 +369,7 @@ fn is_found_at_another_address(cluster: &mut Cluster, moved: usize) {
 fn a_member_that_returns_at_another_address_is_found() {
     let mut cluster = Cluster::start(3, &[]);
     let moved = (cluster.leader() + 1) % 3;
-    is_found_at_another_address(&mut cluster, moved);
+    assert_rejoins_at_another_address(&mut cluster, moved);
 }
 
 /// No member tells the old leader about the new leader.
@@ -375,7 +377,7 @@ fn a_member_that_returns_at_another_address_is_found() {
 fn a_leader_that_returns_at_another_address_is_found() {
     let mut cluster = Cluster::start(3, &[]);
     let moved = cluster.leader();
-    is_found_at_another_address(&mut cluster, moved);
+    assert_rejoins_at_another_address(&mut cluster, moved);
 }
 
 /// The third member knows neither new address, and is not needed for a quorum.
@@ -384,27 +386,31 @@ fn two_members_that_return_at_other_addresses_are_accepted_by_the_third() {
     let mut cluster = Cluster::start(3, &[]);
     for moved in [1, 2] {
         cluster.members[moved].kill();
-        cluster.members[moved].peer = free_port();
+        cluster.members[moved].peer_port = free_port();
     }
-    let listed: Vec<String> = cluster.members.iter().map(Member::listed).collect();
+    let listed: Vec<String> = cluster
+        .members
+        .iter()
+        .map(Member::initial_cluster_entry)
+        .collect();
     let list = format!("--initial-cluster={}", listed.join(","));
     for moved in [1, 2] {
         *cluster.members[moved].args.last_mut().unwrap() = list.clone();
         cluster.members[moved].start();
     }
     cluster.wait_ready();
-    let mut nsqd = cluster.members[1].nsqd("h1");
-    nsqd.registered("orders", "");
+    let mut nsqd = cluster.members[1].connect_nsqd("h1");
+    nsqd.register_with_retry("orders", "");
     wait_until("the third one has the new entries", || {
         cluster.members[0].lookup("orders") == Some(vec!["h1".to_string()])
     });
 }
 
 /// Makes enough registrations, one log entry each, to have the log purged a few times.
-fn fill(member: &Member) {
-    let mut nsqd = member.nsqd("h1");
+fn fill_log(member: &Member) {
+    let mut nsqd = member.connect_nsqd("h1");
     for number in 0..200 {
-        nsqd.registered(&format!("t{number}"), "");
+        nsqd.register_with_retry(&format!("t{number}"), "");
     }
     wait_until("the log was purged", || {
         member

@@ -6,11 +6,11 @@ use socket2::{Domain, Socket, Type};
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::nsqd::Nsqd;
+use crate::support::nsqd::FakeNsqd;
 use crate::support::{wait_for, wait_until};
 
 /// The source address of floods. All other connections in these tests come from 127.0.0.1.
-const ELSEWHERE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 9);
+const FLOOD_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 9);
 
 fn connect_from(address: Ipv4Addr, port: u16) -> TcpStream {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
@@ -27,8 +27,8 @@ fn metric(member: &Member, name: &str) -> u64 {
 }
 
 /// Returns how many connections were displaced or refused.
-fn denied(member: &Member, interface: &str) -> u64 {
-    let hows = ["displaced", "refused"].into_iter();
+fn denied_connections(member: &Member, interface: &str) -> u64 {
+    let reasons = ["displaced", "refused"].into_iter();
     let count = |how| {
         let name = "nsqlookup_connections_denied_total";
         metric(
@@ -36,34 +36,36 @@ fn denied(member: &Member, interface: &str) -> u64 {
             &format!("{name}{{interface=\"{interface}\",how=\"{how}\"}}"),
         )
     };
-    hows.map(count).sum()
+    reasons.map(count).sum()
 }
 
 #[test]
-fn a_flood_from_one_address_leaves_others_served() {
+fn other_clients_are_served_during_a_flood_from_one_address() {
     let mut cluster = Cluster::prepare(3, &[]);
     for member in &mut cluster.members {
-        member.prelude = "ulimit -n 300".into();
+        member.shell_prelude = "ulimit -n 300".into();
         member.start();
     }
     cluster.wait_ready();
     let (flooded, other) = (cluster.leader(), (cluster.leader() + 1) % 3);
     let member = &cluster.members[flooded];
-    let mut early = member.nsqd("early");
-    early.registered("orders", "");
-    let flood = [member.http, member.tcp, member.peer].map(|port| {
-        let connections = (0..400).map(|_| connect_from(ELSEWHERE, port));
+    let mut early = member.connect_nsqd("early");
+    early.register_with_retry("orders", "");
+    let flood = [member.http_port, member.tcp_port, member.peer_port].map(|port| {
+        let connections = (0..400).map(|_| connect_from(FLOOD_SOURCE, port));
         connections.collect::<Vec<TcpStream>>()
     });
     for interface in ["tcp", "peer"] {
-        wait_until("the flood has arrived", || denied(member, interface) > 0);
+        wait_until("the flood has arrived", || {
+            denied_connections(member, interface) > 0
+        });
     }
 
     let mut nsqds: Vec<_> = (0..20)
-        .map(|number| member.nsqd(&format!("h{number}")))
+        .map(|number| member.connect_nsqd(&format!("h{number}")))
         .collect();
     for nsqd in &mut nsqds {
-        nsqd.registered("orders", "billing");
+        nsqd.register_with_retry("orders", "billing");
         assert_eq!(member.get("/lookup?topic=orders").unwrap().status, 200);
     }
     assert_eq!(member.lookup("orders").unwrap().len(), 21);
@@ -76,66 +78,67 @@ fn a_flood_from_one_address_leaves_others_served() {
 
     let log = cluster.members[flooded].log();
     for port in ["TCP", "HTTP"] {
-        let said = format!("WARNING: {port}: connection limit reached");
-        assert_eq!(log.matches(&said).count(), 1, "{log}");
+        let warning = format!("WARNING: {port}: connection limit reached");
+        assert_eq!(log.matches(&warning).count(), 1, "{log}");
     }
     assert!(!log.contains("Too many open files"), "{log}");
     drop(flood);
 }
 
 #[test]
-fn silent_connections_from_many_addresses_leave_others_served() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", folder.path());
-    member.prelude = "ulimit -n 300".into();
+fn other_clients_are_served_despite_idle_connections_from_many_addresses() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = Member::new("a", dir.path());
+    member.shell_prelude = "ulimit -n 300".into();
     member.start();
     member.wait_ready();
-    let mut early = member.nsqd("early");
-    early.registered("orders", "");
+    let mut early = member.connect_nsqd("early");
+    early.register_with_retry("orders", "");
     let addresses = (1..=250).map(|last| Ipv4Addr::new(127, 0, 1, last));
-    let connect = |address| [member.http, member.tcp].map(|port| connect_from(address, port));
+    let connect =
+        |address| [member.http_port, member.tcp_port].map(|port| connect_from(address, port));
     let flood: Vec<_> = addresses.map(connect).collect();
     for number in 0..20 {
         // A client that already has a connection only displaces connections that have been idle for a while.
         let mut nsqd = wait_for("an nsqd is served", || {
-            Nsqd::identified(member.tcp, &format!("h{number}")).ok()
+            FakeNsqd::connect_and_identify(member.tcp_port, &format!("h{number}")).ok()
         });
-        nsqd.registered("orders", "");
+        nsqd.register_with_retry("orders", "");
         assert_eq!(member.get("/lookup?topic=orders").unwrap().status, 200);
     }
     assert_eq!(early.command("PING").unwrap(), "OK");
     for interface in ["tcp", "http"] {
-        assert!(denied(&member, interface) > 0, "{interface}");
+        assert!(denied_connections(&member, interface) > 0, "{interface}");
     }
     drop(flood);
 }
 
 #[test]
-fn connections_above_the_limit_are_refused_to_the_client_with_the_most() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", folder.path());
-    member.prelude = "ulimit -n 80".into();
+fn the_client_with_the_most_connections_is_refused_at_the_limit() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = Member::new("a", dir.path());
+    member.shell_prelude = "ulimit -n 80".into();
     member.start();
     member.wait_ready();
-    let most = member.metric("nsqlookup_connections_limit{interface=\"tcp\"}");
-    assert!((1..80).contains(&most), "{most}");
-    let connect = || TcpStream::connect(("127.0.0.1", member.tcp)).unwrap();
-    let crowd: Vec<TcpStream> = (0..100).map(|_| connect()).collect();
+    let limit = member.metric("nsqlookup_connections_limit{interface=\"tcp\"}");
+    assert!((1..80).contains(&limit), "{limit}");
+    let connect = || TcpStream::connect(("127.0.0.1", member.tcp_port)).unwrap();
+    let connections: Vec<TcpStream> = (0..100).map(|_| connect()).collect();
     wait_until("all connections are taken", || {
-        member.metric("nsqlookup_connections{interface=\"tcp\"}") == most
+        member.metric("nsqlookup_connections{interface=\"tcp\"}") == limit
     });
     assert_eq!(member.get("/topics").unwrap().status, 200);
 
-    drop(crowd);
+    drop(connections);
     wait_until("the connections have ended", || {
         member.metric("nsqlookup_connections{interface=\"tcp\"}") == 0
     });
-    let mut nsqd = member.nsqd("h1");
-    nsqd.registered("orders", "");
+    let mut nsqd = member.connect_nsqd("h1");
+    nsqd.register_with_retry("orders", "");
     assert_eq!(member.lookup("orders").unwrap(), ["h1"]);
     let log = member.log();
-    let said = log
+    let warning = log
         .matches("WARNING: TCP: connection limit reached")
         .count();
-    assert_eq!(said, 1, "{log}");
+    assert_eq!(warning, 1, "{log}");
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::operator::command;
+use crate::support::operator::run_cluster_command;
 use crate::support::skip::skip;
 use crate::support::{wait_for, wait_until};
 use tempfile::TempDir;
@@ -20,7 +20,7 @@ const DISK_BYTES: u64 = 60 << 20;
 
 /// A file system in memory, which is unmounted when dropped.
 struct SmallDisk {
-    folder: PathBuf,
+    dir: PathBuf,
     _parent: TempDir,
 }
 
@@ -28,67 +28,67 @@ impl SmallDisk {
     /// Returns `None` without the permission to mount.
     fn mount() -> Option<SmallDisk> {
         let parent = tempfile::tempdir().unwrap();
-        let folder = parent.path().join("disk");
-        std::fs::create_dir(&folder).unwrap();
+        let dir = parent.path().join("disk");
+        std::fs::create_dir(&dir).unwrap();
         let mounted = Command::new("mount")
             .args(["-t", "tmpfs", "-o", &format!("size={DISK_BYTES}"), "tmpfs"])
-            .arg(&folder)
+            .arg(&dir)
             .output()
             .is_ok_and(|output| output.status.success());
         mounted.then_some(SmallDisk {
-            folder,
+            dir,
             _parent: parent,
         })
     }
 
-    fn filler(&self) -> PathBuf {
-        self.folder.join("filler")
+    fn filler_path(&self) -> PathBuf {
+        self.dir.join("filler")
     }
 
     /// Fills the disk until only this much is free.
-    fn fill(&self, left: u64) {
+    fn fill(&self, free_bytes: u64) {
         let mut filler = File::options()
             .create(true)
             .append(true)
-            .open(self.filler())
+            .open(self.filler_path())
             .unwrap();
         let stat = || {
-            let stat = rustix::fs::statvfs(&self.folder).unwrap();
+            let stat = rustix::fs::statvfs(&self.dir).unwrap();
             stat.f_bavail * stat.f_frsize
         };
-        while stat() > left {
-            let bytes = (stat() - left).min(1 << 20);
+        while stat() > free_bytes {
+            let bytes = (stat() - free_bytes).min(1 << 20);
             if filler.write_all(&vec![1; bytes as usize]).is_err() {
                 return;
             }
         }
     }
 
-    fn give_space_back(&self) {
-        std::fs::remove_file(self.filler()).unwrap();
+    fn free_space(&self) {
+        std::fs::remove_file(self.filler_path()).unwrap();
     }
 }
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        let _ = Command::new("umount").arg("-l").arg(&self.folder).status();
+        let _ = Command::new("umount").arg("-l").arg(&self.dir).status();
     }
 }
 
-fn topics(member: &Member) -> Option<usize> {
-    let answer = member.get("/topics")?;
-    (answer.status == 200).then(|| answer.json()["topics"].as_array().map_or(0, Vec::len))
+fn topic_count(member: &Member) -> Option<usize> {
+    let response = member.get("/topics")?;
+    (response.status == 200).then(|| response.json()["topics"].as_array().map_or(0, Vec::len))
 }
 
 /// Otherwise, clients that register very many names could stop a member permanently, because it would need as much
 /// memory again after each start.
 #[test]
 fn a_member_whose_memory_is_almost_full_only_accepts_deletes() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = Member::new("a", dir.path());
     member.start();
     member.wait_ready();
-    member.nsqd("h1").registered("orders", "");
+    member.connect_nsqd("h1").register_with_retry("orders", "");
     let created = member.post("/topic/create?topic=mails").unwrap();
     assert_eq!(created.status, 200);
     member.kill();
@@ -97,11 +97,11 @@ fn a_member_whose_memory_is_almost_full_only_accepts_deletes() {
     member.wait_ready();
     let refused = member.post("/topic/create?topic=more").unwrap();
     assert_eq!(refused.status, 503, "{refused:?}");
-    let answer = member.nsqd("h1").register("more", "").unwrap();
-    assert!(answer.starts_with("E_UNAVAILABLE"), "{answer}");
+    let response = member.connect_nsqd("h1").register("more", "").unwrap();
+    assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
     let deleted = member.post("/topic/delete?topic=mails").unwrap();
     assert_eq!(deleted.status, 200, "{deleted:?}");
-    assert_eq!(topics(&member), Some(1));
+    assert_eq!(topic_count(&member), Some(1));
     assert!(member.log().contains("memory almost full"));
 }
 
@@ -111,9 +111,9 @@ fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
         skip("a small file system cannot be mounted here");
         return;
     };
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", folder.path());
-    member.data_path = disk.folder.join("data");
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = Member::new("a", dir.path());
+    member.data_path = disk.dir.join("data");
     member.args = vec!["--snapshot-count=50".into()];
     member.start();
     member.wait_ready();
@@ -132,9 +132,9 @@ fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
         (refused.status, refused.body.as_str()),
         (503, r#"{"message":"DISK_FULL"}"#)
     );
-    let mut nsqd = member.nsqd("h1");
-    let answer = nsqd.register("more", "").unwrap();
-    assert!(answer.starts_with("E_UNAVAILABLE"), "{answer}");
+    let mut nsqd = member.connect_nsqd("h1");
+    let response = nsqd.register("more", "").unwrap();
+    assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
     let deleted = member.post("/topic/delete?topic=t0").unwrap();
     assert_eq!(deleted.status, 200, "a delete frees space: {deleted:?}");
     let metrics = member.get("/metrics").unwrap().body;
@@ -146,27 +146,27 @@ fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
         member.kill();
         member.start();
         wait_for("the member answers or ends", || {
-            (topics(&member) == Some(119) || !member.is_running()).then_some(())
+            (topic_count(&member) == Some(119) || !member.is_running()).then_some(())
         });
     }
     member.kill();
-    disk.give_space_back();
+    disk.free_space();
     member.start();
     member.wait_ready();
-    assert_eq!(topics(&member), Some(119));
+    assert_eq!(topic_count(&member), Some(119));
     wait_until("the member is writable", || {
         status(&member, "read_only") == false
     });
     assert_eq!(status(&member, "registry_rebuilt"), false);
-    let mut nsqd = member.nsqd("h1");
-    nsqd.registered("more", "");
+    let mut nsqd = member.connect_nsqd("h1");
+    nsqd.register_with_retry("more", "");
 
     // The same without a restart.
     disk.fill(2 << 20);
     wait_until("the member is read-only", || {
         status(&member, "read_only") == true
     });
-    disk.give_space_back();
+    disk.free_space();
     wait_until("the member is writable", || {
         status(&member, "read_only") == false
     });
@@ -175,32 +175,32 @@ fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
 
 /// Every write goes through the leader, so its full disk must not affect the whole cluster.
 #[test]
-fn a_leader_whose_disk_fills_hands_leadership_on() {
+fn a_leader_whose_disk_fills_transfers_leadership() {
     let Some(disk) = SmallDisk::mount() else {
         skip("a small file system cannot be mounted here");
         return;
     };
     let mut cluster = Cluster::prepare(3, &["--snapshot-count=50"]);
-    cluster.members[0].data_path = disk.folder.join("data");
+    cluster.members[0].data_path = disk.dir.join("data");
     for member in &mut cluster.members {
         member.start();
     }
     cluster.wait_ready();
     let transfer = || cluster.members[1].post("/cluster/transfer-leader?to=a");
     wait_until("the leader has the small disk", || {
-        transfer().is_some_and(|answer| answer.status == 200) && cluster.leader() == 0
+        transfer().is_some_and(|response| response.status == 200) && cluster.leader() == 0
     });
     let mut topic = 0;
     let mut create = |member: &Member| {
         topic += 1;
-        let begun = std::time::Instant::now();
+        let started = std::time::Instant::now();
         let created = member
             .post(&format!("/topic/create?topic=t{topic}"))
             .unwrap();
         assert!(
             created.status == 200 || created.status == 503,
             "a clear answer after {:?}: {created:?}",
-            begun.elapsed()
+            started.elapsed()
         );
         created
     };
@@ -218,7 +218,7 @@ fn a_leader_whose_disk_fills_hands_leadership_on() {
     let refused = create(&cluster.members[0]);
     assert_eq!(refused.body, r#"{"message":"DISK_FULL"}"#);
     assert!(cluster.members[0].log().contains("transferred leadership"));
-    disk.give_space_back();
+    disk.free_space();
     wait_until("it is writable", || {
         create(&cluster.members[0]).status == 200
     });
@@ -227,24 +227,24 @@ fn a_leader_whose_disk_fills_hands_leadership_on() {
 }
 
 #[test]
-fn a_follower_whose_disk_is_full_goes_on_following() {
+fn a_follower_whose_disk_is_full_causes_no_election() {
     let Some(disk) = SmallDisk::mount() else {
         skip("a small file system cannot be mounted here");
         return;
     };
     // The timeout is long enough for a busy machine, and the loop below lasts for several timeouts.
     let mut cluster = Cluster::prepare(3, &["--election-timeout=1s..2s"]);
-    cluster.members[2].data_path = disk.folder.join("data");
+    cluster.members[2].data_path = disk.dir.join("data");
     for member in &mut cluster.members {
         member.start();
     }
     cluster.wait_ready();
     let transfer = || cluster.members[1].post("/cluster/transfer-leader?to=a");
     wait_until("another member leads", || {
-        transfer().is_some_and(|answer| answer.status == 200) && cluster.leader() == 0
+        transfer().is_some_and(|response| response.status == 200) && cluster.leader() == 0
     });
     let term = || cluster.members[0].status().unwrap()["term"].clone();
-    let (led, full) = (term(), &cluster.members[2]);
+    let (initial_term, full) = (term(), &cluster.members[2]);
     disk.fill(0);
     wait_until("nothing is appended", || full.log().contains("disk full"));
     wait_until("the others report it", || {
@@ -252,35 +252,35 @@ fn a_follower_whose_disk_is_full_goes_on_following() {
         let alarm = health["alarms"][0].clone();
         alarm["member"] == "c" && alarm["type"] == "no_space"
     });
-    let status = command(&[cluster.members[1].http], &["status"]).expect(1);
+    let status = run_cluster_command(&[cluster.members[1].http_port], &["status"]).expect_code(1);
     let alarm = "\nthe disk of c is almost full\n";
-    assert!(status.out.contains(alarm), "{status:?}");
-    let begun = Instant::now();
+    assert!(status.stdout.contains(alarm), "{status:?}");
+    let started = Instant::now();
     let mut topic = 0;
-    while begun.elapsed() < Duration::from_secs(8) {
+    while started.elapsed() < Duration::from_secs(8) {
         topic += 1;
         let created = cluster.members[0].post(&format!("/topic/create?topic=t{topic}"));
         assert_eq!(created.unwrap().status, 200);
     }
-    disk.give_space_back();
-    wait_until("it has everything", || topics(full) == Some(topic));
+    disk.free_space();
+    wait_until("it has everything", || topic_count(full) == Some(topic));
     cluster.state_hashes();
-    assert_eq!(term(), led, "{}", full.log());
+    assert_eq!(term(), initial_term, "{}", full.log());
 }
 
 #[test]
-fn a_full_disk_ends_the_member_with_one_plain_line() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", folder.path());
+fn a_failed_write_stops_the_member_with_one_clear_error() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = Member::new("a", dir.path());
     // Limits the size of files. SIGXFSZ is ignored, because a full disk does not send it.
-    member.prelude = "trap '' XFSZ; ulimit -f 4096".into();
+    member.shell_prelude = "trap '' XFSZ; ulimit -f 4096".into();
     member.start();
     member.wait_ready();
-    let mut nsqd = member.nsqd("h1");
+    let mut nsqd = member.connect_nsqd("h1");
     for round in 0..5_000 {
         let line = |number| format!("REGISTER t{round}-{number:050}\n");
         let lines: String = (0..200).map(line).collect();
-        if nsqd.send(lines.as_bytes()).is_err() || (0..200).any(|_| nsqd.answer().is_err()) {
+        if nsqd.send(lines.as_bytes()).is_err() || (0..200).any(|_| nsqd.read_response().is_err()) {
             break;
         }
     }

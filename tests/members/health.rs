@@ -4,16 +4,16 @@
 use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
-use crate::support::http::Answer;
+use crate::support::http::Response;
 use crate::support::member::Member;
-use crate::support::operator::{Done, raftlookupd};
+use crate::support::operator::{CommandOutput, run_cli};
 use crate::support::wait_for;
 use serde_json::{Value, json};
 
 /// Deadline for a probe in every state of the member.
-const PROBE: Duration = Duration::from_millis(100);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 
-const PROBES: [&str; 5] = [
+const PROBE_PATHS: [&str; 5] = [
     "/livez",
     "/readyz",
     "/readyz?sync",
@@ -23,16 +23,16 @@ const PROBES: [&str; 5] = [
 
 /// Returns the response to a probe, which must meet its deadline. Retries, because a busy machine
 /// may delay an attempt.
-fn probe(member: &Member, target: &str) -> Answer {
+fn probe(member: &Member, target: &str) -> Response {
     wait_for(&format!("{target} answers in time"), || {
-        let asked = Instant::now();
-        let answer = member.get(target)?;
-        (asked.elapsed() <= PROBE).then_some(answer)
+        let started = Instant::now();
+        let response = member.get(target)?;
+        (started.elapsed() <= PROBE_TIMEOUT).then_some(response)
     })
 }
 
-fn statuses(member: &Member) -> [u16; 5] {
-    PROBES.map(|target| probe(member, target).status)
+fn probe_statuses(member: &Member) -> [u16; 5] {
+    PROBE_PATHS.map(|target| probe(member, target).status)
 }
 
 fn health(member: &Member) -> Value {
@@ -40,27 +40,33 @@ fn health(member: &Member) -> Value {
 }
 
 /// Runs `raftlookupd health`.
-fn checked(member: &Member, probe: &str) -> Done {
-    raftlookupd(&[member.http], &["health", &format!("--probe={probe}")])
+fn run_health_command(member: &Member, probe: &str) -> CommandOutput {
+    run_cli(
+        &[member.http_port],
+        &["health", &format!("--probe={probe}")],
+    )
 }
 
 /// Waits until a member's probes have these statuses.
-fn wait_statuses(member: &Member, expected: [u16; 5]) {
+fn wait_for_probe_statuses(member: &Member, expected: [u16; 5]) {
     let what = format!("{}: {expected:?}", member.name);
-    wait_for(&what, || (statuses(member) == expected).then_some(()));
+    wait_for(&what, || (probe_statuses(member) == expected).then_some(()));
 }
 
 #[test]
-fn probes_from_loading_to_a_lost_quorum() {
+fn probes_reflect_each_state_from_loading_to_a_lost_quorum() {
     let mut cluster = Cluster::prepare(3, &[]);
     // Without its peers, the member cannot finish loading.
     cluster.members[0].start();
     wait_for("it answers", || cluster.members[0].get("/livez"));
-    assert_eq!(statuses(&cluster.members[0]), [200, 503, 503, 503, 503]);
+    assert_eq!(
+        probe_statuses(&cluster.members[0]),
+        [200, 503, 503, 503, 503]
+    );
     let missing = cluster.members[1..]
         .iter()
         .map(|member| {
-            let (name, port) = (&member.name, member.peer);
+            let (name, port) = (&member.name, member.peer_port);
             format!("{name} at 127.0.0.1:{port}: connection refused")
         })
         .collect::<Vec<_>>()
@@ -70,17 +76,19 @@ fn probes_from_loading_to_a_lost_quorum() {
         let named = loading.starts_with("[-]loaded failed: ") && loading.contains(&missing);
         named.then_some(())
     });
-    let status = raftlookupd(&[cluster.members[0].http], &["status"]).expect(3);
-    assert!(status.err.contains(&missing), "{status:?}");
-    checked(&cluster.members[0], "live").expect(0);
-    let loading = checked(&cluster.members[0], "ready").expect(1).err;
+    let status = run_cli(&[cluster.members[0].http_port], &["status"]).expect_code(3);
+    assert!(status.stderr.contains(&missing), "{status:?}");
+    run_health_command(&cluster.members[0], "live").expect_code(0);
+    let loading = run_health_command(&cluster.members[0], "ready")
+        .expect_code(1)
+        .stderr;
     assert!(loading.starts_with("raftlookupd: loaded: "), "{loading}");
 
     cluster.members[1].start();
     cluster.members[2].start();
     cluster.wait_ready();
     for member in &cluster.members {
-        wait_statuses(member, [200; 5]);
+        wait_for_probe_statuses(member, [200; 5]);
         let health = health(member);
         assert_eq!(health["healthy"], true, "{health}");
         assert_eq!(health["failure_tolerance"], 1, "{health}");
@@ -93,12 +101,12 @@ fn probes_from_loading_to_a_lost_quorum() {
         verbose,
         "[+]loaded ok\n[+]leader ok\n[+]sync ok\n[+]writes ok\nreadyz check passed\n"
     );
-    without_the_leader(&mut cluster);
+    check_leader_and_quorum_loss(&mut cluster);
 }
 
 /// Kills the leader: the survivors must continue, and report the missing member. Then kills another member: the last
 /// one must not report a leader.
-fn without_the_leader(cluster: &mut Cluster) {
+fn check_leader_and_quorum_loss(cluster: &mut Cluster) {
     let killed = cluster.leader();
     cluster.members[killed].kill();
     let gone = cluster.members[killed].name.clone();
@@ -107,33 +115,34 @@ fn without_the_leader(cluster: &mut Cluster) {
     for member in [left, next].map(|at| &cluster.members[at]) {
         wait_for("the others say who is missing", || {
             let health = health(member);
-            let complaints = health["complaints"].as_array()?;
-            let named = complaints.iter().any(|complaint| {
-                let complaint = complaint.as_str().unwrap_or_default();
-                complaint.starts_with(&gone)
+            let problems = health["complaints"].as_array()?;
+            let named = problems.iter().any(|problem| {
+                let problem = problem.as_str().unwrap_or_default();
+                problem.starts_with(&gone)
             });
             let quorum = health["quorum"] == true && health["failure_tolerance"] == 0;
             (named && quorum && health["healthy"] == false).then_some(())
         });
-        wait_statuses(member, [200, 200, 200, 200, 503]);
+        wait_for_probe_statuses(member, [200, 200, 200, 200, 503]);
     }
     cluster.members[next].kill();
     let member = &cluster.members[left];
-    wait_statuses(member, [200, 200, 503, 503, 503]);
+    wait_for_probe_statuses(member, [200, 200, 503, 503, 503]);
     let health = health(member);
     assert_eq!(health["quorum"], false, "{health}");
     assert_eq!(health["leader"], Value::Null, "{health}");
     assert_eq!(health["failure_tolerance"], 0, "{health}");
     wait_for("it names the missing members", || {
         let health = probe(member, "/cluster/health").json();
-        let complaint = health["complaints"][0].as_str()?.to_string();
+        let problem = health["complaints"][0].as_str()?.to_string();
         let others = cluster
             .members
             .iter()
             .filter(|other| other.name != member.name);
-        let mut places = others.map(|other| format!("{} at 127.0.0.1:{}", other.name, other.peer));
-        let named = places.all(|place| complaint.contains(&place));
-        (named && complaint.starts_with("there is no leader with a quorum")).then_some(())
+        let mut addresses =
+            others.map(|other| format!("{} at 127.0.0.1:{}", other.name, other.peer_port));
+        let named = addresses.all(|address| problem.contains(&address));
+        (named && problem.starts_with("there is no leader with a quorum")).then_some(())
     });
     assert_eq!(member.status().unwrap()["leader"], Value::Null);
     let metrics = member.get("/metrics").unwrap().body;
@@ -149,6 +158,9 @@ fn without_the_leader(cluster: &mut Cluster) {
     assert_eq!(ready.status, 200, "{}", ready.body);
     assert!(ready.body.starts_with(&unneeded), "{}", ready.body);
     assert!(ready.body.contains("no response from "), "{}", ready.body);
-    assert_eq!(checked(member, "ready").expect(0).out, "ok\n");
-    checked(member, "sync").expect(1);
+    assert_eq!(
+        run_health_command(member, "ready").expect_code(0).stdout,
+        "ok\n"
+    );
+    run_health_command(member, "sync").expect_code(1);
 }

@@ -2,34 +2,34 @@
 
 use std::time::Duration;
 
-use crate::support::history::{At, History, Item, Read, Write};
+use crate::support::history::{History, ItemHistory, Read, RunTime, Write};
 use crate::support::listing::Listing;
 use crate::support::stopped::UnlistDelays;
 
-fn ms(at: u64) -> At {
+fn ms(at: u64) -> RunTime {
     Duration::from_millis(at)
 }
 
-fn write(listed: bool, began: u64, acknowledged: Option<u64>) -> Write {
+fn write(listed: bool, started_at: u64, acknowledged_at: Option<u64>) -> Write {
     Write {
         listed,
-        began: ms(began),
-        acknowledged: acknowledged.map(ms),
+        started_at: ms(started_at),
+        acknowledged_at: acknowledged_at.map(ms),
     }
 }
 
-fn read(listed: bool, began: u64, ended: u64) -> Read {
+fn read(listed: bool, started_at: u64, ended_at: u64) -> Read {
     Read {
         listed,
-        began: ms(began),
-        ended: ms(ended),
+        started_at: ms(started_at),
+        ended_at: ms(ended_at),
         member: 0,
     }
 }
 
 #[track_caller]
-fn check(writes: &[Write], reads: &[Read], violations: usize) {
-    let item = Item {
+fn assert_violations(writes: &[Write], reads: &[Read], violations: usize) {
+    let item = ItemHistory {
         writes: writes.to_vec(),
         reads: reads.to_vec(),
     };
@@ -40,65 +40,65 @@ fn check(writes: &[Write], reads: &[Read], violations: usize) {
 #[test]
 fn an_acknowledged_registration_is_seen_by_every_later_read() {
     let writes = [write(true, 10, Some(20))];
-    check(&writes, &[read(false, 0, 5), read(true, 21, 22)], 0);
-    check(&writes, &[read(false, 21, 22)], 1);
-    check(&writes, &[read(true, 0, 5)], 1);
+    assert_violations(&writes, &[read(false, 0, 5), read(true, 21, 22)], 0);
+    assert_violations(&writes, &[read(false, 21, 22)], 1);
+    assert_violations(&writes, &[read(true, 0, 5)], 1);
 }
 
 #[test]
-fn a_read_during_a_write_may_show_either() {
+fn a_read_during_a_write_may_return_either_value() {
     let writes = [write(true, 10, Some(20)), write(false, 30, Some(40))];
     for listed in [true, false] {
-        check(&writes, &[read(listed, 12, 15)], 0);
-        check(&writes, &[read(listed, 12, 35)], 0);
+        assert_violations(&writes, &[read(listed, 12, 15)], 0);
+        assert_violations(&writes, &[read(listed, 12, 35)], 0);
     }
-    check(&writes, &[read(true, 41, 42)], 1);
+    assert_violations(&writes, &[read(true, 41, 42)], 1);
 }
 
 #[test]
 fn reads_do_not_go_back_in_time() {
     let writes = [write(true, 10, Some(50))];
-    check(&writes, &[read(true, 12, 15), read(true, 20, 22)], 0);
-    check(&writes, &[read(true, 12, 15), read(false, 20, 22)], 1);
-    check(&writes, &[read(true, 12, 25), read(false, 20, 22)], 0);
+    assert_violations(&writes, &[read(true, 12, 15), read(true, 20, 22)], 0);
+    assert_violations(&writes, &[read(true, 12, 15), read(false, 20, 22)], 1);
+    assert_violations(&writes, &[read(true, 12, 25), read(false, 20, 22)], 0);
 }
 
 #[test]
 fn an_unknown_write_may_take_effect_until_the_next_acknowledged_one() {
     let writes = [write(true, 10, None), write(false, 50, Some(60))];
     for listed in [true, false] {
-        check(&writes, &[read(listed, 30, 31)], 0);
+        assert_violations(&writes, &[read(listed, 30, 31)], 0);
     }
-    check(&writes, &[read(true, 61, 62)], 1);
+    assert_violations(&writes, &[read(true, 61, 62)], 1);
 }
 
 #[test]
 fn an_unknown_write_that_was_read_stays_visible() {
     let writes = [write(true, 10, Some(20)), write(false, 30, None)];
-    check(&writes, &[read(true, 40, 41), read(false, 42, 43)], 0);
-    check(&writes, &[read(false, 40, 41), read(true, 42, 43)], 1);
+    assert_violations(&writes, &[read(true, 40, 41), read(false, 42, 43)], 0);
+    assert_violations(&writes, &[read(false, 40, 41), read(true, 42, 43)], 1);
     // Nor is the write visible before it was requested.
-    check(&writes, &[read(false, 25, 29)], 1);
+    assert_violations(&writes, &[read(false, 25, 29)], 1);
 }
 
 #[test]
-fn a_broken_connection_and_the_next_session() {
+fn a_broken_connection_does_not_undo_writes_of_the_next_session() {
     let writes = [
         write(true, 10, Some(20)),
         write(false, 30, None),
         write(true, 40, Some(50)),
     ];
     for listed in [true, false] {
-        check(&writes, &[read(listed, 35, 36)], 0);
+        assert_violations(&writes, &[read(listed, 35, 36)], 0);
     }
     // The end of the old session must not undo acknowledged writes of the new one.
-    check(&writes, &[read(false, 51, 52)], 1);
+    assert_violations(&writes, &[read(false, 51, 52)], 1);
 }
 
 #[test]
 fn a_refused_write_must_not_take_effect() {
-    check(&[], &[read(false, 10, 11)], 0);
-    check(&[], &[read(true, 10, 11)], 1);
+    assert_violations(&[], &[read(false, 10, 11)], 0);
+    assert_violations(&[], &[read(true, 10, 11)], 1);
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn items_are_checked_independently() {
 
 #[test]
 fn a_long_history_is_checked_quickly() {
-    let mut item = Item::default();
+    let mut item = ItemHistory::default();
     for number in 0..50_000 {
         let at = number * 10;
         item.writes.push(write(number % 2 == 0, at, Some(at + 5)));
@@ -128,8 +128,8 @@ fn a_long_history_is_checked_quickly() {
 }
 
 /// Formats writes as `yes` or `no` for whether they list the item, with `?` if their outcome is unknown.
-fn told(writes: &[Write]) -> String {
-    let one = |write: &Write| match (write.listed, write.acknowledged) {
+fn format_writes(writes: &[Write]) -> String {
+    let one = |write: &Write| match (write.listed, write.acknowledged_at) {
         (true, Some(_)) => "yes ",
         (false, Some(_)) => "no ",
         (true, None) => "yes? ",
@@ -142,38 +142,47 @@ fn told(writes: &[Write]) -> String {
 fn an_nsqd_is_listed_while_any_of_its_sessions_has_a_claim() {
     let mut listing = Listing::new(2);
     let at = Some(ms(2));
-    assert_eq!(told(&listing.register(0, ms(1), at)), "yes");
-    assert_eq!(told(&listing.register(1, ms(1), at)), "yes");
-    assert_eq!(told(&listing.unregister(0, ms(1), at)), "");
-    assert!(listing.is_held());
-    assert_eq!(told(&listing.unregister(1, ms(1), at)), "no");
-    assert!(!listing.is_held());
+    assert_eq!(format_writes(&listing.register(0, ms(1), at)), "yes");
+    assert_eq!(format_writes(&listing.register(1, ms(1), at)), "yes");
+    assert_eq!(format_writes(&listing.unregister(0, ms(1), at)), "");
+    assert!(listing.is_certainly_listed());
+    assert_eq!(format_writes(&listing.unregister(1, ms(1), at)), "no");
+    assert!(!listing.is_certainly_listed());
 }
 
 #[test]
 fn a_claim_is_not_made_uncertain_by_another_session() {
     let mut listing = Listing::new(2);
-    assert_eq!(told(&listing.register(0, ms(1), Some(ms(2)))), "yes");
-    assert_eq!(told(&listing.register(1, ms(3), None)), "");
-    assert!(listing.is_in_doubt());
-    assert_eq!(told(&listing.unregister(1, ms(4), None)), "");
-    assert_eq!(told(&listing.lose(1, ms(5))), "");
-    assert!(!listing.is_in_doubt());
-    assert_eq!(told(&listing.lose(0, ms(6))), "no? yes? no?");
-    assert_eq!(told(&listing.lose(0, ms(7))), "");
+    assert_eq!(
+        format_writes(&listing.register(0, ms(1), Some(ms(2)))),
+        "yes"
+    );
+    assert_eq!(format_writes(&listing.register(1, ms(3), None)), "");
+    assert!(listing.is_uncertain());
+    assert_eq!(format_writes(&listing.unregister(1, ms(4), None)), "");
+    assert_eq!(format_writes(&listing.end_session(1, ms(5))), "");
+    assert!(!listing.is_uncertain());
+    assert_eq!(
+        format_writes(&listing.end_session(0, ms(6))),
+        "no? yes? no?"
+    );
+    assert_eq!(format_writes(&listing.end_session(0, ms(7))), "");
 }
 
 #[test]
 fn an_unknown_claim_may_be_visible_after_another_session_unregistered() {
     let mut listing = Listing::new(2);
-    assert_eq!(told(&listing.register(0, ms(1), Some(ms(2)))), "yes");
-    assert_eq!(told(&listing.register(1, ms(3), None)), "");
+    assert_eq!(
+        format_writes(&listing.register(0, ms(1), Some(ms(2)))),
+        "yes"
+    );
+    assert_eq!(format_writes(&listing.register(1, ms(3), None)), "");
     let writes = listing.unregister(0, ms(4), Some(ms(5)));
-    assert_eq!(told(&writes), "no no? yes? no?");
+    assert_eq!(format_writes(&writes), "no no? yes? no?");
 }
 
 #[test]
-fn restarts_and_outages_prolong_the_minute_of_a_stopped_nsqd_up_to_a_limit() {
+fn restarts_and_outages_extend_the_unlist_deadline_up_to_a_limit() {
     let unlisted_by = |starts: &[u64], outage: std::ops::Range<u64>| {
         let mut delays = UnlistDelays::default();
         for start in starts {
@@ -183,7 +192,7 @@ fn restarts_and_outages_prolong_the_minute_of_a_stopped_nsqd_up_to_a_limit() {
         {
             delays.record_commit(Duration::from_secs(second));
         }
-        delays.unlisted_by(Duration::from_secs(100)).as_secs()
+        delays.unlist_deadline(Duration::from_secs(100)).as_secs()
     };
     assert_eq!(unlisted_by(&[90, 161], 10..20), 160);
     assert_eq!(unlisted_by(&[150, 200], 0..0), 260);

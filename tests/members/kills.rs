@@ -10,44 +10,44 @@ use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
 
 use crate::support::member::Member;
-use crate::support::nsqd::Nsqd;
+use crate::support::nsqd::FakeNsqd;
 use crate::support::wait_for;
 
 /// Kills during a start for each start that is allowed to complete.
 const KILLS_PER_START: usize = 9;
 
 /// nsqds that write at the same time.
-const WRITERS: usize = 3;
+const WRITER_COUNT: usize = 3;
 
 /// The longest time that the nsqds write before the member is killed.
-const LONGEST_LOAD: Duration = Duration::from_millis(300);
+const MAX_LOAD_DURATION: Duration = Duration::from_millis(300);
 
 /// Topics that are kept. Older ones are deleted, so that the registry does not grow.
-const KEPT: usize = 8 * WRITERS;
+const MAX_KEPT_TOPICS: usize = 8 * WRITER_COUNT;
 
-fn kills() -> usize {
+fn kill_count() -> usize {
     std::env::var("KILLS").map_or(20, |kills| kills.parse().unwrap())
 }
 
 /// A member that takes snapshots often, with the channels that each topic must have.
 struct Victim {
     member: Member,
-    random: StdRng,
+    rng: StdRng,
     acknowledged: BTreeMap<String, usize>,
     // Dropped last, because the member writes to it.
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
 impl Victim {
     fn new(seed: u64) -> Victim {
-        let folder = tempfile::tempdir().unwrap();
-        let mut member = Member::new("a", folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let mut member = Member::new("a", dir.path());
         member.args = vec!["--snapshot-count=200".into()];
         Victim {
             member,
-            random: StdRng::seed_from_u64(seed),
+            rng: StdRng::seed_from_u64(seed),
             acknowledged: BTreeMap::new(),
-            _folder: folder,
+            _dir: dir,
         }
     }
 
@@ -77,38 +77,38 @@ impl Victim {
 
     /// Returns a sorted list from the member's response.
     fn list(&self, target: &str, key: &str) -> Vec<String> {
-        let answer = wait_for("a response", || {
+        let response = wait_for("a response", || {
             self.member
                 .get(target)
-                .filter(|answer| answer.status == 200)
+                .filter(|response| response.status == 200)
         });
-        let mut names: Vec<String> = serde_json::from_value(answer.json()[key].clone()).unwrap();
+        let mut names: Vec<String> = serde_json::from_value(response.json()[key].clone()).unwrap();
         names.sort();
         names
     }
 
     /// Kills the member after a random delay up to this limit. The member must not have exited before.
-    fn kill_within(&mut self, longest: Duration) {
-        thread::sleep(longest.mul_f64(self.random.random()));
+    fn kill_within(&mut self, max_delay: Duration) {
+        thread::sleep(max_delay.mul_f64(self.rng.random()));
         assert!(self.member.is_running(), "the start was refused");
         self.member.kill();
     }
 
     /// Kills the member while nsqds register channels.
     fn kill_under_load(&mut self, round: usize) {
-        while self.acknowledged.len() > KEPT {
+        while self.acknowledged.len() > MAX_KEPT_TOPICS {
             let (oldest, _) = self.acknowledged.pop_first().unwrap();
             let deleted = self.member.post(&format!("/topic/delete?topic={oldest}"));
             assert_eq!(deleted.unwrap().status, 200);
         }
-        let port = self.member.tcp;
-        let writers: Vec<_> = (0..WRITERS)
+        let port = self.member.tcp_port;
+        let writers: Vec<_> = (0..WRITER_COUNT)
             .map(|writer| {
                 let topic = format!("t{round:06}-{writer}");
-                thread::spawn(move || (register(port, &topic), topic))
+                thread::spawn(move || (register_until_killed(port, &topic), topic))
             })
             .collect();
-        self.kill_within(LONGEST_LOAD);
+        self.kill_within(MAX_LOAD_DURATION);
         for writer in writers {
             let (acknowledged, topic) = writer.join().unwrap();
             self.acknowledged.insert(topic, acknowledged);
@@ -117,14 +117,14 @@ impl Victim {
 }
 
 /// Registers channels of a topic until the member is killed. Returns how many were acknowledged.
-fn register(port: u16, topic: &str) -> usize {
+fn register_until_killed(port: u16, topic: &str) -> usize {
     let mut acknowledged = 0;
-    let Ok(mut nsqd) = Nsqd::identified(port, topic) else {
+    let Ok(mut nsqd) = FakeNsqd::connect_and_identify(port, topic) else {
         return acknowledged;
     };
-    while let Ok(answer) = nsqd.register(topic, &format!("c{acknowledged}")) {
+    while let Ok(response) = nsqd.register(topic, &format!("c{acknowledged}")) {
         // The member may have no leader yet.
-        acknowledged += usize::from(answer == "OK");
+        acknowledged += usize::from(response == "OK");
     }
     acknowledged
 }
@@ -132,14 +132,14 @@ fn register(port: u16, topic: &str) -> usize {
 #[test]
 fn a_member_that_is_killed_while_it_starts_loses_nothing() {
     let mut victim = Victim::new(1);
-    let mut whole_start = Duration::ZERO;
-    for kill in 0..kills() {
+    let mut start_duration = Duration::ZERO;
+    for kill in 0..kill_count() {
         if kill % KILLS_PER_START == 0 {
-            whole_start = victim.start();
+            start_duration = victim.start();
             victim.kill_under_load(kill);
         }
         victim.member.start();
-        victim.kill_within(whole_start);
+        victim.kill_within(start_duration);
     }
     victim.start();
 }
@@ -147,7 +147,7 @@ fn a_member_that_is_killed_while_it_starts_loses_nothing() {
 #[test]
 fn a_member_that_is_killed_while_it_writes_loses_nothing() {
     let mut victim = Victim::new(2);
-    for kill in 0..kills() {
+    for kill in 0..kill_count() {
         victim.start();
         victim.kill_under_load(kill);
     }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
-use crate::support::nsqd::Nsqd;
+use crate::support::nsqd::FakeNsqd;
 use crate::support::wait_until;
 
 fn listed() -> Option<Vec<String>> {
@@ -15,10 +15,10 @@ fn hidden() -> Option<Vec<String>> {
 }
 
 #[test]
-fn an_nsqd_that_falls_silent_is_hidden_until_its_next_ping() {
+fn an_inactive_nsqd_is_hidden_until_its_next_ping() {
     let cluster = Cluster::start(3, &["--inactive-producer-timeout=1s"]);
-    let mut nsqd = cluster.members[0].nsqd("h1");
-    nsqd.registered("orders", "billing");
+    let mut nsqd = cluster.members[0].connect_nsqd("h1");
+    nsqd.register_with_retry("orders", "billing");
     for _ in 0..2 {
         for member in &cluster.members {
             wait_until("the silent nsqd is hidden", || {
@@ -38,8 +38,8 @@ fn an_nsqd_that_falls_silent_is_hidden_until_its_next_ping() {
 #[test]
 fn pings_keep_an_nsqd_listed() {
     let cluster = Cluster::start(1, &["--inactive-producer-timeout=1s"]);
-    let mut nsqd = cluster.members[0].nsqd("h1");
-    nsqd.registered("orders", "");
+    let mut nsqd = cluster.members[0].connect_nsqd("h1");
+    nsqd.register_with_retry("orders", "");
     let started = Instant::now();
     while started.elapsed() < Duration::from_secs(3) {
         assert_eq!(nsqd.command("PING").unwrap(), "OK");
@@ -50,10 +50,10 @@ fn pings_keep_an_nsqd_listed() {
 #[test]
 fn an_nsqd_that_does_not_reconnect_is_detached() {
     let mut cluster = Cluster::start(3, &["--inactive-producer-timeout=2s"]);
-    let mut gone = cluster.members[0].nsqd("h1");
-    gone.registered("orders", "");
-    let mut back = cluster.members[0].nsqd("h2");
-    back.registered("mails", "");
+    let mut gone = cluster.members[0].connect_nsqd("h1");
+    gone.register_with_retry("orders", "");
+    let mut back = cluster.members[0].connect_nsqd("h2");
+    back.register_with_retry("mails", "");
     cluster.members[0].kill();
     cluster.members[0].start();
     cluster.members[0].wait_ready();
@@ -62,8 +62,8 @@ fn an_nsqd_that_does_not_reconnect_is_detached() {
         listed(),
         "right after the restart"
     );
-    let mut back = cluster.members[0].nsqd("h2");
-    back.registered("mails", "");
+    let mut back = cluster.members[0].connect_nsqd("h2");
+    back.register_with_retry("mails", "");
     wait_until("the abandoned producer is detached", || {
         assert_eq!(back.command("PING").unwrap(), "OK");
         cluster.members[1].lookup("orders") == hidden()
@@ -81,9 +81,9 @@ fn the_nsqds_of_an_absent_member_are_hidden_until_it_returns() {
     let mut cluster = Cluster::start(3, &["--inactive-producer-timeout=5s"]);
     let away = (cluster.leader() + 1) % 3;
     let present = (away + 1) % 3;
-    let mut nsqd = cluster.members[away].nsqd("h1");
+    let mut nsqd = cluster.members[away].connect_nsqd("h1");
     for number in 0..20 {
-        nsqd.registered(&format!("t{number}"), "");
+        nsqd.register_with_retry(&format!("t{number}"), "");
     }
     let before = log_index(&cluster, present);
     cluster.members[away].kill();
@@ -124,9 +124,9 @@ fn the_nsqds_of_an_absent_member_are_hidden_until_it_returns() {
         cluster.members[present].log().contains("member back")
     });
     // Its nsqd reconnects after the restart, like a real nsqd.
-    let mut nsqd = Nsqd::identified(cluster.members[away].tcp, "h1").unwrap();
+    let mut nsqd = FakeNsqd::connect_and_identify(cluster.members[away].tcp_port, "h1").unwrap();
     for number in 0..20 {
-        nsqd.registered(&format!("t{number}"), "");
+        nsqd.register_with_retry(&format!("t{number}"), "");
     }
     assert_eq!(cluster.members[present].lookup("t19"), listed());
 }
@@ -140,8 +140,8 @@ fn log_index(cluster: &Cluster, member: usize) -> u64 {
 #[test]
 fn a_deleted_topic_is_not_restored_by_its_producers() {
     let cluster = Cluster::start(3, &[]);
-    let mut nsqd = cluster.members[0].nsqd("h1");
-    nsqd.registered("orders", "billing");
+    let mut nsqd = cluster.members[0].connect_nsqd("h1");
+    nsqd.register_with_retry("orders", "billing");
     assert_eq!(
         cluster.members[1]
             .post("/topic/delete?topic=orders")
@@ -150,35 +150,35 @@ fn a_deleted_topic_is_not_restored_by_its_producers() {
         200
     );
     assert_eq!(nsqd.command("PING").unwrap(), "OK");
-    nsqd.registered("mails", "");
+    nsqd.register_with_retry("mails", "");
     assert_eq!(
         cluster.members[2].get("/topics").unwrap().body,
         r#"{"topics":["mails"]}"#
     );
-    nsqd.registered("orders", "billing");
+    nsqd.register_with_retry("orders", "billing");
     assert_eq!(cluster.members[2].lookup("orders"), listed());
 }
 
 #[test]
 fn without_a_quorum_reads_are_stale_and_nsqds_stay_connected() {
     let mut cluster = Cluster::start(3, &[]);
-    let left = cluster.leader();
-    let mut nsqd = cluster.members[left].nsqd("h1");
-    nsqd.registered("orders", "");
-    let others: Vec<usize> = (0..3).filter(|member| *member != left).collect();
+    let survivor = cluster.leader();
+    let mut nsqd = cluster.members[survivor].connect_nsqd("h1");
+    nsqd.register_with_retry("orders", "");
+    let others: Vec<usize> = (0..3).filter(|member| *member != survivor).collect();
     for other in &others {
         cluster.members[*other].kill();
     }
-    let member = &cluster.members[left];
+    let member = &cluster.members[survivor];
     let timed = |target: &str| {
         let started = Instant::now();
-        let answer = member.get(target).unwrap();
+        let response = member.get(target).unwrap();
         assert!(
             started.elapsed() < Duration::from_millis(1500),
             "{target}: {:?}",
             started.elapsed()
         );
-        answer
+        response
     };
     let stale = timed("/lookup?topic=orders");
     assert_eq!(
@@ -206,8 +206,8 @@ fn without_a_quorum_reads_are_stale_and_nsqds_stay_connected() {
     );
 
     let started = Instant::now();
-    let answer = nsqd.register("later", "").unwrap();
-    assert!(answer.starts_with("E_UNAVAILABLE"), "{answer}");
+    let response = nsqd.register("later", "").unwrap();
+    assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
     assert!(
         started.elapsed() < Duration::from_millis(900),
         "{:?}",
@@ -219,8 +219,8 @@ fn without_a_quorum_reads_are_stale_and_nsqds_stay_connected() {
     wait_until("the registration arrives", || {
         cluster.members[others[0]].lookup("later") == listed()
     });
-    nsqd.registered("after", "");
-    let topics = cluster.members[left].get("/topics").unwrap();
+    nsqd.register_with_retry("after", "");
+    let topics = cluster.members[survivor].get("/topics").unwrap();
     assert_eq!(
         topics.body, r#"{"topics":["after","later","orders"]}"#,
         "nothing half done"

@@ -14,11 +14,11 @@ use crate::support::wait_until;
 #[test]
 fn with_log_format_json_every_line_is_an_object() {
     let mut cluster = Cluster::start(3, &["--log-format=json", "--log-level=debug"]);
-    let mut nsqd = cluster.members[0].nsqd("h1");
-    nsqd.registered("orders", "billing");
-    let port = cluster.members[0].tcp;
-    insult(port, b"  V1ESC\x1b[2J\xc2\x9b\x07 \"quoted\\ \xff\n");
-    insult(port, b"GET / HTTP/1.1\r\n\r\n");
+    let mut nsqd = cluster.members[0].connect_nsqd("h1");
+    nsqd.register_with_retry("orders", "billing");
+    let port = cluster.members[0].tcp_port;
+    send_invalid_bytes(port, b"  V1ESC\x1b[2J\xc2\x9b\x07 \"quoted\\ \xff\n");
+    send_invalid_bytes(port, b"GET / HTTP/1.1\r\n\r\n");
     // Unwritten lines are lost with the process.
     wait_until("both are in the log", || {
         let log = cluster.members[0].log();
@@ -40,20 +40,20 @@ fn with_log_format_json_every_line_is_an_object() {
 
     for member in &cluster.members {
         let log = member.log();
-        let lines: Vec<Value> = log.lines().map(parsed).collect();
+        let lines: Vec<Value> = log.lines().map(parse_json_line).collect();
         let with = |key: &str| lines.iter().any(|line| !line[key].is_null());
         assert!(with("uri") && with("status") && with("term"), "{log}");
     }
     let log = cluster.members[0].log();
-    let said = log
+    let entry = log
         .lines()
-        .map(parsed)
+        .map(parse_json_line)
         .find(|line| !line["remote"].is_null() && line["level"] == "error")
         .expect("a line about the bad command");
-    let error = said["error"].as_str().unwrap();
+    let error = entry["error"].as_str().unwrap();
     assert!(
         error.starts_with("E_INVALID invalid command ESC\u{1b}[2J\u{9b}\u{7}"),
-        "{said}"
+        "{entry}"
     );
 }
 
@@ -62,9 +62,9 @@ fn with_log_format_json_every_line_is_an_object() {
 fn shared_log_lines_have_nsqlookupds_wording() {
     let mut cluster = Cluster::start(1, &["--log-level=debug"]);
     let member = &mut cluster.members[0];
-    let mut nsqd = member.nsqd("h1");
-    nsqd.registered("orders", "billing");
-    insult(member.tcp, b"  V1BOGUS\n");
+    let mut nsqd = member.connect_nsqd("h1");
+    nsqd.register_with_retry("orders", "billing");
+    send_invalid_bytes(member.tcp_port, b"  V1BOGUS\n");
     member.get("/lookup?topic=unknown");
     drop(nsqd);
     wait_until("the nsqd is gone", || {
@@ -85,17 +85,17 @@ fn shared_log_lines_have_nsqlookupds_wording() {
         "INFO: PROTOCOL(V1): [ADDR] exiting ioloop",
         "ERROR: [ADDR] - E_INVALID invalid command BOGUS",
     ] {
-        let is_it = |line: &str| {
+        let is_expected = |line: &str| {
             line.contains("127.0.0.1:")
                 && line.ends_with(&format!(" {}", expected.replace("ADDR", &port(line))))
         };
-        assert!(log.lines().any(is_it), "{expected} in\n{log}");
+        assert!(log.lines().any(is_expected), "{expected} in\n{log}");
     }
-    let answered = log.lines().find_map(|line| {
+    let request_line = log.lines().find_map(|line| {
         let (_, rest) = line.split_once(" INFO: 404 GET /lookup?topic=unknown (")?;
         rest.rsplit_once(") ")
     });
-    let (remote, elapsed) = answered.unwrap_or_else(|| panic!("{log}"));
+    let (remote, elapsed) = request_line.unwrap_or_else(|| panic!("{log}"));
     assert!(remote.starts_with("127.0.0.1:"), "{remote}");
     assert!(
         elapsed.ends_with("µs") || elapsed.ends_with("ms"),
@@ -103,7 +103,7 @@ fn shared_log_lines_have_nsqlookupds_wording() {
     );
 }
 
-fn parsed(line: &str) -> Value {
+fn parse_json_line(line: &str) -> Value {
     assert!(!line.contains(char::is_control), "{line:?}");
     let object: Value = serde_json::from_str(line).unwrap_or_else(|_| panic!("{line:?}"));
     let text = |key: &str| {
@@ -122,34 +122,34 @@ fn parsed(line: &str) -> Value {
 }
 
 /// Sends invalid bytes, to which the member responds with an error before it closes the connection.
-fn insult(port: u16, bytes: &[u8]) {
+fn send_invalid_bytes(port: u16, bytes: &[u8]) {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     stream.write_all(bytes).unwrap();
-    let mut answer = Vec::new();
-    let _ = stream.read_to_end(&mut answer);
-    assert!(!answer.is_empty());
+    let mut response = Vec::new();
+    let _ = stream.read_to_end(&mut response);
+    assert!(!response.is_empty());
 }
 
 #[test]
 fn the_level_is_changed_over_http_as_in_nsqd() {
     let mut cluster = Cluster::start(1, &[]);
     let member = &mut cluster.members[0];
-    assert_eq!(level(member), "2");
+    assert_eq!(log_level(member), "2");
     // Polled frequently, so logged at debug.
     member.get("/metrics?before");
-    let answer = put(member, "debug");
-    assert_eq!((answer.status, answer.body.as_str()), (200, "1"));
+    let response = put_log_level(member, "debug");
+    assert_eq!((response.status, response.body.as_str()), (200, "1"));
     assert_eq!(
-        answer.header("Content-Type"),
+        response.header("Content-Type"),
         Some("application/json; charset=utf-8")
     );
-    assert_eq!(level(member), "1");
+    assert_eq!(log_level(member), "1");
     member.get("/metrics?details");
 
-    assert_eq!(put(member, "FATAL").body, "5");
+    assert_eq!(put_log_level(member, "FATAL").body, "5");
     member.get("/metrics?silence");
     member.get("/topics?silence");
-    assert_eq!(put(member, "Warn").body, "3");
+    assert_eq!(put_log_level(member, "Warn").body, "3");
 
     assert_eq!(member.terminate(), Some(0));
     let log = member.log();
@@ -170,7 +170,7 @@ fn the_level_is_changed_over_http_as_in_nsqd() {
 
     member.start();
     member.wait_ready();
-    assert_eq!(level(member), "2");
+    assert_eq!(log_level(member), "2");
 }
 
 #[test]
@@ -188,33 +188,33 @@ fn invalid_levels_change_nothing() {
         ("debugdebugdebugdebug", 413),
         (&"debug".repeat(100_000), 413),
     ] {
-        let answer = put(member, body);
-        assert_eq!(answer.status, status, "{body:.40}");
-        assert_eq!(answer.json()["message"], "INVALID_VALUE", "{body:.40}");
+        let response = put_log_level(member, body);
+        assert_eq!(response.status, status, "{body:.40}");
+        assert_eq!(response.json()["message"], "INVALID_VALUE", "{body:.40}");
     }
-    let answer = member.post("/config/log_level").unwrap();
-    assert_eq!(answer.status, 405);
-    assert_eq!(answer.header("Allow"), Some("GET, OPTIONS, PUT"));
-    assert_eq!(level(member), "2");
+    let response = member.post("/config/log_level").unwrap();
+    assert_eq!(response.status, 405);
+    assert_eq!(response.header("Allow"), Some("GET, OPTIONS, PUT"));
+    assert_eq!(log_level(member), "2");
 }
 
-fn level(member: &Member) -> String {
+fn log_level(member: &Member) -> String {
     member.get("/config/log_level").unwrap().body
 }
 
-fn put(member: &Member, body: &str) -> http::Answer {
-    http::send(member.http, "PUT", "/config/log_level", body).unwrap()
+fn put_log_level(member: &Member, body: &str) -> http::Response {
+    http::request_with_body(member.http_port, "PUT", "/config/log_level", body).unwrap()
 }
 
 #[test]
 fn a_closed_log_does_not_stop_a_member() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     for prelude in ["exec 2>&-", "exec 2>/dev/full"] {
-        let mut member = Member::new("a", folder.path());
-        member.prelude = prelude.into();
+        let mut member = Member::new("a", dir.path());
+        member.shell_prelude = prelude.into();
         member.start();
         member.wait_ready();
-        member.nsqd("h1").registered("orders", "");
+        member.connect_nsqd("h1").register_with_retry("orders", "");
         assert_eq!(member.terminate(), Some(0), "{prelude}");
     }
 }
@@ -226,14 +226,14 @@ fn an_unread_log_does_not_block_a_member() {
     assert_eq!(member.terminate(), Some(0));
     // The shell holds both ends of the pipe.
     let pipe = member.data_path.with_extension("pipe");
-    member.prelude = format!("mkfifo {0}; exec 9<>{0} 2>&9", pipe.display());
+    member.shell_prelude = format!("mkfifo {0}; exec 9<>{0} 2>&9", pipe.display());
     member.start();
     member.wait_ready();
     // Each request logs a line, and a pipe holds 64 KiB.
     for _ in 0..1000 {
         member.get("/lookup?topic=unknown").unwrap();
     }
-    member.nsqd("h1").registered("orders", "");
+    member.connect_nsqd("h1").register_with_retry("orders", "");
     assert_eq!(member.metric("nsqlookup_log_lines_lost_total"), 0);
     assert_eq!(member.terminate(), Some(0));
 }

@@ -5,113 +5,118 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
-use crate::support::http::Answer;
+use crate::support::http::Response;
 use crate::support::member::Member;
-use crate::support::nsqd::Nsqd;
-use crate::support::{DEADLINE, http, wait_for, wait_until};
+use crate::support::nsqd::FakeNsqd;
+use crate::support::{WAIT_TIMEOUT, http, wait_for, wait_until};
 use socket2::{Domain, Socket, Type};
 
-const TOPICS: usize = 20_000;
+const TOPIC_COUNT: usize = 20_000;
 
 /// Enough to make a lookup a large response.
-const CHANNELS: usize = 600;
+const CHANNEL_COUNT: usize = 600;
 
 /// Number of clients that request large responses at the same time.
-const READERS: usize = 40;
+const READER_COUNT: usize = 40;
 
 /// Much longer than a small response takes on a busy machine. Without the limits, forty clients blocked a member for
 /// twelve seconds.
-const PROMPT: Duration = Duration::from_secs(3);
+const MAX_RESPONSE_TIME: Duration = Duration::from_secs(3);
 
 /// More than the size of a response to /nodes. The last such response stays in the cache.
-const LAST_LIST: u64 = 2 * 1024 * 1024;
+const MAX_CACHED_LIST_BYTES: u64 = 2 * 1024 * 1024;
 
 /// The minimum, so that unread data stays at the member.
-const RECEIVE_BUFFER: usize = 4096;
+const RECEIVE_BUFFER_BYTES: usize = 4096;
 
 /// Registers topics with a channel each, pipelined. Retries while a busy machine has no quorum.
-fn register_topics(member: &Member) -> Nsqd {
-    let mut nsqd = member.nsqd("large");
-    let mut left: Vec<usize> = (0..TOPICS).collect();
-    while !left.is_empty() {
+fn register_topics(member: &Member) -> FakeNsqd {
+    let mut nsqd = member.connect_nsqd("large");
+    let mut remaining: Vec<usize> = (0..TOPIC_COUNT).collect();
+    while !remaining.is_empty() {
         let mut unavailable = Vec::new();
-        for window in left.chunks(200) {
+        for window in remaining.chunks(200) {
             let line =
                 |number: &usize| format!("REGISTER a_topic_with_some_name_{number} channel\n");
             let lines: String = window.iter().map(line).collect();
             nsqd.send(lines.as_bytes()).unwrap();
             for number in window {
-                let answer = nsqd.answer().unwrap();
-                if answer != "OK" {
-                    assert!(answer.starts_with("E_UNAVAILABLE"), "{answer}");
+                let response = nsqd.read_response().unwrap();
+                if response != "OK" {
+                    assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
                     unavailable.push(*number);
                 }
             }
         }
-        left = unavailable;
+        remaining = unavailable;
     }
     nsqd
 }
 
-/// Sends a request. [`read`] reads the response, if it is read at all.
-fn ask(member: &Member, path: &str) -> TcpStream {
+/// Sends a request. [`read_response`] reads the response, if it is read at all.
+fn send_request(member: &Member, path: &str) -> TcpStream {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
-    socket.set_recv_buffer_size(RECEIVE_BUFFER).unwrap();
-    let address = SocketAddr::from(([127, 0, 0, 1], member.http));
+    socket.set_recv_buffer_size(RECEIVE_BUFFER_BYTES).unwrap();
+    let address = SocketAddr::from(([127, 0, 0, 1], member.http_port));
     socket.connect(&address.into()).unwrap();
     let mut stream = TcpStream::from(socket);
-    stream.set_read_timeout(Some(DEADLINE)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nHost: test\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).unwrap();
     stream
 }
 
 /// Reads a response, which must be complete.
-fn read(mut stream: TcpStream) -> Answer {
+fn read_response(mut stream: TcpStream) -> Response {
     let mut bytes = Vec::new();
     stream.read_to_end(&mut bytes).unwrap();
     let end = bytes.windows(4).position(|some| some == b"\r\n\r\n");
     let body = bytes.split_off(end.unwrap() + 4);
     let head = String::from_utf8(bytes).unwrap();
-    let answer = Answer {
+    let response = Response {
         status: head.split(' ').nth(1).unwrap().parse().unwrap(),
         head,
         body: String::from_utf8(body.clone()).unwrap(),
         bytes: body,
     };
-    let length = answer.header("Content-Length").unwrap();
-    assert_eq!(length.parse(), Ok(answer.bytes.len()), "{}", answer.head);
-    answer
+    let length = response.header("Content-Length").unwrap();
+    assert_eq!(
+        length.parse(),
+        Ok(response.bytes.len()),
+        "{}",
+        response.head
+    );
+    response
 }
 
-fn bytes_held(member: &Member) -> u64 {
+fn buffered_bytes(member: &Member) -> u64 {
     member.metric("nsqlookup_http_long_answer_bytes")
 }
 
-fn in_time<T>(what: &str, work: impl FnOnce() -> T) -> T {
-    let begun = Instant::now();
-    let done = work();
+fn assert_in_time<T>(what: &str, work: impl FnOnce() -> T) -> T {
+    let started = Instant::now();
+    let result = work();
     assert!(
-        begun.elapsed() < PROMPT,
+        started.elapsed() < MAX_RESPONSE_TIME,
         "{what} took {:?}",
-        begun.elapsed()
+        started.elapsed()
     );
-    done
+    result
 }
 
-fn is_whole(path: &str, json: &serde_json::Value) {
+fn assert_complete(path: &str, json: &serde_json::Value) {
     match path {
         "/nodes" => {
             let nodes = json["producers"].as_array().unwrap();
             assert_eq!(nodes.len(), 1);
             for list in ["topics", "tombstones"] {
                 let list = nodes[0][list].as_array().unwrap();
-                assert!(list.len() >= TOPICS, "{}", list.len());
+                assert!(list.len() >= TOPIC_COUNT, "{}", list.len());
             }
         }
         "/debug" => {
             let entries = json.as_object().unwrap().len();
-            assert!(entries > 2 * TOPICS, "{entries}");
+            assert!(entries > 2 * TOPIC_COUNT, "{entries}");
         }
         _ => panic!("{path}"),
     }
@@ -125,80 +130,92 @@ fn slow_readers_do_not_delay_others() {
     let term = member.status().unwrap()["term"].clone();
     let path = |number: usize| ["/debug", "/nodes"][number % 2];
     // On a busy machine, only the first request gets the build permit in time.
-    let mut readers = vec![ask(member, path(0))];
-    wait_until("a long answer is being built", || bytes_held(member) > 0);
-    readers.extend((1..READERS).map(|number| ask(member, path(number))));
+    let mut readers = vec![send_request(member, path(0))];
+    wait_until("a long answer is being built", || {
+        buffered_bytes(member) > 0
+    });
+    readers.extend((1..READER_COUNT).map(|number| send_request(member, path(number))));
     for round in 0..50 {
-        let get = |target: &str| in_time(target, || member.get(target).unwrap());
+        let get = |target: &str| assert_in_time(target, || member.get(target).unwrap());
         assert_eq!(get("/ping").body, "OK");
         let found = get("/lookup?topic=a_topic_with_some_name_7");
         assert_eq!(found.json()["channels"][0], "channel");
         assert_eq!(found.json()["producers"][0]["hostname"], "large");
         let channels = get("/channels?topic=a_topic_with_some_name_8");
         assert_eq!(channels.body, r#"{"channels":["channel"]}"#);
-        in_time("REGISTER", || nsqd.registered(&format!("new{round}"), ""));
+        assert_in_time("REGISTER", || {
+            nsqd.register_with_retry(&format!("new{round}"), "")
+        });
     }
     assert_eq!(member.status().unwrap()["term"], term);
 
     // Every other pair of readers disconnects without reading anything. The remaining readers get a complete response,
     // or are asked to retry.
-    let mut numbers = 0..READERS;
+    let mut numbers = 0..READER_COUNT;
     readers.retain(|_| numbers.next().unwrap() % 4 < 2);
     let mut served = 0;
     for (number, reader) in readers.into_iter().enumerate() {
-        let answer = read(reader);
-        if answer.status == 503 {
-            assert_eq!(answer.body, r#"{"message":"BUSY"}"#);
-            assert_eq!(answer.header("Retry-After"), Some("1"));
+        let response = read_response(reader);
+        if response.status == 503 {
+            assert_eq!(response.body, r#"{"message":"BUSY"}"#);
+            assert_eq!(response.header("Retry-After"), Some("1"));
             continue;
         }
-        assert_eq!(answer.status, 200, "{}", answer.head);
-        is_whole(path(number), &answer.json());
+        assert_eq!(response.status, 200, "{}", response.head);
+        assert_complete(path(number), &response.json());
         served += 1;
     }
     assert!(served > 0);
     wait_until("all memory but that of the last list is free", || {
-        bytes_held(member) <= LAST_LIST
+        buffered_bytes(member) <= MAX_CACHED_LIST_BYTES
             && member.metric("nsqlookup_http_long_answers_building") == 0
     });
     let topics = wait_for("all topics", || {
-        http::request_patiently(member.http, "/topics").filter(|answer| answer.status == 200)
+        http::get_with_long_timeout(member.http_port, "/topics")
+            .filter(|response| response.status == 200)
     });
-    assert!(topics.json()["topics"].as_array().unwrap().len() >= TOPICS);
+    assert!(topics.json()["topics"].as_array().unwrap().len() >= TOPIC_COUNT);
 }
 
 #[test]
-fn a_long_answer_is_complete() {
+fn a_large_response_is_complete() {
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
     let mut nsqd = register_topics(member);
     for path in ["/nodes", "/debug"] {
-        let answer = http::request_patiently(member.http, path).unwrap();
-        assert_eq!(answer.status, 200);
-        is_whole(path, &answer.json());
+        let response = http::get_with_long_timeout(member.http_port, path).unwrap();
+        assert_eq!(response.status, 200);
+        assert_complete(path, &response.json());
         // The client has closed its sending side, but still waits for the response.
-        let half_closed = ask(member, path);
+        let half_closed = send_request(member, path);
         half_closed.shutdown(Shutdown::Write).unwrap();
-        let same = read(half_closed);
+        let same = read_response(half_closed);
         assert_eq!(same.status, 200, "{}", same.head);
-        assert_eq!(same.bytes, answer.bytes);
+        assert_eq!(same.bytes, response.bytes);
     }
-    let stale = http::request_patiently(member.http, "/topics?consistency=stale").unwrap();
+    let stale = http::get_with_long_timeout(member.http_port, "/topics?consistency=stale").unwrap();
     assert!(stale.is_stale());
-    assert_eq!(stale.json()["topics"].as_array().unwrap().len(), TOPICS);
+    assert_eq!(
+        stale.json()["topics"].as_array().unwrap().len(),
+        TOPIC_COUNT
+    );
 
     // After a change, a listing is not served from the cache.
-    nsqd.registered("a_new_topic", "");
-    let topics = http::request_patiently(member.http, "/topics").unwrap();
+    nsqd.register_with_retry("a_new_topic", "");
+    let topics = http::get_with_long_timeout(member.http_port, "/topics").unwrap();
     assert!(topics.body.contains("a_new_topic"));
-    let nodes = || http::request_patiently(member.http, "/nodes").unwrap().body;
+    let nodes = || {
+        http::get_with_long_timeout(member.http_port, "/nodes")
+            .unwrap()
+            .body
+    };
     assert!(nodes().contains("a_new_topic") && !nodes().contains("true"));
     let hidden = "/topic/tombstone?topic=a_new_topic&node=large:4151";
     assert_eq!(member.post(hidden).unwrap().status, 200);
     assert!(nodes().contains("true"));
 
     // Another request follows on the same connection.
-    let mut stream = TcpStream::connect(("127.0.0.1", member.http)).unwrap();
+    let mut stream = TcpStream::connect(("127.0.0.1", member.http_port)).unwrap();
     let request = b"GET /topics HTTP/1.1\r\nHost: test\r\n\r\nGET /ping HTTP/1.0\r\n\r\n";
     stream.write_all(request).unwrap();
     let mut all = Vec::new();
@@ -207,35 +224,38 @@ fn a_long_answer_is_complete() {
 }
 
 #[test]
-fn a_long_lookup_is_cached_until_its_topic_changes() {
+fn a_large_lookup_is_cached_until_its_topic_changes() {
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
-    let mut first = member.nsqd("first");
+    let mut first = member.connect_nsqd("first");
     let line = |number| format!("REGISTER orders channel{number}\n");
-    let lines: String = (0..CHANNELS).map(line).collect();
+    let lines: String = (0..CHANNEL_COUNT).map(line).collect();
     first.send(lines.as_bytes()).unwrap();
-    for _ in 0..CHANNELS {
-        first.answer().unwrap();
+    for _ in 0..CHANNEL_COUNT {
+        first.read_response().unwrap();
     }
     // The names of a session are committed in order.
-    first.registered("orders", "last");
+    first.register_with_retry("orders", "last");
     let path = "/lookup?topic=orders&consistency=linearizable";
     let lookup = || {
         wait_for("a lookup", || {
-            member.get(path).filter(|answer| answer.status == 200)
+            member.get(path).filter(|response| response.status == 200)
         })
     };
     let before = lookup();
     let cached = member.metric("nsqlookup_http_cache_bytes");
     assert!(cached > before.bytes.len() as u64, "{cached}");
 
-    let mut second = member.nsqd("second");
-    second.registered("mails", "");
+    let mut second = member.connect_nsqd("second");
+    second.register_with_retry("mails", "");
     assert_eq!(lookup().body, before.body);
-    second.registered("orders", "");
+    second.register_with_retry("orders", "");
     assert_eq!(lookup().json()["producers"][1]["hostname"], "second");
     let tombstone = "/topic/tombstone?topic=orders&node=second:4151";
     assert_eq!(member.post(tombstone).unwrap().status, 200);
     assert_eq!(lookup().body, before.body);
-    assert!(bytes_held(member) <= cached, "only the last one is kept");
+    assert!(
+        buffered_bytes(member) <= cached,
+        "only the last one is kept"
+    );
 }

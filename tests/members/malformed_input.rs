@@ -21,7 +21,7 @@ fn garbage_on_any_port_does_no_harm() {
         &noise,
     ]
     .concat();
-    for port in [member.tcp, member.http, member.peer] {
+    for port in [member.tcp_port, member.http_port, member.peer_port] {
         for bytes in [
             &noise,
             &endless_line,
@@ -37,15 +37,15 @@ fn garbage_on_any_port_does_no_harm() {
             // The member may close at any time.
             let _ = stream.write_all(bytes);
             let _ = stream.shutdown(std::net::Shutdown::Write);
-            let mut answer = Vec::new();
-            let read = stream.read_to_end(&mut answer);
-            let gave_up = read.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock);
-            assert!(!gave_up, "neither an answer nor a close");
+            let mut response = Vec::new();
+            let read = stream.read_to_end(&mut response);
+            let timed_out = read.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock);
+            assert!(!timed_out, "neither an answer nor a close");
         }
     }
     let log = member.log();
     assert!(!log.contains("panicked"), "{log}");
-    let mut nsqd = member.nsqd("h1");
-    nsqd.registered("orders", "");
+    let mut nsqd = member.connect_nsqd("h1");
+    nsqd.register_with_retry("orders", "");
     assert!(cluster.members[0].is_running());
 }

@@ -2,19 +2,23 @@
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::operator::{self, command};
+use crate::support::operator::{self, run_cluster_command};
 use crate::support::traffic::Traffic;
 use crate::support::{free_port, wait_until};
 
 /// Exit status of a removed member, which supervisors must not restart.
-const REMOVED: i32 = 77;
+const EXIT_REMOVED: i32 = 77;
 
-fn address(member: &Member) -> String {
-    format!("127.0.0.1:{}", member.peer)
+fn peer_address(member: &Member) -> String {
+    format!("127.0.0.1:{}", member.peer_port)
 }
 
-fn ports(cluster: &Cluster) -> Vec<u16> {
-    cluster.members.iter().map(|member| member.http).collect()
+fn http_ports(cluster: &Cluster) -> Vec<u16> {
+    cluster
+        .members
+        .iter()
+        .map(|member| member.http_port)
+        .collect()
 }
 
 fn position(cluster: &Cluster, name: &str) -> usize {
@@ -24,32 +28,37 @@ fn position(cluster: &Cluster, name: &str) -> usize {
 
 /// Announces a member, starts it, and waits until the command reports it as a voter.
 #[track_caller]
-fn add(cluster: &mut Cluster, traffic: &mut Traffic, name: &str) {
-    let mut member = cluster.newcomer(name);
-    let words = ["add", name, &address(&member), "--wait"];
-    let adding = operator::begin(&ports(cluster), &words);
+fn add_member(cluster: &mut Cluster, traffic: &mut Traffic, name: &str) {
+    let mut member = cluster.prepare_new_member(name);
+    let args = ["add", name, &peer_address(&member), "--wait"];
+    let adding = operator::spawn_cluster_command(&http_ports(cluster), &args);
     member.start();
-    let done = operator::finish(adding).expect(0);
-    assert!(done.err.contains("may join"), "{done:?}");
+    let output = operator::wait_for_output(adding).expect_code(0);
+    assert!(output.stderr.contains("may join"), "{output:?}");
     member.wait_ready();
-    traffic.serve(&member);
+    traffic.add_member(&member);
     cluster.members.push(member);
 }
 
 /// Removes a member, whose process must exit.
 #[track_caller]
-fn remove(cluster: &mut Cluster, traffic: &mut Traffic, name: &str) {
+fn remove_member(cluster: &mut Cluster, traffic: &mut Traffic, name: &str) {
     let mut member = cluster.members.remove(position(cluster, name));
-    traffic.withdraw(&member);
-    command(&ports(cluster), &["remove", name]).expect(0);
-    ends_as_removed(&mut member);
+    traffic.withdraw_member(&member);
+    run_cluster_command(&http_ports(cluster), &["remove", name]).expect_code(0);
+    assert_exits_as_removed(&mut member);
 }
 
 #[track_caller]
-fn ends_as_removed(member: &mut Member) {
-    assert_eq!(member.wait_for_exit(), Some(REMOVED), "{}", member.log());
-    let said = "this member was removed from the cluster";
-    let lines = member.log().matches(said).count();
+fn assert_exits_as_removed(member: &mut Member) {
+    assert_eq!(
+        member.wait_for_exit(),
+        Some(EXIT_REMOVED),
+        "{}",
+        member.log()
+    );
+    let message = "this member was removed from the cluster";
+    let lines = member.log().matches(message).count();
     assert_eq!(lines, 1, "{}", member.log());
 }
 
@@ -59,9 +68,9 @@ struct MemberNames {
     leader: String,
 }
 
-fn names(cluster: &Cluster) -> MemberNames {
-    let listed = command(&ports(cluster), &["members", "--output=json"])
-        .expect(0)
+fn member_names(cluster: &Cluster) -> MemberNames {
+    let listed = run_cluster_command(&http_ports(cluster), &["members", "--output=json"])
+        .expect_code(0)
         .json();
     let listed = listed["members"].as_array().unwrap();
     let name = |member: &serde_json::Value| member["name"].as_str().unwrap().to_string();
@@ -76,13 +85,17 @@ fn names(cluster: &Cluster) -> MemberNames {
 
 fn wait_healthy(cluster: &Cluster) {
     wait_until("the cluster is healthy", || {
-        command(&ports(cluster), &["status"]).code == Some(0)
+        run_cluster_command(&http_ports(cluster), &["status"]).code == Some(0)
     });
 }
 
 /// Updates the member lists to the current addresses.
-fn relist(cluster: &mut Cluster) {
-    let list: Vec<String> = cluster.members.iter().map(Member::listed).collect();
+fn update_initial_cluster(cluster: &mut Cluster) {
+    let list: Vec<String> = cluster
+        .members
+        .iter()
+        .map(Member::initial_cluster_entry)
+        .collect();
     let list = format!("--initial-cluster={}", list.join(","));
     for member in &mut cluster.members {
         *member.args.last_mut().unwrap() = list.clone();
@@ -90,20 +103,20 @@ fn relist(cluster: &mut Cluster) {
 }
 
 #[test]
-fn from_one_to_three_to_five_to_three() {
+fn a_cluster_grows_from_one_to_five_members_and_shrinks_to_three() {
     let mut cluster = Cluster::start(1, &[]);
     let mut traffic = Traffic::start(&cluster.members);
     for name in ["b", "c", "d", "e"] {
-        add(&mut cluster, &mut traffic, name);
+        add_member(&mut cluster, &mut traffic, name);
     }
-    assert_eq!(names(&cluster).all, ["a", "b", "c", "d", "e"]);
+    assert_eq!(member_names(&cluster).all, ["a", "b", "c", "d", "e"]);
     wait_healthy(&cluster);
     for _ in 0..2 {
-        let leader = names(&cluster).leader;
-        remove(&mut cluster, &mut traffic, &leader);
+        let leader = member_names(&cluster).leader;
+        remove_member(&mut cluster, &mut traffic, &leader);
     }
-    assert_eq!(names(&cluster).all.len(), 3);
-    traffic.end(&cluster.members);
+    assert_eq!(member_names(&cluster).all.len(), 3);
+    traffic.finish(&cluster.members);
     wait_healthy(&cluster);
 }
 
@@ -111,42 +124,49 @@ fn from_one_to_three_to_five_to_three() {
 fn all_machines_are_replaced_one_after_the_other() {
     let mut cluster = Cluster::start(3, &[]);
     let mut traffic = Traffic::start(&cluster.members);
-    for (comes, goes) in [("x", "a"), ("y", "b"), ("z", "c")] {
-        let mut member = cluster.newcomer(comes);
-        let words = ["replace", goes, comes, &address(&member)];
-        let mut leaving = cluster.members.remove(position(&cluster, goes));
-        traffic.withdraw(&leaving);
-        let replacing = operator::begin(&ports(&cluster), &words);
+    for (new_name, old_name) in [("x", "a"), ("y", "b"), ("z", "c")] {
+        let mut member = cluster.prepare_new_member(new_name);
+        let args = ["replace", old_name, new_name, &peer_address(&member)];
+        let mut leaving = cluster.members.remove(position(&cluster, old_name));
+        traffic.withdraw_member(&leaving);
+        let replacing = operator::spawn_cluster_command(&http_ports(&cluster), &args);
         member.start();
-        let done = operator::finish(replacing).expect(0);
-        assert!(done.out.contains("is a voter and replaces"), "{done:?}");
-        ends_as_removed(&mut leaving);
+        let output = operator::wait_for_output(replacing).expect_code(0);
+        assert!(
+            output.stdout.contains("is a voter and replaces"),
+            "{output:?}"
+        );
+        assert_exits_as_removed(&mut leaving);
         member.wait_ready();
-        traffic.serve(&member);
+        traffic.add_member(&member);
         cluster.members.push(member);
     }
-    assert_eq!(names(&cluster).all, ["x", "y", "z"]);
-    traffic.end(&cluster.members);
+    assert_eq!(member_names(&cluster).all, ["x", "y", "z"]);
+    traffic.finish(&cluster.members);
     wait_healthy(&cluster);
 }
 
 /// Simulates a terminal that was closed after the new member had joined.
 #[test]
-fn an_interrupted_replacement_is_completed_when_it_is_repeated() {
+fn an_interrupted_replacement_is_completed_when_it_is_retried() {
     let mut cluster = Cluster::start(3, &[]);
-    let mut member = cluster.newcomer("d");
-    let address = address(&member);
-    command(&ports(&cluster), &["add", "d", &address]).expect(0);
+    let mut member = cluster.prepare_new_member("d");
+    let address = peer_address(&member);
+    run_cluster_command(&http_ports(&cluster), &["add", "d", &address]).expect_code(0);
     member.start();
     member.wait_ready();
     cluster.members.push(member);
-    let done = command(&ports(&cluster), &["replace", "a", "d", &address]).expect(0);
-    assert!(done.out.contains("is a voter and replaces a"), "{done:?}");
-    ends_as_removed(&mut cluster.members[0]);
+    let output =
+        run_cluster_command(&http_ports(&cluster), &["replace", "a", "d", &address]).expect_code(0);
+    assert!(
+        output.stdout.contains("is a voter and replaces a"),
+        "{output:?}"
+    );
+    assert_exits_as_removed(&mut cluster.members[0]);
 }
 
 #[test]
-fn nobody_is_told_to_empty_a_data_path_without_a_quorum() {
+fn replace_does_not_advise_emptying_a_data_path_without_a_quorum() {
     let mut cluster = Cluster::start(3, &[]);
     for member in &mut cluster.members[1..] {
         member.kill();
@@ -155,9 +175,9 @@ fn nobody_is_told_to_empty_a_data_path_without_a_quorum() {
         let members = cluster.members[0].get("/cluster/members").unwrap();
         members.json()["leader"].is_null()
     });
-    let words = ["replace", "b", "b", "127.0.0.1:1"];
-    let refused = command(&ports(&cluster)[..1], &words).expect(4);
-    assert!(!refused.err.contains("may join"), "{refused:?}");
+    let args = ["replace", "b", "b", "127.0.0.1:1"];
+    let refused = run_cluster_command(&http_ports(&cluster)[..1], &args).expect_code(4);
+    assert!(!refused.stderr.contains("may join"), "{refused:?}");
 }
 
 #[test]
@@ -166,33 +186,33 @@ fn all_members_are_restarted_one_after_the_other() {
     let mut traffic = Traffic::start(&cluster.members);
     for at in 0..3 {
         let member = &mut cluster.members[at];
-        traffic.withdraw(member);
+        traffic.withdraw_member(member);
         assert_eq!(member.terminate(), Some(0));
         member.start();
         member.wait_ready();
-        traffic.serve(member);
+        traffic.add_member(member);
         wait_healthy(&cluster);
     }
-    traffic.end(&cluster.members);
+    traffic.finish(&cluster.members);
 }
 
 #[test]
-fn one_member_moves() {
+fn one_member_moves_to_another_address() {
     let mut cluster = Cluster::start(3, &[]);
     let mut traffic = Traffic::start(&cluster.members);
-    traffic.withdraw(&cluster.members[1]);
+    traffic.withdraw_member(&cluster.members[1]);
     assert_eq!(cluster.members[1].terminate(), Some(0));
-    cluster.members[1].peer = free_port();
+    cluster.members[1].peer_port = free_port();
     let member = &mut cluster.members[1];
     member.start();
     member.wait_ready();
-    let wanted = address(member);
+    let wanted = peer_address(member);
     wait_until("it is known by its new address", || {
-        let listed = command(&ports(&cluster), &["members"]);
-        listed.out.contains(&wanted)
+        let listed = run_cluster_command(&http_ports(&cluster), &["members"]);
+        listed.stdout.contains(&wanted)
     });
-    traffic.serve(&cluster.members[1]);
-    traffic.end(&cluster.members);
+    traffic.add_member(&cluster.members[1]);
+    traffic.finish(&cluster.members);
     wait_healthy(&cluster);
 }
 
@@ -201,18 +221,18 @@ fn one_member_moves() {
 fn a_stopped_member_is_moved() {
     let mut cluster = Cluster::start(3, &[]);
     let mut traffic = Traffic::start(&cluster.members);
-    traffic.withdraw(&cluster.members[2]);
+    traffic.withdraw_member(&cluster.members[2]);
     assert_eq!(cluster.members[2].terminate(), Some(0));
-    cluster.members[2].peer = free_port();
-    let wanted = address(&cluster.members[2]);
-    let others = &ports(&cluster)[..2];
-    command(others, &["move", "c", &wanted]).expect(0);
-    let listed = command(others, &["members"]).expect(0);
-    assert!(listed.out.contains(&wanted), "{listed:?}");
+    cluster.members[2].peer_port = free_port();
+    let wanted = peer_address(&cluster.members[2]);
+    let others = &http_ports(&cluster)[..2];
+    run_cluster_command(others, &["move", "c", &wanted]).expect_code(0);
+    let listed = run_cluster_command(others, &["members"]).expect_code(0);
+    assert!(listed.stdout.contains(&wanted), "{listed:?}");
     cluster.members[2].start();
     cluster.members[2].wait_ready();
-    traffic.serve(&cluster.members[2]);
-    traffic.end(&cluster.members);
+    traffic.add_member(&cluster.members[2]);
+    traffic.finish(&cluster.members);
     wait_healthy(&cluster);
 }
 
@@ -223,18 +243,18 @@ fn all_members_move_at_once() {
     assert_eq!(created.status, 200);
     for member in &mut cluster.members {
         assert_eq!(member.terminate(), Some(0));
-        member.peer = free_port();
+        member.peer_port = free_port();
     }
-    relist(&mut cluster);
+    update_initial_cluster(&mut cluster);
     for member in &mut cluster.members {
         member.start();
     }
     cluster.wait_ready();
     wait_healthy(&cluster);
     wait_until("the new addresses are recorded", || {
-        let listed = command(&ports(&cluster), &["members"]).out;
+        let listed = run_cluster_command(&http_ports(&cluster), &["members"]).stdout;
         let mut members = cluster.members.iter();
-        members.all(|member| listed.contains(&address(member)))
+        members.all(|member| listed.contains(&peer_address(member)))
     });
     for member in &cluster.members {
         let topics = member.get("/topics").unwrap().json();
@@ -247,24 +267,24 @@ fn all_members_move_at_once() {
 fn a_dead_machine_is_replaced_under_its_name() {
     let mut cluster = Cluster::start(3, &[]);
     let mut traffic = Traffic::start(&cluster.members);
-    traffic.withdraw(&cluster.members[1]);
+    traffic.withdraw_member(&cluster.members[1]);
     cluster.members[1].kill();
     let dead = cluster.members.remove(1);
-    let mut again = cluster.newcomer(&dead.name);
+    let mut again = cluster.prepare_new_member(&dead.name);
     again.data_path = dead.data_path.with_file_name("b.on-another-machine");
     wait_until("it is missed", || {
-        command(&ports(&cluster), &["status"]).code == Some(1)
+        run_cluster_command(&http_ports(&cluster), &["status"]).code == Some(1)
     });
-    let words = ["replace", &dead.name, &dead.name, &address(&again)];
-    let replacing = operator::begin(&ports(&cluster), &words);
+    let args = ["replace", &dead.name, &dead.name, &peer_address(&again)];
+    let replacing = operator::spawn_cluster_command(&http_ports(&cluster), &args);
     again.start();
-    operator::finish(replacing).expect(0);
+    operator::wait_for_output(replacing).expect_code(0);
     again.wait_ready();
-    traffic.serve(&again);
+    traffic.add_member(&again);
     cluster.members.push(again);
     wait_healthy(&cluster);
-    assert_eq!(names(&cluster).all, ["a", "b", "c"]);
-    traffic.end(&cluster.members);
+    assert_eq!(member_names(&cluster).all, ["a", "b", "c"]);
+    traffic.finish(&cluster.members);
 }
 
 #[test]
@@ -272,30 +292,30 @@ fn a_dead_machine_is_replaced_under_another_name() {
     let mut cluster = Cluster::start(3, &[]);
     let mut traffic = Traffic::start(&cluster.members);
     let mut dead = cluster.members.remove((cluster.leader() + 1) % 3);
-    traffic.withdraw(&dead);
+    traffic.withdraw_member(&dead);
     dead.kill();
-    add(&mut cluster, &mut traffic, "d");
-    command(&ports(&cluster), &["remove", &dead.name]).expect(0);
-    assert!(!names(&cluster).all.contains(&dead.name));
+    add_member(&mut cluster, &mut traffic, "d");
+    run_cluster_command(&http_ports(&cluster), &["remove", &dead.name]).expect_code(0);
+    assert!(!member_names(&cluster).all.contains(&dead.name));
     wait_healthy(&cluster);
-    traffic.end(&cluster.members);
+    traffic.finish(&cluster.members);
     // The lost disk comes back.
     dead.start();
-    ends_as_removed(&mut dead);
+    assert_exits_as_removed(&mut dead);
 }
 
 /// A follower hangs, so the membership change is started but not committed. Then the leader dies. The next leader
 /// either completes the change or has never received it, so no joint configuration remains.
 #[test]
-fn an_interrupted_removal_leaves_one_set_of_voters() {
+fn an_interrupted_removal_leaves_no_joint_configuration() {
     let mut cluster = Cluster::start(3, &[]);
     wait_healthy(&cluster);
     let leader = cluster.leader();
-    let (hangs, goes) = ((leader + 1) % 3, (leader + 2) % 3);
-    cluster.members[hangs].pause();
-    let gone = cluster.members[goes].name.clone();
-    let words = ["remove", &gone, "--force"];
-    let mut removing = operator::begin(&[cluster.members[leader].http], &words);
+    let (paused, removed) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.members[paused].pause();
+    let gone = cluster.members[removed].name.clone();
+    let args = ["remove", &gone, "--force"];
+    let mut removing = operator::spawn_cluster_command(&[cluster.members[leader].http_port], &args);
     let change = |member: &Member| {
         let health = member.get("/cluster/health")?.json();
         Some(health["voter_change"].clone())
@@ -306,13 +326,13 @@ fn an_interrupted_removal_leaves_one_set_of_voters() {
     });
     cluster.members[leader].kill();
     removing.wait().unwrap();
-    cluster.members[hangs].resume();
+    cluster.members[paused].resume();
     cluster.members[leader].start();
     wait_until("there is one set of voters", || {
-        let stay = [leader, hangs].map(|at| change(&cluster.members[at]));
+        let stay = [leader, paused].map(|at| change(&cluster.members[at]));
         stay.iter()
             .all(|change| *change == Some(serde_json::Value::Null))
-            && command(&ports(&cluster), &["status"]).code == Some(0)
+            && run_cluster_command(&http_ports(&cluster), &["status"]).code == Some(0)
     });
 }
 
@@ -321,11 +341,14 @@ fn leadership_is_transferred() {
     let cluster = Cluster::start(3, &[]);
     let traffic = Traffic::start(&cluster.members);
     for _ in 0..3 {
-        let MemberNames { all, leader } = names(&cluster);
+        let MemberNames { all, leader } = member_names(&cluster);
         let to = all.iter().find(|name| **name != leader).unwrap();
-        let done = command(&ports(&cluster), &["transfer-leader", "--to", to]).expect(0);
-        assert!(done.out.contains(to), "{done:?}");
-        wait_until("the others follow it", || names(&cluster).leader == *to);
+        let output = run_cluster_command(&http_ports(&cluster), &["transfer-leader", "--to", to])
+            .expect_code(0);
+        assert!(output.stdout.contains(to), "{output:?}");
+        wait_until("the others follow it", || {
+            member_names(&cluster).leader == *to
+        });
     }
-    traffic.end(&cluster.members);
+    traffic.finish(&cluster.members);
 }

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use crate::support::certificates::Authority;
+use crate::support::certificates::CertificateAuthority;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::skip::skip;
@@ -17,7 +17,7 @@ fn is_metric(word: &str) -> bool {
 }
 
 /// Returns the metrics that a text mentions.
-fn named(text: &str) -> BTreeSet<String> {
+fn mentioned_metrics(text: &str) -> BTreeSet<String> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     words
         .filter(|word| is_metric(word))
@@ -26,14 +26,14 @@ fn named(text: &str) -> BTreeSet<String> {
 }
 
 /// The metrics that a member exposes.
-fn exposed(member: &Member) -> BTreeSet<String> {
+fn exposed_metrics(member: &Member) -> BTreeSet<String> {
     let text = member.get("/metrics").unwrap().body;
     let samples = text.lines().filter(|line| !line.starts_with('#'));
     let names = samples.filter_map(|line| line.split(['{', ' ']).next());
     names.map(Into::into).collect()
 }
 
-fn deploy(file: &str) -> PathBuf {
+fn deploy_path(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("deploy")
         .join(file)
@@ -64,22 +64,22 @@ fn assert_passed(output: &Output) {
 }
 
 #[test]
-fn alerts_and_dashboards_name_metrics_that_exist() {
-    let folder = tempfile::tempdir().unwrap();
-    let issued = Authority::new(folder.path(), "ca").issue("members");
-    let cluster = Cluster::start(3, &issued.for_clients().each_ref().map(String::as_str));
+fn alerts_and_dashboards_use_metrics_that_exist() {
+    let dir = tempfile::tempdir().unwrap();
+    let issued = CertificateAuthority::new(dir.path(), "ca").issue("members");
+    let cluster = Cluster::start(3, &issued.client_tls_flags().each_ref().map(String::as_str));
     cluster.members[0]
-        .nsqd("h1")
-        .registered("orders", "billing");
-    let mut there = BTreeSet::new();
+        .connect_nsqd("h1")
+        .register_with_retry("orders", "billing");
+    let mut exposed = BTreeSet::new();
     for member in &cluster.members {
         member.get("/lookup?topic=orders").unwrap();
         // The first request for metrics is only counted after its response.
-        exposed(member);
+        exposed_metrics(member);
         wait_until("heartbeats and keep-alives are timed", || {
-            exposed(member).contains("nsqlookup_peer_round_trip_seconds_bucket")
+            exposed_metrics(member).contains("nsqlookup_peer_round_trip_seconds_bucket")
         });
-        there.append(&mut exposed(member));
+        exposed.append(&mut exposed_metrics(member));
         let text = member.get("/metrics").unwrap().body;
         if let Some(checked) = promtool(&["check", "metrics"], &text) {
             assert_passed(&checked);
@@ -92,10 +92,10 @@ fn alerts_and_dashboards_name_metrics_that_exist() {
         "grafana/cluster.json",
         "grafana/registry.json",
     ] {
-        let text = std::fs::read_to_string(deploy(file)).unwrap();
-        let named = named(&text);
-        assert!(named.len() > 5, "{file}: {named:?}");
-        let unknown: Vec<_> = named.difference(&there).collect();
+        let text = std::fs::read_to_string(deploy_path(file)).unwrap();
+        let mentioned = mentioned_metrics(&text);
+        assert!(mentioned.len() > 5, "{file}: {mentioned:?}");
+        let unknown: Vec<_> = mentioned.difference(&exposed).collect();
         assert!(unknown.is_empty(), "{file} names {unknown:?}");
     }
 }
@@ -105,8 +105,8 @@ fn alerts_and_dashboards_name_metrics_that_exist() {
 fn prometheus_finds_the_nsqds() {
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
-    let mut nsqd = member.nsqd("h1");
-    nsqd.registered("orders", "billing");
+    let mut nsqd = member.connect_nsqd("h1");
+    nsqd.register_with_retry("orders", "billing");
     let listed = member.get("/prometheus/targets").unwrap().json();
     assert_eq!(listed[0]["targets"][0], "h1:4151", "{listed}");
     let config = format!(
@@ -117,7 +117,7 @@ fn prometheus_finds_the_nsqds() {
            relabel_configs:\n  \
            - source_labels: [__meta_nsqd_hostname]\n    \
              target_label: nsqd\n",
-        member.http
+        member.http_port
     );
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), config).unwrap();
@@ -134,11 +134,11 @@ fn prometheus_finds_the_nsqds() {
 
 #[test]
 fn each_alert_fires_when_it_should() {
-    let tests = deploy("prometheus/alerts_test.yml");
+    let tests = deploy_path("prometheus/alerts_test.yml");
     if let Some(tested) = promtool(&["test", "rules", tests.to_str().unwrap()], "") {
         assert_passed(&tested);
     }
-    let alerts = std::fs::read_to_string(deploy("prometheus/alerts.yml")).unwrap();
+    let alerts = std::fs::read_to_string(deploy_path("prometheus/alerts.yml")).unwrap();
     let tests = std::fs::read_to_string(tests).unwrap();
     let guide = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/monitoring.md");
     let guide = std::fs::read_to_string(guide).unwrap();
@@ -163,8 +163,8 @@ fn each_alert_fires_when_it_should() {
 fn members_compare_their_registries() {
     let cluster = Cluster::start(3, &[]);
     cluster.members[0]
-        .nsqd("h1")
-        .registered("orders", "billing");
+        .connect_nsqd("h1")
+        .register_with_retry("orders", "billing");
     for member in &cluster.members {
         let compared = |result: &str| -> u64 {
             let name = format!("nsqlookup_state_comparisons_total{{result=\"{result}\"}} ");
@@ -183,8 +183,8 @@ fn members_compare_their_registries() {
 fn nsqds_are_counted_by_state() {
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
-    let mut h1 = member.nsqd("h1");
-    h1.registered("orders", "billing");
+    let mut h1 = member.connect_nsqd("h1");
+    h1.register_with_retry("orders", "billing");
     let counted = |state: &str| {
         let line = format!("nsqlookup_producers{{state=\"{state}\"}} 1");
         let text = member.get("/metrics").unwrap().body;

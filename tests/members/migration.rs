@@ -6,27 +6,27 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::real::{Real, find};
+use crate::support::real::{NsqProcess, find_program};
 use crate::support::{free_port, http, scripted, wait_until};
 
 /// The result of a command.
-struct Ran {
+struct SortedOutput {
     code: Option<i32>,
     /// Standard output, sorted, because an import prints items in the order of completion.
     lines: Vec<String>,
     stderr: String,
 }
 
-fn run(words: &[&str]) -> Ran {
+fn run(args: &[&str]) -> SortedOutput {
     let output = Command::new(env!("CARGO_BIN_EXE_raftlookupd"))
-        .args(words)
+        .args(args)
         .stdin(Stdio::null())
         .output()
         .unwrap();
     let stdout = String::from_utf8(output.stdout).unwrap();
     let mut lines: Vec<String> = stdout.lines().map(ToString::to_string).collect();
     lines.sort();
-    Ran {
+    SortedOutput {
         code: output.status.code(),
         lines,
         stderr: String::from_utf8(output.stderr).unwrap(),
@@ -38,8 +38,8 @@ fn url(port: u16) -> String {
 }
 
 /// Starts a cluster of one with long-lived tombstones.
-fn single(name: &str, folder: &Path) -> Member {
-    let mut member = Member::new(name, folder);
+fn start_single_member(name: &str, dir: &Path) -> Member {
+    let mut member = Member::new(name, dir);
     member.args.push("--tombstone-lifetime=1h".into());
     member.start();
     member.wait_ready();
@@ -52,15 +52,15 @@ fn post(member: &Member, target: &str) {
 
 #[test]
 fn an_import_creates_missing_items_and_can_be_repeated() {
-    let folder = tempfile::tempdir().unwrap();
-    let [old, new] = ["old", "new"].map(|name| single(name, folder.path()));
-    let (from, to) = (url(old.http), url(new.http));
-    let mut both = [old.nsqd("both"), new.nsqd("both")];
+    let dir = tempfile::tempdir().unwrap();
+    let [old, new] = ["old", "new"].map(|name| start_single_member(name, dir.path()));
+    let (from, to) = (url(old.http_port), url(new.http_port));
+    let mut both = [old.connect_nsqd("both"), new.connect_nsqd("both")];
     both.iter_mut()
-        .for_each(|nsqd| nsqd.registered("orders", "billing"));
-    let mut only_old = old.nsqd("gone");
-    only_old.registered("orders", "audit");
-    only_old.registered("live#ephemeral", "");
+        .for_each(|nsqd| nsqd.register_with_retry("orders", "billing"));
+    let mut only_old = old.connect_nsqd("gone");
+    only_old.register_with_retry("orders", "audit");
+    only_old.register_with_retry("live#ephemeral", "");
     post(&old, "/channel/create?topic=archive&channel=reader");
     post(&old, "/topic/tombstone?topic=orders&node=both:4151");
     post(&old, "/topic/tombstone?topic=orders&node=gone:4151");
@@ -69,17 +69,17 @@ fn an_import_creates_missing_items_and_can_be_repeated() {
     let diff = || run(&["diff", "--from", &from, "--to", &to]);
     let before = diff();
     assert_eq!(before.code, Some(1), "{}", before.stderr);
-    let there = |what: &str| format!("only at {from}: {what}");
+    let only_at_source = |what: &str| format!("only at {from}: {what}");
     let remain = [
-        there("producer live#ephemeral gone:4150"),
-        there("producer orders gone:4150"),
+        only_at_source("producer live#ephemeral gone:4150"),
+        only_at_source("producer orders gone:4150"),
         "only here: topic fresh".into(),
     ];
     let mut expected = vec![
-        there("channel archive/reader"),
-        there("channel orders/audit"),
-        there("tombstone orders both:4150"),
-        there("topic archive"),
+        only_at_source("channel archive/reader"),
+        only_at_source("channel orders/audit"),
+        only_at_source("tombstone orders both:4150"),
+        only_at_source("topic archive"),
     ];
     expected.extend(remain.clone());
     expected.sort();
@@ -129,7 +129,7 @@ fn an_import_creates_missing_items_and_can_be_repeated() {
         remain
     });
 
-    only_old.leave();
+    only_old.disconnect();
     post(&new, "/topic/delete?topic=fresh");
     let after = diff();
     assert_eq!((after.code, after.lines), (Some(0), vec![]));
@@ -142,24 +142,24 @@ fn an_import_creates_missing_items_and_can_be_repeated() {
 
 #[test]
 fn several_nsqlookupds_are_combined_and_any_member_works() {
-    let folder = tempfile::tempdir().unwrap();
-    let [one, two] = ["one", "two"].map(|name| single(name, folder.path()));
+    let dir = tempfile::tempdir().unwrap();
+    let [one, two] = ["one", "two"].map(|name| start_single_member(name, dir.path()));
     post(&one, "/channel/create?topic=t&channel=x");
     post(&two, "/channel/create?topic=t&channel=y");
     let mut cluster = Cluster::start(3, &[]);
     cluster.members[0].kill();
-    let from = format!("{},{}", url(one.http), url(two.http));
+    let from = format!("{},{}", url(one.http_port), url(two.http_port));
     let to: Vec<String> = cluster
         .members
         .iter()
-        .map(|member| url(member.http))
+        .map(|member| url(member.http_port))
         .collect();
     let to = to.join(",");
 
     let before = run(&["diff", "--from", &from, "--to", &to]);
     let mut expected = [
-        format!("only at {}: channel t/x", url(one.http)),
-        format!("only at {}: channel t/y", url(two.http)),
+        format!("only at {}: channel t/x", url(one.http_port)),
+        format!("only at {}: channel t/y", url(two.http_port)),
         format!("only at {from}: topic t"),
     ];
     expected.sort();
@@ -171,15 +171,15 @@ fn several_nsqlookupds_are_combined_and_any_member_works() {
 }
 
 #[test]
-fn a_member_without_a_quorum_is_read_only_with_stale() {
-    let folder = tempfile::tempdir().unwrap();
-    let new = single("new", folder.path());
+fn importing_from_a_member_without_a_quorum_requires_the_stale_flag() {
+    let dir = tempfile::tempdir().unwrap();
+    let new = start_single_member("new", dir.path());
     let mut old = Cluster::start(3, &[]);
     post(&old.members[0], "/channel/create?topic=t&channel=x");
     old.state_hashes();
     old.members[1].kill();
     old.members[2].kill();
-    let (from, to) = (url(old.members[0].http), url(new.http));
+    let (from, to) = (url(old.members[0].http_port), url(new.http_port));
 
     let refused = run(&["import", "--from", &from, "--to", &to]);
     assert_eq!((refused.code, refused.lines), (Some(1), vec![]));
@@ -199,14 +199,14 @@ fn a_member_without_a_quorum_is_read_only_with_stale() {
 
 #[test]
 fn errors_are_one_line_and_an_exit_status() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = single("there", folder.path());
-    let there = url(member.http);
+    let dir = tempfile::tempdir().unwrap();
+    let member = start_single_member("there", dir.path());
+    let running = url(member.http_port);
     let dead = url(free_port());
-    for (words, code, text) in [
-        (["import", &there, &dead], 1, format!("{dead}: ")),
-        (["import", &dead, &there], 1, format!("{dead}: ")),
-        (["diff", &there, &dead], 2, format!("{dead}: ")),
+    for (args, code, text) in [
+        (["import", &running, &dead], 1, format!("{dead}: ")),
+        (["import", &dead, &running], 1, format!("{dead}: ")),
+        (["diff", &running, &dead], 2, format!("{dead}: ")),
         (
             ["import", "ftp://x:1", &dead],
             2,
@@ -219,19 +219,19 @@ fn errors_are_one_line_and_an_exit_status() {
         ),
         (["diff", &dead, &dead], 2, format!("both name {dead}")),
     ] {
-        let [command, from, to] = words;
-        let ran = run(&[command, "--from", from, "--to", to]);
-        assert_eq!(ran.code, Some(code), "{words:?}: {}", ran.stderr);
-        assert!(ran.stderr.contains(&text), "{words:?}: {}", ran.stderr);
-        assert_eq!(ran.lines, [""; 0], "{words:?}");
+        let [command, from, to] = args;
+        let output = run(&[command, "--from", from, "--to", to]);
+        assert_eq!(output.code, Some(code), "{args:?}: {}", output.stderr);
+        assert!(output.stderr.contains(&text), "{args:?}: {}", output.stderr);
+        assert_eq!(output.lines, [""; 0], "{args:?}");
         let advice = "(see --help)";
-        let lines = ran.stderr.lines().filter(|line| *line != advice);
-        assert_eq!(lines.count(), 1, "{words:?}: {}", ran.stderr);
+        let lines = output.stderr.lines().filter(|line| *line != advice);
+        assert_eq!(lines.count(), 1, "{args:?}: {}", output.stderr);
     }
 }
 
 /// Scripts an nsqlookupd that has one topic `t` with these channels, as JSON.
-fn one_topic(target: &str, channels: &str) -> (u16, String) {
+fn mock_lookupd_response(target: &str, channels: &str) -> (u16, String) {
     let body = match target.split('?').next().unwrap() {
         "/topics" => r#"{"topics":["t"]}"#.into(),
         "/nodes" => r#"{"producers":[]}"#.into(),
@@ -244,8 +244,8 @@ fn one_topic(target: &str, channels: &str) -> (u16, String) {
 
 #[test]
 fn an_invalid_response_from_a_source_changes_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let new = single("new", folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let new = start_single_member("new", dir.path());
     for (status, body, text) in [
         (
             200,
@@ -267,73 +267,80 @@ fn an_invalid_response_from_a_source_changes_nothing() {
     ] {
         let source = scripted::serve(move |_, target| match target {
             channels if channels.starts_with("/channels?") => (status, body.clone()),
-            target => one_topic(target, "[]"),
+            target => mock_lookupd_response(target, "[]"),
         });
-        let ran = run(&["import", "--from", &url(source), "--to", &url(new.http)]);
+        let output = run(&[
+            "import",
+            "--from",
+            &url(source),
+            "--to",
+            &url(new.http_port),
+        ]);
         let expected = format!("raftlookupd: {}: ", url(source));
-        assert!(ran.stderr.contains(&expected), "{}", ran.stderr);
-        assert!(ran.stderr.contains(text), "{text}: {}", ran.stderr);
-        assert_eq!(ran.stderr.lines().count(), 1, "{}", ran.stderr);
-        assert!(ran.stderr.len() < 500, "{}", ran.stderr);
-        assert_eq!((ran.code, ran.lines), (Some(1), vec![]));
+        assert!(output.stderr.contains(&expected), "{}", output.stderr);
+        assert!(output.stderr.contains(text), "{text}: {}", output.stderr);
+        assert_eq!(output.stderr.lines().count(), 1, "{}", output.stderr);
+        assert!(output.stderr.len() < 500, "{}", output.stderr);
+        assert_eq!((output.code, output.lines), (Some(1), vec![]));
     }
     assert_eq!(new.get("/topics").unwrap().body, r#"{"topics":[]}"#);
 }
 
 #[test]
 fn invalid_names_are_skipped() {
-    let folder = tempfile::tempdir().unwrap();
-    let new = single("new", folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let new = start_single_member("new", dir.path());
     let source = scripted::serve(|_, target| match target {
         topics if topics.starts_with("/topics") => (200, r#"{"topics":["*","t","a b"]}"#.into()),
-        target => one_topic(target, r#"["x","\u001b[31m","x&y=1"]"#),
+        target => mock_lookupd_response(target, r#"["x","\u001b[31m","x&y=1"]"#),
     });
-    let words = ["--from", &url(source), "--to", &url(new.http)];
-    let ran = run(&[&["import"], &words[..]].concat());
-    assert_eq!(ran.code, Some(0), "{}", ran.stderr);
-    assert_eq!(ran.lines[..2], ["+ channel t/x", "+ topic t"]);
+    let args = ["--from", &url(source), "--to", &url(new.http_port)];
+    let output = run(&[&["import"], &args[..]].concat());
+    assert_eq!(output.code, Some(0), "{}", output.stderr);
+    assert_eq!(output.lines[..2], ["+ channel t/x", "+ topic t"]);
     let text = r#"skipped 4 invalid names, such as "*", "a b", "\u{1b}[31m", "x&y=1""#;
-    assert!(ran.stderr.contains(text), "{}", ran.stderr);
-    assert_eq!(run(&[&["diff"], &words[..]].concat()).code, Some(0));
+    assert!(output.stderr.contains(text), "{}", output.stderr);
+    assert_eq!(run(&[&["diff"], &args[..]].concat()).code, Some(0));
 }
 
 #[test]
 fn an_unavailable_cluster_is_retried() {
-    let source = scripted::serve(|_, target| one_topic(target, r#"["x"]"#));
-    let asked = AtomicUsize::new(0);
+    let source = scripted::serve(|_, target| mock_lookupd_response(target, r#"["x"]"#));
+    let attempts = AtomicUsize::new(0);
     let target = scripted::serve(move |method, target| match (method, target) {
-        ("POST", _) => match asked.fetch_add(1, Ordering::SeqCst) {
+        ("POST", _) => match attempts.fetch_add(1, Ordering::SeqCst) {
             0 => (503, r#"{"message":"NO_QUORUM"}"#.into()),
             1 => (504, r#"{"message":"OUTCOME_UNKNOWN"}"#.into()),
             _ => (200, String::new()),
         },
         (_, topics) if topics.starts_with("/topics") => (200, r#"{"topics":[]}"#.into()),
-        (_, target) => one_topic(target, "[]"),
+        (_, target) => mock_lookupd_response(target, "[]"),
     });
-    let ran = run(&["import", "--from", &url(source), "--to", &url(target)]);
-    assert_eq!((ran.code, ran.stderr.as_str()), (Some(0), ""));
+    let output = run(&["import", "--from", &url(source), "--to", &url(target)]);
+    assert_eq!((output.code, output.stderr.as_str()), (Some(0), ""));
     assert!(
-        ran.lines
+        output
+            .lines
             .contains(&"imported: topics 1, channels 1, tombstones 0".into()),
         "{:?}",
-        ran.lines
+        output.lines
     );
 }
 
 #[test]
 fn a_failed_import_reports_what_was_created() {
-    let source = scripted::serve(|_, target| one_topic(target, r#"["x"]"#));
+    let source = scripted::serve(|_, target| mock_lookupd_response(target, r#"["x"]"#));
     let target = scripted::serve(|_, target| match target {
         create if create.starts_with("/channel/create") => (400, r#"{"message":"NO"}"#.into()),
         topics if topics.starts_with("/topics") => (200, r#"{"topics":[]}"#.into()),
-        target => one_topic(target, "[]"),
+        target => mock_lookupd_response(target, "[]"),
     });
-    let ran = run(&["import", "--from", &url(source), "--to", &url(target)]);
-    assert_eq!(ran.code, Some(1));
+    let output = run(&["import", "--from", &url(source), "--to", &url(target)]);
+    assert_eq!(output.code, Some(1));
     let expected = "raftlookupd: cannot create channel t/x: NO\n";
-    assert_eq!(ran.stderr, expected);
+    assert_eq!(output.stderr, expected);
     assert_eq!(
-        ran.lines,
+        output.lines,
         [
             "+ topic t",
             "already there: topics 0, channels 0, tombstones 0",
@@ -345,16 +352,16 @@ fn a_failed_import_reports_what_was_created() {
 
 /// Follows docs/migration.md step by step.
 #[test]
-fn a_migration_from_a_real_nsqlookupd() {
-    let (Some(nsqd), Some(nsqlookupd)) = (find("nsqd"), find("nsqlookupd")) else {
+fn the_documented_migration_works_with_a_real_nsqlookupd() {
+    let (Some(nsqd), Some(nsqlookupd)) = (find_program("nsqd"), find_program("nsqlookupd")) else {
         return;
     };
-    let lasting = || ["--tombstone-lifetime=1h".to_string()];
-    let old = Real::start(&nsqlookupd, lasting());
-    let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let nsqds: Vec<Real> = folders
+    let long_tombstones = || ["--tombstone-lifetime=1h".to_string()];
+    let old = NsqProcess::start(&nsqlookupd, long_tombstones());
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let nsqds: Vec<NsqProcess> = dirs
         .iter()
-        .map(|folder| Real::nsqd(&nsqd, folder.path(), &[old.tcp]))
+        .map(|dir| NsqProcess::nsqd(&nsqd, dir.path(), &[old.tcp_port]))
         .collect();
     nsqds
         .iter()
@@ -364,41 +371,50 @@ fn a_migration_from_a_real_nsqlookupd() {
     old.post("/channel/create?topic=orders&channel=audit");
     old.post("/channel/create?topic=archive&channel=reader");
     let cluster = Cluster::start(3, &["--tombstone-lifetime=1h"]);
-    let from = url(old.http);
+    let from = url(old.http_port);
     let members: Vec<String> = cluster
         .members
         .iter()
-        .map(|member| url(member.http))
+        .map(|member| url(member.http_port))
         .collect();
     let to = members.join(",");
     let diff = || run(&["diff", "--from", &from, "--to", &to]);
-    let tell = |ports: &[u16]| {
+    let set_lookupds = |ports: &[u16]| {
         let addresses: Vec<String> = ports
             .iter()
             .map(|port| format!("127.0.0.1:{port}"))
             .collect();
         for nsqd in &nsqds {
             let list = serde_json::to_string(&addresses).unwrap();
-            let told = http::send(nsqd.http, "PUT", "/config/nsqlookupd_tcp_addresses", &list);
-            assert_eq!(told.unwrap().body, list);
+            let response = http::request_with_body(
+                nsqd.http_port,
+                "PUT",
+                "/config/nsqlookupd_tcp_addresses",
+                &list,
+            );
+            assert_eq!(response.unwrap().body, list);
         }
     };
 
-    let new: Vec<u16> = cluster.members.iter().map(|member| member.tcp).collect();
-    tell(&[&[old.tcp], &new[..]].concat());
+    let new: Vec<u16> = cluster
+        .members
+        .iter()
+        .map(|member| member.tcp_port)
+        .collect();
+    set_lookupds(&[&[old.tcp_port], &new[..]].concat());
     wait_until("every nsqd registers with both", || {
-        let ran = diff();
-        assert_eq!(ran.code, Some(1), "{}", ran.stderr);
-        !ran.lines.iter().any(|line| line.contains(": producer "))
+        let output = diff();
+        assert_eq!(output.code, Some(1), "{}", output.stderr);
+        !output.lines.iter().any(|line| line.contains(": producer "))
     });
     old.post(&format!(
         "/topic/tombstone?topic=orders&node=127.0.0.1:{}",
-        nsqds[1].http
+        nsqds[1].http_port
     ));
     let missing = [
         "channel archive/reader".to_string(),
         "channel orders/audit".into(),
-        format!("tombstone orders 127.0.0.1:{}", nsqds[1].tcp),
+        format!("tombstone orders 127.0.0.1:{}", nsqds[1].tcp_port),
         "topic archive".into(),
     ];
     assert_eq!(
@@ -419,9 +435,9 @@ fn a_migration_from_a_real_nsqlookupd() {
     }
 
     // Remove the old nsqlookupd. The cluster keeps everything.
-    tell(&new);
+    set_lookupds(&new);
     wait_until("no nsqd is registered at the old one", || {
-        let nodes = http::request(old.http, "GET", "/nodes").unwrap();
+        let nodes = http::request(old.http_port, "GET", "/nodes").unwrap();
         nodes.body == r#"{"producers":[]}"#
     });
     assert_eq!(
@@ -431,9 +447,9 @@ fn a_migration_from_a_real_nsqlookupd() {
 
     // Roll back to an empty nsqlookupd.
     drop(old);
-    let old = Real::start(&nsqlookupd, lasting());
-    tell(&[&[old.tcp], &new[..]].concat());
-    let back = ["--from", &members[0], "--to", &url(old.http)];
+    let old = NsqProcess::start(&nsqlookupd, long_tombstones());
+    set_lookupds(&[&[old.tcp_port], &new[..]].concat());
+    let back = ["--from", &members[0], "--to", &url(old.http_port)];
     wait_until("all is there", || {
         let import = run(&[&["import"], &back[..]].concat());
         assert_eq!(import.code, Some(0), "{}", import.stderr);

@@ -2,36 +2,42 @@
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::operator::raftlookupd;
-use crate::support::real::{Real, find};
+use crate::support::operator::run_cli;
+use crate::support::real::{NsqProcess, find_program};
 use crate::support::{free_port, http, wait_until};
 
-fn lookupds(nsqd: &Real) -> Vec<String> {
-    let answer = http::request(nsqd.http, "GET", "/config/nsqlookupd_tcp_addresses");
-    serde_json::from_str(&answer.unwrap().body).unwrap()
+fn configured_lookupds(nsqd: &NsqProcess) -> Vec<String> {
+    let response = http::request(nsqd.http_port, "GET", "/config/nsqlookupd_tcp_addresses");
+    serde_json::from_str(&response.unwrap().body).unwrap()
 }
 
 #[test]
 fn running_nsqds_get_the_members_that_they_lack() {
-    let Some(program) = find("nsqd") else { return };
-    let cluster = Cluster::start(3, &[]);
-    let ports: Vec<u16> = cluster.members.iter().map(|member| member.http).collect();
-    let folder = tempfile::tempdir().unwrap();
-    let gone = free_port();
-    let nsqd = Real::nsqd(&program, folder.path(), &[cluster.members[0].tcp, gone]);
-    nsqd.create_channel("orders", "billing");
-    let shown = |words: &[&str]| {
-        raftlookupd(&ports, &[&["nsqds"], words].concat())
-            .expect(0)
-            .out
+    let Some(program) = find_program("nsqd") else {
+        return;
     };
-    let name = format!("127.0.0.1:{}", nsqd.tcp);
+    let cluster = Cluster::start(3, &[]);
+    let ports: Vec<u16> = cluster
+        .members
+        .iter()
+        .map(|member| member.http_port)
+        .collect();
+    let dir = tempfile::tempdir().unwrap();
+    let gone = free_port();
+    let nsqd = NsqProcess::nsqd(&program, dir.path(), &[cluster.members[0].tcp_port, gone]);
+    nsqd.create_channel("orders", "billing");
+    let run_nsqds = |args: &[&str]| {
+        run_cli(&ports, &[&["nsqds"], args].concat())
+            .expect_code(0)
+            .stdout
+    };
+    let name = format!("127.0.0.1:{}", nsqd.tcp_port);
     wait_until("one member lists the nsqd", || {
-        let listed = shown(&[]);
+        let listed = run_nsqds(&[]);
         listed.contains(&name) && listed.trim_end().ends_with("  a")
     });
-    let before = lookupds(&nsqd);
-    let planned = shown(&["update", "--replace"]);
+    let before = configured_lookupds(&nsqd);
+    let planned = run_nsqds(&["update", "--replace"]);
     assert!(
         planned.contains(" + b (") && planned.contains(" + c ("),
         "{planned}"
@@ -40,32 +46,37 @@ fn running_nsqds_get_the_members_that_they_lack() {
         planned.contains(&format!(" - 127.0.0.1:{gone}")),
         "{planned}"
     );
-    assert_eq!(lookupds(&nsqd), before);
+    assert_eq!(configured_lookupds(&nsqd), before);
 
-    shown(&["update", "--replace", "--yes"]);
-    let list = lookupds(&nsqd);
-    let tcp = cluster.members.iter().map(|member| member.tcp.to_string());
+    run_nsqds(&["update", "--replace", "--yes"]);
+    let list = configured_lookupds(&nsqd);
+    let tcp = cluster
+        .members
+        .iter()
+        .map(|member| member.tcp_port.to_string());
     for (address, port) in list.iter().zip(tcp) {
         assert!(address.ends_with(&port), "{list:?}");
     }
     assert_eq!(list.len(), 3, "{list:?}");
-    assert!(shown(&[]).trim_end().ends_with("  a, b, c"));
-    assert_eq!(shown(&["update", "--yes"]), "");
+    assert!(run_nsqds(&[]).trim_end().ends_with("  a, b, c"));
+    assert_eq!(run_nsqds(&["update", "--yes"]), "");
 
-    shown(&["update", "--members=2", "--yes"]);
-    assert_eq!(lookupds(&nsqd).len(), 2);
-    raftlookupd(&ports, &["nsqds", "update", "nsqd9:4150"]).expect(5);
+    run_nsqds(&["update", "--members=2", "--yes"]);
+    assert_eq!(configured_lookupds(&nsqd).len(), 2);
+    run_cli(&ports, &["nsqds", "update", "nsqd9:4150"]).expect_code(5);
 }
 
 #[test]
 fn an_entry_with_an_uncertain_target_is_kept() {
-    let Some(program) = find("nsqd") else { return };
+    let Some(program) = find_program("nsqd") else {
+        return;
+    };
     let (cluster, old) = (Cluster::start(1, &[]), Cluster::start(1, &[]));
     let (member, old) = (&cluster.members[0], &old.members[0]);
     let directory = tempfile::tempdir().unwrap();
     let kept = [
-        format!("0.0.0.0:{}", old.tcp),
-        format!("127.0.0.1:{}", member.tcp),
+        format!("0.0.0.0:{}", old.tcp_port),
+        format!("127.0.0.1:{}", member.tcp_port),
     ];
     let gone = format!("127.0.0.1:{}", free_port());
     let entries = kept.iter().chain([&gone]);
@@ -76,15 +87,18 @@ fn an_entry_with_an_uncertain_target_is_kept() {
             // As behind a port mapping: /info has another port than IDENTIFY.
             format!("--broadcast-tcp-port={}", free_port()),
         ]);
-    let nsqd = Real::start(&program, flags);
+    let nsqd = NsqProcess::start(&program, flags);
     nsqd.create_channel("orders", "billing");
     let is_listed = |at: &Member| at.lookup("orders").is_some_and(|hosts| hosts.len() == 1);
     wait_until("both list the nsqd", || is_listed(member) && is_listed(old));
 
-    let words = ["nsqds", "update", "--replace", "--yes"];
-    let done = raftlookupd(&[member.http], &words).expect(0);
-    assert!(done.err.contains(&format!("keeps {}", kept[0])), "{done:?}");
-    assert_eq!(lookupds(&nsqd), kept);
+    let args = ["nsqds", "update", "--replace", "--yes"];
+    let output = run_cli(&[member.http_port], &args).expect_code(0);
+    assert!(
+        output.stderr.contains(&format!("keeps {}", kept[0])),
+        "{output:?}"
+    );
+    assert_eq!(configured_lookupds(&nsqd), kept);
     assert!(is_listed(old));
 }
 
@@ -92,14 +106,17 @@ fn an_entry_with_an_uncertain_target_is_kept() {
 fn a_removal_names_the_nsqds_that_lose_their_only_member() {
     let cluster = Cluster::start(3, &[]);
     let mut sessions =
-        [(2, "h1"), (2, "h2"), (0, "h2")].map(|(at, host)| cluster.members[at].nsqd(host));
+        [(2, "h1"), (2, "h2"), (0, "h2")].map(|(at, host)| cluster.members[at].connect_nsqd(host));
     sessions
         .iter_mut()
-        .for_each(|nsqd| nsqd.registered("orders", "billing"));
-    let port = [cluster.members[0].http];
-    let said = raftlookupd(&port, &["cluster", "remove", "c", "--force"])
-        .expect(0)
-        .err;
-    assert!(said.contains("h1:4150 was connected only to c"), "{said}");
-    assert!(!said.contains("h2:4150"), "{said}");
+        .for_each(|nsqd| nsqd.register_with_retry("orders", "billing"));
+    let port = [cluster.members[0].http_port];
+    let stderr = run_cli(&port, &["cluster", "remove", "c", "--force"])
+        .expect_code(0)
+        .stderr;
+    assert!(
+        stderr.contains("h1:4150 was connected only to c"),
+        "{stderr}"
+    );
+    assert!(!stderr.contains("h2:4150"), "{stderr}");
 }

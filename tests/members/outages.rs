@@ -10,20 +10,20 @@ use std::process::Command;
 use crate::support::cluster::Cluster;
 use crate::support::consumer::Consumer;
 use crate::support::member::Member;
-use crate::support::real::{Real, find, lookupd_flags, publish};
+use crate::support::real::{NsqProcess, find_program, lookupd_flags, publish};
 use crate::support::wait_until;
 
 const CHANNELS: [&str; 2] = ["archive", "billing"];
-const MESSAGES: usize = 20;
+const MESSAGE_COUNT: usize = 20;
 
-fn all_messages_arrive_after(outage: impl FnOnce(&mut [Member])) {
+fn assert_all_messages_arrive_after(outage: impl FnOnce(&mut [Member])) {
     let mut cluster = Cluster::start(3, &[]);
     for channel in CHANNELS {
         let target = format!("/channel/create?topic=orders&channel={channel}");
         wait_until("the channel is created", || {
             cluster.members[0]
                 .post(&target)
-                .is_some_and(|answer| answer.status == 200)
+                .is_some_and(|response| response.status == 200)
         });
     }
     // Every member has the channels once it has answered a linearizable read.
@@ -37,7 +37,7 @@ fn all_messages_arrive_after(outage: impl FnOnce(&mut [Member])) {
     for member in &running {
         wait_until("the member has loaded", || member.status().is_some());
     }
-    match (find("nsqd"), find("nsq_tail")) {
+    match (find_program("nsqd"), find_program("nsq_tail")) {
         (Some(nsqd), Some(nsq_tail)) => {
             consume_with_nsq(&cluster.members, &running, &nsqd, &nsq_tail)
         }
@@ -47,8 +47,8 @@ fn all_messages_arrive_after(outage: impl FnOnce(&mut [Member])) {
 
 fn consume_with_nsq(all: &[Member], running: &[&Member], nsqd: &Path, nsq_tail: &Path) {
     let directory = tempfile::tempdir().unwrap();
-    let tcp_ports: Vec<u16> = all.iter().map(|member| member.tcp).collect();
-    let nsqd = Real::nsqd(nsqd, directory.path(), &tcp_ports);
+    let tcp_ports: Vec<u16> = all.iter().map(|member| member.tcp_port).collect();
+    let nsqd = NsqProcess::nsqd(nsqd, directory.path(), &tcp_ports);
     wait_until("the nsqd has connected", || {
         running
             .iter()
@@ -64,10 +64,10 @@ fn consume_with_nsq(all: &[Member], running: &[&Member], nsqd: &Path, nsq_tail: 
                 .all(|member| member.lookup(probe).is_some_and(|hosts| !hosts.is_empty()))
         });
     }
-    for message in 0..MESSAGES {
+    for message in 0..MESSAGE_COUNT {
         publish(&nsqd, "orders", &message.to_string());
     }
-    let http_ports: Vec<u16> = all.iter().map(|member| member.http).collect();
+    let http_ports: Vec<u16> = all.iter().map(|member| member.http_port).collect();
     let consumers = CHANNELS.map(|channel| {
         let mut tail = Command::new(nsq_tail);
         tail.args([
@@ -80,20 +80,24 @@ fn consume_with_nsq(all: &[Member], running: &[&Member], nsqd: &Path, nsq_tail: 
         Consumer::start(&mut tail, directory.path().join(channel))
     });
     wait_until("all messages have arrived", || {
-        consumers
-            .iter()
-            .all(|consumer| (0..MESSAGES).all(|message| consumer.has(&message.to_string())))
+        consumers.iter().all(|consumer| {
+            (0..MESSAGE_COUNT).all(|message| consumer.has_received(&message.to_string()))
+        })
     });
 }
 
 /// An nsqd copies its first messages to the channels that its lookupds return, and consumers receive the messages if
 /// they find the nsqd.
 fn consume_without_nsq(running: &[&Member]) {
-    let mut sessions: Vec<_> = running.iter().map(|member| member.nsqd("new")).collect();
+    let mut sessions: Vec<_> = running
+        .iter()
+        .map(|member| member.connect_nsqd("new"))
+        .collect();
     let mut channels = BTreeSet::new();
     for member in running {
-        let answer = member.get("/channels?topic=orders").unwrap().json();
-        channels.extend(serde_json::from_value::<Vec<String>>(answer["channels"].clone()).unwrap());
+        let response = member.get("/channels?topic=orders").unwrap().json();
+        channels
+            .extend(serde_json::from_value::<Vec<String>>(response["channels"].clone()).unwrap());
     }
     assert!(channels.iter().eq(CHANNELS), "{channels:?}");
     for session in &mut sessions {
@@ -111,34 +115,34 @@ fn consume_without_nsq(running: &[&Member]) {
 }
 
 #[test]
-fn one_of_three_members_is_down() {
-    all_messages_arrive_after(|members| members[0].kill());
+fn messages_arrive_if_one_of_three_members_is_down() {
+    assert_all_messages_arrive_after(|members| members[0].kill());
 }
 
 #[test]
-fn two_of_three_members_are_down() {
-    all_messages_arrive_after(|members| members[..2].iter_mut().for_each(Member::kill));
+fn messages_arrive_if_two_of_three_members_are_down() {
+    assert_all_messages_arrive_after(|members| members[..2].iter_mut().for_each(Member::kill));
 }
 
 #[test]
-fn all_members_have_restarted() {
-    all_messages_arrive_after(|members| {
+fn messages_arrive_after_all_members_have_restarted() {
+    assert_all_messages_arrive_after(|members| {
         members.iter_mut().for_each(Member::kill);
         members.iter_mut().for_each(Member::start);
     });
 }
 
 #[test]
-fn all_members_lost_power_and_one_returns() {
-    all_messages_arrive_after(|members| {
+fn messages_arrive_if_all_members_lost_power_and_one_returns() {
+    assert_all_messages_arrive_after(|members| {
         members.iter_mut().for_each(Member::kill);
         members[0].start();
     });
 }
 
 #[test]
-fn all_disks_are_almost_full() {
-    all_messages_arrive_after(|members| {
+fn messages_arrive_if_all_disks_are_almost_full() {
+    assert_all_messages_arrive_after(|members| {
         let free = members[0].status().unwrap()["disk_free_bytes"]
             .as_u64()
             .unwrap();

@@ -2,46 +2,46 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::faults::Faulty;
-use crate::support::load::lists;
+use crate::support::faults::FaultyCluster;
+use crate::support::load::lists_host;
 use crate::support::member::Member;
-use crate::support::nsqd::Nsqd;
-use crate::support::proxy::Link;
+use crate::support::nsqd::FakeNsqd;
+use crate::support::proxy::LinkState;
 use crate::support::{wait_for, wait_until};
 
 /// nsqd gives a lookupd one second for each command.
-const NSQD_WAITS: Duration = Duration::from_millis(900);
+const NSQD_COMMAND_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// An election takes a second. Much longer to allow for a busy machine, but shorter than a hang.
-const FAILOVER: Duration = Duration::from_secs(15);
+const MAX_FAILOVER_TIME: Duration = Duration::from_secs(15);
 
 /// Starts three members, and returns the leader's index.
-fn start() -> (Faulty, usize) {
-    let faulty = Faulty::start(&[]);
+fn start_cluster() -> (FaultyCluster, usize) {
+    let faulty = FaultyCluster::start(&[]);
     let leader = faulty.cluster.leader();
     (faulty, leader)
 }
 
 /// Sends a default lookup, which must get a response within a second.
 #[track_caller]
-fn look(member: &Member, topic: &str, host: &str) -> Seen {
+fn look_up(member: &Member, topic: &str, host: &str) -> LookupResult {
     let started = Instant::now();
-    let answer = member.get(&format!("/lookup?topic={topic}")).unwrap();
+    let response = member.get(&format!("/lookup?topic={topic}")).unwrap();
     let took = started.elapsed();
     assert!(took < Duration::from_millis(1_500), "{took:?}");
-    assert!([200, 404].contains(&answer.status), "{}", answer.head);
-    if answer.is_stale() {
-        Seen::Stale
-    } else if lists(&answer, host) {
-        Seen::Listed
+    assert!([200, 404].contains(&response.status), "{}", response.head);
+    if response.is_stale() {
+        LookupResult::Stale
+    } else if lists_host(&response, host) {
+        LookupResult::Listed
     } else {
-        Seen::Hidden
+        LookupResult::Hidden
     }
 }
 
 /// The result of a default lookup for one nsqd.
 #[derive(Debug, PartialEq, Eq)]
-enum Seen {
+enum LookupResult {
     Listed,
     Hidden,
     /// Marked stale, so it may be outdated.
@@ -49,15 +49,15 @@ enum Seen {
 }
 
 /// Measures how long a new nsqd takes to register a topic at this member.
-fn time_to_register(member: &Member, host: &str, topic: &str) -> (Nsqd, Duration) {
+fn time_to_register(member: &Member, host: &str, topic: &str) -> (FakeNsqd, Duration) {
     let started = Instant::now();
-    let mut nsqd = member.nsqd(host);
-    nsqd.registered(topic, "");
+    let mut nsqd = member.connect_nsqd(host);
+    nsqd.register_with_retry(topic, "");
     (nsqd, started.elapsed())
 }
 
 #[track_caller]
-fn all_hold_the_same(faulty: &Faulty) {
+fn assert_same_state(faulty: &FaultyCluster) {
     let hashes = faulty.cluster.state_hashes();
     assert!(
         hashes.windows(2).all(|pair| pair[0] == pair[1]),
@@ -68,79 +68,89 @@ fn all_hold_the_same(faulty: &Faulty) {
 #[test]
 fn a_paused_leader_is_replaced_and_serves_no_wrong_reads_afterwards() {
     for round in 0..3 {
-        let (faulty, leader) = start();
+        let (faulty, leader) = start_cluster();
         let members = &faulty.cluster.members;
-        let mut before = members[(leader + 1) % 3].nsqd("h1");
-        before.registered("before", "");
+        let mut before = members[(leader + 1) % 3].connect_nsqd("h1");
+        before.register_with_retry("before", "");
         faulty.pause(leader);
         let (mut nsqd, took) = time_to_register(&members[(leader + 2) % 3], "h2", "during");
-        assert!(took < FAILOVER, "round {round}: {took:?}");
+        assert!(took < MAX_FAILOVER_TIME, "round {round}: {took:?}");
         assert_eq!(before.command("UNREGISTER before").unwrap(), "OK");
         faulty.resume(leader);
         // At first, the resumed member still believes that it is the leader.
         for _ in 0..50 {
-            let during = look(&members[leader], "during", "h2");
-            assert_ne!(during, Seen::Hidden, "round {round}");
-            let before = look(&members[leader], "before", "h1");
-            assert_ne!(before, Seen::Listed, "round {round}");
+            let during = look_up(&members[leader], "during", "h2");
+            assert_ne!(during, LookupResult::Hidden, "round {round}");
+            let before = look_up(&members[leader], "before", "h1");
+            assert_ne!(before, LookupResult::Listed, "round {round}");
         }
         wait_until("it follows", || {
-            look(&members[leader], "during", "h2") == Seen::Listed
+            look_up(&members[leader], "during", "h2") == LookupResult::Listed
         });
         assert_eq!(nsqd.command("PING").unwrap(), "OK");
-        all_hold_the_same(&faulty);
+        assert_same_state(&faulty);
     }
 }
 
 /// Deletes a topic at a member that is isolated during the request. Retries until the outcome is unknown to the client,
 /// and the topic still exists.
-fn delete_in_vain(faulty: &Faulty, lonely: usize, leader: usize, topic: &str) {
-    const DELAY: Duration = Duration::from_millis(80);
+fn delete_with_unknown_outcome(
+    faulty: &FaultyCluster,
+    isolated: usize,
+    leader: usize,
+    topic: &str,
+) {
+    const LINK_DELAY: Duration = Duration::from_millis(80);
     let members = &faulty.cluster.members;
     wait_until("the delete is sent, but does not arrive", || {
         let created = members[leader].post(&format!("/topic/create?topic={topic}"));
         assert_eq!(created.unwrap().status, 200);
-        let slow = Link::Slow(DELAY);
-        faulty.links.around(lonely, slow, slow);
+        let slow = LinkState::Slow(LINK_DELAY);
+        faulty.links.set_links_of(isolated, slow, slow);
         let deleted = std::thread::scope(|scope| {
-            let delete = || members[lonely].post(&format!("/topic/delete?topic={topic}"));
+            let delete = || members[isolated].post(&format!("/topic/delete?topic={topic}"));
             let deleted = scope.spawn(delete);
             // The barrier takes one round trip. Then the event is on its way.
-            std::thread::sleep(DELAY * 5 / 2);
-            faulty.links.around(lonely, Link::Cut, Link::Cut);
+            std::thread::sleep(LINK_DELAY * 5 / 2);
+            faulty
+                .links
+                .set_links_of(isolated, LinkState::Cut, LinkState::Cut);
             deleted.join().unwrap().unwrap().status
         });
         let listed = members[leader].get(&format!("/channels?topic={topic}"));
-        let in_vain = deleted == 504 && listed.unwrap().status == 200;
-        if !in_vain {
+        let was_lost = deleted == 504 && listed.unwrap().status == 200;
+        if !was_lost {
             faulty.links.heal();
             wait_until("the member is back", || {
-                let read = members[lonely].get("/topics?consistency=linearizable");
+                let read = members[isolated].get("/topics?consistency=linearizable");
                 read.unwrap().status == 200
             });
         }
-        in_vain
+        was_lost
     });
 }
 
 #[test]
-fn a_delete_that_no_client_waits_for_is_not_repeated() {
-    let (faulty, leader) = start();
+fn a_delete_that_no_client_waits_for_is_not_retried() {
+    let (faulty, leader) = start_cluster();
     let members = &faulty.cluster.members;
-    let lonely = (leader + 1) % 3;
-    delete_in_vain(&faulty, lonely, leader, "orders");
-    let mut nsqd = members[leader].nsqd("h1");
-    nsqd.registered("orders", "");
+    let isolated = (leader + 1) % 3;
+    delete_with_unknown_outcome(&faulty, isolated, leader, "orders");
+    let mut nsqd = members[leader].connect_nsqd("h1");
+    nsqd.register_with_retry("orders", "");
     faulty.links.heal();
     wait_until("the member writes again", || {
-        let created = members[lonely].post("/topic/create?topic=after");
+        let created = members[isolated].post("/topic/create?topic=after");
         created.unwrap().status == 200
     });
-    assert_eq!(look(&members[leader], "orders", "h1"), Seen::Listed);
+    assert_eq!(
+        look_up(&members[leader], "orders", "h1"),
+        LookupResult::Listed
+    );
 }
 
 /// Returns how often `member` has logged that `other` is away.
-fn away(member: &Member, other: &Member) -> usize {
+fn away_count(member: &Member, other: &Member) -> usize {
     let log = member.log();
     let lines = log.lines().filter(|line| line.contains("member away: "));
     let name = format!("member={}", other.name);
@@ -153,13 +163,14 @@ fn away(member: &Member, other: &Member) -> usize {
 #[test]
 fn a_resumed_member_does_not_report_others_as_away() {
     /// Longer than it takes to be recorded as away.
-    const STOPPED: Duration = Duration::from_secs(5);
-    let (faulty, leader) = start();
+    const PAUSE_DURATION: Duration = Duration::from_secs(5);
+    let (faulty, leader) = start_cluster();
     let members = &faulty.cluster.members;
     let [one, other] = [(leader + 1) % 3, (leader + 2) % 3];
     faulty.pause(leader);
     wait_until("its successor records that the leader is away", || {
-        away(&members[one], &members[leader]) == 1 && away(&members[other], &members[leader]) == 1
+        away_count(&members[one], &members[leader]) == 1
+            && away_count(&members[other], &members[leader]) == 1
     });
     faulty.resume(leader);
     let back = |member: &Member| member.log().contains("member back");
@@ -167,9 +178,13 @@ fn a_resumed_member_does_not_report_others_as_away() {
         back(&members[one]) && back(&members[other])
     });
     for member in members {
-        for taken in [one, other] {
+        for other_index in [one, other] {
             let member_name = &member.name;
-            assert_eq!(away(member, &members[taken]), 0, "{member_name}");
+            assert_eq!(
+                away_count(member, &members[other_index]),
+                0,
+                "{member_name}"
+            );
         }
     }
 
@@ -177,16 +192,16 @@ fn a_resumed_member_does_not_report_others_as_away() {
         let pairs = members
             .iter()
             .flat_map(|member| members.iter().map(move |of| (member, of)));
-        pairs.map(|(member, of)| away(member, of)).sum()
+        pairs.map(|(member, of)| away_count(member, of)).sum()
     };
     let before = all();
     (0..3).for_each(|member| faulty.pause(member));
-    std::thread::sleep(STOPPED);
+    std::thread::sleep(PAUSE_DURATION);
     (0..3).for_each(|member| faulty.resume(member));
     let started = Instant::now();
-    while started.elapsed() < STOPPED {
+    while started.elapsed() < PAUSE_DURATION {
         let (nsqd, _) = time_to_register(&members[one], "h1", "orders");
-        nsqd.leave();
+        nsqd.disconnect();
     }
     assert_eq!(all(), before);
 }
@@ -195,23 +210,25 @@ fn a_resumed_member_does_not_report_others_as_away() {
 #[test]
 fn batches_sent_to_a_hanging_leader_go_to_the_next_one() {
     for round in 0..3 {
-        let (faulty, leader) = start();
+        let (faulty, leader) = start_cluster();
         let members = &faulty.cluster.members;
         let member = &members[(leader + 1) % 3];
-        let mut nsqd = member.nsqd("h1");
-        nsqd.registered("before", "");
+        let mut nsqd = member.connect_nsqd("h1");
+        nsqd.register_with_retry("before", "");
         let id = |member: &Member| member.status().unwrap()["leader"].as_u64();
         let hanging = id(member);
         faulty.pause(leader);
-        let answer = nsqd.register("during", "").unwrap();
-        assert!(answer.starts_with("E_UNAVAILABLE"), "{answer}");
+        let response = nsqd.register("during", "").unwrap();
+        assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
         let known = wait_for("another leader is known", || {
             let leader = id(member);
             (leader.is_some() && leader != hanging).then(Instant::now)
         });
         let target = "/lookup?topic=during&consistency=stale";
         wait_until("it is registered", || {
-            member.get(target).is_some_and(|found| lists(&found, "h1"))
+            member
+                .get(target)
+                .is_some_and(|found| lists_host(&found, "h1"))
         });
         let took = known.elapsed();
         assert!(took < Duration::from_millis(500), "round {round}: {took:?}");
@@ -221,16 +238,21 @@ fn batches_sent_to_a_hanging_leader_go_to_the_next_one() {
 
 #[test]
 fn an_isolated_leader_reports_no_quorum_and_the_others_continue() {
-    let (faulty, leader) = start();
+    let (faulty, leader) = start_cluster();
     let members = &faulty.cluster.members;
-    let mut old = members[leader].nsqd("h1");
-    old.registered("before", "");
-    faulty.links.around(leader, Link::Cut, Link::Cut);
+    let mut old = members[leader].connect_nsqd("h1");
+    old.register_with_retry("before", "");
+    faulty
+        .links
+        .set_links_of(leader, LinkState::Cut, LinkState::Cut);
     // A response that is not marked stale must include writes that were acknowledged elsewhere.
     let (_nsqd, took) = time_to_register(&members[(leader + 1) % 3], "h2", "during");
-    assert!(took < FAILOVER, "{took:?}");
+    assert!(took < MAX_FAILOVER_TIME, "{took:?}");
     for _ in 0..5 {
-        assert_eq!(look(&members[leader], "during", "h2"), Seen::Stale);
+        assert_eq!(
+            look_up(&members[leader], "during", "h2"),
+            LookupResult::Stale
+        );
     }
     let strict = members[leader]
         .get("/lookup?topic=before&consistency=linearizable")
@@ -238,202 +260,227 @@ fn an_isolated_leader_reports_no_quorum_and_the_others_continue() {
     assert_eq!(strict.status, 503, "{}", strict.body);
     let refused = members[leader].post("/topic/create?topic=refused").unwrap();
     assert_eq!(refused.status, 503, "{}", refused.body);
-    let answer = old.register("later", "").unwrap();
-    assert!(answer.starts_with("E_UNAVAILABLE"), "{answer}");
+    let response = old.register("later", "").unwrap();
+    assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
 
     faulty.links.heal();
     wait_until("it is back, and records what it could not before", || {
-        let listed = |member| look(member, "later", "h1") == Seen::Listed;
+        let listed = |member| look_up(member, "later", "h1") == LookupResult::Listed;
         members.iter().all(listed)
     });
     let refused = members[leader].get("/lookup?topic=refused").unwrap();
     assert_eq!(refused.status, 404, "nothing half done");
-    assert_eq!(look(&members[leader], "during", "h2"), Seen::Listed);
-    all_hold_the_same(&faulty);
+    assert_eq!(
+        look_up(&members[leader], "during", "h2"),
+        LookupResult::Listed
+    );
+    assert_same_state(&faulty);
 }
 
 #[test]
 fn a_leader_that_cannot_dial_others_is_replaced() {
-    let (faulty, leader) = start();
+    let (faulty, leader) = start_cluster();
     let members = &faulty.cluster.members;
-    faulty.links.around(leader, Link::Pass, Link::Cut);
+    faulty
+        .links
+        .set_links_of(leader, LinkState::Pass, LinkState::Cut);
     let (_nsqd, took) = time_to_register(&members[(leader + 1) % 3], "h1", "during");
-    assert!(took < FAILOVER, "{took:?}");
+    assert!(took < MAX_FAILOVER_TIME, "{took:?}");
     for _ in 0..5 {
-        assert_ne!(look(&members[leader], "during", "h1"), Seen::Hidden);
+        assert_ne!(
+            look_up(&members[leader], "during", "h1"),
+            LookupResult::Hidden
+        );
     }
     faulty.links.heal();
     wait_until("it is back", || {
-        look(&members[leader], "during", "h1") == Seen::Listed
+        look_up(&members[leader], "during", "h1") == LookupResult::Listed
     });
-    all_hold_the_same(&faulty);
+    assert_same_state(&faulty);
 }
 
 /// The heartbeats of the leader still arrive, so the followers see no reason for an election.
 #[test]
-fn a_leader_that_lacks_a_quorum_in_both_directions_resigns_and_serves_no_wrong_reads() {
-    for is_called_by_one in [false, true] {
-        let (faulty, leader) = start();
+fn a_leader_without_a_two_way_quorum_steps_down_and_serves_no_wrong_reads() {
+    for is_dialled_by_one in [false, true] {
+        let (faulty, leader) = start_cluster();
         let members = &faulty.cluster.members;
         let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
-        let mut nsqd = members[follower].nsqd("h1");
-        nsqd.registered("orders", "");
-        faulty.links.around(leader, Link::Cut, Link::Pass);
-        if is_called_by_one {
-            faulty.links.set(other, leader, Link::Pass);
-            faulty.links.set(leader, other, Link::Cut);
+        let mut nsqd = members[follower].connect_nsqd("h1");
+        nsqd.register_with_retry("orders", "");
+        faulty
+            .links
+            .set_links_of(leader, LinkState::Cut, LinkState::Pass);
+        if is_dialled_by_one {
+            faulty.links.set_link(other, leader, LinkState::Pass);
+            faulty.links.set_link(leader, other, LinkState::Cut);
         }
-        assert_ne!(look(&members[follower], "orders", "h1"), Seen::Hidden);
+        assert_ne!(
+            look_up(&members[follower], "orders", "h1"),
+            LookupResult::Hidden
+        );
         let (_other, took) = time_to_register(&members[follower], "h2", "during");
-        assert!(took < FAILOVER, "{took:?}");
+        assert!(took < MAX_FAILOVER_TIME, "{took:?}");
         for member in members {
-            assert_ne!(look(member, "during", "h2"), Seen::Hidden);
+            assert_ne!(look_up(member, "during", "h2"), LookupResult::Hidden);
         }
         faulty.links.heal();
-        nsqd.registered("after", "");
-        all_hold_the_same(&faulty);
+        nsqd.register_with_retry("after", "");
+        assert_same_state(&faulty);
     }
 }
 
 #[test]
 fn dead_connections_are_dropped() {
-    let (faulty, leader) = start();
+    let (faulty, leader) = start_cluster();
     let members = &faulty.cluster.members;
     let follower = (leader + 1) % 3;
-    let mut nsqd = members[follower].nsqd("h1");
-    nsqd.registered("before", "");
+    let mut nsqd = members[follower].connect_nsqd("h1");
+    nsqd.register_with_retry("before", "");
     // All data is lost from now on, and these connections stay dead.
-    faulty.links.around(follower, Link::Stall, Link::Stall);
+    faulty
+        .links
+        .set_links_of(follower, LinkState::Stall, LinkState::Stall);
     wait_until("the follower notices", || {
-        look(&members[follower], "before", "h1") == Seen::Stale
+        look_up(&members[follower], "before", "h1") == LookupResult::Stale
     });
     faulty.links.heal();
     let healed = Instant::now();
-    nsqd.registered("after", "");
+    nsqd.register_with_retry("after", "");
     let took = healed.elapsed();
-    assert!(took < FAILOVER, "{took:?}");
+    assert!(took < MAX_FAILOVER_TIME, "{took:?}");
     for member in members {
         wait_until("all is well", || {
-            look(member, "after", "h1") == Seen::Listed
+            look_up(member, "after", "h1") == LookupResult::Listed
         });
     }
     let took = healed.elapsed();
-    assert!(took < FAILOVER, "{took:?}");
-    all_hold_the_same(&faulty);
+    assert!(took < MAX_FAILOVER_TIME, "{took:?}");
+    assert_same_state(&faulty);
 }
 
 #[test]
 fn an_isolated_member_catches_up() {
-    let (faulty, leader) = start();
+    let (faulty, leader) = start_cluster();
     let members = &faulty.cluster.members;
     let away = (leader + 1) % 3;
     let present = (leader + 2) % 3;
-    let mut gone = members[present].nsqd("h1");
-    gone.registered("gone", "");
-    faulty.links.around(away, Link::Cut, Link::Cut);
-    let mut nsqd = members[present].nsqd("h2");
+    let mut gone = members[present].connect_nsqd("h1");
+    gone.register_with_retry("gone", "");
+    faulty
+        .links
+        .set_links_of(away, LinkState::Cut, LinkState::Cut);
+    let mut nsqd = members[present].connect_nsqd("h2");
     for number in 0..100 {
-        nsqd.registered(&format!("t{number}"), "billing");
+        nsqd.register_with_retry(&format!("t{number}"), "billing");
     }
-    gone.leave();
-    assert_eq!(look(&members[away], "gone", "h1"), Seen::Stale);
+    gone.disconnect();
+    assert_eq!(look_up(&members[away], "gone", "h1"), LookupResult::Stale);
     faulty.links.heal();
     wait_until("it is back", || {
-        look(&members[away], "t99", "h2") == Seen::Listed
+        look_up(&members[away], "t99", "h2") == LookupResult::Listed
     });
     for number in 0..100 {
         let topic = format!("t{number}");
-        assert_eq!(look(&members[away], &topic, "h2"), Seen::Listed, "{topic}");
+        assert_eq!(
+            look_up(&members[away], &topic, "h2"),
+            LookupResult::Listed,
+            "{topic}"
+        );
     }
-    assert_eq!(look(&members[away], "gone", "h1"), Seen::Hidden);
-    all_hold_the_same(&faulty);
+    assert_eq!(look_up(&members[away], "gone", "h1"), LookupResult::Hidden);
+    assert_same_state(&faulty);
 }
 
 #[test]
 fn slow_links_only_add_latency() {
-    let (faulty, leader) = start();
+    let (faulty, leader) = start_cluster();
     // The round trip is longer than a heartbeat interval, which is openraft's deadline for a
     // follower.
-    let slow = Link::Slow(Duration::from_millis(80));
+    let slow = LinkState::Slow(Duration::from_millis(80));
     for member in 0..3 {
-        faulty.links.around(member, slow, slow);
+        faulty.links.set_links_of(member, slow, slow);
     }
     let members = &faulty.cluster.members;
     // Each connection has its own budget for waiting on slow commits.
-    let mut connections = [(); 5].map(|()| members[(leader + 1) % 3].nsqd("h1"));
+    let mut connections = [(); 5].map(|()| members[(leader + 1) % 3].connect_nsqd("h1"));
     for (number, nsqd) in connections.iter_mut().enumerate() {
-        nsqd.registered(&format!("t{number}"), "");
+        nsqd.register_with_retry(&format!("t{number}"), "");
     }
     for member in members {
         wait_until("an answer that is not marked stale", || {
-            let seen = look(member, "t4", "h1");
-            assert_ne!(seen, Seen::Hidden);
-            seen == Seen::Listed
+            let result = look_up(member, "t4", "h1");
+            assert_ne!(result, LookupResult::Hidden);
+            result == LookupResult::Listed
         });
     }
 }
 
 /// Asserts that this member responds to every command in time, and to PING immediately.
 #[track_caller]
-fn answers_in_time(member: &Member, established: &mut Nsqd, state: &str) {
-    let in_time = |what: &str, most: Duration, started: Instant| {
+fn assert_responds_in_time(member: &Member, established: &mut FakeNsqd, state: &str) {
+    let in_time = |what: &str, limit: Duration, started: Instant| {
         let took = started.elapsed();
-        assert!(took < most, "{what}, {state}: {took:?}");
+        assert!(took < limit, "{what}, {state}: {took:?}");
     };
     for number in 0..3 {
         let started = Instant::now();
         established.command("PING").unwrap();
-        in_time("PING", NSQD_WAITS / 3, started);
+        in_time("PING", NSQD_COMMAND_TIMEOUT / 3, started);
         for line in [
             format!("REGISTER new{number} billing"),
             "REGISTER orders".to_string(),
             format!("UNREGISTER new{number} billing"),
         ] {
             let started = Instant::now();
-            let answer = established.command(&line).unwrap();
-            in_time(&line, NSQD_WAITS, started);
-            assert!(answer.starts_with("E_UNAVAILABLE"), "{line}: {answer}");
+            let response = established.command(&line).unwrap();
+            in_time(&line, NSQD_COMMAND_TIMEOUT, started);
+            assert!(response.starts_with("E_UNAVAILABLE"), "{line}: {response}");
         }
-        let mut fresh = Nsqd::connect(member.tcp).unwrap();
+        let mut fresh = FakeNsqd::connect(member.tcp_port).unwrap();
         let started = Instant::now();
-        let answer = fresh.identify(&format!("fresh{number}")).unwrap();
-        in_time("IDENTIFY", NSQD_WAITS, started);
-        assert!(answer.starts_with('{'), "{answer}");
+        let response = fresh.identify(&format!("fresh{number}")).unwrap();
+        in_time("IDENTIFY", NSQD_COMMAND_TIMEOUT, started);
+        assert!(response.starts_with('{'), "{response}");
         let started = Instant::now();
         fresh.command("PING").unwrap();
-        in_time("the first PING", NSQD_WAITS / 3, started);
+        in_time("the first PING", NSQD_COMMAND_TIMEOUT / 3, started);
     }
 }
 
 #[test]
-fn nsqd_is_answered_in_time_in_every_state() {
-    let (mut faulty, leader) = start();
+fn nsqd_gets_its_responses_in_time_in_every_state() {
+    let (mut faulty, leader) = start_cluster();
     let follower = (leader + 1) % 3;
     let third = (leader + 2) % 3;
-    let mut nsqd = faulty.cluster.members[follower].nsqd("h1");
-    nsqd.registered("orders", "");
+    let mut nsqd = faulty.cluster.members[follower].connect_nsqd("h1");
+    nsqd.register_with_retry("orders", "");
 
-    faulty.links.around(follower, Link::Cut, Link::Cut);
-    answers_in_time(&faulty.cluster.members[follower], &mut nsqd, "cut off");
+    faulty
+        .links
+        .set_links_of(follower, LinkState::Cut, LinkState::Cut);
+    assert_responds_in_time(&faulty.cluster.members[follower], &mut nsqd, "cut off");
     faulty.links.heal();
-    nsqd.registered("between", "");
+    nsqd.register_with_retry("between", "");
 
-    faulty.links.around(follower, Link::Stall, Link::Stall);
-    answers_in_time(&faulty.cluster.members[follower], &mut nsqd, "stalled");
+    faulty
+        .links
+        .set_links_of(follower, LinkState::Stall, LinkState::Stall);
+    assert_responds_in_time(&faulty.cluster.members[follower], &mut nsqd, "stalled");
     faulty.links.heal();
-    nsqd.registered("again", "");
+    nsqd.register_with_retry("again", "");
 
     for other in [leader, third] {
         faulty.pause(other);
     }
-    answers_in_time(&faulty.cluster.members[follower], &mut nsqd, "paused");
+    assert_responds_in_time(&faulty.cluster.members[follower], &mut nsqd, "paused");
     for other in [leader, third] {
         faulty.resume(other);
     }
-    nsqd.registered("afterwards", "");
+    nsqd.register_with_retry("afterwards", "");
 
     for other in [leader, third] {
         faulty.kill(other);
     }
-    answers_in_time(&faulty.cluster.members[follower], &mut nsqd, "alone");
+    assert_responds_in_time(&faulty.cluster.members[follower], &mut nsqd, "alone");
 }

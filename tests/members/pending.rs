@@ -4,14 +4,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
-use crate::support::http::Answer;
+use crate::support::http::Response;
 use crate::support::member::Member;
-use crate::support::operator::raftlookupd;
+use crate::support::operator::run_cli;
 use crate::support::watcher::Watcher;
 use crate::support::{wait_for, wait_until};
 
 /// The responses that show the nsqd `new`, its topic `mails` or its channel `audit`.
-const AFFECTED: [&str; 7] = [
+const AFFECTED_TARGETS: [&str; 7] = [
     "/lookup?topic=orders",
     "/lookup?topic=mails",
     "/channels?topic=orders",
@@ -21,23 +21,25 @@ const AFFECTED: [&str; 7] = [
     "/explain?topic=orders",
 ];
 
-fn stale_reason(answer: &Answer) -> Option<&str> {
-    let reason = answer.header("X-Raftlookupd-Stale-Reason");
-    assert_eq!(reason.is_some(), answer.is_stale(), "{answer:?}");
+fn stale_reason(response: &Response) -> Option<&str> {
+    let reason = response.header("X-Raftlookupd-Stale-Reason");
+    assert_eq!(reason.is_some(), response.is_stale(), "{response:?}");
     reason
 }
 
-fn shows_new_names(answer: &Answer) -> bool {
+fn shows_new_names(response: &Response) -> bool {
     ["\"new\"", "\"mails\"", "\"audit\""]
         .iter()
-        .any(|name| answer.body.contains(name))
+        .any(|name| response.body.contains(name))
 }
 
 /// Starts a single member that has a quorum, and the topic `orders` with a channel, but refuses registrations.
-fn read_only_member() -> Cluster {
+fn start_read_only_member() -> Cluster {
     let mut cluster = Cluster::start(1, &[]);
     let member = &mut cluster.members[0];
-    member.nsqd("old").registered("orders", "billing");
+    member
+        .connect_nsqd("old")
+        .register_with_retry("orders", "billing");
     wait_until("the old nsqd is unlisted", || {
         member.lookup("orders") == Some(Vec::new())
     });
@@ -51,23 +53,23 @@ fn read_only_member() -> Cluster {
 #[test]
 fn without_a_quorum_a_new_nsqd_is_listed_in_marked_responses_until_it_is_committed() {
     let mut cluster = Cluster::start(3, &[]);
-    let mut old = cluster.members[0].nsqd("old");
-    old.registered("orders", "billing");
+    let mut old = cluster.members[0].connect_nsqd("old");
+    old.register_with_retry("orders", "billing");
     cluster.wait_ready();
     cluster.members[1..].iter_mut().for_each(Member::kill);
     let member = &cluster.members[0];
-    let mut new = member.nsqd("new");
+    let mut new = member.connect_nsqd("new");
     for (topic, channel) in [("orders", "audit"), ("mails", "")] {
-        let answer = new.register(topic, channel).unwrap();
-        assert!(answer.starts_with("E_UNAVAILABLE"), "{answer}");
+        let response = new.register(topic, channel).unwrap();
+        assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
     }
-    for target in AFFECTED {
-        let answer = member.get(target).unwrap();
-        assert!(shows_new_names(&answer), "{target}: {answer:?}");
-        assert_eq!(stale_reason(&answer), Some("no-quorum"), "{target}");
+    for target in AFFECTED_TARGETS {
+        let response = member.get(target).unwrap();
+        assert!(shows_new_names(&response), "{target}: {response:?}");
+        assert_eq!(stale_reason(&response), Some("no-quorum"), "{target}");
     }
     assert_eq!(member.lookup("orders").unwrap(), ["new", "old"]);
-    let explained = raftlookupd(&[member.http], &["explain", "orders", "new:4151"]).out;
+    let explained = run_cli(&[member.http_port], &["explain", "orders", "new:4151"]).stdout;
     assert!(explained.contains("waits for a quorum"), "{explained}");
     assert_eq!(member.metric("nsqlookup_pending_registrations"), 4);
     assert_eq!(member.status().unwrap()["pending_registrations"], 4);
@@ -76,10 +78,10 @@ fn without_a_quorum_a_new_nsqd_is_listed_in_marked_responses_until_it_is_committ
     cluster.wait_ready();
     let healed = Instant::now();
     for member in &cluster.members {
-        for target in AFFECTED {
+        for target in AFFECTED_TARGETS {
             wait_until("the response is committed and unmarked", || {
-                let answer = member.get(target).unwrap();
-                shows_new_names(&answer) && !answer.is_stale()
+                let response = member.get(target).unwrap();
+                shows_new_names(&response) && !response.is_stale()
             });
         }
     }
@@ -91,19 +93,19 @@ fn without_a_quorum_a_new_nsqd_is_listed_in_marked_responses_until_it_is_committ
 
 #[test]
 fn with_a_quorum_only_responses_with_uncommitted_names_are_marked() {
-    let cluster = read_only_member();
+    let cluster = start_read_only_member();
     let member = &cluster.members[0];
     // These responses are cached now.
-    for target in AFFECTED {
+    for target in AFFECTED_TARGETS {
         assert!(!member.get(target).unwrap().is_stale());
     }
-    let mut new = member.nsqd("new");
+    let mut new = member.connect_nsqd("new");
     new.register("orders", "audit").unwrap();
     new.register("mails", "").unwrap();
-    for target in AFFECTED {
-        let answer = member.get(target).unwrap();
-        assert!(shows_new_names(&answer), "{target}: {answer:?}");
-        assert_eq!(stale_reason(&answer), Some("pending"), "{target}");
+    for target in AFFECTED_TARGETS {
+        let response = member.get(target).unwrap();
+        assert!(shows_new_names(&response), "{target}: {response:?}");
+        assert_eq!(stale_reason(&response), Some("pending"), "{target}");
         let committed = member
             .get(&format!("{target}&consistency=linearizable"))
             .unwrap();
@@ -118,24 +120,24 @@ fn with_a_quorum_only_responses_with_uncommitted_names_are_marked() {
         "/debug",
         "/events",
     ] {
-        let answer = member.get(target).unwrap();
+        let response = member.get(target).unwrap();
         assert!(
-            !shows_new_names(&answer) && !answer.is_stale(),
-            "{target}: {answer:?}"
+            !shows_new_names(&response) && !response.is_stale(),
+            "{target}: {response:?}"
         );
     }
     assert_eq!(
         member.metric("nsqlookup_reads_total{consistency=\"degraded\"}"),
         0
     );
-    let lookup = raftlookupd(&[member.http], &["lookup", "orders"]).expect(0);
+    let lookup = run_cli(&[member.http_port], &["lookup", "orders"]).expect_code(0);
     assert!(
-        lookup.out.contains("new") && !lookup.err.contains("quorum"),
+        lookup.stdout.contains("new") && !lookup.stderr.contains("quorum"),
         "{lookup:?}"
     );
-    let status = raftlookupd(&[member.http], &["status"]);
+    let status = run_cli(&[member.http_port], &["status"]);
     assert!(
-        status.out.contains("pending at a: 4 registrations"),
+        status.stdout.contains("pending at a: 4 registrations"),
         "{status:?}"
     );
 
@@ -148,27 +150,27 @@ fn with_a_quorum_only_responses_with_uncommitted_names_are_marked() {
         (channels.body.as_str(), channels.is_stale()),
         (r#"{"channels":["billing"]}"#, false)
     );
-    new.leave();
-    for target in AFFECTED {
-        let answer = member.get(target).unwrap();
+    new.disconnect();
+    for target in AFFECTED_TARGETS {
+        let response = member.get(target).unwrap();
         assert!(
-            !shows_new_names(&answer) && !answer.is_stale(),
-            "{target}: {answer:?}"
+            !shows_new_names(&response) && !response.is_stale(),
+            "{target}: {response:?}"
         );
     }
 }
 
 #[test]
 fn long_polls_and_stale_streams_follow_pending_registrations() {
-    let cluster = read_only_member();
+    let cluster = start_read_only_member();
     let member = &cluster.members[0];
-    let mut stream = Watcher::start(member.http, "orders&consistency=stale", "");
-    stream.until(&[]);
-    let mut committed = Watcher::start(member.http, "orders", "");
-    committed.until(&[]);
+    let mut stream = Watcher::start(member.http_port, "orders&consistency=stale", "");
+    stream.wait_for_producers(&[]);
+    let mut committed = Watcher::start(member.http_port, "orders", "");
+    committed.wait_for_producers(&[]);
     let before = member.get("/lookup?topic=orders&wait=1ms").unwrap();
     let index = before.header("X-Raftlookupd-Index").unwrap();
-    let mut new = member.nsqd("new");
+    let mut new = member.connect_nsqd("new");
     let polled = thread::scope(|scope| {
         let poll =
             scope.spawn(|| member.get(&format!("/lookup?topic=orders&wait=1m&index={index}")));
@@ -183,8 +185,8 @@ fn long_polls_and_stale_streams_follow_pending_registrations() {
         member.get("/lookup?topic=orders").unwrap().body
     );
     assert_eq!(stale_reason(&polled), Some("pending"));
-    stream.until(&["new"]);
-    new.leave();
-    stream.until(&[]);
-    assert!(committed.is_silent());
+    stream.wait_for_producers(&["new"]);
+    new.disconnect();
+    stream.wait_for_producers(&[]);
+    assert!(committed.has_no_event());
 }

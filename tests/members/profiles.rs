@@ -8,27 +8,28 @@ use flate2::read::GzDecoder;
 use pprof::protos::{Message, Profile};
 
 use crate::support::cluster::Cluster;
-use crate::support::http::{self, Answer};
+use crate::support::http::{self, Response};
 use crate::support::{wait_for, wait_until};
 
 #[test]
 fn a_cpu_profile_names_the_busy_functions() {
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
-    let enough = AtomicBool::new(false);
-    let answer = std::thread::scope(|scope| {
+    let is_stopped = AtomicBool::new(false);
+    let response = std::thread::scope(|scope| {
         scope.spawn(|| {
-            let mut client = http::Client::new(member.http);
-            while !enough.load(Ordering::Relaxed) {
+            let mut client = http::Client::new(member.http_port);
+            while !is_stopped.load(Ordering::Relaxed) {
                 client.get("/topics");
             }
         });
-        let answer = http::request_patiently(member.http, "/debug/pprof/profile?seconds=2");
-        enough.store(true, Ordering::Relaxed);
-        answer.expect("a profile")
+        let response =
+            http::get_with_long_timeout(member.http_port, "/debug/pprof/profile?seconds=2");
+        is_stopped.store(true, Ordering::Relaxed);
+        response.expect("a profile")
     });
-    let profile = decode(&answer, "profile");
-    assert_eq!(types(&profile), ["samples/count", "cpu/nanoseconds"]);
+    let profile = decode(&response, "profile");
+    assert_eq!(sample_types(&profile), ["samples/count", "cpu/nanoseconds"]);
     let time: i64 = profile.sample.iter().map(|sample| sample.value[1]).sum();
     assert!(time > 0, "{time}");
     let names = functions_in_samples(&profile);
@@ -38,8 +39,8 @@ fn a_cpu_profile_names_the_busy_functions() {
 #[test]
 fn a_cpu_profile_ends_when_its_client_disconnects() {
     let cluster = Cluster::start(1, &[]);
-    let port = cluster.members[0].http;
-    let next = || http::request_patiently(port, "/debug/pprof/profile?seconds=1").unwrap();
+    let port = cluster.members[0].http_port;
+    let next = || http::get_with_long_timeout(port, "/debug/pprof/profile?seconds=1").unwrap();
     let leaving = wait_for("the first is being taken", || {
         let mut first = TcpStream::connect(("127.0.0.1", port)).unwrap();
         let request = b"GET /debug/pprof/profile?seconds=300 HTTP/1.1\r\nHost: test\r\n\r\n";
@@ -55,16 +56,16 @@ fn a_cpu_profile_ends_when_its_client_disconnects() {
 fn only_one_cpu_profile_runs_and_it_does_not_delay_a_shutdown() {
     let mut cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
-    let port = member.http;
+    let port = member.http_port;
     // Retries if the request below was faster.
     std::thread::spawn(move || {
-        while http::request_patiently(port, "/debug/pprof/profile?seconds=300").is_some() {}
+        while http::get_with_long_timeout(port, "/debug/pprof/profile?seconds=300").is_some() {}
     });
     wait_until("the second is refused", || {
-        let second = http::request_patiently(port, "/debug/pprof/profile?seconds=1").unwrap();
+        let second = http::get_with_long_timeout(port, "/debug/pprof/profile?seconds=1").unwrap();
         second.status == 500 && {
             let text = "Could not enable CPU profiling: cpu profiling already in use\n";
-            is_plain(&second, text);
+            assert_plain_error(&second, text);
             true
         }
     });
@@ -76,10 +77,10 @@ fn only_one_cpu_profile_runs_and_it_does_not_delay_a_shutdown() {
 #[test]
 fn a_heap_profile_names_the_allocating_functions() {
     let cluster = Cluster::start(1, &[]);
-    let port = cluster.members[0].http;
-    let answer = http::request_patiently(port, "/debug/pprof/heap").unwrap();
-    let profile = decode(&answer, "heap");
-    assert_eq!(types(&profile), ["inuse_space/bytes"]);
+    let port = cluster.members[0].http_port;
+    let response = http::get_with_long_timeout(port, "/debug/pprof/heap").unwrap();
+    let profile = decode(&response, "heap");
+    assert_eq!(sample_types(&profile), ["inuse_space/bytes"]);
     let bytes: i64 = profile.sample.iter().map(|sample| sample.value[0]).sum();
     assert!(bytes > 512 * 1024, "{bytes}");
     let names = functions_in_samples(&profile);
@@ -90,7 +91,7 @@ fn a_heap_profile_names_the_allocating_functions() {
 }
 
 #[test]
-fn the_other_pprof_pages() {
+fn the_other_pprof_endpoints_respond_as_expected() {
     let cluster = Cluster::start(1, &["--log-prefix=[a b] "]);
     let member = &cluster.members[0];
 
@@ -106,10 +107,10 @@ fn the_other_pprof_pages() {
     let moved = member.get("/debug/pprof/").unwrap();
     assert_eq!(moved.header("Location"), Some("/debug/pprof"));
 
-    let words = member.get("/debug/pprof/cmdline").unwrap().body;
-    let words: Vec<&str> = words.split('\0').collect();
-    assert_eq!(words[0], env!("CARGO_BIN_EXE_raftlookupd"));
-    assert_eq!(words[1..], member.flags());
+    let args = member.get("/debug/pprof/cmdline").unwrap().body;
+    let args: Vec<&str> = args.split('\0').collect();
+    assert_eq!(args[0], env!("CARGO_BIN_EXE_raftlookupd"));
+    assert_eq!(args[1..], member.flags());
 
     for name in [
         "goroutine",
@@ -121,53 +122,59 @@ fn the_other_pprof_pages() {
         "symbol",
         "x",
     ] {
-        let answer = member.get(&format!("/debug/pprof/{name}")).unwrap();
-        assert_eq!(answer.status, 404, "{name}");
-        assert_eq!(answer.body, r#"{"message":"NOT_FOUND"}"#, "{name}");
+        let response = member.get(&format!("/debug/pprof/{name}")).unwrap();
+        assert_eq!(response.status, 404, "{name}");
+        assert_eq!(response.body, r#"{"message":"NOT_FOUND"}"#, "{name}");
     }
     for seconds in ["0", "301", "-1", "soon", ""] {
-        let answer = member
+        let response = member
             .get(&format!("/debug/pprof/profile?seconds={seconds}"))
             .unwrap();
-        assert_eq!(answer.status, 400, "{seconds}");
-        is_plain(&answer, "seconds must be a whole number from 1 to 300\n");
+        assert_eq!(response.status, 400, "{seconds}");
+        assert_plain_error(&response, "seconds must be a whole number from 1 to 300\n");
     }
 }
 
 /// Asserts a plain-text error that `go tool pprof` prints.
 #[track_caller]
-fn is_plain(answer: &Answer, text: &str) {
-    assert_eq!(answer.body, text);
-    assert_eq!(answer.header("X-Go-Pprof"), Some("1"));
+fn assert_plain_error(response: &Response, text: &str) {
+    assert_eq!(response.body, text);
+    assert_eq!(response.header("X-Go-Pprof"), Some("1"));
     assert_eq!(
-        answer.header("Content-Type"),
+        response.header("Content-Type"),
         Some("text/plain; charset=utf-8")
     );
 }
 
 #[track_caller]
-fn decode(answer: &Answer, name: &str) -> Profile {
-    assert_eq!(answer.status, 200, "{answer:?}");
+fn decode(response: &Response, name: &str) -> Profile {
+    assert_eq!(response.status, 200, "{response:?}");
     assert_eq!(
-        answer.header("Content-Type"),
+        response.header("Content-Type"),
         Some("application/octet-stream")
     );
     let disposition = format!("attachment; filename=\"{name}\"");
-    assert_eq!(answer.header("Content-Disposition"), Some(&*disposition));
+    assert_eq!(response.header("Content-Disposition"), Some(&*disposition));
     let mut bytes = Vec::new();
-    let mut gzip = GzDecoder::new(answer.bytes.as_slice());
+    let mut gzip = GzDecoder::new(response.bytes.as_slice());
     gzip.read_to_end(&mut bytes).unwrap();
     Profile::decode(bytes.as_slice()).unwrap()
 }
 
-fn text(profile: &Profile, number: i64) -> &str {
+fn string_at(profile: &Profile, number: i64) -> &str {
     &profile.string_table[usize::try_from(number).unwrap()]
 }
 
-fn types(profile: &Profile) -> Vec<String> {
+fn sample_types(profile: &Profile) -> Vec<String> {
     let types = profile.sample_type.iter();
     types
-        .map(|of| format!("{}/{}", text(profile, of.ty), text(profile, of.unit)))
+        .map(|of| {
+            format!(
+                "{}/{}",
+                string_at(profile, of.ty),
+                string_at(profile, of.unit)
+            )
+        })
         .collect()
 }
 
@@ -181,7 +188,7 @@ fn functions_in_samples(profile: &Profile) -> Vec<&str> {
     let names = lines.map(|line| {
         let mut functions = profile.function.iter();
         let function = functions.find(|function| function.id == line.function_id);
-        text(profile, function.expect("a function").name)
+        string_at(profile, function.expect("a function").name)
     });
     names.collect()
 }

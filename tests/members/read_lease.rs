@@ -5,19 +5,19 @@ use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::wait_until;
 
-const LEASED: &str = "nsqlookup_raft_leased_reads_total";
+const LEASED_READS_METRIC: &str = "nsqlookup_raft_leased_reads_total";
 
 /// Repeats a REGISTER, which only needs a read, until the member has served one under a lease.
 fn read_under_a_lease(member: &Member) {
-    let mut nsqd = member.nsqd(&member.name);
+    let mut nsqd = member.connect_nsqd(&member.name);
     wait_until(&format!("{} holds a lease", member.name), || {
-        (0..20).for_each(|_| nsqd.registered("orders", ""));
-        member.metric(LEASED) > 0
+        (0..20).for_each(|_| nsqd.register_with_retry("orders", ""));
+        member.metric(LEASED_READS_METRIC) > 0
     });
 }
 
 #[test]
-fn leaders_and_followers_of_three_and_five_hold_leases() {
+fn leaders_and_followers_hold_leases_in_clusters_of_three_and_five() {
     for members in [3, 5] {
         let cluster = Cluster::start(members, &["--read-lease=on"]);
         cluster.members.iter().for_each(read_under_a_lease);
@@ -25,11 +25,11 @@ fn leaders_and_followers_of_three_and_five_hold_leases() {
 }
 
 #[test]
-fn there_are_none_by_default() {
+fn read_leases_are_off_by_default() {
     let cluster = Cluster::start(3, &[]);
     for member in &cluster.members {
-        let mut nsqd = member.nsqd(&member.name);
-        (0..50).for_each(|_| nsqd.registered("orders", ""));
-        assert_eq!(member.metric(LEASED), 0);
+        let mut nsqd = member.connect_nsqd(&member.name);
+        (0..50).for_each(|_| nsqd.register_with_retry("orders", ""));
+        assert_eq!(member.metric(LEASED_READS_METRIC), 0);
     }
 }

@@ -3,32 +3,32 @@
 use std::process::Command;
 
 use crate::support::cluster::Cluster;
-use crate::support::consumer::{Consumer, find_old_and_new_nsqds};
-use crate::support::real::{Real, find, lookupd_flags, publish};
+use crate::support::consumer::{Consumer, run_discovery_scenario};
+use crate::support::real::{NsqProcess, find_program, lookupd_flags, publish};
 use crate::support::wait_until;
 
 #[test]
 fn consumers_find_old_and_new_nsqds_while_a_member_dies() {
-    let (Some(nsqd), Some(nsq_tail)) = (find("nsqd"), find("nsq_tail")) else {
+    let (Some(nsqd), Some(nsq_tail)) = (find_program("nsqd"), find_program("nsq_tail")) else {
         return;
     };
-    let Some(nsq_to_file) = find("nsq_to_file") else {
+    let Some(nsq_to_file) = find_program("nsq_to_file") else {
         return;
     };
-    find_old_and_new_nsqds(&nsqd, |setting| {
-        let lookups = lookupd_flags(&setting.members);
-        let often = "--consumer-opt=lookupd_poll_interval,100ms";
+    run_discovery_scenario(&nsqd, |env| {
+        let lookups = lookupd_flags(&env.http_ports);
+        let poll_flag = "--consumer-opt=lookupd_poll_interval,100ms";
         let mut tail = Command::new(nsq_tail);
-        tail.args(["--topic=orders", often]).args(&lookups);
-        let archive = setting.folder.join("archive");
+        tail.args(["--topic=orders", poll_flag]).args(&lookups);
+        let archive = env.dir.join("archive");
         let mut to_file = Command::new(nsq_to_file);
         to_file
-            .args(["--topic=orders", "--channel=archive", often])
+            .args(["--topic=orders", "--channel=archive", poll_flag])
             .arg(format!("--output-dir={}", archive.display()))
             .arg("--sync-interval=100ms")
             .args(&lookups);
         vec![
-            Consumer::start(&mut tail, setting.folder.join("tail")),
+            Consumer::start(&mut tail, env.dir.join("tail")),
             Consumer::start(&mut to_file, archive),
         ]
     });
@@ -36,12 +36,12 @@ fn consumers_find_old_and_new_nsqds_while_a_member_dies() {
 
 #[test]
 fn nsq_stat_finds_the_channel() {
-    let (Some(nsqd), Some(nsq_stat)) = (find("nsqd"), find("nsq_stat")) else {
+    let (Some(nsqd), Some(nsq_stat)) = (find_program("nsqd"), find_program("nsq_stat")) else {
         return;
     };
     let cluster = Cluster::start(3, &[]);
-    let folder = tempfile::tempdir().unwrap();
-    let nsqd = Real::nsqd(&nsqd, folder.path(), &[cluster.members[0].tcp]);
+    let dir = tempfile::tempdir().unwrap();
+    let nsqd = NsqProcess::nsqd(&nsqd, dir.path(), &[cluster.members[0].tcp_port]);
     nsqd.create_channel("orders", "billing");
     for message in 0..7 {
         publish(&nsqd, "orders", &message.to_string());
@@ -52,7 +52,7 @@ fn nsq_stat_finds_the_channel() {
     let stat = Command::new(&nsq_stat)
         .args(["--topic=orders", "--channel=billing"])
         .args(["--interval=100ms", "--count=1"])
-        .args(lookupd_flags(&[cluster.members[2].http]))
+        .args(lookupd_flags(&[cluster.members[2].http_port]))
         .output()
         .unwrap();
     let text = String::from_utf8_lossy(&stat.stdout);

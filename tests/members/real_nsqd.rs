@@ -2,10 +2,10 @@
 
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::real::{Real, find, publish};
+use crate::support::real::{NsqProcess, find_program, publish};
 use crate::support::{http, wait_until};
 
-fn lists_one(member: &Member, topic: &str) -> bool {
+fn lists_the_nsqd(member: &Member, topic: &str) -> bool {
     member
         .lookup(topic)
         .is_some_and(|hosts| hosts == ["127.0.0.1"])
@@ -13,31 +13,33 @@ fn lists_one(member: &Member, topic: &str) -> bool {
 
 #[test]
 fn a_real_nsqd_stays_listed_while_its_member_is_killed_and_restarted() {
-    let Some(program) = find("nsqd") else { return };
+    let Some(program) = find_program("nsqd") else {
+        return;
+    };
     let mut cluster = Cluster::start(3, &[]);
-    let folder = tempfile::tempdir().unwrap();
-    let nsqd = Real::nsqd(&program, folder.path(), &[cluster.members[0].tcp]);
+    let dir = tempfile::tempdir().unwrap();
+    let nsqd = NsqProcess::nsqd(&program, dir.path(), &[cluster.members[0].tcp_port]);
     nsqd.create_channel("orders", "billing");
     nsqd.post("/topic/create?topic=dropped");
     for member in &cluster.members {
         wait_until("every member lists it", || {
-            lists_one(member, "orders") && lists_one(member, "dropped")
+            lists_the_nsqd(member, "orders") && lists_the_nsqd(member, "dropped")
         });
         wait_until("every member knows the channel", || {
             let channels = member.get("/channels?topic=orders");
-            channels.is_some_and(|answer| answer.body == r#"{"channels":["billing"]}"#)
+            channels.is_some_and(|response| response.body == r#"{"channels":["billing"]}"#)
         });
     }
     cluster.members[0].kill();
-    assert!(lists_one(&cluster.members[1], "orders"));
+    assert!(lists_the_nsqd(&cluster.members[1], "orders"));
     nsqd.post("/topic/delete?topic=dropped");
     cluster.members[0].start();
     cluster.members[0].wait_ready();
     // nsqd reconnects at one of its next two PINGs, and stays listed until then. The PING after its registrations shows
     // that they are complete.
     wait_until("nsqd has come back, without the topic", || {
-        assert!(lists_one(&cluster.members[0], "orders"));
-        assert!(lists_one(&cluster.members[2], "orders"));
+        assert!(lists_the_nsqd(&cluster.members[0], "orders"));
+        assert!(lists_the_nsqd(&cluster.members[2], "orders"));
         cluster.members[2].lookup("dropped") == Some(vec![])
     });
     let log = cluster.members[0].log();
@@ -50,10 +52,12 @@ fn a_real_nsqd_stays_listed_while_its_member_is_killed_and_restarted() {
 
 /// Publishes the first message of a new topic, and returns whether it reaches a channel that only
 /// the lookupds know.
-fn first_message_waits_for_its_channel(nsqd: &Real, number: u32) -> bool {
+fn first_message_reaches_channel(nsqd: &NsqProcess, number: u32) -> bool {
     publish(nsqd, &format!("orders{number}"), "first");
     let target = format!("/stats?format=json&topic=orders{number}");
-    let stats = http::request(nsqd.http, "GET", &target).unwrap().json();
+    let stats = http::request(nsqd.http_port, "GET", &target)
+        .unwrap()
+        .json();
     let channels = stats["topics"][0]["channels"].as_array().unwrap();
     channels.iter().any(|channel| {
         channel["channel_name"] == "billing" && channel["message_count"].as_u64() == Some(1)
@@ -71,9 +75,11 @@ fn create_channels(lookupd_http: u16) {
 
 #[test]
 fn the_first_message_reaches_a_channel_that_only_the_registry_knows() {
-    let Some(program) = find("nsqd") else { return };
+    let Some(program) = find_program("nsqd") else {
+        return;
+    };
     let mut cluster = Cluster::start(3, &[]);
-    create_channels(cluster.members[1].http);
+    create_channels(cluster.members[1].http_port);
     // Restart the whole cluster.
     for member in &mut cluster.members {
         member.kill();
@@ -82,9 +88,13 @@ fn the_first_message_reaches_a_channel_that_only_the_registry_knows() {
         member.start();
     }
     cluster.wait_ready();
-    let folder = tempfile::tempdir().unwrap();
-    let ports: Vec<u16> = cluster.members.iter().map(|member| member.tcp).collect();
-    let nsqd = Real::nsqd(&program, folder.path(), &ports);
+    let dir = tempfile::tempdir().unwrap();
+    let ports: Vec<u16> = cluster
+        .members
+        .iter()
+        .map(|member| member.tcp_port)
+        .collect();
+    let nsqd = NsqProcess::nsqd(&program, dir.path(), &ports);
     wait_until("nsqd has identified itself everywhere", || {
         let known = |member: &Member| member.log().contains(": IDENTIFY Address:");
         cluster.members.iter().all(known)
@@ -92,27 +102,27 @@ fn the_first_message_reaches_a_channel_that_only_the_registry_knows() {
     let mut numbers = 0..100;
     wait_until("the first message is in the remembered channel", || {
         let number = numbers.next().expect("one of the topics gets its channel");
-        first_message_waits_for_its_channel(&nsqd, number)
+        first_message_reaches_channel(&nsqd, number)
     });
 }
 
 #[test]
-fn the_same_message_is_lost_with_nsqlookupd() {
-    let (Some(nsqd), Some(nsqlookupd)) = (find("nsqd"), find("nsqlookupd")) else {
+fn the_first_message_misses_the_channel_after_nsqlookupd_restarts() {
+    let (Some(nsqd), Some(nsqlookupd)) = (find_program("nsqd"), find_program("nsqlookupd")) else {
         return;
     };
-    let lookupd = Real::start(&nsqlookupd, []);
-    let ports = (lookupd.tcp, lookupd.http);
-    create_channels(lookupd.http);
+    let lookupd = NsqProcess::start(&nsqlookupd, []);
+    let ports = (lookupd.tcp_port, lookupd.http_port);
+    create_channels(lookupd.http_port);
     drop(lookupd);
-    let lookupd = Real::start_at(&nsqlookupd, ports, []);
-    let folder = tempfile::tempdir().unwrap();
-    let nsqd = Real::nsqd(&nsqd, folder.path(), &[lookupd.tcp]);
+    let lookupd = NsqProcess::start_at(&nsqlookupd, ports, []);
+    let dir = tempfile::tempdir().unwrap();
+    let nsqd = NsqProcess::nsqd(&nsqd, dir.path(), &[lookupd.tcp_port]);
     wait_until("it is registered", || {
-        let nodes = http::request(lookupd.http, "GET", "/nodes").unwrap();
+        let nodes = http::request(lookupd.http_port, "GET", "/nodes").unwrap();
         nodes.body.contains("127.0.0.1")
     });
     for number in 0..100 {
-        assert!(!first_message_waits_for_its_channel(&nsqd, number));
+        assert!(!first_message_reaches_channel(&nsqd, number));
     }
 }

@@ -6,15 +6,15 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use crate::support::cluster::Cluster;
-use crate::support::nsqd::Nsqd;
+use crate::support::nsqd::FakeNsqd;
 
-const NSQDS: usize = 200;
+const NSQD_COUNT: usize = 200;
 
 /// Number of pipelined commands.
-const WINDOW: usize = 25;
+const PIPELINE_DEPTH: usize = 25;
 
 /// Pause before unacknowledged registrations are repeated.
-const BREATH: std::time::Duration = std::time::Duration::from_millis(500);
+const RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(500);
 
 /// Raft's term, and the last log index.
 #[derive(Debug)]
@@ -33,7 +33,7 @@ fn log_position(cluster: &Cluster, member: usize) -> LogPosition {
 
 /// Runs the nsqds concurrently. Claims of an nsqd that stays silent for too long after IDENTIFY
 /// would be released.
-fn for_each(nsqds: &mut [Nsqd], work: impl Fn(usize, &mut Nsqd) + Sync) {
+fn for_each_concurrent(nsqds: &mut [FakeNsqd], work: impl Fn(usize, &mut FakeNsqd) + Sync) {
     std::thread::scope(|threads| {
         for (number, nsqd) in nsqds.iter_mut().enumerate() {
             let work = &work;
@@ -42,47 +42,49 @@ fn for_each(nsqds: &mut [Nsqd], work: impl Fn(usize, &mut Nsqd) + Sync) {
     });
 }
 
-fn connect(port: u16) -> Vec<Nsqd> {
-    (0..NSQDS).map(|_| Nsqd::connect(port).unwrap()).collect()
+fn connect(port: u16) -> Vec<FakeNsqd> {
+    (0..NSQD_COUNT)
+        .map(|_| FakeNsqd::connect(port).unwrap())
+        .collect()
 }
 
-fn identify(nsqds: &mut [Nsqd]) {
-    for_each(nsqds, |number, nsqd| {
-        let answer = nsqd.identify(&format!("h{number}")).unwrap();
-        assert!(answer.starts_with('{'), "{answer}");
+fn identify(nsqds: &mut [FakeNsqd]) {
+    for_each_concurrent(nsqds, |number, nsqd| {
+        let response = nsqd.identify(&format!("h{number}")).unwrap();
+        assert!(response.starts_with('{'), "{response}");
     });
 }
 
 /// Registers all topics of every nsqd, and repeats unacknowledged ones. Returns the number of
 /// repetitions.
-fn register(nsqds: &mut [Nsqd], topics: usize) -> u64 {
-    let repetitions = AtomicU64::new(0);
-    for_each(nsqds, |number, nsqd| {
-        let mut left: Vec<usize> = (0..topics).collect();
-        while !left.is_empty() {
+fn register(nsqds: &mut [FakeNsqd], topics: usize) -> u64 {
+    let retries = AtomicU64::new(0);
+    for_each_concurrent(nsqds, |number, nsqd| {
+        let mut remaining: Vec<usize> = (0..topics).collect();
+        while !remaining.is_empty() {
             let mut unavailable = Vec::new();
-            for window in left.chunks(WINDOW) {
+            for window in remaining.chunks(PIPELINE_DEPTH) {
                 let line = |topic: &usize| format!("REGISTER h{number}-t{topic} billing\n");
                 let lines: String = window.iter().map(line).collect();
                 nsqd.send(lines.as_bytes()).unwrap();
                 for topic in window {
-                    let answer = nsqd.answer().unwrap();
-                    if answer != "OK" {
-                        assert!(answer.starts_with("E_UNAVAILABLE"), "{answer}");
+                    let response = nsqd.read_response().unwrap();
+                    if response != "OK" {
+                        assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
                         unavailable.push(*topic);
                     }
                 }
             }
-            left = unavailable;
-            repetitions.fetch_add(left.len() as u64, Relaxed);
-            if !left.is_empty() {
+            remaining = unavailable;
+            retries.fetch_add(remaining.len() as u64, Relaxed);
+            if !remaining.is_empty() {
                 // 200 immediate retries would leave no CPU time for an election.
-                std::thread::sleep(BREATH);
+                std::thread::sleep(RETRY_DELAY);
             }
         }
         assert_eq!(nsqd.command("PING").unwrap(), "OK");
     });
-    repetitions.into_inner()
+    retries.into_inner()
 }
 
 #[test]
@@ -91,7 +93,7 @@ fn repeated_claims_add_no_log_entries() {
     let mut cluster = Cluster::start(3, &[]);
     let restarted = (cluster.leader() + 1) % 3;
     let present = (restarted + 1) % 3;
-    let mut nsqds = connect(cluster.members[restarted].tcp);
+    let mut nsqds = connect(cluster.members[restarted].tcp_port);
     let empty = log_position(&cluster, present);
     identify(&mut nsqds);
     register(&mut nsqds, topics);
@@ -101,21 +103,21 @@ fn repeated_claims_add_no_log_entries() {
     cluster.members[restarted].start();
     cluster.members[restarted].wait_ready();
     let back = log_position(&cluster, present);
-    let mut again = connect(cluster.members[restarted].tcp);
+    let mut again = connect(cluster.members[restarted].tcp_port);
     identify(&mut again);
     // The last attachment is committed before its nsqd gets the response.
     let attached = log_position(&cluster, present);
     let started = std::time::Instant::now();
-    let repetitions = register(&mut again, topics);
+    let retries = register(&mut again, topics);
     let took = started.elapsed();
     let repeated = log_position(&cluster, present);
     println!(
-        "{NSQDS} nsqds with {topics} registrations: the log was at {empty:?}, {filled:?} \
+        "{NSQD_COUNT} nsqds with {topics} registrations: the log was at {empty:?}, {filled:?} \
          when registered, {back:?} after the restart, {attached:?} when attached again, \
-         {repeated:?} when all was repeated, which took {took:?} with {repetitions} repetitions"
+         {repeated:?} when all was repeated, which took {took:?} with {retries} repetitions"
     );
     assert!(
-        attached.index - back.index <= NSQDS as u64,
+        attached.index - back.index <= NSQD_COUNT as u64,
         "more than the sessions was logged"
     );
     // On a busy machine, an election may add an entry, and a claim whose barrier timed out is
@@ -123,12 +125,12 @@ fn repeated_claims_add_no_log_entries() {
     let elections = repeated.term - attached.term;
     let entries = repeated.index - attached.index;
     assert!(
-        entries <= elections + repetitions,
-        "claims were logged: {entries} entries, {repetitions} repetitions"
+        entries <= elections + retries,
+        "claims were logged: {entries} entries, {retries} repetitions"
     );
-    let last = format!("h{}-t{}", NSQDS - 1, topics - 1);
+    let last = format!("h{}-t{}", NSQD_COUNT - 1, topics - 1);
     for member in &cluster.members {
         let hosts = member.lookup(&last).unwrap();
-        assert_eq!(hosts, [format!("h{}", NSQDS - 1)]);
+        assert_eq!(hosts, [format!("h{}", NSQD_COUNT - 1)]);
     }
 }

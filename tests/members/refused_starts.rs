@@ -10,12 +10,12 @@ use crate::support::member::Member;
 use raftlookupd_raft::storage::store::Store;
 
 /// Returns all files below a directory, with their contents.
-fn files(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+fn read_all_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
-    for entry in std::fs::read_dir(folder).unwrap() {
+    for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            files.extend(self::files(&path));
+            files.extend(self::read_all_files(&path));
         } else {
             files.insert(path.clone(), std::fs::read(path).unwrap());
         }
@@ -24,19 +24,19 @@ fn files(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 #[track_caller]
-fn refused(member: &mut Member, expected: &str) {
-    let before = files(&member.data_path);
-    let (code, log) = member.run_to_its_end();
+fn assert_refused_without_changes(member: &mut Member, expected: &str) {
+    let before = read_all_files(&member.data_path);
+    let (code, log) = member.run_until_exit();
     assert_ne!(code, Some(0), "{log}");
     assert!(log.contains(expected), "{log}");
-    let after = files(&member.data_path);
+    let after = read_all_files(&member.data_path);
     assert!(after == before, "{expected}: the data path was changed");
 }
 
 #[test]
 fn a_start_that_fails_changes_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = Member::new("a", dir.path());
     member.start();
     member.wait_ready();
     assert_eq!(member.terminate(), Some(0));
@@ -44,52 +44,55 @@ fn a_start_that_fails_changes_nothing() {
     let peers = member.data_path.join("peers");
     let before = std::fs::read(&peers).ok();
     std::fs::write(&peers, [1, 0, 0, 0, 0, 0]).unwrap();
-    refused(&mut member, "`peers` fails its checksum");
+    assert_refused_without_changes(&mut member, "`peers` fails its checksum");
     match before {
         Some(before) => std::fs::write(&peers, before).unwrap(),
         None => std::fs::remove_file(&peers).unwrap(),
     }
 
-    member.args = vec![format!("--initial-cluster=b=127.0.0.1:{}", member.peer)];
+    member.args = vec![format!(
+        "--initial-cluster=b=127.0.0.1:{}",
+        member.peer_port
+    )];
     member.name = "b".into();
-    refused(&mut member, "holds the data of member \"a\"");
+    assert_refused_without_changes(&mut member, "holds the data of member \"a\"");
     member.args.clear();
 
     let store = Store::open(&member.data_path).unwrap();
     let next = store.log().last_index().map_or(0, |last| last + 1);
-    let (done, synced) = std::sync::mpsc::channel();
+    let (sender, synced) = std::sync::mpsc::channel();
     let unknown = vec![(next, b"of another version".to_vec())];
     let appended = store
         .log()
-        .append(unknown, move |outcome| done.send(outcome).unwrap());
+        .append(unknown, move |outcome| sender.send(outcome).unwrap());
     appended.unwrap();
     synced.recv().unwrap().unwrap();
     store.close().unwrap();
-    refused(&mut member, "has a log that this version cannot read");
+    assert_refused_without_changes(&mut member, "has a log that this version cannot read");
 }
 
 /// Asserts that the member exits with this status, and logs exactly one line that contains this text.
 #[track_caller]
-pub(crate) fn refuses(member: &mut Member, code: i32, text: &str) {
-    let (exit, log) = member.run_to_its_end();
+pub(crate) fn assert_start_fails(member: &mut Member, code: i32, text: &str) {
+    let (exit, log) = member.run_until_exit();
     assert_eq!(exit, Some(code), "{log}");
     let lines: Vec<&str> = log.lines().filter(|line| line.contains(text)).collect();
     assert_eq!(lines.len(), 1, "{text:?} in:\n{log}");
 }
 
 #[test]
-fn a_taken_port_is_named() {
-    let folder = tempfile::tempdir().unwrap();
+fn a_port_in_use_is_reported() {
+    let dir = tempfile::tempdir().unwrap();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port();
     for which in ["tcp", "http", "peer"] {
-        let mut member = Member::new(which, folder.path());
+        let mut member = Member::new(which, dir.path());
         match which {
-            "tcp" => member.tcp = port,
-            "http" => member.http = port,
-            _ => member.peer = port,
+            "tcp" => member.tcp_port = port,
+            "http" => member.http_port = port,
+            _ => member.peer_port = port,
         }
-        refuses(&mut member, 1, &format!("listen (127.0.0.1:{port}) failed"));
+        assert_start_fails(&mut member, 1, &format!("listen (127.0.0.1:{port}) failed"));
         assert!(
             !member.data_path.exists(),
             "nothing is touched on disk before"
@@ -98,22 +101,22 @@ fn a_taken_port_is_named() {
 }
 
 #[test]
-fn an_unusable_data_path_is_named() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", folder.path());
-    std::fs::write(folder.path().join("file"), b"").unwrap();
-    member.data_path = folder.path().join("file").join("data");
+fn an_unusable_data_path_is_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = Member::new("a", dir.path());
+    std::fs::write(dir.path().join("file"), b"").unwrap();
+    member.data_path = dir.path().join("file").join("data");
     let path = member.data_path.display().to_string();
-    refuses(&mut member, 74, &path);
+    assert_start_fails(&mut member, 74, &path);
 }
 
 #[test]
 fn a_data_path_in_use_is_refused() {
     let cluster = Cluster::start(1, &[]);
-    let folder = tempfile::tempdir().unwrap();
-    let mut second = Member::new("a", folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let mut second = Member::new("a", dir.path());
     second.data_path.clone_from(&cluster.members[0].data_path);
-    refuses(&mut second, 74, "is in use by another process");
+    assert_start_fails(&mut second, 74, "is in use by another process");
     cluster.members[0].wait_ready();
 }
 
@@ -124,7 +127,7 @@ fn data_of_another_member_is_refused() {
     cluster.members[1].kill();
     let path = cluster.members[1].data_path.clone();
     cluster.members[0].data_path = path;
-    refuses(
+    assert_start_fails(
         &mut cluster.members[0],
         1,
         r#"holds the data of member "b""#,
@@ -132,17 +135,17 @@ fn data_of_another_member_is_refused() {
 }
 
 #[test]
-fn a_log_without_its_identity_is_refused() {
+fn a_wal_without_its_identity_is_refused() {
     let mut cluster = Cluster::start(1, &[]);
     let member = &mut cluster.members[0];
     assert_eq!(member.terminate(), Some(0));
     std::fs::remove_file(member.data_path.join("identity")).unwrap();
-    refuses(member, 74, "its identity is missing");
+    assert_start_fails(member, 74, "its identity is missing");
 }
 
 #[test]
 fn inconsistent_settings_are_reported_like_invalid_values() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     for (flags, text) in [
         (
             &["--heartbeat-interval=0"][..],
@@ -165,8 +168,8 @@ fn inconsistent_settings_are_reported_like_invalid_values() {
             "invalid value \"a\" for name: must be a name that initial-cluster lists: x",
         ),
     ] {
-        let mut member = Member::new("a", folder.path());
+        let mut member = Member::new("a", dir.path());
         member.args = flags.iter().map(ToString::to_string).collect();
-        refuses(&mut member, 2, text);
+        assert_start_fails(&mut member, 2, text);
     }
 }

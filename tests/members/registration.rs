@@ -10,16 +10,16 @@ fn an_acknowledged_registration_is_visible_at_every_member() {
     for (number, member) in cluster.members.iter().enumerate() {
         let host = format!("h{number}");
         let topic = format!("topic{number}");
-        let mut nsqd = member.nsqd(&host);
-        nsqd.registered(&topic, "billing");
+        let mut nsqd = member.connect_nsqd(&host);
+        nsqd.register_with_retry(&topic, "billing");
         for other in &cluster.members {
-            let answer = other.get(&format!("/lookup?topic={topic}")).unwrap();
-            assert!(!answer.is_stale(), "{}", answer.head);
-            let json = answer.json();
+            let response = other.get(&format!("/lookup?topic={topic}")).unwrap();
+            assert!(!response.is_stale(), "{}", response.head);
+            let json = response.json();
             assert_eq!(json["channels"], serde_json::json!(["billing"]));
             assert_eq!(json["producers"][0]["broadcast_address"], host.as_str());
         }
-        nsqd.leave();
+        nsqd.disconnect();
         for other in &cluster.members {
             assert_eq!(other.lookup(&topic), Some(vec![]), "after the nsqd left");
         }
@@ -37,16 +37,16 @@ fn an_nsqd_at_all_members_is_one_producer() {
     let mut sessions: Vec<_> = cluster
         .members
         .iter()
-        .map(|member| member.nsqd("h1"))
+        .map(|member| member.connect_nsqd("h1"))
         .collect();
     for session in &mut sessions {
-        session.registered("orders", "");
+        session.register_with_retry("orders", "");
     }
     for member in &cluster.members {
         assert_eq!(member.lookup("orders").unwrap(), ["h1"]);
     }
     for (left, session) in sessions.into_iter().enumerate() {
-        session.leave();
+        session.disconnect();
         let expected: &[&str] = if left < 2 { &["h1"] } else { &[] };
         for member in &cluster.members {
             assert_eq!(member.lookup("orders").unwrap(), expected);
@@ -88,13 +88,13 @@ fn a_channel_can_be_deleted_once_at_each_member() {
     let cluster = Cluster::start(3, &[]);
     let delete = |member: &Member, channel: &str| {
         let target = format!("/channel/delete?topic=orders&channel={channel}");
-        let answer = member.post(&target).unwrap();
-        (answer.status, answer.body)
+        let response = member.post(&target).unwrap();
+        (response.status, response.body)
     };
     let ok = || (200, String::new());
     let unknown = || (404, r#"{"message":"CHANNEL_NOT_FOUND"}"#.to_string());
-    let mut nsqd = cluster.members[2].nsqd("h1");
-    nsqd.registered("orders", "billing");
+    let mut nsqd = cluster.members[2].connect_nsqd("h1");
+    nsqd.register_with_retry("orders", "billing");
     for member in &cluster.members {
         assert_eq!(delete(member, "billing"), ok(), "{}", member.name);
         assert_eq!(delete(member, "unknown"), unknown(), "{}", member.name);
@@ -103,7 +103,7 @@ fn a_channel_can_be_deleted_once_at_each_member() {
         assert_eq!(delete(member, "billing"), unknown(), "{}", member.name);
     }
     // A recreated channel can be deleted again.
-    nsqd.registered("orders", "billing");
+    nsqd.register_with_retry("orders", "billing");
     for member in &cluster.members {
         assert_eq!(delete(member, "billing"), ok(), "{}", member.name);
     }
@@ -114,21 +114,21 @@ fn a_channel_can_be_deleted_once_at_each_member() {
 #[test]
 fn an_inherited_claim_that_is_not_repeated_is_released_at_the_first_ping() {
     let mut cluster = Cluster::start(3, &[]);
-    let mut nsqd = cluster.members[0].nsqd("h1");
-    nsqd.registered("kept", "");
-    nsqd.registered("dropped", "");
+    let mut nsqd = cluster.members[0].connect_nsqd("h1");
+    nsqd.register_with_retry("kept", "");
+    nsqd.register_with_retry("dropped", "");
     cluster.members[0].kill();
     cluster.members[0].start();
     cluster.members[0].wait_ready();
     assert_eq!(cluster.members[1].lookup("dropped").unwrap(), ["h1"]);
 
-    let mut nsqd = cluster.members[0].nsqd("h1");
+    let mut nsqd = cluster.members[0].connect_nsqd("h1");
     let index = || cluster.members[0].status().unwrap()["last_log_index"].clone();
     let (before, after) = wait_for("it is answered in time", || {
         let before = index();
         // On a busy machine, the barrier may time out. The claim is then recorded again.
-        let answer = nsqd.register("kept", "").unwrap();
-        (answer == "OK").then(|| (before, index()))
+        let response = nsqd.register("kept", "").unwrap();
+        (response == "OK").then(|| (before, index()))
     });
     assert_eq!(
         before, after,
@@ -145,7 +145,7 @@ fn an_inherited_claim_that_is_not_repeated_is_released_at_the_first_ping() {
 fn a_session_with_many_topics_does_not_delay_others() {
     let cluster = Cluster::start(3, &[]);
     let member = &cluster.members[cluster.leader()];
-    let mut nsqd = member.nsqd("h1");
+    let mut nsqd = member.connect_nsqd("h1");
     let mut sent = 0;
     while sent < 20_000 {
         let lines: String = (sent..sent + 200)
@@ -153,7 +153,7 @@ fn a_session_with_many_topics_does_not_delay_others() {
             .collect();
         nsqd.send(lines.as_bytes()).unwrap();
         for _ in 0..200 {
-            nsqd.answer().unwrap();
+            nsqd.read_response().unwrap();
         }
         sent += 200;
     }

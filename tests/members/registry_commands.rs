@@ -1,122 +1,128 @@
 //! Tests the subcommands that show and change the registry of a cluster.
 
 use crate::support::cluster::Cluster;
-use crate::support::faults::Faulty;
-use crate::support::operator::raftlookupd;
-use crate::support::proxy::Link;
+use crate::support::faults::FaultyCluster;
+use crate::support::operator::run_cli;
+use crate::support::proxy::LinkState;
 use crate::support::wait_until;
 
 #[test]
-fn show_and_change_the_registry() {
+fn commands_show_and_change_the_registry() {
     let cluster = Cluster::start(3, &[]);
-    let ports: Vec<u16> = cluster.members.iter().map(|member| member.http).collect();
+    let ports: Vec<u16> = cluster
+        .members
+        .iter()
+        .map(|member| member.http_port)
+        .collect();
     let run = |line: &str| {
-        let words: Vec<&str> = line.split(' ').collect();
-        raftlookupd(&ports, &words)
+        let args: Vec<&str> = line.split(' ').collect();
+        run_cli(&ports, &args)
     };
-    let prints = |line: &str| run(line).expect(0).out;
-    let mut h1 = cluster.members[1].nsqd("h1");
-    h1.registered("orders", "billing");
+    let stdout_of = |line: &str| run(line).expect_code(0).stdout;
+    let mut h1 = cluster.members[1].connect_nsqd("h1");
+    h1.register_with_retry("orders", "billing");
 
-    assert_eq!(prints("topics"), "orders\n");
-    assert_eq!(prints("channels orders"), "billing\n");
+    assert_eq!(stdout_of("topics"), "orders\n");
+    assert_eq!(stdout_of("channels orders"), "billing\n");
     for line in ["lookup orders", "nodes"] {
-        let table = prints(line);
+        let table = stdout_of(line);
         assert!(table.contains("\nh1:4150   4151  h1 "), "{table}");
     }
-    let found = run("lookup orders --output=json").expect(0).json();
+    let found = run("lookup orders --output=json").expect_code(0).json();
     assert_eq!(found["producers"][0]["broadcast_address"], "h1");
-    let explained = prints("explain orders h1:4150");
+    let explained = stdout_of("explain orders h1:4150");
     let listed = "h1:4150 is listed for orders: it is connected to b\n";
     assert!(explained.starts_with(listed), "{explained}");
 
     // Either port of an nsqd identifies it.
-    let hidden = prints("tombstone orders h1:4150");
+    let hidden = stdout_of("tombstone orders h1:4150");
     let expected = "h1:4150 is not listed for orders: it is tombstoned for another ";
     assert!(hidden.starts_with(expected), "{hidden}");
-    let empty = prints("lookup orders");
+    let empty = stdout_of("lookup orders");
     assert!(empty.starts_with("no producers"), "{empty}");
-    assert!(prints("explain orders").contains(expected));
-    run("tombstone orders h9:4150").expect(5);
+    assert!(stdout_of("explain orders").contains(expected));
+    run("tombstone orders h9:4150").expect_code(5);
 
-    assert_eq!(prints("topic create mails"), "created topic mails\n");
-    prints("channel create mails archive");
-    assert_eq!(prints("channels mails"), "archive\n");
-    prints("channel delete mails archive");
-    run("channel delete mails archive").expect(5);
-    prints("topic delete mails");
-    let gone = run("explain mails").expect(5);
+    assert_eq!(stdout_of("topic create mails"), "created topic mails\n");
+    stdout_of("channel create mails archive");
+    assert_eq!(stdout_of("channels mails"), "archive\n");
+    stdout_of("channel delete mails archive");
+    run("channel delete mails archive").expect_code(5);
+    stdout_of("topic delete mails");
+    let gone = run("explain mails").expect_code(5);
     let deleted = "topic mails was deleted by the HTTP client 127.0.0.1:";
-    assert!(gone.err.contains(deleted), "{gone:?}");
-    let unknown = run("explain unknown").expect(5);
-    assert!(unknown.err.contains("no such topic"), "{unknown:?}");
+    assert!(gone.stderr.contains(deleted), "{gone:?}");
+    let unknown = run("explain unknown").expect_code(5);
+    assert!(unknown.stderr.contains("no such topic"), "{unknown:?}");
 
     wait_until("healthy", || run("status").code == Some(0));
-    let status = prints("status");
+    let status = stdout_of("status");
     let counts = "\nregistry: 1 topic, 1 channel, 1 producer\nfailure tolerance: 1\n";
     assert!(status.contains(counts), "{status}");
 }
 
 #[test]
-fn without_a_quorum_answers_are_stale_and_nothing_is_changed() {
+fn without_a_quorum_responses_are_stale_and_nothing_is_changed() {
     let mut cluster = Cluster::start(3, &[]);
-    let port = [cluster.members[0].http];
-    raftlookupd(&port, &["topic", "create", "orders"]).expect(0);
+    let port = [cluster.members[0].http_port];
+    run_cli(&port, &["topic", "create", "orders"]).expect_code(0);
     for member in &mut cluster.members[1..] {
         member.kill();
     }
     wait_until("the answer is stale", || {
-        let topics = raftlookupd(&port, &["topics"]).expect(0);
-        assert_eq!(topics.out, "orders\n");
+        let topics = run_cli(&port, &["topics"]).expect_code(0);
+        assert_eq!(topics.stdout, "orders\n");
         topics
-            .err
+            .stderr
             .starts_with("stale: there is no leader with a quorum")
     });
-    raftlookupd(&port, &["topic", "create", "mails"]).expect(4);
+    run_cli(&port, &["topic", "create", "mails"]).expect_code(4);
     wait_until("status says so", || {
-        raftlookupd(&port, &["status"]).code == Some(4)
+        run_cli(&port, &["status"]).code == Some(4)
     });
 }
 
 #[test]
 fn members_with_a_quorum_are_preferred() {
-    let faulty = Faulty::start(&[]);
+    let faulty = FaultyCluster::start(&[]);
     let members = &faulty.cluster.members;
-    let alone = faulty.cluster.leader();
-    let other = (alone + 1) % 3;
-    faulty.links.around(alone, Link::Cut, Link::Cut);
-    let only = [members[alone].http];
+    let isolated = faulty.cluster.leader();
+    let other = (isolated + 1) % 3;
+    faulty
+        .links
+        .set_links_of(isolated, LinkState::Cut, LinkState::Cut);
+    let only = [members[isolated].http_port];
     wait_until("it has no quorum", || {
-        let topics = raftlookupd(&only, &["topics"]).expect(0);
-        topics.err.starts_with("stale: ")
+        let topics = run_cli(&only, &["topics"]).expect_code(0);
+        topics.stderr.starts_with("stale: ")
     });
-    let both = [members[alone].http, members[other].http];
+    let both = [members[isolated].http_port, members[other].http_port];
     wait_until("the others have one", || {
-        raftlookupd(&both, &["topic", "create", "orders"]).code == Some(0)
+        run_cli(&both, &["topic", "create", "orders"]).code == Some(0)
     });
-    let topics = raftlookupd(&both, &["topics"]).expect(0);
-    assert_eq!((&*topics.out, &*topics.err), ("orders\n", ""));
-    raftlookupd(&both, &["lookup", "orders"]).expect(0);
-    raftlookupd(&only, &["lookup", "orders"]).expect(5);
+    let topics = run_cli(&both, &["topics"]).expect_code(0);
+    assert_eq!((&*topics.stdout, &*topics.stderr), ("orders\n", ""));
+    run_cli(&both, &["lookup", "orders"]).expect_code(0);
+    run_cli(&only, &["lookup", "orders"]).expect_code(5);
     // One member is missing, but there is a quorum.
-    let status = raftlookupd(&both, &["status"]).expect(1);
-    assert!(status.out.contains("registry: 1 topic,"), "{status:?}");
+    let status = run_cli(&both, &["status"]).expect_code(1);
+    assert!(status.stdout.contains("registry: 1 topic,"), "{status:?}");
 }
 
 #[test]
 fn an_ipv6_nsqd_is_printed_with_brackets_and_accepted_with_or_without_them() {
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
-    let mut nsqd = member.nsqd("fd00::7");
-    nsqd.registered("orders", "billing");
-    let prints = |args: &[&str]| raftlookupd(&[member.http], args).expect(0).out;
+    let mut nsqd = member.connect_nsqd("fd00::7");
+    nsqd.register_with_retry("orders", "billing");
+    let stdout_of = |args: &[&str]| run_cli(&[member.http_port], args).expect_code(0).stdout;
     for args in [&["nsqds"][..], &["nodes"], &["lookup", "orders"]] {
-        assert!(prints(args).contains("[fd00::7]:4150"), "{args:?}");
+        assert!(stdout_of(args).contains("[fd00::7]:4150"), "{args:?}");
     }
     for address in ["[fd00::7]:4150", "fd00::7:4150", "[fd00::7]:4151"] {
-        assert!(prints(&["explain", "orders", address]).contains(" is listed"));
-        assert!(prints(&["events", "--producer", address]).contains("fd00::7"));
+        assert!(stdout_of(&["explain", "orders", address]).contains(" is listed"));
+        assert!(stdout_of(&["events", "--producer", address]).contains("fd00::7"));
     }
-    prints(&["tombstone", "orders", "[fd00::7]:4150"]);
+    stdout_of(&["tombstone", "orders", "[fd00::7]:4150"]);
     assert_eq!(member.lookup("orders"), Some(vec![]));
 }

@@ -7,7 +7,7 @@ use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::{http, wait_until};
 
-fn lists(member: &Member, topic: &str, host: &str) -> bool {
+fn lists_host(member: &Member, topic: &str, host: &str) -> bool {
     let hosts = member.lookup(topic);
     hosts.is_some_and(|hosts| hosts.iter().any(|listed| listed == host))
 }
@@ -19,12 +19,12 @@ fn a_topic_outlives_its_channel() {
     // The second session finds the first one's claims.
     let mut sessions = Vec::new();
     for _ in 0..2 {
-        let mut nsqd = member.nsqd("h1");
+        let mut nsqd = member.connect_nsqd("h1");
         assert_eq!(nsqd.register("orders", "brief").unwrap(), "OK");
         assert_eq!(nsqd.command("UNREGISTER orders brief").unwrap(), "OK");
         assert_eq!(nsqd.command("PING").unwrap(), "OK");
         assert_eq!(nsqd.command("REGISTER other").unwrap(), "OK");
-        assert!(lists(member, "orders", "h1"));
+        assert!(lists_host(member, "orders", "h1"));
         sessions.push(nsqd);
     }
 }
@@ -36,7 +36,7 @@ fn a_name_registered_again_after_a_pending_release_is_listed() {
         let leader = cluster.leader();
         let others = || (0..3).filter(|member| *member != leader);
         let (host, topic) = (format!("h{round}"), format!("t{round}"));
-        let mut nsqd = cluster.members[leader].nsqd(&host);
+        let mut nsqd = cluster.members[leader].connect_nsqd(&host);
         assert_eq!(nsqd.register(&topic, "").unwrap(), "OK");
         for other in others() {
             cluster.members[other].pause();
@@ -63,7 +63,7 @@ fn a_name_registered_again_after_a_pending_release_is_listed() {
             nsqd.register(&format!("{topic}-after"), "").unwrap() == "OK"
         });
         assert!(
-            lists(&cluster.members[leader], &topic, &host),
+            lists_host(&cluster.members[leader], &topic, &host),
             "round {round}"
         );
     }
@@ -73,15 +73,15 @@ fn a_name_registered_again_after_a_pending_release_is_listed() {
 fn an_nsqd_does_not_wait_repeatedly_without_a_quorum() {
     let cluster = Cluster::start(3, &[]);
     let leader = cluster.leader();
-    let mut nsqd = cluster.members[leader].nsqd("h1");
+    let mut nsqd = cluster.members[leader].connect_nsqd("h1");
     assert_eq!(nsqd.register("before", "").unwrap(), "OK");
     for other in (0..3).filter(|member| *member != leader) {
         cluster.members[other].pause();
     }
     let started = Instant::now();
     for number in 0..50 {
-        let answer = nsqd.register(&format!("t{number}"), "").unwrap();
-        assert!(answer.starts_with("E_UNAVAILABLE"), "{answer}");
+        let response = nsqd.register(&format!("t{number}"), "").unwrap();
+        assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
     }
     assert_eq!(nsqd.command("PING").unwrap(), "OK");
     let took = started.elapsed();
@@ -92,28 +92,28 @@ fn an_nsqd_does_not_wait_repeatedly_without_a_quorum() {
     for number in 0..50 {
         let topic = format!("t{number}");
         wait_until("what is owed is there", || {
-            lists(&cluster.members[(leader + 1) % 3], &topic, "h1")
+            lists_host(&cluster.members[(leader + 1) % 3], &topic, "h1")
         });
     }
 }
 
 #[test]
-fn a_ping_relists_a_silent_nsqd_before_it_is_answered() {
+fn a_ping_relists_an_inactive_nsqd_before_the_response() {
     /// How long a PING waits until the nsqd is listed.
-    const PING_WAITS: Duration = Duration::from_millis(250);
+    const PING_TIMEOUT: Duration = Duration::from_millis(250);
     let cluster = Cluster::start(3, &["--inactive-producer-timeout=300ms"]);
-    let mut nsqd = cluster.members[0].nsqd("h1");
+    let mut nsqd = cluster.members[0].connect_nsqd("h1");
     assert_eq!(nsqd.register("orders", "").unwrap(), "OK");
     let mut in_time = 0;
     wait_until("five PINGs are answered in time", || {
         wait_until("the silent nsqd is hidden", || {
-            !lists(&cluster.members[1], "orders", "h1")
+            !lists_host(&cluster.members[1], "orders", "h1")
         });
         let started = Instant::now();
         assert_eq!(nsqd.command("PING").unwrap(), "OK");
-        let is_listed = lists(&cluster.members[2], "orders", "h1");
+        let is_listed = lists_host(&cluster.members[2], "orders", "h1");
         // On a busy machine, the PING may not wait for long enough, or the nsqd is silent again.
-        if started.elapsed() < PING_WAITS {
+        if started.elapsed() < PING_TIMEOUT {
             assert!(is_listed);
             in_time += 1;
         }
@@ -127,7 +127,7 @@ fn many_topics_of_an_nsqd_are_registered_quickly() {
     let count = 8_000;
     // The second time, everything is recorded already.
     for _ in 0..2 {
-        let mut nsqd = cluster.members[0].nsqd("h1");
+        let mut nsqd = cluster.members[0].connect_nsqd("h1");
         for chunk in (0..count).collect::<Vec<u32>>().chunks(200) {
             let lines: String = chunk
                 .iter()
@@ -136,14 +136,14 @@ fn many_topics_of_an_nsqd_are_registered_quickly() {
             nsqd.send(lines.as_bytes()).unwrap();
             for _ in chunk {
                 // Commands that time out on a busy machine are still recorded.
-                let answer = nsqd.answer().unwrap();
+                let response = nsqd.read_response().unwrap();
                 assert!(
-                    answer == "OK" || answer.starts_with("E_UNAVAILABLE"),
-                    "{answer}"
+                    response == "OK" || response.starts_with("E_UNAVAILABLE"),
+                    "{response}"
                 );
             }
         }
-        nsqd.registered(&format!("t{}", count - 1), "c");
+        nsqd.register_with_retry(&format!("t{}", count - 1), "c");
         let started = Instant::now();
         assert_eq!(nsqd.command("PING").unwrap(), "OK");
         let took = started.elapsed();
@@ -159,13 +159,13 @@ fn many_topics_of_an_nsqd_are_registered_quickly() {
 }
 
 #[test]
-fn requests_for_impossible_names_do_not_enter_the_log() {
+fn requests_with_oversized_names_add_no_log_entries() {
     const REPETITIONS: u64 = 20;
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
     // Wait for the member's first batch.
-    let mut other = member.nsqd("h1");
-    other.registered("mails", "");
+    let mut other = member.connect_nsqd("h1");
+    other.register_with_retry("mails", "");
     let last_index = || member.status().unwrap()["last_log_index"].as_u64().unwrap();
     let before = last_index();
     let long = "x".repeat(30_000);
@@ -175,13 +175,13 @@ fn requests_for_impossible_names_do_not_enter_the_log() {
             format!("/topic/tombstone?topic={long}&node=h1:4151"),
             format!("/topic/tombstone?topic=orders&node={long}"),
         ] {
-            let answer = http::request(member.http, "POST", &target).unwrap();
-            assert_eq!((answer.status, answer.body.as_str()), (200, ""));
+            let response = http::request(member.http_port, "POST", &target).unwrap();
+            assert_eq!((response.status, response.body.as_str()), (200, ""));
         }
     }
-    let mut nsqd = crate::support::nsqd::Nsqd::connect(member.tcp).unwrap();
-    let answer = nsqd.identify(&long[..20_000]).unwrap();
-    assert!(answer.starts_with("E_BAD_BODY"), "{answer}");
+    let mut nsqd = crate::support::nsqd::FakeNsqd::connect(member.tcp_port).unwrap();
+    let response = nsqd.identify(&long[..20_000]).unwrap();
+    assert!(response.starts_with("E_BAD_BODY"), "{response}");
     // The leader records its time in the log periodically.
     let entries = last_index() - before;
     assert!(entries < REPETITIONS, "{entries} entries");

@@ -5,11 +5,11 @@ use serde_json::Value;
 use crate::access::new_token;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::operator::raftlookupd;
+use crate::support::operator::run_cli;
 use crate::support::wait_until;
 
 /// Returns the problems that a member reports for the cluster.
-fn complaints(member: &Member) -> String {
+fn health_problems(member: &Member) -> String {
     let health = member.get("/cluster/health");
     health.map_or(String::new(), |health| {
         health.json()["complaints"].to_string()
@@ -17,7 +17,7 @@ fn complaints(member: &Member) -> String {
 }
 
 #[test]
-fn another_value_is_shown_by_every_member_until_it_is_corrected() {
+fn every_member_reports_a_differing_setting_until_it_is_corrected() {
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.members[1]
         .args
@@ -32,11 +32,11 @@ fn another_value_is_shown_by_every_member_until_it_is_corrected() {
             "b" => "--tombstone-lifetime is 1m0s at b, but 45s at a, c".into(),
             name => format!("--tombstone-lifetime is 45s at {name}, but 1m0s at b"),
         };
-        wait_until(&expected, || complaints(member).contains(&expected));
+        wait_until(&expected, || health_problems(member).contains(&expected));
     }
     let log = cluster.members[0].log();
-    for said in ["peer=b", "flag=--tombstone-lifetime", "own=45s", "its=1m0s"] {
-        assert!(log.contains(said), "{said}: {log}");
+    for message in ["peer=b", "flag=--tombstone-lifetime", "own=45s", "its=1m0s"] {
+        assert!(log.contains(message), "{message}: {log}");
     }
     let wrong = &mut cluster.members[1];
     wrong.terminate();
@@ -51,7 +51,7 @@ fn another_value_is_shown_by_every_member_until_it_is_corrected() {
 }
 
 #[test]
-fn a_member_with_other_security_settings_is_named_while_the_cluster_stays_healthy() {
+fn differing_security_settings_are_reported_while_the_cluster_stays_healthy() {
     let directory = tempfile::tempdir().unwrap();
     let files = ["a", "b"].map(|name| directory.path().join(name));
     let mut cluster = Cluster::prepare(3, &[]);
@@ -66,8 +66,8 @@ fn a_member_with_other_security_settings_is_named_while_the_cluster_stays_health
     let warning = "--auth-file is not set at c, but set at a, b";
     for member in &cluster.members {
         wait_until("status warns and succeeds", || {
-            let status = raftlookupd(&[member.http], &["status"]);
-            status.code == Some(0) && status.out.contains(warning)
+            let status = run_cli(&[member.http_port], &["status"]);
+            status.code == Some(0) && status.stdout.contains(warning)
         });
         wait_until("the log warns", || member.log().contains(warning));
         let differs = |name| {
@@ -78,7 +78,7 @@ fn a_member_with_other_security_settings_is_named_while_the_cluster_stays_health
         assert_eq!(["a", "b", "c"].map(differs), [0, 0, 1]);
     }
     let open = &cluster.members[2];
-    let doctor = raftlookupd(&[open.http], &["doctor"]).out;
+    let doctor = run_cli(&[open.http_port], &["doctor"]).stdout;
     assert!(doctor.contains(warning), "{doctor}");
 
     new_token(&files[0], "ci", "write");
@@ -86,7 +86,11 @@ fn a_member_with_other_security_settings_is_named_while_the_cluster_stays_health
         open.log().contains("the tokens in --auth-file")
     });
 
-    let address = format!("127.0.0.1:{}", cluster.newcomer("d").peer);
-    let added = raftlookupd(&[open.http], &["cluster", "add", "d", &address]);
-    assert!(added.out.contains(" --auth-file=FILE"), "{}", added.out);
+    let address = format!("127.0.0.1:{}", cluster.prepare_new_member("d").peer_port);
+    let added = run_cli(&[open.http_port], &["cluster", "add", "d", &address]);
+    assert!(
+        added.stdout.contains(" --auth-file=FILE"),
+        "{}",
+        added.stdout
+    );
 }

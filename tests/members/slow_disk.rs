@@ -13,17 +13,20 @@ use crate::support::skip::skip;
 use crate::support::wait_until;
 
 /// Delay of each sync.
-const SYNC: Duration = Duration::from_millis(150);
+const FSYNC_DELAY: Duration = Duration::from_millis(150);
 
 /// Many election timeouts.
-const LASTING: Duration = Duration::from_secs(12);
+const TEST_DURATION: Duration = Duration::from_secs(12);
 
 /// A slow leader steps down within about four seconds. The rest allows for a busy machine.
-const RESIGN_TIMEOUT: Duration = Duration::from_secs(30);
+const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns a command prefix that delays the fsyncs of a program. The program keeps its process id.
-fn strace(sync: Duration) -> Vec<String> {
-    let delay = format!("inject=fsync,fdatasync:delay_exit={}", sync.as_micros());
+fn strace_args(fsync_delay: Duration) -> Vec<String> {
+    let delay = format!(
+        "inject=fsync,fdatasync:delay_exit={}",
+        fsync_delay.as_micros()
+    );
     "strace -D -f --seccomp-bpf -qq -o /dev/null -e trace=fsync,fdatasync -e"
         .split(' ')
         .map(String::from)
@@ -32,11 +35,8 @@ fn strace(sync: Duration) -> Vec<String> {
 }
 
 fn can_trace() -> bool {
-    let words = strace(SYNC);
-    let traced = Command::new(&words[0])
-        .args(&words[1..])
-        .arg("true")
-        .output();
+    let args = strace_args(FSYNC_DELAY);
+    let traced = Command::new(&args[0]).args(&args[1..]).arg("true").output();
     traced.is_ok_and(|traced| traced.status.success() && traced.stderr.is_empty())
 }
 
@@ -53,7 +53,7 @@ fn a_start_drops_cached_data_before_it_reads_a_file() {
     member.kill();
     let trace = member.data_path.with_extension("trace");
     let calls = "trace=openat,close,read,pread64,fadvise64";
-    member.prelude = format!(
+    member.shell_prelude = format!(
         "exec strace -D -f --seccomp-bpf -qq -o {} -e {calls} \"$0\" \"$@\"",
         trace.display()
     );
@@ -64,7 +64,7 @@ fn a_start_drops_cached_data_before_it_reads_a_file() {
     let mut cached: BTreeMap<&str, &str> = BTreeMap::new();
     let mut dropped = Vec::new();
     let trace = std::fs::read_to_string(trace).unwrap();
-    let lines = whole_calls(&trace);
+    let lines = complete_syscalls(&trace);
     for line in &lines {
         let Some((call, rest)) = line.split_once('(') else {
             continue;
@@ -94,16 +94,16 @@ fn a_start_drops_cached_data_before_it_reads_a_file() {
 
 /// Returns the traced system calls, in the order in which they returned. strace splits a call into two lines if another
 /// thread made a call in between.
-fn whole_calls(trace: &str) -> Vec<String> {
-    let mut begun = BTreeMap::new();
+fn complete_syscalls(trace: &str) -> Vec<String> {
+    let mut unfinished = BTreeMap::new();
     let calls = trace.lines().filter_map(|line| {
         let (thread, call) = line.split_once(' ')?;
         if let Some(begin) = call.strip_suffix("<unfinished ...>") {
-            begun.insert(thread, begin.trim());
+            unfinished.insert(thread, begin.trim());
             return None;
         }
         Some(match call.split_once(" resumed>") {
-            Some((_, end)) => format!("{}{end}", begun.remove(thread)?),
+            Some((_, end)) => format!("{}{end}", unfinished.remove(thread)?),
             None => call.trim().to_string(),
         })
     });
@@ -123,44 +123,44 @@ fn a_slow_disk_delays_writes_but_does_not_depose_the_leader() {
     }
     let mut cluster = Cluster::prepare(3, &[]);
     for member in &mut cluster.members {
-        member.prelude = format!("exec {} \"$0\" \"$@\"", strace(SYNC).join(" "));
+        member.shell_prelude = format!("exec {} \"$0\" \"$@\"", strace_args(FSYNC_DELAY).join(" "));
         member.start();
     }
     cluster.wait_ready();
     let (leader, initial_term) = (cluster.leader(), term(&cluster));
     let follower = (leader + 1) % 3;
-    let (mut took, began) = (Vec::new(), Instant::now());
-    while began.elapsed() < LASTING {
-        let (asked, number) = (Instant::now(), took.len());
+    let (mut took, started) = (Vec::new(), Instant::now());
+    while started.elapsed() < TEST_DURATION {
+        let (request_started, number) = (Instant::now(), took.len());
         let member = &cluster.members[[leader, follower][number % 2]];
         let created = member.post(&format!("/topic/create?topic=t{number}"));
         assert_eq!(created.unwrap().status, 200);
-        took.push(asked.elapsed());
-        let looked = member.get("/topics").unwrap();
+        took.push(request_started.elapsed());
+        let response = member.get("/topics").unwrap();
         assert!(
-            looked.status == 200 && !looked.is_stale(),
+            response.status == 200 && !response.is_stale(),
             "{}",
-            looked.head
+            response.head
         );
     }
-    let leads = (cluster.leader(), term(&cluster));
-    assert_eq!(leads, (leader, initial_term), "nobody else led");
+    let leadership = (cluster.leader(), term(&cluster));
+    assert_eq!(leadership, (leader, initial_term), "nobody else led");
     took.sort();
-    let (least, median) = (took[0], took[took.len() / 2]);
+    let (fastest, median) = (took[0], took[took.len() / 2]);
     println!(
-        "{} writes, {least:.0?} at least, {median:.0?} in the middle",
+        "{} writes, {fastest:.0?} at least, {median:.0?} in the middle",
         took.len()
     );
-    assert!(least > SYNC, "the disks were not slow");
+    assert!(fastest > FSYNC_DELAY, "the disks were not slow");
     // The leader and the followers sync in parallel, or one after the other while an earlier entry
     // is being synced.
-    assert!(median < 4 * SYNC, "{took:?}");
+    assert!(median < 4 * FSYNC_DELAY, "{took:?}");
     let hashes = cluster.state_hashes();
     assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]));
 }
 
 #[test]
-fn a_member_with_a_slow_disk_resigns_also_right_after_a_transfer() {
+fn a_leader_with_a_slow_disk_steps_down_even_right_after_a_transfer() {
     if !can_trace() {
         eprintln!("SKIPPED: no strace on PATH that may trace");
         return;
@@ -169,7 +169,10 @@ fn a_member_with_a_slow_disk_resigns_also_right_after_a_transfer() {
     let leader = cluster.leader();
     let slow = &mut cluster.members[(leader + 1) % 3];
     slow.kill();
-    slow.prelude = format!("exec {} \"$0\" \"$@\"", strace(2 * SYNC).join(" "));
+    slow.shell_prelude = format!(
+        "exec {} \"$0\" \"$@\"",
+        strace_args(2 * FSYNC_DELAY).join(" ")
+    );
     slow.start();
     slow.wait_ready();
     let (fast, slow) = (&cluster.members[leader], &cluster.members[(leader + 1) % 3]);
@@ -180,7 +183,7 @@ fn a_member_with_a_slow_disk_resigns_also_right_after_a_transfer() {
     });
     let (mut number, transferred) = (0, Instant::now());
     wait_until("it resigns", || {
-        assert!(transferred.elapsed() < RESIGN_TIMEOUT, "{}", slow.log());
+        assert!(transferred.elapsed() < STEP_DOWN_TIMEOUT, "{}", slow.log());
         number += 1;
         fast.post(&format!("/topic/create?topic=t{number}"));
         slow.log().contains("would be a faster leader")

@@ -7,7 +7,7 @@ use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use crate::support::member::Member;
 use crate::support::wait_until;
 
-fn snapshots(data_path: &Path) -> Vec<PathBuf> {
+fn snapshot_files(data_path: &Path) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> = std::fs::read_dir(data_path.join("snapshots"))
         .unwrap()
         .filter_map(|file| Some(file.ok()?.path()))
@@ -20,15 +20,15 @@ fn snapshots(data_path: &Path) -> Vec<PathBuf> {
     files
 }
 
-fn topics(member: &Member) -> usize {
-    let answer = member.get("/topics").unwrap().json();
-    answer["topics"].as_array().unwrap().len()
+fn topic_count(member: &Member) -> usize {
+    let response = member.get("/topics").unwrap().json();
+    response["topics"].as_array().unwrap().len()
 }
 
 #[test]
-fn a_damaged_newest_file_is_replaced() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", folder.path());
+fn a_damaged_newest_snapshot_is_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = Member::new("a", dir.path());
     member.args = vec!["--snapshot-count=20".into()];
     member.start();
     member.wait_ready();
@@ -37,10 +37,10 @@ fn a_damaged_newest_file_is_replaced() {
         assert_eq!(created.unwrap().status, 200);
     }
     wait_until("there are two snapshots", || {
-        snapshots(&member.data_path).len() == 2
+        snapshot_files(&member.data_path).len() == 2
     });
     member.kill();
-    let newest = snapshots(&member.data_path).pop().unwrap();
+    let newest = snapshot_files(&member.data_path).pop().unwrap();
     let mut bytes = std::fs::read(&newest).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
@@ -50,7 +50,7 @@ fn a_damaged_newest_file_is_replaced() {
     member.wait_ready();
     // The new snapshot may have the same index, if no entry has been applied since.
     wait_until("another snapshot is there", || {
-        let newer = snapshots(&member.data_path).pop();
+        let newer = snapshot_files(&member.data_path).pop();
         newer.is_some_and(|newer| {
             newer >= newest && std::fs::read(newer).is_ok_and(|newer| newer != bytes)
         })
@@ -60,20 +60,20 @@ fn a_damaged_newest_file_is_replaced() {
     std::fs::remove_dir_all(member.data_path.join("sled")).unwrap();
     member.start();
     member.wait_ready();
-    assert_eq!(topics(&member), 80);
+    assert_eq!(topic_count(&member), 80);
     assert_eq!(member.status().unwrap()["registry_rebuilt"], true);
     assert!(member.log().contains("rebuilt from snapshot and log"));
 }
 
 #[test]
-fn a_lack_of_file_descriptors_postpones_snapshots_and_checks() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = Member::new("a", folder.path());
+fn a_lack_of_file_descriptors_postpones_snapshots_and_scrubs() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = Member::new("a", dir.path());
     member.args = vec!["--snapshot-count=5".into(), "--scrub-interval=50ms".into()];
     member.start();
     member.wait_ready();
     // The connection is opened first, because the member cannot accept one later.
-    let mut nsqd = member.nsqd("h1");
+    let mut nsqd = member.connect_nsqd("h1");
     let mut registered = 0;
     let mut register_until = |what: &str, is_done: &dyn Fn() -> bool| {
         wait_until(what, || {
@@ -83,7 +83,7 @@ fn a_lack_of_file_descriptors_postpones_snapshots_and_checks() {
         });
     };
     register_until("there is a snapshot", &|| {
-        !snapshots(&member.data_path).is_empty()
+        !snapshot_files(&member.data_path).is_empty()
     });
 
     let pid = member.pid().and_then(|pid| Pid::from_raw(pid as i32));

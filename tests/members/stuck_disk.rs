@@ -15,28 +15,28 @@ use crate::support::wait_until;
 use tempfile::TempDir;
 
 /// A file system in a file, which is unmounted when dropped.
-struct Disk {
-    folder: PathBuf,
+struct FreezableDisk {
+    dir: PathBuf,
     _parent: TempDir,
 }
 
-fn succeeds(program: &str, words: &[&str], path: &[&Path]) -> bool {
-    let output = Command::new(program).args(words).args(path).output();
+fn run_successfully(program: &str, args: &[&str], path: &[&Path]) -> bool {
+    let output = Command::new(program).args(args).args(path).output();
     output.is_ok_and(|output| output.status.success())
 }
 
-impl Disk {
+impl FreezableDisk {
     /// Returns `None` without the permission to mount and freeze.
-    fn mount() -> Option<Disk> {
+    fn mount() -> Option<FreezableDisk> {
         let parent = tempfile::tempdir().unwrap();
-        let (image, folder) = (parent.path().join("image"), parent.path().join("disk"));
-        std::fs::create_dir(&folder).unwrap();
+        let (image, dir) = (parent.path().join("image"), parent.path().join("disk"));
+        std::fs::create_dir(&dir).unwrap();
         let file = std::fs::File::create(&image).unwrap();
         file.set_len(64 << 20).unwrap();
-        let mounted = succeeds("mkfs.ext4", &["-q"], &[&image])
-            && succeeds("mount", &["-o", "loop"], &[&image, &folder]);
-        let disk = mounted.then_some(Disk {
-            folder,
+        let mounted = run_successfully("mkfs.ext4", &["-q"], &[&image])
+            && run_successfully("mount", &["-o", "loop"], &[&image, &dir]);
+        let disk = mounted.then_some(FreezableDisk {
+            dir,
             _parent: parent,
         })?;
         drop(disk.freeze()?);
@@ -44,86 +44,86 @@ impl Disk {
     }
 
     /// Freezes the file system until the result is dropped.
-    fn freeze(&self) -> Option<Frozen> {
-        let frozen = succeeds("fsfreeze", &["-f"], &[&self.folder]);
-        frozen.then(|| Frozen(self.folder.clone()))
+    fn freeze(&self) -> Option<FreezeGuard> {
+        let frozen = run_successfully("fsfreeze", &["-f"], &[&self.dir]);
+        frozen.then(|| FreezeGuard(self.dir.clone()))
     }
 }
 
-impl Drop for Disk {
+impl Drop for FreezableDisk {
     fn drop(&mut self) {
-        succeeds("umount", &["-l"], &[&self.folder]);
+        run_successfully("umount", &["-l"], &[&self.dir]);
     }
 }
 
-struct Frozen(PathBuf);
+struct FreezeGuard(PathBuf);
 
-impl Drop for Frozen {
+impl Drop for FreezeGuard {
     fn drop(&mut self) {
-        succeeds("fsfreeze", &["-u"], &[&self.0]);
+        run_successfully("fsfreeze", &["-u"], &[&self.0]);
     }
 }
 
-fn create(member: &Member, topic: &str) -> bool {
-    let answer = member.post(&format!("/topic/create?topic={topic}"));
-    answer.is_some_and(|answer| answer.status == 200)
+fn create_topic(member: &Member, topic: &str) -> bool {
+    let response = member.post(&format!("/topic/create?topic={topic}"));
+    response.is_some_and(|response| response.status == 200)
 }
 
-fn shows(member: &Member, topic: &str) -> Option<bool> {
-    let answer = member.get("/topics?consistency=linearizable")?;
-    (answer.status == 200).then(|| answer.body.contains(&format!("\"{topic}\"")))
+fn has_topic(member: &Member, topic: &str) -> Option<bool> {
+    let response = member.get("/topics?consistency=linearizable")?;
+    (response.status == 200).then(|| response.body.contains(&format!("\"{topic}\"")))
 }
 
 #[test]
-fn a_leader_with_a_hanging_disk_gives_no_wrong_answers() {
-    let Some(disk) = Disk::mount() else {
+fn a_leader_with_a_hanging_disk_serves_no_wrong_reads() {
+    let Some(disk) = FreezableDisk::mount() else {
         skip("a file system cannot be mounted and frozen here");
         return;
     };
-    let seconds = std::env::var("STUCK_SECONDS").map_or(8, |given| given.parse().unwrap());
+    let seconds = std::env::var("STUCK_SECONDS").map_or(8, |value| value.parse().unwrap());
     let mut cluster = Cluster::prepare(3, &[]);
-    cluster.members[0].data_path = disk.folder.join("data");
+    cluster.members[0].data_path = disk.dir.join("data");
     for member in &mut cluster.members {
         member.start();
     }
     cluster.wait_ready();
     wait_until("it leads", || {
-        let answer = cluster.members[1].post("/cluster/transfer-leader?to=a");
-        answer.is_some_and(|answer| answer.status == 200) && cluster.leader() == 0
+        let response = cluster.members[1].post("/cluster/transfer-leader?to=a");
+        response.is_some_and(|response| response.status == 200) && cluster.leader() == 0
     });
-    wait_until("a write", || create(&cluster.members[0], "before"));
+    wait_until("a write", || create_topic(&cluster.members[0], "before"));
 
     let frozen = disk.freeze().unwrap();
     let until = Instant::now() + Duration::from_secs(seconds);
     let [stuck, others @ ..] = &cluster.members[..] else {
         panic!("there are three");
     };
-    wait_until("the others go on", || create(&others[0], "meanwhile"));
+    wait_until("the others go on", || create_topic(&others[0], "meanwhile"));
     for number in 0.. {
         if Instant::now() > until {
             break;
         }
         let topic = format!("meanwhile-{number}");
-        assert!(create(&others[number % 2], &topic), "{topic}");
+        assert!(create_topic(&others[number % 2], &topic), "{topic}");
         // The stuck member may respond, but not with stale data.
         assert_ne!(
-            shows(stuck, &topic),
+            has_topic(stuck, &topic),
             Some(false),
             "it does not know {topic}"
         );
         // The other members must have every write that the stuck one acknowledges.
         let topic = format!("at-the-stuck-one-{number}");
-        if create(stuck, &topic) {
-            assert_eq!(shows(&others[0], &topic), Some(true), "{topic}");
+        if create_topic(stuck, &topic) {
+            assert_eq!(has_topic(&others[0], &topic), Some(true), "{topic}");
         }
     }
     drop(frozen);
     wait_until("it has caught up", || {
-        shows(stuck, "meanwhile-0") == Some(true)
+        has_topic(stuck, "meanwhile-0") == Some(true)
     });
-    wait_until("it takes writes", || create(stuck, "after"));
+    wait_until("it takes writes", || create_topic(stuck, "after"));
     for member in &cluster.members {
-        assert_eq!(shows(member, "before"), Some(true));
+        assert_eq!(has_topic(member, "before"), Some(true));
     }
     let hashes = cluster.state_hashes();
     assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]));

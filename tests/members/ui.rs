@@ -9,50 +9,50 @@ use crate::support::member::Member;
 use crate::support::wait_until;
 
 #[test]
-fn the_page_follows_the_cluster() {
+fn the_ui_follows_the_cluster() {
     let Some(mut browser) = Browser::start() else {
         return;
     };
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.leader();
     let (here, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    let mut h1 = cluster.members[here].nsqd("h1");
-    h1.registered("orders", "billing");
+    let mut h1 = cluster.members[here].connect_nsqd("h1");
+    h1.register_with_retry("orders", "billing");
 
-    let page = format!("http://127.0.0.1:{}/ui", cluster.members[here].http);
+    let page = format!("http://127.0.0.1:{}/ui", cluster.members[here].http_port);
     browser.open(&page);
-    browser.wait_for(&["Healthy: all members are up to date", "3 of 3"]);
+    browser.wait_for_texts(&["Healthy: all members are up to date", "3 of 3"]);
     browser.evaluate("document.querySelector('nav a[href=\"#/topics\"]').click()");
-    browser.wait_for(&["orders", "h1:4150", "1 topic"]);
+    browser.wait_for_texts(&["orders", "h1:4150", "1 topic"]);
     browser
         .evaluate("[...document.querySelectorAll('a')].find((a) => a.text === 'orders').click()");
-    browser.wait_for(&["live", "billing", "it is connected to"]);
+    browser.wait_for_texts(&["live", "billing", "it is connected to"]);
 
     cluster.members[leader].kill();
-    let mut h2 = cluster.members[other].nsqd("h2");
-    h2.registered("orders", "");
-    browser.wait_for(&["live", "h1:4150", "h2:4150"]);
+    let mut h2 = cluster.members[other].connect_nsqd("h2");
+    h2.register_with_retry("orders", "");
+    browser.wait_for_texts(&["live", "h1:4150", "h2:4150"]);
     browser.evaluate("location.hash = '#/explain/orders/h2:4150'");
-    browser.wait_for(&["h2:4150 is listed for orders: it is connected to"]);
+    browser.wait_for_texts(&["h2:4150 is listed for orders: it is connected to"]);
     browser.evaluate("location.hash = '#/explain/orders'");
-    browser.wait_for(&["orders lists 2 of the 2 producers", "h1:4150", "h2:4150"]);
+    browser.wait_for_texts(&["orders lists 2 of the 2 producers", "h1:4150", "h2:4150"]);
     browser.evaluate("location.hash = '#/'");
-    browser.wait_for(&["degraded", "2 of 3", "is unreachable", "still work"]);
-    assert!(browser.problems.is_empty(), "{:?}", browser.problems);
+    browser.wait_for_texts(&["degraded", "2 of 3", "is unreachable", "still work"]);
+    assert!(browser.errors.is_empty(), "{:?}", browser.errors);
 
     cluster.members[other].kill();
-    browser.wait_for(&["No quorum.", "Lookups still work", "1 of 3"]);
+    browser.wait_for_texts(&["No quorum.", "Lookups still work", "1 of 3"]);
     browser.evaluate("location.hash = '#/topics/orders'");
-    browser.wait_for(&["No quorum.", "stale by", "h1:4150"]);
+    browser.wait_for_texts(&["No quorum.", "stale by", "h1:4150"]);
 }
 
 #[test]
-fn the_page_shows_who_changed_what() {
+fn the_ui_shows_who_changed_what() {
     let Some(mut browser) = Browser::start() else {
         return;
     };
-    let folder = tempfile::tempdir().unwrap();
-    let member = start_alone(folder.path(), &[]);
+    let dir = tempfile::tempdir().unwrap();
+    let member = start_single_member(dir.path(), &[]);
     wait_until("the history has begun", || {
         for change in ["create", "delete"] {
             member.post(&format!("/topic/{change}?topic=early"));
@@ -67,8 +67,8 @@ fn the_page_shows_who_changed_what() {
     ] {
         assert_eq!(member.post(target).unwrap().status, 200, "{target}");
     }
-    browser.open(&page_of(&member, "#/events"));
-    browser.wait_for(&[
+    browser.open(&ui_url(&member, "#/events"));
+    browser.wait_for_texts(&[
         "topic archive was pinned by the HTTP client 127.0.0.1",
         "topic reports was created by the HTTP client 127.0.0.1",
     ]);
@@ -83,20 +83,20 @@ fn the_page_shows_who_changed_what() {
         "const state = document.querySelector('[name=state]'); state.value = 'by nsqds'; \
          state.dispatchEvent(new Event('input', { bubbles: true }))",
     );
-    browser.wait_for(&["No event matches."]);
+    browser.wait_for_texts(&["No event matches."]);
     browser.evaluate("location.hash = '#/idle'");
-    browser.wait_for(&["They are removed after 30 d", "Pinned", "archive"]);
+    browser.wait_for_texts(&["They are removed after 30 d", "Pinned", "archive"]);
     assert_eq!(browser.evaluate("document.title"), "Idle · a");
-    assert!(browser.problems.is_empty(), "{:?}", browser.problems);
+    assert!(browser.errors.is_empty(), "{:?}", browser.errors);
 }
 
 #[test]
-fn addresses_that_are_not_hosts_stay_text() {
+fn addresses_that_are_not_hosts_are_shown_as_plain_text() {
     let Some(mut browser) = Browser::start() else {
         return;
     };
-    let folder = tempfile::tempdir().unwrap();
-    let member = start_alone(folder.path(), &[]);
+    let dir = tempfile::tempdir().unwrap();
+    let member = start_single_member(dir.path(), &[]);
     let hosts = [
         "h1",
         "::1",
@@ -106,9 +106,9 @@ fn addresses_that_are_not_hosts_stay_text() {
         "a@h1",
         r"h\u202e1",
     ];
-    let nsqds = hosts.map(|host| member.nsqd(host));
-    browser.open(&page_of(&member, "#/nsqds"));
-    browser.wait_for(&[
+    let nsqds = hosts.map(|host| member.connect_nsqd(host));
+    browser.open(&ui_url(&member, "#/nsqds"));
+    browser.wait_for_texts(&[
         "<img src=x>:4150",
         "javascript:alert(1)//:4150",
         r"h\u{202e}1:4150",
@@ -128,19 +128,19 @@ fn addresses_that_are_not_hosts_stay_text() {
 }
 
 #[test]
-fn the_page_asks_for_a_token() {
+fn the_ui_prompts_for_a_token() {
     let Some(mut browser) = Browser::start() else {
         return;
     };
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("auth.toml");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("auth.toml");
     std::fs::write(&file, "anonymous = []\n").unwrap();
     let token = new_token(&file, "operator", "read");
-    let member = start_alone(folder.path(), &[format!("--auth-file={}", file.display())]);
-    let mut nsqd = member.nsqd("h1");
-    nsqd.registered("orders", "billing");
-    browser.open(&page_of(&member, "#/topics/orders"));
-    browser.wait_for(&[
+    let member = start_single_member(dir.path(), &[format!("--auth-file={}", file.display())]);
+    let mut nsqd = member.connect_nsqd("h1");
+    nsqd.register_with_retry("orders", "billing");
+    browser.open(&ui_url(&member, "#/topics/orders"));
+    browser.wait_for_texts(&[
         "token required",
         "This member requires a token with the read scope.",
     ]);
@@ -148,21 +148,21 @@ fn the_page_asks_for_a_token() {
         "document.querySelector('#login input').value = '{token}'; \
          document.querySelector('#login button').click()"
     ));
-    browser.wait_for(&["healthy", "live", "h1:4150", "billing"]);
+    browser.wait_for_texts(&["healthy", "live", "h1:4150", "billing"]);
 }
 
 /// Starts a cluster of one, and waits until it is ready.
-fn start_alone(folder: &Path, flags: &[String]) -> Member {
-    let mut member = Member::new("a", folder);
+fn start_single_member(dir: &Path, flags: &[String]) -> Member {
+    let mut member = Member::new("a", dir);
     member.args = flags.to_vec();
     member.start();
     wait_until("it is ready", || {
-        let answer = member.get("/readyz");
-        answer.is_some_and(|answer| answer.status == 200)
+        let response = member.get("/readyz");
+        response.is_some_and(|response| response.status == 200)
     });
     member
 }
 
-fn page_of(member: &Member, view: &str) -> String {
-    format!("http://127.0.0.1:{}/ui{view}", member.http)
+fn ui_url(member: &Member, view: &str) -> String {
+    format!("http://127.0.0.1:{}/ui{view}", member.http_port)
 }

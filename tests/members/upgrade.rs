@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::support::cluster::Cluster;
-use crate::support::member::{Member, copy_folder};
+use crate::support::member::{Member, copy_dir};
 use crate::support::skip::skip;
 use crate::support::traffic::Traffic;
 use crate::support::{operator, wait_for, wait_until};
@@ -21,59 +21,61 @@ use tempfile::TempDir;
 
 /// The contents of a fixture's registry.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Contents {
+struct RegistryContents {
     /// Topics with their channels.
     topics: BTreeMap<String, Vec<String>>,
     /// Addresses of nsqds with their topics.
     nodes: BTreeMap<String, Vec<String>>,
 }
 
-fn fixtures() -> PathBuf {
+fn fixtures_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures")
 }
 
 /// Prepares a cluster of one with small files.
-fn small(folder: &Path) -> Member {
-    let mut member = Member::new("a", folder);
-    member.peer = 0;
+fn fixture_member(dir: &Path) -> Member {
+    let mut member = Member::new("a", dir);
+    member.peer_port = 0;
     member.args = vec!["--snapshot-count=20".into()];
     member
 }
 
-fn names(list: &serde_json::Value) -> Vec<String> {
+fn sorted_names(list: &serde_json::Value) -> Vec<String> {
     let mut names: Vec<String> = serde_json::from_value(list.clone()).unwrap();
     names.sort();
     names
 }
 
-fn contents(member: &Member) -> Contents {
+fn registry_contents(member: &Member) -> RegistryContents {
     let get = |target: &str| {
-        let answer = member.get(target).unwrap();
-        assert_eq!(answer.status, 200, "{target}: {answer:?}");
-        answer.json()
+        let response = member.get(target).unwrap();
+        assert_eq!(response.status, 200, "{target}: {response:?}");
+        response.json()
     };
     let nodes = get("/nodes")["producers"].clone();
     let nodes = nodes.as_array().unwrap().iter().map(|node| {
         let address = node["broadcast_address"].as_str().unwrap();
         (
             format!("{address}:{}", node["tcp_port"]),
-            names(&node["topics"]),
+            sorted_names(&node["topics"]),
         )
     });
-    let topics = names(&get("/topics")["topics"]).into_iter().map(|topic| {
-        let encoded = topic.replace('#', "%23");
-        let channels = names(&get(&format!("/channels?topic={encoded}"))["channels"]);
-        (topic, channels)
-    });
-    Contents {
+    let topics = sorted_names(&get("/topics")["topics"])
+        .into_iter()
+        .map(|topic| {
+            let encoded = topic.replace('#', "%23");
+            let channels = sorted_names(&get(&format!("/channels?topic={encoded}"))["channels"]);
+            (topic, channels)
+        });
+    RegistryContents {
         nodes: nodes.collect(),
         topics: topics.collect(),
     }
 }
 
 /// Removes the zeros at the end of the log's files.
-fn trim(folder: &Path) {
-    for file in std::fs::read_dir(folder).unwrap() {
+fn trim_trailing_zeros(dir: &Path) {
+    for file in std::fs::read_dir(dir).unwrap() {
         let path = file.unwrap().path();
         let mut bytes = std::fs::read(&path).unwrap();
         let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
@@ -86,13 +88,13 @@ fn trim(folder: &Path) {
 #[test]
 #[ignore = "writes into tests/fixtures"]
 fn write_fixture() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = small(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = fixture_member(dir.path());
     member.start();
     member.wait_ready();
-    let mut nsqd = member.nsqd("h1");
+    let mut nsqd = member.connect_nsqd("h1");
     for number in 0..30 {
-        nsqd.registered(&format!("orders-{number}"), "billing");
+        nsqd.register_with_retry(&format!("orders-{number}"), "billing");
     }
     for request in [
         "channel/create?topic=orders-1&channel=archive",
@@ -101,47 +103,47 @@ fn write_fixture() {
         "topic/delete?topic=deleted",
         "topic/tombstone?topic=orders-2&node=h1:4151",
     ] {
-        let answer = member.post(&format!("/{request}")).unwrap();
-        assert_eq!(answer.status, 200, "{request}: {answer:?}");
+        let response = member.post(&format!("/{request}")).unwrap();
+        assert_eq!(response.status, 200, "{request}: {response:?}");
     }
     let mut number = 30;
     wait_until("a log that is purged behind a snapshot", || {
-        nsqd.registered(&format!("orders-{number}"), "billing");
+        nsqd.register_with_retry(&format!("orders-{number}"), "billing");
         number += 1;
         let status = member.status().unwrap();
         let [purged, snapshot] =
             ["purged_index", "snapshot_index"].map(|index| status[index].as_u64());
         purged > Some(0) && snapshot > purged
     });
-    let contents = contents(&member);
+    let contents = registry_contents(&member);
     assert_eq!(member.terminate(), Some(0));
-    let fixture = fixtures().join(format!("format-{FORMAT}"));
+    let fixture = fixtures_dir().join(format!("format-{FORMAT}"));
     let _ = std::fs::remove_dir_all(&fixture);
     std::fs::create_dir_all(&fixture).unwrap();
-    copy_folder(&member.data_path, &fixture.join("data"));
+    copy_dir(&member.data_path, &fixture.join("data"));
     std::fs::remove_file(fixture.join("data/LOCK")).unwrap();
-    trim(&fixture.join("data/log"));
+    trim_trailing_zeros(&fixture.join("data/log"));
     let text = serde_json::to_string(&contents).unwrap();
     std::fs::write(fixture.join("contents.json"), text + "\n").unwrap();
 }
 
 /// Starts a member on a copy of a fixture's data path, without these directories, and checks the registry's contents.
 fn open_fixture(name: &str, without: &[&str]) -> (TempDir, Member) {
-    let fixture = fixtures().join(name);
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = small(folder.path());
-    copy_folder(&fixture.join("data"), &member.data_path);
+    let fixture = fixtures_dir().join(name);
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = fixture_member(dir.path());
+    copy_dir(&fixture.join("data"), &member.data_path);
     for part in without {
         std::fs::remove_dir_all(member.data_path.join(part)).unwrap();
     }
     member.start();
     member.wait_ready();
     let expected = std::fs::read_to_string(fixture.join("contents.json")).unwrap();
-    let expected: Contents = serde_json::from_str(&expected).unwrap();
-    assert_eq!(contents(&member), expected, "{name}");
+    let expected: RegistryContents = serde_json::from_str(&expected).unwrap();
+    assert_eq!(registry_contents(&member), expected, "{name}");
     let created = member.post("/topic/create?topic=written-by-this-version");
     assert_eq!(created.unwrap().status, 200);
-    (folder, member)
+    (dir, member)
 }
 
 #[test]
@@ -149,28 +151,28 @@ fn data_of_every_earlier_format_opens() {
     for format in 5..=FORMAT {
         let name = format!("format-{format}");
         // The fixture of the current format is written for its release.
-        if format == FORMAT && !fixtures().join(&name).exists() {
+        if format == FORMAT && !fixtures_dir().join(&name).exists() {
             continue;
         }
-        let (_folder, member) = open_fixture(&name, &[]);
+        let (_dir, member) = open_fixture(&name, &[]);
         assert_eq!(
             member.status().unwrap()["registry_rebuilt"],
             false,
             "{name}"
         );
         // Without the tables, the registry is rebuilt from the snapshot file and the log.
-        let (_folder, member) = open_fixture(&name, &["sled"]);
+        let (_dir, member) = open_fixture(&name, &["sled"]);
         assert_eq!(member.status().unwrap()["registry_rebuilt"], true, "{name}");
     }
 }
 
 /// Returns all files below a directory, with their contents.
-fn files(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+fn read_all_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
-    for entry in std::fs::read_dir(folder).unwrap() {
+    for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            found.extend(files(&path));
+            found.extend(read_all_files(&path));
         } else {
             found.insert(path.clone(), std::fs::read(&path).unwrap());
         }
@@ -178,10 +180,10 @@ fn files(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     found
 }
 
-fn relative(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let files = files(folder)
+fn files_by_relative_path(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let files = read_all_files(dir)
         .into_iter()
-        .map(|(path, bytes)| (path.strip_prefix(folder).unwrap().into(), bytes));
+        .map(|(path, bytes)| (path.strip_prefix(dir).unwrap().into(), bytes));
     files
         .filter(|(path, _): &(PathBuf, _)| path.as_os_str() != "LOCK")
         .collect()
@@ -189,49 +191,49 @@ fn relative(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 #[test]
 fn data_of_format_3_is_converted_and_kept() {
-    let (_folder, mut member) = open_fixture("format-3", &[]);
-    let kept = relative(&member.data_path.join("set-aside-1"));
-    assert!(kept == relative(&fixtures().join("format-3/data")));
+    let (_dir, mut member) = open_fixture("format-3", &[]);
+    let kept = files_by_relative_path(&member.data_path.join("set-aside-1"));
+    assert!(kept == files_by_relative_path(&fixtures_dir().join("format-3/data")));
     // Names without nsqds are never removed, as in that version.
-    let idle = operator::raftlookupd(&[member.http], &["idle"]).expect(0);
-    assert!(idle.out.contains("only-1"), "{idle:?}");
-    let before = contents(&member);
+    let idle = operator::run_cli(&[member.http_port], &["idle"]).expect_code(0);
+    assert!(idle.stdout.contains("only-1"), "{idle:?}");
+    let before = registry_contents(&member);
     member.kill();
     member.start();
     member.wait_ready();
-    assert_eq!(contents(&member), before);
+    assert_eq!(registry_contents(&member), before);
 }
 
 #[test]
 fn damaged_data_of_format_3_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = small(folder.path());
-    copy_folder(&fixtures().join("format-3/data"), &member.data_path);
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = fixture_member(dir.path());
+    copy_dir(&fixtures_dir().join("format-3/data"), &member.data_path);
     // sled opens a truncated file as if it were complete.
     let tables = member.data_path.join("sled/db");
     let bytes = std::fs::read(&tables).unwrap();
     std::fs::write(&tables, &bytes[..bytes.len() / 2]).unwrap();
-    let before = relative(&member.data_path);
-    let (code, log) = member.run_to_its_end();
+    let before = files_by_relative_path(&member.data_path);
+    let (code, log) = member.run_until_exit();
     assert_eq!(code, Some(74), "{log}");
     assert!(log.contains("but the log begins after entry"), "{log}");
-    assert!(relative(&member.data_path) == before);
+    assert!(files_by_relative_path(&member.data_path) == before);
 }
 
 /// The fixture is the data path of one of three members.
 #[test]
 fn a_cluster_of_format_3_is_converted_on_request() {
-    let fixture = fixtures().join("format-3-of-three");
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = small(folder.path());
-    copy_folder(&fixture.join("data"), &member.data_path);
-    let before = relative(&member.data_path);
-    let (code, log) = member.run_to_its_end();
+    let fixture = fixtures_dir().join("format-3-of-three");
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = fixture_member(dir.path());
+    copy_dir(&fixture.join("data"), &member.data_path);
+    let before = files_by_relative_path(&member.data_path);
+    let (code, log) = member.run_until_exit();
     assert_eq!(code, Some(74), "{log}");
     assert!(log.contains("--force-new-cluster"), "{log}");
     let path = member.data_path.display().to_string();
     let recover = |flags: &[&str]| {
-        let mut command = Command::new(Member::this_version());
+        let mut command = Command::new(Member::current_binary());
         let command = command.args(["recover", "--data-path", &path]).args(flags);
         let output = command.output().unwrap();
         assert!(output.status.success(), "{output:?}");
@@ -239,7 +241,7 @@ fn a_cluster_of_format_3_is_converted_on_request() {
     };
     assert!(recover(&[]).contains("--force-new-cluster"));
     assert!(
-        relative(&member.data_path) == before,
+        files_by_relative_path(&member.data_path) == before,
         "a refusal changes nothing"
     );
 
@@ -247,21 +249,21 @@ fn a_cluster_of_format_3_is_converted_on_request() {
     member.start();
     member.wait_ready();
     let expected = std::fs::read_to_string(fixture.join("contents.json")).unwrap();
-    let expected: Contents = serde_json::from_str(&expected).unwrap();
-    assert_eq!(contents(&member).topics, expected.topics);
+    let expected: RegistryContents = serde_json::from_str(&expected).unwrap();
+    assert_eq!(registry_contents(&member).topics, expected.topics);
 }
 
 #[test]
 fn data_of_a_newer_version_is_refused_with_one_line() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = small(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = fixture_member(dir.path());
     member.start();
     member.wait_ready();
     member.terminate();
     let format = RecordFile::new(member.data_path.join(FORMAT_FILE));
     format.save(&(FORMAT + 1).to_be_bytes()).unwrap();
     for _ in 0..2 {
-        let (code, log) = member.run_to_its_end();
+        let (code, log) = member.run_until_exit();
         assert_eq!(code, Some(74), "{log}");
         let line = format!(
             "data of format {}, this version reads up to {FORMAT}",
@@ -277,39 +279,41 @@ fn data_of_a_newer_version_is_refused_with_one_line() {
 }
 
 /// Asserts that every member accepts a write, which is visible at all members.
-fn all_write(cluster: &Cluster, stage: &str) {
+fn assert_all_accept_writes(cluster: &Cluster, stage: &str) {
     for writer in &cluster.members {
         let topic = format!("{stage}-at-{}", writer.name);
         wait_until(&format!("a write at {} {stage}", writer.name), || {
-            let answer = writer.post(&format!("/topic/create?topic={topic}"));
-            answer.is_some_and(|answer| answer.status == 200)
+            let response = writer.post(&format!("/topic/create?topic={topic}"));
+            response.is_some_and(|response| response.status == 200)
         });
         for reader in &cluster.members {
             wait_until(&format!("{} shows {topic}", reader.name), || {
-                let answer = reader.get("/topics?consistency=linearizable");
-                answer.is_some_and(|answer| answer.status == 200 && answer.body.contains(&topic))
+                let response = reader.get("/topics?consistency=linearizable");
+                response.is_some_and(|response| {
+                    response.status == 200 && response.body.contains(&topic)
+                })
             });
         }
     }
 }
 
-fn transfer_to(cluster: &Cluster, name: &str) {
+fn transfer_leadership_to(cluster: &Cluster, name: &str) {
     let target = format!("/cluster/transfer-leader?to={name}");
     wait_for(&format!("{name} leads"), || {
-        let answer = cluster.members[0].post(&target)?;
-        (answer.status == 200).then_some(())
+        let response = cluster.members[0].post(&target)?;
+        (response.status == 200).then_some(())
     });
 }
 
 /// Stops a member, changes it, and starts it again.
 fn restart(cluster: &mut Cluster, traffic: &mut Traffic, at: usize, change: impl Fn(&mut Member)) {
     let member = &mut cluster.members[at];
-    traffic.withdraw(member);
+    traffic.withdraw_member(member);
     assert_eq!(member.terminate(), Some(0), "{}", member.log());
     change(member);
     member.start();
     member.wait_ready();
-    traffic.serve(member);
+    traffic.add_member(member);
     wait_until("the cluster is healthy", || {
         let health = cluster.members[at].get("/cluster/health");
         health.is_some_and(|health| health.status == 200)
@@ -330,17 +334,17 @@ fn a_cluster_is_upgraded_one_member_after_the_other() {
     }
     cluster.wait_ready();
     let mut traffic = Traffic::start(&cluster.members);
-    all_write(&cluster, "before");
+    assert_all_accept_writes(&cluster, "before");
     for at in 0..3 {
-        let upgrade = |member: &mut Member| member.program = Member::this_version();
+        let upgrade = |member: &mut Member| member.program = Member::current_binary();
         restart(&mut cluster, &mut traffic, at, upgrade);
-        all_write(&cluster, &format!("upgraded-{}", at + 1));
+        assert_all_accept_writes(&cluster, &format!("upgraded-{}", at + 1));
         // The new version leads older members, and replicates all data to one of them after a wipe.
         let name = cluster.members[at].name.clone();
-        transfer_to(&cluster, &name);
-        all_write(&cluster, &format!("led-{}", at + 1));
+        transfer_leadership_to(&cluster, &name);
+        assert_all_accept_writes(&cluster, &format!("led-{}", at + 1));
         restart(&mut cluster, &mut traffic, (at + 1) % 3, Member::wipe);
-        all_write(&cluster, &format!("refilled-{}", at + 1));
+        assert_all_accept_writes(&cluster, &format!("refilled-{}", at + 1));
     }
     for member in &cluster.members {
         wait_until("the level of all is known", || {
@@ -358,7 +362,7 @@ fn a_cluster_is_upgraded_one_member_after_the_other() {
     let alarms: usize = logs
         .map(|log| log.matches("differs from this member's").count())
         .sum();
-    let (lookups, writes) = traffic.end(&cluster.members);
+    let (lookups, writes) = traffic.finish(&cluster.members);
     println!("of {lookups} lookups 0 without a registered nsqd");
     println!("of {writes} acknowledged writes 0 missing");
     println!("false alarms about differing members: {alarms}");

@@ -9,7 +9,7 @@ use socket2::SockRef;
 use crate::support::cluster::Cluster;
 use crate::support::http;
 use crate::support::member::Member;
-use crate::support::operator::start;
+use crate::support::operator::spawn_cli;
 use crate::support::wait_until;
 use crate::support::watcher::Watcher;
 
@@ -17,15 +17,15 @@ use crate::support::watcher::Watcher;
 fn watchers_follow_a_topic_through_the_death_of_the_leader() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.leader();
-    let [told, other] = [(leader + 1) % 3, (leader + 2) % 3];
-    let ports = [leader, told, other].map(|at| cluster.members[at].http);
+    let [second, other] = [(leader + 1) % 3, (leader + 2) % 3];
+    let ports = [leader, second, other].map(|at| cluster.members[at].http_port);
     let mut watchers = ports.map(|port| Watcher::start(port, "orders", ""));
     let mut unrelated = Watcher::start(ports[2], "mails", "");
     for watcher in watchers.iter_mut().chain([&mut unrelated]) {
-        let first = watcher.next().unwrap().lookup;
+        let first = watcher.next_event().unwrap().lookup;
         assert_eq!(first["message"], "TOPIC_NOT_FOUND");
     }
-    let mut command = start(&ports, &["watch", "orders"]);
+    let mut command = spawn_cli(&ports, &["watch", "orders"]);
     let mut lines = BufReader::new(command.stdout.take().unwrap()).lines();
     let mut printed = || {
         let line = lines.next().unwrap().unwrap();
@@ -36,44 +36,49 @@ fn watchers_follow_a_topic_through_the_death_of_the_leader() {
     let index = listed.header("X-Raftlookupd-Index").unwrap().to_string();
     let poll = std::thread::spawn(move || {
         let target = format!("/topics?wait=1m&index={index}");
-        http::request_patiently(ports[2], &target).unwrap()
+        http::get_with_long_timeout(ports[2], &target).unwrap()
     });
 
-    let mut h1 = cluster.members[told].nsqd("h1");
-    h1.registered("orders", "");
+    let mut h1 = cluster.members[second].connect_nsqd("h1");
+    h1.register_with_retry("orders", "");
     for watcher in &mut watchers {
-        watcher.until(&["h1"]);
+        watcher.wait_for_producers(&["h1"]);
     }
-    let indexes = watchers.each_ref().map(|watcher| watcher.last.clone());
+    let indexes = watchers
+        .each_ref()
+        .map(|watcher| watcher.last_event_id.clone());
     assert_eq!(indexes[0], indexes[1], "they do not depend on the member");
     assert_eq!(poll.join().unwrap().json()["topics"][0], "orders");
     assert_eq!(printed(), "+ producer h1:4150");
 
     cluster.members[leader].kill();
     let [mut lost, mut follower, mut last] = watchers;
-    assert!(lost.next().is_none(), "nothing was repeated before the end");
+    assert!(
+        lost.next_event().is_none(),
+        "nothing was repeated before the end"
+    );
     // Without a leader, no stream begins.
     wait_until("there is a new leader", || {
-        let answer = cluster.members[other].get("/topics?consistency=linearizable");
-        answer.is_some_and(|answer| answer.status == 200)
+        let response = cluster.members[other].get("/topics?consistency=linearizable");
+        response.is_some_and(|response| response.status == 200)
     });
-    let mut resumed = Watcher::start(ports[2], "orders", &lost.last);
-    let mut anew = Watcher::start(ports[2], "orders", "");
-    assert_eq!(anew.until(&["h1"]), 1);
-    assert!(resumed.is_silent(), "it has this state already");
-    let mut h2 = cluster.members[other].nsqd("h2");
-    h2.registered("orders", "");
-    for watcher in [&mut follower, &mut last, &mut resumed, &mut anew] {
-        assert_eq!(watcher.until(&["h1", "h2"]), 1);
+    let mut resumed = Watcher::start(ports[2], "orders", &lost.last_event_id);
+    let mut fresh = Watcher::start(ports[2], "orders", "");
+    assert_eq!(fresh.wait_for_producers(&["h1"]), 1);
+    assert!(resumed.has_no_event(), "it has this state already");
+    let mut h2 = cluster.members[other].connect_nsqd("h2");
+    h2.register_with_retry("orders", "");
+    for watcher in [&mut follower, &mut last, &mut resumed, &mut fresh] {
+        assert_eq!(watcher.wait_for_producers(&["h1", "h2"]), 1);
     }
     assert_eq!(printed(), "+ producer h2:4150");
-    assert!(unrelated.is_silent());
+    assert!(unrelated.has_no_event());
     let _ = command.kill();
     let _ = command.wait();
 
     // A member that stops ends its streams at once.
-    cluster.members[told].terminate();
-    assert!(follower.next().is_none());
+    cluster.members[second].terminate();
+    assert!(follower.next_event().is_none());
 }
 
 fn wait_for_watchers(member: &Member, count: usize) {
@@ -85,33 +90,36 @@ fn wait_for_watchers(member: &Member, count: usize) {
 }
 
 /// Opens a /watch stream, and reads its first event.
-fn page(port: u16) -> TcpStream {
-    let mut page = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    page.write_all(b"GET /watch?topic=orders HTTP/1.0\r\n\r\n")
+fn open_watch_stream(port: u16) -> TcpStream {
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    stream
+        .write_all(b"GET /watch?topic=orders HTTP/1.0\r\n\r\n")
         .unwrap();
-    let mut lines = BufReader::new(&page).lines();
+    let mut lines = BufReader::new(&stream).lines();
     assert!(lines.any(|line| line.unwrap().starts_with("data: ")));
-    page
+    stream
 }
 
 /// The next event is due, but is delayed because the last one was large. By the time it is built, the client has
 /// disconnected.
 #[test]
-fn a_stream_ends_if_its_client_breaks_off_before_a_long_answer() {
+fn a_stream_ends_if_its_client_disconnects_before_a_large_event() {
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
-    let mut nsqd = member.nsqd("h1");
+    let mut nsqd = member.connect_nsqd("h1");
     for number in 0..1100 {
-        nsqd.registered("orders", &format!("{number:060}"));
+        nsqd.register_with_retry("orders", &format!("{number:060}"));
     }
     // Use several streams, because a stream may not have noticed the change yet.
-    let pages: Vec<TcpStream> = (0..5).map(|_| page(member.http)).collect();
-    wait_for_watchers(member, pages.len());
-    nsqd.registered("orders", "another");
-    for page in pages {
+    let streams: Vec<TcpStream> = (0..5)
+        .map(|_| open_watch_stream(member.http_port))
+        .collect();
+    wait_for_watchers(member, streams.len());
+    nsqd.register_with_retry("orders", "another");
+    for stream in streams {
         assert!(member.lookup("orders").is_some());
         // Closing resets the connection.
-        SockRef::from(&page)
+        SockRef::from(&stream)
             .set_linger(Some(Duration::ZERO))
             .unwrap();
     }
@@ -121,12 +129,12 @@ fn a_stream_ends_if_its_client_breaks_off_before_a_long_answer() {
 #[test]
 fn a_long_poll_shows_that_its_member_has_lost_the_quorum() {
     let cluster = Cluster::start(3, &[]);
-    let port = cluster.members[0].http;
+    let port = cluster.members[0].http_port;
     let listed = http::request(port, "GET", "/topics?wait=1m").unwrap();
     assert!(!listed.is_stale());
     let index = listed.header("X-Raftlookupd-Index").unwrap();
     let target = format!("/topics?wait=3s&index={index}");
-    let poll = std::thread::spawn(move || http::request_patiently(port, &target).unwrap());
+    let poll = std::thread::spawn(move || http::get_with_long_timeout(port, &target).unwrap());
     wait_for_watchers(&cluster.members[0], 1);
     for other in &cluster.members[1..] {
         other.pause();

@@ -11,16 +11,16 @@ use raftlookupd_raft::storage::event::{BatchResult, Event, Proposal};
 use raftlookupd_raft::storage::registry::db::{Lifetimes, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 
-use crate::member::{Member, Request};
+use crate::member::{Member, RequestId};
 
-const ROOM: Room = Room {
+const BATCH_BUDGET: Room = Room {
     first: 0,
     events: 4096,
     bytes: 128 * 1024,
     removals_only: false,
 };
 
-fn at(seconds: u64) -> Now {
+fn at_second(seconds: u64) -> Now {
     Now {
         monotonic: Duration::from_secs(seconds),
         cluster: 1_000 * seconds,
@@ -38,49 +38,51 @@ fn identify(owner: &mut Owner, now: Now) -> SessionId {
 }
 
 #[test]
-fn the_longest_silent_session_is_closed_if_there_are_too_many() {
+fn the_longest_idle_session_is_closed_if_there_are_too_many() {
     let mut owner = Owner::new(OwnerSettings::with_timeout(Duration::from_secs(300)));
-    let sessions: Vec<SessionId> = (1..=64).map(|n| identify(&mut owner, at(n))).collect();
-    owner.ping(at(65), sessions[0], true);
+    let sessions: Vec<SessionId> = (1..=64)
+        .map(|n| identify(&mut owner, at_second(n)))
+        .collect();
+    owner.ping(at_second(65), sessions[0], true);
     owner.take_effects();
-    identify(&mut owner, at(66));
+    identify(&mut owner, at_second(66));
     let closed = Effect::Close(sessions[1], CloseReason::TooManySessions);
     assert!(owner.take_effects().contains(&closed));
 }
 
 /// Commits batches until there is nothing left to propose.
-fn settle(member: &mut Member) {
-    while let Some(batch) = member.propose(at(0), ROOM).cloned() {
+fn commit_until_idle(member: &mut Member) {
+    while let Some(batch) = member.propose(at_second(0), BATCH_BUDGET).cloned() {
         let number = (batch.incarnation, batch.sequence);
         let entry = Proposal {
             batches: vec![batch],
             own: Vec::new(),
         };
-        member.apply(at(0), &entry);
+        member.apply(at_second(0), &entry);
         let refused = Vec::new();
-        member.decided(at(0), number, &BatchResult::Applied { refused });
+        member.handle_batch_result(at_second(0), number, &BatchResult::Applied { refused });
     }
 }
 
 /// A member with very many registrations must not spend its time on checks that should find nothing.
 #[test]
-fn a_large_producer_is_audited_a_little_at_a_time() {
+fn a_large_producer_is_audited_incrementally() {
     let settings = OwnerSettings::with_timeout(Duration::from_secs(300));
     let mut member = Member::new(1, 1, settings);
-    member.load(at(0), RegistrationDb::new(), 0);
+    member.load(at_second(0), RegistrationDb::new(), 0);
     for _ in 0..2 {
-        member.has_caught_up();
-        settle(&mut member);
+        member.complete_barrier();
+        commit_until_idle(&mut member);
     }
-    let session = identify(&mut member.owner, at(0));
+    let session = identify(&mut member.owner, at_second(0));
     for number in 0..5_000 {
         let channel = format!("channel-{number}");
         let (owner, db) = (&mut member.owner, member.db.as_ref());
-        owner.register(at(0), session, "orders", Some(&channel), db, true);
+        owner.register(at_second(0), session, "orders", Some(&channel), db, true);
     }
-    member.owner.ping(at(0), session, true);
-    member.woken = true;
-    settle(&mut member);
+    member.owner.ping(at_second(0), session, true);
+    member.is_woken = true;
+    commit_until_idle(&mut member);
 
     // Remove a claim without the owner's knowledge, which should never happen.
     let lost = Event::Release {
@@ -91,21 +93,21 @@ fn a_large_producer_is_audited_a_little_at_a_time() {
         topic: "orders".into(),
         channel: Some("channel-4999".into()),
     };
-    member.ask(Request(1), lost);
-    settle(&mut member);
+    member.enqueue_request(RequestId(1), lost);
+    commit_until_idle(&mut member);
     let (owner, db) = (&mut member.owner, member.db.as_ref().unwrap());
     let mut ticks = 0;
     let repair = loop {
         ticks += 1;
         assert!(ticks < 1_000, "the difference is not found");
-        owner.tick(at(0), Some(db), true);
+        owner.tick(at_second(0), Some(db), true);
         let mut events = Vec::new();
         for batch in 0.. {
             if !owner.has_work() || !events.is_empty() {
                 break;
             }
             assert!(batch < 2, "an audit continues after {batch} batches");
-            events = owner.propose(at(0), u64::MAX, ROOM, db);
+            events = owner.propose(at_second(0), u64::MAX, BATCH_BUDGET, db);
         }
         if !events.is_empty() {
             break events;
@@ -117,14 +119,14 @@ fn a_large_producer_is_audited_a_little_at_a_time() {
 }
 
 #[test]
-fn an_nsqd_that_returns_while_its_member_loads_has_not_ended() {
+fn an_nsqd_that_reconnects_while_its_member_loads_is_not_disconnected() {
     let mut owner = Owner::new(OwnerSettings::with_timeout(Duration::from_secs(60)));
     let nsqd = |host: &str| ProducerId {
         broadcast_address: host.into(),
         tcp_port: 4150,
     };
     owner.identify(
-        at(1),
+        at_second(1),
         nsqd("back"),
         PeerInfo::default(),
         "1:2".into(),
@@ -140,13 +142,14 @@ fn an_nsqd_that_returns_while_its_member_loads_has_not_ended() {
 fn many_pending_registrations_are_found_in_short_steps() {
     let db = RegistrationDb::new();
     let mut owner = Owner::new(OwnerSettings::with_timeout(Duration::from_secs(300)));
-    owner.begin_incarnation(at(0), 1, 1, false);
+    owner.begin_incarnation(at_second(0), 1, 1, false);
     for number in 0..1_500 {
         let nsqd = ProducerId {
             broadcast_address: format!("h{number}"),
             tcp_port: 4150,
         };
-        let (session, _) = owner.identify(at(0), nsqd, PeerInfo::default(), "1:2".into(), false);
+        let (session, _) =
+            owner.identify(at_second(0), nsqd, PeerInfo::default(), "1:2".into(), false);
         // Some nsqds have several pages of channels, or exactly one.
         let channels = match number % 500 {
             0 => 1_300,
@@ -155,15 +158,22 @@ fn many_pending_registrations_are_found_in_short_steps() {
         };
         for channel in 0..channels {
             let channel = format!("c{number}-{channel}");
-            owner.register(at(0), session, "orders", Some(&channel), Some(&db), false);
+            owner.register(
+                at_second(0),
+                session,
+                "orders",
+                Some(&channel),
+                Some(&db),
+                false,
+            );
         }
     }
-    let lifetimes = Lifetimes {
+    let query_context = Lifetimes {
         now: 0,
         tombstone: 0,
         away: 0,
     };
-    let mut scan = PendingScan::new(PendingScope::Lookup("orders".into()), lifetimes);
+    let mut scan = PendingScan::new(PendingScope::Lookup("orders".into()), query_context);
     let mut steps = (1..100).filter_map(|step| Some((step, scan.step(&owner, &db)?)));
     let (steps, pending) = steps.next().unwrap();
     assert!(steps > 8, "{steps} steps");

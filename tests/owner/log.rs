@@ -57,7 +57,7 @@ impl Log {
     }
 
     /// Whether a batch would be applied, rather than recognized as a duplicate.
-    pub fn is_news(&self, batch: &MemberBatch) -> bool {
+    pub fn is_new(&self, batch: &MemberBatch) -> bool {
         let known = self.registry.member(batch.member);
         known.is_none_or(|known| {
             let last = (known.incarnation, known.sequence);

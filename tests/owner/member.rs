@@ -11,17 +11,17 @@ use raftlookupd_raft::storage::registry::values::MemberId;
 
 /// A change requested over HTTP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Request(pub u32);
+pub struct RequestId(pub u32);
 
 /// The batcher's progress in its incarnation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stage {
+pub enum BatcherStage {
     /// Waiting for a barrier, because the first batch carries the cluster's time.
-    Late,
+    AwaitingClock,
     /// Committing the empty first batch, which fences off the batches of earlier incarnations.
-    Fence,
+    Fencing,
     /// Waiting for a barrier, to see the changes of earlier incarnations.
-    Behind,
+    CatchingUp,
     Live,
     /// Another process has replaced this one.
     Superseded,
@@ -29,15 +29,15 @@ pub enum Stage {
 
 /// The batch in flight.
 #[derive(Debug)]
-pub struct Flight {
+pub struct InFlightBatch {
     pub batch: MemberBatch,
-    requests: Vec<Request>,
+    requests: Vec<RequestId>,
 }
 
 /// The effects of a decided batch.
-pub struct Decided {
+pub struct BatchOutcome {
     /// The requests in the batch, with the reasons for refusals.
-    pub requests: Vec<(Request, Option<Refusal>)>,
+    pub requests: Vec<(RequestId, Option<Refusal>)>,
 }
 
 pub struct Member {
@@ -48,14 +48,14 @@ pub struct Member {
     pub db: Option<RegistrationDb>,
     /// Number of applied log entries.
     pub applied: usize,
-    pub stage: Stage,
-    pub flight: Option<Flight>,
+    pub stage: BatcherStage,
+    pub in_flight: Option<InFlightBatch>,
     /// Whether the batcher was notified.
-    pub woken: bool,
+    pub is_woken: bool,
     /// Whether to propose a batch even if it is empty, which ends the member's absence.
-    pub present: bool,
+    pub needs_empty_batch: bool,
     sequence: u64,
-    requests: Vec<(Request, Event)>,
+    requests: Vec<(RequestId, Event)>,
 }
 
 impl Member {
@@ -67,10 +67,10 @@ impl Member {
             owner: Owner::new(settings),
             db: None,
             applied: 0,
-            stage: Stage::Late,
-            flight: None,
-            woken: false,
-            present: false,
+            stage: BatcherStage::AwaitingClock,
+            in_flight: None,
+            is_woken: false,
+            needs_empty_batch: false,
             sequence: 0,
             requests: Vec::new(),
         }
@@ -85,14 +85,14 @@ impl Member {
     }
 
     /// Installs a snapshot, which starts a new incarnation.
-    pub fn install(&mut self, now: Now, db: RegistrationDb, applied: usize) {
+    pub fn install_snapshot(&mut self, now: Now, db: RegistrationDb, applied: usize) {
         self.db = Some(db);
         self.applied = applied;
         self.incarnation += 1;
         self.owner
             .begin_incarnation(now, self.id, self.incarnation, true);
-        self.stage = Stage::Late;
-        self.flight = None;
+        self.stage = BatcherStage::AwaitingClock;
+        self.in_flight = None;
         self.sequence = 0;
     }
 
@@ -106,7 +106,7 @@ impl Member {
             let step = applying.step(db).expect("the registry is usable");
             if !step.notes.is_empty() {
                 self.owner.applied(now, step.notes, db);
-                self.woken |= self.owner.has_work();
+                self.is_woken |= self.owner.has_work();
             }
             if step.done {
                 break;
@@ -116,23 +116,23 @@ impl Member {
     }
 
     /// Advances to the next stage after a barrier.
-    pub fn has_caught_up(&mut self) {
+    pub fn complete_barrier(&mut self) {
         self.stage = match self.stage {
-            Stage::Late => Stage::Fence,
-            Stage::Behind => Stage::Live,
+            BatcherStage::AwaitingClock => BatcherStage::Fencing,
+            BatcherStage::CatchingUp => BatcherStage::Live,
             other => other,
         };
-        self.woken = true;
+        self.is_woken = true;
     }
 
-    pub fn ask(&mut self, request: Request, event: Event) {
+    pub fn enqueue_request(&mut self, request: RequestId, event: Event) {
         self.requests.push((request, event));
-        self.woken = true;
+        self.is_woken = true;
     }
 
     /// Creates the next batch, if none is in flight and there is something to propose.
-    pub fn propose(&mut self, now: Now, room: Room) -> Option<&MemberBatch> {
-        let db = self.db.as_ref().filter(|_| self.flight.is_none())?;
+    pub fn propose(&mut self, now: Now, budget: Room) -> Option<&MemberBatch> {
+        let db = self.db.as_ref().filter(|_| self.in_flight.is_none())?;
         let mut batch = MemberBatch {
             member: self.id,
             incarnation: self.incarnation,
@@ -142,83 +142,85 @@ impl Member {
         };
         let mut requests = Vec::new();
         match self.stage {
-            Stage::Fence => {}
-            Stage::Live if self.woken || self.present => {
-                let present = std::mem::take(&mut self.present);
-                self.woken = false;
+            BatcherStage::Fencing => {}
+            BatcherStage::Live if self.is_woken || self.needs_empty_batch => {
+                let needs_empty_batch = std::mem::take(&mut self.needs_empty_batch);
+                self.is_woken = false;
                 for (request, event) in self.requests.drain(..) {
                     requests.push(request);
                     batch.events.push(event);
                 }
-                let room = Room {
+                let budget = Room {
                     first: batch.events.len(),
-                    ..room
+                    ..budget
                 };
                 loop {
-                    let found = self.owner.propose(now, batch.sequence, room, db);
-                    let found_any = !found.is_empty();
-                    batch.events.extend(found);
-                    if found_any || !self.owner.has_work() {
+                    let events = self.owner.propose(now, batch.sequence, budget, db);
+                    let has_events = !events.is_empty();
+                    batch.events.extend(events);
+                    if has_events || !self.owner.has_work() {
                         break;
                     }
                 }
-                if batch.events.is_empty() && !present {
+                if batch.events.is_empty() && !needs_empty_batch {
                     return None;
                 }
             }
             _ => return None,
         }
         self.sequence = batch.sequence;
-        let flight = self.flight.insert(Flight { batch, requests });
-        Some(&flight.batch)
+        let in_flight = self.in_flight.insert(InFlightBatch { batch, requests });
+        Some(&in_flight.batch)
     }
 
     /// Handles the outcome of a batch of this member.
-    pub fn decided(
+    pub fn handle_batch_result(
         &mut self,
         now: Now,
         batch: (u64, u64),
         result: &BatchResult,
-    ) -> Option<Decided> {
-        let is_this = |flight: &Flight| (flight.batch.incarnation, flight.batch.sequence) == batch;
-        let flight = self.flight.take_if(|flight| is_this(flight))?;
+    ) -> Option<BatchOutcome> {
+        let is_this = |in_flight: &InFlightBatch| {
+            (in_flight.batch.incarnation, in_flight.batch.sequence) == batch
+        };
+        let in_flight = self.in_flight.take_if(|in_flight| is_this(in_flight))?;
         let BatchResult::Applied { refused } = result else {
-            self.stage = Stage::Superseded;
+            self.stage = BatcherStage::Superseded;
             return None;
         };
-        if self.stage == Stage::Fence {
-            self.stage = Stage::Behind;
+        if self.stage == BatcherStage::Fencing {
+            self.stage = BatcherStage::CatchingUp;
             return None;
         }
-        self.owner.committed(now, flight.batch.sequence, refused);
+        self.owner.committed(now, in_flight.batch.sequence, refused);
         // The batcher checks for more after each batch.
-        self.woken = true;
+        self.is_woken = true;
         let refusal = |position: usize| {
             let found = refused.iter().find(|(at, _)| *at as usize == position);
             found.map(|(_, refusal)| *refusal)
         };
-        let requests = flight
+        let requests = in_flight
             .requests
             .iter()
             .zip(0..)
             .map(|(request, position)| (*request, refusal(position)));
-        Some(Decided {
+        Some(BatchOutcome {
             requests: requests.collect(),
         })
     }
 
     /// Whether the batcher has nothing left to do.
     pub fn is_idle(&self) -> bool {
-        self.stage == Stage::Live
-            && self.flight.is_none()
+        self.stage == BatcherStage::Live
+            && self.in_flight.is_none()
             && self.requests.is_empty()
             && !self.owner.has_work()
     }
 
     /// Returns the pending registrations that this member adds to a response. The registry must have loaded.
-    pub fn pending(&self, scope: PendingScope, lifetimes: Lifetimes) -> PendingRegistrations {
+    pub fn pending(&self, scope: PendingScope, query_context: Lifetimes) -> PendingRegistrations {
         let db = self.db.as_ref().expect("the registry has loaded");
-        let mut scan = PendingScan::new(scope, lifetimes);
+        let mut scan = PendingScan::new(scope, query_context);
         loop {
             if let Some(pending) = scan.step(&self.owner, db) {
                 return pending;

@@ -29,7 +29,7 @@
 //! | `1 adds nodes: h1 h2/t` | the same for /nodes, with the missing topics of each nsqd |
 //! | `log: tombstone t/h1` | commits a tombstone for an nsqd |
 //! | `1 records h1: t t/c` | expects these recorded names for an nsqd at a member; also `nothing` |
-//! | `mark`, `2 more entries` | expects this growth of the log since the mark |
+//! | `marked_log_len`, `2 more entries` | expects this growth of the log since the mark |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -43,14 +43,14 @@ use raftlookupd_raft::storage::event::{Event, MemberBatch, Proposal};
 use raftlookupd_raft::storage::registry::db::{Lifetimes, Name, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{MemberId, PeerInfo, ProducerId};
 
-use crate::leader::{Leading, expired};
+use crate::leader::{FailureDetector, expiry_events};
 use crate::log::{Log, reloaded};
-use crate::member::{Member, Stage};
+use crate::member::{BatcherStage, Member};
 use crate::text;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const INACTIVE_PRODUCER_TIMEOUT: Duration = Duration::from_secs(60);
 
-const ROOM: Room = Room {
+const BATCH_BUDGET: Room = Room {
     first: 0,
     events: 4096,
     bytes: 128 * 1024,
@@ -58,146 +58,152 @@ const ROOM: Room = Room {
 };
 
 /// The member that receives HTTP requests.
-const OPERATOR: MemberId = 9;
+const OPERATOR_MEMBER_ID: MemberId = 9;
 
 /// The cluster's time at the start of a scenario.
-const BEGIN: u64 = 1_000_000;
+const START_TIME_MS: u64 = 1_000_000;
 
 /// The number of rounds within which a scenario must settle.
-const ROUNDS: usize = 200;
+const MAX_SETTLE_ROUNDS: usize = 200;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Answer {
-    Waits(Ticket),
-    Barrier(Ticket),
-    Given(Verdict),
+enum ReplyState {
+    Waiting(Ticket),
+    AwaitingBarrier(Ticket),
+    Answered(Verdict),
 }
 
 struct Client {
     member: MemberId,
     id: SessionId,
-    answer: Answer,
-    closed: Option<CloseReason>,
+    reply_state: ReplyState,
+    close_reason: Option<CloseReason>,
 }
 
-struct Story {
+struct Scenario {
     millis: u64,
     members: BTreeMap<MemberId, Member>,
     stopped: BTreeMap<MemberId, Member>,
     clients: BTreeMap<String, Client>,
     log: Log,
-    leading: Leading,
-    grace: GracePeriod,
-    quorum: bool,
+    failure_detector: FailureDetector,
+    grace_period: GracePeriod,
+    has_quorum: bool,
     /// Isolated members.
-    cut: BTreeSet<MemberId>,
+    isolated: BTreeSet<MemberId>,
     /// Members that accept only removals.
     read_only: BTreeSet<MemberId>,
     /// Members that died before they had stored which nsqds have ended.
-    forgetful: BTreeSet<MemberId>,
+    lost_disconnects: BTreeSet<MemberId>,
     settings: OwnerSettings,
-    operations: u64,
-    mark: usize,
+    operator_sequence: u64,
+    marked_log_len: usize,
 }
 
 /// Runs all scenarios of a file.
-pub fn play(file: &str, stories: &str) {
-    for story in stories.split("\n## ").skip(1) {
-        let (title, lines) = story.split_once('\n').expect("a story has lines");
-        let mut played = Story::new(settings());
+pub fn run_scenarios(file: &str, scenarios: &str) {
+    for scenario in scenarios.split("\n## ").skip(1) {
+        let (title, lines) = scenario.split_once('\n').expect("a story has lines");
+        let mut state = Scenario::new(settings());
         for line in lines.lines().map(str::trim) {
             if line.is_empty() || line.starts_with("# ") {
                 continue;
             }
-            if let Err(reason) = played.line(line) {
+            if let Err(reason) = state.run_line(line) {
                 panic!("{file}: {title}: {line:?}: {reason}");
             }
         }
-        for member in played.members.values() {
+        for member in state.members.values() {
             let repairs = member.owner.counts(None).repairs;
             assert_eq!(repairs, 0, "{file}: {title}: the routine check repaired");
         }
     }
 }
 
-impl Story {
+impl Scenario {
     fn new(settings: OwnerSettings) -> Self {
-        let mut story = Story {
-            cut: BTreeSet::new(),
+        let mut scenario = Scenario {
+            isolated: BTreeSet::new(),
             read_only: BTreeSet::new(),
-            forgetful: BTreeSet::new(),
+            lost_disconnects: BTreeSet::new(),
             settings,
             millis: 0,
             members: BTreeMap::new(),
             stopped: BTreeMap::new(),
             clients: BTreeMap::new(),
             log: Log::new(),
-            leading: Leading::new(0, None),
-            grace: GracePeriod::default(),
-            quorum: true,
-            operations: 0,
-            mark: 0,
+            failure_detector: FailureDetector::new(0, None),
+            grace_period: GracePeriod::default(),
+            has_quorum: true,
+            operator_sequence: 0,
+            marked_log_len: 0,
         };
         for id in 1..=3 {
             let mut member = Member::new(id, 1, settings);
-            member.load(story.now(), RegistrationDb::new(), 0);
-            story.members.insert(id, member);
+            member.load(scenario.now(), RegistrationDb::new(), 0);
+            scenario.members.insert(id, member);
         }
-        story.settle();
-        story
+        scenario.settle();
+        scenario
     }
 
     fn now(&self) -> Now {
         Now {
             monotonic: Duration::from_millis(self.millis),
-            cluster: BEGIN + self.millis,
+            cluster: START_TIME_MS + self.millis,
         }
     }
 
-    fn line(&mut self, line: &str) -> Result<(), String> {
+    fn run_line(&mut self, line: &str) -> Result<(), String> {
         let words: Vec<&str> = line.split(' ').collect();
         match words.as_slice() {
             ["settle"] => self.settle(),
-            ["mark"] => self.mark = self.log.len(),
+            ["mark"] => self.marked_log_len = self.log.len(),
             [count, "more", "entries"] => {
-                let grown = self.log.len() - self.mark;
-                return same(&grown.to_string(), count);
+                let grown = self.log.len() - self.marked_log_len;
+                return expect_equal(&grown.to_string(), count);
             }
-            ["no", "quorum"] => self.quorum = false,
-            ["quorum"] => self.quorum = true,
-            ["after", time] => self.pass(time),
-            ["log:", what @ ..] => self.operate(what),
-            [member, "is", "read-only"] => drop(self.read_only.insert(number(member))),
+            ["no", "quorum"] => self.has_quorum = false,
+            ["quorum"] => self.has_quorum = true,
+            ["after", time] => self.advance_time(time),
+            ["log:", args @ ..] => self.commit_operator_event(args),
+            [member, "is", "read-only"] => drop(self.read_only.insert(parse_member_id(member))),
             [member, "has", "space"] => {
-                self.read_only.remove(&number(member));
-                self.members.get_mut(&number(member)).unwrap().woken = true;
+                self.read_only.remove(&parse_member_id(member));
+                self.members
+                    .get_mut(&parse_member_id(member))
+                    .unwrap()
+                    .is_woken = true;
             }
-            [member, "stops"] => self.stop(number(member)),
+            [member, "stops"] => self.stop(parse_member_id(member)),
             [member, "dies"] => {
-                self.stop(number(member));
-                self.forgetful.insert(number(member));
+                self.stop(parse_member_id(member));
+                self.lost_disconnects.insert(parse_member_id(member));
             }
-            [member, "starts"] => self.start(number(member)),
-            [member, "gets", "a", "snapshot"] => self.snapshot(number(member)),
-            [member, "applies"] => self.apply(number(member)),
-            [member, "commits"] => self.commit(number(member)),
-            [member, "confirms"] => self.confirm(number(member)),
+            [member, "starts"] => self.start(parse_member_id(member)),
+            [member, "gets", "a", "snapshot"] => self.install_snapshot(parse_member_id(member)),
+            [member, "applies"] => self.apply(parse_member_id(member)),
+            [member, "commits"] => self.commit(parse_member_id(member)),
+            [member, "confirms"] => self.confirm(parse_member_id(member)),
             [member, "proposes:", expected @ ..] => {
-                let proposed = self.propose(number(member));
-                return same(&proposed, &expected.join(" "));
+                let proposed = self.propose(parse_member_id(member));
+                return expect_equal(&proposed, &expected.join(" "));
             }
             [member, "records", expected @ ..] => {
                 let expected = expected.join(" ");
                 let (host, names) = expected.split_once(": ").unwrap();
-                return same(&self.recorded(number(member), host), names);
+                return expect_equal(&self.recorded_names(parse_member_id(member), host), names);
             }
             [member, "adds", "to", topic, expected @ ..] => {
                 let scope = PendingScope::Lookup(topic.trim_end_matches(':').into());
-                return same(&self.pending(number(member), scope), &expected.join(" "));
+                return expect_equal(
+                    &self.pending(parse_member_id(member), scope),
+                    &expected.join(" "),
+                );
             }
             [member, "adds", "nodes:", expected @ ..] => {
-                return same(
-                    &self.pending(number(member), PendingScope::Nodes),
+                return expect_equal(
+                    &self.pending(parse_member_id(member), PendingScope::Nodes),
                     &expected.join(" "),
                 );
             }
@@ -209,42 +215,48 @@ impl Story {
                     .into_iter()
                     .flatten()
                     .collect();
-                return same(&or_nothing(&found), &channels.join(" "));
+                return expect_equal(&join_or_nothing(&found), &channels.join(" "));
             }
             [client, "is", "closed:", reason] => {
-                let closed = self.clients[*client].closed;
+                let closed = self.clients[*client].close_reason;
                 let found = closed.map_or("open".into(), |reason| format!("{reason:?}"));
-                return same(&found, reason);
+                return expect_equal(&found, reason);
             }
             [client, "is", "open"] => {
-                let closed = self.clients[*client].closed;
+                let closed = self.clients[*client].close_reason;
                 return closed.map_or(Ok(()), |reason| Err(format!("closed: {reason:?}")));
             }
-            [member, "is", "cut", "off"] => drop(self.cut.insert(number(member))),
-            [member, "is", "reached", "again"] => drop(self.cut.remove(&number(member))),
-            [member, "is", "away"] => return self.is_away(number(member), true),
-            [member, "is", "not", "away"] => return self.is_away(number(member), false),
+            [member, "is", "cut", "off"] => drop(self.isolated.insert(parse_member_id(member))),
+            [member, "is", "reached", "again"] => {
+                self.isolated.remove(&parse_member_id(member));
+            }
+            [member, "is", "away"] => return self.expect_away(parse_member_id(member), true),
+            [member, "is", "not", "away"] => {
+                return self.expect_away(parse_member_id(member), false);
+            }
             ["limits", session, total] => {
-                *self = Story::new(OwnerSettings {
+                *self = Scenario::new(OwnerSettings {
                     max_undecided_bytes_per_session: session.parse().unwrap(),
                     max_undecided_bytes_total: total.parse().unwrap(),
                     ..settings()
                 });
             }
-            [client, "is", host, "at", member] => self.identify(client, host, number(member)),
+            [client, "is", host, "at", member] => {
+                self.identify(client, host, parse_member_id(member))
+            }
             [client, "<", "waits"] => {
-                return match self.clients[*client].answer {
-                    Answer::Given(verdict) => Err(format!("it is answered {verdict:?}")),
-                    Answer::Waits(_) | Answer::Barrier(_) => Ok(()),
+                return match self.clients[*client].reply_state {
+                    ReplyState::Answered(verdict) => Err(format!("it is answered {verdict:?}")),
+                    ReplyState::Waiting(_) | ReplyState::AwaitingBarrier(_) => Ok(()),
                 };
             }
             [client, "<", expected] => {
-                let found = match self.clients[*client].answer {
-                    Answer::Given(Verdict::Done) => "OK",
-                    Answer::Given(_) => "E_UNAVAILABLE",
-                    Answer::Waits(_) | Answer::Barrier(_) => "waits",
+                let found = match self.clients[*client].reply_state {
+                    ReplyState::Answered(Verdict::Done) => "OK",
+                    ReplyState::Answered(_) => "E_UNAVAILABLE",
+                    ReplyState::Waiting(_) | ReplyState::AwaitingBarrier(_) => "waits",
                 };
-                return same(found, expected);
+                return expect_equal(found, expected);
             }
             [client, "waits", "in", "vain"] => self.expire(client),
             [client, "REGISTERs", count, "of", topic] => {
@@ -258,7 +270,7 @@ impl Story {
             }
             [topic, hosts @ ..] => {
                 let topic = topic.strip_suffix(':').ok_or("what is this?")?;
-                return same(&self.look_up(topic), &hosts.join(" "));
+                return expect_equal(&self.look_up(topic), &hosts.join(" "));
             }
             [] => {}
         }
@@ -276,27 +288,27 @@ impl Story {
         let opened = Client {
             member: at,
             id,
-            answer: answer(reply),
-            closed: None,
+            reply_state: to_reply_state(reply),
+            close_reason: None,
         };
         self.clients.insert(client.into(), opened);
-        self.heed(at);
+        self.apply_effects(at);
     }
 
     fn can_commit(&self, member: MemberId) -> bool {
-        self.quorum && !self.cut.contains(&member) && !self.read_only.contains(&member)
+        self.has_quorum && !self.isolated.contains(&member) && !self.read_only.contains(&member)
     }
 
-    fn is_away(&self, member: MemberId, expected: bool) -> Result<(), String> {
+    fn expect_away(&self, member: MemberId, expected: bool) -> Result<(), String> {
         let row = self.log.registry.member(member);
         let is_away = row.is_some_and(|row| row.away.is_some());
-        same(&is_away.to_string(), &expected.to_string())
+        expect_equal(&is_away.to_string(), &expected.to_string())
     }
 
     fn command(&mut self, client: &str, command: &str, rest: &[&str]) {
         let now = self.now();
         let client = self.clients.get_mut(client).expect("it identified itself");
-        let quorum = self.quorum && !self.cut.contains(&client.member);
+        let quorum = self.has_quorum && !self.isolated.contains(&client.member);
         let can_add = quorum && !self.read_only.contains(&client.member);
         let member = self.members.get_mut(&client.member).unwrap();
         let (owner, db, id) = (&mut member.owner, member.db.as_ref(), client.id);
@@ -308,28 +320,30 @@ impl Story {
             "ends" => owner.close(now, id, quorum),
             other => panic!("{other:?} is no command"),
         };
-        client.answer = answer(reply);
+        client.reply_state = to_reply_state(reply);
         let at = client.member;
-        self.heed(at);
+        self.apply_effects(at);
     }
 
     fn expire(&mut self, client: &str) {
         let now = self.now();
         let client = self.clients.get_mut(client).unwrap();
-        if let Answer::Waits(ticket) | Answer::Barrier(ticket) = client.answer {
+        if let ReplyState::Waiting(ticket) | ReplyState::AwaitingBarrier(ticket) =
+            client.reply_state
+        {
             let member = self.members.get_mut(&client.member).unwrap();
-            client.answer = Answer::Given(member.owner.expire(now, ticket));
+            client.reply_state = ReplyState::Answered(member.owner.expire(now, ticket));
             let at = client.member;
-            self.heed(at);
+            self.apply_effects(at);
         }
     }
 
     /// Applies the owner's effects.
-    fn heed(&mut self, at: MemberId) {
+    fn apply_effects(&mut self, at: MemberId) {
         let Some(member) = self.members.get_mut(&at) else {
             return;
         };
-        member.woken |= member.owner.has_work();
+        member.is_woken |= member.owner.has_work();
         for effect in member.owner.take_effects() {
             for client in self
                 .clients
@@ -337,13 +351,17 @@ impl Story {
                 .filter(|client| client.member == at)
             {
                 match effect {
-                    Effect::Reply(ticket, verdict) if client.answer == Answer::Waits(ticket) => {
-                        client.answer = match verdict {
-                            Verdict::NeedsBarrier => Answer::Barrier(ticket),
-                            given => Answer::Given(given),
+                    Effect::Reply(ticket, verdict)
+                        if client.reply_state == ReplyState::Waiting(ticket) =>
+                    {
+                        client.reply_state = match verdict {
+                            Verdict::NeedsBarrier => ReplyState::AwaitingBarrier(ticket),
+                            given => ReplyState::Answered(given),
                         };
                     }
-                    Effect::Close(id, reason) if client.id == id => client.closed = Some(reason),
+                    Effect::Close(id, reason) if client.id == id => {
+                        client.close_reason = Some(reason)
+                    }
                     _ => {}
                 }
             }
@@ -355,14 +373,14 @@ impl Story {
             .members
             .keys()
             .copied()
-            .filter(|id| !self.cut.contains(id))
+            .filter(|id| !self.isolated.contains(id))
             .collect();
-        for _ in 0..ROUNDS {
+        for _ in 0..MAX_SETTLE_ROUNDS {
             let before = self.log.len();
             for id in &ids {
                 self.apply(*id);
-                if self.quorum {
-                    self.members.get_mut(id).unwrap().has_caught_up();
+                if self.has_quorum {
+                    self.members.get_mut(id).unwrap().complete_barrier();
                     self.confirm(*id);
                     self.propose(*id);
                     self.commit(*id);
@@ -374,7 +392,7 @@ impl Story {
                 .values()
                 .filter(|member| ids.contains(&member.id));
             let idle = reached.all(idle) && before == self.log.len();
-            if idle || !self.quorum {
+            if idle || !self.has_quorum {
                 return;
             }
         }
@@ -390,26 +408,26 @@ impl Story {
             .values_mut()
             .filter(|client| client.member == at)
         {
-            if let Answer::Barrier(ticket) = client.answer {
+            if let ReplyState::AwaitingBarrier(ticket) = client.reply_state {
                 let db = member.db.as_ref().unwrap();
-                client.answer = answer(member.owner.confirm(now, ticket, db));
+                client.reply_state = to_reply_state(member.owner.confirm(now, ticket, db));
             }
         }
-        self.heed(at);
+        self.apply_effects(at);
     }
 
     fn propose(&mut self, id: MemberId) -> String {
         let now = self.now();
         let member = self.members.get_mut(&id).unwrap();
-        let room = Room {
+        let budget = Room {
             removals_only: self.read_only.contains(&id),
-            ..ROOM
+            ..BATCH_BUDGET
         };
-        let batch = member.propose(now, room);
+        let batch = member.propose(now, budget);
         let events: Vec<String> = batch
-            .map(|batch| batch.events.iter().map(text::event).collect())
+            .map(|batch| batch.events.iter().map(text::format_event).collect())
             .unwrap_or_default();
-        self.heed(id);
+        self.apply_effects(id);
         if events.is_empty() {
             "nothing".into()
         } else {
@@ -419,10 +437,10 @@ impl Story {
 
     fn commit(&mut self, id: MemberId) {
         let member = self.members.get_mut(&id).unwrap();
-        let Some(flight) = &member.flight else {
+        let Some(in_flight) = &member.in_flight else {
             return;
         };
-        let batch = flight.batch.clone();
+        let batch = in_flight.batch.clone();
         let number = (batch.incarnation, batch.sequence);
         let entry = Proposal {
             batches: vec![batch],
@@ -431,8 +449,8 @@ impl Story {
         let result = self.log.commit(Rc::new(entry)).remove(0);
         let now = self.now();
         let member = self.members.get_mut(&id).unwrap();
-        member.decided(now, number, &result);
-        self.heed(id);
+        member.handle_batch_result(now, number, &result);
+        self.apply_effects(id);
     }
 
     fn apply(&mut self, id: MemberId) {
@@ -443,10 +461,10 @@ impl Story {
             let entry = self.log.entry(member.applied);
             member.apply(now, &entry);
         }
-        self.heed(id);
+        self.apply_effects(id);
     }
 
-    fn pass(&mut self, time: &str) {
+    fn advance_time(&mut self, time: &str) {
         let seconds: u64 = time.strip_suffix('s').unwrap().parse().unwrap();
         for _ in 0..seconds {
             self.millis += 1_000;
@@ -455,24 +473,33 @@ impl Story {
             for id in &ids {
                 let member = self.members.get_mut(id).unwrap();
                 for _ in 0..10 {
-                    let has_quorum = self.quorum && !self.cut.contains(id);
+                    let has_quorum = self.has_quorum && !self.isolated.contains(id);
                     member.owner.tick(now, member.db.as_ref(), has_quorum);
                 }
-                member.present |= member.is_recorded_away();
-                if !self.cut.contains(id) {
-                    self.leading.hears(*id, self.millis);
+                member.needs_empty_batch |= member.is_recorded_away();
+                if !self.isolated.contains(id) {
+                    self.failure_detector.record_keep_alive(*id, self.millis);
                 }
-                self.heed(*id);
+                self.apply_effects(*id);
             }
-            if self.quorum {
-                let all: BTreeSet<MemberId> = (1..=3).chain([OPERATOR]).collect();
-                self.leading.hears(OPERATOR, self.millis);
-                let me = ids[0];
+            if self.has_quorum {
+                let all: BTreeSet<MemberId> = (1..=3).chain([OPERATOR_MEMBER_ID]).collect();
+                self.failure_detector
+                    .record_keep_alive(OPERATOR_MEMBER_ID, self.millis);
+                let leader_id = ids[0];
                 let db = &self.log.registry;
-                let mut own = self.leading.judge(self.millis, now.cluster, &all, me, db);
-                let grace = self.grace.check(now.monotonic, true);
-                let until = grace.map_or(0, |grace| now.cluster - grace.as_millis() as u64);
-                own.extend(expired(db, until));
+                let mut own = self.failure_detector.absence_events(
+                    self.millis,
+                    now.cluster,
+                    &all,
+                    leader_id,
+                    db,
+                );
+                let grace_period = self.grace_period.check(now.monotonic, true);
+                let until = grace_period.map_or(0, |grace_period| {
+                    now.cluster - grace_period.as_millis() as u64
+                });
+                own.extend(expiry_events(db, until));
                 if db.needs_sweep() {
                     own.push(Event::Sweep);
                 }
@@ -485,12 +512,12 @@ impl Story {
         }
     }
 
-    fn operate(&mut self, what: &[&str]) {
-        let (topic, channel) = match what[1].split_once('/') {
+    fn commit_operator_event(&mut self, args: &[&str]) {
+        let (topic, channel) = match args[1].split_once('/') {
             Some((topic, channel)) => (topic.to_string(), Some(channel.to_string())),
-            None => (what[1].to_string(), None),
+            None => (args[1].to_string(), None),
         };
-        let event = match (what[0], channel) {
+        let event = match (args[0], channel) {
             ("delete", None) => Event::DeleteTopic { topic },
             ("delete", Some(channel)) => Event::DeleteChannel { topic, channel },
             ("create", None) => Event::CreateTopic { topic },
@@ -502,11 +529,11 @@ impl Story {
             },
             other => panic!("{other:?}?"),
         };
-        self.operations += 1;
+        self.operator_sequence += 1;
         let batch = MemberBatch {
-            member: OPERATOR,
+            member: OPERATOR_MEMBER_ID,
             incarnation: 1,
-            sequence: self.operations,
+            sequence: self.operator_sequence,
             at: self.now().cluster,
             events: vec![event],
         };
@@ -526,43 +553,43 @@ impl Story {
         let old = self.stopped.remove(&id).unwrap();
         let mut member = Member::new(id, old.incarnation + 1, self.settings);
         let db = reloaded(old.db.as_ref().unwrap());
-        if !self.forgetful.remove(&id) {
+        if !self.lost_disconnects.remove(&id) {
             member
                 .owner
                 .restore_disconnects(old.owner.pending_disconnects());
         }
         member.load(self.now(), db, old.applied);
-        assert_eq!(member.stage, Stage::Late);
+        assert_eq!(member.stage, BatcherStage::AwaitingClock);
         self.members.insert(id, member);
     }
 
-    fn snapshot(&mut self, id: MemberId) {
+    fn install_snapshot(&mut self, id: MemberId) {
         let db = reloaded(&self.log.registry);
         let (now, applied) = (self.now(), self.log.len());
         let member = self.members.get_mut(&id).unwrap();
-        member.install(now, db, applied);
-        self.heed(id);
+        member.install_snapshot(now, db, applied);
+        self.apply_effects(id);
     }
 
-    fn recorded(&self, member: MemberId, host: &str) -> String {
+    fn recorded_names(&self, member: MemberId, host: &str) -> String {
         let db = &self.log.registry;
         let names: Vec<Name> = db.recorded_after(member, &producer(host), None, 1_000);
         let names = names
             .iter()
-            .map(|(topic, channel)| text::name(topic, channel.as_deref()));
-        or_nothing(&names.collect::<Vec<_>>())
+            .map(|(topic, channel)| text::format_name(topic, channel.as_deref()));
+        join_or_nothing(&names.collect::<Vec<_>>())
     }
 
-    fn lifetimes(&self) -> Lifetimes {
+    fn query_context(&self) -> Lifetimes {
         Lifetimes {
             now: self.now().cluster,
             tombstone: 45_000,
-            away: u64::try_from(TIMEOUT.as_millis()).unwrap(),
+            away: u64::try_from(INACTIVE_PRODUCER_TIMEOUT.as_millis()).unwrap(),
         }
     }
 
     fn pending(&self, member: MemberId, scope: PendingScope) -> String {
-        let pending = self.members[&member].pending(scope, self.lifetimes());
+        let pending = self.members[&member].pending(scope, self.query_context());
         let nsqds = pending.nsqds.iter().map(|(id, nsqd)| {
             let topics = nsqd.topics.keys();
             topics.fold(id.broadcast_address.clone(), |text, topic| {
@@ -570,11 +597,11 @@ impl Story {
             })
         });
         let channels = pending.channels.iter().map(|channel| format!("/{channel}"));
-        or_nothing(&nsqds.chain(channels).collect::<Vec<_>>())
+        join_or_nothing(&nsqds.chain(channels).collect::<Vec<_>>())
     }
 
     fn look_up(&self, topic: &str) -> String {
-        let Some(found) = self.log.registry.producers(topic, self.lifetimes()) else {
+        let Some(found) = self.log.registry.producers(topic, self.query_context()) else {
             return "not listed".into();
         };
         let hosts: Vec<&str> = found
@@ -589,7 +616,7 @@ impl Story {
 }
 
 fn settings() -> OwnerSettings {
-    OwnerSettings::with_timeout(TIMEOUT)
+    OwnerSettings::with_timeout(INACTIVE_PRODUCER_TIMEOUT)
 }
 
 fn producer(host: &str) -> ProducerId {
@@ -599,19 +626,19 @@ fn producer(host: &str) -> ProducerId {
     }
 }
 
-fn answer(reply: CommandReply) -> Answer {
+fn to_reply_state(reply: CommandReply) -> ReplyState {
     match reply {
-        CommandReply::Now(verdict) => Answer::Given(verdict),
-        CommandReply::Wait(ticket, _) => Answer::Waits(ticket),
-        CommandReply::WaitForBarrier(ticket, _) => Answer::Barrier(ticket),
+        CommandReply::Now(verdict) => ReplyState::Answered(verdict),
+        CommandReply::Wait(ticket, _) => ReplyState::Waiting(ticket),
+        CommandReply::WaitForBarrier(ticket, _) => ReplyState::AwaitingBarrier(ticket),
     }
 }
 
-fn number(member: &str) -> MemberId {
+fn parse_member_id(member: &str) -> MemberId {
     member.parse().expect("a member's number")
 }
 
-fn or_nothing<T: AsRef<str>>(names: &[T]) -> String {
+fn join_or_nothing<T: AsRef<str>>(names: &[T]) -> String {
     let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
     if names.is_empty() {
         "nothing".into()
@@ -620,7 +647,7 @@ fn or_nothing<T: AsRef<str>>(names: &[T]) -> String {
     }
 }
 
-fn same(found: &str, expected: &str) -> Result<(), String> {
+fn expect_equal(found: &str, expected: &str) -> Result<(), String> {
     if found == expected {
         Ok(())
     } else {
@@ -629,49 +656,49 @@ fn same(found: &str, expected: &str) -> Result<(), String> {
 }
 
 #[test]
-fn reconnects() {
-    play("reconnects.txt", include_str!("scripts/reconnects.txt"));
+fn reconnect_scenarios() {
+    run_scenarios("reconnects.txt", include_str!("scripts/reconnects.txt"));
 }
 
 #[test]
-fn confirmations() {
-    play(
+fn confirmation_scenarios() {
+    run_scenarios(
         "confirmations.txt",
         include_str!("scripts/confirmations.txt"),
     );
 }
 
 #[test]
-fn bounds() {
-    play("bounds.txt", include_str!("scripts/bounds.txt"));
+fn limit_scenarios() {
+    run_scenarios("bounds.txt", include_str!("scripts/bounds.txt"));
 }
 
 #[test]
-fn sessions() {
-    play("sessions.txt", include_str!("scripts/sessions.txt"));
+fn session_scenarios() {
+    run_scenarios("sessions.txt", include_str!("scripts/sessions.txt"));
 }
 
 #[test]
-fn restarts() {
-    play("restarts.txt", include_str!("scripts/restarts.txt"));
+fn restart_scenarios() {
+    run_scenarios("restarts.txt", include_str!("scripts/restarts.txt"));
 }
 
 #[test]
-fn absence() {
-    play("absence.txt", include_str!("scripts/absence.txt"));
+fn absence_scenarios() {
+    run_scenarios("absence.txt", include_str!("scripts/absence.txt"));
 }
 
 #[test]
-fn deletes() {
-    play("deletes.txt", include_str!("scripts/deletes.txt"));
+fn delete_scenarios() {
+    run_scenarios("deletes.txt", include_str!("scripts/deletes.txt"));
 }
 
 #[test]
-fn read_only() {
-    play("read-only.txt", include_str!("scripts/read-only.txt"));
+fn read_only_scenarios() {
+    run_scenarios("read-only.txt", include_str!("scripts/read-only.txt"));
 }
 
 #[test]
 fn pending() {
-    play("pending.txt", include_str!("scripts/pending.txt"));
+    run_scenarios("pending.txt", include_str!("scripts/pending.txt"));
 }

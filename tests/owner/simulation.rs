@@ -41,10 +41,10 @@ use std::panic::{self, AssertUnwindSafe};
 use std::sync::Once;
 use std::time::Instant;
 
-use actions::{Timed, Weather, draw};
+use actions::{Conditions, TimedAction, generate_actions};
 
 /// Default number of seeds, which take some seconds without optimization.
-const SEEDS: u64 = 200;
+const DEFAULT_SEED_COUNT: u64 = 200;
 
 /// The failure of a seed.
 pub struct Failure {
@@ -57,15 +57,15 @@ thread_local! {
 }
 
 /// Runs a world, and returns its failure, if any.
-fn failure_of(weather: Weather, actions: &[Timed]) -> Option<Failure> {
+fn failure_of(conditions: Conditions, actions: &[TimedAction]) -> Option<Failure> {
     let run = || {
-        let world = world::run(weather, actions.to_vec(), false);
+        let world = world::run(conditions, actions.to_vec(), false);
         world.violation.map(|violation| Failure {
             kind: violation.kind.to_string(),
             text: violation.text,
         })
     };
-    quietly(run).unwrap_or_else(|text| {
+    catch_panic(run).unwrap_or_else(|text| {
         Some(Failure {
             kind: "panic".into(),
             text,
@@ -74,13 +74,13 @@ fn failure_of(weather: Weather, actions: &[Timed]) -> Option<Failure> {
 }
 
 /// Catches a panic and returns its message, without printing it.
-fn quietly<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
-        let usual = panic::take_hook();
+        let default_hook = panic::take_hook();
         panic::set_hook(Box::new(move |panic| {
             if !EXPECTS_PANIC.get() {
-                usual(panic);
+                default_hook(panic);
             }
         }));
     });
@@ -96,54 +96,56 @@ fn quietly<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     })
 }
 
-fn number(variable: &str) -> Option<u64> {
+fn env_number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
-fn is_set(variable: &str) -> bool {
+fn is_env_set(variable: &str) -> bool {
     std::env::var_os(variable).is_some()
 }
 
 #[test]
 fn the_registry_matches_the_open_sessions() {
-    if let Some(seed) = number("SIM_SEED") {
-        return show(seed);
+    if let Some(seed) = env_number("SIM_SEED") {
+        return shrink_and_print(seed);
     }
-    let first = number("SIM_FIRST").unwrap_or(0);
-    let seeds = number("SIM_SEEDS").unwrap_or(SEEDS);
-    let began = Instant::now();
+    let first = env_number("SIM_FIRST").unwrap_or(0);
+    let seeds = env_number("SIM_SEEDS").unwrap_or(DEFAULT_SEED_COUNT);
+    let started = Instant::now();
     let mut failed = Vec::new();
     for seed in first..first + seeds {
-        if let Some(Failure { kind, text }) = failure_of(Weather::of(seed), &draw(seed)) {
+        if let Some(Failure { kind, text }) =
+            failure_of(Conditions::from_seed(seed), &generate_actions(seed))
+        {
             println!("seed {seed}: {kind}: {text}");
             failed.push(seed);
-            if !is_set("SIM_ALL") {
+            if !is_env_set("SIM_ALL") {
                 break;
             }
         }
     }
-    let took = began.elapsed().as_secs_f64();
+    let took = started.elapsed().as_secs_f64();
     println!("{seeds} seeds in {took:.1} s, {} failed", failed.len());
     if let Some(seed) = failed.first() {
-        show(*seed);
+        shrink_and_print(*seed);
         panic!("seed {seed} does not fail every time");
     }
 }
 
 /// Prints a minimal list of actions that fails like this seed.
-fn show(seed: u64) {
-    let weather = Weather::of(seed);
-    let Some(Failure { kind, text }) = failure_of(weather, &draw(seed)) else {
+fn shrink_and_print(seed: u64) {
+    let conditions = Conditions::from_seed(seed);
+    let Some(Failure { kind, text }) = failure_of(conditions, &generate_actions(seed)) else {
         println!("seed {seed} does not fail");
         return;
     };
-    let (weather, actions) = shrink::shrink(weather, draw(seed), &kind);
-    println!("seed {seed} fails: {kind}: {text}\n{weather:?}");
+    let (conditions, actions) = shrink::shrink(conditions, generate_actions(seed), &kind);
+    println!("seed {seed} fails: {kind}: {text}\n{conditions:?}");
     for (at, action) in &actions {
         println!("{:4}.{:03} {action}", at / 1000, at % 1000);
     }
-    if is_set("SIM_TRACE")
-        && let Ok(world) = quietly(|| world::run(weather, actions, true))
+    if is_env_set("SIM_TRACE")
+        && let Ok(world) = catch_panic(|| world::run(conditions, actions, true))
     {
         for line in world.trace.into_iter().flatten() {
             println!("{line}");

@@ -12,7 +12,7 @@ use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 
 use crate::member::Member;
 
-const ROOM: Room = Room {
+const BATCH_BUDGET: Room = Room {
     first: 0,
     events: 4096,
     bytes: 128 * 1024,
@@ -57,7 +57,7 @@ impl Cluster {
         let owner = &mut cluster.member.owner;
         (cluster.session, _) = owner.identify(now, nsqd, PeerInfo::default(), "1:2".into(), true);
         for _ in 0..2 {
-            cluster.member.has_caught_up();
+            cluster.member.complete_barrier();
             cluster.run_for(10);
         }
         cluster
@@ -74,20 +74,20 @@ impl Cluster {
     fn step(&mut self) {
         self.millis += 1;
         let (now, member) = (self.now(), &mut self.member);
-        if let Some(flight) = &member.flight
+        if let Some(in_flight) = &member.in_flight
             && self.millis >= self.proposed_at + self.commit_millis
         {
-            let number = (flight.batch.incarnation, flight.batch.sequence);
+            let number = (in_flight.batch.incarnation, in_flight.batch.sequence);
             let entry = Proposal {
-                batches: vec![flight.batch.clone()],
+                batches: vec![in_flight.batch.clone()],
                 own: Vec::new(),
             };
             member.apply(now, &entry);
             let refused = Vec::new();
-            member.decided(now, number, &BatchResult::Applied { refused });
+            member.handle_batch_result(now, number, &BatchResult::Applied { refused });
         }
-        member.woken |= member.owner.has_work();
-        if member.propose(now, ROOM).is_some() {
+        member.is_woken |= member.owner.has_work();
+        if member.propose(now, BATCH_BUDGET).is_some() {
             self.proposed_at = self.millis;
         }
     }
@@ -125,8 +125,8 @@ impl Cluster {
                         return Verdict::Done;
                     }
                     if effects.contains(&Effect::Reply(ticket, Verdict::NeedsBarrier)) {
-                        let left = deadline - self.now().monotonic;
-                        return self.wait(CommandReply::WaitForBarrier(ticket, left));
+                        let remaining = deadline - self.now().monotonic;
+                        return self.wait(CommandReply::WaitForBarrier(ticket, remaining));
                     }
                 }
                 self.expire(ticket)
@@ -206,7 +206,7 @@ fn occasional_names_are_confirmed_by_a_slow_cluster() {
 }
 
 #[test]
-fn a_client_that_retries_at_once_is_confirmed_eventually() {
+fn a_client_that_retries_immediately_is_confirmed_eventually() {
     let mut cluster = Cluster::new();
     (cluster.commit_millis, cluster.barrier_millis) = (200, 100);
     cluster.register("c", 100);

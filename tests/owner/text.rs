@@ -2,14 +2,14 @@
 
 use raftlookupd_raft::storage::event::{Event, Proposal};
 
-pub fn name(topic: &str, channel: Option<&str>) -> String {
+pub fn format_name(topic: &str, channel: Option<&str>) -> String {
     match channel {
         Some(channel) => format!("{topic}/{channel}"),
         None => topic.to_string(),
     }
 }
 
-pub fn event(event: &Event) -> String {
+pub fn format_event(event: &Event) -> String {
     match event {
         Event::Attach { producer, .. } => format!("attach {}", producer.broadcast_address),
         Event::Claim {
@@ -17,7 +17,7 @@ pub fn event(event: &Event) -> String {
             topic,
             channel,
         } => {
-            let name = name(topic, channel.as_deref());
+            let name = format_name(topic, channel.as_deref());
             format!("claim {} {name}", producer.broadcast_address)
         }
         Event::Release {
@@ -25,14 +25,14 @@ pub fn event(event: &Event) -> String {
             topic,
             channel,
         } => {
-            let name = name(topic, channel.as_deref());
+            let name = format_name(topic, channel.as_deref());
             format!("release {} {name}", producer.broadcast_address)
         }
         Event::Detach { producer, .. } => format!("detach {}", producer.broadcast_address),
         Event::Vacate { producer, .. } => format!("vacate {}", producer.broadcast_address),
         Event::SetActive { producer, active } => {
-            let what = if *active { "show" } else { "hide" };
-            format!("{what} {}", producer.broadcast_address)
+            let verb = if *active { "show" } else { "hide" };
+            format!("{verb} {}", producer.broadcast_address)
         }
         Event::CreateTopic { topic } => format!("create {topic}"),
         Event::DeleteTopic { topic } => format!("delete {topic}"),
@@ -47,7 +47,7 @@ pub fn event(event: &Event) -> String {
             channel,
             ..
         } => {
-            let name = name(topic, channel.as_deref());
+            let name = format_name(topic, channel.as_deref());
             format!("expire {} {name}", producer.broadcast_address)
         }
         Event::RemoveMember { member } => format!("remove member {member}"),
@@ -61,8 +61,8 @@ pub fn event(event: &Event) -> String {
             channel,
             pinned,
         } => {
-            let what = if *pinned { "pin" } else { "unpin" };
-            format!("{what} {}", name(topic, channel.as_deref()))
+            let verb = if *pinned { "pin" } else { "unpin" };
+            format!("{verb} {}", format_name(topic, channel.as_deref()))
         }
         Event::Declare {
             set,
@@ -70,28 +70,31 @@ pub fn event(event: &Event) -> String {
             channel,
             declared,
         } => {
-            let what = if *declared { "declare" } else { "withdraw" };
-            format!("{what} {} for {set}", name(topic, channel.as_deref()))
+            let verb = if *declared { "declare" } else { "withdraw" };
+            format!(
+                "{verb} {} for {set}",
+                format_name(topic, channel.as_deref())
+            )
         }
     }
 }
 
 /// Formats events in order, separated by commas.
-pub fn events(events: &[Event]) -> String {
-    let events: Vec<String> = events.iter().map(event).collect();
+pub fn format_events(events: &[Event]) -> String {
+    let events: Vec<String> = events.iter().map(format_event).collect();
     events.join(", ")
 }
 
 /// Formats a log entry, such as `m1 2.7: claim h1 orders; expire h2`.
-pub fn proposal(proposal: &Proposal) -> String {
+pub fn format_proposal(proposal: &Proposal) -> String {
     let batches = proposal.batches.iter().map(|batch| {
         let (incarnation, sequence) = (batch.incarnation, batch.sequence);
-        let events = events(&batch.events);
+        let events = format_events(&batch.events);
         format!("m{} {incarnation}.{sequence}: {events}", batch.member)
     });
     let mut parts: Vec<String> = batches.collect();
     if !proposal.own.is_empty() {
-        parts.push(events(&proposal.own));
+        parts.push(format_events(&proposal.own));
     }
     parts.join("; ")
 }

@@ -10,21 +10,21 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::skip::skip;
-use super::{DEADLINE, wait_until};
+use super::{WAIT_TIMEOUT, wait_until};
 
 /// Starts the browser with its debugging pipe, which is file descriptors 3 and 4.
-const START: &str = r#"exec chromium "$@" 3<"$COMMANDS" 4>"$ANSWERS""#;
+const LAUNCH_SCRIPT: &str = r#"exec chromium "$@" 3<"$COMMANDS" 4>"$ANSWERS""#;
 
 /// A browser with one tab.
 pub struct Browser {
     process: Child,
     commands: File,
-    answers: Receiver<Value>,
+    responses: Receiver<Value>,
     session: Option<String>,
-    sent: u64,
+    last_command_id: u64,
     /// Errors of the page: exceptions, and violations of its content security policy.
-    pub problems: Vec<String>,
-    _folder: TempDir,
+    pub errors: Vec<String>,
+    _dir: TempDir,
 }
 
 impl Browser {
@@ -35,21 +35,23 @@ impl Browser {
             skip("no chromium on PATH");
             return None;
         }
-        let folder = tempfile::tempdir().unwrap();
-        let [commands, answers] = ["commands", "answers"].map(|name| folder.path().join(name));
-        let made = Command::new("mkfifo").args([&commands, &answers]).status();
-        assert!(made.unwrap().success());
-        let profile = folder.path().join("profile");
-        let process = start(&profile, &commands, &answers);
+        let dir = tempfile::tempdir().unwrap();
+        let [commands, responses] = ["commands", "answers"].map(|name| dir.path().join(name));
+        let status = Command::new("mkfifo")
+            .args([&commands, &responses])
+            .status();
+        assert!(status.unwrap().success());
+        let profile = dir.path().join("profile");
+        let process = spawn_chromium(&profile, &commands, &responses);
         let commands = File::options().write(true).open(commands).unwrap();
         let mut browser = Browser {
             process,
             commands,
-            answers: read(File::open(answers).unwrap()),
+            responses: spawn_reader(File::open(responses).unwrap()),
             session: None,
-            sent: 0,
-            problems: Vec::new(),
-            _folder: folder,
+            last_command_id: 0,
+            errors: Vec::new(),
+            _dir: dir,
         };
         let tab = browser.call("Target.createTarget", json!({ "url": "about:blank" }));
         let attach = json!({ "targetId": tab["targetId"], "flatten": true });
@@ -72,17 +74,18 @@ impl Browser {
     }
 
     /// Waits until the page shows all of these texts.
-    pub fn wait_for(&mut self, texts: &[&str]) {
+    pub fn wait_for_texts(&mut self, texts: &[&str]) {
         wait_until(&format!("the page shows {texts:?}"), || {
-            let shown = self.evaluate("document.body?.innerText");
-            let shown = shown.as_str().unwrap_or_default();
-            texts.iter().all(|text| shown.contains(text))
+            let page_text = self.evaluate("document.body?.innerText");
+            let page_text = page_text.as_str().unwrap_or_default();
+            texts.iter().all(|text| page_text.contains(text))
         });
     }
 
     fn call(&mut self, method: &str, parameters: Value) -> Value {
-        self.sent += 1;
-        let mut command = json!({ "id": self.sent, "method": method, "params": parameters });
+        self.last_command_id += 1;
+        let mut command =
+            json!({ "id": self.last_command_id, "method": method, "params": parameters });
         if let Some(session) = &self.session {
             command["sessionId"] = session.as_str().into();
         }
@@ -90,28 +93,34 @@ impl Browser {
             .write_all(format!("{command}\0").as_bytes())
             .unwrap();
         loop {
-            let mut answer = self.answers.recv_timeout(DEADLINE).unwrap();
-            if answer["id"] == self.sent {
-                assert!(answer["error"].is_null(), "{method}: {answer}");
-                return answer["result"].take();
+            let mut response = self.responses.recv_timeout(WAIT_TIMEOUT).unwrap();
+            if response["id"] == self.last_command_id {
+                assert!(response["error"].is_null(), "{method}: {response}");
+                return response["result"].take();
             }
-            let entry = &answer["params"]["entry"];
-            let is_problem = match answer["method"].as_str() {
+            let entry = &response["params"]["entry"];
+            let is_error = match response["method"].as_str() {
                 Some("Runtime.exceptionThrown") => true,
                 // Failed requests are expected while members are killed.
                 Some("Log.entryAdded") => entry["level"] == "error" && entry["source"] != "network",
                 _ => false,
             };
-            if is_problem {
-                self.problems.push(answer["params"].to_string());
+            if is_error {
+                self.errors.push(response["params"].to_string());
             }
         }
     }
 }
 
-fn start(profile: &Path, commands: &Path, answers: &Path) -> Child {
+fn spawn_chromium(profile: &Path, commands: &Path, responses: &Path) -> Child {
     let mut browser = Command::new("sh");
-    browser.args(["-c", START, "sh", "--headless", "--remote-debugging-pipe"]);
+    browser.args([
+        "-c",
+        LAUNCH_SCRIPT,
+        "sh",
+        "--headless",
+        "--remote-debugging-pipe",
+    ]);
     browser.args([
         "--disable-gpu",
         "--disable-quic",
@@ -126,16 +135,16 @@ fn start(profile: &Path, commands: &Path, answers: &Path) -> Child {
     // The sandbox works neither for root nor without unprivileged user namespaces, which Ubuntu
     // 24.04 restricts. This browser opens only the pages of the test's own members.
     browser.arg("--no-sandbox");
-    browser.env("COMMANDS", commands).env("ANSWERS", answers);
+    browser.env("COMMANDS", commands).env("ANSWERS", responses);
     let browser = browser.stdin(Stdio::null()).stdout(Stdio::null());
     browser.stderr(Stdio::null()).spawn().unwrap()
 }
 
 /// Reads zero-terminated messages until the browser exits.
-fn read(answers: File) -> Receiver<Value> {
+fn spawn_reader(responses: File) -> Receiver<Value> {
     let (sender, received) = channel();
     std::thread::spawn(move || {
-        for message in BufReader::new(answers).split(0).map_while(Result::ok) {
+        for message in BufReader::new(responses).split(0).map_while(Result::ok) {
             let message = serde_json::from_slice(&message).unwrap();
             if sender.send(message).is_err() {
                 return;

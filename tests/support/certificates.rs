@@ -14,61 +14,61 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 /// A certificate authority, whose certificate is in a file.
-pub struct Authority {
+pub struct CertificateAuthority {
     issuer: CertifiedIssuer<'static, KeyPair>,
-    folder: PathBuf,
+    dir: PathBuf,
     pub file: PathBuf,
 }
 
 /// The paths of a certificate and its private key.
 #[derive(Debug, Clone)]
-pub struct Issued {
+pub struct CertificateFiles {
     pub certificate: PathBuf,
     pub key: PathBuf,
 }
 
-impl Authority {
-    pub fn new(folder: &Path, name: &str) -> Authority {
+impl CertificateAuthority {
+    pub fn new(dir: &Path, name: &str) -> CertificateAuthority {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, name);
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-        let file = folder.join(format!("{name}.pem"));
+        let file = dir.join(format!("{name}.pem"));
         std::fs::write(&file, issuer.pem()).unwrap();
-        Authority {
+        CertificateAuthority {
             issuer,
-            folder: folder.into(),
+            dir: dir.into(),
             file,
         }
     }
 
     /// Issues a certificate for 127.0.0.1.
-    pub fn issue(&self, name: &str) -> Issued {
+    pub fn issue(&self, name: &str) -> CertificateFiles {
         self.issue_for(name, "127.0.0.1", 2100)
     }
 
     /// Issues a certificate for this host that expires at the start of this year. Overwrites the files of an earlier
     /// certificate with the same name.
-    pub fn issue_for(&self, name: &str, host: &str, until: i32) -> Issued {
+    pub fn issue_for(&self, name: &str, host: &str, expiry_year: i32) -> CertificateFiles {
         let mut params = CertificateParams::new(vec![host.to_string()]).unwrap();
-        params.not_after = date_time_ymd(until, 1, 1);
+        params.not_after = date_time_ymd(expiry_year, 1, 1);
         params.extended_key_usages = vec![
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
         let pair = KeyPair::generate().unwrap();
         let certificate = params.signed_by(&pair, &self.issuer).unwrap();
-        let issued = Issued {
-            certificate: self.folder.join(format!("{name}.crt")),
-            key: self.folder.join(format!("{name}.key")),
+        let files = CertificateFiles {
+            certificate: self.dir.join(format!("{name}.crt")),
+            key: self.dir.join(format!("{name}.key")),
         };
-        std::fs::write(&issued.certificate, certificate.pem()).unwrap();
-        std::fs::write(&issued.key, pair.serialize_pem()).unwrap();
-        issued
+        std::fs::write(&files.certificate, certificate.pem()).unwrap();
+        std::fs::write(&files.key, pair.serialize_pem()).unwrap();
+        files
     }
 
     /// Returns the configuration of a client that trusts this authority and presents this client certificate.
-    pub fn client(&self, identity: Option<&Issued>) -> Arc<ClientConfig> {
+    pub fn client_config(&self, identity: Option<&CertificateFiles>) -> Arc<ClientConfig> {
         let mut trusted = RootCertStore::empty();
         trusted.add(self.issuer.der().clone()).unwrap();
         #[allow(deprecated)] // see src/security/tls.rs
@@ -79,9 +79,9 @@ impl Authority {
             .with_root_certificates(trusted);
         Arc::new(match identity {
             None => builder.with_no_client_auth(),
-            Some(issued) => {
-                let certificate = CertificateDer::from_pem_file(&issued.certificate).unwrap();
-                let key = PrivateKeyDer::from_pem_file(&issued.key).unwrap();
+            Some(files) => {
+                let certificate = CertificateDer::from_pem_file(&files.certificate).unwrap();
+                let key = PrivateKeyDer::from_pem_file(&files.key).unwrap();
                 builder
                     .with_client_auth_cert(vec![certificate], key)
                     .unwrap()
@@ -90,9 +90,9 @@ impl Authority {
     }
 }
 
-impl Issued {
+impl CertificateFiles {
     /// Returns the flags that make a member use this certificate for peer connections.
-    pub fn for_peers(&self, ca: &Path) -> [String; 3] {
+    pub fn peer_tls_flags(&self, ca: &Path) -> [String; 3] {
         [
             format!("--peer-tls-cert={}", self.certificate.display()),
             format!("--peer-tls-key={}", self.key.display()),
@@ -101,7 +101,7 @@ impl Issued {
     }
 
     /// Returns the flags that make a member use this certificate for client connections.
-    pub fn for_clients(&self) -> [String; 2] {
+    pub fn client_tls_flags(&self) -> [String; 2] {
         [
             format!("--tls-cert={}", self.certificate.display()),
             format!("--tls-key={}", self.key.display()),
@@ -113,10 +113,10 @@ impl Issued {
 pub type TlsStream = StreamOwned<ClientConnection, TcpStream>;
 
 /// Connects to a port. The handshake takes place with the first read or write.
-pub fn connect(port: u16, config: &Arc<ClientConfig>) -> TlsStream {
+pub fn connect_tls(port: u16, config: &Arc<ClientConfig>) -> TlsStream {
     let stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    let patience = Some(Duration::from_secs(10));
-    stream.set_read_timeout(patience).unwrap();
+    let timeout = Some(Duration::from_secs(10));
+    stream.set_read_timeout(timeout).unwrap();
     let name = ServerName::try_from("127.0.0.1").unwrap();
     StreamOwned::new(ClientConnection::new(config.clone(), name).unwrap(), stream)
 }

@@ -8,7 +8,7 @@ use super::{wait_for, wait_until};
 pub struct Cluster {
     pub members: Vec<Member>,
     // Dropped last, because the members write to it.
-    folder: TempDir,
+    dir: TempDir,
 }
 
 impl Cluster {
@@ -24,31 +24,34 @@ impl Cluster {
 
     /// Prepares members without starting them.
     pub fn prepare(size: usize, args: &[&str]) -> Cluster {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let names = ["a", "b", "c", "d", "e"];
         let mut members: Vec<Member> = names[..size]
             .iter()
-            .map(|name| Member::new(name, folder.path()))
+            .map(|name| Member::new(name, dir.path()))
             .collect();
-        let list: Vec<String> = members.iter().map(Member::listed).collect();
+        let list: Vec<String> = members.iter().map(Member::initial_cluster_entry).collect();
         for member in &mut members {
             member.args = args.iter().map(ToString::to_string).collect();
             member
                 .args
                 .push(format!("--initial-cluster={}", list.join(",")));
         }
-        Cluster { members, folder }
+        Cluster { members, dir }
     }
 
     /// Prepares an additional member whose `--initial-cluster` includes the existing ones. It is neither started nor
     /// added to the membership.
-    pub fn newcomer(&self, name: &str) -> Member {
-        let mut newcomer = Member::new(name, self.folder.path());
+    pub fn prepare_new_member(&self, name: &str) -> Member {
+        let mut new_member = Member::new(name, self.dir.path());
         let others = self.members.iter();
-        let list: Vec<String> = others.chain([&newcomer]).map(Member::listed).collect();
+        let list: Vec<String> = others
+            .chain([&new_member])
+            .map(Member::initial_cluster_entry)
+            .collect();
         let list = format!("--initial-cluster={}", list.join(","));
-        newcomer.args.push(list);
-        newcomer
+        new_member.args.push(list);
+        new_member
     }
 
     pub fn wait_ready(&self) {
@@ -66,8 +69,8 @@ impl Cluster {
                     member.wait_for_exit();
                     member.start();
                 }
-                let answer = member.get("/topics?consistency=linearizable");
-                ready &= answer.is_some_and(|answer| answer.status == 200);
+                let response = member.get("/topics?consistency=linearizable");
+                ready &= response.is_some_and(|response| response.status == 200);
             }
             ready
         });

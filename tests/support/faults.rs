@@ -6,12 +6,12 @@ use rand::Rng;
 use rand::rngs::StdRng;
 
 use super::cluster::Cluster;
-use super::http::Answer;
-use super::load::lists;
+use super::http::Response;
+use super::load::lists_host;
 use super::member::Member;
-use super::membership_faults::Change;
-use super::proxy::{Link, Links};
-use super::run::{Ports, Run};
+use super::membership_faults::MembershipFault;
+use super::proxy::{LinkState, ProxyNetwork};
+use super::run::{FaultRun, MemberPorts};
 use super::{free_port, wait_until};
 
 /// All faults except `RestartAll` leave a majority unaffected.
@@ -27,8 +27,8 @@ pub enum Fault {
     IsolateLeader,
     IsolateFollower,
     /// The other members cannot dial the member, but the member can dial them.
-    CutTowards,
-    CutFrom,
+    CutInbound,
+    CutOutbound,
     /// All data to and from the member is lost, but connections stay open.
     Stall,
     /// Adds a delay of 20 to 40 ms to and from the member.
@@ -41,14 +41,14 @@ pub enum Fault {
     Away,
     /// Down for longer than the member keeps the claims of stopped nsqds.
     Absent,
-    Change(Change),
+    Membership(MembershipFault),
 }
 
 /// A member is recorded as away 3 s after its last keep-alive.
-const AWAY: Duration = Duration::from_secs(4);
+const AWAY_FAULT_DURATION: Duration = Duration::from_secs(4);
 
 /// Claims that only an absent member holds are removed 45 s after the nsqd has stopped.
-const ABSENT: Duration = Duration::from_secs(70);
+const ABSENT_FAULT_DURATION: Duration = Duration::from_secs(70);
 
 impl Fault {
     pub const ALL: [Fault; 24] = [
@@ -59,8 +59,8 @@ impl Fault {
         Fault::PauseFollower,
         Fault::IsolateLeader,
         Fault::IsolateFollower,
-        Fault::CutTowards,
-        Fault::CutFrom,
+        Fault::CutInbound,
+        Fault::CutOutbound,
         Fault::Stall,
         Fault::Slow,
         Fault::Delayed,
@@ -68,14 +68,14 @@ impl Fault {
         Fault::Wipe,
         Fault::Away,
         Fault::Absent,
-        Fault::Change(Change::RemoveAndAdd),
-        Fault::Change(Change::ReplaceSameName),
-        Fault::Change(Change::ReplaceDead),
-        Fault::Change(Change::ReplaceAlive),
-        Fault::Change(Change::Move),
-        Fault::Change(Change::Clone),
-        Fault::Change(Change::Restore),
-        Fault::Change(Change::TransferLeader),
+        Fault::Membership(MembershipFault::RemoveAndAdd),
+        Fault::Membership(MembershipFault::ReplaceSameName),
+        Fault::Membership(MembershipFault::ReplaceDead),
+        Fault::Membership(MembershipFault::ReplaceAlive),
+        Fault::Membership(MembershipFault::Move),
+        Fault::Membership(MembershipFault::Clone),
+        Fault::Membership(MembershipFault::Restore),
+        Fault::Membership(MembershipFault::TransferLeader),
     ];
 
     pub fn name(self) -> &'static str {
@@ -87,8 +87,8 @@ impl Fault {
             Fault::PauseFollower => "pause follower",
             Fault::IsolateLeader => "isolate leader",
             Fault::IsolateFollower => "isolate follower",
-            Fault::CutTowards => "cut towards",
-            Fault::CutFrom => "cut from",
+            Fault::CutInbound => "cut towards",
+            Fault::CutOutbound => "cut from",
             Fault::Stall => "stall",
             Fault::Slow => "slow",
             Fault::Delayed => "delayed",
@@ -96,21 +96,21 @@ impl Fault {
             Fault::Wipe => "wipe",
             Fault::Away => "away",
             Fault::Absent => "absent",
-            Fault::Change(change) => change.name(),
+            Fault::Membership(change) => change.name(),
         }
     }
 
     /// Additional duration of the fault.
-    pub fn longer(self) -> Duration {
+    pub fn extra_duration(self) -> Duration {
         match self {
-            Fault::Away => AWAY,
-            Fault::Absent => ABSENT,
+            Fault::Away => AWAY_FAULT_DURATION,
+            Fault::Absent => ABSENT_FAULT_DURATION,
             _ => Duration::ZERO,
         }
     }
 
     /// Chooses the affected member, given the leader.
-    fn victim(self, leader: usize, random: &mut StdRng) -> usize {
+    fn choose_victim(self, leader: usize, rng: &mut StdRng) -> usize {
         match self {
             Fault::KillLeader | Fault::StopLeader | Fault::PauseLeader | Fault::IsolateLeader => {
                 leader
@@ -120,25 +120,25 @@ impl Fault {
             | Fault::IsolateFollower
             | Fault::Wipe
             | Fault::Away
-            | Fault::Absent => (leader + random.random_range(1..3)) % 3,
-            _ => random.random_range(0..3),
+            | Fault::Absent => (leader + rng.random_range(1..3)) % 3,
+            _ => rng.random_range(0..3),
         }
     }
 
     /// Returns the states of the victim's inbound and outbound links.
-    fn links(self, random: &mut StdRng) -> Option<(Link, Link)> {
+    fn link_states(self, rng: &mut StdRng) -> Option<(LinkState, LinkState)> {
         match self {
-            Fault::IsolateLeader | Fault::IsolateFollower => Some((Link::Cut, Link::Cut)),
-            Fault::CutTowards => Some((Link::Cut, Link::Pass)),
-            Fault::CutFrom => Some((Link::Pass, Link::Cut)),
-            Fault::Stall => Some((Link::Stall, Link::Stall)),
+            Fault::IsolateLeader | Fault::IsolateFollower => Some((LinkState::Cut, LinkState::Cut)),
+            Fault::CutInbound => Some((LinkState::Cut, LinkState::Pass)),
+            Fault::CutOutbound => Some((LinkState::Pass, LinkState::Cut)),
+            Fault::Stall => Some((LinkState::Stall, LinkState::Stall)),
             Fault::Slow => {
-                let slow = Link::Slow(Duration::from_millis(random.random_range(20..40)));
+                let slow = LinkState::Slow(Duration::from_millis(rng.random_range(20..40)));
                 Some((slow, slow))
             }
             Fault::Delayed => {
-                let late = Duration::from_millis(random.random_range(1_050..1_600));
-                Some((Link::Pass, Link::Slow(late)))
+                let delay = Duration::from_millis(rng.random_range(1_050..1_600));
+                Some((LinkState::Pass, LinkState::Slow(delay)))
             }
             _ => None,
         }
@@ -146,36 +146,36 @@ impl Fault {
 }
 
 /// Three members whose peer connections go through proxies.
-pub struct Faulty {
+pub struct FaultyCluster {
     pub cluster: Cluster,
-    pub links: Links,
+    pub links: ProxyNetwork,
     /// The ports at which the members reach each other.
-    proxies: Vec<u16>,
+    proxy_ports: Vec<u16>,
     /// Flags of all members.
     args: Vec<String>,
     /// Counter for unique names.
-    given: usize,
+    last_id: usize,
     /// The number of member starts so far.
-    starts: usize,
+    start_count: usize,
 }
 
-impl Faulty {
-    pub fn start(args: &[&str]) -> Faulty {
+impl FaultyCluster {
+    pub fn start(args: &[&str]) -> FaultyCluster {
         let cluster = Cluster::prepare(3, args);
         let names = cluster.members.iter().map(|member| member.name.clone());
-        let mut faulty = Faulty {
-            links: Links::new(names.collect()),
-            proxies: (0..3).map(|_| free_port()).collect(),
+        let mut faulty = FaultyCluster {
+            links: ProxyNetwork::new(names.collect()),
+            proxy_ports: (0..3).map(|_| free_port()).collect(),
             args: args.iter().map(ToString::to_string).collect(),
-            given: 0,
-            starts: 0,
+            last_id: 0,
+            start_count: 0,
             cluster,
         };
         for (number, member) in faulty.cluster.members.iter().enumerate() {
-            let proxy = faulty.proxies[number];
-            faulty.links.listen(proxy, number, member.peer);
+            let proxy = faulty.proxy_ports[number];
+            faulty.links.listen(proxy, number, member.peer_port);
         }
-        faulty.relist();
+        faulty.update_initial_cluster();
         (0..3).for_each(|member| faulty.start_member(member));
         faulty.cluster.wait_ready();
         faulty
@@ -183,11 +183,11 @@ impl Faulty {
 
     /// Returns the address at which the others reach the member.
     pub fn address(&self, member: usize) -> String {
-        format!("127.0.0.1:{}", self.proxies[member])
+        format!("127.0.0.1:{}", self.proxy_ports[member])
     }
 
     /// Updates `--initial-cluster` of all members for their next starts.
-    pub fn relist(&mut self) {
+    pub fn update_initial_cluster(&mut self) {
         let members = self.cluster.members.iter().enumerate();
         let list: Vec<String> = members
             .map(|(number, member)| format!("{}={}", member.name, self.address(number)))
@@ -203,39 +203,39 @@ impl Faulty {
     }
 
     /// Moves the member to a new address, and closes the old address.
-    pub fn give_address(&mut self, member: usize) {
-        let before = self.give_another_address(member);
-        self.links.leave(before);
+    pub fn move_to_new_address(&mut self, member: usize) {
+        let before = self.add_new_address(member);
+        self.links.close_port(before);
     }
 
     /// Moves the member to a new address, but keeps the old address open, and returns its port.
-    pub fn give_another_address(&mut self, member: usize) -> u16 {
-        let peer = self.cluster.members[member].peer;
+    pub fn add_new_address(&mut self, member: usize) -> u16 {
+        let peer = self.cluster.members[member].peer_port;
         let proxy = free_port();
         self.links.listen(proxy, member, peer);
-        std::mem::replace(&mut self.proxies[member], proxy)
+        std::mem::replace(&mut self.proxy_ports[member], proxy)
     }
 
     /// Replaces a member, and returns the old one.
-    pub fn give_place(&mut self, member: usize, newcomer: Member) -> Member {
-        self.links.call(member, &newcomer.name);
-        std::mem::replace(&mut self.cluster.members[member], newcomer)
+    pub fn swap_member(&mut self, member: usize, new_member: Member) -> Member {
+        self.links.add_name(member, &new_member.name);
+        std::mem::replace(&mut self.cluster.members[member], new_member)
     }
 
     /// Returns a unique number.
-    pub fn next(&mut self) -> usize {
-        self.given += 1;
-        self.given
+    pub fn next_id(&mut self) -> usize {
+        self.last_id += 1;
+        self.last_id
     }
 
     pub fn start_member(&mut self, member: usize) {
         self.cluster.members[member].start();
-        self.links.up(member);
-        self.starts += 1;
+        self.links.mark_up(member);
+        self.start_count += 1;
     }
 
     pub fn kill(&mut self, member: usize) {
-        self.links.down(member);
+        self.links.mark_down(member);
         self.cluster.members[member].kill();
     }
 
@@ -249,92 +249,100 @@ impl Faulty {
         self.cluster.members[member].resume();
     }
 
-    pub fn ports(&self) -> Vec<Ports> {
+    pub fn ports(&self) -> Vec<MemberPorts> {
         let members = self.cluster.members.iter().enumerate();
         members
-            .map(|(member, its)| Ports {
+            .map(|(member, process)| MemberPorts {
                 member,
-                tcp: its.tcp,
-                http: its.http,
+                tcp: process.tcp_port,
+                http: process.http_port,
             })
             .collect()
     }
 
     /// Injects the fault, waits, heals it, and waits until the cluster is healthy.
-    pub fn suffer(&mut self, fault: Fault, lasting: Duration, run: &Run, random: &mut StdRng) {
-        let victim = fault.victim(self.cluster.leader(), random);
-        let links = fault.links(random);
-        let starts = self.starts;
+    pub fn inject(&mut self, fault: Fault, duration: Duration, run: &FaultRun, rng: &mut StdRng) {
+        let victim = fault.choose_victim(self.cluster.leader(), rng);
+        let links = fault.link_states(rng);
+        let start_count = self.start_count;
         // Gaps in the victim's own service do not count.
         let disturbed: Vec<usize> = match fault {
             Fault::RestartAll => vec![0, 1, 2],
-            Fault::Change(Change::Clone | Change::TransferLeader) => Vec::new(),
+            Fault::Membership(MembershipFault::Clone | MembershipFault::TransferLeader) => {
+                Vec::new()
+            }
             _ => vec![victim],
         };
         run.begin_fault(fault.name());
-        disturbed.iter().for_each(|member| run.disturb(*member));
-        let last = || std::thread::sleep(lasting);
+        disturbed
+            .iter()
+            .for_each(|member| run.toggle_member_fault(*member));
+        let wait_out = || std::thread::sleep(duration);
         match fault {
             Fault::KillLeader | Fault::KillFollower | Fault::Away | Fault::Absent => {
-                run.ends(victim);
+                run.record_exit(victim);
                 self.kill(victim);
-                last();
+                wait_out();
                 self.start_member(victim);
             }
             Fault::StopLeader => {
-                run.ends(victim);
+                run.record_exit(victim);
                 self.cluster.members[victim].terminate();
-                self.links.down(victim);
-                last();
+                self.links.mark_down(victim);
+                wait_out();
                 self.start_member(victim);
             }
-            Fault::Wipe => self.wipe(victim, lasting, run),
-            Fault::Change(change) => self.change(change, victim, lasting, run, random),
+            Fault::Wipe => self.wipe(victim, duration, run),
+            Fault::Membership(change) => {
+                self.inject_membership_fault(change, victim, duration, run, rng)
+            }
             Fault::PauseLeader | Fault::PauseFollower => {
                 self.pause(victim);
-                last();
+                wait_out();
                 self.resume(victim);
             }
             Fault::RestartAll => {
-                (0..3).for_each(|member| run.ends(member));
+                (0..3).for_each(|member| run.record_exit(member));
                 (0..3).for_each(|member| self.kill(member));
                 (0..3).for_each(|member| self.start_member(member));
             }
             _ => {
-                let (inwards, outwards) = links.unwrap();
-                self.links.around(victim, inwards, outwards);
-                last();
+                let (inbound, outbound) = links.unwrap();
+                self.links.set_links_of(victim, inbound, outbound);
+                wait_out();
                 self.links.heal();
             }
         }
         self.cluster.wait_ready();
-        if self.starts > starts {
+        if self.start_count > start_count {
             run.record_start();
         }
-        disturbed.iter().for_each(|member| run.disturb(*member));
+        disturbed
+            .iter()
+            .for_each(|member| run.toggle_member_fault(*member));
         run.end_fault();
     }
 
     /// Restarts a member without its data, so that it rejoins as a new member. Until the old member is removed, its
     /// claims would count in addition to those at the new member, so the nsqds are blocked meanwhile.
-    fn wipe(&mut self, victim: usize, lasting: Duration, run: &Run) {
+    fn wipe(&mut self, victim: usize, duration: Duration, run: &FaultRun) {
         self.kill(victim);
-        std::thread::sleep(lasting);
-        run.hold(victim);
+        std::thread::sleep(duration);
+        run.block_sessions(victim);
         self.cluster.members[victim].wipe();
         self.start_member(victim);
         self.cluster.members[victim].wait_ready();
-        self.release(victim, run);
+        self.unblock_nsqds(victim, run);
     }
 
     /// Lets the nsqds reconnect to the replaced member.
-    pub fn release(&self, member: usize, run: &Run) {
-        let hosts = run.hosts_at(member);
+    pub fn unblock_nsqds(&self, member: usize, run: &FaultRun) {
+        let hosts = run.exclusive_hosts_at(member);
         wait_until("the lost member's nsqds are gone with it", || {
             let nodes = self.cluster.members[member].get("/nodes?consistency=linearizable");
-            let listed = |nodes: &Answer| hosts.iter().any(|host| lists(nodes, host));
+            let listed = |nodes: &Response| hosts.iter().any(|host| lists_host(nodes, host));
             nodes.is_some_and(|nodes| nodes.status == 200 && !listed(&nodes))
         });
-        run.release(member);
+        run.unblock_sessions(member);
     }
 }

@@ -25,37 +25,37 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::time::Duration;
 
 /// Time since the start of the run.
-pub type At = Duration;
+pub type RunTime = Duration;
 
 /// A change of whether the item is listed.
 #[derive(Debug, Clone, Copy)]
 pub struct Write {
     pub listed: bool,
-    pub began: At,
+    pub started_at: RunTime,
     /// `None`: the outcome is unknown.
-    pub acknowledged: Option<At>,
+    pub acknowledged_at: Option<RunTime>,
 }
 
 /// A lookup that was not marked stale.
 #[derive(Debug, Clone, Copy)]
 pub struct Read {
     pub listed: bool,
-    pub began: At,
-    pub ended: At,
+    pub started_at: RunTime,
+    pub ended_at: RunTime,
     /// The member that answered, for the report.
     pub member: usize,
 }
 
 /// The history of one item, which is not listed before the first write.
 #[derive(Debug, Clone, Default)]
-pub struct Item {
+pub struct ItemHistory {
     pub writes: Vec<Write>,
     pub reads: Vec<Read>,
 }
 
 /// All items, by their names.
 #[derive(Debug, Default)]
-pub struct History(pub BTreeMap<String, Item>);
+pub struct History(pub BTreeMap<String, ItemHistory>);
 
 impl History {
     /// Returns the reads of all items that violate linearizability.
@@ -69,52 +69,53 @@ impl History {
     }
 }
 
-impl Item {
+impl ItemHistory {
     /// Returns the reads that violate linearizability.
     pub fn violations(&self) -> Vec<String> {
         let mut reads = self.reads.clone();
-        reads.sort_by_key(|read| read.began);
+        reads.sort_by_key(|read| read.started_at);
         // The writer waits for each response, so both lists are ordered.
-        let acknowledged: Vec<(At, usize)> = (1..)
+        let acknowledged: Vec<(RunTime, usize)> = (1..)
             .zip(&self.writes)
-            .filter_map(|(number, write)| Some((write.acknowledged?, number)))
+            .filter_map(|(number, write)| Some((write.acknowledged_at?, number)))
             .collect();
         let mut violations = Vec::new();
         // Reads that are still in progress when the next one begins: their end, and the oldest write that they may have
         // observed.
-        let mut open: BinaryHeap<Reverse<(At, usize)>> = BinaryHeap::new();
-        let mut seen = 0;
+        let mut in_progress: BinaryHeap<Reverse<(RunTime, usize)>> = BinaryHeap::new();
+        let mut last_observed = 0;
         for read in reads {
-            while let Some(Reverse((ended, write))) = open.peek().copied() {
-                if ended > read.began {
+            while let Some(Reverse((ended, write))) = in_progress.peek().copied() {
+                if ended > read.started_at {
                     break;
                 }
-                seen = seen.max(write);
-                open.pop();
+                last_observed = last_observed.max(write);
+                in_progress.pop();
             }
-            let settled = acknowledged
-                .partition_point(|(at, _)| *at <= read.began)
+            let last_acknowledged = acknowledged
+                .partition_point(|(at, _)| *at <= read.started_at)
                 .checked_sub(1)
                 .map_or(0, |last| acknowledged[last].1);
-            let begun = self
+            let started_writes = self
                 .writes
-                .partition_point(|write| write.began <= read.ended);
+                .partition_point(|write| write.started_at <= read.ended_at);
             let value = |write: usize| write > 0 && self.writes[write - 1].listed;
             // An acknowledged write supersedes all earlier writes with an unknown outcome.
-            let shows = (settled.max(seen)..=begun).find(|write| value(*write) == read.listed);
-            match shows {
-                Some(write) => open.push(Reverse((read.ended, write))),
-                None => violations.push(format!("{read:?} but {:?}", self.around(&read))),
+            let observed = (last_acknowledged.max(last_observed)..=started_writes)
+                .find(|write| value(*write) == read.listed);
+            match observed {
+                Some(write) => in_progress.push(Reverse((read.ended_at, write))),
+                None => violations.push(format!("{read:?} but {:?}", self.nearby_writes(&read))),
             }
         }
         violations
     }
 
     /// Returns the writes before and during a read, for the report.
-    fn around(&self, read: &Read) -> &[Write] {
-        let begun = self
+    fn nearby_writes(&self, read: &Read) -> &[Write] {
+        let started_writes = self
             .writes
-            .partition_point(|write| write.began <= read.ended);
-        &self.writes[begun.saturating_sub(5)..begun]
+            .partition_point(|write| write.started_at <= read.ended_at);
+        &self.writes[started_writes.saturating_sub(5)..started_writes]
     }
 }

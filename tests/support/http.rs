@@ -4,11 +4,11 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use super::DEADLINE;
+use super::WAIT_TIMEOUT;
 
 /// An HTTP response.
 #[derive(Debug, Clone)]
-pub struct Answer {
+pub struct Response {
     pub status: u16,
     pub head: String,
     /// The body as text. Use `bytes` for binary bodies.
@@ -16,7 +16,7 @@ pub struct Answer {
     pub bytes: Vec<u8>,
 }
 
-impl Answer {
+impl Response {
     pub fn json(&self) -> serde_json::Value {
         serde_json::from_str(&self.body)
             .unwrap_or_else(|error| panic!("{error} in {:?}", self.body))
@@ -37,24 +37,24 @@ impl Answer {
 }
 
 /// Sends a request. `None` if the connection fails.
-pub fn request(port: u16, method: &str, target: &str) -> Option<Answer> {
+pub fn request(port: u16, method: &str, target: &str) -> Option<Response> {
     Client::new(port).exchange(method, target, "", "close")
 }
 
 /// Sends a request with a body.
-pub fn send(port: u16, method: &str, target: &str, body: &str) -> Option<Answer> {
+pub fn request_with_body(port: u16, method: &str, target: &str, body: &str) -> Option<Response> {
     Client::new(port).exchange(method, target, body, "close")
 }
 
 /// Sends a GET with a long timeout.
-pub fn request_patiently(port: u16, target: &str) -> Option<Answer> {
-    patiently(port, "GET", target)
+pub fn get_with_long_timeout(port: u16, target: &str) -> Option<Response> {
+    request_with_long_timeout(port, "GET", target)
 }
 
 /// Sends a request with a long timeout.
-pub fn patiently(port: u16, method: &str, target: &str) -> Option<Answer> {
+pub fn request_with_long_timeout(port: u16, method: &str, target: &str) -> Option<Response> {
     let stream = connect(port)?;
-    stream.set_read_timeout(Some(DEADLINE)).ok()?;
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).ok()?;
     let mut client = Client {
         port,
         stream: Some(BufReader::new(stream)),
@@ -74,13 +74,13 @@ impl Client {
     }
 
     /// Sends a GET, on a new connection if the old one fails.
-    pub fn get(&mut self, target: &str) -> Option<Answer> {
-        let kept = self.stream.is_some();
-        let answer = self.exchange("GET", target, "", "keep-alive");
-        if answer.is_none() && kept {
+    pub fn get(&mut self, target: &str) -> Option<Response> {
+        let was_connected = self.stream.is_some();
+        let response = self.exchange("GET", target, "", "keep-alive");
+        if response.is_none() && was_connected {
             return self.exchange("GET", target, "", "keep-alive");
         }
-        answer
+        response
     }
 
     fn exchange(
@@ -89,7 +89,7 @@ impl Client {
         target: &str,
         body: &str,
         connection: &str,
-    ) -> Option<Answer> {
+    ) -> Option<Response> {
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
             None => BufReader::new(connect(self.port)?),
@@ -100,41 +100,41 @@ impl Client {
             body.len()
         );
         stream.get_mut().write_all(request.as_bytes()).ok()?;
-        let answer = read_answer(&mut stream)?;
+        let response = read_response(&mut stream)?;
         self.stream = (connection == "keep-alive").then_some(stream);
-        Some(answer)
+        Some(response)
     }
 }
 
 fn connect(port: u16) -> Option<TcpStream> {
     let stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
     stream.set_nodelay(true).ok()?;
-    let patience = Some(Duration::from_secs(10));
-    stream.set_read_timeout(patience).ok()?;
+    let timeout = Some(Duration::from_secs(10));
+    stream.set_read_timeout(timeout).ok()?;
     Some(stream)
 }
 
-fn read_answer(stream: &mut BufReader<TcpStream>) -> Option<Answer> {
+fn read_response(stream: &mut BufReader<TcpStream>) -> Option<Response> {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         if stream.read_line(&mut head).ok()? == 0 {
             return None;
         }
     }
-    let mut answer = Answer {
+    let mut response = Response {
         status: head.split(' ').nth(1)?.parse().ok()?,
         head: head.trim_end().to_string(),
         body: String::new(),
         bytes: Vec::new(),
     };
-    let length: usize = answer
+    let length: usize = response
         .header("Content-Length")
         .expect("answers are expected with their length")
         .parse()
         .ok()?;
     let mut body = vec![0; length];
     stream.read_exact(&mut body).ok()?;
-    answer.body = String::from_utf8_lossy(&body).into_owned();
-    answer.bytes = body;
-    Some(answer)
+    response.body = String::from_utf8_lossy(&body).into_owned();
+    response.bytes = body;
+    Some(response)
 }

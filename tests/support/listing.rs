@@ -4,11 +4,11 @@
 //! follows from the commands and responses of each session. One thread drives all sessions of an
 //! nsqd, so the history still has a single writer.
 
-use super::history::{At, Write};
+use super::history::{RunTime, Write};
 
 /// One session's claim of the topic, as far as its client knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Claim {
+enum ClaimState {
     Absent,
     Unknown,
     Held,
@@ -16,87 +16,92 @@ enum Claim {
 
 /// The claims of a topic by all sessions of one nsqd.
 #[derive(Debug, Clone)]
-pub struct Listing(Vec<Claim>);
+pub struct Listing(Vec<ClaimState>);
 
 impl Listing {
     /// Starts without claims.
     pub fn new(sessions: usize) -> Self {
-        Listing(vec![Claim::Absent; sessions])
+        Listing(vec![ClaimState::Absent; sessions])
     }
 
     /// Whether at least one session certainly has a claim.
-    pub fn is_held(&self) -> bool {
-        self.0.contains(&Claim::Held)
+    pub fn is_certainly_listed(&self) -> bool {
+        self.0.contains(&ClaimState::Held)
     }
 
     /// Whether the claim of some session is unknown.
-    pub fn is_in_doubt(&self) -> bool {
-        self.0.contains(&Claim::Unknown)
+    pub fn is_uncertain(&self) -> bool {
+        self.0.contains(&ClaimState::Unknown)
     }
 
     /// Records the response to a REGISTER. Without an acknowledgement, its outcome is unknown.
-    pub fn register(&mut self, session: usize, began: At, acknowledged: Option<At>) -> Vec<Write> {
-        if acknowledged.is_some() {
-            self.0[session] = Claim::Held;
+    pub fn register(
+        &mut self,
+        session: usize,
+        started_at: RunTime,
+        acknowledged_at: Option<RunTime>,
+    ) -> Vec<Write> {
+        if acknowledged_at.is_some() {
+            self.0[session] = ClaimState::Held;
             return vec![Write {
                 listed: true,
-                began,
-                acknowledged,
+                started_at,
+                acknowledged_at,
             }];
         }
-        if self.0[session] == Claim::Absent {
-            self.0[session] = Claim::Unknown;
+        if self.0[session] == ClaimState::Absent {
+            self.0[session] = ClaimState::Unknown;
         }
-        self.doubt(began)
+        self.uncertain_writes(started_at)
     }
 
     /// Records the response to an UNREGISTER.
     pub fn unregister(
         &mut self,
         session: usize,
-        began: At,
-        acknowledged: Option<At>,
+        started_at: RunTime,
+        acknowledged_at: Option<RunTime>,
     ) -> Vec<Write> {
-        self.0[session] = match acknowledged {
-            Some(_) => Claim::Absent,
-            None if self.0[session] == Claim::Absent => Claim::Absent,
-            None => Claim::Unknown,
+        self.0[session] = match acknowledged_at {
+            Some(_) => ClaimState::Absent,
+            None if self.0[session] == ClaimState::Absent => ClaimState::Absent,
+            None => ClaimState::Unknown,
         };
-        if self.is_held() {
+        if self.is_certainly_listed() {
             return Vec::new();
         }
-        let Some(at) = acknowledged else {
-            return self.doubt(began);
+        let Some(at) = acknowledged_at else {
+            return self.uncertain_writes(started_at);
         };
-        let gone = Write {
+        let unlisted = Write {
             listed: false,
-            began,
-            acknowledged,
+            started_at,
+            acknowledged_at,
         };
-        let mut writes = vec![gone];
-        if self.is_in_doubt() {
-            writes.extend(self.doubt(at));
+        let mut writes = vec![unlisted];
+        if self.is_uncertain() {
+            writes.extend(self.uncertain_writes(at));
         }
         writes
     }
 
     /// Records the end of a session, whose claim is removed at an unknown time.
-    pub fn lose(&mut self, session: usize, now: At) -> Vec<Write> {
-        match std::mem::replace(&mut self.0[session], Claim::Absent) {
-            Claim::Absent => Vec::new(),
-            Claim::Unknown | Claim::Held => self.doubt(now),
+    pub fn end_session(&mut self, session: usize, now: RunTime) -> Vec<Write> {
+        match std::mem::replace(&mut self.0[session], ClaimState::Absent) {
+            ClaimState::Absent => Vec::new(),
+            ClaimState::Unknown | ClaimState::Held => self.uncertain_writes(now),
         }
     }
 
     /// Makes the listing uncertain from now on, unless some session certainly has a claim.
-    fn doubt(&self, began: At) -> Vec<Write> {
-        if self.is_held() {
+    fn uncertain_writes(&self, started_at: RunTime) -> Vec<Write> {
+        if self.is_certainly_listed() {
             return Vec::new();
         }
         let unknown = |listed| Write {
             listed,
-            began,
-            acknowledged: None,
+            started_at,
+            acknowledged_at: None,
         };
         [false, true, false].map(unknown).to_vec()
     }

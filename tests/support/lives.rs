@@ -6,158 +6,173 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::DEADLINE;
-use super::history::{At, Write};
-use super::load::{Ended, PAUSE, item};
-use super::paths::ManyPaths;
-use super::run::{Ports, Run};
+use super::WAIT_TIMEOUT;
+use super::history::{RunTime, Write};
+use super::load::{FinalRegistrations, OPERATION_INTERVAL, item_name};
+use super::paths::MultiSessionNsqd;
+use super::run::{FaultRun, MemberPorts};
 
 const TOPICS: [&str; 3] = ["lives-0", "lives-1", "lives-2"];
 
 /// Lifetime of an nsqd, in milliseconds.
-const LIFE: std::ops::Range<u64> = 1_000..30_000;
+const LIFETIME_MS: std::ops::Range<u64> = 1_000..30_000;
 
 /// Time until a stopped nsqd is unlisted if all members are healthy.
-const GONE: Duration = Duration::from_secs(5);
+const HEALTHY_UNLIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time within which a topic must be unlisted after a running nsqd has unregistered it. If the nsqd stops earlier,
 /// a claim at a member that hangs is only removed together with the nsqd.
-const GIVEN_UP: Duration = Duration::from_secs(15);
+const UNREGISTER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// An nsqd that has stopped. The deadline for unlisting it is determined a little later.
-struct Over {
-    at: At,
+struct StoppedNsqd {
+    stopped_at: RunTime,
     host: String,
-    disturbances: Vec<u64>,
-    /// The members at which it had open sessions, each with its [`Run::ends_of`] count.
+    fault_counters: Vec<u64>,
+    /// The members at which it had open sessions, each with its [`Run::exit_count`] count.
     sessions: Vec<(usize, u64)>,
     /// For each topic that the nsqd has unregistered, the deadline for unlisting it.
-    given_up: Vec<Option<At>>,
+    unregister_deadlines: Vec<Option<RunTime>>,
     /// For each topic, whether a batch in flight may still record it.
-    in_doubt: Vec<bool>,
+    uncertain_topics: Vec<bool>,
 }
 
 /// Runs one nsqd after the other until the run ends. The last one keeps running.
-pub fn lives(run: &Run, at: &[Ports], number: u64, seed: u64) -> Ended {
-    let mut random = StdRng::seed_from_u64(seed ^ (number << 36));
-    let mut over: Vec<Over> = Vec::new();
-    for life in 0.. {
-        let mut nsqd = ManyPaths::new(run, format!("l{number}-{life}"), at, &TOPICS);
-        for path in 0..at.len() {
-            (0..TOPICS.len()).for_each(|topic| nsqd.want(path, topic, true));
+pub fn run_short_lived_nsqds(
+    run: &FaultRun,
+    members: &[MemberPorts],
+    number: u64,
+    seed: u64,
+) -> FinalRegistrations {
+    let mut rng = StdRng::seed_from_u64(seed ^ (number << 36));
+    let mut stopped: Vec<StoppedNsqd> = Vec::new();
+    for generation in 0.. {
+        let mut nsqd =
+            MultiSessionNsqd::new(run, format!("l{number}-{generation}"), members, &TOPICS);
+        for slot in 0..members.len() {
+            (0..TOPICS.len()).for_each(|topic| nsqd.set_wanted(slot, topic, true));
         }
-        let mut given_up = vec![None; TOPICS.len()];
-        let until = run.now() + Duration::from_millis(random.random_range(LIFE));
-        while run.now() < until && !run.is_over() {
-            std::thread::sleep(5 * PAUSE);
-            let (known, open) = over
+        let mut unregister_deadlines = vec![None; TOPICS.len()];
+        let stops_at = run.now() + Duration::from_millis(rng.random_range(LIFETIME_MS));
+        while run.now() < stops_at && !run.is_stopped() {
+            std::thread::sleep(5 * OPERATION_INTERVAL);
+            let (due, not_due) = stopped
                 .into_iter()
-                .partition(|over| over.at + GONE < run.now());
-            over = open;
-            known.iter().for_each(|over: &Over| judge(run, over));
-            let held = |path: &usize| run.is_held(at[*path].member);
-            (0..at.len()).filter(held).for_each(|path| nsqd.quit(path));
-            let path = random.random_range(0..at.len());
-            match random.random_range(0..100) {
-                _ if !nsqd.is_open(path) => nsqd.connect(path),
-                0..2 => nsqd.leave(path),
-                2..10 => nsqd.ping(path),
+                .partition(|stopped| stopped.stopped_at + HEALTHY_UNLIST_TIMEOUT < run.now());
+            stopped = not_due;
+            due.iter()
+                .for_each(|stopped: &StoppedNsqd| record_unlist_deadline(run, stopped));
+            let is_blocked = |slot: &usize| run.is_blocked(members[*slot].member);
+            (0..members.len())
+                .filter(is_blocked)
+                .for_each(|slot| nsqd.quit(slot));
+            let slot = rng.random_range(0..members.len());
+            match rng.random_range(0..100) {
+                _ if !nsqd.is_open(slot) => nsqd.connect(slot),
+                0..2 => nsqd.disconnect(slot),
+                2..10 => nsqd.ping(slot),
                 10 => {
-                    let topic = random.random_range(0..TOPICS.len());
-                    if given_up[topic].is_none() && nsqd.is_held(topic) {
-                        given_up[topic] = give_up(run, &mut nsqd, topic, at.len(), until);
+                    let topic = rng.random_range(0..TOPICS.len());
+                    if unregister_deadlines[topic].is_none() && nsqd.is_certainly_listed(topic) {
+                        unregister_deadlines[topic] =
+                            unregister_everywhere(run, &mut nsqd, topic, members.len(), stops_at);
                     }
                 }
                 _ => {}
             }
         }
-        if run.is_over() {
-            over.iter().for_each(|over| judge(run, over));
+        if run.is_stopped() {
+            stopped
+                .iter()
+                .for_each(|stopped| record_unlist_deadline(run, stopped));
             let started = Instant::now();
-            while started.elapsed() < DEADLINE && !(0..at.len()).all(|path| nsqd.say_all(path)) {
-                std::thread::sleep(PAUSE);
+            while started.elapsed() < WAIT_TIMEOUT
+                && !(0..members.len()).all(|slot| nsqd.sync_all_topics(slot))
+            {
+                std::thread::sleep(OPERATION_INTERVAL);
             }
-            return nsqd.into_ended();
+            return nsqd.into_final_registrations();
         }
-        let sessions = (0..at.len())
-            .filter(|path| nsqd.is_alive(*path))
-            .map(|path| (at[path].member, run.ends_of(at[path].member)));
-        over.push(Over {
+        let sessions = (0..members.len())
+            .filter(|slot| nsqd.is_alive(*slot))
+            .map(|slot| (members[slot].member, run.exit_count(members[slot].member)));
+        stopped.push(StoppedNsqd {
             sessions: sessions.collect(),
-            disturbances: run.disturbances(),
-            at: run.now(),
+            fault_counters: run.fault_counters(),
+            stopped_at: run.now(),
             host: nsqd.host.clone(),
-            given_up,
-            in_doubt: (0..TOPICS.len())
-                .map(|topic| nsqd.is_in_doubt(topic))
+            unregister_deadlines,
+            uncertain_topics: (0..TOPICS.len())
+                .map(|topic| nsqd.is_uncertain(topic))
                 .collect(),
         });
-        nsqd.end();
+        nsqd.exit();
         for topic in TOPICS {
-            run.watch(topic, &nsqd.host, Some(run.now()));
+            run.watch_host(topic, &nsqd.host, Some(run.now()));
         }
     }
     unreachable!("lives follow one another without end")
 }
 
-/// Permanently unregisters a topic at every member that the nsqd can reach. The nsqd stops at the time `until`.
-fn give_up(
-    run: &Run,
-    nsqd: &mut ManyPaths<'_>,
+/// Permanently unregisters a topic at every member that the nsqd can reach. The nsqd stops at the time `stops_at`.
+fn unregister_everywhere(
+    run: &FaultRun,
+    nsqd: &mut MultiSessionNsqd<'_>,
     topic: usize,
-    paths: usize,
-    until: At,
-) -> Option<At> {
-    let began = run.now();
-    let mut heard = false;
-    for path in 0..paths {
-        nsqd.want(path, topic, false);
-        heard |= nsqd.give_up(path, topic);
+    slots: usize,
+    stops_at: RunTime,
+) -> Option<RunTime> {
+    let started_at = run.now();
+    let mut was_received = false;
+    for slot in 0..slots {
+        nsqd.set_wanted(slot, topic, false);
+        was_received |= nsqd.unregister(slot, topic);
     }
     // If no member received the command, the topic stays listed until a session ends, at an unknown time.
-    let gone = run.now() + GIVEN_UP;
-    let acknowledged = heard.then_some(gone);
+    let deadline = run.now() + UNREGISTER_TIMEOUT;
+    let acknowledged_at = was_received.then_some(deadline);
     let write = Write {
         listed: false,
-        began,
-        acknowledged,
+        started_at,
+        acknowledged_at,
     };
-    nsqd.settle(topic, write);
-    if heard && gone >= until {
-        run.postpone_until_unlisted(&item(TOPICS[topic], &nsqd.host), until);
+    nsqd.finalize(topic, write);
+    if was_received && deadline >= stops_at {
+        run.postpone_until_unlisted(&item_name(TOPICS[topic], &nsqd.host), stops_at);
     }
-    acknowledged
+    acknowledged_at
 }
 
 /// Records when a stopped nsqd must be unlisted.
-fn judge(run: &Run, over: &Over) {
-    let all_well = over.sessions.len() == run.members()
-        && over
-            .disturbances
+fn record_unlist_deadline(run: &FaultRun, stopped: &StoppedNsqd) {
+    let was_healthy = stopped.sessions.len() == run.member_count()
+        && stopped
+            .fault_counters
             .iter()
             .all(|count| count.is_multiple_of(2))
-        && over.disturbances == run.disturbances()
-        && over.at + GONE < run.now();
+        && stopped.fault_counters == run.fault_counters()
+        && stopped.stopped_at + HEALTHY_UNLIST_TIMEOUT < run.now();
     // The end of a session counts if its member stayed up to propagate it.
-    let lived = |(member, ends): &&(usize, u64)| run.ends_of(*member) == *ends;
-    let is_known = over.sessions.iter().filter(lived).count() > 1;
+    let stayed_up = |(member, exits): &&(usize, u64)| run.exit_count(*member) == *exits;
+    let is_known = stopped.sessions.iter().filter(stayed_up).count() > 1;
     for (number, topic) in TOPICS.iter().enumerate() {
-        let gone = (over.at + GONE).max(over.given_up[number].unwrap_or_default());
-        let write = |listed, acknowledged| Write {
+        let deadline = (stopped.stopped_at + HEALTHY_UNLIST_TIMEOUT)
+            .max(stopped.unregister_deadlines[number].unwrap_or_default());
+        let write = |listed, acknowledged_at| Write {
             listed,
-            began: over.at,
-            acknowledged,
+            started_at: stopped.stopped_at,
+            acknowledged_at,
         };
-        let mut writes = vec![write(false, is_known.then_some(gone))];
-        if over.in_doubt[number] {
+        let mut writes = vec![write(false, is_known.then_some(deadline))];
+        if stopped.uncertain_topics[number] {
             writes.splice(0..0, [write(false, None), write(true, None)]);
         }
-        let item = item(topic, &over.host);
+        let item = item_name(topic, &stopped.host);
         for write in writes {
-            run.note_write(&item, write);
+            run.record_write(&item, write);
         }
-        if !all_well {
-            run.postpone_until_unlisted(&item, over.at);
+        if !was_healthy {
+            run.postpone_until_unlisted(&item, stopped.stopped_at);
         }
     }
 }

@@ -10,81 +10,81 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
 use super::history::{Read, Write};
-use super::http::{self, Answer};
-use super::nsqd::Nsqd;
-use super::run::{Ports, Presence, Run, Stopwatch};
+use super::http::{self, Response};
+use super::nsqd::FakeNsqd;
+use super::run::{FaultRun, GapTimer, MemberPorts, SessionGuard};
 
 /// The number of topics of each nsqd.
-pub const TOPICS: usize = 8;
+pub const TOPICS_PER_NSQD: usize = 8;
 
 /// How many of an nsqd's topics are exclusive to it. The remaining topics are shared by all nsqds.
-const OWN: usize = 5;
+const EXCLUSIVE_TOPICS: usize = 5;
 
 /// The number of topics of each operator.
-const CREATED: usize = 4;
+const TOPICS_PER_OPERATOR: usize = 4;
 
 /// nsqd gives a lookupd one second for each command.
-pub const PATIENCE: Duration = Duration::from_secs(1);
+pub const NSQD_COMMAND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Pause between two operations, so that histories cover more than a few seconds.
-pub const PAUSE: Duration = Duration::from_millis(2);
+pub const OPERATION_INTERVAL: Duration = Duration::from_millis(2);
 
 fn host(nsqd: usize) -> String {
     format!("h{nsqd}")
 }
 
-fn topic_of(host: &str, number: usize) -> String {
+fn nsqd_topic(host: &str, number: usize) -> String {
     match number {
-        ..OWN => format!("{host}-t{number}"),
+        ..EXCLUSIVE_TOPICS => format!("{host}-t{number}"),
         _ => format!("shared-t{number}"),
     }
 }
 
-fn created_by(operator: usize, number: usize) -> String {
+fn operator_topic(operator: usize, number: usize) -> String {
     format!("created-{operator}-{number}")
 }
 
-pub fn item(topic: &str, host: &str) -> String {
+pub fn item_name(topic: &str, host: &str) -> String {
     format!("{topic} of {host}")
 }
 
 /// An nsqd that registers and unregisters its topics at one member, and reconnects when necessary.
-pub struct Writer<'a> {
-    run: &'a Run,
-    at: Ports,
+pub struct NsqdWriter<'a> {
+    run: &'a FaultRun,
+    ports: MemberPorts,
     host: String,
-    random: StdRng,
+    rng: StdRng,
     /// Its topics, which it registers again in each new session.
-    has: [bool; TOPICS],
-    session: Option<Nsqd>,
+    registered: [bool; TOPICS_PER_NSQD],
+    session: Option<FakeNsqd>,
     /// Held from the first session until the nsqd quits, because its registrations may be recorded all that time.
-    presence: Option<Presence<'a>>,
-    /// The [`Run::ends_of`] count at the start of the session.
-    ended: u64,
+    session_guard: Option<SessionGuard<'a>>,
+    /// The [`Run::exit_count`] count at the start of the session.
+    exit_count: u64,
 }
 
-impl<'a> Writer<'a> {
-    pub fn new(run: &'a Run, at: Ports, number: usize, seed: u64) -> Self {
+impl<'a> NsqdWriter<'a> {
+    pub fn new(run: &'a FaultRun, ports: MemberPorts, number: usize, seed: u64) -> Self {
         let host = host(number);
-        run.settle(at.member, &host);
-        Writer {
+        run.add_exclusive_host(ports.member, &host);
+        NsqdWriter {
             run,
-            at,
+            ports,
             host,
-            random: StdRng::seed_from_u64(seed ^ ((number as u64) << 32)),
-            has: [false; TOPICS],
+            rng: StdRng::seed_from_u64(seed ^ ((number as u64) << 32)),
+            registered: [false; TOPICS_PER_NSQD],
             session: None,
-            presence: None,
-            ended: 0,
+            session_guard: None,
+            exit_count: 0,
         }
     }
 
     /// Runs until the end of the run.
-    pub fn work(mut self) -> Ended {
-        let mut watch = Stopwatch::new(self.run, self.at.member);
-        while !self.run.is_over() {
-            std::thread::sleep(PAUSE);
-            if self.run.is_held(self.at.member) {
+    pub fn run(mut self) -> FinalRegistrations {
+        let mut gap_timer = GapTimer::new(self.run, self.ports.member);
+        while !self.run.is_stopped() {
+            std::thread::sleep(OPERATION_INTERVAL);
+            if self.run.is_blocked(self.ports.member) {
                 self.quit();
                 continue;
             }
@@ -92,14 +92,14 @@ impl<'a> Writer<'a> {
                 self.connect();
                 continue;
             }
-            let topic = self.random.random_range(0..TOPICS);
-            match self.random.random_range(0..100) {
-                0..2 => self.leave(),
+            let topic = self.rng.random_range(0..TOPICS_PER_NSQD);
+            match self.rng.random_range(0..100) {
+                0..2 => self.disconnect(),
                 2..6 => self.ping(),
                 _ => {
-                    self.has[topic] = !self.has[topic];
-                    if self.tell(topic) {
-                        watch.success(|gaps| &mut gaps.write);
+                    self.registered[topic] = !self.registered[topic];
+                    if self.sync_topic(topic) {
+                        gap_timer.record_success(|gaps| &mut gaps.write);
                         self.run.record_commit();
                     }
                 }
@@ -107,15 +107,16 @@ impl<'a> Writer<'a> {
         }
         // All final registrations must be acknowledged, unless the cluster does not recover.
         let started = Instant::now();
-        while started.elapsed() < super::DEADLINE
-            && (self.session.is_none() || !(0..TOPICS).all(|topic| self.tell(topic)))
+        while started.elapsed() < super::WAIT_TIMEOUT
+            && (self.session.is_none() || !(0..TOPICS_PER_NSQD).all(|topic| self.sync_topic(topic)))
         {
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(OPERATION_INTERVAL);
             self.connect();
         }
-        let has = (0..TOPICS).map(|topic| (topic_of(&self.host, topic), self.has[topic]));
-        Ended {
-            has: has.collect(),
+        let registered = (0..TOPICS_PER_NSQD)
+            .map(|topic| (nsqd_topic(&self.host, topic), self.registered[topic]));
+        FinalRegistrations {
+            registered: registered.collect(),
             host: self.host,
             _sessions: self.session.into_iter().collect(),
         }
@@ -125,25 +126,25 @@ impl<'a> Writer<'a> {
         if self.session.is_some() {
             return;
         }
-        if self.presence.is_none() {
-            self.presence = self.run.enter(self.at.member);
+        if self.session_guard.is_none() {
+            self.session_guard = self.run.try_start_session(self.ports.member);
         }
-        if self.presence.is_none() {
+        if self.session_guard.is_none() {
             return;
         }
-        let Ok(mut nsqd) = Nsqd::connect(self.at.tcp) else {
+        let Ok(mut nsqd) = FakeNsqd::connect(self.ports.tcp) else {
             return;
         };
-        nsqd.set_patience(PATIENCE).unwrap();
+        nsqd.set_timeout(NSQD_COMMAND_TIMEOUT).unwrap();
         match nsqd.identify(&self.host) {
-            Ok(answer) if answer.starts_with('{') => self.session = Some(nsqd),
+            Ok(response) if response.starts_with('{') => self.session = Some(nsqd),
             // The member may consider the session ended.
-            _ => return self.gone(),
+            _ => return self.record_possible_unlisting(),
         }
-        self.ended = self.run.ends_of(self.at.member);
-        for topic in 0..TOPICS {
-            if self.has[topic] && self.session.is_some() {
-                self.tell(topic);
+        self.exit_count = self.run.exit_count(self.ports.member);
+        for topic in 0..TOPICS_PER_NSQD {
+            if self.registered[topic] && self.session.is_some() {
+                self.sync_topic(topic);
             }
         }
         if self.session.is_some() {
@@ -156,186 +157,191 @@ impl<'a> Writer<'a> {
             return;
         };
         if let Err(error) = nsqd.command("PING") {
-            self.lose(&error);
+            self.handle_connection_error(&error);
         }
     }
 
     /// Sends REGISTER or UNREGISTER to match the topic's state. Returns whether it was
     /// acknowledged.
-    fn tell(&mut self, topic: usize) -> bool {
-        let name = topic_of(&self.host, topic);
-        let (listed, began) = (self.has[topic], self.run.now());
+    fn sync_topic(&mut self, topic: usize) -> bool {
+        let name = nsqd_topic(&self.host, topic);
+        let (listed, started_at) = (self.registered[topic], self.run.now());
         let verb = if listed { "REGISTER" } else { "UNREGISTER" };
         let Some(nsqd) = &mut self.session else {
             return false;
         };
-        let answer = nsqd.command(&format!("{verb} {name}"));
-        let done = matches!(&answer, Ok(answer) if answer == "OK");
+        let response = nsqd.command(&format!("{verb} {name}"));
+        let is_acknowledged = matches!(&response, Ok(response) if response == "OK");
         let write = Write {
             listed,
-            began,
-            acknowledged: done.then(|| self.run.now()),
+            started_at,
+            acknowledged_at: is_acknowledged.then(|| self.run.now()),
         };
-        self.run.note_write(&item(&name, &self.host), write);
-        if let Err(error) = answer {
-            self.lose(&error);
+        self.run.record_write(&item_name(&name, &self.host), write);
+        if let Err(error) = response {
+            self.handle_connection_error(&error);
         }
-        done
+        is_acknowledged
     }
 
-    fn leave(&mut self) {
+    fn disconnect(&mut self) {
         if let Some(nsqd) = self.session.take() {
-            self.gone();
-            nsqd.leave();
+            self.record_possible_unlisting();
+            nsqd.disconnect();
         }
     }
 
     /// Closes the session and drops the presence guard. The guard may outlive a session, while the member keeps the
     /// registrations for a reconnect.
     fn quit(&mut self) {
-        if let Some(_presence) = self.presence.take() {
-            self.gone();
-            self.session.take().into_iter().for_each(Nsqd::leave);
+        if let Some(_session_guard) = self.session_guard.take() {
+            self.record_possible_unlisting();
+            self.session
+                .take()
+                .into_iter()
+                .for_each(FakeNsqd::disconnect);
         }
     }
 
     /// Handles a broken connection or a timeout. If the member's process has exited, the registrations stay. Otherwise
     /// the member may have ended the session as well.
-    fn lose(&mut self, error: &io::Error) {
-        let gave_up = [ErrorKind::WouldBlock, ErrorKind::TimedOut].contains(&error.kind());
-        let ended = self.run.ends_of(self.at.member);
-        if gave_up || ended == self.ended {
+    fn handle_connection_error(&mut self, error: &io::Error) {
+        let timed_out = [ErrorKind::WouldBlock, ErrorKind::TimedOut].contains(&error.kind());
+        let exit_count = self.run.exit_count(self.ports.member);
+        if timed_out || exit_count == self.exit_count {
             // Recorded first, because the session ends at the latest when the connection is closed.
-            self.gone();
+            self.record_possible_unlisting();
         }
         self.session = None;
     }
 
-    fn gone(&self) {
-        for topic in (0..TOPICS).filter(|topic| self.has[*topic]) {
+    fn record_possible_unlisting(&self) {
+        for topic in (0..TOPICS_PER_NSQD).filter(|topic| self.registered[*topic]) {
             let write = Write {
                 listed: false,
-                began: self.run.now(),
-                acknowledged: None,
+                started_at: self.run.now(),
+                acknowledged_at: None,
             };
-            let name = topic_of(&self.host, topic);
-            self.run.note_write(&item(&name, &self.host), write);
+            let name = nsqd_topic(&self.host, topic);
+            self.run.record_write(&item_name(&name, &self.host), write);
         }
     }
 }
 
 /// The final registrations of an nsqd. Its sessions stay open until this is dropped.
-pub struct Ended {
+pub struct FinalRegistrations {
     pub host: String,
     /// For each topic, whether the nsqd has registered it.
-    pub has: BTreeMap<String, bool>,
-    pub _sessions: Vec<Nsqd>,
+    pub registered: BTreeMap<String, bool>,
+    pub _sessions: Vec<FakeNsqd>,
 }
 
 /// An operator who creates and deletes topics at one member.
-pub fn operate(run: &Run, at: Ports, seed: u64) {
-    let mut random = StdRng::seed_from_u64(seed ^ ((at.member as u64) << 40));
-    let mut exists = [false; CREATED];
-    while !run.is_over() {
-        std::thread::sleep(5 * PAUSE);
-        let number = random.random_range(0..CREATED);
-        let topic = created_by(at.member, number);
+pub fn run_operator(run: &FaultRun, ports: MemberPorts, seed: u64) {
+    let mut rng = StdRng::seed_from_u64(seed ^ ((ports.member as u64) << 40));
+    let mut exists = [false; TOPICS_PER_OPERATOR];
+    while !run.is_stopped() {
+        std::thread::sleep(5 * OPERATION_INTERVAL);
+        let number = rng.random_range(0..TOPICS_PER_OPERATOR);
+        let topic = operator_topic(ports.member, number);
         let listed = !exists[number];
         let verb = if listed { "create" } else { "delete" };
-        let began = run.now();
-        let answer = http::request(at.http, "POST", &format!("/topic/{verb}?topic={topic}"));
-        let acknowledged = match answer.map(|answer| answer.status) {
+        let started_at = run.now();
+        let response = http::request(ports.http, "POST", &format!("/topic/{verb}?topic={topic}"));
+        let acknowledged_at = match response.map(|response| response.status) {
             Some(200) => Some(run.now()),
             Some(503) => {
-                run.refused.fetch_add(1, Ordering::Relaxed);
+                run.refused_writes.fetch_add(1, Ordering::Relaxed);
                 continue;
             }
             _ => None,
         };
         exists[number] = listed;
-        run.note_write(
+        run.record_write(
             &topic,
             Write {
                 listed,
-                began,
-                acknowledged,
+                started_at,
+                acknowledged_at,
             },
         );
     }
 }
 
-/// One in this many lookups is for a topic in [`WATCHED`].
-const WATCHES: u32 = 6;
+/// One in this many lookups is for a topic in [`WATCHED_TOPICS`].
+const WATCHED_LOOKUP_RATIO: u32 = 6;
 
 /// The topics whose nsqds start and stop during a run.
-pub const WATCHED: [&str; 6] = [
+pub const WATCHED_TOPICS: [&str; 6] = [
     "paths-0", "paths-1", "paths-2", "lives-0", "lives-1", "lives-2",
 ];
 
 /// A consumer that looks up all topics at one member.
-pub fn look_up(run: &Run, at: Ports, seed: u64) {
-    let mut random = StdRng::seed_from_u64(seed ^ ((at.member as u64) << 48));
-    let mut watch = Stopwatch::new(run, at.member);
-    let mut client = http::Client::new(at.http);
-    while !run.is_over() {
-        std::thread::sleep(PAUSE);
-        let host = host(random.random_range(0..run.nsqds));
-        let created = random.random_ratio(1, 8);
-        let watches = !created && random.random_ratio(1, WATCHES);
-        let topic = if watches {
-            (*WATCHED.choose(&mut random).unwrap()).to_string()
-        } else if created {
-            let operator = random.random_range(0..run.members());
-            created_by(operator, random.random_range(0..CREATED))
+pub fn run_consumer(run: &FaultRun, ports: MemberPorts, seed: u64) {
+    let mut rng = StdRng::seed_from_u64(seed ^ ((ports.member as u64) << 48));
+    let mut gap_timer = GapTimer::new(run, ports.member);
+    let mut client = http::Client::new(ports.http);
+    while !run.is_stopped() {
+        std::thread::sleep(OPERATION_INTERVAL);
+        let host = host(rng.random_range(0..run.nsqd_count));
+        let is_operator_topic = rng.random_ratio(1, 8);
+        let is_watched_topic = !is_operator_topic && rng.random_ratio(1, WATCHED_LOOKUP_RATIO);
+        let topic = if is_watched_topic {
+            (*WATCHED_TOPICS.choose(&mut rng).unwrap()).to_string()
+        } else if is_operator_topic {
+            let operator = rng.random_range(0..run.member_count());
+            operator_topic(operator, rng.random_range(0..TOPICS_PER_OPERATOR))
         } else {
-            topic_of(&host, random.random_range(0..TOPICS))
+            nsqd_topic(&host, rng.random_range(0..TOPICS_PER_NSQD))
         };
-        let began = run.now();
-        let disturbed = run.disturbances()[at.member];
-        let answer = client.get(&format!("/lookup?topic={topic}"));
-        let Some(answer) = answer.filter(|answer| [200, 404].contains(&answer.status)) else {
-            run.unanswered.fetch_add(1, Ordering::Relaxed);
-            let now = run.disturbances()[at.member];
-            if now == disturbed && now.is_multiple_of(2) {
-                run.unexcused.fetch_add(1, Ordering::Relaxed);
+        let started_at = run.now();
+        let fault_counter = run.fault_counters()[ports.member];
+        let response = client.get(&format!("/lookup?topic={topic}"));
+        let Some(response) = response.filter(|response| [200, 404].contains(&response.status))
+        else {
+            run.failed_reads.fetch_add(1, Ordering::Relaxed);
+            let now = run.fault_counters()[ports.member];
+            if now == fault_counter && now.is_multiple_of(2) {
+                run.failed_reads_without_fault
+                    .fetch_add(1, Ordering::Relaxed);
             }
             continue;
         };
-        watch.success(|gaps| &mut gaps.lookup);
+        gap_timer.record_success(|gaps| &mut gaps.lookup);
         run.reads.fetch_add(1, Ordering::Relaxed);
-        if answer.is_stale() {
-            run.stale.fetch_add(1, Ordering::Relaxed);
+        if response.is_stale() {
+            run.stale_reads.fetch_add(1, Ordering::Relaxed);
             continue;
         }
         let read = Read {
-            listed: answer.status == 200,
-            began,
-            ended: run.now(),
-            member: at.member,
+            listed: response.status == 200,
+            started_at,
+            ended_at: run.now(),
+            member: ports.member,
         };
-        if created {
-            run.note_read(&topic, read);
-        } else if watches {
-            for host in run.watched(&topic) {
-                let listed = lists(&answer, &host);
-                run.note_read(&item(&topic, &host), Read { listed, ..read });
+        if is_operator_topic {
+            run.record_read(&topic, read);
+        } else if is_watched_topic {
+            for host in run.watched_hosts(&topic) {
+                let listed = lists_host(&response, &host);
+                run.record_read(&item_name(&topic, &host), Read { listed, ..read });
             }
         } else if topic.starts_with("shared") {
-            for number in 0..run.nsqds {
+            for number in 0..run.nsqd_count {
                 let host = self::host(number);
-                let listed = lists(&answer, &host);
-                run.note_read(&item(&topic, &host), Read { listed, ..read });
+                let listed = lists_host(&response, &host);
+                run.record_read(&item_name(&topic, &host), Read { listed, ..read });
             }
         } else {
-            let listed = lists(&answer, &host);
-            run.note_read(&item(&topic, &host), Read { listed, ..read });
+            let listed = lists_host(&response, &host);
+            run.record_read(&item_name(&topic, &host), Read { listed, ..read });
         }
     }
 }
 
 /// Whether a lookup lists this nsqd.
-pub fn lists(answer: &Answer, host: &str) -> bool {
-    answer
+pub fn lists_host(response: &Response, host: &str) -> bool {
+    response
         .body
         .contains(&format!(r#""broadcast_address":"{host}""#))
 }

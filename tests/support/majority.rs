@@ -7,27 +7,27 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
-use super::faults::Faulty;
+use super::faults::FaultyCluster;
 use super::member::Member;
-use super::proxy::Link;
+use super::proxy::LinkState;
 
 /// The time in which a member of the majority must begin to accept writes.
-const LIMIT: Duration = Duration::from_secs(10);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long the member must then accept every write. A single write proves nothing, because a leader takes three
 /// seconds to notice that it has no quorum.
-const STEADY: Duration = Duration::from_secs(4);
+const STEADY_WRITE_PERIOD: Duration = Duration::from_secs(4);
 
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
-impl Faulty {
+impl FaultyCluster {
     /// Breaks one member or its links, usually the leader, checks that the other two members accept writes, and heals
     /// the fault.
-    pub fn check_majority(&mut self, random: &mut StdRng) {
+    pub fn check_majority_liveness(&mut self, rng: &mut StdRng) {
         let leader = self.cluster.leader();
-        let victim = *[leader, leader, (leader + 1) % 3].choose(random).unwrap();
+        let victim = *[leader, leader, (leader + 1) % 3].choose(rng).unwrap();
         let majority = [(victim + 1) % 3, (victim + 2) % 3];
-        let fault = match random.random_range(0..6) {
+        let fault = match rng.random_range(0..6) {
             0 => {
                 self.kill(victim);
                 "dead".into()
@@ -36,9 +36,9 @@ impl Faulty {
                 self.pause(victim);
                 "paused".into()
             }
-            _ => self.break_links(victim, majority, random),
+            _ => self.break_links(victim, majority, rng),
         };
-        let took = steady_writes(majority.map(|member| &self.cluster.members[member]));
+        let took = time_to_steady_writes(majority.map(|member| &self.cluster.members[member]));
         let outcome = format!("leader {leader}, member {victim} {fault}: writes after {took:.1?}");
         println!("{outcome}");
         assert!(took.is_some(), "{outcome}");
@@ -49,14 +49,19 @@ impl Faulty {
     }
 
     /// Randomly cuts, stalls or keeps each direction of each link of a member. Returns a description of the result.
-    fn break_links(&self, victim: usize, others: [usize; 2], random: &mut StdRng) -> String {
+    fn break_links(&self, victim: usize, others: [usize; 2], rng: &mut StdRng) -> String {
         let mut links = Vec::new();
         for other in others {
             for (from, to) in [(victim, other), (other, victim)] {
-                let link = *[Link::Pass, Link::Pass, Link::Cut, Link::Stall]
-                    .choose(random)
-                    .unwrap();
-                self.links.set(from, to, link);
+                let link = *[
+                    LinkState::Pass,
+                    LinkState::Pass,
+                    LinkState::Cut,
+                    LinkState::Stall,
+                ]
+                .choose(rng)
+                .unwrap();
+                self.links.set_link(from, to, link);
                 links.push(format!("{from} to {to}: {link:?}"));
             }
         }
@@ -65,21 +70,23 @@ impl Faulty {
 }
 
 /// Returns when the first of these members began to accept every write; `None` if none did in time.
-pub fn steady_writes(members: [&Member; 2]) -> Option<Duration> {
-    let (begun, is_found) = (Instant::now(), AtomicBool::new(false));
+pub fn time_to_steady_writes(members: [&Member; 2]) -> Option<Duration> {
+    let (started, is_found) = (Instant::now(), AtomicBool::new(false));
     let write = |member: &Member| {
         let mut since = None;
-        while !is_found.load(Ordering::Relaxed) && since.unwrap_or(begun.elapsed()) < LIMIT {
+        while !is_found.load(Ordering::Relaxed)
+            && since.unwrap_or(started.elapsed()) < RECOVERY_TIMEOUT
+        {
             let target = format!(
                 "/topic/create?topic={}-{}",
                 member.name,
-                begun.elapsed().as_millis()
+                started.elapsed().as_millis()
             );
             let is_accepted = member
                 .post(&target)
                 .is_some_and(|response| response.status == 200);
-            since = is_accepted.then(|| since.unwrap_or(begun.elapsed()));
-            if since.is_some_and(|since| begun.elapsed() >= since + STEADY) {
+            since = is_accepted.then(|| since.unwrap_or(started.elapsed()));
+            if since.is_some_and(|since| started.elapsed() >= since + STEADY_WRITE_PERIOD) {
                 is_found.store(true, Ordering::Relaxed);
                 return since;
             }

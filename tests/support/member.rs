@@ -4,69 +4,72 @@ use std::fs::{File, OpenOptions};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use super::http::{self, Answer};
-use super::nsqd::Nsqd;
+use super::http::{self, Response};
+use super::nsqd::FakeNsqd;
 use super::{free_port, wait_for, wait_until};
 
 /// A member process. Its ports and flags stay the same across restarts.
 pub struct Member {
     pub name: String,
-    pub tcp: u16,
-    pub http: u16,
+    pub tcp_port: u16,
+    pub http_port: u16,
     /// 0 to start it without `--peer-address`.
-    pub peer: u16,
+    pub peer_port: u16,
     /// Empty to start it without `--data-path`.
     pub data_path: PathBuf,
     pub args: Vec<String>,
-    /// The program to run; [`this_version`](Self::this_version) by default.
+    /// The program to run; [`current_binary`](Self::current_binary) by default.
     pub program: PathBuf,
     /// Shell commands to run before the member, such as `ulimit -n 64`.
-    pub prelude: String,
-    log: PathBuf,
+    pub shell_prelude: String,
+    log_path: PathBuf,
     process: Option<Child>,
 }
 
 impl Member {
     /// Prepares a member with its data and log in this directory.
-    pub fn new(name: &str, folder: &Path) -> Member {
+    pub fn new(name: &str, dir: &Path) -> Member {
         Member {
             name: name.to_string(),
-            tcp: free_port(),
-            http: free_port(),
-            peer: free_port(),
-            data_path: folder.join(format!("{name}.data")),
+            tcp_port: free_port(),
+            http_port: free_port(),
+            peer_port: free_port(),
+            data_path: dir.join(format!("{name}.data")),
             args: Vec::new(),
-            program: Member::this_version(),
-            prelude: String::from(":"),
-            log: folder.join(format!("{name}.log")),
+            program: Member::current_binary(),
+            shell_prelude: String::from(":"),
+            log_path: dir.join(format!("{name}.log")),
             process: None,
         }
     }
 
     /// The program under test.
-    pub fn this_version() -> PathBuf {
+    pub fn current_binary() -> PathBuf {
         env!("CARGO_BIN_EXE_raftlookupd").into()
     }
 
     /// Returns the member's entry in `--initial-cluster`.
-    pub fn listed(&self) -> String {
-        format!("{}=127.0.0.1:{}", self.name, self.peer)
+    pub fn initial_cluster_entry(&self) -> String {
+        format!("{}=127.0.0.1:{}", self.name, self.peer_port)
     }
 
     /// Returns the flags of the member.
     pub fn flags(&self) -> Vec<String> {
         let mut flags = vec![
             format!("--name={}", self.name),
-            format!("--tcp-address=127.0.0.1:{}", self.tcp),
-            format!("--http-address=127.0.0.1:{}", self.http),
+            format!("--tcp-address=127.0.0.1:{}", self.tcp_port),
+            format!("--http-address=127.0.0.1:{}", self.http_port),
             "--broadcast-address=127.0.0.1".to_string(),
         ];
         if self.data_path != Path::new("") {
             flags.push(format!("--data-path={}", self.data_path.display()));
         }
-        if self.peer != 0 {
-            flags.push(format!("--peer-address=127.0.0.1:{}", self.peer));
-            flags.push(format!("--peer-broadcast-address=127.0.0.1:{}", self.peer));
+        if self.peer_port != 0 {
+            flags.push(format!("--peer-address=127.0.0.1:{}", self.peer_port));
+            flags.push(format!(
+                "--peer-broadcast-address=127.0.0.1:{}",
+                self.peer_port
+            ));
         }
         flags.extend(self.args.clone());
         flags
@@ -74,7 +77,10 @@ impl Member {
 
     pub fn start(&mut self) {
         assert!(self.process.is_none(), "{} runs already", self.name);
-        let log = OpenOptions::new().create(true).append(true).open(&self.log);
+        let log = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(&self.log_path);
         self.spawn(log.unwrap());
     }
 
@@ -87,7 +93,7 @@ impl Member {
             }
         }
         let process = process
-            .args(["-c", &format!("{}; exec \"$0\" \"$@\"", self.prelude)])
+            .args(["-c", &format!("{}; exec \"$0\" \"$@\"", self.shell_prelude)])
             .arg(&self.program)
             .args(self.flags())
             .stdin(Stdio::null())
@@ -98,9 +104,9 @@ impl Member {
     }
 
     /// Runs a process that is expected to exit. Returns its exit status and output.
-    pub fn run_to_its_end(&mut self) -> (Option<i32>, String) {
+    pub fn run_until_exit(&mut self) -> (Option<i32>, String) {
         assert!(self.process.is_none(), "{} runs already", self.name);
-        self.spawn(File::create(&self.log).unwrap());
+        self.spawn(File::create(&self.log_path).unwrap());
         let code = self.wait_for_exit();
         (code, self.log())
     }
@@ -170,43 +176,43 @@ impl Member {
     /// Copies the member's data to a sibling directory with this name.
     pub fn copy_data(&self, name: &str) -> PathBuf {
         let copy = self.data_path.with_file_name(name);
-        copy_folder(&self.data_path, &copy);
+        copy_dir(&self.data_path, &copy);
         copy
     }
 
     /// Restores the data path from a copy.
     pub fn restore(&mut self, copy: &Path) {
         self.wipe();
-        copy_folder(copy, &self.data_path);
+        copy_dir(copy, &self.data_path);
     }
 
     /// Prepares a member with the same flags but other ports on this data path, like a clone on
     /// another machine.
-    pub fn clone_on(&self, data_path: &Path) -> Member {
-        let folder = self.data_path.parent().unwrap();
-        let mut clone = Member::new(&self.name, folder);
+    pub fn clone_with_data_path(&self, data_path: &Path) -> Member {
+        let dir = self.data_path.parent().unwrap();
+        let mut clone = Member::new(&self.name, dir);
         clone.data_path = data_path.to_path_buf();
-        clone.log = data_path.with_extension("log");
+        clone.log_path = data_path.with_extension("log");
         clone.args.clone_from(&self.args);
         clone
     }
 
     pub fn log(&self) -> String {
-        std::fs::read_to_string(&self.log).unwrap_or_default()
+        std::fs::read_to_string(&self.log_path).unwrap_or_default()
     }
 
-    pub fn get(&self, target: &str) -> Option<Answer> {
-        http::request(self.http, "GET", target)
+    pub fn get(&self, target: &str) -> Option<Response> {
+        http::request(self.http_port, "GET", target)
     }
 
-    pub fn post(&self, target: &str) -> Option<Answer> {
-        http::request(self.http, "POST", target)
+    pub fn post(&self, target: &str) -> Option<Response> {
+        http::request(self.http_port, "POST", target)
     }
 
     /// Returns /cluster/status; `None` until the member has loaded.
     pub fn status(&self) -> Option<serde_json::Value> {
-        let answer = self.get("/cluster/status")?;
-        (answer.status == 200).then(|| answer.json())
+        let response = self.get("/cluster/status")?;
+        (response.status == 200).then(|| response.json())
     }
 
     /// Returns the value of an integer metric, given its name and labels.
@@ -225,19 +231,19 @@ impl Member {
     pub fn wait_ready(&self) {
         wait_until(&format!("{} answers", self.name), || {
             self.get("/topics?consistency=linearizable")
-                .is_some_and(|answer| answer.status == 200)
+                .is_some_and(|response| response.status == 200)
         });
     }
 
-    pub fn nsqd(&self, host: &str) -> Nsqd {
-        Nsqd::identified(self.tcp, host).unwrap()
+    pub fn connect_nsqd(&self, host: &str) -> FakeNsqd {
+        FakeNsqd::connect_and_identify(self.tcp_port, host).unwrap()
     }
 
     /// Returns the sorted broadcast addresses listed for a topic; `None` unless the status is 200.
     pub fn lookup(&self, topic: &str) -> Option<Vec<String>> {
-        let answer = self.get(&format!("/lookup?topic={topic}"))?;
-        (answer.status == 200).then(|| {
-            let json = answer.json();
+        let response = self.get(&format!("/lookup?topic={topic}"))?;
+        (response.status == 200).then(|| {
+            let json = response.json();
             let producers = json["producers"].as_array().unwrap();
             let mut hosts: Vec<String> = producers
                 .iter()
@@ -249,7 +255,7 @@ impl Member {
     }
 }
 
-pub fn copy_folder(from: &Path, to: &Path) {
+pub fn copy_dir(from: &Path, to: &Path) {
     // Temporary files may disappear during the copy.
     let copied = Command::new("cp").arg("-r").args([from, to]).output();
     assert!(copied.is_ok() && to.is_dir(), "cp -r");

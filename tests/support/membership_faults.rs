@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use super::faults::Faulty;
+use super::faults::FaultyCluster;
 use super::member::Member;
 use super::operator;
-use super::run::Run;
+use super::run::FaultRun;
 use super::{free_port, wait_until};
 
 /// A change of the membership, or a misused data path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Change {
+pub enum MembershipFault {
     /// Removes a running or dead member, and adds it back with an empty data path.
     RemoveAndAdd,
     /// Loses a member's disk, and starts a new member with the same name, at the same or another
@@ -33,53 +33,55 @@ pub enum Change {
 }
 
 /// Exit status of a removed member.
-const REMOVED: i32 = 77;
+const EXIT_REMOVED: i32 = 77;
 
 /// Exit status of a command for an unknown member.
-const NOT_FOUND: i32 = 5;
+const EXIT_NOT_FOUND: i32 = 5;
 
 /// Logged by both sides of a connection when one side runs on a copied data path.
-const COPY: &str = "copy of the other's data path";
+const COPY_MESSAGE: &str = "copy of the other's data path";
 
 /// Logged by a member that was restored from an older copy.
-const SET_ASIDE: &str = "it was set aside";
+const SET_ASIDE_MESSAGE: &str = "it was set aside";
 
-impl Change {
+impl MembershipFault {
     pub fn name(self) -> &'static str {
         match self {
-            Change::RemoveAndAdd => "remove and add",
-            Change::ReplaceSameName => "replace, same name",
-            Change::ReplaceDead => "replace dead",
-            Change::ReplaceAlive => "replace alive",
-            Change::Move => "move",
-            Change::Clone => "clone",
-            Change::Restore => "restore",
-            Change::TransferLeader => "transfer leader",
+            MembershipFault::RemoveAndAdd => "remove and add",
+            MembershipFault::ReplaceSameName => "replace, same name",
+            MembershipFault::ReplaceDead => "replace dead",
+            MembershipFault::ReplaceAlive => "replace alive",
+            MembershipFault::Move => "move",
+            MembershipFault::Clone => "clone",
+            MembershipFault::Restore => "restore",
+            MembershipFault::TransferLeader => "transfer leader",
         }
     }
 }
 
-impl Faulty {
+impl FaultyCluster {
     /// Makes the change, and waits for the expected membership.
-    pub(super) fn change(
+    pub(super) fn inject_membership_fault(
         &mut self,
-        change: Change,
+        fault: MembershipFault,
         victim: usize,
-        lasting: Duration,
-        run: &Run,
-        random: &mut StdRng,
+        duration: Duration,
+        run: &FaultRun,
+        rng: &mut StdRng,
     ) {
-        match change {
-            Change::RemoveAndAdd => self.remove_and_add(victim, lasting, run, random.random()),
-            Change::ReplaceSameName => {
-                self.replace_same_name(victim, lasting, run, random.random());
+        match fault {
+            MembershipFault::RemoveAndAdd => {
+                self.remove_and_add(victim, duration, run, rng.random())
             }
-            Change::ReplaceDead => self.replace_dead(victim, lasting, run),
-            Change::ReplaceAlive => self.replace_alive(victim, run),
-            Change::Move => self.move_member(victim, lasting, run, random),
-            Change::Clone => self.run_clone(victim, lasting, random.random()),
-            Change::Restore => self.restore(victim, lasting, run, random.random()),
-            Change::TransferLeader => self.transfer_leader(lasting, random),
+            MembershipFault::ReplaceSameName => {
+                self.replace_same_name(victim, duration, run, rng.random());
+            }
+            MembershipFault::ReplaceDead => self.replace_dead(victim, duration, run),
+            MembershipFault::ReplaceAlive => self.replace_alive(victim, run),
+            MembershipFault::Move => self.move_member(victim, duration, run, rng),
+            MembershipFault::Clone => self.run_clone(victim, duration, rng.random()),
+            MembershipFault::Restore => self.restore(victim, duration, run, rng.random()),
+            MembershipFault::TransferLeader => self.transfer_leader(duration, rng),
         }
         self.wait_expected_members();
     }
@@ -96,143 +98,151 @@ impl Faulty {
             .collect();
         expected.sort();
         wait_until(&format!("the members are {expected:?}"), || {
-            self.members() == Some(expected.clone())
+            self.current_members() == Some(expected.clone())
         });
     }
 
     /// Returns the name, address and role of each member, as reported by any member.
-    fn members(&self) -> Option<Vec<String>> {
-        let shown = operator::command(&self.endpoints(), &["members", "--output=json"]);
-        if shown.code != Some(0) {
+    fn current_members(&self) -> Option<Vec<String>> {
+        let output =
+            operator::run_cluster_command(&self.endpoints(), &["members", "--output=json"]);
+        if output.code != Some(0) {
             return None;
         }
-        let shown = shown.json();
+        let output = output.json();
         let text = |member: &serde_json::Value| {
             let field = |name: &str| member[name].as_str().unwrap_or_default().to_string();
             [field("name"), field("peer_address"), field("role")].join(" ")
         };
-        let mut members: Vec<String> = shown["members"].as_array()?.iter().map(text).collect();
+        let mut members: Vec<String> = output["members"].as_array()?.iter().map(text).collect();
         members.sort();
         Some(members)
     }
 
     fn endpoints(&self) -> Vec<u16> {
         let members = self.cluster.members.iter();
-        members.map(|member| member.http).collect()
+        members.map(|member| member.http_port).collect()
     }
 
     /// Retries a command until it succeeds, because members on a busy machine sometimes respond too late.
-    fn insist(&self, words: &[&str]) {
+    fn retry_command(&self, args: &[&str]) {
         let mut attempts = 0;
-        wait_until(&words.join(" "), || {
-            let done = operator::command(&self.endpoints(), words);
+        wait_until(&args.join(" "), || {
+            let output = operator::run_cluster_command(&self.endpoints(), args);
             attempts += 1;
             // An earlier attempt that got no response may have removed the member.
-            let is_gone = attempts > 1 && words[0] == "remove" && done.code == Some(NOT_FOUND);
-            if done.code == Some(0) || is_gone {
+            let is_gone =
+                attempts > 1 && args[0] == "remove" && output.code == Some(EXIT_NOT_FOUND);
+            if output.code == Some(0) || is_gone {
                 return true;
             }
-            println!("         {words:?}: {done:?}");
+            println!("         {args:?}: {output:?}");
             false
         });
     }
 
-    fn remove_and_add(&mut self, victim: usize, lasting: Duration, run: &Run, dead: bool) {
-        if dead {
+    fn remove_and_add(&mut self, victim: usize, duration: Duration, run: &FaultRun, is_dead: bool) {
+        if is_dead {
             self.kill(victim);
         }
-        run.hold(victim);
+        run.block_sessions(victim);
         let (name, address) = (
             self.cluster.members[victim].name.clone(),
             self.address(victim),
         );
-        self.insist(&["remove", &name, "--force"]);
-        if dead {
+        self.retry_command(&["remove", &name, "--force"]);
+        if is_dead {
             // The lost disk comes back.
             self.start_member(victim);
         }
-        ends_as_removed(&mut self.cluster.members[victim]);
-        self.links.down(victim);
-        std::thread::sleep(lasting);
+        assert_exits_as_removed(&mut self.cluster.members[victim]);
+        self.links.mark_down(victim);
+        std::thread::sleep(duration);
         self.cluster.members[victim].wipe();
-        let words = ["add", &name, &address, "--wait"];
-        let adding = operator::begin(&self.endpoints(), &words);
+        let args = ["add", &name, &address, "--wait"];
+        let adding = operator::spawn_cluster_command(&self.endpoints(), &args);
         self.start_member(victim);
-        operator::finish(adding).expect(0);
+        operator::wait_for_output(adding).expect_code(0);
         self.cluster.members[victim].wait_ready();
-        self.release(victim, run);
+        self.unblock_nsqds(victim, run);
     }
 
-    fn replace_same_name(&mut self, victim: usize, lasting: Duration, run: &Run, moves: bool) {
+    fn replace_same_name(
+        &mut self,
+        victim: usize,
+        duration: Duration,
+        run: &FaultRun,
+        changes_address: bool,
+    ) {
         self.kill(victim);
-        run.hold(victim);
-        std::thread::sleep(lasting);
+        run.block_sessions(victim);
+        std::thread::sleep(duration);
         self.cluster.members[victim].wipe();
-        if moves {
-            self.give_address(victim);
-            self.relist();
+        if changes_address {
+            self.move_to_new_address(victim);
+            self.update_initial_cluster();
         }
         let (name, address) = (
             self.cluster.members[victim].name.clone(),
             self.address(victim),
         );
         wait_until("it is missed", || {
-            operator::command(&self.endpoints(), &["status"]).code == Some(1)
+            operator::run_cluster_command(&self.endpoints(), &["status"]).code == Some(1)
         });
-        let words = ["replace", &name, &name, &address];
-        let replacing = operator::begin(&self.endpoints(), &words);
+        let args = ["replace", &name, &name, &address];
+        let replacing = operator::spawn_cluster_command(&self.endpoints(), &args);
         self.start_member(victim);
-        operator::finish(replacing).expect(0);
+        operator::wait_for_output(replacing).expect_code(0);
         self.cluster.members[victim].wait_ready();
-        self.release(victim, run);
+        self.unblock_nsqds(victim, run);
     }
 
     /// Prepares a member with a new name and an empty data path, to replace another one.
-    fn successor(&mut self, of: usize) -> Member {
-        let before = &self.cluster.members[of];
+    fn prepare_replacement(&mut self, replaced: usize) -> Member {
+        let before = &self.cluster.members[replaced];
         let base = before.name.trim_end_matches(|c: char| c.is_ascii_digit());
-        let (base, folder) = (base.to_string(), before.data_path.parent().unwrap());
-        let folder = folder.to_path_buf();
-        let name = format!("{base}{}", self.next());
-        Member::new(&name, &folder)
+        let (base, dir) = (base.to_string(), before.data_path.parent().unwrap());
+        let dir = dir.to_path_buf();
+        let name = format!("{base}{}", self.next_id());
+        Member::new(&name, &dir)
     }
 
-    fn replace_dead(&mut self, victim: usize, lasting: Duration, run: &Run) {
+    fn replace_dead(&mut self, victim: usize, duration: Duration, run: &FaultRun) {
         self.kill(victim);
-        run.hold(victim);
-        std::thread::sleep(lasting);
-        let mut newcomer = self.successor(victim);
+        run.block_sessions(victim);
+        std::thread::sleep(duration);
+        let mut new_member = self.prepare_replacement(victim);
         let (tcp, http) = (
-            self.cluster.members[victim].tcp,
-            self.cluster.members[victim].http,
+            self.cluster.members[victim].tcp_port,
+            self.cluster.members[victim].http_port,
         );
-        (newcomer.tcp, newcomer.http) = (tcp, http);
-        let mut dead = self.give_place(victim, newcomer);
-        self.give_address(victim);
-        self.relist();
+        (new_member.tcp_port, new_member.http_port) = (tcp, http);
+        let mut dead = self.swap_member(victim, new_member);
+        self.move_to_new_address(victim);
+        self.update_initial_cluster();
         self.replace(victim, &dead.name);
         dead.wipe();
-        self.release(victim, run);
+        self.unblock_nsqds(victim, run);
     }
 
-    fn replace_alive(&mut self, victim: usize, run: &Run) {
-        run.hold(victim);
-        let newcomer = self.successor(victim);
-        let mut leaving = self.give_place(victim, newcomer);
-        let before = self.give_another_address(victim);
-        self.relist();
+    fn replace_alive(&mut self, victim: usize, run: &FaultRun) {
+        run.block_sessions(victim);
+        let new_member = self.prepare_replacement(victim);
+        let mut leaving = self.swap_member(victim, new_member);
+        let before = self.add_new_address(victim);
+        self.update_initial_cluster();
         self.replace(victim, &leaving.name);
-        ends_as_removed(&mut leaving);
-        self.links.leave(before);
+        assert_exits_as_removed(&mut leaving);
+        self.links.close_port(before);
         // Clients keep using its old address.
-        self.links.down(victim);
-        let newcomer = &mut self.cluster.members[victim];
-        assert_eq!(newcomer.terminate(), Some(0), "{}", newcomer.log());
-        (newcomer.tcp, newcomer.http) = (leaving.tcp, leaving.http);
+        self.links.mark_down(victim);
+        let new_member = &mut self.cluster.members[victim];
+        assert_eq!(new_member.terminate(), Some(0), "{}", new_member.log());
+        (new_member.tcp_port, new_member.http_port) = (leaving.tcp_port, leaving.http_port);
         leaving.wipe();
         self.start_member(victim);
         self.cluster.members[victim].wait_ready();
-        self.release(victim, run);
+        self.unblock_nsqds(victim, run);
     }
 
     /// Starts the replacement of this member, and waits until the new member is a voter.
@@ -241,100 +251,109 @@ impl Faulty {
             self.cluster.members[victim].name.clone(),
             self.address(victim),
         );
-        let words = ["replace", before, &name, &address];
-        let replacing = operator::begin(&self.endpoints(), &words);
+        let args = ["replace", before, &name, &address];
+        let replacing = operator::spawn_cluster_command(&self.endpoints(), &args);
         self.start_member(victim);
-        let done = operator::finish(replacing);
-        if done.code != Some(0) {
+        let output = operator::wait_for_output(replacing);
+        if output.code != Some(0) {
             // The new member is a voter, but the last step was refused because a member responded too late.
-            println!("         {words:?}: {done:?}");
-            self.insist(&["remove", before]);
+            println!("         {args:?}: {output:?}");
+            self.retry_command(&["remove", before]);
         }
         self.cluster.members[victim].wait_ready();
     }
 
-    fn move_member(&mut self, victim: usize, lasting: Duration, run: &Run, random: &mut StdRng) {
-        run.ends(victim);
+    fn move_member(&mut self, victim: usize, duration: Duration, run: &FaultRun, rng: &mut StdRng) {
+        run.record_exit(victim);
         let member = &mut self.cluster.members[victim];
         assert_eq!(member.terminate(), Some(0), "{}", member.log());
-        if random.random() {
-            member.peer = free_port();
+        if rng.random() {
+            member.peer_port = free_port();
         }
-        self.links.down(victim);
-        self.give_address(victim);
-        self.relist();
-        std::thread::sleep(lasting);
+        self.links.mark_down(victim);
+        self.move_to_new_address(victim);
+        self.update_initial_cluster();
+        std::thread::sleep(duration);
         let name = self.cluster.members[victim].name.clone();
-        if random.random() {
-            self.insist(&["move", &name, &self.address(victim)]);
+        if rng.random() {
+            self.retry_command(&["move", &name, &self.address(victim)]);
         }
         self.start_member(victim);
     }
 
     /// Runs a clone with the original's flags, or with another address.
-    fn run_clone(&mut self, victim: usize, lasting: Duration, elsewhere: bool) {
-        let number = self.next();
+    fn run_clone(&mut self, victim: usize, duration: Duration, uses_other_address: bool) {
+        let number = self.next_id();
         let original = &self.cluster.members[victim];
         let copy = original.copy_data(&format!("clone{number}"));
-        let mut clone = original.clone_on(&copy);
-        if elsewhere {
-            let address = format!("--peer-broadcast-address=127.0.0.1:{}", clone.peer);
+        let mut clone = original.clone_with_data_path(&copy);
+        if uses_other_address {
+            let address = format!("--peer-broadcast-address=127.0.0.1:{}", clone.peer_port);
             clone.args.push(address);
         }
-        std::thread::sleep(lasting);
-        let (code, log) = clone.run_to_its_end();
+        std::thread::sleep(duration);
+        let (code, log) = clone.run_until_exit();
         assert_eq!(code, Some(1), "{log}");
         assert_eq!(log.matches("cannot start").count(), 1, "{log}");
-        assert!(log.contains(COPY), "{log}");
+        assert!(log.contains(COPY_MESSAGE), "{log}");
         clone.wipe();
         let original = &mut self.cluster.members[victim];
         assert!(original.is_running(), "{}", original.log());
     }
 
     /// Restores a copy of the data path from the member's current boot, or from its previous boot.
-    fn restore(&mut self, victim: usize, lasting: Duration, run: &Run, restarts: bool) {
-        let number = self.next();
+    fn restore(&mut self, victim: usize, duration: Duration, run: &FaultRun, restarts: bool) {
+        let number = self.next_id();
         let copy = self.cluster.members[victim].copy_data(&format!("older{number}"));
         if restarts {
-            run.ends(victim);
+            run.record_exit(victim);
             self.kill(victim);
             self.start_member(victim);
             self.cluster.members[victim].wait_ready();
         }
-        std::thread::sleep(lasting);
-        let was = self.id(victim);
-        let said = self.cluster.members[victim]
+        std::thread::sleep(duration);
+        let old_id = self.node_id(victim);
+        let set_aside_count = self.cluster.members[victim]
             .log()
-            .matches(SET_ASIDE)
+            .matches(SET_ASIDE_MESSAGE)
             .count();
         self.kill(victim);
-        run.hold(victim);
+        run.block_sessions(victim);
         self.cluster.members[victim].restore(&copy);
         self.start_member(victim);
         self.cluster.wait_ready_supervised();
         let member = &self.cluster.members[victim];
         let log = member.log();
-        assert_eq!(log.matches(SET_ASIDE).count(), said + 1, "{log}");
-        assert_ne!(self.id(victim), was, "{log}");
-        self.release(victim, run);
+        assert_eq!(
+            log.matches(SET_ASIDE_MESSAGE).count(),
+            set_aside_count + 1,
+            "{log}"
+        );
+        assert_ne!(self.node_id(victim), old_id, "{log}");
+        self.unblock_nsqds(victim, run);
         std::fs::remove_dir_all(copy).unwrap();
     }
 
-    fn id(&self, member: usize) -> serde_json::Value {
+    fn node_id(&self, member: usize) -> serde_json::Value {
         self.cluster.members[member].status().unwrap()["id"].clone()
     }
 
-    fn transfer_leader(&self, lasting: Duration, random: &mut StdRng) {
-        let began = Instant::now();
-        while began.elapsed() < lasting {
-            let to = (self.cluster.leader() + random.random_range(1..3)) % 3;
+    fn transfer_leader(&self, duration: Duration, rng: &mut StdRng) {
+        let started = Instant::now();
+        while started.elapsed() < duration {
+            let to = (self.cluster.leader() + rng.random_range(1..3)) % 3;
             let to = format!("--to={}", self.cluster.members[to].name);
-            self.insist(&["transfer-leader", &to]);
+            self.retry_command(&["transfer-leader", &to]);
         }
     }
 }
 
 #[track_caller]
-fn ends_as_removed(member: &mut Member) {
-    assert_eq!(member.wait_for_exit(), Some(REMOVED), "{}", member.log());
+fn assert_exits_as_removed(member: &mut Member) {
+    assert_eq!(
+        member.wait_for_exit(),
+        Some(EXIT_REMOVED),
+        "{}",
+        member.log()
+    );
 }

@@ -37,39 +37,42 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 /// Much longer than any condition takes.
-pub const DEADLINE: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends a signal by its name, such as `HUP`. Uses the shell, because minimal systems have no `kill` program.
 pub fn signal(name: &str, pid: u32) {
     let pid = pid.to_string();
     let mut shell = Command::new("sh");
-    let told = shell.args(["-c", "kill -s $0 $1", name, &pid]).status();
-    assert!(told.unwrap().success());
+    let status = shell.args(["-c", "kill -s $0 $1", name, &pid]).status();
+    assert!(status.unwrap().success());
 }
 
 /// Polls until there is a value. Panics after the deadline.
-pub fn wait_for<T>(what: &str, mut question: impl FnMut() -> Option<T>) -> T {
+pub fn wait_for<T>(description: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     let started = Instant::now();
     loop {
-        if let Some(answer) = question() {
-            return answer;
+        if let Some(value) = condition() {
+            return value;
         }
-        assert!(started.elapsed() < DEADLINE, "timed out waiting: {what}");
+        assert!(
+            started.elapsed() < WAIT_TIMEOUT,
+            "timed out waiting: {description}"
+        );
         // Back off, so that a long wait does not take CPU time from other tests.
         std::thread::sleep((started.elapsed() / 100).max(Duration::from_millis(5)));
     }
 }
 
 /// Polls until the condition is true. Panics after the deadline.
-pub fn wait_until(what: &str, mut question: impl FnMut() -> bool) {
-    wait_for(what, || question().then_some(()));
+pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+    wait_for(description, || condition().then_some(()));
 }
 
 /// Returns a free port that this test process has not used yet. It is below the ephemeral range, so that outgoing
 /// connections cannot take the port of a member that is being restarted.
 pub fn free_port() -> u16 {
-    static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
-    let mut given = GIVEN.lock();
+    static USED_PORTS: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+    let mut used_ports = USED_PORTS.lock();
     let mut candidate = 15_000 + (std::process::id() % 1_500) as u16 * 11;
     loop {
         candidate = if candidate >= 31_990 {
@@ -77,8 +80,8 @@ pub fn free_port() -> u16 {
         } else {
             candidate + 1
         };
-        if !given.contains(&candidate) && TcpListener::bind(("127.0.0.1", candidate)).is_ok() {
-            given.insert(candidate);
+        if !used_ports.contains(&candidate) && TcpListener::bind(("127.0.0.1", candidate)).is_ok() {
+            used_ports.insert(candidate);
             return candidate;
         }
     }

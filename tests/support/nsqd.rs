@@ -7,47 +7,50 @@ use std::time::Duration;
 use super::wait_until;
 
 /// A session of a simulated nsqd.
-pub struct Nsqd {
+pub struct FakeNsqd {
     stream: TcpStream,
 }
 
-impl Nsqd {
+impl FakeNsqd {
     /// Connects and sends the magic.
-    pub fn connect(port: u16) -> Result<Nsqd> {
+    pub fn connect(port: u16) -> Result<FakeNsqd> {
         let mut stream = TcpStream::connect(("127.0.0.1", port))?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(Duration::from_secs(10)))?;
         stream.write_all(b"  V1")?;
-        Ok(Nsqd { stream })
+        Ok(FakeNsqd { stream })
     }
 
     /// Sets the timeout for responses.
-    pub fn set_patience(&self, patience: Duration) -> Result<()> {
-        self.stream.set_read_timeout(Some(patience))
+    pub fn set_timeout(&self, timeout: Duration) -> Result<()> {
+        self.stream.set_read_timeout(Some(timeout))
     }
 
     /// Creates a session on an existing connection.
-    pub fn over(stream: TcpStream) -> Nsqd {
-        Nsqd { stream }
+    pub fn from_stream(stream: TcpStream) -> FakeNsqd {
+        FakeNsqd { stream }
     }
 
     /// Connects and identifies as an nsqd on this host.
-    pub fn identified(port: u16, host: &str) -> Result<Nsqd> {
-        let mut nsqd = Nsqd::connect(port)?;
-        let answer = nsqd.identify(host)?;
-        assert!(answer.starts_with('{'), "IDENTIFY was answered {answer}");
+    pub fn connect_and_identify(port: u16, host: &str) -> Result<FakeNsqd> {
+        let mut nsqd = FakeNsqd::connect(port)?;
+        let response = nsqd.identify(host)?;
+        assert!(
+            response.starts_with('{'),
+            "IDENTIFY was answered {response}"
+        );
         Ok(nsqd)
     }
 
     pub fn identify(&mut self, host: &str) -> Result<String> {
         self.stream.write_all(&identify_bytes(host))?;
-        self.answer()
+        self.read_response()
     }
 
     /// Sends a command and waits for the response.
     pub fn command(&mut self, line: &str) -> Result<String> {
         self.send(format!("{line}\n").as_bytes())?;
-        self.answer()
+        self.read_response()
     }
 
     pub fn register(&mut self, topic: &str, channel: &str) -> Result<String> {
@@ -56,12 +59,12 @@ impl Nsqd {
 
     /// Registers, and retries while the member has no quorum, which is not a failure on a busy
     /// machine.
-    pub fn registered(&mut self, topic: &str, channel: &str) {
+    pub fn register_with_retry(&mut self, topic: &str, channel: &str) {
         wait_until("the registration is committed", || {
             match self.register(topic, channel).unwrap().as_str() {
                 "OK" => true,
-                answer => {
-                    assert!(answer.starts_with("E_UNAVAILABLE"), "{answer}");
+                response => {
+                    assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
                     false
                 }
             }
@@ -73,7 +76,7 @@ impl Nsqd {
     }
 
     /// Reads the body of the next response.
-    pub fn answer(&mut self) -> Result<String> {
+    pub fn read_response(&mut self) -> Result<String> {
         let mut length = [0; 4];
         self.stream.read_exact(&mut length)?;
         let mut body = vec![0; u32::from_be_bytes(length) as usize];
@@ -82,16 +85,16 @@ impl Nsqd {
     }
 
     /// Closes the session, and waits until the member has closed it as well.
-    pub fn leave(mut self) {
+    pub fn disconnect(mut self) {
         let _ = self.stream.shutdown(Shutdown::Write);
         let mut rest = Vec::new();
         let _ = self.stream.read_to_end(&mut rest);
     }
 
     /// Closes the session with a long timeout, because the member may be paused.
-    pub fn leave_patiently(self) {
-        let _ = self.set_patience(Duration::from_secs(10));
-        self.leave();
+    pub fn disconnect_with_long_timeout(self) {
+        let _ = self.set_timeout(Duration::from_secs(10));
+        self.disconnect();
     }
 }
 

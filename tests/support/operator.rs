@@ -1,51 +1,51 @@
-//! Runs the subcommands of `raftlookupd`, and captures their output.
+//! Runs the subcommands of `run_cli`, and captures their output.
 
 use std::process::{Child, Command, Stdio};
 
 /// The result of a command.
 #[derive(Debug)]
-pub struct Done {
+pub struct CommandOutput {
     pub code: Option<i32>,
-    pub out: String,
-    pub err: String,
+    pub stdout: String,
+    pub stderr: String,
 }
 
-impl Done {
+impl CommandOutput {
     /// Asserts this exit status.
     #[track_caller]
-    pub fn expect(self, code: i32) -> Done {
+    pub fn expect_code(self, code: i32) -> CommandOutput {
         assert_eq!(self.code, Some(code), "{self:?}");
         self
     }
 
     pub fn json(&self) -> serde_json::Value {
-        serde_json::from_str(&self.out).unwrap_or_else(|error| panic!("{error} in {self:?}"))
+        serde_json::from_str(&self.stdout).unwrap_or_else(|error| panic!("{error} in {self:?}"))
     }
 }
 
 /// Runs `raftlookupd cluster` with these arguments, and the members at these ports as endpoints.
-pub fn command(ports: &[u16], words: &[&str]) -> Done {
-    finish(begin(ports, words))
+pub fn run_cluster_command(ports: &[u16], args: &[&str]) -> CommandOutput {
+    wait_for_output(spawn_cluster_command(ports, args))
 }
 
 /// Runs any subcommand, such as `lookup`, with the members at these ports as endpoints.
-pub fn raftlookupd(ports: &[u16], words: &[&str]) -> Done {
-    finish(start(ports, words))
+pub fn run_cli(ports: &[u16], args: &[&str]) -> CommandOutput {
+    wait_for_output(spawn_cli(ports, args))
 }
 
 /// Starts a `raftlookupd cluster` command without waiting for it.
-pub fn begin(ports: &[u16], words: &[&str]) -> Child {
-    start(ports, &[&["cluster"], words].concat())
+pub fn spawn_cluster_command(ports: &[u16], args: &[&str]) -> Child {
+    spawn_cli(ports, &[&["cluster"], args].concat())
 }
 
 /// Starts any subcommand without waiting for it.
-pub fn start(ports: &[u16], words: &[&str]) -> Child {
+pub fn spawn_cli(ports: &[u16], args: &[&str]) -> Child {
     let endpoints: Vec<String> = ports
         .iter()
         .map(|port| format!("127.0.0.1:{port}"))
         .collect();
     Command::new(env!("CARGO_BIN_EXE_raftlookupd"))
-        .args(words)
+        .args(args)
         .arg(format!("--endpoints={}", endpoints.join(",")))
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -55,11 +55,11 @@ pub fn start(ports: &[u16], words: &[&str]) -> Child {
 }
 
 /// Waits for a started command.
-pub fn finish(command: Child) -> Done {
-    let output = command.wait_with_output().unwrap();
-    Done {
+pub fn wait_for_output(child: Child) -> CommandOutput {
+    let output = child.wait_with_output().unwrap();
+    CommandOutput {
         code: output.status.code(),
-        out: String::from_utf8(output.stdout).unwrap(),
-        err: String::from_utf8(output.stderr).unwrap(),
+        stdout: String::from_utf8(output.stdout).unwrap(),
+        stderr: String::from_utf8(output.stderr).unwrap(),
     }
 }

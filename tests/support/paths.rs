@@ -7,252 +7,259 @@ use std::time::Instant;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::DEADLINE;
+use super::WAIT_TIMEOUT;
 use super::history::Write;
 use super::listing::Listing;
-use super::load::{Ended, PATIENCE, PAUSE, item};
-use super::nsqd::{Nsqd, identify_bytes};
-use super::run::{Ports, Presence, Run};
+use super::load::{FinalRegistrations, NSQD_COMMAND_TIMEOUT, OPERATION_INTERVAL, item_name};
+use super::nsqd::{FakeNsqd, identify_bytes};
+use super::run::{FaultRun, MemberPorts, SessionGuard};
 
 /// One connection to a member, and the topics registered there.
-struct Path<'a> {
-    at: Ports,
-    session: Option<Nsqd>,
+struct SessionSlot<'a> {
+    ports: MemberPorts,
+    session: Option<FakeNsqd>,
     /// Held from the first session until the nsqd quits, because its registrations may be recorded all that time.
-    presence: Option<Presence<'a>>,
-    /// The [`Run::ends_of`] count at the start of the session.
-    ends: u64,
-    has: Vec<bool>,
+    session_guard: Option<SessionGuard<'a>>,
+    /// The [`Run::exit_count`] count at the start of the session.
+    exit_count: u64,
+    wanted: Vec<bool>,
 }
 
 /// An nsqd with several connections. Its `broadcast_address` and port are the same on all of them.
-pub struct ManyPaths<'a> {
-    run: &'a Run,
+pub struct MultiSessionNsqd<'a> {
+    run: &'a FaultRun,
     pub host: String,
     topics: Vec<String>,
     listings: Vec<Listing>,
     /// Topics whose listing no longer depends on further commands.
-    settled: Vec<bool>,
-    paths: Vec<Path<'a>>,
+    finalized: Vec<bool>,
+    slots: Vec<SessionSlot<'a>>,
 }
 
-impl<'a> ManyPaths<'a> {
-    pub fn new(run: &'a Run, host: String, at: &[Ports], topics: &[&str]) -> Self {
+impl<'a> MultiSessionNsqd<'a> {
+    pub fn new(run: &'a FaultRun, host: String, ports: &[MemberPorts], topics: &[&str]) -> Self {
         for topic in topics {
-            run.watch(topic, &host, None);
+            run.watch_host(topic, &host, None);
         }
-        let path = |at: &Ports| Path {
-            at: *at,
+        let slot = |ports: &MemberPorts| SessionSlot {
+            ports: *ports,
             session: None,
-            presence: None,
-            ends: 0,
-            has: vec![false; topics.len()],
+            session_guard: None,
+            exit_count: 0,
+            wanted: vec![false; topics.len()],
         };
-        ManyPaths {
+        MultiSessionNsqd {
             run,
             host,
             topics: topics.iter().map(ToString::to_string).collect(),
-            listings: vec![Listing::new(at.len()); topics.len()],
-            settled: vec![false; topics.len()],
-            paths: at.iter().map(path).collect(),
+            listings: vec![Listing::new(ports.len()); topics.len()],
+            finalized: vec![false; topics.len()],
+            slots: ports.iter().map(slot).collect(),
         }
     }
 
-    pub fn is_open(&self, path: usize) -> bool {
-        self.paths[path].session.is_some()
+    pub fn is_open(&self, slot: usize) -> bool {
+        self.slots[slot].session.is_some()
     }
 
     /// Whether the session is open and its member has not restarted.
-    pub fn is_alive(&self, path: usize) -> bool {
-        let path = &self.paths[path];
-        path.session.is_some() && self.run.ends_of(path.at.member) == path.ends
+    pub fn is_alive(&self, slot: usize) -> bool {
+        let slot = &self.slots[slot];
+        slot.session.is_some() && self.run.exit_count(slot.ports.member) == slot.exit_count
     }
 
     /// Whether the nsqd is certainly listed for the topic.
-    pub fn is_held(&self, topic: usize) -> bool {
-        self.listings[topic].is_held()
+    pub fn is_certainly_listed(&self, topic: usize) -> bool {
+        self.listings[topic].is_certainly_listed()
     }
 
     /// Whether the claim of some session is unknown.
-    pub fn is_in_doubt(&self, topic: usize) -> bool {
-        self.listings[topic].is_in_doubt()
+    pub fn is_uncertain(&self, topic: usize) -> bool {
+        self.listings[topic].is_uncertain()
     }
 
     /// Records the final write of the topic's listing. Later changes of sessions no longer affect the topic's history.
-    pub fn settle(&mut self, topic: usize, write: Write) {
-        self.note(topic, vec![write]);
-        self.settled[topic] = true;
+    pub fn finalize(&mut self, topic: usize, write: Write) {
+        self.record_writes(topic, vec![write]);
+        self.finalized[topic] = true;
     }
 
-    fn note(&self, topic: usize, writes: Vec<Write>) {
-        if self.settled[topic] {
+    fn record_writes(&self, topic: usize, writes: Vec<Write>) {
+        if self.finalized[topic] {
             return;
         }
-        let item = item(&self.topics[topic], &self.host);
+        let item = item_name(&self.topics[topic], &self.host);
         for write in writes {
-            self.run.note_write(&item, write);
+            self.run.record_write(&item, write);
         }
     }
 
     /// Changes whether the nsqd wants the topic on this path, without sending a command.
-    pub fn want(&mut self, path: usize, topic: usize, wanted: bool) {
-        self.paths[path].has[topic] = wanted;
+    pub fn set_wanted(&mut self, slot: usize, topic: usize, wanted: bool) {
+        self.slots[slot].wanted[topic] = wanted;
     }
 
     /// Starts a session on this path if there is none, and registers its topics.
-    pub fn connect(&mut self, path: usize) {
-        if self.is_open(path) {
+    pub fn connect(&mut self, slot: usize) {
+        if self.is_open(slot) {
             return;
         }
-        let at = self.paths[path].at;
-        if self.paths[path].presence.is_none() {
-            self.paths[path].presence = self.run.enter(at.member);
+        let ports = self.slots[slot].ports;
+        if self.slots[slot].session_guard.is_none() {
+            self.slots[slot].session_guard = self.run.try_start_session(ports.member);
         }
-        if self.paths[path].presence.is_none() {
+        if self.slots[slot].session_guard.is_none() {
             return;
         }
-        let Ok(mut nsqd) = Nsqd::connect(at.tcp) else {
+        let Ok(mut nsqd) = FakeNsqd::connect(ports.tcp) else {
             return;
         };
-        nsqd.set_patience(PATIENCE).unwrap();
-        let ends = self.run.ends_of(at.member);
+        nsqd.set_timeout(NSQD_COMMAND_TIMEOUT).unwrap();
+        let exit_count = self.run.exit_count(ports.member);
         // After a restart, the member keeps the registrations of all paths only until the first
         // path that reconnects has registered everything.
-        for other in 0..self.paths.len() {
-            let stale = self.paths[other].ends != ends || !self.is_open(other);
-            if other != path && self.paths[other].at.member == at.member && stale {
-                self.lose_claims(other);
+        for other in 0..self.slots.len() {
+            let stale = self.slots[other].exit_count != exit_count || !self.is_open(other);
+            if other != slot && self.slots[other].ports.member == ports.member && stale {
+                self.record_session_end(other);
             }
         }
         match nsqd.identify(&self.host) {
-            Ok(answer) if answer.starts_with('{') => self.paths[path].session = Some(nsqd),
-            _ => return self.lose_claims(path),
+            Ok(response) if response.starts_with('{') => self.slots[slot].session = Some(nsqd),
+            _ => return self.record_session_end(slot),
         }
-        self.paths[path].ends = ends;
+        self.slots[slot].exit_count = exit_count;
         for topic in 0..self.topics.len() {
-            if self.paths[path].has[topic] && self.is_open(path) {
-                self.tell(path, topic);
+            if self.slots[slot].wanted[topic] && self.is_open(slot) {
+                self.sync_topic(slot, topic);
             }
         }
         for topic in 0..self.topics.len() {
-            if !self.paths[path].has[topic] {
-                let writes = self.listings[topic].lose(path, self.run.now());
-                self.note(topic, writes);
+            if !self.slots[slot].wanted[topic] {
+                let writes = self.listings[topic].end_session(slot, self.run.now());
+                self.record_writes(topic, writes);
             }
         }
-        self.ping(path);
+        self.ping(slot);
     }
 
-    pub fn ping(&mut self, path: usize) {
-        let session = self.paths[path].session.as_mut();
+    pub fn ping(&mut self, slot: usize) {
+        let session = self.slots[slot].session.as_mut();
         if let Some(Err(error)) = session.map(|nsqd| nsqd.command("PING")) {
-            self.lose(path, &error);
+            self.handle_connection_error(slot, &error);
         }
     }
 
     /// Registers or unregisters the topic to match its state. Returns whether it was acknowledged.
-    pub fn tell(&mut self, path: usize, topic: usize) -> bool {
-        let listed = self.paths[path].has[topic];
-        let began = self.run.now();
-        let Some(answer) = self.say(path, topic, listed) else {
+    pub fn sync_topic(&mut self, slot: usize, topic: usize) -> bool {
+        let listed = self.slots[slot].wanted[topic];
+        let started_at = self.run.now();
+        let Some(response) = self.send_registration(slot, topic, listed) else {
             return false;
         };
-        let done = matches!(&answer, Ok(answer) if answer == "OK");
-        let acknowledged = done.then(|| self.run.now());
+        let is_acknowledged = matches!(&response, Ok(response) if response == "OK");
+        let acknowledged_at = is_acknowledged.then(|| self.run.now());
         let listing = &mut self.listings[topic];
         let writes = if listed {
-            listing.register(path, began, acknowledged)
+            listing.register(slot, started_at, acknowledged_at)
         } else {
-            listing.unregister(path, began, acknowledged)
+            listing.unregister(slot, started_at, acknowledged_at)
         };
-        self.note(topic, writes);
-        if let Err(error) = answer {
-            self.lose(path, &error);
+        self.record_writes(topic, writes);
+        if let Err(error) = response {
+            self.handle_connection_error(slot, &error);
         }
-        done
+        is_acknowledged
     }
 
     /// Unregisters the topic on a path. Returns whether that was acknowledged. The caller records
     /// the effect on the listing.
-    pub fn give_up(&mut self, path: usize, topic: usize) -> bool {
-        match self.say(path, topic, false) {
-            Some(Ok(answer)) => answer == "OK",
+    pub fn unregister(&mut self, slot: usize, topic: usize) -> bool {
+        match self.send_registration(slot, topic, false) {
+            Some(Ok(response)) => response == "OK",
             Some(Err(error)) => {
-                self.lose(path, &error);
+                self.handle_connection_error(slot, &error);
                 false
             }
             None => false,
         }
     }
 
-    fn say(&mut self, path: usize, topic: usize, listed: bool) -> Option<io::Result<String>> {
+    fn send_registration(
+        &mut self,
+        slot: usize,
+        topic: usize,
+        listed: bool,
+    ) -> Option<io::Result<String>> {
         let verb = if listed { "REGISTER" } else { "UNREGISTER" };
         let line = format!("{verb} {}", self.topics[topic]);
-        Some(self.paths[path].session.as_mut()?.command(&line))
+        Some(self.slots[slot].session.as_mut()?.command(&line))
     }
 
     /// Closes the session, and waits until its member has closed it as well.
-    pub fn leave(&mut self, path: usize) {
-        if let Some(nsqd) = self.paths[path].session.take() {
-            self.lose_claims(path);
-            nsqd.leave_patiently();
+    pub fn disconnect(&mut self, slot: usize) {
+        if let Some(nsqd) = self.slots[slot].session.take() {
+            self.record_session_end(slot);
+            nsqd.disconnect_with_long_timeout();
         }
     }
 
     /// Closes the session and drops the presence guard. The guard may outlive a session, while the member keeps the
     /// registrations for a reconnect.
-    pub fn quit(&mut self, path: usize) {
-        if let Some(_presence) = self.paths[path].presence.take() {
-            self.lose_claims(path);
-            let session = self.paths[path].session.take();
-            session.into_iter().for_each(Nsqd::leave_patiently);
+    pub fn quit(&mut self, slot: usize) {
+        if let Some(_session_guard) = self.slots[slot].session_guard.take() {
+            self.record_session_end(slot);
+            let session = self.slots[slot].session.take();
+            session
+                .into_iter()
+                .for_each(FakeNsqd::disconnect_with_long_timeout);
         }
     }
 
     /// Starts a session if there is none, and registers or unregisters every topic. Returns whether
     /// everything was acknowledged.
-    pub fn say_all(&mut self, path: usize) -> bool {
-        self.connect(path);
-        (0..self.topics.len()).all(|topic| self.tell(path, topic))
+    pub fn sync_all_topics(&mut self, slot: usize) -> bool {
+        self.connect(slot);
+        (0..self.topics.len()).all(|topic| self.sync_topic(slot, topic))
     }
 
     /// Returns the final registrations on all paths, with the sessions.
-    pub fn into_ended(self) -> Ended {
-        let has = |topic: usize| self.paths.iter().any(|path| path.has[topic]);
+    pub fn into_final_registrations(self) -> FinalRegistrations {
+        let is_wanted = |topic: usize| self.slots.iter().any(|slot| slot.wanted[topic]);
         let topics = self.topics.iter().enumerate();
-        let has = topics.map(|(number, topic)| (topic.clone(), has(number)));
-        Ended {
-            has: has.collect(),
+        let is_wanted = topics.map(|(number, topic)| (topic.clone(), is_wanted(number)));
+        FinalRegistrations {
+            registered: is_wanted.collect(),
             host: self.host,
             _sessions: self
-                .paths
+                .slots
                 .into_iter()
-                .filter_map(|path| path.session)
+                .filter_map(|slot| slot.session)
                 .collect(),
         }
     }
 
     /// Simulates the exit of the nsqd's process, which closes all connections at the same time.
-    pub fn end(&mut self) {
-        for path in &mut self.paths {
-            path.session = None;
+    pub fn exit(&mut self) {
+        for slot in &mut self.slots {
+            slot.session = None;
         }
     }
 
     /// Handles a broken connection or a timeout. If the member's process has exited, the registrations stay.
-    fn lose(&mut self, path: usize, error: &io::Error) {
-        let gave_up = [ErrorKind::WouldBlock, ErrorKind::TimedOut].contains(&error.kind());
-        if gave_up || self.is_alive(path) {
-            self.leave(path)
+    fn handle_connection_error(&mut self, slot: usize, error: &io::Error) {
+        let timed_out = [ErrorKind::WouldBlock, ErrorKind::TimedOut].contains(&error.kind());
+        if timed_out || self.is_alive(slot) {
+            self.disconnect(slot)
         } else {
-            self.paths[path].session = None
+            self.slots[slot].session = None
         }
     }
 
-    fn lose_claims(&mut self, path: usize) {
+    fn record_session_end(&mut self, slot: usize) {
         for topic in 0..self.topics.len() {
-            let writes = self.listings[topic].lose(path, self.run.now());
-            self.note(topic, writes);
+            let writes = self.listings[topic].end_session(slot, self.run.now());
+            self.record_writes(topic, writes);
         }
     }
 }
@@ -260,56 +267,61 @@ impl<'a> ManyPaths<'a> {
 /// Runs an nsqd with two connections to one member, or two nsqds with one address. They register
 /// and unregister topics independently, reconnect, and sometimes the IDENTIFY of an abandoned
 /// connection arrives late.
-pub fn two_paths(run: &Run, at: Ports, seed: u64) -> Ended {
-    let mut random = StdRng::seed_from_u64(seed ^ ((at.member as u64) << 44));
-    let host = format!("d{}", at.member);
-    run.settle(at.member, &host);
+pub fn run_two_session_nsqd(run: &FaultRun, ports: MemberPorts, seed: u64) -> FinalRegistrations {
+    let mut rng = StdRng::seed_from_u64(seed ^ ((ports.member as u64) << 44));
+    let host = format!("d{}", ports.member);
+    run.add_exclusive_host(ports.member, &host);
     let topics = ["paths-0", "paths-1", "paths-2"];
-    let mut nsqd = ManyPaths::new(run, host, &[at, at], &topics);
+    let mut nsqd = MultiSessionNsqd::new(run, host, &[ports, ports], &topics);
     let mut abandoned: Option<TcpStream> = None;
-    while !run.is_over() {
-        std::thread::sleep(PAUSE);
-        if run.is_held(at.member) {
-            (0..2).for_each(|path| nsqd.quit(path));
+    while !run.is_stopped() {
+        std::thread::sleep(OPERATION_INTERVAL);
+        if run.is_blocked(ports.member) {
+            (0..2).for_each(|slot| nsqd.quit(slot));
             continue;
         }
-        let path = random.random_range(0..2);
-        let topic = random.random_range(0..topics.len());
-        match random.random_range(0..100) {
-            _ if !nsqd.is_open(path) => nsqd.connect(path),
-            0..2 => nsqd.leave(path),
-            2..5 => nsqd.ping(path),
-            5..7 => abandoned = TcpStream::connect(("127.0.0.1", at.tcp)).ok(),
+        let slot = rng.random_range(0..2);
+        let topic = rng.random_range(0..topics.len());
+        match rng.random_range(0..100) {
+            _ if !nsqd.is_open(slot) => nsqd.connect(slot),
+            0..2 => nsqd.disconnect(slot),
+            2..5 => nsqd.ping(slot),
+            5..7 => abandoned = TcpStream::connect(("127.0.0.1", ports.tcp)).ok(),
             7..10 => {
                 if let Some(stream) = abandoned.take() {
-                    arrive_late(stream, &nsqd, path);
+                    send_late_identify(stream, &nsqd, slot);
                 }
             }
             _ => {
-                let wanted = !nsqd.paths[path].has[topic];
-                nsqd.want(path, topic, wanted);
-                nsqd.tell(path, topic);
+                let wanted = !nsqd.slots[slot].wanted[topic];
+                nsqd.set_wanted(slot, topic, wanted);
+                nsqd.sync_topic(slot, topic);
             }
         }
     }
     let started = Instant::now();
-    while started.elapsed() < DEADLINE && !(0..2).all(|path| nsqd.say_all(path)) {
-        std::thread::sleep(PAUSE);
+    while started.elapsed() < WAIT_TIMEOUT && !(0..2).all(|slot| nsqd.sync_all_topics(slot)) {
+        std::thread::sleep(OPERATION_INTERVAL);
     }
-    nsqd.into_ended()
+    nsqd.into_final_registrations()
 }
 
 /// Delivers the delayed data of an abandoned connection: IDENTIFY, a topic that the nsqd still has,
 /// and the close.
-fn arrive_late(mut stream: TcpStream, nsqd: &ManyPaths<'_>, path: usize) {
+fn send_late_identify(mut stream: TcpStream, nsqd: &MultiSessionNsqd<'_>, slot: usize) {
     let mut bytes = b"  V1".to_vec();
     bytes.extend(identify_bytes(&nsqd.host));
-    let has = nsqd.paths[path].has.iter().position(|has| *has);
-    if let Some(topic) = has.filter(|topic| nsqd.is_alive(path) && nsqd.is_held(*topic)) {
+    let wanted_topic = nsqd.slots[slot]
+        .wanted
+        .iter()
+        .position(|wanted_topic| *wanted_topic);
+    if let Some(topic) =
+        wanted_topic.filter(|topic| nsqd.is_alive(slot) && nsqd.is_certainly_listed(*topic))
+    {
         bytes.extend(format!("REGISTER {}\n", nsqd.topics[topic]).bytes());
     }
     let sent = stream.write_all(&bytes);
     if sent.is_ok() && stream.shutdown(Shutdown::Write).is_ok() {
-        Nsqd::over(stream).leave_patiently();
+        FakeNsqd::from_stream(stream).disconnect_with_long_timeout();
     }
 }

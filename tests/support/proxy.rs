@@ -17,7 +17,7 @@ use tokio::sync::{mpsc, watch};
 
 /// The state of a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Link {
+pub enum LinkState {
     #[default]
     Pass,
     /// Connections are closed, and new ones are refused.
@@ -31,107 +31,107 @@ pub enum Link {
 
 /// The state that all proxies share.
 #[derive(Debug, Clone, Default)]
-struct Weather {
+struct NetworkState {
     /// By (from, to).
-    links: BTreeMap<(usize, usize), Link>,
+    links: BTreeMap<(usize, usize), LinkState>,
     /// Members whose process has ended. Their address refuses connections, as it would without a
     /// proxy.
     down: BTreeSet<usize>,
     /// Proxy ports that are no longer in use, and refuse connections.
-    left: BTreeSet<u16>,
+    closed_ports: BTreeSet<u16>,
     /// The members by their names in the handshake.
     names: BTreeMap<String, usize>,
 }
 
-impl Weather {
+impl NetworkState {
     fn refuses(&self, member: usize, port: u16) -> bool {
-        self.down.contains(&member) || self.left.contains(&port)
+        self.down.contains(&member) || self.closed_ports.contains(&port)
     }
 }
 
 /// The proxies of a cluster, which stop when this is dropped.
-pub struct Links {
-    weather: Arc<watch::Sender<Weather>>,
-    members: usize,
+pub struct ProxyNetwork {
+    network: Arc<watch::Sender<NetworkState>>,
+    member_count: usize,
     runtime: Runtime,
 }
 
-impl Links {
+impl ProxyNetwork {
     /// Creates the links between members with these names.
-    pub fn new(names: Vec<String>) -> Links {
+    pub fn new(names: Vec<String>) -> ProxyNetwork {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
             .build();
         let members = names.len();
-        let weather = Weather {
+        let network = NetworkState {
             names: names.into_iter().zip(0..).collect(),
-            ..Weather::default()
+            ..NetworkState::default()
         };
-        Links {
-            weather: Arc::new(watch::Sender::new(weather)),
-            members,
+        ProxyNetwork {
+            network: Arc::new(watch::Sender::new(network)),
+            member_count: members,
             runtime: runtime.unwrap(),
         }
     }
 
     /// Adds another name by which the member is recognized in handshakes.
-    pub fn call(&self, member: usize, name: &str) {
-        self.weather.send_modify(|weather| {
-            weather.names.insert(name.into(), member);
+    pub fn add_name(&self, member: usize, name: &str) {
+        self.network.send_modify(|network| {
+            network.names.insert(name.into(), member);
         });
     }
 
-    pub fn set(&self, from: usize, to: usize, link: Link) {
-        self.weather.send_modify(|weather| {
-            weather.links.insert((from, to), link);
+    pub fn set_link(&self, from: usize, to: usize, link: LinkState) {
+        self.network.send_modify(|network| {
+            network.links.insert((from, to), link);
         });
     }
 
     pub fn heal(&self) {
-        self.weather.send_modify(|weather| weather.links.clear());
+        self.network.send_modify(|network| network.links.clear());
     }
 
     /// Sets the state of all inbound and outbound links of a member.
-    pub fn around(&self, member: usize, inwards: Link, outwards: Link) {
-        self.weather.send_modify(|weather| {
-            for other in (0..self.members).filter(|other| *other != member) {
-                weather.links.insert((other, member), inwards);
-                weather.links.insert((member, other), outwards);
+    pub fn set_links_of(&self, member: usize, inbound: LinkState, outbound: LinkState) {
+        self.network.send_modify(|network| {
+            for other in (0..self.member_count).filter(|other| *other != member) {
+                network.links.insert((other, member), inbound);
+                network.links.insert((member, other), outbound);
             }
         });
     }
 
     /// Records that the member's process has started.
-    pub fn up(&self, member: usize) {
-        self.weather.send_modify(|weather| {
-            weather.down.remove(&member);
+    pub fn mark_up(&self, member: usize) {
+        self.network.send_modify(|network| {
+            network.down.remove(&member);
         });
     }
 
     /// Records that the member's process has exited.
-    pub fn down(&self, member: usize) {
-        self.weather.send_modify(|weather| {
-            weather.down.insert(member);
+    pub fn mark_down(&self, member: usize) {
+        self.network.send_modify(|network| {
+            network.down.insert(member);
         });
     }
 
     /// Closes this proxy port permanently.
-    pub fn leave(&self, proxy_port: u16) {
-        self.weather.send_modify(|weather| {
-            weather.left.insert(proxy_port);
+    pub fn close_port(&self, proxy_port: u16) {
+        self.network.send_modify(|network| {
+            network.closed_ports.insert(proxy_port);
         });
     }
 
     /// Starts the proxy in front of a member.
     pub fn listen(&self, proxy_port: u16, member: usize, member_port: u16) {
-        let front = Front {
-            to: member,
-            port: member_port,
-            weather: self.weather.subscribe(),
+        let proxy = Proxy {
+            member,
+            member_port,
+            network: self.network.subscribe(),
         };
         let first = self.runtime.block_on(bind(proxy_port)).unwrap();
-        self.runtime.spawn(front.serve(proxy_port, first));
+        self.runtime.spawn(proxy.serve(proxy_port, first));
     }
 }
 
@@ -141,20 +141,20 @@ async fn bind(port: u16) -> io::Result<TcpListener> {
 
 /// The proxy in front of one member.
 #[derive(Clone)]
-struct Front {
-    to: usize,
-    port: u16,
-    weather: watch::Receiver<Weather>,
+struct Proxy {
+    member: usize,
+    member_port: u16,
+    network: watch::Receiver<NetworkState>,
 }
 
-impl Front {
+impl Proxy {
     async fn serve(mut self, port: u16, first: TcpListener) {
-        let to = self.to;
-        let mut weather = self.weather.clone();
+        let to = self.member;
+        let mut network = self.network.clone();
         let mut listener = Some(first);
         loop {
             let Some(open) = &listener else {
-                let opens = self.weather.wait_for(|now| !now.refuses(to, port));
+                let opens = self.network.wait_for(|state| !state.refuses(to, port));
                 if opens.await.is_err() {
                     return;
                 }
@@ -162,28 +162,28 @@ impl Front {
                 continue;
             };
             tokio::select! {
-                _ = weather.wait_for(|now| now.refuses(to, port)) => listener = None,
+                _ = network.wait_for(|state| state.refuses(to, port)) => listener = None,
                 accepted = open.accept() => {
                     if let Ok((client, _)) = accepted {
-                        tokio::spawn(self.clone().carry(client));
+                        tokio::spawn(self.clone().proxy_connection(client));
                     }
                 }
             }
         }
     }
 
-    async fn carry(mut self, client: TcpStream) {
+    async fn proxy_connection(mut self, client: TcpStream) {
         let _ = client.set_nodelay(true);
         let mut first = [0; 1024];
         let Ok(count) = client.peek(&mut first).await else {
             return;
         };
-        let name = sender(&first[..count]).and_then(|name| std::str::from_utf8(name).ok());
-        let from = name.and_then(|name| self.weather.borrow().names.get(name).copied());
-        if self.state(from) == Link::Cut {
+        let name = sender_name(&first[..count]).and_then(|name| std::str::from_utf8(name).ok());
+        let from = name.and_then(|name| self.network.borrow().names.get(name).copied());
+        if self.link_state(from) == LinkState::Cut {
             return;
         }
-        let Ok(server) = TcpStream::connect(("127.0.0.1", self.port)).await else {
+        let Ok(server) = TcpStream::connect(("127.0.0.1", self.member_port)).await else {
             return;
         };
         let _ = server.set_nodelay(true);
@@ -191,45 +191,45 @@ impl Front {
         let (server_read, server_write) = server.into_split();
         // When one direction ends, both are dropped, which closes the connection.
         tokio::select! {
-            () = self.clone().pump(client_read, server_write, from) => {}
-            () = self.clone().pump(server_read, client_write, from) => {}
-            () = self.until_cut(from) => {}
+            () = self.clone().copy_with_faults(client_read, server_write, from) => {}
+            () = self.clone().copy_with_faults(server_read, client_write, from) => {}
+            () = self.wait_until_cut(from) => {}
         }
     }
 
-    async fn until_cut(&mut self, from: Option<usize>) {
-        while self.state(from) != Link::Cut {
-            if self.weather.changed().await.is_err() {
+    async fn wait_until_cut(&mut self, from: Option<usize>) {
+        while self.link_state(from) != LinkState::Cut {
+            if self.network.changed().await.is_err() {
                 return;
             }
         }
     }
 
     /// Copies data in one direction until either side closes.
-    async fn pump(
+    async fn copy_with_faults(
         mut self,
         mut source: OwnedReadHalf,
         mut sink: OwnedWriteHalf,
         from: Option<usize>,
     ) {
-        let (leave, mut travelling) = mpsc::unbounded_channel::<(Instant, Vec<u8>)>();
-        let departure = async move {
+        let (queue_sender, mut queue) = mpsc::unbounded_channel::<(Instant, Vec<u8>)>();
+        let read_loop = async move {
             let mut bytes = vec![0; 16 * 1024];
             let mut lost = false;
-            let mut late = Duration::ZERO;
+            let mut delay = Duration::ZERO;
             while let Ok(count) = source.read(&mut bytes).await {
-                let link = self.state(from);
-                lost |= link == Link::Stall;
-                late = match link {
-                    Link::Slow(late) => late,
+                let link = self.link_state(from);
+                lost |= link == LinkState::Stall;
+                delay = match link {
+                    LinkState::Slow(delay) => delay,
                     // Delay the close like the data before it, so that the receiver can still act
                     // on the data.
-                    _ if count == 0 => late,
+                    _ if count == 0 => delay,
                     _ => Duration::ZERO,
                 };
                 if !lost
-                    && leave
-                        .send((Instant::now() + late, bytes[..count].to_vec()))
+                    && queue_sender
+                        .send((Instant::now() + delay, bytes[..count].to_vec()))
                         .is_err()
                 {
                     return;
@@ -239,25 +239,25 @@ impl Front {
                 }
             }
         };
-        let arrival = async {
-            while let Some((at, bytes)) = travelling.recv().await {
+        let write_loop = async {
+            while let Some((at, bytes)) = queue.recv().await {
                 tokio::time::sleep_until(at.into()).await;
                 if bytes.is_empty() || sink.write_all(&bytes).await.is_err() {
                     return;
                 }
             }
         };
-        tokio::pin!(departure, arrival);
+        tokio::pin!(read_loop, write_loop);
         tokio::select! {
-            () = &mut departure => arrival.await,
-            () = &mut arrival => {}
+            () = &mut read_loop => write_loop.await,
+            () = &mut write_loop => {}
         }
     }
 
     /// Returns the state of the link from this member.
-    fn state(&mut self, from: Option<usize>) -> Link {
-        let weather = self.weather.borrow_and_update();
-        let link = from.and_then(|from| weather.links.get(&(from, self.to)));
+    fn link_state(&mut self, from: Option<usize>) -> LinkState {
+        let network = self.network.borrow_and_update();
+        let link = from.and_then(|from| network.links.get(&(from, self.member)));
         link.copied().unwrap_or_default()
     }
 }
@@ -265,17 +265,14 @@ impl Front {
 /// Returns the name in a handshake. It follows the magic, the protocol version, a length of two
 /// bytes, the encoding version and the feature level, and has a length of one byte. Connections
 /// without a recognizable sender are refused, because they would escape all faults.
-fn sender(first: &[u8]) -> Option<&[u8]> {
-    let introduction = first.strip_prefix(b"RLKP")?;
-    let name = match introduction {
+fn sender_name(first: &[u8]) -> Option<&[u8]> {
+    let handshake = first.strip_prefix(b"RLKP")?;
+    let name = match handshake {
         [_, _, _, _, _, length, rest @ ..] => rest.get(..usize::from(*length)),
         _ => None,
     };
     let is_name = |name: &&[u8]| !name.is_empty() && name.iter().all(u8::is_ascii_graphic);
     let name = name.filter(is_name);
-    assert!(
-        name.is_some(),
-        "the handshake has changed: {introduction:?}"
-    );
+    assert!(name.is_some(), "the handshake has changed: {handshake:?}");
     name
 }

@@ -7,13 +7,13 @@ use super::skip::skip;
 use super::{free_port, http, wait_until};
 
 /// Finds a program, or prints that the test is skipped.
-pub fn find(program: &str) -> Option<PathBuf> {
-    let named = std::env::var_os("NSQ_BIN_DIR").map(PathBuf::from);
+pub fn find_program(program: &str) -> Option<PathBuf> {
+    let bin_dir = std::env::var_os("NSQ_BIN_DIR").map(PathBuf::from);
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let found = named
+    let found = bin_dir
         .into_iter()
         .chain(std::env::split_paths(&path))
-        .map(|folder| folder.join(program))
+        .map(|dir| dir.join(program))
         .find(|file| file.is_file());
     if found.is_none() {
         skip(&format!("no {program} on PATH or in NSQ_BIN_DIR"));
@@ -22,30 +22,30 @@ pub fn find(program: &str) -> Option<PathBuf> {
 }
 
 /// A real nsqd, nsqlookupd or nsqadmin, which is killed when dropped.
-pub struct Real {
+pub struct NsqProcess {
     process: Child,
     /// 0 for nsqadmin.
-    pub tcp: u16,
-    pub http: u16,
+    pub tcp_port: u16,
+    pub http_port: u16,
 }
 
-impl Real {
+impl NsqProcess {
     /// Starts an nsqd that registers at these ports.
-    pub fn nsqd(program: &Path, folder: &Path, lookupd_ports: &[u16]) -> Real {
-        let data_path = format!("--data-path={}", folder.display());
+    pub fn nsqd(program: &Path, dir: &Path, lookupd_ports: &[u16]) -> NsqProcess {
+        let data_path = format!("--data-path={}", dir.display());
         let lookupds = lookupd_ports
             .iter()
             .map(|port| format!("--lookupd-tcp-address=127.0.0.1:{port}"));
-        Real::start(program, std::iter::once(data_path).chain(lookupds))
+        NsqProcess::start(program, std::iter::once(data_path).chain(lookupds))
     }
 
     /// Starts an nsqadmin for these lookupds.
-    pub fn nsqadmin(program: &Path, lookupd_http_ports: &[u16]) -> Real {
-        Real::run(program, 0, free_port(), lookupd_flags(lookupd_http_ports))
+    pub fn nsqadmin(program: &Path, lookupd_http_ports: &[u16]) -> NsqProcess {
+        NsqProcess::spawn(program, 0, free_port(), lookupd_flags(lookupd_http_ports))
     }
 
-    pub fn start(program: &Path, flags: impl IntoIterator<Item = String>) -> Real {
-        Real::start_at(program, (free_port(), free_port()), flags)
+    pub fn start(program: &Path, flags: impl IntoIterator<Item = String>) -> NsqProcess {
+        NsqProcess::start_at(program, (free_port(), free_port()), flags)
     }
 
     /// Starts a program at the given TCP and HTTP ports.
@@ -53,15 +53,20 @@ impl Real {
         program: &Path,
         (tcp, http): (u16, u16),
         flags: impl IntoIterator<Item = String>,
-    ) -> Real {
-        let own = [
+    ) -> NsqProcess {
+        let base_flags = [
             format!("--tcp-address=127.0.0.1:{tcp}"),
             "--broadcast-address=127.0.0.1".to_string(),
         ];
-        Real::run(program, tcp, http, own.into_iter().chain(flags))
+        NsqProcess::spawn(program, tcp, http, base_flags.into_iter().chain(flags))
     }
 
-    fn run(program: &Path, tcp: u16, http: u16, flags: impl IntoIterator<Item = String>) -> Real {
+    fn spawn(
+        program: &Path,
+        tcp: u16,
+        http: u16,
+        flags: impl IntoIterator<Item = String>,
+    ) -> NsqProcess {
         let process = Command::new(program)
             .arg(format!("--http-address=127.0.0.1:{http}"))
             .args(flags)
@@ -70,16 +75,20 @@ impl Real {
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        let real = Real { process, tcp, http };
+        let nsq_process = NsqProcess {
+            process,
+            tcp_port: tcp,
+            http_port: http,
+        };
         wait_until("it answers", || {
-            http::request(http, "GET", "/ping").is_some_and(|answer| answer.status == 200)
+            http::request(http, "GET", "/ping").is_some_and(|response| response.status == 200)
         });
-        real
+        nsq_process
     }
 
     pub fn post(&self, target: &str) {
-        let answer = http::request(self.http, "POST", target).unwrap();
-        assert_eq!(answer.status, 200, "{target}: {}", answer.body);
+        let response = http::request(self.http_port, "POST", target).unwrap();
+        assert_eq!(response.status, 200, "{target}: {}", response.body);
     }
 
     pub fn create_channel(&self, topic: &str, channel: &str) {
@@ -95,12 +104,17 @@ pub fn lookupd_flags(http_ports: &[u16]) -> Vec<String> {
 }
 
 /// Publishes a message to an nsqd.
-pub fn publish(nsqd: &Real, topic: &str, message: &str) {
-    let answer = http::send(nsqd.http, "POST", &format!("/pub?topic={topic}"), message);
-    assert_eq!(answer.unwrap().status, 200);
+pub fn publish(nsqd: &NsqProcess, topic: &str, message: &str) {
+    let response = http::request_with_body(
+        nsqd.http_port,
+        "POST",
+        &format!("/pub?topic={topic}"),
+        message,
+    );
+    assert_eq!(response.unwrap().status, 200);
 }
 
-impl Drop for Real {
+impl Drop for NsqProcess {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();

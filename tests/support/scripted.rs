@@ -5,34 +5,34 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 
 /// Maps a method and a target to a status and a body.
-pub type Script = dyn Fn(&str, &str) -> (u16, String) + Send + Sync;
+pub type Handler = dyn Fn(&str, &str) -> (u16, String) + Send + Sync;
 
 /// Starts a server that runs until the test ends, and returns its port.
-pub fn serve(script: impl Fn(&str, &str) -> (u16, String) + Send + Sync + 'static) -> u16 {
+pub fn serve(handler: impl Fn(&str, &str) -> (u16, String) + Send + Sync + 'static) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
-    let script: Arc<Script> = Arc::new(script);
+    let handler: Arc<Handler> = Arc::new(handler);
     std::thread::spawn(move || {
         for stream in listener.incoming() {
-            let script = Arc::clone(&script);
+            let handler = Arc::clone(&handler);
             // Clients may disconnect at any time.
-            std::thread::spawn(move || answer(&stream.ok()?, &*script).ok());
+            std::thread::spawn(move || handle_connection(&stream.ok()?, &*handler).ok());
         }
     });
     port
 }
 
-fn answer(stream: &TcpStream, script: &Script) -> std::io::Result<()> {
+fn handle_connection(stream: &TcpStream, handler: &Handler) -> std::io::Result<()> {
     let mut lines = BufReader::new(stream).lines();
     let first = lines.next().unwrap_or(Ok(String::new()))?;
-    let mut words = first.split(' ');
-    let (method, target) = (words.next().unwrap_or(""), words.next().unwrap_or(""));
+    let mut parts = first.split(' ');
+    let (method, target) = (parts.next().unwrap_or(""), parts.next().unwrap_or(""));
     for line in lines {
         if line?.is_empty() {
             break;
         }
     }
-    let (status, body) = script(method, target);
+    let (status, body) = handler(method, target);
     let mut stream = stream;
     write!(
         stream,

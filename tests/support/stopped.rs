@@ -7,50 +7,50 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use super::history::At;
+use super::history::RunTime;
 
 const UNLIST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// No sequence of restarts may keep an nsqd listed for longer.
-const MAX_UNLIST_TIME: Duration = Duration::from_secs(360);
+const MAX_UNLIST_DELAY: Duration = Duration::from_secs(360);
 
 /// A longer time without an acknowledged registration counts as time without a quorum.
-const MIN_OUTAGE: Duration = Duration::from_secs(1);
+const MIN_OUTAGE_DURATION: Duration = Duration::from_secs(1);
 
 /// The events of a run that delay the unlisting. They must be recorded in order.
 #[derive(Debug, Default)]
 pub struct UnlistDelays {
-    starts: Vec<At>,
-    outages: Vec<Range<At>>,
-    last_commit: At,
+    starts: Vec<RunTime>,
+    outages: Vec<Range<RunTime>>,
+    last_commit: RunTime,
 }
 
 impl UnlistDelays {
     /// Records that a member has started.
-    pub fn record_start(&mut self, at: At) {
+    pub fn record_start(&mut self, at: RunTime) {
         self.starts.push(at);
     }
 
     /// Records that some member has acknowledged a registration.
-    pub fn record_commit(&mut self, at: At) {
-        if at > self.last_commit + MIN_OUTAGE {
+    pub fn record_commit(&mut self, at: RunTime) {
+        if at > self.last_commit + MIN_OUTAGE_DURATION {
             self.outages.push(self.last_commit..at);
         }
         self.last_commit = at;
     }
 
     /// Returns the time from which an nsqd that has stopped at this time must not be listed.
-    pub fn unlisted_by(&self, stopped: At) -> At {
-        let mut deadline = self.timeout_after(stopped);
+    pub fn unlist_deadline(&self, stopped: RunTime) -> RunTime {
+        let mut deadline = self.deadline_after(stopped);
         for start in &self.starts {
             if (stopped..deadline).contains(start) {
-                deadline = self.timeout_after(*start);
+                deadline = self.deadline_after(*start);
             }
         }
-        deadline.min(stopped + MAX_UNLIST_TIME)
+        deadline.min(stopped + MAX_UNLIST_DELAY)
     }
 
-    fn timeout_after(&self, begin: At) -> At {
+    fn deadline_after(&self, begin: RunTime) -> RunTime {
         let mut end = begin + UNLIST_TIMEOUT;
         for outage in &self.outages {
             if outage.start < end {

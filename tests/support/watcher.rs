@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError, channel};
 
 use serde_json::Value;
 
-use super::DEADLINE;
+use super::WAIT_TIMEOUT;
 
 /// A server-sent event.
 #[derive(Debug, Clone)]
@@ -20,15 +20,16 @@ pub struct Watcher {
     events: Receiver<Event>,
     stream: TcpStream,
     /// The index of the last event.
-    pub last: String,
+    pub last_event_id: String,
 }
 
 impl Watcher {
     /// Watches a topic, with this index as `Last-Event-ID`. Panics unless the member responds with 200.
-    pub fn start(port: u16, topic: &str, seen: &str) -> Watcher {
+    pub fn start(port: u16, topic: &str, last_event_id: &str) -> Watcher {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
         // In HTTP/1.0, a stream has no chunks.
-        let request = format!("GET /watch?topic={topic} HTTP/1.0\r\nLast-Event-ID: {seen}\r\n\r\n");
+        let request =
+            format!("GET /watch?topic={topic} HTTP/1.0\r\nLast-Event-ID: {last_event_id}\r\n\r\n");
         stream.write_all(request.as_bytes()).unwrap();
         let mut lines = BufReader::new(stream.try_clone().unwrap()).lines();
         let status = lines.next().unwrap().unwrap();
@@ -37,8 +38,8 @@ impl Watcher {
         std::thread::spawn(move || {
             let mut id = String::new();
             for line in lines.map_while(Result::ok) {
-                if let Some(given) = line.strip_prefix("id: ") {
-                    id = given.into();
+                if let Some(value) = line.strip_prefix("id: ") {
+                    id = value.into();
                 } else if let Some(data) = line.strip_prefix("data: ") {
                     let lookup = serde_json::from_str(data).unwrap();
                     if sender
@@ -56,26 +57,26 @@ impl Watcher {
         Watcher {
             events,
             stream,
-            last: seen.into(),
+            last_event_id: last_event_id.into(),
         }
     }
 
     /// Waits for the next event, which must differ from the last one. Returns `None` at the end of the stream.
-    pub fn next(&mut self) -> Option<Event> {
-        let event = match self.events.recv_timeout(DEADLINE) {
+    pub fn next_event(&mut self) -> Option<Event> {
+        let event = match self.events.recv_timeout(WAIT_TIMEOUT) {
             Ok(event) => event,
             Err(RecvTimeoutError::Disconnected) => return None,
             Err(RecvTimeoutError::Timeout) => panic!("timed out waiting for an event"),
         };
-        assert_ne!(event.id, self.last, "{event:?} is repeated");
-        self.last.clone_from(&event.id);
+        assert_ne!(event.id, self.last_event_id, "{event:?} is repeated");
+        self.last_event_id.clone_from(&event.id);
         Some(event)
     }
 
     /// Waits until the topic has these producers. Returns the number of events.
-    pub fn until(&mut self, hosts: &[&str]) -> usize {
+    pub fn wait_for_producers(&mut self, hosts: &[&str]) -> usize {
         for count in 1.. {
-            let event = self.next().expect("the stream has ended");
+            let event = self.next_event().expect("the stream has ended");
             let producers = event.lookup["producers"].as_array().into_iter().flatten();
             let found: Vec<&Value> = producers.map(|one| &one["broadcast_address"]).collect();
             if found == hosts {
@@ -86,7 +87,7 @@ impl Watcher {
     }
 
     /// Whether the stream is open and has no unread event.
-    pub fn is_silent(&self) -> bool {
+    pub fn has_no_event(&self) -> bool {
         matches!(self.events.try_recv(), Err(TryRecvError::Empty))
     }
 }

@@ -12,7 +12,7 @@ use crate::clients::connect;
 use crate::error::{Error, Result};
 
 /// The header of a gRPC message: a compression flag and the length.
-const HEAD: usize = 5;
+const FRAME_HEADER_BYTES: usize = 5;
 
 #[derive(Clone, PartialEq, Message)]
 struct PutRequest {
@@ -58,29 +58,29 @@ struct ResponseHeader {
 /// A client of one member. Clones share the connection.
 #[derive(Clone)]
 pub(crate) struct Client {
-    requests: SendRequest<Bytes>,
+    sender: SendRequest<Bytes>,
     authority: String,
     /// The timeout of each call, in gRPC's format.
-    deadline: &'static str,
+    timeout: &'static str,
 }
 
 impl Client {
-    pub(crate) async fn open(address: SocketAddr) -> Result<Client> {
+    pub(crate) async fn connect(address: SocketAddr) -> Result<Client> {
         let stream = connect(address).await?;
-        let (requests, connection) = h2::client::handshake(stream).await.map_err(broken)?;
+        let (sender, connection) = h2::client::handshake(stream).await.map_err(h2_error)?;
         // The task exits with the last client, or when the connection breaks, which the calls report.
         tokio::spawn(connection);
         Ok(Client {
-            requests,
+            sender,
             authority: address.to_string(),
-            deadline: "60S",
+            timeout: "60S",
         })
     }
 
     /// Uses the timeout that nsqd has for nsqlookupd.
-    pub(crate) fn impatient(self) -> Client {
-        let deadline = "1S";
-        Client { deadline, ..self }
+    pub(crate) fn with_nsqd_timeout(self) -> Client {
+        let timeout = "1S";
+        Client { timeout, ..self }
     }
 
     pub(crate) async fn put(&mut self, key: String, value: String) -> Result<()> {
@@ -90,14 +90,14 @@ impl Client {
     }
 
     /// Whether the key exists; linearizable.
-    pub(crate) async fn has(&mut self, key: String) -> Result<bool> {
+    pub(crate) async fn contains_key(&mut self, key: String) -> Result<bool> {
         let request = RangeRequest { key };
         let response: RangeResponse = self.call("etcdserverpb.KV/Range", &request).await?;
         Ok(response.count > 0)
     }
 
     /// Whether this member is the leader.
-    pub(crate) async fn leads(&mut self) -> Result<bool> {
+    pub(crate) async fn is_leader(&mut self) -> Result<bool> {
         let method = "etcdserverpb.Maintenance/Status";
         let response: StatusResponse = self.call(method, &StatusRequest {}).await?;
         let header = response.header.unwrap_or_default();
@@ -112,35 +112,36 @@ impl Client {
         let request = Request::post(format!("http://{}/{method}", self.authority))
             .header("content-type", "application/grpc")
             .header("te", "trailers")
-            .header("grpc-timeout", self.deadline)
+            .header("grpc-timeout", self.timeout)
             .body(())
-            .map_err(|error| Error::Answer(error.to_string()))?;
-        let mut requests = self.requests.clone().ready().await.map_err(broken)?;
-        let (response, mut body) = requests.send_request(request, false).map_err(broken)?;
-        body.send_data(frame(message), true).map_err(broken)?;
-        let response = response.await.map_err(broken)?;
-        check(response.headers())?;
+            .map_err(|error| Error::UnexpectedResponse(error.to_string()))?;
+        let mut sender = self.sender.clone().ready().await.map_err(h2_error)?;
+        let (response, mut body) = sender.send_request(request, false).map_err(h2_error)?;
+        body.send_data(encode_frame(message), true)
+            .map_err(h2_error)?;
+        let response = response.await.map_err(h2_error)?;
+        check_status(response.headers())?;
         let mut body = response.into_body();
-        let mut answer = BytesMut::new();
+        let mut received = BytesMut::new();
         while let Some(data) = body.data().await {
-            let data = data.map_err(broken)?;
+            let data = data.map_err(h2_error)?;
             body.flow_control()
                 .release_capacity(data.len())
-                .map_err(broken)?;
-            answer.extend_from_slice(&data);
+                .map_err(h2_error)?;
+            received.extend_from_slice(&data);
         }
-        if let Some(trailers) = body.trailers().await.map_err(broken)? {
-            check(&trailers)?;
+        if let Some(trailers) = body.trailers().await.map_err(h2_error)? {
+            check_status(&trailers)?;
         }
-        let message = answer.get(HEAD..).unwrap_or_default();
-        T::decode(message).map_err(|error| Error::Answer(error.to_string()))
+        let message = received.get(FRAME_HEADER_BYTES..).unwrap_or_default();
+        T::decode(message).map_err(|error| Error::UnexpectedResponse(error.to_string()))
     }
 }
 
 /// Encodes a gRPC message.
-fn frame(message: &impl Message) -> Bytes {
+fn encode_frame(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
-    let mut frame = BytesMut::with_capacity(HEAD + length);
+    let mut frame = BytesMut::with_capacity(FRAME_HEADER_BYTES + length);
     frame.extend_from_slice(&[0]);
     frame.extend_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes());
     // Cannot fail, because the buffer is large enough.
@@ -149,19 +150,19 @@ fn frame(message: &impl Message) -> Bytes {
 }
 
 /// Checks the gRPC status, which is in the trailers, or in the headers if there is no body.
-fn check(headers: &HeaderMap) -> Result<()> {
+fn check_status(headers: &HeaderMap) -> Result<()> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     match text("grpc-status") {
         None | Some("0") => Ok(()),
-        Some(status) => Err(Error::Answer(format!(
+        Some(status) => Err(Error::UnexpectedResponse(format!(
             "gRPC status {status}: {}",
             text("grpc-message").unwrap_or_default()
         ))),
     }
 }
 
-fn broken(error: h2::Error) -> Error {
-    Error::Answer(error.to_string())
+fn h2_error(error: h2::Error) -> Error {
+    Error::UnexpectedResponse(error.to_string())
 }
 
 #[cfg(test)]
@@ -171,8 +172,8 @@ mod tests {
     #[test]
     fn messages_are_prefixed_with_their_length() {
         let request = RangeRequest { key: "ab".into() };
-        assert_eq!(&frame(&request)[..], b"\0\0\0\0\x04\x0a\x02ab");
-        assert_eq!(&frame(&StatusRequest {})[..], b"\0\0\0\0\0");
+        assert_eq!(&encode_frame(&request)[..], b"\0\0\0\0\x04\x0a\x02ab");
+        assert_eq!(&encode_frame(&StatusRequest {})[..], b"\0\0\0\0\0");
     }
 
     #[test]
@@ -182,9 +183,9 @@ mod tests {
             headers.insert("grpc-status", http::HeaderValue::from_static(status));
             headers
         };
-        assert!(check(&HeaderMap::new()).is_ok());
-        assert!(check(&headers("0")).is_ok());
-        let error = check(&headers("14")).unwrap_err();
+        assert!(check_status(&HeaderMap::new()).is_ok());
+        assert!(check_status(&headers("0")).is_ok());
+        let error = check_status(&headers("14")).unwrap_err();
         assert!(error.to_string().contains("gRPC status 14"), "{error}");
     }
 }

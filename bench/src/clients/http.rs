@@ -9,14 +9,14 @@ use crate::clients::connect;
 use crate::error::{Error, Result};
 
 /// Most responses fit into one read.
-const READ: usize = 64 * 1024;
+const READ_BUFFER_BYTES: usize = 64 * 1024;
 
 /// A connection to one member.
 #[derive(Debug)]
 pub(crate) struct Connection {
     stream: TcpStream,
     input: Box<[u8]>,
-    response: Response,
+    response: ResponseParser,
 }
 
 impl Connection {
@@ -24,22 +24,22 @@ impl Connection {
         let stream = connect(address).await?;
         Ok(Connection {
             stream,
-            input: vec![0; READ].into(),
-            response: Response::new(),
+            input: vec![0; READ_BUFFER_BYTES].into(),
+            response: ResponseParser::new(),
         })
     }
 
-    /// Sends a request built by [`get`], and reads the response without keeping its body.
-    pub(crate) async fn send(&mut self, request: &[u8]) -> Result<&Response> {
+    /// Sends a request built by [`get_request`], and reads the response without keeping its body.
+    pub(crate) async fn send(&mut self, request: &[u8]) -> Result<&ResponseParser> {
         self.exchange(request, false).await
     }
 
-    async fn exchange(&mut self, request: &[u8], keep_body: bool) -> Result<&Response> {
+    async fn exchange(&mut self, request: &[u8], keep_body: bool) -> Result<&ResponseParser> {
         self.stream
             .write_all(request)
             .await
             .map_err(Error::io("send a request"))?;
-        self.response.begin(keep_body);
+        self.response.reset(keep_body);
         loop {
             let count = self
                 .stream
@@ -47,7 +47,7 @@ impl Connection {
                 .await
                 .map_err(Error::io("read a response"))?;
             if count == 0 {
-                return Err(Error::Closed);
+                return Err(Error::ConnectionClosed);
             }
             if self.response.feed(&self.input[..count])? {
                 return Ok(&self.response);
@@ -57,18 +57,18 @@ impl Connection {
 }
 
 /// Builds a POST request without a body.
-pub(crate) fn post(target: &str) -> Vec<u8> {
+pub(crate) fn post_request(target: &str) -> Vec<u8> {
     format!("POST {target} HTTP/1.1\r\nHost: bench\r\nContent-Length: 0\r\n\r\n").into_bytes()
 }
 
 /// Builds a GET request.
-pub(crate) fn get(target: &str) -> Vec<u8> {
+pub(crate) fn get_request(target: &str) -> Vec<u8> {
     format!("GET {target} HTTP/1.1\r\nHost: bench\r\n\r\n").into_bytes()
 }
 
 /// Sends a GET request on a new connection, for requests that are not measured.
 pub(crate) async fn fetch_once(address: SocketAddr, target: &str) -> Result<(u16, Vec<u8>)> {
-    send_once(address, &get(target)).await
+    send_once(address, &get_request(target)).await
 }
 
 /// Sends one request on a new connection.
@@ -79,14 +79,14 @@ pub(crate) async fn send_once(address: SocketAddr, request: &[u8]) -> Result<(u1
 }
 
 /// The head of a lookup response has about two hundred bytes.
-const LONGEST_HEAD: usize = 16 * 1024;
+const MAX_HEAD_BYTES: usize = 16 * 1024;
 
 /// How far a response has been read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum ParseState {
     Head,
     /// This many bytes of the body are missing.
-    Length(u64),
+    Body(u64),
     ChunkSize,
     /// This many bytes of the chunk and its line end are missing.
     Chunk(u64),
@@ -97,35 +97,35 @@ enum State {
 
 /// A response parser, which is reused for the next response on the connection.
 #[derive(Debug)]
-pub(crate) struct Response {
-    state: State,
+pub(crate) struct ResponseParser {
+    state: ParseState,
     status: u16,
-    stale: bool,
+    is_stale: bool,
     /// Unparsed input: an incomplete head or chunk size.
-    pending: Vec<u8>,
+    unparsed: Vec<u8>,
     body_length: u64,
     body: Option<Vec<u8>>,
 }
 
-impl Response {
+impl ResponseParser {
     /// Creates a parser that only counts the bytes of bodies.
     fn new() -> Self {
-        Response {
-            state: State::Head,
+        ResponseParser {
+            state: ParseState::Head,
             status: 0,
-            stale: false,
-            pending: Vec::new(),
+            is_stale: false,
+            unparsed: Vec::new(),
             body_length: 0,
             body: None,
         }
     }
 
     /// Starts the next response, and optionally keeps its body.
-    fn begin(&mut self, keep_body: bool) {
-        self.state = State::Head;
+    fn reset(&mut self, keep_body: bool) {
+        self.state = ParseState::Head;
         self.status = 0;
-        self.stale = false;
-        self.pending.clear();
+        self.is_stale = false;
+        self.unparsed.clear();
         self.body_length = 0;
         self.body = keep_body.then(Vec::new);
     }
@@ -136,7 +136,7 @@ impl Response {
 
     /// Whether raftlookupd marked the response as stale.
     pub(crate) fn is_stale(&self) -> bool {
-        self.stale
+        self.is_stale
     }
 
     /// The length of the decoded body, in bytes.
@@ -153,128 +153,139 @@ impl Response {
     fn feed(&mut self, mut bytes: &[u8]) -> Result<bool> {
         while !bytes.is_empty() {
             bytes = match self.state {
-                State::Head => self.head(bytes)?,
-                State::Length(left) => self.data(bytes, left, State::Length, State::Done),
-                State::Chunk(left) => self.chunk(bytes, left),
-                State::ChunkSize => self.chunk_size(bytes)?,
-                State::Trailer => self.trailer(bytes)?,
-                State::Done => return Err(bad("bytes after the end of the response")),
+                ParseState::Head => self.parse_head(bytes)?,
+                ParseState::Body(remaining) => {
+                    self.consume_body(bytes, remaining, ParseState::Body, ParseState::Done)
+                }
+                ParseState::Chunk(remaining) => self.parse_chunk(bytes, remaining),
+                ParseState::ChunkSize => self.parse_chunk_size(bytes)?,
+                ParseState::Trailer => self.parse_trailer(bytes)?,
+                ParseState::Done => {
+                    return Err(invalid_response("bytes after the end of the response"));
+                }
             };
         }
-        Ok(self.state == State::Done)
+        Ok(self.state == ParseState::Done)
     }
 
-    fn head<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8]> {
+    fn parse_head<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8]> {
         let mut headers = [httparse::EMPTY_HEADER; 32];
         let mut response = httparse::Response::new(&mut headers);
-        let known = self.pending.len();
-        let whole: &[u8] = if known == 0 {
+        let buffered_len = self.unparsed.len();
+        let head_bytes: &[u8] = if buffered_len == 0 {
             bytes
         } else {
-            self.pending.extend_from_slice(bytes);
-            &self.pending
+            self.unparsed.extend_from_slice(bytes);
+            &self.unparsed
         };
         let parsed = response
-            .parse(whole)
-            .map_err(|error| bad(&error.to_string()))?;
+            .parse(head_bytes)
+            .map_err(|error| invalid_response(&error.to_string()))?;
         let httparse::Status::Complete(end) = parsed else {
-            if whole.len() > LONGEST_HEAD {
-                return Err(bad("headers that exceed the size limit"));
+            if head_bytes.len() > MAX_HEAD_BYTES {
+                return Err(invalid_response("headers that exceed the size limit"));
             }
-            if known == 0 {
-                self.pending.extend_from_slice(bytes);
+            if buffered_len == 0 {
+                self.unparsed.extend_from_slice(bytes);
             }
             return Ok(&[]);
         };
         self.status = response.code.unwrap_or_default();
-        let mut state = State::Length(0);
+        let mut state = ParseState::Body(0);
         for header in response.headers {
             if header.name.eq_ignore_ascii_case("content-length") {
                 let length = std::str::from_utf8(header.value)
                     .ok()
                     .and_then(|length| length.trim().parse().ok());
-                state = State::Length(length.ok_or_else(|| bad("an invalid Content-Length"))?);
+                state = ParseState::Body(
+                    length.ok_or_else(|| invalid_response("an invalid Content-Length"))?,
+                );
             } else if header.name.eq_ignore_ascii_case("transfer-encoding") {
-                state = State::ChunkSize;
+                state = ParseState::ChunkSize;
             } else if header
                 .name
                 .eq_ignore_ascii_case("x-raftlookupd-consistency")
             {
-                self.stale = header.value == b"stale";
+                self.is_stale = header.value == b"stale";
             }
         }
         self.state = match state {
-            State::Length(0) => State::Done,
+            ParseState::Body(0) => ParseState::Done,
             state => state,
         };
-        self.pending.clear();
-        Ok(&bytes[end - known..])
+        self.unparsed.clear();
+        Ok(&bytes[end - buffered_len..])
     }
 
-    fn chunk_size<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8]> {
-        let known = self.pending.len();
-        self.pending
+    fn parse_chunk_size<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8]> {
+        let buffered_len = self.unparsed.len();
+        self.unparsed
             .extend_from_slice(&bytes[..bytes.len().min(32)]);
-        match httparse::parse_chunk_size(&self.pending) {
+        match httparse::parse_chunk_size(&self.unparsed) {
             Ok(httparse::Status::Complete((end, size))) => {
-                self.pending.clear();
+                self.unparsed.clear();
                 self.state = match size {
-                    0 => State::Trailer,
-                    size => State::Chunk(size.saturating_add(2)),
+                    0 => ParseState::Trailer,
+                    size => ParseState::Chunk(size.saturating_add(2)),
                 };
-                Ok(&bytes[end - known..])
+                Ok(&bytes[end - buffered_len..])
             }
             // Incomplete, unless it is longer than any chunk size.
             Ok(httparse::Status::Partial) if bytes.len() <= 32 => Ok(&[]),
-            _ => Err(bad("an invalid chunk size")),
+            _ => Err(invalid_response("an invalid chunk size")),
         }
     }
 
-    fn chunk<'a>(&mut self, bytes: &'a [u8], left: u64) -> &'a [u8] {
+    fn parse_chunk<'a>(&mut self, bytes: &'a [u8], remaining: u64) -> &'a [u8] {
         // The last two bytes are the line end, which is not part of the body.
-        if left > 2 {
-            let behind = |left| State::Chunk(left + 2);
-            return self.data(bytes, left - 2, behind, State::Chunk(2));
+        if remaining > 2 {
+            let in_chunk = |remaining| ParseState::Chunk(remaining + 2);
+            return self.consume_body(bytes, remaining - 2, in_chunk, ParseState::Chunk(2));
         }
-        self.state = match left {
-            2 => State::Chunk(1),
-            _ => State::ChunkSize,
+        self.state = match remaining {
+            2 => ParseState::Chunk(1),
+            _ => ParseState::ChunkSize,
         };
         &bytes[1..]
     }
 
     /// Consumes up to `remaining` bytes of the body.
-    fn data<'a>(
+    fn consume_body<'a>(
         &mut self,
         bytes: &'a [u8],
-        left: u64,
-        more: impl Fn(u64) -> State,
-        finished: State,
+        remaining: u64,
+        incomplete_state: impl Fn(u64) -> ParseState,
+        complete_state: ParseState,
     ) -> &'a [u8] {
-        let taken = usize::try_from(left).map_or(bytes.len(), |left| left.min(bytes.len()));
-        let (data, rest) = bytes.split_at(taken);
+        let len =
+            usize::try_from(remaining).map_or(bytes.len(), |remaining| remaining.min(bytes.len()));
+        let (data, rest) = bytes.split_at(len);
         self.body_length += data.len() as u64;
         if let Some(body) = &mut self.body {
             body.extend_from_slice(data);
         }
-        let left = left - data.len() as u64;
-        self.state = if left == 0 { finished } else { more(left) };
+        let remaining = remaining - data.len() as u64;
+        self.state = if remaining == 0 {
+            complete_state
+        } else {
+            incomplete_state(remaining)
+        };
         rest
     }
 
-    fn trailer<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8]> {
-        self.pending.push(bytes[0]);
-        match self.pending.as_slice() {
+    fn parse_trailer<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8]> {
+        self.unparsed.push(bytes[0]);
+        match self.unparsed.as_slice() {
             b"\r" => {}
-            b"\r\n" => self.state = State::Done,
-            _ => return Err(bad("a trailer after the last chunk")),
+            b"\r\n" => self.state = ParseState::Done,
+            _ => return Err(invalid_response("a trailer after the last chunk")),
         }
         Ok(&bytes[1..])
     }
 }
 
-fn bad(what: &str) -> Error {
-    Error::Answer(what.into())
+fn invalid_response(what: &str) -> Error {
+    Error::UnexpectedResponse(what.into())
 }
 
 #[cfg(test)]
@@ -289,9 +300,9 @@ mod tests {
         Content-Length: 5\r\n\r\nhello";
 
     /// Feeds a response in pieces of this size.
-    fn read(bytes: &[u8], piece: usize) -> (u16, bool, String) {
-        let mut response = Response::new();
-        response.begin(true);
+    fn parse_in_pieces(bytes: &[u8], piece: usize) -> (u16, bool, String) {
+        let mut response = ResponseParser::new();
+        response.reset(true);
         let pieces: Vec<&[u8]> = bytes.chunks(piece).collect();
         for (number, part) in pieces.iter().enumerate() {
             let done = response.feed(part).unwrap();
@@ -305,10 +316,13 @@ mod tests {
     #[test]
     fn responses_are_parsed_in_pieces_of_any_size() {
         for piece in [1, 2, 3, 7, 40, 4096] {
-            assert_eq!(read(PLAIN, piece), (200, false, "hello".into()));
-            assert_eq!(read(EMPTY, piece), (404, false, String::new()));
-            assert_eq!(read(CHUNKED, piece), (200, false, "hello".into()));
-            assert_eq!(read(STALE, piece), (200, true, "hello".into()));
+            assert_eq!(parse_in_pieces(PLAIN, piece), (200, false, "hello".into()));
+            assert_eq!(parse_in_pieces(EMPTY, piece), (404, false, String::new()));
+            assert_eq!(
+                parse_in_pieces(CHUNKED, piece),
+                (200, false, "hello".into())
+            );
+            assert_eq!(parse_in_pieces(STALE, piece), (200, true, "hello".into()));
         }
     }
 
@@ -318,8 +332,8 @@ mod tests {
         let mut bytes = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n186a0\r\n".to_vec();
         bytes.extend_from_slice(&body);
         bytes.extend_from_slice(b"\r\n0\r\n\r\n");
-        let mut response = Response::new();
-        response.begin(false);
+        let mut response = ResponseParser::new();
+        response.reset(false);
         for piece in bytes.chunks(4096) {
             response.feed(piece).unwrap();
         }
@@ -335,8 +349,8 @@ mod tests {
             b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n",
             b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\nsurplus",
         ] {
-            let mut response = Response::new();
-            response.begin(false);
+            let mut response = ResponseParser::new();
+            response.reset(false);
             let text = String::from_utf8_lossy(bytes);
             assert!(response.feed(bytes).is_err(), "{text}");
         }

@@ -7,13 +7,13 @@ use tokio::net::TcpStream;
 
 use crate::clients::connect;
 use crate::error::{Error, Result};
-use crate::load::Done;
+use crate::load::Outcome;
 
 /// A longer frame is taken for a protocol error.
-const LONGEST_ANSWER: usize = 1 << 20;
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 /// Number of commands in flight when pipelining.
-const WINDOW: usize = 256;
+const PIPELINE_DEPTH: usize = 256;
 
 /// A session with one member.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub(crate) struct Session {
     output: Vec<u8>,
     input: Vec<u8>,
     /// The number of consumed bytes of `input`.
-    taken: usize,
+    consumed: usize,
 }
 
 impl Session {
@@ -33,7 +33,7 @@ impl Session {
             stream,
             output: Vec::new(),
             input: Vec::with_capacity(16 * 1024),
-            taken: 0,
+            consumed: 0,
         };
         let body = serde_json::json!({
             "broadcast_address": host,
@@ -48,38 +48,38 @@ impl Session {
         session.output.extend_from_slice(&length.to_be_bytes());
         session.output.extend_from_slice(body.as_bytes());
         session.flush().await?;
-        let (from, to) = session.answer().await?;
+        let (from, to) = session.read_response().await?;
         match &session.input[from..to] {
             [b'{', ..] => Ok(session),
-            other => Err(unexpected(other)),
+            other => Err(unexpected_response(other)),
         }
     }
 
     /// Sends one command and waits for the response, like nsqd.
-    pub(crate) async fn command(&mut self, line: &str) -> Result<Done> {
+    pub(crate) async fn command(&mut self, line: &str) -> Result<Outcome> {
         self.write_line(line);
         self.flush().await?;
-        self.outcome().await
+        self.read_outcome().await
     }
 
     /// Sends the commands pipelined. Returns the number of `E_UNAVAILABLE` responses.
     pub(crate) async fn pipeline(&mut self, lines: impl Iterator<Item = String>) -> Result<usize> {
         let mut lines = lines.peekable();
-        let (mut waiting, mut unavailable) = (0, 0);
-        while lines.peek().is_some() || waiting > 0 {
-            for line in lines.by_ref().take(WINDOW / 2) {
+        let (mut in_flight, mut unavailable) = (0, 0);
+        while lines.peek().is_some() || in_flight > 0 {
+            for line in lines.by_ref().take(PIPELINE_DEPTH / 2) {
                 self.write_line(&line);
-                waiting += 1;
+                in_flight += 1;
             }
             self.flush().await?;
-            let rest = if lines.peek().is_some() {
-                WINDOW / 2
+            let max_in_flight = if lines.peek().is_some() {
+                PIPELINE_DEPTH / 2
             } else {
                 0
             };
-            while waiting > rest {
-                unavailable += usize::from(self.outcome().await? == Done::Refused);
-                waiting -= 1;
+            while in_flight > max_in_flight {
+                unavailable += usize::from(self.read_outcome().await? == Outcome::Refused);
+                in_flight -= 1;
             }
         }
         Ok(unavailable)
@@ -96,24 +96,24 @@ impl Session {
         wrote.map_err(Error::io("send a command"))
     }
 
-    async fn outcome(&mut self) -> Result<Done> {
-        let (from, to) = self.answer().await?;
-        outcome(&self.input[from..to])
+    async fn read_outcome(&mut self) -> Result<Outcome> {
+        let (from, to) = self.read_response().await?;
+        parse_outcome(&self.input[from..to])
     }
 
     /// Reads the next response, and returns its position in `input`.
-    async fn answer(&mut self) -> Result<(usize, usize)> {
+    async fn read_response(&mut self) -> Result<(usize, usize)> {
         loop {
-            if let Some(length) = frame_length(&self.input[self.taken..])? {
-                let from = self.taken + 4;
-                self.taken = from + length;
-                return Ok((from, self.taken));
+            if let Some(length) = frame_length(&self.input[self.consumed..])? {
+                let from = self.consumed + 4;
+                self.consumed = from + length;
+                return Ok((from, self.consumed));
             }
-            self.input.drain(..self.taken);
-            self.taken = 0;
+            self.input.drain(..self.consumed);
+            self.consumed = 0;
             let count = self.stream.read_buf(&mut self.input).await;
             if count.map_err(Error::io("read a response"))? == 0 {
-                return Err(Error::Closed);
+                return Err(Error::ConnectionClosed);
             }
         }
     }
@@ -125,22 +125,26 @@ fn frame_length(bytes: &[u8]) -> Result<Option<usize>> {
         return Ok(None);
     };
     let length = u32::from_be_bytes(*length) as usize;
-    if length > LONGEST_ANSWER {
-        return Err(Error::Answer(format!("a frame of {length} bytes")));
+    if length > MAX_RESPONSE_BYTES {
+        return Err(Error::UnexpectedResponse(format!(
+            "a frame of {length} bytes"
+        )));
     }
     Ok((rest.len() >= length).then_some(length))
 }
 
-fn outcome(answer: &[u8]) -> Result<Done> {
-    match answer {
-        b"OK" => Ok(Done::Ok),
-        _ if answer.starts_with(b"E_UNAVAILABLE") => Ok(Done::Refused),
-        _ => Err(unexpected(answer)),
+fn parse_outcome(response: &[u8]) -> Result<Outcome> {
+    match response {
+        b"OK" => Ok(Outcome::Ok),
+        _ if response.starts_with(b"E_UNAVAILABLE") => Ok(Outcome::Refused),
+        _ => Err(unexpected_response(response)),
     }
 }
 
-fn unexpected(answer: &[u8]) -> Error {
-    Error::Answer(String::from_utf8_lossy(&answer[..answer.len().min(200)]).into_owned())
+fn unexpected_response(response: &[u8]) -> Error {
+    Error::UnexpectedResponse(
+        String::from_utf8_lossy(&response[..response.len().min(200)]).into_owned(),
+    )
 }
 
 #[cfg(test)]
@@ -148,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn incomplete_responses_are_not_taken() {
+    fn incomplete_responses_have_no_frame_length() {
         for (bytes, length) in [
             (&b""[..], None),
             (&[0, 0, 0], None),
@@ -163,10 +167,13 @@ mod tests {
     }
 
     #[test]
-    fn responses_are_distinguished() {
-        assert_eq!(outcome(b"OK").unwrap(), Done::Ok);
-        assert_eq!(outcome(b"E_UNAVAILABLE no quorum").unwrap(), Done::Refused);
-        let error = outcome(b"E_INVALID client must IDENTIFY").unwrap_err();
+    fn responses_are_parsed_into_outcomes() {
+        assert_eq!(parse_outcome(b"OK").unwrap(), Outcome::Ok);
+        assert_eq!(
+            parse_outcome(b"E_UNAVAILABLE no quorum").unwrap(),
+            Outcome::Refused
+        );
+        let error = parse_outcome(b"E_INVALID client must IDENTIFY").unwrap_err();
         assert!(error.to_string().contains("must IDENTIFY"), "{error}");
     }
 }

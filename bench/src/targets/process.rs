@@ -11,70 +11,70 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{Kind, Member, Program, Relay};
+use super::{Member, Relay, TargetKind, TargetSpec};
 use crate::error::{Error, Result};
 
 /// Starts the members of a new cluster, without waiting for them.
-pub(super) fn start_members(program: &Program, folder: &Path) -> Result<Vec<Member>> {
+pub(super) fn start_members(program: &TargetSpec, dir: &Path) -> Result<Vec<Member>> {
     let peers = (1..=program.members)
         .map(|number| Ok((format!("n{number}"), free_address()?)))
         .collect::<Result<Vec<_>>>()?;
     let scheme = match program.kind {
-        Kind::Etcd => "http://",
+        TargetKind::Etcd => "http://",
         _ => "",
     };
-    let list = peers
+    let initial_cluster = peers
         .iter()
         .map(|(name, peer)| format!("{name}={scheme}{peer}"))
         .collect::<Vec<_>>()
         .join(",");
     let mut members = Vec::new();
-    for (name, listed) in &peers {
+    for (name, advertised) in &peers {
         let (peer, relay) = match program.delay {
-            None => (*listed, None),
+            None => (*advertised, None),
             Some(delay) => {
                 let peer = free_address()?;
-                (peer, Some(Relay::start(*listed, peer, delay)?))
+                (peer, Some(Relay::start(*advertised, peer, delay)?))
             }
         };
         let (tcp, http) = (free_address()?, free_address()?);
-        let data = folder.join(name);
+        let data = dir.join(name);
         let mut args = match program.kind {
-            Kind::Raftlookupd => vec![
+            TargetKind::Raftlookupd => vec![
                 format!("--name={name}"),
                 format!("--data-path={}", data.display()),
                 format!("--tcp-address={tcp}"),
                 format!("--http-address={http}"),
                 format!("--peer-address={peer}"),
-                format!("--initial-cluster={list}"),
+                format!("--initial-cluster={initial_cluster}"),
                 "--broadcast-address=127.0.0.1".into(),
                 "--inactive-producer-timeout=1h".into(),
                 "--log-level=warn".into(),
             ],
-            Kind::Nsqlookupd => vec![
+            TargetKind::Nsqlookupd => vec![
                 format!("--tcp-address={tcp}"),
                 format!("--http-address={http}"),
                 "--broadcast-address=127.0.0.1".into(),
                 "--inactive-producer-timeout=1h".into(),
                 "--log-level=warn".into(),
             ],
-            Kind::Etcd => vec![
+            TargetKind::Etcd => vec![
                 format!("--name={name}"),
                 format!("--data-dir={}", data.display()),
                 format!("--listen-client-urls=http://{http}"),
                 format!("--advertise-client-urls=http://{http}"),
                 format!("--listen-peer-urls=http://{peer}"),
-                format!("--initial-advertise-peer-urls=http://{listed}"),
-                format!("--initial-cluster={list}"),
+                format!("--initial-advertise-peer-urls=http://{advertised}"),
+                format!("--initial-cluster={initial_cluster}"),
                 "--log-level=error".into(),
             ],
-            Kind::Floor => vec![
+            TargetKind::Floor => vec![
                 format!("--serve-floor={tcp},{http}"),
-                format!("--folder={}", folder.display()),
+                format!("--folder={}", dir.display()),
             ],
         };
         args.extend_from_slice(&program.flags);
-        let process = Process::new(&program.path, args, folder.join(format!("{name}.log")));
+        let process = Process::new(&program.path, args, dir.join(format!("{name}.log")));
         members.push(Member {
             tcp,
             http,
@@ -93,13 +93,13 @@ pub(super) fn start_nsqd(
     program: &Path,
     metadata: &str,
     members: &[Member],
-    folder: &Path,
+    dir: &Path,
 ) -> Result<(Process, SocketAddr)> {
-    let file = folder.join("nsqd.dat");
+    let file = dir.join("nsqd.dat");
     fs::write(&file, metadata).map_err(Error::io(format!("write {}", file.display())))?;
     let (tcp, http) = (free_address()?, free_address()?);
     let mut args = vec![
-        format!("--data-path={}", folder.display()),
+        format!("--data-path={}", dir.display()),
         format!("--tcp-address={tcp}"),
         format!("--http-address={http}"),
         "--broadcast-address=127.0.0.1".into(),
@@ -107,30 +107,30 @@ pub(super) fn start_nsqd(
     ];
     let lookupd = |member: &Member| format!("--lookupd-tcp-address={}", member.tcp);
     args.extend(members.iter().map(lookupd));
-    let mut process = Process::new(program, args, folder.join("nsqd.log"));
+    let mut process = Process::new(program, args, dir.join("nsqd.log"));
     process.start()?;
     Ok((process, http))
 }
 
 /// Below the ephemeral ports, because one of the many clients could otherwise take the port of a
 /// member that is being restarted.
-const PORTS: Range<u16> = 15_000..32_000;
+const PORT_RANGE: Range<u16> = 15_000..32_000;
 
 /// Returns a free loopback address.
 fn free_address() -> Result<SocketAddr> {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
+    static NEXT_PORT_OFFSET: AtomicU16 = AtomicU16::new(0);
     // Concurrent benchmarks start at different ports.
-    let begin = std::process::id() as u16;
-    let mut refused = None;
-    for _ in PORTS {
-        let number = begin.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed));
-        let port = PORTS.start + number % (PORTS.end - PORTS.start);
+    let first_offset = std::process::id() as u16;
+    let mut last_error = None;
+    for _ in PORT_RANGE {
+        let number = first_offset.wrapping_add(NEXT_PORT_OFFSET.fetch_add(1, Ordering::Relaxed));
+        let port = PORT_RANGE.start + number % (PORT_RANGE.end - PORT_RANGE.start);
         match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
             Ok(_) => return Ok((Ipv4Addr::LOCALHOST, port).into()),
-            Err(error) => refused = Some(error),
+            Err(error) => last_error = Some(error),
         }
     }
-    let error = refused.unwrap_or_else(|| ErrorKind::AddrInUse.into());
+    let error = last_error.unwrap_or_else(|| ErrorKind::AddrInUse.into());
     Err(Error::io("find a free port")(error))
 }
 
@@ -189,11 +189,12 @@ impl Process {
     }
 
     /// Returns a field of the kernel's `status` of the process, in bytes.
-    pub(crate) fn memory(&self, field: &str) -> Result<u64> {
+    pub(crate) fn memory_bytes(&self, field: &str) -> Result<u64> {
         let id = self.child.as_ref().map_or(0, Child::id);
         let path = format!("/proc/{id}/status");
         let status = fs::read_to_string(&path).map_err(Error::io(format!("read {path}")))?;
-        parse_memory(&status, field).ok_or_else(|| Error::Answer(format!("{path} without memory")))
+        parse_memory(&status, field)
+            .ok_or_else(|| Error::UnexpectedResponse(format!("{path} without memory")))
     }
 }
 
@@ -224,12 +225,12 @@ mod tests {
 
     #[test]
     fn a_process_is_killed_when_it_is_dropped() {
-        let folder = tempfile::tempdir().unwrap();
-        let log = folder.path().join("log");
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("log");
         let args = vec!["60".into()];
         let mut process = Process::new(Path::new("sleep"), args, log);
         process.start().unwrap();
-        assert!(process.memory("VmRSS:").unwrap() > 0);
+        assert!(process.memory_bytes("VmRSS:").unwrap() > 0);
         let id = process.child.as_ref().unwrap().id();
         drop(process);
         assert!(!Path::new(&format!("/proc/{id}")).exists());

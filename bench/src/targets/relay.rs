@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use crate::error::{Error, Result};
 
 /// Size of one read.
-const READ_BYTES: usize = 64 * 1024;
+const READ_BUFFER_BYTES: usize = 64 * 1024;
 
 /// Limit of reads that are in transit in one direction of a connection.
 const MAX_QUEUED_READS: usize = 256;
@@ -20,7 +20,7 @@ const MAX_QUEUED_READS: usize = 256;
 #[derive(Debug)]
 pub(super) struct Relay {
     address: SocketAddr,
-    stopped: Arc<AtomicBool>,
+    is_stopped: Arc<AtomicBool>,
 }
 
 impl Relay {
@@ -28,14 +28,14 @@ impl Relay {
     pub(super) fn start(address: SocketAddr, member: SocketAddr, delay: Duration) -> Result<Relay> {
         let listener =
             TcpListener::bind(address).map_err(Error::io(format!("listen on {address}")))?;
-        let stopped = Arc::new(AtomicBool::new(false));
+        let is_stopped = Arc::new(AtomicBool::new(false));
         let relay = Relay {
             address,
-            stopped: stopped.clone(),
+            is_stopped: is_stopped.clone(),
         };
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
-                if stopped.load(Ordering::Acquire) {
+                if is_stopped.load(Ordering::Acquire) {
                     return;
                 }
                 // If the member is down, the client sees its connection close.
@@ -51,7 +51,7 @@ impl Relay {
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        self.stopped.store(true, Ordering::Release);
+        self.is_stopped.store(true, Ordering::Release);
         // Wakes the thread that is blocked in `accept`.
         let _ = TcpStream::connect(self.address);
     }
@@ -62,7 +62,7 @@ fn forward(mut from: TcpStream, mut to: TcpStream, delay: Duration) -> io::Resul
     to.set_nodelay(true)?;
     let (sender, queue) = mpsc::sync_channel(MAX_QUEUED_READS);
     thread::spawn(move || {
-        let mut buffer = vec![0; READ_BYTES];
+        let mut buffer = vec![0; READ_BUFFER_BYTES];
         while let Ok(count @ 1..) = from.read(&mut buffer) {
             let due = Instant::now() + delay;
             if sender.send((due, buffer[..count].to_vec())).is_err() {

@@ -4,18 +4,18 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use super::Stage;
-use super::workers::{Asking, Getter, Putter, Registering, topic};
+use super::ScenarioContext;
+use super::workers::{EtcdGetWorker, EtcdPutWorker, LookupWorker, RegisterWorker, topic_name};
 use crate::clients::etcd::Client;
-use crate::clients::http::{post, send_once};
+use crate::clients::http::{post_request, send_once};
 use crate::clients::v1::Session;
 use crate::error::{Error, Result};
-use crate::load::{self, Done, Worker};
-use crate::targets::Kind;
+use crate::load::{self, Outcome, Worker};
+use crate::targets::TargetKind;
 
 /// What happens to the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Departure {
+pub(crate) enum LeaderFault {
     /// kill -9.
     Killed,
     /// SIGTERM.
@@ -26,29 +26,29 @@ pub(crate) enum Departure {
     Transferred,
 }
 
-impl Departure {
-    pub(crate) const ALL: [Departure; 4] = [
-        Departure::Killed,
-        Departure::Stopped,
-        Departure::Paused,
-        Departure::Transferred,
+impl LeaderFault {
+    pub(crate) const ALL: [LeaderFault; 4] = [
+        LeaderFault::Killed,
+        LeaderFault::Stopped,
+        LeaderFault::Paused,
+        LeaderFault::Transferred,
     ];
 
     /// The names of the workloads, in the order of [`ClientKind`].
     pub(crate) fn workloads(self) -> [&'static str; 3] {
         match self {
-            Departure::Killed => [
+            LeaderFault::Killed => [
                 "failover-write-gap",
                 "failover-lookup-gap",
                 "failover-stale-lookup-gap",
             ],
-            Departure::Stopped => ["stop-write-gap", "stop-lookup-gap", "stop-stale-lookup-gap"],
-            Departure::Paused => [
+            LeaderFault::Stopped => ["stop-write-gap", "stop-lookup-gap", "stop-stale-lookup-gap"],
+            LeaderFault::Paused => [
                 "pause-write-gap",
                 "pause-lookup-gap",
                 "pause-stale-lookup-gap",
             ],
-            Departure::Transferred => [
+            LeaderFault::Transferred => [
                 "transfer-write-gap",
                 "transfer-lookup-gap",
                 "transfer-stale-lookup-gap",
@@ -56,16 +56,18 @@ impl Departure {
         }
     }
 
-    async fn happen(self, stage: &mut Stage<'_>, leader: usize) -> Result<()> {
-        let leader = &mut stage.target.members[leader];
+    async fn inject(self, context: &mut ScenarioContext<'_>, leader: usize) -> Result<()> {
+        let leader = &mut context.target.members[leader];
         match self {
-            Departure::Killed => leader.process.kill(),
-            Departure::Stopped => leader.process.signal(Signal::TERM),
-            Departure::Paused => leader.process.signal(Signal::STOP),
-            Departure::Transferred => {
-                match send_once(leader.http, &post("/cluster/transfer-leader")).await? {
+            LeaderFault::Killed => leader.process.kill(),
+            LeaderFault::Stopped => leader.process.signal(Signal::TERM),
+            LeaderFault::Paused => leader.process.signal(Signal::STOP),
+            LeaderFault::Transferred => {
+                match send_once(leader.http, &post_request("/cluster/transfer-leader")).await? {
                     (200, _) => Ok(()),
-                    (_, body) => Err(Error::Answer(String::from_utf8_lossy(&body).into())),
+                    (_, body) => Err(Error::UnexpectedResponse(
+                        String::from_utf8_lossy(&body).into(),
+                    )),
                 }
             }
         }
@@ -74,7 +76,7 @@ impl Departure {
 
 /// What a client does, as an index of the workloads' names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Clients {
+enum ClientKind {
     Write,
     Read,
     /// With `consistency=stale`.
@@ -82,96 +84,99 @@ enum Clients {
 }
 
 /// How long the clients run before the fault.
-const BEFORE: Duration = Duration::from_secs(1);
+const PRE_FAULT_PERIOD: Duration = Duration::from_secs(1);
 
 /// How long the clients run after the fault: longer than any election.
-const AFTER: Duration = Duration::from_secs(8);
+const POST_FAULT_PERIOD: Duration = Duration::from_secs(8);
 
 /// Pause between two operations of a client, so that the clients do not delay the election.
-const PAUSE: Duration = Duration::from_millis(5);
+const OPERATION_INTERVAL: Duration = Duration::from_millis(5);
 
-pub(super) async fn run(stage: &mut Stage<'_>, departure: Departure) -> Result<()> {
-    let leader = stage.target.leader().await?;
-    let survivors = (0..stage.target.members.len()).filter(|member| *member != leader);
-    let mut watches = Vec::new();
+pub(super) async fn run(context: &mut ScenarioContext<'_>, fault: LeaderFault) -> Result<()> {
+    let leader = context.target.leader().await?;
+    let survivors = (0..context.target.members.len()).filter(|member| *member != leader);
+    let mut gap_futures = Vec::new();
     for member in survivors {
-        watches.extend(watch(stage, member).await?);
+        gap_futures.extend(start_clients(context, member).await?);
     }
-    if watches.is_empty() {
+    if gap_futures.is_empty() {
         return Ok(());
     }
-    let watching = tokio::spawn(load::together(watches));
-    tokio::time::sleep(BEFORE).await;
-    departure.happen(stage, leader).await?;
-    let gaps = watching
+    let task = tokio::spawn(load::try_join_all(gap_futures));
+    tokio::time::sleep(PRE_FAULT_PERIOD).await;
+    fault.inject(context, leader).await?;
+    let gaps = task
         .await
         .map_err(|error| Error::io("a task")(error.into()))??;
-    let of = [Clients::Write, Clients::Read, Clients::ReadStale];
-    for (name, clients) in departure.workloads().into_iter().zip(of) {
+    let kinds = [ClientKind::Write, ClientKind::Read, ClientKind::ReadStale];
+    for (name, client_kind) in fault.workloads().into_iter().zip(kinds) {
         let longest = gaps
             .iter()
-            .filter(|(kind, _)| *kind == clients)
+            .filter(|(kind, _)| *kind == client_kind)
             .map(|(_, gap)| *gap)
             .max();
         if let Some(longest) = longest {
-            stage.note(name, "ms", longest.as_secs_f64() * 1e3);
+            context.record(name, "ms", longest.as_secs_f64() * 1e3);
         }
     }
     Ok(())
 }
 
-type Gap = (Clients, Duration);
-type Watching = std::pin::Pin<Box<dyn Future<Output = Result<Gap>> + Send>>;
+type Gap = (ClientKind, Duration);
+type GapFuture = std::pin::Pin<Box<dyn Future<Output = Result<Gap>> + Send>>;
 
 /// Starts clients of one member that record their longest time without a success.
-async fn watch(stage: &Stage<'_>, member: usize) -> Result<Vec<Watching>> {
-    let target = &stage.target;
+async fn start_clients(context: &ScenarioContext<'_>, member: usize) -> Result<Vec<GapFuture>> {
+    let target = &context.target;
     let (tcp, http) = (target.members[member].tcp, target.members[member].http);
     let name = format!("failover-{member}");
-    if target.kind == Kind::Etcd {
-        let client = Client::open(http).await?.impatient();
-        let mut putter = Putter::new(client.clone(), name);
-        putter.operate().await?;
+    if target.kind == TargetKind::Etcd {
+        let client = Client::connect(http).await?.with_nsqd_timeout();
+        let mut putter = EtcdPutWorker::new(client.clone(), name);
+        putter.run_operation().await?;
         let key = putter.key(0);
-        let getter = Getter { client, key };
+        let getter = EtcdGetWorker { client, key };
         return Ok(vec![
-            Box::pin(longest_gap(Clients::Write, putter)),
-            Box::pin(longest_gap(Clients::Read, getter)),
+            Box::pin(longest_gap(ClientKind::Write, putter)),
+            Box::pin(longest_gap(ClientKind::Read, getter)),
         ]);
     }
     let mut session = Session::open(tcp, &name).await?;
-    let topic = topic(member);
+    let topic = topic_name(member);
     session.command(&format!("REGISTER {topic}")).await?;
-    let reading = Asking::one_topic(http, &topic, false).await?;
-    let reading_stale = Asking::one_topic(http, &topic, true).await?;
+    let reader = LookupWorker::one_topic(http, &topic, false).await?;
+    let stale_reader = LookupWorker::one_topic(http, &topic, true).await?;
     Ok(vec![
-        Box::pin(longest_gap(Clients::Write, Registering::new(session, name))),
-        Box::pin(longest_gap(Clients::Read, reading)),
-        Box::pin(longest_gap(Clients::ReadStale, reading_stale)),
+        Box::pin(longest_gap(
+            ClientKind::Write,
+            RegisterWorker::new(session, name),
+        )),
+        Box::pin(longest_gap(ClientKind::Read, reader)),
+        Box::pin(longest_gap(ClientKind::ReadStale, stale_reader)),
     ])
 }
 
 /// Runs until well after the election. Errors count as failures.
-async fn longest_gap(clients: Clients, mut worker: impl Worker) -> Result<Gap> {
-    let began = Instant::now();
-    let mut last = began;
+async fn longest_gap(client_kind: ClientKind, mut worker: impl Worker) -> Result<Gap> {
+    let started = Instant::now();
+    let mut last_success = started;
     let mut longest = Duration::ZERO;
-    let mut failed = None;
-    while began.elapsed() < BEFORE + AFTER {
-        match worker.operate().await {
-            Ok(Done::Ok) => {
-                longest = longest.max(last.elapsed());
-                last = Instant::now();
+    let mut last_error = None;
+    while started.elapsed() < PRE_FAULT_PERIOD + POST_FAULT_PERIOD {
+        match worker.run_operation().await {
+            Ok(Outcome::Ok) => {
+                longest = longest.max(last_success.elapsed());
+                last_success = Instant::now();
             }
-            Ok(Done::Refused) => {}
-            Err(error) => failed = Some(error),
+            Ok(Outcome::Refused) => {}
+            Err(error) => last_error = Some(error),
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(OPERATION_INTERVAL).await;
     }
     // A client that never succeeds again has no gap to report, so return its error.
-    match failed {
-        Some(error) if last.elapsed() > AFTER / 2 => Err(error),
+    match last_error {
+        Some(error) if last_success.elapsed() > POST_FAULT_PERIOD / 2 => Err(error),
         // Includes a gap that is still open because the target keeps refusing.
-        _ => Ok((clients, longest.max(last.elapsed()))),
+        _ => Ok((client_kind, longest.max(last_success.elapsed()))),
     }
 }

@@ -6,185 +6,208 @@ use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
 
-use super::Stage;
-use super::workers::{Asking, Getter, Putter, STALE, lookup_path, topic};
+use super::ScenarioContext;
+use super::workers::{
+    EtcdGetWorker, EtcdPutWorker, LookupWorker, STALE_PARAM, lookup_path, topic_name,
+};
 use crate::clients::etcd::Client;
-use crate::clients::http::{Connection, fetch_once, get};
+use crate::clients::http::{Connection, fetch_once, get_request};
 use crate::clients::v1::Session;
 use crate::error::{Error, Result};
-use crate::load::{self, Done, Latencies, Worker};
-use crate::targets::{Kind, PATIENCE, wait_until};
+use crate::load::{self, Latencies, Outcome, Worker};
+use crate::targets::{TargetKind, WAIT_TIMEOUT, wait_until};
 
-const MEMORY_EMPTY: &str = "memory-empty";
-const PIPELINED: &str = "register-pipelined";
-const MEMORY_REGISTERED: &str = "memory-registered";
-const PRESENT: &str = "register-present";
-const VISIBILITY: &str = "visibility";
-const LOOKUP: &str = "lookup-8";
-const LOOKUP_STALE: &str = "lookup-8-stale";
-const LOOKUP_EVERY: &str = "lookup-every-8";
-const COLD_START: &str = "cold-start";
+const MEMORY_EMPTY_WORKLOAD: &str = "memory-empty";
+const PIPELINED_WORKLOAD: &str = "register-pipelined";
+const MEMORY_REGISTERED_WORKLOAD: &str = "memory-registered";
+const REGISTER_PRESENT_WORKLOAD: &str = "register-present";
+const VISIBILITY_WORKLOAD: &str = "visibility";
+const LOOKUP_WORKLOAD: &str = "lookup-8";
+const LOOKUP_STALE_WORKLOAD: &str = "lookup-8-stale";
+const LOOKUP_ALL_TOPICS_WORKLOAD: &str = "lookup-every-8";
+const COLD_START_WORKLOAD: &str = "cold-start";
 
 /// Number of nsqds. All have the same topics and channels.
-const NSQDS: usize = 10;
+const NSQD_COUNT: usize = 10;
 
 /// Number of connections that send lookups.
-const CONNECTIONS: usize = 8;
+const LOOKUP_CONNECTIONS: usize = 8;
 
 /// Pause between two registrations whose visibility is measured.
-const PAUSE: Duration = Duration::from_millis(5);
+const VISIBILITY_SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The size of a registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Size {
+pub(crate) enum RegistrySize {
     /// 10 nsqds with 10 topics of 2 channels: 200 registrations.
     Small,
     /// 10 nsqds with 20,000 topics of 5 channels: a million registrations.
     Large,
 }
 
-impl Size {
-    pub(super) fn topics(self) -> usize {
+impl RegistrySize {
+    pub(super) fn topic_count(self) -> usize {
         match self {
-            Size::Small => 10,
-            Size::Large => 20_000,
+            RegistrySize::Small => 10,
+            RegistrySize::Large => 20_000,
         }
     }
 
     /// Channels per topic.
-    fn channels(self) -> usize {
+    fn channels_per_topic(self) -> usize {
         match self {
-            Size::Small => 2,
-            Size::Large => 5,
+            RegistrySize::Small => 2,
+            RegistrySize::Large => 5,
         }
     }
 
     /// Registrations per nsqd: one for each channel.
-    fn registrations_of_an_nsqd(self) -> usize {
-        self.topics() * self.channels()
+    fn registrations_per_nsqd(self) -> usize {
+        self.topic_count() * self.channels_per_topic()
     }
 }
 
-impl fmt::Display for Size {
+impl fmt::Display for RegistrySize {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.pad(match self {
-            Size::Small => "small",
-            Size::Large => "large",
+            RegistrySize::Small => "small",
+            RegistrySize::Large => "large",
         })
     }
 }
 
 /// Returns the workloads that are possible with a program, in the order in which they run.
-pub(super) fn workloads(kind: Kind, size: Size) -> Vec<&'static str> {
+pub(super) fn workloads(kind: TargetKind, size: RegistrySize) -> Vec<&'static str> {
     let mut all = vec![
-        MEMORY_EMPTY,
-        PIPELINED,
-        MEMORY_REGISTERED,
-        PRESENT,
-        VISIBILITY,
-        LOOKUP,
-        LOOKUP_STALE,
-        LOOKUP_EVERY,
-        COLD_START,
+        MEMORY_EMPTY_WORKLOAD,
+        PIPELINED_WORKLOAD,
+        MEMORY_REGISTERED_WORKLOAD,
+        REGISTER_PRESENT_WORKLOAD,
+        VISIBILITY_WORKLOAD,
+        LOOKUP_WORKLOAD,
+        LOOKUP_STALE_WORKLOAD,
+        LOOKUP_ALL_TOPICS_WORKLOAD,
+        COLD_START_WORKLOAD,
     ];
     all.retain(|workload| match *workload {
-        LOOKUP => kind.is_lookupd() || size == Size::Small,
-        LOOKUP_STALE | COLD_START => kind == Kind::Raftlookupd,
+        LOOKUP_WORKLOAD => kind.is_lookupd() || size == RegistrySize::Small,
+        LOOKUP_STALE_WORKLOAD | COLD_START_WORKLOAD => kind == TargetKind::Raftlookupd,
         _ => kind.is_lookupd(),
     });
     all
 }
 
-pub(super) async fn run(stage: &mut Stage<'_>, size: Size) -> Result<()> {
-    match stage.target.kind {
-        Kind::Etcd => return get_key(stage).await,
-        Kind::Floor => return look_up(stage, LOOKUP, 1, STALE).await,
-        Kind::Raftlookupd | Kind::Nsqlookupd => {}
+pub(super) async fn run(context: &mut ScenarioContext<'_>, size: RegistrySize) -> Result<()> {
+    match context.target.kind {
+        TargetKind::Etcd => return measure_etcd_gets(context).await,
+        TargetKind::Floor => {
+            return measure_lookups(context, LOOKUP_WORKLOAD, 1, STALE_PARAM).await;
+        }
+        TargetKind::Raftlookupd | TargetKind::Nsqlookupd => {}
     }
-    stage.note(MEMORY_EMPTY, "MB", stage.target.megabytes()?);
+    context.record(
+        MEMORY_EMPTY_WORKLOAD,
+        "MB",
+        context.target.resident_megabytes()?,
+    );
     // The sessions stay open until the end, or their registrations would be removed.
-    let mut nsqds = fill(stage, size).await?;
-    ping(&mut nsqds).await?;
-    stage.note(MEMORY_REGISTERED, "MB", stage.target.megabytes()?);
-    if stage.wants(PRESENT) {
-        nsqds = stage.measure(PRESENT, nsqds).await?;
+    let mut nsqds = fill_registry(context, size).await?;
+    ping_all(&mut nsqds).await?;
+    context.record(
+        MEMORY_REGISTERED_WORKLOAD,
+        "MB",
+        context.target.resident_megabytes()?,
+    );
+    if context.is_selected(REGISTER_PRESENT_WORKLOAD) {
+        nsqds = context.measure(REGISTER_PRESENT_WORKLOAD, nsqds).await?;
     }
-    if stage.wants(VISIBILITY) {
-        visibility(stage).await?;
+    if context.is_selected(VISIBILITY_WORKLOAD) {
+        measure_visibility(context).await?;
     }
     for (workload, topics, consistency) in [
-        (LOOKUP, 1, ""),
-        (LOOKUP_STALE, 1, STALE),
-        (LOOKUP_EVERY, size.topics(), ""),
+        (LOOKUP_WORKLOAD, 1, ""),
+        (LOOKUP_STALE_WORKLOAD, 1, STALE_PARAM),
+        (LOOKUP_ALL_TOPICS_WORKLOAD, size.topic_count(), ""),
     ] {
-        if stage.wants(workload) {
-            ping(&mut nsqds).await?;
-            look_up(stage, workload, topics, consistency).await?;
+        if context.is_selected(workload) {
+            ping_all(&mut nsqds).await?;
+            measure_lookups(context, workload, topics, consistency).await?;
         }
     }
-    if stage.wants(COLD_START) {
-        cold_start(stage, size).await?;
+    if context.is_selected(COLD_START_WORKLOAD) {
+        measure_cold_start(context, size).await?;
     }
     Ok(())
 }
 
 /// An nsqd that has registered everything. As a worker, it repeats its registrations.
-struct Nsqd {
+struct NsqdWorker {
     session: Session,
-    size: Size,
+    size: RegistrySize,
     next: usize,
 }
 
-impl Worker for Nsqd {
-    async fn operate(&mut self) -> Result<Done> {
-        let number = self.next % self.size.registrations_of_an_nsqd();
+impl Worker for NsqdWorker {
+    async fn run_operation(&mut self) -> Result<Outcome> {
+        let number = self.next % self.size.registrations_per_nsqd();
         self.next += 1;
-        let line = register(self.size, number);
+        let line = register_command(self.size, number);
         self.session.command(&line).await
     }
 }
 
 /// Returns the REGISTER command with this number.
-fn register(size: Size, number: usize) -> String {
-    let topic = topic(number / size.channels());
-    let channel = number % size.channels();
+fn register_command(size: RegistrySize, number: usize) -> String {
+    let topic = topic_name(number / size.channels_per_topic());
+    let channel = number % size.channels_per_topic();
     format!("REGISTER {topic} channel-{channel}")
 }
 
 /// Returns all REGISTER commands of one nsqd.
-pub(super) fn registrations(size: Size) -> impl Iterator<Item = String> + Send {
-    (0..size.registrations_of_an_nsqd()).map(move |number| register(size, number))
+pub(super) fn register_commands(size: RegistrySize) -> impl Iterator<Item = String> + Send {
+    (0..size.registrations_per_nsqd()).map(move |number| register_command(size, number))
 }
 
 /// Connects all nsqds, spread over the members, and registers everything, pipelined. Returns when every member lists
 /// all registrations, because refused registrations take effect later.
-async fn fill(stage: &mut Stage<'_>, size: Size) -> Result<Vec<Nsqd>> {
+async fn fill_registry(
+    context: &mut ScenarioContext<'_>,
+    size: RegistrySize,
+) -> Result<Vec<NsqdWorker>> {
     let mut nsqds = Vec::new();
-    for number in 0..NSQDS {
-        let address = stage.target.member_for(number).tcp;
+    for number in 0..NSQD_COUNT {
+        let address = context.target.member_for(number).tcp;
         let session = Session::open(address, &format!("nsqd-{number}.example.org")).await?;
-        nsqds.push(Nsqd {
+        nsqds.push(NsqdWorker {
             session,
             size,
             next: 0,
         });
     }
-    let began = Instant::now();
-    let work = nsqds.into_iter().map(|mut nsqd| async move {
-        let refused = nsqd.session.pipeline(registrations(size)).await?;
+    let started = Instant::now();
+    let futures = nsqds.into_iter().map(|mut nsqd| async move {
+        let refused = nsqd.session.pipeline(register_commands(size)).await?;
         Ok((nsqd, refused))
     });
-    let (nsqds, refused): (_, Vec<usize>) = load::together(work).await?.into_iter().unzip();
-    for member in &stage.target.members {
+    let (nsqds, refused): (_, Vec<usize>) = load::try_join_all(futures).await?.into_iter().unzip();
+    for member in &context.target.members {
         wait_until_complete(member.http, size).await?;
     }
-    let done = NSQDS * size.registrations_of_an_nsqd();
-    stage.note(PIPELINED, "/s", done as f64 / began.elapsed().as_secs_f64());
-    stage.note(PIPELINED, "refused", refused.iter().sum::<usize>() as f64);
+    let total = NSQD_COUNT * size.registrations_per_nsqd();
+    context.record(
+        PIPELINED_WORKLOAD,
+        "/s",
+        total as f64 / started.elapsed().as_secs_f64(),
+    );
+    context.record(
+        PIPELINED_WORKLOAD,
+        "refused",
+        refused.iter().sum::<usize>() as f64,
+    );
     Ok(nsqds)
 }
 
-async fn ping(nsqds: &mut [Nsqd]) -> Result<()> {
+async fn ping_all(nsqds: &mut [NsqdWorker]) -> Result<()> {
     for nsqd in nsqds {
         nsqd.session.command("PING").await?;
     }
@@ -193,99 +216,113 @@ async fn ping(nsqds: &mut [Nsqd]) -> Result<()> {
 
 /// Waits until a member lists all nsqds for the last topic. Registrations of a session take effect
 /// in order.
-async fn wait_until_complete(address: SocketAddr, size: Size) -> Result<()> {
-    let path = lookup_path(&topic(size.topics() - 1));
+async fn wait_until_complete(address: SocketAddr, size: RegistrySize) -> Result<()> {
+    let path = lookup_path(&topic_name(size.topic_count() - 1));
     wait_until(&format!("{address} to list all nsqds"), || async {
-        let answer = fetch_once(address, &path).await;
-        answer.is_ok_and(|(_, body)| producers(&body) == NSQDS)
+        let response = fetch_once(address, &path).await;
+        response.is_ok_and(|(_, body)| count_producers(&body) == NSQD_COUNT)
     })
     .await
 }
 
 /// Counts the producers in a response.
-pub(super) fn producers(answer: &[u8]) -> usize {
+pub(super) fn count_producers(response: &[u8]) -> usize {
     let key = b"\"broadcast_address\"";
-    answer
+    response
         .windows(key.len())
         .filter(|window| window == key)
         .count()
 }
 
 /// Measures the time from a REGISTER at the leader until lookups at a follower show it.
-async fn visibility(stage: &mut Stage<'_>) -> Result<()> {
-    let target = &stage.target;
-    let here = target.leader().await?;
-    let there = target.follower().await?;
-    let mut session = Session::open(target.members[here].tcp, VISIBILITY).await?;
-    let mut connection = Connection::open(target.members[there].http).await?;
+async fn measure_visibility(context: &mut ScenarioContext<'_>) -> Result<()> {
+    let target = &context.target;
+    let leader = target.leader().await?;
+    let follower = target.follower().await?;
+    let mut session = Session::open(target.members[leader].tcp, VISIBILITY_WORKLOAD).await?;
+    let mut connection = Connection::open(target.members[follower].http).await?;
     let mut latencies = Latencies::new();
-    let began = Instant::now();
+    let started = Instant::now();
     let mut number = 0;
-    while began.elapsed() < stage.duration {
-        let topic = format!("{VISIBILITY}-{number:06}");
+    while started.elapsed() < context.duration {
+        let topic = format!("{VISIBILITY_WORKLOAD}-{number:06}");
         number += 1;
         let line = format!("REGISTER {topic}");
-        let request = get(&lookup_path(&topic));
+        let request = get_request(&lookup_path(&topic));
         let sent = Instant::now();
         let register = session.command(&line);
-        let seen = async {
+        let visible_after = async {
             let mut status = 0;
             while status != 200 {
                 let waited = sent.elapsed();
-                if waited > PATIENCE {
+                if waited > WAIT_TIMEOUT {
                     let what = format!("a lookup to show {topic}");
-                    return Err(Error::Waited { what, waited });
+                    return Err(Error::Timeout { what, waited });
                 }
                 status = connection.send(&request).await?.status();
             }
             Ok(sent.elapsed())
         };
-        let (_, seen) = tokio::try_join!(register, seen)?;
-        latencies.record(seen);
-        tokio::time::sleep(PAUSE).await;
+        let (_, visible_after) = tokio::try_join!(register, visible_after)?;
+        latencies.record(visible_after);
+        tokio::time::sleep(VISIBILITY_SAMPLE_INTERVAL).await;
     }
-    stage.note(VISIBILITY, "p50 ms", latencies.millis_at(0.5));
-    stage.note(VISIBILITY, "p99 ms", latencies.millis_at(0.99));
+    context.record(
+        VISIBILITY_WORKLOAD,
+        "p50 ms",
+        latencies.quantile_millis(0.5),
+    );
+    context.record(
+        VISIBILITY_WORKLOAD,
+        "p99 ms",
+        latencies.quantile_millis(0.99),
+    );
     Ok(())
 }
 
 /// Measures lookups of the first `topics` topics at a follower, since most members are followers.
-async fn look_up(
-    stage: &mut Stage<'_>,
+async fn measure_lookups(
+    context: &mut ScenarioContext<'_>,
     workload: &str,
     topics: usize,
     consistency: &str,
 ) -> Result<()> {
-    let address = stage.target.members[stage.target.follower().await?].http;
-    let paths = (0..topics).map(|number| lookup_path(&topic(number)) + consistency);
-    let workers = Asking::open(address, CONNECTIONS, paths, consistency == STALE).await?;
-    stage.measure(workload, workers).await.map(drop)
+    let address = context.target.members[context.target.follower().await?].http;
+    let paths = (0..topics).map(|number| lookup_path(&topic_name(number)) + consistency);
+    let workers = LookupWorker::open(
+        address,
+        LOOKUP_CONNECTIONS,
+        paths,
+        consistency == STALE_PARAM,
+    )
+    .await?;
+    context.measure(workload, workers).await.map(drop)
 }
 
 /// Measures etcd's equivalent of a lookup.
-async fn get_key(stage: &mut Stage<'_>) -> Result<()> {
-    let address = stage.target.members[stage.target.follower().await?].http;
-    let mut putter = Putter::new(Client::open(address).await?, "topic".into());
-    putter.operate().await?;
+async fn measure_etcd_gets(context: &mut ScenarioContext<'_>) -> Result<()> {
+    let address = context.target.members[context.target.follower().await?].http;
+    let mut putter = EtcdPutWorker::new(Client::connect(address).await?, "topic".into());
+    putter.run_operation().await?;
     let mut workers = Vec::new();
-    for _ in 0..CONNECTIONS {
-        workers.push(Getter {
-            client: Client::open(address).await?,
+    for _ in 0..LOOKUP_CONNECTIONS {
+        workers.push(EtcdGetWorker {
+            client: Client::connect(address).await?,
             key: putter.key(0),
         });
     }
-    stage.measure(LOOKUP, workers).await.map(drop)
+    context.measure(LOOKUP_WORKLOAD, workers).await.map(drop)
 }
 
 /// Measures the time from the restart of a killed follower until it serves a complete lookup.
-async fn cold_start(stage: &mut Stage<'_>, size: Size) -> Result<()> {
-    let follower = stage.target.follower().await?;
-    let member = &mut stage.target.members[follower];
+async fn measure_cold_start(context: &mut ScenarioContext<'_>, size: RegistrySize) -> Result<()> {
+    let follower = context.target.follower().await?;
+    let member = &mut context.target.members[follower];
     member.process.kill()?;
-    let began = Instant::now();
+    let started = Instant::now();
     member.process.start()?;
     wait_until_complete(member.http, size).await?;
-    stage.note(COLD_START, "s", began.elapsed().as_secs_f64());
+    context.record(COLD_START_WORKLOAD, "s", started.elapsed().as_secs_f64());
     Ok(())
 }
 
@@ -295,9 +332,12 @@ mod tests {
 
     #[test]
     fn every_channel_is_registered_once() {
-        let lines: Vec<String> = registrations(Size::Small).collect();
+        let lines: Vec<String> = register_commands(RegistrySize::Small).collect();
         assert_eq!(lines.len(), 20);
-        assert_eq!(NSQDS * Size::Large.registrations_of_an_nsqd(), 1_000_000);
+        assert_eq!(
+            NSQD_COUNT * RegistrySize::Large.registrations_per_nsqd(),
+            1_000_000
+        );
         assert_eq!(lines[0], "REGISTER topic-00000 channel-0");
         assert_eq!(lines[19], "REGISTER topic-00009 channel-1");
     }
@@ -306,8 +346,8 @@ mod tests {
     fn producers_are_counted() {
         let one = br#"{"broadcast_address":"a","tcp_port":4150}"#;
         let two = [&one[..], one].concat();
-        assert_eq!(producers(one), 1);
-        assert_eq!(producers(&two), 2);
-        assert_eq!(producers(br#"{"producers":[]}"#), 0);
+        assert_eq!(count_producers(one), 1);
+        assert_eq!(count_producers(&two), 2);
+        assert_eq!(count_producers(br#"{"producers":[]}"#), 0);
     }
 }

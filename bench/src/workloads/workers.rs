@@ -4,17 +4,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::clients::etcd::Client;
-use crate::clients::http::{Connection, get};
+use crate::clients::http::{Connection, get_request};
 use crate::clients::v1::Session;
 use crate::error::{Error, Result};
-use crate::load::{Done, Worker};
+use crate::load::{Outcome, Worker};
 use crate::targets::Target;
 
 /// Appended to the path of a lookup that needs no barrier.
-pub(super) const STALE: &str = "&consistency=stale";
+pub(super) const STALE_PARAM: &str = "&consistency=stale";
 
 /// Returns the name of a topic, which all nsqds have.
-pub(super) fn topic(number: usize) -> String {
+pub(super) fn topic_name(number: usize) -> String {
     format!("topic-{number:05}")
 }
 
@@ -25,16 +25,16 @@ pub(super) fn lookup_path(topic: &str) -> String {
 
 /// Registers a new topic with a channel in each operation.
 #[derive(Debug)]
-pub(super) struct Registering {
+pub(super) struct RegisterWorker {
     session: Session,
     name: String,
     next: usize,
 }
 
-impl Registering {
+impl RegisterWorker {
     pub(super) fn new(session: Session, name: String) -> Self {
         let next = 0;
-        Registering {
+        RegisterWorker {
             session,
             name,
             next,
@@ -42,8 +42,8 @@ impl Registering {
     }
 }
 
-impl Worker for Registering {
-    async fn operate(&mut self) -> Result<Done> {
+impl Worker for RegisterWorker {
+    async fn run_operation(&mut self) -> Result<Outcome> {
         let (name, number) = (&self.name, self.next);
         self.next += 1;
         let line = format!("REGISTER {name}-{number:06} channel");
@@ -53,30 +53,30 @@ impl Worker for Registering {
 
 /// Sends lookups one by one.
 #[derive(Debug)]
-pub(super) struct Asking {
+pub(super) struct LookupWorker {
     connection: Connection,
     requests: Arc<[Box<[u8]>]>,
     next: usize,
     /// Whether stale responses count as successes.
-    stale: bool,
+    accepts_stale: bool,
 }
 
-impl Asking {
+impl LookupWorker {
     /// Opens connections that each cycle through the paths, starting at different ones.
     pub(super) async fn open(
         address: SocketAddr,
         connections: usize,
         paths: impl Iterator<Item = String>,
-        stale: bool,
+        accepts_stale: bool,
     ) -> Result<Vec<Self>> {
-        let requests: Arc<[Box<[u8]>]> = paths.map(|path| get(&path).into()).collect();
+        let requests: Arc<[Box<[u8]>]> = paths.map(|path| get_request(&path).into()).collect();
         let mut workers = Vec::new();
         for number in 0..connections {
-            workers.push(Asking {
+            workers.push(LookupWorker {
                 connection: Connection::open(address).await?,
                 requests: requests.clone(),
                 next: number * requests.len() / connections,
-                stale,
+                accepts_stale,
             });
         }
         Ok(workers)
@@ -84,27 +84,27 @@ impl Asking {
 
     /// Looks up one topic repeatedly. Stale responses count as successes.
     pub(super) async fn one_topic(address: SocketAddr, topic: &str, stale: bool) -> Result<Self> {
-        let consistency = if stale { STALE } else { "" };
-        let request = get(&(lookup_path(topic) + consistency));
-        Ok(Asking {
+        let consistency = if stale { STALE_PARAM } else { "" };
+        let request = get_request(&(lookup_path(topic) + consistency));
+        Ok(LookupWorker {
             connection: Connection::open(address).await?,
             requests: Arc::new([request.into()]),
             next: 0,
-            stale: true,
+            accepts_stale: true,
         })
     }
 }
 
-impl Worker for Asking {
-    async fn operate(&mut self) -> Result<Done> {
+impl Worker for LookupWorker {
+    async fn run_operation(&mut self) -> Result<Outcome> {
         let request = &self.requests[self.next];
         self.next = (self.next + 1) % self.requests.len();
         let response = self.connection.send(request).await?;
         match (response.status(), response.body_length()) {
-            (200, 1..) if response.is_stale() && !self.stale => Ok(Done::Refused),
-            (200, 1..) => Ok(Done::Ok),
-            (503, _) => Ok(Done::Refused),
-            (status, length) => Err(Error::Answer(format!(
+            (200, 1..) if response.is_stale() && !self.accepts_stale => Ok(Outcome::Refused),
+            (200, 1..) => Ok(Outcome::Ok),
+            (503, _) => Ok(Outcome::Refused),
+            (status, length) => Err(Error::UnexpectedResponse(format!(
                 "status {status} with {length} bytes to {}",
                 String::from_utf8_lossy(request)
                     .lines()
@@ -116,7 +116,7 @@ impl Worker for Asking {
 }
 
 /// Limit of connections; more clients share them, like etcd clients within a process.
-const MOST_CONNECTIONS: usize = 64;
+const MAX_ETCD_CONNECTIONS: usize = 64;
 
 /// Connects `count` clients, spread over the members starting at `first`.
 pub(super) async fn etcd_clients(
@@ -125,23 +125,23 @@ pub(super) async fn etcd_clients(
     first: usize,
 ) -> Result<Vec<Client>> {
     let mut connections = Vec::new();
-    for number in 0..count.min(MOST_CONNECTIONS) {
+    for number in 0..count.min(MAX_ETCD_CONNECTIONS) {
         let address = target.member_for(first + number).http;
-        connections.push(Client::open(address).await?);
+        connections.push(Client::connect(address).await?);
     }
     Ok(connections.iter().cycle().take(count).cloned().collect())
 }
 
 /// Puts new keys that resemble registrations.
-pub(super) struct Putter {
+pub(super) struct EtcdPutWorker {
     client: Client,
     name: String,
     next: usize,
 }
 
-impl Putter {
+impl EtcdPutWorker {
     pub(super) fn new(client: Client, name: String) -> Self {
-        Putter {
+        EtcdPutWorker {
             client,
             name,
             next: 0,
@@ -154,27 +154,30 @@ impl Putter {
     }
 }
 
-impl Worker for Putter {
-    async fn operate(&mut self) -> Result<Done> {
+impl Worker for EtcdPutWorker {
+    async fn run_operation(&mut self) -> Result<Outcome> {
         let key = self.key(self.next);
         self.next += 1;
-        self.client.put(key, VALUE.into()).await.map(|()| Done::Ok)
+        self.client
+            .put(key, ETCD_VALUE.into())
+            .await
+            .map(|()| Outcome::Ok)
     }
 }
 
 /// About the size of an nsqd's description.
-const VALUE: &str =
+const ETCD_VALUE: &str =
     r#"{"broadcast_address":"nsqd-0.example.org","tcp_port":4150,"http_port":4151}"#;
 
 /// Gets one key with a linearizable read.
-pub(super) struct Getter {
+pub(super) struct EtcdGetWorker {
     pub(super) client: Client,
     pub(super) key: String,
 }
 
-impl Worker for Getter {
-    async fn operate(&mut self) -> Result<Done> {
-        let found = self.client.has(self.key.clone()).await?;
-        Ok(if found { Done::Ok } else { Done::Refused })
+impl Worker for EtcdGetWorker {
+    async fn run_operation(&mut self) -> Result<Outcome> {
+        let found = self.client.contains_key(self.key.clone()).await?;
+        Ok(if found { Outcome::Ok } else { Outcome::Refused })
     }
 }

@@ -2,15 +2,15 @@
 
 use std::path::PathBuf;
 
-use super::must_create;
+use super::create_topic_with_retry;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::{wait_for, wait_until};
 
 /// Returns the topics, if the member serves a linearizable read.
-fn current_topics(member: &Member) -> Option<serde_json::Value> {
-    let answer = member.get("/topics?consistency=linearizable")?;
-    (answer.status == 200).then(|| answer.json()["topics"].clone())
+fn linearizable_topics(member: &Member) -> Option<serde_json::Value> {
+    let response = member.get("/topics?consistency=linearizable")?;
+    (response.status == 200).then(|| response.json()["topics"].clone())
 }
 
 fn kill_all(cluster: &mut Cluster) {
@@ -18,7 +18,7 @@ fn kill_all(cluster: &mut Cluster) {
 }
 
 /// Waits until each member has contacted all other members, and so has recorded their boots.
-fn wait_until_all_have_met(cluster: &Cluster) {
+fn wait_until_all_peers_are_known(cluster: &Cluster) {
     for member in &cluster.members {
         wait_until("all have met", || {
             member.status().is_some_and(|status| {
@@ -33,10 +33,10 @@ fn wait_until_all_have_met(cluster: &Cluster) {
 /// Returns a cluster whose first members are running, and have written the topic `restored` after they were restored.
 /// The other members are down, and have the topic `lost` instead. Both histories begin with an election among the first
 /// members, so their terms are equal.
-fn forked(size: usize) -> Cluster {
+fn forked_cluster(size: usize) -> Cluster {
     let majority = size / 2 + 1;
     let mut cluster = Cluster::start(size, &[]);
-    must_create(&cluster.members[0], "common");
+    create_topic_with_retry(&cluster.members[0], "common");
     kill_all(&mut cluster);
     let copies: Vec<PathBuf> = cluster.members[..majority]
         .iter()
@@ -45,18 +45,18 @@ fn forked(size: usize) -> Cluster {
     cluster.members[..majority]
         .iter_mut()
         .for_each(Member::start);
-    must_create(&cluster.members[0], "lost");
+    create_topic_with_retry(&cluster.members[0], "lost");
     cluster.members[majority..]
         .iter_mut()
         .for_each(Member::start);
     cluster.wait_ready();
-    wait_until_all_have_met(&cluster);
+    wait_until_all_peers_are_known(&cluster);
     kill_all(&mut cluster);
     for (member, copy) in cluster.members.iter_mut().zip(&copies) {
         member.restore(copy);
         member.start();
     }
-    must_create(&cluster.members[0], "restored");
+    create_topic_with_retry(&cluster.members[0], "restored");
     cluster
 }
 
@@ -71,7 +71,7 @@ fn check_that_the_others_rejoin(mut cluster: Cluster) {
     let expected = serde_json::json!(["common", "restored"]);
     for member in cluster.members.iter().rev() {
         wait_until("it answers as current", || {
-            let topics = current_topics(member);
+            let topics = linearizable_topics(member);
             topics
                 .inspect(|topics| assert_eq!(*topics, expected, "{}", member.log()))
                 .is_some()
@@ -90,43 +90,43 @@ fn check_that_the_others_rejoin(mut cluster: Cluster) {
 
 #[test]
 fn members_that_return_to_a_restored_majority_rejoin_as_new_ones() {
-    check_that_the_others_rejoin(forked(5));
+    check_that_the_others_rejoin(forked_cluster(5));
 }
 
 #[test]
 fn a_fork_is_still_recognised_after_all_members_have_restarted() {
-    let mut cluster = forked(3);
+    let mut cluster = forked_cluster(3);
     kill_all(&mut cluster);
     check_that_the_others_rejoin(cluster);
 }
 
 /// Waits until a member logs that it is fenced. It must not serve a linearizable read before or after that.
-fn wait_until_fenced(member: &Member, times: usize) {
+fn wait_until_fenced(member: &Member, min_messages: usize) {
     wait_until("it is fenced", || {
-        let said = member.log().matches("recover --set-aside").count();
-        assert_eq!(current_topics(member), None, "{}", member.log());
-        said >= times
+        let message_count = member.log().matches("recover --set-aside").count();
+        assert_eq!(linearizable_topics(member), None, "{}", member.log());
+        message_count >= min_messages
     });
 }
 
 #[test]
-fn a_member_that_remembers_nothing_against_the_others_is_fenced_at_every_start() {
-    let mut cluster = forked(3);
+fn a_forked_member_without_known_peers_is_fenced_at_every_start() {
+    let mut cluster = forked_cluster(3);
     let outlier = &mut cluster.members[2];
     std::fs::remove_file(outlier.data_path.join("peers")).unwrap();
     outlier.start();
     wait_until_fenced(outlier, 1);
     // The fenced member may have the longest log, but it must not become the leader.
     kill_all(&mut cluster);
-    let said = cluster.members[2]
+    let message_count = cluster.members[2]
         .log()
         .matches("recover --set-aside")
         .count();
     cluster.members.iter_mut().rev().for_each(Member::start);
-    wait_until_fenced(&cluster.members[2], said + 1);
+    wait_until_fenced(&cluster.members[2], message_count + 1);
     let expected = serde_json::json!(["common", "restored"]);
     for member in &cluster.members[..2] {
-        let topics = wait_for("it answers as current", || current_topics(member));
+        let topics = wait_for("it answers as current", || linearizable_topics(member));
         assert_eq!(topics, expected, "{}", member.log());
     }
 }

@@ -9,11 +9,11 @@ use super::names::{CHANNELS, Name, TOPICS};
 use super::random::Random;
 
 /// Number of members.
-pub const MEMBERS: usize = 3;
+pub const MEMBER_COUNT: usize = 3;
 /// Number of nsqds.
-pub const NSQDS: usize = 4;
+pub const NSQD_COUNT: usize = 4;
 /// Number of rogue clients, which do not behave like nsqd.
-pub const STRANGERS: usize = 2;
+pub const ROGUE_COUNT: usize = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
@@ -22,47 +22,47 @@ pub enum Action {
     /// Stops the process gracefully, and restarts it after this time. Its batch in flight may still be committed.
     Terminate(usize, u64),
     /// Drops the member's batches for this time, but not its keep-alives.
-    Stick(usize, u64),
+    DropBatches(usize, u64),
     /// Makes the member read-only for this time.
-    Fill(usize, u64),
+    MakeReadOnly(usize, u64),
     /// Isolates the member from the others, but not from its nsqds, for this time.
-    Cut(usize, u64),
+    Isolate(usize, u64),
     /// Suspends the process for this time.
     Pause(usize, u64),
     /// Delays the application of the log for this time.
-    Lag(usize, u64),
+    DelayApply(usize, u64),
     /// Removes the member, and adds a new one in its place after this time.
     Replace(usize, u64),
     /// Restarts all members one after the other, at this interval.
-    Rolling(u64),
+    RollingRestart(u64),
     /// Elects another leader.
-    Lead,
+    ChangeLeader,
     /// Breaks an nsqd's connection to its nth lookupd. Both ends notice.
-    Break(usize, usize),
+    BreakConnection(usize, usize),
     /// Breaks the connection for the nsqd. The member notices after this time, if at all.
     HalfOpen(usize, usize, Option<u64>),
     /// Blocks all of the nsqd's connections except that to this lookupd, for this time.
-    Alone(usize, usize, u64),
+    BlockOtherLookupds(usize, usize, u64),
     /// Delays the nsqd's next command on the connection.
-    Slow(usize, usize, u64),
+    DelayNextCommand(usize, usize, u64),
     /// Breaks the connection this long after the nsqd's next command.
-    BreakNext(usize, usize, u64),
-    Create(usize, Name),
-    Drop(usize, Name),
+    BreakAfterNextCommand(usize, usize, u64),
+    CreateName(usize, Name),
+    DropName(usize, Name),
     /// Stops the nsqd, with or without closing its connections, and restarts it after this time.
-    Stop(usize, bool, Option<u64>),
-    Http(usize, Http, Name),
+    StopNsqd(usize, bool, Option<u64>),
+    Http(usize, HttpRequest, Name),
     /// Opens a rogue client's session at a member.
-    Open(usize, usize),
-    Say(usize, Word),
+    RogueConnect(usize, usize),
+    RogueSend(usize, RogueCommand),
     /// Registers a name twice, pipelined, optionally followed by UNREGISTER or a close.
-    Burst(usize, Name, bool, bool),
+    RogueBurst(usize, Name, bool, bool),
     /// Closes the rogue client's connection. The member notices after this time.
-    End(usize, u64),
+    RogueDisconnect(usize, u64),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Http {
+pub enum HttpRequest {
     Create,
     Delete,
     /// Deletes the name at the nsqds as well, like nsqadmin.
@@ -72,42 +72,42 @@ pub enum Http {
 
 /// A rogue client's command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Word {
+pub enum RogueCommand {
     Register(Name),
     Unregister(Name),
     Ping,
     /// Starts sending a PING every ten seconds.
-    KeepPinging,
+    StartPinging,
     /// Stops sending PINGs.
-    FallSilent,
+    StopPinging,
 }
 
 /// An action and its time.
-pub type Timed = (u64, Action);
+pub type TimedAction = (u64, Action);
 
 /// The conditions of a world.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Weather {
+pub struct Conditions {
     pub seed: u64,
     /// Whether two nsqds identify with one address, and rogue clients with the addresses of nsqds.
-    pub twins: bool,
+    pub has_duplicate_addresses: bool,
     /// Whether messages between members are lost, repeated and delayed.
-    pub losses: bool,
+    pub has_message_loss: bool,
     /// Whether some commands of nsqds are slow.
-    pub slow_links: bool,
+    pub has_slow_links: bool,
     /// `--inactive-producer-timeout`. Seeds use a value below or above the grace period, because a short timeout can
     /// mask errors of the grace period.
-    pub timeout: u64,
+    pub inactive_timeout: u64,
 }
 
-impl Weather {
-    pub fn of(seed: u64) -> Self {
-        Weather {
+impl Conditions {
+    pub fn from_seed(seed: u64) -> Self {
+        Conditions {
             seed,
-            twins: seed % 4 == 3,
-            losses: true,
-            slow_links: true,
-            timeout: if seed.is_multiple_of(2) {
+            has_duplicate_addresses: seed % 4 == 3,
+            has_message_loss: true,
+            has_slow_links: true,
+            inactive_timeout: if seed.is_multiple_of(2) {
                 150_000
             } else {
                 40_000
@@ -116,32 +116,32 @@ impl Weather {
     }
 
     pub fn settings(self) -> OwnerSettings {
-        OwnerSettings::with_timeout(Duration::from_millis(self.timeout))
+        OwnerSettings::with_timeout(Duration::from_millis(self.inactive_timeout))
     }
 
     /// When all faults are healed.
-    pub fn healed(self) -> u64 {
-        60_000 + self.timeout
+    pub fn heal_time(self) -> u64 {
+        60_000 + self.inactive_timeout
     }
 }
 
 /// Generates the actions of a seed.
-pub fn draw(seed: u64) -> Vec<Timed> {
-    let mut random = Random::new(seed, 1);
+pub fn generate_actions(seed: u64) -> Vec<TimedAction> {
+    let mut rng = Random::new(seed, 1);
     let mut actions = Vec::new();
     let mut at = 4_000;
     // The frequency of actions differs between seeds.
-    let pause = random.pick(&[1_000, 2_500, 5_000]);
-    while at < Weather::of(seed).healed() {
-        if random.percent(15) {
-            draw_restarts(&mut random, at, &mut actions);
+    let pause = rng.pick(&[1_000, 2_500, 5_000]);
+    while at < Conditions::from_seed(seed).heal_time() {
+        if rng.percent_chance(15) {
+            generate_restarts(&mut rng, at, &mut actions);
         } else {
-            actions.push((at, draw_one(&mut random)));
+            actions.push((at, generate_action(&mut rng)));
         }
-        at += if random.percent(25) {
-            random.between(0, 30)
+        at += if rng.percent_chance(25) {
+            rng.between(0, 30)
         } else {
-            random.between(1, 2 * pause)
+            rng.between(1, 2 * pause)
         };
     }
     actions.sort_by_key(|(at, _)| *at);
@@ -149,109 +149,108 @@ pub fn draw(seed: u64) -> Vec<Timed> {
 }
 
 /// Generates restarts after which a member no longer knows what its nsqds have sent to it.
-fn draw_restarts(random: &mut Random, at: u64, actions: &mut Vec<Timed>) {
-    let member = random.index(MEMBERS);
-    let nsqd = random.index(NSQDS);
-    let restart = |member, random: &mut Random| {
-        let down = random.pick(&[300, 1_000, 5_000, 40_000]);
-        if random.percent(50) {
+fn generate_restarts(rng: &mut Random, at: u64, actions: &mut Vec<TimedAction>) {
+    let member = rng.index(MEMBER_COUNT);
+    let nsqd = rng.index(NSQD_COUNT);
+    let restart = |member, rng: &mut Random| {
+        let down = rng.pick(&[300, 1_000, 5_000, 40_000]);
+        if rng.percent_chance(50) {
             Action::Crash(member, down)
         } else {
             Action::Terminate(member, down)
         }
     };
-    match random.below(4) {
+    match rng.below(4) {
         // The member sees the nsqd disconnect, but cannot commit that before it restarts.
         0 | 1 => {
-            let lasts = random.between(2_000, 12_000);
-            let longer = random.pick(&[0, 0, 5_000]);
-            let again = random.pick(&[None, None, Some(60_000)]);
-            let stops = at + random.between(0, 1_000);
-            actions.push((at, Action::Stick(member, lasts + longer)));
-            actions.push((stops, Action::Stop(nsqd, true, again)));
-            actions.push((at + lasts, restart(member, random)));
+            let duration = rng.between(2_000, 12_000);
+            let extra = rng.pick(&[0, 0, 5_000]);
+            let restart_delay = rng.pick(&[None, None, Some(60_000)]);
+            let stops = at + rng.between(0, 1_000);
+            actions.push((at, Action::DropBatches(member, duration + extra)));
+            actions.push((stops, Action::StopNsqd(nsqd, true, restart_delay)));
+            actions.push((at + duration, restart(member, rng)));
         }
         // Two members restart, one after the other.
         2 => {
-            let next = (member + 1) % MEMBERS;
-            actions.push((at, restart(member, random)));
-            actions.push((at + random.between(5_000, 45_000), restart(next, random)));
+            let next = (member + 1) % MEMBER_COUNT;
+            actions.push((at, restart(member, rng)));
+            actions.push((at + rng.between(5_000, 45_000), restart(next, rng)));
         }
         // The only member that the nsqd reaches restarts.
         _ => {
-            let lasts = random.pick(&[60_000, 150_000]);
-            actions.push((at, Action::Alone(nsqd, member, lasts)));
-            let later = random.between(20_000, lasts);
-            actions.push((at + later, restart(member, random)));
+            let duration = rng.pick(&[60_000, 150_000]);
+            actions.push((at, Action::BlockOtherLookupds(nsqd, member, duration)));
+            let later = rng.between(20_000, duration);
+            actions.push((at + later, restart(member, rng)));
         }
     }
 }
 
-fn draw_one(random: &mut Random) -> Action {
-    let member = random.index(MEMBERS);
-    let nsqd = random.index(NSQDS);
-    let stranger = random.index(STRANGERS);
-    let peer = random.index(MEMBERS);
-    match random.below(100) {
-        0..2 => Action::Fill(member, random.pick(&[3_000, 20_000, 60_000])),
-        2..9 => Action::Crash(
-            member,
-            random.pick(&[50, 500, 1_500, 5_000, 20_000, 60_000]),
-        ),
-        9..13 => Action::Cut(member, random.pick(&[1_000, 5_000, 20_000, 60_000])),
-        13..16 => Action::Pause(member, random.pick(&[300, 2_000, 5_000, 20_000])),
-        16..18 => Action::Lag(member, random.pick(&[3_000, 15_000])),
-        18 => Action::Replace(member, random.pick(&[1_000, 10_000])),
-        19 => Action::Rolling(random.pick(&[3_000, 8_000])),
-        20..22 => Action::Lead,
-        22..26 => Action::Break(nsqd, peer),
-        26..29 => Action::BreakNext(nsqd, peer, random.between(0, 15)),
+fn generate_action(rng: &mut Random) -> Action {
+    let member = rng.index(MEMBER_COUNT);
+    let nsqd = rng.index(NSQD_COUNT);
+    let rogue = rng.index(ROGUE_COUNT);
+    let lookupd_index = rng.index(MEMBER_COUNT);
+    match rng.below(100) {
+        0..2 => Action::MakeReadOnly(member, rng.pick(&[3_000, 20_000, 60_000])),
+        2..9 => Action::Crash(member, rng.pick(&[50, 500, 1_500, 5_000, 20_000, 60_000])),
+        9..13 => Action::Isolate(member, rng.pick(&[1_000, 5_000, 20_000, 60_000])),
+        13..16 => Action::Pause(member, rng.pick(&[300, 2_000, 5_000, 20_000])),
+        16..18 => Action::DelayApply(member, rng.pick(&[3_000, 15_000])),
+        18 => Action::Replace(member, rng.pick(&[1_000, 10_000])),
+        19 => Action::RollingRestart(rng.pick(&[3_000, 8_000])),
+        20..22 => Action::ChangeLeader,
+        22..26 => Action::BreakConnection(nsqd, lookupd_index),
+        26..29 => Action::BreakAfterNextCommand(nsqd, lookupd_index, rng.between(0, 15)),
         29..33 => {
-            let noticed = random.pick(&[Some(1_000), Some(20_000), None]);
-            Action::HalfOpen(nsqd, peer, noticed)
+            let notice_delay = rng.pick(&[Some(1_000), Some(20_000), None]);
+            Action::HalfOpen(nsqd, lookupd_index, notice_delay)
         }
-        33..36 => Action::Slow(nsqd, peer, random.pick(&[900, 1_500, 8_000, 20_000])),
-        36..50 => Action::Create(nsqd, name(random)),
-        50..60 => Action::Drop(nsqd, name(random)),
+        33..36 => {
+            Action::DelayNextCommand(nsqd, lookupd_index, rng.pick(&[900, 1_500, 8_000, 20_000]))
+        }
+        36..50 => Action::CreateName(nsqd, random_name(rng)),
+        50..60 => Action::DropName(nsqd, random_name(rng)),
         60..67 => {
-            let again = random.pick(&[None, Some(100), Some(5_000), Some(60_000)]);
-            Action::Stop(nsqd, random.percent(70), again)
+            let restart_delay = rng.pick(&[None, Some(100), Some(5_000), Some(60_000)]);
+            Action::StopNsqd(nsqd, rng.percent_chance(70), restart_delay)
         }
         67..77 => {
-            let http = match random.below(7) {
-                0 => Http::Create,
-                1..4 => Http::Delete,
-                4..6 => Http::DeleteEverywhere,
-                _ => Http::Tombstone(nsqd),
+            let http = match rng.below(7) {
+                0 => HttpRequest::Create,
+                1..4 => HttpRequest::Delete,
+                4..6 => HttpRequest::DeleteEverywhere,
+                _ => HttpRequest::Tombstone(nsqd),
             };
-            Action::Http(member, http, name(random))
+            Action::Http(member, http, random_name(rng))
         }
-        77..82 => Action::Open(stranger, member),
+        77..82 => Action::RogueConnect(rogue, member),
         82..85 => {
-            let (gives_up, ends) = (random.percent(30), random.percent(40));
-            Action::Burst(stranger, name(random), gives_up, ends)
+            let (unregisters, ends) = (rng.percent_chance(30), rng.percent_chance(40));
+            Action::RogueBurst(rogue, random_name(rng), unregisters, ends)
         }
         85..97 => {
-            let word = match random.below(15) {
-                0..6 => Word::Register(name(random)),
-                6..10 => Word::Unregister(name(random)),
-                10..12 => Word::Ping,
-                12..14 => Word::KeepPinging,
-                _ => Word::FallSilent,
+            let command = match rng.below(15) {
+                0..6 => RogueCommand::Register(random_name(rng)),
+                6..10 => RogueCommand::Unregister(random_name(rng)),
+                10..12 => RogueCommand::Ping,
+                12..14 => RogueCommand::StartPinging,
+                _ => RogueCommand::StopPinging,
             };
-            Action::Say(stranger, word)
+            Action::RogueSend(rogue, command)
         }
-        _ => Action::End(stranger, random.pick(&[0, 0, 20_000])),
+        _ => Action::RogueDisconnect(rogue, rng.pick(&[0, 0, 20_000])),
     }
 }
 
-fn name(random: &mut Random) -> Name {
-    let topic = random.index(TOPICS.len());
-    let channel = random.percent(50).then(|| random.index(CHANNELS.len()));
+fn random_name(rng: &mut Random) -> Name {
+    let topic = rng.index(TOPICS.len());
+    let channel = rng.percent_chance(50).then(|| rng.index(CHANNELS.len()));
     Name::new(topic, channel)
 }
 
-fn seconds(millis: u64) -> String {
+fn format_seconds(millis: u64) -> String {
     format!("{}.{:03}s", millis / 1000, millis % 1000)
 }
 
@@ -264,92 +263,128 @@ impl fmt::Display for Action {
                     out,
                     "m{} crashes, starts after {}",
                     m(member),
-                    seconds(time)
+                    format_seconds(time)
                 )
             }
             Action::Terminate(member, time) => {
-                write!(out, "m{} stops, starts after {}", m(member), seconds(time))
-            }
-            Action::Stick(member, time) => {
-                write!(out, "m{} cannot commit for {}", m(member), seconds(time))
-            }
-            Action::Fill(member, time) => {
-                write!(out, "m{} is read-only for {}", m(member), seconds(time))
-            }
-            Action::Alone(nsqd, peer, time) => {
                 write!(
                     out,
-                    "n{nsqd} reaches only lookupd {peer} for {}",
-                    seconds(time)
+                    "m{} stops, starts after {}",
+                    m(member),
+                    format_seconds(time)
                 )
             }
-            Action::Cut(member, time) => {
-                write!(out, "m{} is cut off for {}", m(member), seconds(time))
+            Action::DropBatches(member, time) => {
+                write!(
+                    out,
+                    "m{} cannot commit for {}",
+                    m(member),
+                    format_seconds(time)
+                )
+            }
+            Action::MakeReadOnly(member, time) => {
+                write!(
+                    out,
+                    "m{} is read-only for {}",
+                    m(member),
+                    format_seconds(time)
+                )
+            }
+            Action::BlockOtherLookupds(nsqd, lookupd_index, time) => {
+                write!(
+                    out,
+                    "n{nsqd} reaches only lookupd {lookupd_index} for {}",
+                    format_seconds(time)
+                )
+            }
+            Action::Isolate(member, time) => {
+                write!(
+                    out,
+                    "m{} is cut off for {}",
+                    m(member),
+                    format_seconds(time)
+                )
             }
             Action::Pause(member, time) => {
-                write!(out, "m{} is stopped for {}", m(member), seconds(time))
+                write!(
+                    out,
+                    "m{} is stopped for {}",
+                    m(member),
+                    format_seconds(time)
+                )
             }
-            Action::Lag(member, time) => {
-                write!(out, "m{} applies late for {}", m(member), seconds(time))
+            Action::DelayApply(member, time) => {
+                write!(
+                    out,
+                    "m{} applies late for {}",
+                    m(member),
+                    format_seconds(time)
+                )
             }
             Action::Replace(member, time) => write!(
                 out,
                 "m{} is removed, replaced after {}",
                 m(member),
-                seconds(time)
+                format_seconds(time)
             ),
-            Action::Rolling(time) => write!(out, "all restart, {} apart", seconds(time)),
-            Action::Lead => write!(out, "another leader"),
-            Action::Break(nsqd, peer) => write!(out, "n{nsqd}: connection {peer} breaks"),
-            Action::HalfOpen(nsqd, peer, Some(time)) => write!(
+            Action::RollingRestart(time) => {
+                write!(out, "all restart, {} apart", format_seconds(time))
+            }
+            Action::ChangeLeader => write!(out, "another leader"),
+            Action::BreakConnection(nsqd, lookupd_index) => {
+                write!(out, "n{nsqd}: connection {lookupd_index} breaks")
+            }
+            Action::HalfOpen(nsqd, lookupd_index, Some(time)) => write!(
                 out,
-                "n{nsqd}: connection {peer} breaks, the member notices after {}",
-                seconds(time)
+                "n{nsqd}: connection {lookupd_index} breaks, the member notices after {}",
+                format_seconds(time)
             ),
-            Action::HalfOpen(nsqd, peer, None) => write!(
+            Action::HalfOpen(nsqd, lookupd_index, None) => write!(
                 out,
-                "n{nsqd}: connection {peer} breaks, the member does not notice"
+                "n{nsqd}: connection {lookupd_index} breaks, the member does not notice"
             ),
-            Action::Slow(nsqd, peer, time) => write!(
+            Action::DelayNextCommand(nsqd, lookupd_index, time) => write!(
                 out,
-                "n{nsqd}: the next command on connection {peer} takes {}",
-                seconds(time)
+                "n{nsqd}: the next command on connection {lookupd_index} takes {}",
+                format_seconds(time)
             ),
-            Action::Create(nsqd, name) => write!(out, "n{nsqd} creates {name}"),
-            Action::Drop(nsqd, name) => write!(out, "n{nsqd} drops {name}"),
-            Action::Stop(nsqd, clean, again) => {
+            Action::CreateName(nsqd, name) => write!(out, "n{nsqd} creates {name}"),
+            Action::DropName(nsqd, name) => write!(out, "n{nsqd} drops {name}"),
+            Action::StopNsqd(nsqd, clean, restart_delay) => {
                 let how = if clean { "stops" } else { "is lost" };
                 write!(out, "n{nsqd} {how}")?;
-                match again {
-                    Some(time) => write!(out, ", starts after {}", seconds(time)),
+                match restart_delay {
+                    Some(time) => write!(out, ", starts after {}", format_seconds(time)),
                     None => Ok(()),
                 }
             }
             Action::Http(member, http, name) => match http {
-                Http::Create => write!(out, "HTTP at m{}: create {name}", m(member)),
-                Http::Delete => write!(out, "HTTP at m{}: delete {name}", m(member)),
-                Http::DeleteEverywhere => {
+                HttpRequest::Create => write!(out, "HTTP at m{}: create {name}", m(member)),
+                HttpRequest::Delete => write!(out, "HTTP at m{}: delete {name}", m(member)),
+                HttpRequest::DeleteEverywhere => {
                     write!(out, "HTTP at m{} and at nsqds: delete {name}", m(member))
                 }
-                Http::Tombstone(nsqd) => {
+                HttpRequest::Tombstone(nsqd) => {
                     write!(out, "HTTP at m{}: tombstone {name} n{nsqd}", m(member))
                 }
             },
-            Action::Open(stranger, member) => write!(out, "r{stranger} connects to m{}", m(member)),
-            Action::Say(stranger, word) => match word {
-                Word::Register(name) => write!(out, "r{stranger}: REGISTER {name}"),
-                Word::Unregister(name) => write!(out, "r{stranger}: UNREGISTER {name}"),
-                Word::Ping => write!(out, "r{stranger}: PING"),
-                Word::KeepPinging => write!(out, "r{stranger} keeps pinging"),
-                Word::FallSilent => write!(out, "r{stranger} falls silent"),
+            Action::RogueConnect(rogue, member) => {
+                write!(out, "r{rogue} connects to m{}", m(member))
+            }
+            Action::RogueSend(rogue, command) => match command {
+                RogueCommand::Register(name) => write!(out, "r{rogue}: REGISTER {name}"),
+                RogueCommand::Unregister(name) => write!(out, "r{rogue}: UNREGISTER {name}"),
+                RogueCommand::Ping => write!(out, "r{rogue}: PING"),
+                RogueCommand::StartPinging => write!(out, "r{rogue} keeps pinging"),
+                RogueCommand::StopPinging => write!(out, "r{rogue} falls silent"),
             },
-            Action::BreakNext(nsqd, peer, time) => write!(
+            Action::BreakAfterNextCommand(nsqd, lookupd_index, time) => write!(
                 out,
-                "n{nsqd}: connection {peer} breaks {time} ms after its next command"
+                "n{nsqd}: connection {lookupd_index} breaks {time} ms after its next command"
             ),
-            Action::Burst(stranger, name, gives_up, ends) => {
-                write!(out, "r{stranger}: REGISTER {name}, REGISTER {name}")?;
-                if gives_up {
+            Action::RogueBurst(rogue, name, unregisters, ends) => {
+                write!(out, "r{rogue}: REGISTER {name}, REGISTER {name}")?;
+                if unregisters {
                     write!(out, ", UNREGISTER {name}")?;
                 }
                 if ends {
@@ -357,8 +392,12 @@ impl fmt::Display for Action {
                 }
                 Ok(())
             }
-            Action::End(stranger, time) => {
-                write!(out, "r{stranger} leaves, noticed after {}", seconds(time))
+            Action::RogueDisconnect(rogue, time) => {
+                write!(
+                    out,
+                    "r{rogue} leaves, noticed after {}",
+                    format_seconds(time)
+                )
             }
         }
     }

@@ -6,32 +6,32 @@ use std::rc::Rc;
 
 use raftlookupd_raft::storage::event::{BatchResult, Event, MemberBatch, Proposal};
 
-use super::actions::Http;
+use super::actions::HttpRequest;
 use super::names::Name;
-use super::world::{Led, NOON, Time, What, World, trace};
-use crate::leader::{AWAY_AFTER, Leading, expired};
-use crate::member::{Request, Stage};
+use super::world::{Leader, START_CLOCK_MS, SimEvent, Time, World, trace};
+use crate::leader::{AWAY_TIMEOUT_MS, FailureDetector, expiry_events};
+use crate::member::{BatcherStage, RequestId};
 
 /// Interval between the leader's checks.
-const LOOK: Time = 1_000;
+const LEADER_CHECK_INTERVAL: Time = 1_000;
 
 impl World {
     /// Whether the member can reach a leader with a quorum.
-    pub fn reaches_leader(&self, place: usize) -> bool {
-        self.leading.is_some() && self.is_member(place) && self.nodes[place].is_reachable()
+    pub fn reaches_leader(&self, node_index: usize) -> bool {
+        self.leader.is_some() && self.is_member(node_index) && self.nodes[node_index].is_reachable()
     }
 
-    fn is_member(&self, place: usize) -> bool {
-        self.membership.contains(&self.nodes[place].member.id)
+    fn is_member(&self, node_index: usize) -> bool {
+        self.membership.contains(&self.nodes[node_index].member.id)
     }
 
     /// Returns the total time during which there has been a leader.
-    pub fn led_for(&self) -> Time {
+    pub fn time_with_leader(&self) -> Time {
         let now = self
-            .leading
+            .leader
             .as_ref()
-            .map_or(0, |_| self.now - self.led_since);
-        self.led_before + now
+            .map_or(0, |_| self.now - self.leader_since);
+        self.earlier_leader_time + now
     }
 
     fn has_quorum(&self) -> bool {
@@ -43,21 +43,22 @@ impl World {
     }
 
     /// Updates the leader after a change of connectivity.
-    pub fn watch_leader(&mut self) {
-        let leads = self.leading.as_ref().map(|led| led.by);
-        if leads.is_some_and(|by| !self.nodes[by].is_reachable() || !self.is_member(by))
-            || !self.has_quorum()
+    pub fn update_leader(&mut self) {
+        let leads = self.leader.as_ref().map(|leader| leader.node_index);
+        if leads.is_some_and(|leader_index| {
+            !self.nodes[leader_index].is_reachable() || !self.is_member(leader_index)
+        }) || !self.has_quorum()
         {
             self.lose_leader();
         }
-        for place in 0..self.nodes.len() {
-            let reaches = self.reaches_leader(place);
-            let node = &mut self.nodes[place];
+        for node_index in 0..self.nodes.len() {
+            let reaches = self.reaches_leader(node_index);
+            let node = &mut self.nodes[node_index];
             match (reaches, node.healthy_since) {
                 (true, None) => {
                     node.healthy_since = Some(self.now);
-                    let process = self.process(place);
-                    self.after(1, What::Apply(process, 0));
+                    let process = self.process_id(node_index);
+                    self.schedule(1, SimEvent::Apply(process, 0));
                 }
                 (false, Some(_)) => {
                     node.healthy_since = None;
@@ -69,102 +70,110 @@ impl World {
     }
 
     pub fn lose_leader(&mut self) {
-        let Some(led) = self.leading.take() else {
+        let Some(leader) = self.leader.take() else {
             return;
         };
-        trace!(self, "m{} leads no longer", led.by + 1);
-        self.led_before += self.now - self.led_since;
+        trace!(self, "m{} leads no longer", leader.node_index + 1);
+        self.earlier_leader_time += self.now - self.leader_since;
         self.epoch += 1;
         // The next leader may commit its last entry.
-        if led.is_busy && self.weather.losses && self.luck.percent(50) {
-            let batches = led.waiting.into_values().map(|(_, batch)| batch);
+        if leader.is_busy && self.conditions.has_message_loss && self.rng.percent_chance(50) {
+            let batches = leader.pending_batches.into_values().map(|(_, batch)| batch);
             let proposal = Proposal {
                 batches: batches.collect(),
-                own: led.own,
+                own: leader.own_events,
             };
-            self.after(0, What::CommitLate(Rc::new(proposal)));
+            self.schedule(0, SimEvent::CommitLate(Rc::new(proposal)));
         }
-        let election = self.luck.between(300, 1_500);
-        self.after(election, What::Elect);
-        self.watch_leader();
+        let election = self.rng.between(300, 1_500);
+        self.schedule(election, SimEvent::Elect);
+        self.update_leader();
     }
 
     pub fn elect(&mut self) {
-        if self.leading.is_some() {
+        if self.leader.is_some() {
             return;
         }
         let candidates: Vec<usize> = (0..self.nodes.len())
-            .filter(|place| self.nodes[*place].is_reachable() && self.is_member(*place))
-            .filter(|place| self.nodes[*place].member.db.is_some())
+            .filter(|node_index| {
+                self.nodes[*node_index].is_reachable() && self.is_member(*node_index)
+            })
+            .filter(|node_index| self.nodes[*node_index].member.db.is_some())
             .collect();
         if !self.has_quorum() || candidates.is_empty() {
-            self.after(500, What::Elect);
+            self.schedule(500, SimEvent::Elect);
             return;
         }
-        let by = self.luck.pick(&candidates);
-        trace!(self, "m{} leads", by + 1);
-        let led_before = Some(self.nodes[by].last_contact).filter(|at| *at > 0);
-        self.leading = Some(Led {
-            by,
-            leading: Leading::new(self.now, led_before),
-            waiting: BTreeMap::new(),
-            own: Vec::new(),
+        let leader_index = self.rng.pick(&candidates);
+        trace!(self, "m{} leads", leader_index + 1);
+        let last_leader_contact = Some(self.nodes[leader_index].last_contact).filter(|at| *at > 0);
+        self.leader = Some(Leader {
+            node_index: leader_index,
+            failure_detector: FailureDetector::new(self.now, last_leader_contact),
+            pending_batches: BTreeMap::new(),
+            own_events: Vec::new(),
             is_busy: false,
         });
-        self.led_since = self.now;
+        self.leader_since = self.now;
         let epoch = self.epoch;
-        self.after(100, What::Look(epoch));
-        self.watch_leader();
+        self.schedule(100, SimEvent::LeaderCheck(epoch));
+        self.update_leader();
     }
 
     /// Runs the leader's checks for absences, expired claims and sweeping.
-    pub fn look(&mut self, epoch: u32) {
+    pub fn run_leader_checks(&mut self, epoch: u32) {
         if epoch != self.epoch {
             return;
         }
-        let Some(led) = &mut self.leading else {
+        let Some(leader) = &mut self.leader else {
             return;
         };
-        for (place, node) in self.nodes.iter_mut().enumerate() {
-            let heard = if node.is_reachable() {
-                self.now - node.luck.below(1_000).min(self.now)
-            } else if node.up {
+        for (node_index, node) in self.nodes.iter_mut().enumerate() {
+            let last_keep_alive = if node.is_reachable() {
+                self.now - node.rng.below(1_000).min(self.now)
+            } else if node.is_up {
                 continue;
             } else {
                 // The member may have died since the last check.
-                node.died - node.luck.below(1_000).min(node.died)
+                node.died_at - node.rng.below(1_000).min(node.died_at)
             };
-            if place != led.by && heard + LOOK > self.now {
-                led.leading.hears(node.member.id, heard);
+            if node_index != leader.node_index && last_keep_alive + LEADER_CHECK_INTERVAL > self.now
+            {
+                leader
+                    .failure_detector
+                    .record_keep_alive(node.member.id, last_keep_alive);
             }
         }
-        let node = &self.nodes[led.by];
-        let clock = NOON + self.now - node.late;
+        let node = &self.nodes[leader.node_index];
+        let clock = START_CLOCK_MS + self.now - node.clock_lag;
         if let Some(db) = &node.member.db {
-            let own = &mut led.own;
-            own.extend(
-                led.leading
-                    .judge(self.now, clock, &self.membership, node.member.id, db),
-            );
-            let returned_by = self.nodes.iter().map(|node| node.returned_by).max();
-            own.extend(expired(db, returned_by.unwrap_or_default()));
+            let own = &mut leader.own_events;
+            own.extend(leader.failure_detector.absence_events(
+                self.now,
+                clock,
+                &self.membership,
+                node.member.id,
+                db,
+            ));
+            let grace_cutoff = self.nodes.iter().map(|node| node.grace_cutoff).max();
+            own.extend(expiry_events(db, grace_cutoff.unwrap_or_default()));
             if db.needs_sweep() {
                 own.push(Event::Sweep);
             }
             if !own.is_empty() {
-                self.begin_entry();
+                self.schedule_commit();
             }
         }
-        self.after(LOOK, What::Look(epoch));
+        self.schedule(LEADER_CHECK_INTERVAL, SimEvent::LeaderCheck(epoch));
     }
 
-    fn begin_entry(&mut self) {
-        let time = self.luck.between(2, 15);
+    fn schedule_commit(&mut self) {
+        let time = self.rng.between(2, 15);
         let epoch = self.epoch;
-        if let Some(led) = &mut self.leading
-            && !std::mem::replace(&mut led.is_busy, true)
+        if let Some(leader) = &mut self.leader
+            && !std::mem::replace(&mut leader.is_busy, true)
         {
-            self.after(time, What::Commit(epoch));
+            self.schedule(time, SimEvent::Commit(epoch));
         }
     }
 
@@ -172,15 +181,15 @@ impl World {
         if epoch != self.epoch {
             return;
         }
-        let Some(led) = &mut self.leading else {
+        let Some(leader) = &mut self.leader else {
             return;
         };
-        led.is_busy = false;
-        let by = led.by;
-        let waiting = std::mem::take(&mut led.waiting);
-        let own = std::mem::take(&mut led.own);
+        leader.is_busy = false;
+        let leader_index = leader.node_index;
+        let waiting = std::mem::take(&mut leader.pending_batches);
+        let own = std::mem::take(&mut leader.own_events);
         let (processes, batches): (Vec<_>, Vec<_>) = waiting.into_values().unzip();
-        let missed = self.missed_absences(by, &batches);
+        let missed = self.missed_absences(leader_index, &batches);
         if !missed.is_empty() {
             self.append(&Rc::new(Proposal {
                 batches: Vec::new(),
@@ -189,38 +198,40 @@ impl World {
         }
         let entry = Rc::new(Proposal { batches, own });
         let results = self.append(&entry);
-        let lags = self.nodes[by].lags_until > self.now;
+        let lags = self.nodes[leader_index].lags_until > self.now;
         for ((process, batch), result) in processes.into_iter().zip(&entry.batches).zip(results) {
-            let lost = self.weather.losses && !self.healed && self.luck.percent(5);
+            let lost =
+                self.conditions.has_message_loss && !self.is_healed && self.rng.percent_chance(5);
             if !lost {
-                let way = self.luck.between(1, 10) + if lags { 1_000 } else { 0 };
+                let latency = self.rng.between(1, 10) + if lags { 1_000 } else { 0 };
                 let number = (batch.incarnation, batch.sequence);
-                self.after(way, What::Decided(process, number, result));
+                self.schedule(latency, SimEvent::BatchResult(process, number, result));
             }
         }
-        if self.weather.losses && !self.healed && self.luck.percent(10) {
+        if self.conditions.has_message_loss && !self.is_healed && self.rng.percent_chance(10) {
             let repeated = Proposal {
                 batches: entry.batches.clone(),
                 own: Vec::new(),
             };
-            let time = self.luck.between(1, 3_000);
-            self.after(time, What::CommitLate(Rc::new(repeated)));
+            let time = self.rng.between(1, 3_000);
+            self.schedule(time, SimEvent::CommitLate(Rc::new(repeated)));
         }
     }
 
     /// Returns the events for absences that end with these batches, and that no leader could record.
-    fn missed_absences(&self, by: usize, batches: &[MemberBatch]) -> Vec<Event> {
-        let at = NOON + self.now - self.nodes[by].late;
+    fn missed_absences(&self, leader_index: usize, batches: &[MemberBatch]) -> Vec<Event> {
+        let at = START_CLOCK_MS + self.now - self.nodes[leader_index].clock_lag;
         let missed = batches.iter().filter_map(|batch| {
             let mut nodes = self.nodes.iter();
             let node = nodes.find(|node| node.member.id == batch.member)?;
             let known = self.log.registry.member(batch.member)?;
             let restarted = batch.sequence == 1 && known.incarnation < batch.incarnation;
             // The leader must have been running at that time.
-            let noticed = node.died + AWAY_AFTER < self.now && self.nodes[by].died < node.died;
-            (restarted && noticed && known.away.is_none()).then(|| Event::Away {
+            let was_noticed = node.died_at + AWAY_TIMEOUT_MS < self.now
+                && self.nodes[leader_index].died_at < node.died_at;
+            (restarted && was_noticed && known.away.is_none()).then(|| Event::Away {
                 member: batch.member,
-                last_heard: at - (self.now - node.died),
+                last_heard: at - (self.now - node.died_at),
                 at,
             })
         });
@@ -228,9 +239,9 @@ impl World {
     }
 
     pub fn commit_late(&mut self, entry: Rc<Proposal>) {
-        if self.leading.is_none() {
-            if !self.healed {
-                self.after(200, What::CommitLate(entry));
+        if self.leader.is_none() {
+            if !self.is_healed {
+                self.schedule(200, SimEvent::CommitLate(entry));
             }
             return;
         }
@@ -245,90 +256,105 @@ impl World {
             self,
             "entry {}: {}",
             self.log.len(),
-            crate::text::proposal(entry)
+            crate::text::format_proposal(entry)
         );
         self.after_commit(entry);
-        for place in 0..self.nodes.len() {
-            if !self.nodes[place].is_reachable() {
+        for node_index in 0..self.nodes.len() {
+            if !self.nodes[node_index].is_reachable() {
                 continue;
             }
-            let way = if self.nodes[place].lags_until > self.now {
-                self.luck.between(500, 3_000)
+            let latency = if self.nodes[node_index].lags_until > self.now {
+                self.rng.between(500, 3_000)
             } else {
-                self.luck.between(1, 12)
+                self.rng.between(1, 12)
             };
-            let process = self.process(place);
-            self.after(way, What::Apply(process, self.log.len()));
+            let process = self.process_id(node_index);
+            self.schedule(latency, SimEvent::Apply(process, self.log.len()));
         }
         results
     }
 
     // The batches of members.
 
-    pub fn deliver(&mut self, place: usize) {
-        let process = self.process(place);
-        let Some(flight) = &self.nodes[place].member.flight else {
+    pub fn deliver_batch(&mut self, node_index: usize) {
+        let process = self.process_id(node_index);
+        let Some(in_flight) = &self.nodes[node_index].member.in_flight else {
             return;
         };
-        if !self.reaches_leader(place) || self.nodes[place].stuck_until > self.now {
-            self.after(30, What::Deliver(process));
+        if !self.reaches_leader(node_index) || self.nodes[node_index].drops_batches_until > self.now
+        {
+            self.schedule(30, SimEvent::DeliverBatch(process));
             return;
         }
-        let batch = flight.batch.clone();
-        let lost = self.weather.losses && !self.healed && self.luck.percent(5);
-        if !lost && let Some(led) = &mut self.leading {
-            led.waiting.insert(batch.member, (process, batch));
-            self.begin_entry();
+        let batch = in_flight.batch.clone();
+        let lost =
+            self.conditions.has_message_loss && !self.is_healed && self.rng.percent_chance(5);
+        if !lost && let Some(leader) = &mut self.leader {
+            leader
+                .pending_batches
+                .insert(batch.member, (process, batch));
+            self.schedule_commit();
         }
         // Resent until its outcome is known.
-        self.after(1_000, What::Deliver(process));
+        self.schedule(1_000, SimEvent::DeliverBatch(process));
     }
 
-    pub fn decided(&mut self, place: usize, batch: (u64, u64), result: &BatchResult) {
-        let now = self.time_at(place);
-        let member = &mut self.nodes[place].member;
-        let decided = member.decided(now, batch, result);
-        if member.stage == Stage::Superseded {
-            self.violate("superseded", format!("m{}", place + 1));
+    pub fn handle_batch_result(
+        &mut self,
+        node_index: usize,
+        batch: (u64, u64),
+        result: &BatchResult,
+    ) {
+        let now = self.time_at(node_index);
+        let member = &mut self.nodes[node_index].member;
+        let outcome = member.handle_batch_result(now, batch, result);
+        if member.stage == BatcherStage::Superseded {
+            self.report_violation("superseded", format!("m{}", node_index + 1));
             return;
         }
-        for (request, refusal) in decided.into_iter().flat_map(|decided| decided.requests) {
+        for (request, refusal) in outcome.into_iter().flat_map(|outcome| outcome.requests) {
             trace!(self, "request {} is done: {refusal:?}", request.0);
         }
-        self.carry_out(place);
-        if self.nodes[place].member.stage == Stage::Behind {
-            let process = self.process(place);
-            self.after(1, What::CaughtUp(process));
+        self.apply_effects(node_index);
+        if self.nodes[node_index].member.stage == BatcherStage::CatchingUp {
+            let process = self.process_id(node_index);
+            self.schedule(1, SimEvent::BatcherBarrier(process));
         }
     }
 
     // HTTP.
 
-    pub fn request(&mut self, place: usize, http: Http, name: Name) {
-        if !self.reaches_leader(place) || self.nodes[place].member.stage != Stage::Live {
+    pub fn handle_http_request(&mut self, node_index: usize, http: HttpRequest, name: Name) {
+        if !self.reaches_leader(node_index)
+            || self.nodes[node_index].member.stage != BatcherStage::Live
+        {
             // The member responds with 503, and changes nothing.
             return;
         }
         let topic = name.topic_text().to_string();
         let channel = name.channel_text().map(String::from);
         let event = match (http, channel) {
-            (Http::Create, None) => Event::CreateTopic { topic },
-            (Http::Create, Some(channel)) => Event::CreateChannel { topic, channel },
-            (Http::Delete | Http::DeleteEverywhere, None) => Event::DeleteTopic { topic },
-            (Http::Delete | Http::DeleteEverywhere, Some(channel)) => {
+            (HttpRequest::Create, None) => Event::CreateTopic { topic },
+            (HttpRequest::Create, Some(channel)) => Event::CreateChannel { topic, channel },
+            (HttpRequest::Delete | HttpRequest::DeleteEverywhere, None) => {
+                Event::DeleteTopic { topic }
+            }
+            (HttpRequest::Delete | HttpRequest::DeleteEverywhere, Some(channel)) => {
                 Event::DeleteChannel { topic, channel }
             }
-            (Http::Tombstone(nsqd), _) => Event::Tombstone {
+            (HttpRequest::Tombstone(nsqd), _) => Event::Tombstone {
                 topic,
                 node: format!("h{nsqd}:4151"),
-                at: self.time_at(place).cluster,
+                at: self.time_at(node_index).cluster,
             },
         };
-        self.last_request += 1;
-        let request = Request(self.last_request);
-        self.nodes[place].member.ask(request, event);
-        self.carry_out(place);
-        if http == Http::DeleteEverywhere {
+        self.last_request_id += 1;
+        let request = RequestId(self.last_request_id);
+        self.nodes[node_index]
+            .member
+            .enqueue_request(request, event);
+        self.apply_effects(node_index);
+        if http == HttpRequest::DeleteEverywhere {
             for nsqd in 0..self.nsqds.len() {
                 self.drop_name(nsqd, name);
             }

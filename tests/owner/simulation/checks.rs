@@ -6,132 +6,136 @@ use raftlookupd_raft::storage::event::{Event, Proposal};
 use raftlookupd_raft::storage::registry::db::Lifetimes;
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId};
 
-use super::actions::{MEMBERS, NSQDS, STRANGERS};
-use super::names::{COUNT, Name};
+use super::actions::{MEMBER_COUNT, NSQD_COUNT, ROGUE_COUNT};
+use super::names::{NAME_COUNT, Name};
 use super::wire::Connection;
-use super::words::Said;
-use super::world::{ConnectionId, NOON, TOMBSTONE, Time, World};
-use crate::leader::GRACE;
-use crate::member::Stage;
+use super::words::Wanted;
+use super::world::{ConnectionId, START_CLOCK_MS, TOMBSTONE_LIFETIME, Time, World};
+use crate::leader::GRACE_PERIOD_MS;
+use crate::member::BatcherStage;
 
-const PRODUCERS: usize = NSQDS + STRANGERS;
+const PRODUCER_COUNT: usize = NSQD_COUNT + ROGUE_COUNT;
 
 /// Time within which a member must have recorded its sessions' names.
-const SETTLED: Time = 6_000;
+const SETTLE_TIMEOUT: Time = 6_000;
 
 /// Time within which a name that was unregistered at a present member must be removed.
-const NAME_GONE: Time = 15_000;
+const NAME_REMOVAL_TIMEOUT: Time = 15_000;
 
 /// Time within which an nsqd that has stopped must be unlisted.
-const GONE: Time = 60_000;
+const UNLIST_TIMEOUT: Time = 60_000;
 
 /// The limit of events in ten seconds.
-const FLOOD: usize = 1_000;
+const MAX_EVENTS_PER_WINDOW: usize = 1_000;
 
 /// The state of the checks.
 #[derive(Default)]
-pub struct Watched {
+pub struct CheckerState {
     /// When another member's event may last have removed claims of a producer at a member.
-    taken: [[Time; PRODUCERS]; MEMBERS],
+    remote_removal_at: [[Time; PRODUCER_COUNT]; MEMBER_COUNT],
     /// When the producer's last session at the member ended.
-    ended: [[Time; PRODUCERS]; MEMBERS],
+    session_ended_at: [[Time; PRODUCER_COUNT]; MEMBER_COUNT],
     /// When a session last ended because its member died.
-    died: [[Time; PRODUCERS]; MEMBERS],
+    member_died_at: [[Time; PRODUCER_COUNT]; MEMBER_COUNT],
     /// When a session last started.
-    opened: [[Time; PRODUCERS]; MEMBERS],
+    session_opened_at: [[Time; PRODUCER_COUNT]; MEMBER_COUNT],
     /// The incarnation of the member that last received a PING of the producer.
-    pinged: [[u64; PRODUCERS]; MEMBERS],
+    pinged_incarnation: [[u64; PRODUCER_COUNT]; MEMBER_COUNT],
     /// When the end of the last session at a present member was committed, unless another one has
     /// started.
-    detached: [Option<Time>; PRODUCERS],
+    detached_at: [Option<Time>; PRODUCER_COUNT],
     /// When a name was released at a present member, unless it was claimed again.
-    released: BTreeMap<(usize, Name), Time>,
+    released_at: BTreeMap<(usize, Name), Time>,
     /// For each member, its incarnations and when their first batches were committed.
-    begun: BTreeMap<MemberId, Vec<(u64, Time)>>,
+    incarnation_starts: BTreeMap<MemberId, Vec<(u64, Time)>>,
     /// Ephemeral names with claims.
-    claimed: [bool; COUNT],
+    claimed_ephemeral: [bool; NAME_COUNT],
     /// Producers whose attachments an entry expires, with their members.
     expiring: Vec<(usize, u64, Vec<usize>)>,
     /// Producers whose inherited attachment an entry removes.
-    given_up: Vec<usize>,
+    released_inherited: Vec<usize>,
     /// When each producer last had a client or a session, counting only time with a leader.
-    attended: [Time; PRODUCERS],
+    last_alive: [Time; PRODUCER_COUNT],
     /// When each member last could not commit, counting only time with a leader.
-    unable: [Time; MEMBERS],
+    last_unable_to_commit: [Time; MEMBER_COUNT],
     /// Names that an entry may remove although the listed nsqd has not unregistered them.
-    risked: Vec<(usize, Name)>,
+    protected_names: Vec<(usize, Name)>,
     /// Names that were released because only an older session, which had not registered them, was left.
-    old_words: BTreeSet<(usize, Name)>,
-    events: usize,
-    counted_until: Time,
+    released_by_old_session: BTreeSet<(usize, Name)>,
+    events_in_window: usize,
+    window_end: Time,
     entries_at_rest: usize,
 }
 
-impl Watched {
-    pub fn session_ended(&mut self, connection: &Connection, now: Time) {
-        self.ended[connection.place][connection.producer] = now;
+impl CheckerState {
+    pub fn record_session_end(&mut self, connection: &Connection, now: Time) {
+        self.session_ended_at[connection.node_index][connection.producer] = now;
     }
 
-    pub fn session_began(&mut self, connection: &Connection, now: Time) {
-        self.opened[connection.place][connection.producer] = now;
+    pub fn record_session_start(&mut self, connection: &Connection, now: Time) {
+        self.session_opened_at[connection.node_index][connection.producer] = now;
     }
 
-    pub fn session_pinged(&mut self, connection: &Connection, incarnation: u64) {
-        self.pinged[connection.place][connection.producer] = incarnation;
+    pub fn record_ping(&mut self, connection: &Connection, incarnation: u64) {
+        self.pinged_incarnation[connection.node_index][connection.producer] = incarnation;
     }
 
     /// Records that a member's process died with the producer's sessions.
-    pub fn died(&mut self, place: usize, producer: usize, now: Time) {
-        self.died[place][producer] = now;
+    pub fn record_member_death(&mut self, node_index: usize, producer: usize, now: Time) {
+        self.member_died_at[node_index][producer] = now;
     }
 
     /// Records the start of an incarnation, which inherits the recorded claims.
-    pub fn begins(&mut self, place: usize, led_for: Time) {
-        self.unable[place] = led_for;
+    pub fn record_incarnation_start(&mut self, node_index: usize, time_with_leader: Time) {
+        self.last_unable_to_commit[node_index] = time_with_leader;
     }
 
     /// Records that a new member replaces this one.
-    pub fn replaced(&mut self, place: usize) {
-        self.pinged[place] = [0; PRODUCERS];
-        self.opened[place] = [0; PRODUCERS];
-        self.taken[place] = [0; PRODUCERS];
-        self.died[place] = [0; PRODUCERS];
+    pub fn record_replacement(&mut self, node_index: usize) {
+        self.pinged_incarnation[node_index] = [0; PRODUCER_COUNT];
+        self.session_opened_at[node_index] = [0; PRODUCER_COUNT];
+        self.remote_removal_at[node_index] = [0; PRODUCER_COUNT];
+        self.member_died_at[node_index] = [0; PRODUCER_COUNT];
     }
 }
 
-fn number_of(producer: &ProducerId) -> usize {
+fn producer_index(producer: &ProducerId) -> usize {
     let digits = producer.broadcast_address.trim_start_matches('h');
     digits.parse().expect("a producer of this world")
 }
 
 impl World {
-    fn place_of(&self, member: MemberId) -> Option<usize> {
+    fn node_index_of(&self, member: MemberId) -> Option<usize> {
         self.nodes.iter().position(|node| node.member.id == member)
     }
 
-    fn sessions_at(&self, place: usize, producer: usize) -> Vec<ConnectionId> {
-        let of_it = |id: &ConnectionId| {
+    fn sessions_at(&self, node_index: usize, producer: usize) -> Vec<ConnectionId> {
+        let matches = |id: &ConnectionId| {
             let connection = &self.connections[*id];
-            connection.place == place
+            connection.node_index == node_index
                 && connection.producer == producer
                 && connection.session.is_some()
         };
-        self.open.iter().copied().filter(of_it).collect()
+        self.open_connections
+            .iter()
+            .copied()
+            .filter(matches)
+            .collect()
     }
 
     /// Whether only one client identifies with this address.
     fn is_unique(&self, producer: usize) -> bool {
         let nsqds = self.nsqds.iter().filter(|nsqd| nsqd.producer == producer);
-        let strangers = self
-            .strangers
+        let rogues = self
+            .rogues
             .iter()
-            .filter(|stranger| stranger.producer == producer);
-        nsqds.count() + strangers.count() == 1
+            .filter(|rogue| rogue.producer == producer);
+        nsqds.count() + rogues.count() == 1
     }
 
-    fn is_recorded(&self, place: usize, producer: usize, name: Name) -> bool {
+    fn is_recorded(&self, node_index: usize, producer: usize, name: Name) -> bool {
         let (topic, channel) = (name.topic_text(), name.channel_text());
-        let member = self.nodes[place].member.id;
+        let member = self.nodes[node_index].member.id;
         let producer = &self.producers[producer];
         self.log
             .registry
@@ -139,8 +143,8 @@ impl World {
     }
 
     /// Whether the registry has an attachment at a present member.
-    fn is_present(&self, place: usize, producer: usize) -> bool {
-        let member = self.nodes[place].member.id;
+    fn is_present(&self, node_index: usize, producer: usize) -> bool {
+        let member = self.nodes[node_index].member.id;
         let recorded = self
             .log
             .registry
@@ -155,43 +159,49 @@ impl World {
 
     pub fn before_commit(&mut self, entry: &Proposal) {
         for batch in &entry.batches {
-            if !self.log.is_news(batch) {
+            if !self.log.is_new(batch) {
                 continue;
             }
             let known = self.log.registry.member(batch.member);
             if known.is_none_or(|row| row.incarnation < batch.incarnation) {
-                let begun = self.watched.begun.entry(batch.member).or_default();
-                begun.push((batch.incarnation, self.now));
+                let incarnation_starts = self
+                    .checker
+                    .incarnation_starts
+                    .entry(batch.member)
+                    .or_default();
+                incarnation_starts.push((batch.incarnation, self.now));
             }
-            self.watched.events += batch.events.len();
-            let place = self.place_of(batch.member);
+            self.checker.events_in_window += batch.events.len();
+            let node_index = self.node_index_of(batch.member);
             for event in &batch.events {
-                self.before_event(place, event, entry);
+                self.before_event(node_index, event, entry);
             }
         }
-        self.watched.events += entry.own.len();
+        self.checker.events_in_window += entry.own.len();
         for event in &entry.own {
             self.before_event(None, event, entry);
         }
     }
 
-    fn before_event(&mut self, place: Option<usize>, event: &Event, entry: &Proposal) {
+    fn before_event(&mut self, node_index: Option<usize>, event: &Event, entry: &Proposal) {
         match event {
-            Event::Attach { producer, .. } => self.watched.detached[number_of(producer)] = None,
+            Event::Attach { producer, .. } => {
+                self.checker.detached_at[producer_index(producer)] = None
+            }
             Event::Claim {
                 producer,
                 topic,
                 channel,
             } => {
-                let producer = number_of(producer);
+                let producer = producer_index(producer);
                 let name = Name::find(topic, channel.as_deref());
                 // Claiming a topic again does not change its channels.
-                for below in name.topic().below().map(Name) {
-                    self.watched.released.remove(&(producer, below));
+                for below in name.topic().with_channels().map(Name) {
+                    self.checker.released_at.remove(&(producer, below));
                 }
-                if let Some(place) = place {
-                    for session in self.sessions_at(place, producer) {
-                        self.connections[session].words.is_recorded(name);
+                if let Some(node_index) = node_index {
+                    for session in self.sessions_at(node_index, producer) {
+                        self.connections[session].oracle.mark_recorded(name);
                     }
                 }
             }
@@ -200,39 +210,40 @@ impl World {
                 topic,
                 channel,
             } => {
-                let producer = number_of(producer);
+                let producer = producer_index(producer);
                 let name = Name::find(topic, channel.as_deref());
-                self.others_word(place, producer);
+                self.record_remote_removal(node_index, producer);
                 // The remaining older session may not have registered the newer ones' names.
-                let left = place
-                    .map(|place| self.sessions_at(place, producer))
+                let remaining_sessions = node_index
+                    .map(|node_index| self.sessions_at(node_index, producer))
                     .unwrap_or_default();
-                let is_old = |id: &ConnectionId| !self.connections[*id].at_client;
-                if left.iter().any(is_old) {
-                    self.watched
-                        .old_words
-                        .extend(name.below().map(|name| (producer, Name(name))));
+                let is_old = |id: &ConnectionId| !self.connections[*id].is_open_at_client;
+                if remaining_sessions.iter().any(is_old) {
+                    self.checker
+                        .released_by_old_session
+                        .extend(name.with_channels().map(|name| (producer, Name(name))));
                 } else {
-                    self.risk(producer, name);
+                    self.protect_name(producer, name);
                 }
-                if place.is_some_and(|place| self.is_present(place, producer)) {
-                    for below in name.below().map(Name) {
-                        self.watched.released.insert((producer, below), self.now);
+                if node_index.is_some_and(|node_index| self.is_present(node_index, producer)) {
+                    for below in name.with_channels().map(Name) {
+                        self.checker.released_at.insert((producer, below), self.now);
                     }
                 }
             }
             Event::Detach { producer, at } => {
-                let producer = number_of(producer);
-                if place.is_some_and(|place| self.is_present(place, producer)) {
-                    self.watched.detached[producer] = Some(at.saturating_sub(NOON));
+                let producer = producer_index(producer);
+                if node_index.is_some_and(|node_index| self.is_present(node_index, producer)) {
+                    self.checker.detached_at[producer] = Some(at.saturating_sub(START_CLOCK_MS));
                 } else {
-                    self.watched.given_up.push(producer);
+                    self.checker.released_inherited.push(producer);
                 }
             }
             Event::Vacate { producer, at } => {
-                self.watched.detached[number_of(producer)] = Some(at.saturating_sub(NOON));
+                self.checker.detached_at[producer_index(producer)] =
+                    Some(at.saturating_sub(START_CLOCK_MS));
             }
-            Event::DeleteTopic { topic } => self.deleted(Name::find(topic, None)),
+            Event::DeleteTopic { topic } => self.record_delete(Name::find(topic, None)),
             Event::DeleteChannel { topic, channel } => {
                 let listed = self.log.registry.channels(topic);
                 let is_listed =
@@ -249,28 +260,30 @@ impl World {
                     _ => false,
                 });
                 if is_listed || is_made {
-                    self.deleted(Name::find(topic, Some(channel)));
+                    self.record_delete(Name::find(topic, Some(channel)));
                 }
             }
             Event::Away { member, .. } => {
-                if let Some(place) = self.place_of(*member) {
-                    for id in self.open.clone() {
-                        if self.connections[id].place == place {
-                            self.connections[id].words.retract();
+                if let Some(node_index) = self.node_index_of(*member) {
+                    for id in self.open_connections.clone() {
+                        if self.connections[id].node_index == node_index {
+                            self.connections[id].oracle.withdraw_guarantees();
                         }
                     }
                 }
             }
             Event::Expire { producer, ended } => {
-                let number = number_of(producer);
-                self.others_word(None, number);
-                let at = (0..MEMBERS)
-                    .filter(|place| {
-                        let member = self.nodes[*place].member.id;
+                let number = producer_index(producer);
+                self.record_remote_removal(None, number);
+                let at = (0..MEMBER_COUNT)
+                    .filter(|node_index| {
+                        let member = self.nodes[*node_index].member.id;
                         self.log.registry.recorded(member, producer).is_some()
                     })
                     .collect();
-                self.watched.expiring.push((number, ended - NOON, at));
+                self.checker
+                    .expiring
+                    .push((number, ended - START_CLOCK_MS, at));
             }
             Event::ExpireName {
                 producer,
@@ -278,11 +291,15 @@ impl World {
                 channel,
                 ..
             } => {
-                let producer = number_of(producer);
-                self.others_word(None, producer);
+                let producer = producer_index(producer);
+                self.record_remote_removal(None, producer);
                 let name = Name::find(topic, channel.as_deref());
-                if !self.watched.old_words.contains(&(producer, name)) {
-                    self.risk(producer, name);
+                if !self
+                    .checker
+                    .released_by_old_session
+                    .contains(&(producer, name))
+                {
+                    self.protect_name(producer, name);
                 }
             }
             _ => {}
@@ -290,52 +307,56 @@ impl World {
     }
 
     /// Records that an event of a member or of the leader also affects attachments at absent members.
-    fn others_word(&mut self, place: Option<usize>, producer: usize) {
-        for other in 0..MEMBERS {
-            if Some(other) != place && !self.is_present(other, producer) {
-                self.watched.taken[other][producer] = self.now;
+    fn record_remote_removal(&mut self, node_index: Option<usize>, producer: usize) {
+        for other in 0..MEMBER_COUNT {
+            if Some(other) != node_index && !self.is_present(other, producer) {
+                self.checker.remote_removal_at[other][producer] = self.now;
             }
         }
     }
 
     /// Records that the entry must not remove a name, if the nsqd has had it for longer than the grace period and has
     /// not unregistered it.
-    fn risk(&mut self, producer: usize, name: Name) {
+    fn protect_name(&mut self, producer: usize, name: Name) {
         if !self.is_unique(producer) {
             return;
         }
         let Some(nsqd) = self.nsqds.iter().find(|nsqd| nsqd.producer == producer) else {
             return;
         };
-        let led_for = self.led_for();
-        let long = |since: Time| since.saturating_add(GRACE) < led_for;
-        if !nsqd.alive || !long(nsqd.since_led) {
+        let time_with_leader = self.time_with_leader();
+        let is_past_grace_period =
+            |since: Time| since.saturating_add(GRACE_PERIOD_MS) < time_with_leader;
+        if !nsqd.is_running || !is_past_grace_period(nsqd.started_at_leader_time) {
             return;
         }
-        for name in name.below().map(Name) {
+        for name in name.with_channels().map(Name) {
             let had = nsqd.had_since.get(&name).copied().unwrap_or_default();
-            if nsqd.names.contains(&name) && long(had) && self.is_held(producer, name) {
-                self.watched.risked.push((producer, name));
+            if nsqd.names.contains(&name)
+                && is_past_grace_period(had)
+                && self.is_held(producer, name)
+            {
+                self.checker.protected_names.push((producer, name));
             }
         }
     }
 
     /// Whether a claim of the producer is recorded at any member.
     fn is_held(&self, producer: usize, name: Name) -> bool {
-        (0..MEMBERS).any(|place| self.is_recorded(place, producer, name))
+        (0..MEMBER_COUNT).any(|node_index| self.is_recorded(node_index, producer, name))
     }
 
-    fn deleted(&mut self, name: Name) {
+    fn record_delete(&mut self, name: Name) {
         for nsqd in &mut self.nsqds {
-            for below in name.below().map(Name) {
+            for below in name.with_channels().map(Name) {
                 nsqd.had_since.insert(below, Time::MAX);
             }
         }
-        for id in self.open.clone() {
+        for id in self.open_connections.clone() {
             let connection = &mut self.connections[id];
             if connection.session.is_some() {
-                connection.words.delete(name);
-                connection.changed = self.now;
+                connection.oracle.delete(name);
+                connection.changed_at = self.now;
             }
         }
     }
@@ -343,16 +364,16 @@ impl World {
     pub fn after_commit(&mut self, entry: &Proposal) {
         let batches = entry.batches.iter().flat_map(|batch| &batch.events);
         let mut events = batches.chain(&entry.own);
-        let takes =
+        let may_remove =
             events.any(|event| !matches!(event, Event::Claim { .. } | Event::Attach { .. }));
-        if takes {
-            self.check_promises();
+        if may_remove {
+            self.check_guarantees();
             self.check_expired();
-            self.check_given_up();
+            self.check_released_inherited();
         }
-        for (producer, name) in std::mem::take(&mut self.watched.risked) {
+        for (producer, name) in std::mem::take(&mut self.checker.protected_names) {
             if !self.is_held(producer, name) {
-                self.violate("unlisted", format!("h{producer} {name}, never given up"));
+                self.report_violation("unlisted", format!("h{producer} {name}, never given up"));
             }
         }
         self.check_ephemeral(entry);
@@ -361,76 +382,80 @@ impl World {
     // Acknowledged registrations.
 
     /// Checks a REGISTER that is answered `OK`.
-    pub fn promise(&mut self, connection: ConnectionId, name: Name) {
-        let place = self.connections[connection].place;
+    pub fn check_acknowledged(&mut self, connection: ConnectionId, name: Name) {
+        let node_index = self.connections[connection].node_index;
         let producer = self.connections[connection].producer;
-        let member = self.nodes[place].member.id;
+        let member = self.nodes[node_index].member.id;
         let row = self.log.registry.member(member);
         let is_away = row.is_some_and(|row| row.away.is_some());
-        let recorded = self.is_recorded(place, producer, name);
-        let is_lost = !self.connections[connection].at_client;
-        let words = &mut self.connections[connection].words;
-        words.confirm(name);
+        let recorded = self.is_recorded(node_index, producer, name);
+        let is_lost = !self.connections[connection].is_open_at_client;
+        let oracle = &mut self.connections[connection].oracle;
+        oracle.confirm(name);
         if is_away || is_lost {
-            words.retract();
-        } else if !recorded && words.of(name).deleted {
+            oracle.withdraw_guarantees();
+        } else if !recorded && oracle.state_of(name).was_deleted {
             // Deleted between its commit and the response.
-            words.was_deleted(name);
+            oracle.mark_deleted_before_response(name);
         } else if !recorded {
-            self.violate(
+            self.report_violation(
                 "acknowledged",
-                format!("h{producer} {name} at m{} is not recorded", place + 1),
+                format!("h{producer} {name} at m{} is not recorded", node_index + 1),
             );
         }
     }
 
-    fn check_promises(&mut self) {
+    fn check_guarantees(&mut self) {
         let mut broken = None;
-        for id in &self.open {
+        for id in &self.open_connections {
             let connection = &self.connections[*id];
-            let place = connection.place;
-            if !connection.at_client || !connection.at_server || connection.session.is_none() {
+            let node_index = connection.node_index;
+            if !connection.is_open_at_client
+                || !connection.is_open_at_server
+                || connection.session.is_none()
+            {
                 continue;
             }
-            let mut promised = connection.words.promised();
+            let mut guaranteed = connection.oracle.guaranteed_names();
             let missing =
-                promised.find(|name| !self.is_recorded(place, connection.producer, *name));
+                guaranteed.find(|name| !self.is_recorded(node_index, connection.producer, *name));
             if let Some(name) = missing {
-                broken = Some((*id, connection.producer, name, place));
+                broken = Some((*id, connection.producer, name, node_index));
             }
         }
-        if let Some((id, producer, name, place)) = broken {
+        if let Some((id, producer, name, node_index)) = broken {
             let text = format!(
                 "h{producer} {name} at m{} is gone (connection {id})",
-                place + 1
+                node_index + 1
             );
-            self.violate("acknowledged", text);
+            self.report_violation("acknowledged", text);
         }
     }
 
     /// Checks an UNREGISTER that is answered `OK`.
-    pub fn check_withdrawn(&mut self, connection: ConnectionId, name: Name) {
-        let place = self.connections[connection].place;
+    pub fn check_unregistered(&mut self, connection: ConnectionId, name: Name) {
+        let node_index = self.connections[connection].node_index;
         let producer = self.connections[connection].producer;
-        let sessions = self.sessions_at(place, producer);
+        let sessions = self.sessions_at(node_index, producer);
         let is_wanted = |below: usize| {
             let mut sessions = sessions.iter();
-            sessions.any(|id| self.connections[*id].words.of(Name(below)).said != Said::No)
+            sessions
+                .any(|id| self.connections[*id].oracle.state_of(Name(below)).wanted != Wanted::No)
         };
-        let wanted = name.below().any(is_wanted);
-        if !wanted && self.is_recorded(place, producer, name) {
-            self.violate(
+        let wanted = name.with_channels().any(is_wanted);
+        if !wanted && self.is_recorded(node_index, producer, name) {
+            self.report_violation(
                 "withdrawn",
-                format!("h{producer} {name} at m{} is recorded", place + 1),
+                format!("h{producer} {name} at m{} is recorded", node_index + 1),
             );
         }
     }
 
     /// Checks that a running nsqd without faults reconnects within its grace period.
     fn check_expired(&mut self) {
-        for (producer, ended, places) in std::mem::take(&mut self.watched.expiring) {
-            let lost = places.iter().any(|place| {
-                let member = self.nodes[*place].member.id;
+        for (producer, ended, node_indexes) in std::mem::take(&mut self.checker.expiring) {
+            let lost = node_indexes.iter().any(|node_index| {
+                let member = self.nodes[*node_index].member.id;
                 let recorded = self
                     .log
                     .registry
@@ -441,20 +466,21 @@ impl World {
             let Some(nsqd) = nsqd.filter(|_| lost && self.is_unique(producer)) else {
                 continue;
             };
-            let was_disturbed = nsqd.disturbed > ended + 300;
-            let reachable = nsqd.lookupds.iter().any(|place| {
-                self.nodes[*place]
+            let was_disturbed = nsqd.disturbed_at > ended + 300;
+            let reachable = nsqd.lookupds.iter().any(|node_index| {
+                self.nodes[*node_index]
                     .healthy_since
                     .is_some_and(|since| since <= ended)
             });
-            let outlives = |place: &usize| self.outlived(*place, producer, ended);
-            if nsqd.alive && places.iter().any(outlives) {
-                self.violate(
+            let outlives =
+                |node_index: &usize| self.had_later_session(*node_index, producer, ended);
+            if nsqd.is_running && node_indexes.iter().any(outlives) {
+                self.report_violation(
                     "expired",
                     format!("h{producer} lives, and had a session after {ended}"),
                 );
-            } else if nsqd.alive && nsqd.since < ended && !was_disturbed && reachable {
-                self.violate(
+            } else if nsqd.is_running && nsqd.started_at < ended && !was_disturbed && reachable {
+                self.report_violation(
                     "expired",
                     format!("h{producer} lives, its session ended at {ended}"),
                 );
@@ -464,19 +490,19 @@ impl World {
 
     /// Whether a session of the producer at a member that is away was open long after this time,
     /// while the member was not away.
-    fn outlived(&self, place: usize, producer: usize, ended: Time) -> bool {
-        let node = &self.nodes[place];
+    fn had_later_session(&self, node_index: usize, producer: usize, ended: Time) -> bool {
+        let node = &self.nodes[node_index];
         let predates_last_contact =
-            |id: ConnectionId| self.connections[id].opened + 2_000 < node.last_contact;
-        let last_open = if node.up {
-            let mut sessions = self.sessions_at(place, producer).into_iter();
+            |id: ConnectionId| self.connections[id].opened_at + 2_000 < node.last_contact;
+        let last_open = if node.is_up {
+            let mut sessions = self.sessions_at(node_index, producer).into_iter();
             if sessions.any(predates_last_contact) {
                 node.last_contact
             } else {
                 0
             }
-        } else if self.watched.died[place][producer] == node.died {
-            node.died.min(node.last_contact)
+        } else if self.checker.member_died_at[node_index][producer] == node.died_at {
+            node.died_at.min(node.last_contact)
         } else {
             0
         };
@@ -484,10 +510,10 @@ impl World {
     }
 
     /// Checks that a member only releases inherited attachments once the nsqd has had time to reconnect.
-    fn check_given_up(&mut self) {
-        for producer in std::mem::take(&mut self.watched.given_up) {
-            let mut recorded = (0..MEMBERS).map(|place| {
-                let member = self.nodes[place].member.id;
+    fn check_released_inherited(&mut self) {
+        for producer in std::mem::take(&mut self.checker.released_inherited) {
+            let mut recorded = (0..MEMBER_COUNT).map(|node_index| {
+                let member = self.nodes[node_index].member.id;
                 let registry = &self.log.registry;
                 registry.recorded(member, &self.producers[producer])
             });
@@ -495,14 +521,17 @@ impl World {
             let Some(nsqd) = nsqd.filter(|_| self.is_unique(producer)) else {
                 continue;
             };
-            let long = |since: Time| since + GRACE < self.now;
-            let reachable = nsqd.lookupds.iter().any(|place| {
-                let node = &self.nodes[*place];
-                node.healthy_since.is_some_and(long) && long(node.impaired_until())
+            let is_past_grace_period = |since: Time| since + GRACE_PERIOD_MS < self.now;
+            let reachable = nsqd.lookupds.iter().any(|node_index| {
+                let node = &self.nodes[*node_index];
+                node.healthy_since.is_some_and(is_past_grace_period)
+                    && is_past_grace_period(node.impaired_until())
             });
-            let lives = nsqd.alive && long(nsqd.since) && long(nsqd.disturbed);
+            let lives = nsqd.is_running
+                && is_past_grace_period(nsqd.started_at)
+                && is_past_grace_period(nsqd.disturbed_at);
             if lives && reachable && recorded.all(|known| known.is_none()) {
-                self.violate("given up", format!("h{producer} lives"));
+                self.report_violation("given up", format!("h{producer} lives"));
             }
         }
     }
@@ -522,9 +551,10 @@ impl World {
                 channel.is_none_or(|channel| channels.any(|listed| listed == channel))
             });
             let is_claimed = is_listed && self.is_claimed(name);
-            let was_claimed = std::mem::replace(&mut self.watched.claimed[name.0], is_claimed);
+            let was_claimed =
+                std::mem::replace(&mut self.checker.claimed_ephemeral[name.0], is_claimed);
             if was_claimed && is_listed && !is_claimed && !created {
-                self.violate("ephemeral", format!("{name} has no claims and is listed"));
+                self.report_violation("ephemeral", format!("{name} has no claims and is listed"));
             }
         }
     }
@@ -533,7 +563,7 @@ impl World {
     fn is_claimed(&self, name: Name) -> bool {
         let (topic, channel) = (name.topic_text(), name.channel_text());
         let registry = &self.log.registry;
-        (1..=self.last_member).any(|member| {
+        (1..=self.last_member_id).any(|member| {
             let mut producers = self.producers.iter();
             producers.any(|producer| registry.is_recorded(member, producer, topic, channel))
         })
@@ -541,75 +571,74 @@ impl World {
 
     // Checks that run once a second.
 
-    pub fn check(&mut self) {
-        if self.now >= self.watched.counted_until {
-            self.watched.counted_until = self.now + 10_000;
-            if self.watched.events > FLOOD {
-                let events = self.watched.events;
-                self.violate("flood", format!("{events} events in ten seconds"));
+    pub fn check_periodically(&mut self) {
+        if self.now >= self.checker.window_end {
+            self.checker.window_end = self.now + 10_000;
+            if self.checker.events_in_window > MAX_EVENTS_PER_WINDOW {
+                let events = self.checker.events_in_window;
+                self.report_violation("flood", format!("{events} events in ten seconds"));
             }
-            self.watched.events = 0;
+            self.checker.events_in_window = 0;
         }
-        self.note_attendance();
+        self.record_liveness();
         if !(self.now / 1000).is_multiple_of(3) {
             return;
         }
         self.check_pending();
-        for place in 0..MEMBERS {
-            if self.is_settled(place) {
-                for producer in 0..PRODUCERS {
-                    self.check_recorded(place, producer, SETTLED);
+        for node_index in 0..MEMBER_COUNT {
+            if self.is_settled(node_index) {
+                for producer in 0..PRODUCER_COUNT {
+                    self.check_recorded(node_index, producer, SETTLE_TIMEOUT);
                 }
             }
         }
-        for producer in 0..PRODUCERS {
+        for producer in 0..PRODUCER_COUNT {
             if self.is_unique(producer) {
-                self.check_gone(producer);
-                self.check_unattended(producer);
+                self.check_removals(producer);
+                self.check_stopped_nsqd_is_unlisted(producer);
             }
         }
     }
 
     /// Whether the member has had enough time to record its sessions' names.
-    fn is_settled(&self, place: usize) -> bool {
-        let node = &self.nodes[place];
+    fn is_settled(&self, node_index: usize) -> bool {
+        let node = &self.nodes[node_index];
         let healthy = node
             .healthy_since
-            .is_some_and(|since| since + SETTLED <= self.now);
-        let begun = self
-            .watched
-            .begun
+            .is_some_and(|since| since + SETTLE_TIMEOUT <= self.now);
+        let incarnation_starts = self
+            .checker
+            .incarnation_starts
             .get(&node.member.id)
-            .and_then(|begun| begun.last());
-        let live = begun.is_some_and(|(incarnation, at)| {
-            *incarnation == node.member.incarnation && at + SETTLED <= self.now
+            .and_then(|incarnation_starts| incarnation_starts.last());
+        let live = incarnation_starts.is_some_and(|(incarnation, at)| {
+            *incarnation == node.member.incarnation && at + SETTLE_TIMEOUT <= self.now
         });
-        let leads_late = self
-            .leading
-            .as_ref()
-            .is_some_and(|led| self.nodes[led.by].lags_until + SETTLED > self.now);
+        let leader_lags = self.leader.as_ref().is_some_and(|leader| {
+            self.nodes[leader.node_index].lags_until + SETTLE_TIMEOUT > self.now
+        });
         healthy
             && live
-            && !leads_late
-            && node.member.stage == Stage::Live
-            && node.lags_until.max(node.impaired_until()) + SETTLED <= self.now
-            && self.led_since + SETTLED <= self.now
+            && !leader_lags
+            && node.member.stage == BatcherStage::Live
+            && node.lags_until.max(node.impaired_until()) + SETTLE_TIMEOUT <= self.now
+            && self.leader_since + SETTLE_TIMEOUT <= self.now
     }
 
     /// Checks that the recorded names are those wanted.
-    fn check_recorded(&mut self, place: usize, producer: usize, settled: Time) {
-        let node = &self.nodes[place];
+    fn check_recorded(&mut self, node_index: usize, producer: usize, settled: Time) {
+        let node = &self.nodes[node_index];
         let (member, incarnation) = (node.member.id, node.member.incarnation);
         let sessions: Vec<&Connection> = self
-            .sessions_at(place, producer)
+            .sessions_at(node_index, producer)
             .iter()
             .map(|id| &self.connections[*id])
             .collect();
         let changed = sessions
             .iter()
-            .map(|session| session.changed)
+            .map(|session| session.changed_at)
             .max()
-            .max(Some(self.watched.ended[place][producer]));
+            .max(Some(self.checker.session_ended_at[node_index][producer]));
         if changed.is_some_and(|at| at + settled > self.now) {
             return;
         }
@@ -617,99 +646,105 @@ impl World {
             .log
             .registry
             .recorded(member, &self.producers[producer]);
-        let who = format!("h{producer} at m{}", place + 1);
-        let opened = self.watched.opened[place][producer];
-        let inherits = self.watched.pinged[place][producer] != incarnation
-            && self.now < opened + self.weather.timeout + settled;
+        let who = format!("h{producer} at m{}", node_index + 1);
+        let opened = self.checker.session_opened_at[node_index][producer];
+        let inherits = self.checker.pinged_incarnation[node_index][producer] != incarnation
+            && self.now < opened + self.conditions.inactive_timeout + settled;
         // An nsqd that has reconnected may not have registered everything yet.
         let newest = sessions.iter().max_by_key(|session| session.session);
-        let protected = newest.map_or(inherits, |newest| !newest.pinged);
+        let protected = newest.map_or(inherits, |newest| !newest.has_pinged);
 
         if sessions.is_empty() {
             let Some(recorded) = recorded else {
                 return;
             };
-            let begun = self.watched.begun.get(&member);
-            let mut later = begun.into_iter().flatten();
+            let incarnation_starts = self.checker.incarnation_starts.get(&member);
+            let mut later = incarnation_starts.into_iter().flatten();
             let next = later.find(|(number, _)| *number > recorded.incarnation);
             if !protected
-                && next.is_none_or(|(_, at)| at + self.weather.timeout + settled <= self.now)
+                && next.is_none_or(|(_, at)| {
+                    at + self.conditions.inactive_timeout + settled <= self.now
+                })
             {
-                self.violate("ghost", format!("{who} has no session"));
+                self.report_violation("ghost", format!("{who} has no session"));
             }
             return;
         }
-        let excused = |heard: Option<Time>| {
-            let taken = self.watched.taken[place][producer];
-            let known = taken.max(node.healthy_since.unwrap_or(self.now));
-            taken > 0
-                && heard.is_none_or(|heard| heard <= known + 1_000 || heard + settled > self.now)
+        let is_excused = |last_ping: Option<Time>| {
+            let remote_removal_at = self.checker.remote_removal_at[node_index][producer];
+            let known = remote_removal_at.max(node.healthy_since.unwrap_or(self.now));
+            remote_removal_at > 0
+                && last_ping.is_none_or(|last_ping| {
+                    last_ping <= known + 1_000 || last_ping + settled > self.now
+                })
         };
-        let heard = sessions.iter().map(|session| session.heard).max();
+        let last_ping = sessions.iter().map(|session| session.last_ping).max();
         let attached = recorded.is_some_and(|known| known.incarnation == incarnation);
         if !attached {
-            if !excused(heard) {
-                self.violate("missing", format!("{who} has a session"));
+            if !is_excused(last_ping) {
+                self.report_violation("missing", format!("{who} has a session"));
             }
             return;
         }
-        let silence = self.now - heard.unwrap_or(self.now);
-        let at_limit =
-            silence + settled > self.weather.timeout && silence < self.weather.timeout + settled;
+        let silence = self.now - last_ping.unwrap_or(self.now);
+        let at_limit = silence + settled > self.conditions.inactive_timeout
+            && silence < self.conditions.inactive_timeout + settled;
         let active = recorded.is_some_and(|known| known.active);
-        if !at_limit && active != (silence <= self.weather.timeout) {
-            self.violate("activity", format!("{who} is silent for {silence} ms"));
+        if !at_limit && active != (silence <= self.conditions.inactive_timeout) {
+            self.report_violation("activity", format!("{who} is silent for {silence} ms"));
             return;
         }
         let mut wrong = None;
         for name in Name::all() {
-            let says = sessions.iter().map(|session| session.words.of(name).said);
-            let said = says.max().unwrap_or_default();
-            let recorded = self.is_recorded(place, producer, name);
-            let speakers = sessions
+            let states = sessions
                 .iter()
-                .filter(|session| session.words.of(name).said == Said::Yes);
-            let heard = speakers.map(|session| session.heard).max();
-            match (said, recorded) {
-                (Said::Yes, false) if !excused(heard) => wrong = Some(("missing", name)),
-                (Said::No, true) if !protected => wrong = Some(("ghost", name)),
+                .map(|session| session.oracle.state_of(name).wanted);
+            let wanted = states.max().unwrap_or_default();
+            let recorded = self.is_recorded(node_index, producer, name);
+            let wanting = sessions
+                .iter()
+                .filter(|session| session.oracle.state_of(name).wanted == Wanted::Yes);
+            let last_ping = wanting.map(|session| session.last_ping).max();
+            match (wanted, recorded) {
+                (Wanted::Yes, false) if !is_excused(last_ping) => wrong = Some(("missing", name)),
+                (Wanted::No, true) if !protected => wrong = Some(("ghost", name)),
                 _ => {}
             }
         }
         if let Some((kind, name)) = wrong {
-            self.violate(kind, format!("{who}: {name}"));
+            self.report_violation(kind, format!("{who}: {name}"));
         }
     }
 
     /// Records which producers have a client or a session, and which members cannot commit.
-    fn note_attendance(&mut self) {
-        let led_for = self.led_for();
-        for place in 0..MEMBERS {
-            let node = &self.nodes[place];
+    fn record_liveness(&mut self) {
+        let time_with_leader = self.time_with_leader();
+        for node_index in 0..MEMBER_COUNT {
+            let node = &self.nodes[node_index];
             let is_late = node.lags_until.max(node.impaired_until()) > self.now;
-            if node.healthy_since.is_none() || is_late || node.member.stage != Stage::Live {
-                self.watched.unable[place] = led_for;
+            if node.healthy_since.is_none() || is_late || node.member.stage != BatcherStage::Live {
+                self.checker.last_unable_to_commit[node_index] = time_with_leader;
             }
         }
-        for producer in 0..PRODUCERS {
+        for producer in 0..PRODUCER_COUNT {
             let mut nsqds = self.nsqds.iter();
-            let mut strangers = self.strangers.iter();
-            let lives = nsqds.any(|nsqd| nsqd.alive && nsqd.producer == producer)
-                || strangers.any(|one| one.connection.is_some() && one.producer == producer);
-            let has_session = |place: usize| {
-                let ended = self.watched.ended[place][producer];
-                ended + 1_000 >= self.now || !self.sessions_at(place, producer).is_empty()
+            let mut rogues = self.rogues.iter();
+            let lives = nsqds.any(|nsqd| nsqd.is_running && nsqd.producer == producer)
+                || rogues.any(|one| one.connection.is_some() && one.producer == producer);
+            let has_session = |node_index: usize| {
+                let ended = self.checker.session_ended_at[node_index][producer];
+                ended + 1_000 >= self.now || !self.sessions_at(node_index, producer).is_empty()
             };
-            if lives || (0..MEMBERS).any(has_session) {
-                self.watched.attended[producer] = led_for;
+            if lives || (0..MEMBER_COUNT).any(has_session) {
+                self.checker.last_alive[producer] = time_with_leader;
             }
         }
     }
 
     /// Checks that an nsqd that has stopped is unlisted within a minute, except at members that are away.
-    fn check_unattended(&mut self, producer: usize) {
-        let is_held = |place: &usize| {
-            let member = self.nodes[*place].member.id;
+    fn check_stopped_nsqd_is_unlisted(&mut self, producer: usize) {
+        let is_held = |node_index: &usize| {
+            let member = self.nodes[*node_index].member.id;
             let registry = &self.log.registry;
             let is_away = registry
                 .member(member)
@@ -719,15 +754,17 @@ impl World {
                     .recorded(member, &self.producers[producer])
                     .is_some()
         };
-        let holders: Vec<usize> = (0..MEMBERS).filter(is_held).collect();
-        let unable = holders
+        let holders: Vec<usize> = (0..MEMBER_COUNT).filter(is_held).collect();
+        let last_unable_to_commit = holders
             .iter()
-            .map(|place| self.watched.unable[*place])
+            .map(|node_index| self.checker.last_unable_to_commit[*node_index])
             .max();
-        let since = unable.map(|unable| unable.max(self.watched.attended[producer]));
-        if since.is_some_and(|since| since + GONE < self.led_for()) {
-            let holders: Vec<usize> = holders.iter().map(|place| place + 1).collect();
-            self.violate(
+        let since = last_unable_to_commit.map(|last_unable_to_commit| {
+            last_unable_to_commit.max(self.checker.last_alive[producer])
+        });
+        if since.is_some_and(|since| since + UNLIST_TIMEOUT < self.time_with_leader()) {
+            let holders: Vec<usize> = holders.iter().map(|node_index| node_index + 1).collect();
+            self.report_violation(
                 "unattended",
                 format!("h{producer} has stopped, held by {holders:?}"),
             );
@@ -735,155 +772,164 @@ impl World {
     }
 
     /// Checks that names withdrawn at every present member are removed in time.
-    fn check_gone(&mut self, producer: usize) {
-        let led = |since: Time| self.led_since < since;
-        let leads_late = self
-            .leading
-            .as_ref()
-            .is_none_or(|led| self.nodes[led.by].lags_until + SETTLED > self.now);
-        if leads_late {
+    fn check_removals(&mut self, producer: usize) {
+        let led_throughout = |since: Time| self.leader_since < since;
+        let leader_lags = self.leader.as_ref().is_none_or(|led_throughout| {
+            self.nodes[led_throughout.node_index].lags_until + SETTLE_TIMEOUT > self.now
+        });
+        if leader_lags {
             return;
         }
-        let sessions: Vec<Vec<ConnectionId>> = (0..MEMBERS)
-            .map(|place| self.sessions_at(place, producer))
+        let sessions: Vec<Vec<ConnectionId>> = (0..MEMBER_COUNT)
+            .map(|node_index| self.sessions_at(node_index, producer))
             .collect();
-        let mut stays = None;
-        for place in 0..MEMBERS {
-            let member = self.nodes[place].member.id;
-            let died = self.watched.died[place][producer];
+        let mut violation = None;
+        for node_index in 0..MEMBER_COUNT {
+            let member = self.nodes[node_index].member.id;
+            let died = self.checker.member_died_at[node_index][producer];
             let recorded = self
                 .log
                 .registry
                 .recorded(member, &self.producers[producer]);
             if recorded.is_none()
-                || self.is_present(place, producer)
-                || !sessions[place].is_empty()
-                || !led(died)
+                || self.is_present(node_index, producer)
+                || !sessions[node_index].is_empty()
+                || !led_throughout(died)
             {
                 continue;
             }
             let row = self.log.registry.member(member);
             if let Some(away) = row.and_then(|row| row.away)
                 && sessions.iter().all(Vec::is_empty)
-                && let Some(ended) = self.watched.detached[producer]
-                && away.last_heard <= NOON + ended
-                && led(ended)
-                && ended + GRACE + SETTLED < self.now
+                && let Some(ended) = self.checker.detached_at[producer]
+                && away.last_heard <= START_CLOCK_MS + ended
+                && led_throughout(ended)
+                && ended + GRACE_PERIOD_MS + SETTLE_TIMEOUT < self.now
             {
-                stays = Some(format!(
+                violation = Some(format!(
                     "h{producer} at m{} has ended at {ended}",
-                    place + 1
+                    node_index + 1
                 ));
             }
             for name in Name::all() {
-                let Some(released) = self.watched.released.get(&(producer, name)).copied() else {
+                let Some(released_at) = self.checker.released_at.get(&(producer, name)).copied()
+                else {
                     continue;
                 };
-                let ended = self.watched.ended.iter().map(|ended| ended[producer]).max();
-                let released_or_ended = released.max(ended.unwrap_or_default());
-                let wanted = sessions
+                let ended = self
+                    .checker
+                    .session_ended_at
+                    .iter()
+                    .map(|ended| ended[producer])
+                    .max();
+                let released_or_ended = released_at.max(ended.unwrap_or_default());
+                let is_still_wanted = sessions
                     .iter()
                     .flatten()
-                    .any(|id| self.connections[*id].words.of(name).said != Said::No);
-                let holds = |place: usize| {
-                    self.is_present(place, producer) && self.is_recorded(place, producer, name)
+                    .any(|id| self.connections[*id].oracle.state_of(name).wanted != Wanted::No);
+                let holds = |node_index: usize| {
+                    self.is_present(node_index, producer)
+                        && self.is_recorded(node_index, producer, name)
                 };
-                let wanted = wanted || (0..MEMBERS).any(holds);
-                if !wanted
-                    && died <= released
-                    && released_or_ended + NAME_GONE < self.now
-                    && self.is_recorded(place, producer, name)
+                let is_still_wanted = is_still_wanted || (0..MEMBER_COUNT).any(holds);
+                if !is_still_wanted
+                    && died <= released_at
+                    && released_or_ended + NAME_REMOVAL_TIMEOUT < self.now
+                    && self.is_recorded(node_index, producer, name)
                 {
-                    let place = place + 1;
-                    stays = Some(format!(
-                        "h{producer} {name} at m{place}, given up at {released}"
+                    let node_index = node_index + 1;
+                    violation = Some(format!(
+                        "h{producer} {name} at m{node_index}, given up at {released_at}"
                     ));
                 }
             }
         }
-        if let Some(text) = stays {
-            self.violate("stays", text);
+        if let Some(text) = violation {
+            self.report_violation("stays", text);
         }
     }
 
     // Checks at the end, when nothing changes any more.
 
-    pub fn check_rest(&mut self) {
-        for place in 0..MEMBERS {
-            let node = &self.nodes[place];
-            let name = format!("m{}", place + 1);
+    pub fn check_quiescent(&mut self) {
+        for node_index in 0..MEMBER_COUNT {
+            let node = &self.nodes[node_index];
+            let name = format!("m{}", node_index + 1);
             if !node.member.is_idle() {
-                self.violate("restless", format!("{name} has something to propose"));
+                self.report_violation("restless", format!("{name} has something to propose"));
                 return;
             }
             if node.member.applied != self.log.len() {
-                self.violate("restless", format!("{name} has not applied all"));
+                self.report_violation("restless", format!("{name} has not applied all"));
                 return;
             }
             let counts = node.member.owner.counts(node.member.db.as_ref());
-            let silent = self.open.iter().any(|id| {
+            let silent = self.open_connections.iter().any(|id| {
                 let connection = &self.connections[*id];
-                connection.place == place && connection.heard + self.weather.timeout < self.now
+                connection.node_index == node_index
+                    && connection.last_ping + self.conditions.inactive_timeout < self.now
             });
             // Removed claims of a silent session wait for its next PING.
             let undecided = counts.undecided_bytes > 0 && !silent;
             let is_overdue = node.member.owner.has_overdue();
             if undecided || is_overdue || counts.inherited > 0 || counts.repairs > 0 {
-                self.violate("restless", format!("{name}: {counts:?}"));
+                self.report_violation("restless", format!("{name}: {counts:?}"));
                 return;
             }
             let open = self
-                .open
+                .open_connections
                 .iter()
                 .filter(|id| {
                     let connection = &self.connections[**id];
-                    connection.place == place && connection.session.is_some()
+                    connection.node_index == node_index && connection.session.is_some()
                 })
                 .count();
             if open != counts.sessions {
-                self.violate("restless", format!("{name}: {counts:?}, {open} are open"));
+                self.report_violation("restless", format!("{name}: {counts:?}, {open} are open"));
                 return;
             }
-            for producer in 0..PRODUCERS {
-                self.check_recorded(place, producer, 1_500);
+            for producer in 0..PRODUCER_COUNT {
+                self.check_recorded(node_index, producer, 1_500);
             }
         }
         self.check_listed();
-        self.watched.entries_at_rest = self.log.len();
+        self.checker.entries_at_rest = self.log.len();
     }
 
     /// Checks that a producer is listed for a topic if and only if one of its open sessions has
     /// registered it.
     fn check_listed(&mut self) {
-        let lifetimes = Lifetimes {
-            now: NOON + self.now,
-            tombstone: TOMBSTONE,
-            away: self.weather.timeout,
+        let query_context = Lifetimes {
+            now: START_CLOCK_MS + self.now,
+            tombstone: TOMBSTONE_LIFETIME,
+            away: self.conditions.inactive_timeout,
         };
-        for producer in 0..PRODUCERS {
+        for producer in 0..PRODUCER_COUNT {
             let mut sessions = Vec::new();
-            for place in 0..MEMBERS {
-                let here = self.sessions_at(place, producer);
-                let heard = here.iter().map(|id| self.connections[*id].heard).max();
-                if heard.is_some_and(|heard| heard + self.weather.timeout + 1_500 >= self.now) {
+            for node_index in 0..MEMBER_COUNT {
+                let here = self.sessions_at(node_index, producer);
+                let last_ping = here.iter().map(|id| self.connections[*id].last_ping).max();
+                if last_ping.is_some_and(|last_ping| {
+                    last_ping + self.conditions.inactive_timeout + 1_500 >= self.now
+                }) {
                     sessions.extend(here);
                 }
             }
             for name in Name::all().filter(|name| name.is_topic()) {
-                let says = sessions
+                let states = sessions
                     .iter()
-                    .map(|id| self.connections[*id].words.of(name).said);
-                let said = says.max().unwrap_or_default();
+                    .map(|id| self.connections[*id].oracle.state_of(name).wanted);
+                let wanted = states.max().unwrap_or_default();
                 let listed = self
                     .log
                     .registry
-                    .producers(name.topic_text(), lifetimes)
+                    .producers(name.topic_text(), query_context)
                     .is_some_and(|mut listed| {
                         listed.any(|view| *view.id == *self.producers[producer])
                     });
-                if said != Said::Maybe && listed != (said == Said::Yes) {
-                    let text = format!("h{producer} {name}: said {said:?}, listed {listed}");
-                    self.violate("listed", text);
+                if wanted != Wanted::Maybe && listed != (wanted == Wanted::Yes) {
+                    let text = format!("h{producer} {name}: said {wanted:?}, listed {listed}");
+                    self.report_violation("listed", text);
                     return;
                 }
             }
@@ -891,10 +937,10 @@ impl World {
     }
 
     /// Checks that the log does not grow without changes.
-    pub fn check_quiet(&mut self) {
-        let entries = self.log.len() - self.watched.entries_at_rest;
+    pub fn check_log_is_idle(&mut self) {
+        let entries = self.log.len() - self.checker.entries_at_rest;
         if entries > 0 {
-            self.violate("flood", format!("{entries} entries at rest"));
+            self.report_violation("flood", format!("{entries} entries at rest"));
         }
     }
 }

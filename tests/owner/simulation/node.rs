@@ -9,568 +9,607 @@ use raftlookupd_raft::storage::event::Proposal;
 use raftlookupd_raft::storage::registry::db::RegistrationDb;
 use raftlookupd_raft::storage::registry::values::MemberId;
 
-use super::actions::Weather;
-use super::pending::Excuses;
+use super::actions::Conditions;
+use super::pending::Exemptions;
 use super::random::Random;
-use super::world::{ConnectionId, Time, What, World, trace};
+use super::world::{ConnectionId, SimEvent, Time, World, trace};
 use crate::log::reloaded;
-use crate::member::{Member, Stage};
+use crate::member::{BatcherStage, Member};
 
 /// Interval between two ticks.
-const TICK: Time = 1_000;
+const TICK_INTERVAL: Time = 1_000;
 
 /// Time until a member notices that it has lost its leader.
-const UNNOTICED: Time = 600;
+const LEADER_LOSS_DETECTION_DELAY: Time = 600;
 
 /// Number of applied entries after which a member writes its registry to disk.
-const WRITTEN_AFTER: usize = 40;
+const ENTRIES_PER_CHECKPOINT: usize = 40;
 
 pub struct Node {
     pub member: Member,
-    pub up: bool,
-    pub cut: bool,
-    pub paused: bool,
+    pub is_up: bool,
+    pub is_isolated: bool,
+    pub is_paused: bool,
     /// Number of process starts.
-    pub start: u32,
+    pub start_count: u32,
     pub lags_until: Time,
     /// Until when its batches are lost.
-    pub stuck_until: Time,
+    pub drops_batches_until: Time,
     /// Until when it accepts only removals.
     pub read_only_until: Time,
     /// The time of a planned restart, and its duration.
     pub restarts_at: Option<(Time, Time)>,
     /// How far its clock is behind.
-    pub late: Time,
+    pub clock_lag: Time,
     /// A session that ended at or before this time is past its grace period, according to this member's last report.
-    pub returned_by: u64,
-    grace: GracePeriod,
+    pub grace_cutoff: u64,
+    grace_period: GracePeriod,
     /// Events to process after a pause.
-    pub held: Vec<What>,
+    pub deferred_events: Vec<SimEvent>,
     pub sessions: BTreeMap<SessionId, ConnectionId>,
-    pub tickets: BTreeMap<Ticket, Held>,
+    pub tickets: BTreeMap<Ticket, WaitingCommand>,
     /// Commands that wait until this log index is applied.
     pub barriers: Vec<(usize, Ticket)>,
     /// Since when the member has reached a leader and applied entries without delay; `None` if it does not.
     pub healthy_since: Option<Time>,
     pub last_contact: Time,
     /// The end of its last pause.
-    pub resumed: Time,
+    pub resumed_at: Time,
     /// When its process last died.
-    pub died: Time,
-    pub luck: Random,
-    pub excuses: Excuses,
-    disk: (RegistrationDb, usize),
+    pub died_at: Time,
+    pub rng: Random,
+    pub excuses: Exemptions,
+    checkpoint: (RegistrationDb, usize),
     /// The disconnects that are stored on disk, because they are not committed yet.
-    departed: Departed,
+    pending_disconnects: Departed,
     incarnation: u64,
-    proposes: bool,
+    is_proposal_scheduled: bool,
 }
 
 /// A waiting command.
 #[derive(Debug, Clone, Copy)]
-pub struct Held {
+pub struct WaitingCommand {
     pub connection: ConnectionId,
     /// The number of the command on its connection; `None` for the end of a session.
     pub number: Option<u32>,
-    pub until: Time,
+    pub deadline: Time,
 }
 
 impl Node {
-    pub fn new(weather: Weather, place: usize) -> Self {
-        let mut luck = Random::new(weather.seed, 10 + place as u64);
+    pub fn new(conditions: Conditions, node_index: usize) -> Self {
+        let mut rng = Random::new(conditions.seed, 10 + node_index as u64);
         Node {
-            member: Member::new(place as MemberId + 1, 0, weather.settings()),
-            up: false,
-            cut: false,
-            paused: false,
-            start: 0,
+            member: Member::new(node_index as MemberId + 1, 0, conditions.settings()),
+            is_up: false,
+            is_isolated: false,
+            is_paused: false,
+            start_count: 0,
             lags_until: 0,
-            stuck_until: 0,
+            drops_batches_until: 0,
             read_only_until: 0,
             restarts_at: None,
-            late: luck.between(0, 200),
-            returned_by: 0,
-            grace: GracePeriod::default(),
-            held: Vec::new(),
+            clock_lag: rng.between(0, 200),
+            grace_cutoff: 0,
+            grace_period: GracePeriod::default(),
+            deferred_events: Vec::new(),
             sessions: BTreeMap::new(),
             tickets: BTreeMap::new(),
             barriers: Vec::new(),
             healthy_since: None,
             last_contact: 0,
-            resumed: 0,
-            died: 0,
-            luck,
-            excuses: Excuses::default(),
-            disk: (RegistrationDb::new(), 0),
-            departed: Departed::new(),
+            resumed_at: 0,
+            died_at: 0,
+            rng,
+            excuses: Exemptions::default(),
+            checkpoint: (RegistrationDb::new(), 0),
+            pending_disconnects: Departed::new(),
             incarnation: 0,
-            proposes: false,
+            is_proposal_scheduled: false,
         }
     }
 
     /// Returns until when the member may fail to commit a registration although it reaches the leader.
     pub fn impaired_until(&self) -> Time {
-        self.stuck_until.max(self.read_only_until)
+        self.drops_batches_until.max(self.read_only_until)
     }
 
     pub fn is_reachable(&self) -> bool {
-        self.up && !self.cut && !self.paused
+        self.is_up && !self.is_isolated && !self.is_paused
     }
 }
 
 impl World {
-    pub fn process(&self, place: usize) -> (usize, u32) {
-        (place, self.nodes[place].start)
+    pub fn process_id(&self, node_index: usize) -> (usize, u32) {
+        (node_index, self.nodes[node_index].start_count)
     }
 
     // Starts, stops and faults.
 
-    pub fn start(&mut self, place: usize) {
-        let node = &mut self.nodes[place];
-        if node.up {
+    pub fn start(&mut self, node_index: usize) {
+        let node = &mut self.nodes[node_index];
+        if node.is_up {
             return;
         }
-        node.up = true;
-        node.start += 1;
-        node.grace = GracePeriod::default();
+        node.is_up = true;
+        node.start_count += 1;
+        node.grace_period = GracePeriod::default();
         node.incarnation = node.incarnation.max(node.member.incarnation) + 1;
         let (id, incarnation) = (node.member.id, node.incarnation);
-        node.member = Member::new(id, incarnation, self.weather.settings());
-        node.member.owner.restore_disconnects(node.departed.clone());
+        node.member = Member::new(id, incarnation, self.conditions.settings());
+        node.member
+            .owner
+            .restore_disconnects(node.pending_disconnects.clone());
         trace!(
             self,
             "m{} starts as incarnation {incarnation} of {id}",
-            place + 1
+            node_index + 1
         );
-        self.watched.begins(place, self.led_for());
-        let load_takes = self.nodes[place].luck.between(20, 300);
-        let tick = self.nodes[place].luck.between(1, TICK);
-        let process = self.process(place);
-        self.after(load_takes, What::Load(process));
-        self.after(tick, What::Tick(process));
+        self.checker
+            .record_incarnation_start(node_index, self.time_with_leader());
+        let load_takes = self.nodes[node_index].rng.between(20, 300);
+        let tick = self.nodes[node_index].rng.between(1, TICK_INTERVAL);
+        let process = self.process_id(node_index);
+        self.schedule(load_takes, SimEvent::Load(process));
+        self.schedule(tick, SimEvent::Tick(process));
     }
 
-    pub fn load(&mut self, place: usize) {
-        let now = self.time_at(place);
-        let node = &mut self.nodes[place];
-        let (db, applied) = &node.disk;
+    pub fn load(&mut self, node_index: usize) {
+        let now = self.time_at(node_index);
+        let node = &mut self.nodes[node_index];
+        let (db, applied) = &node.checkpoint;
         node.member.load(now, reloaded(db), *applied);
-        let process = self.process(place);
-        self.carry_out(place);
-        self.after(1, What::Apply(process, 0));
-        self.after(1, What::CaughtUp(process));
+        let process = self.process_id(node_index);
+        self.apply_effects(node_index);
+        self.schedule(1, SimEvent::Apply(process, 0));
+        self.schedule(1, SimEvent::BatcherBarrier(process));
     }
 
     /// Kills the process, and restarts it after this time.
-    pub fn crash(&mut self, place: usize, again: Option<Time>) {
-        if let Some(again) = again {
-            self.after(again, What::Start(place));
+    pub fn crash(&mut self, node_index: usize, restart_delay: Option<Time>) {
+        if let Some(restart_delay) = restart_delay {
+            self.schedule(restart_delay, SimEvent::StartMember(node_index));
         }
-        let node = &mut self.nodes[place];
-        if !node.up {
+        let node = &mut self.nodes[node_index];
+        if !node.is_up {
             return;
         }
         if let Some(db) = &node.member.db
-            && node.luck.percent(50)
+            && node.rng.percent_chance(50)
         {
-            node.disk = (reloaded(db), node.member.applied);
+            node.checkpoint = (reloaded(db), node.member.applied);
         }
-        node.up = false;
-        node.paused = false;
-        node.died = self.now;
-        node.held.clear();
+        node.is_up = false;
+        node.is_paused = false;
+        node.died_at = self.now;
+        node.deferred_events.clear();
         node.tickets.clear();
         node.barriers.clear();
-        node.proposes = false;
+        node.is_proposal_scheduled = false;
         let sessions = std::mem::take(&mut node.sessions);
         let lost: Vec<ConnectionId> = sessions.into_values().collect();
         for connection in lost {
             let producer = self.connections[connection].producer;
-            self.watched.died(place, producer, self.now);
-            self.lose_server_side(connection);
+            self.checker
+                .record_member_death(node_index, producer, self.now);
+            self.close_server_side(connection);
         }
-        let at_it = |connection: &ConnectionId| self.connections[*connection].place == place;
-        let others: Vec<ConnectionId> = self.open.iter().copied().filter(at_it).collect();
+        let is_at_node =
+            |connection: &ConnectionId| self.connections[*connection].node_index == node_index;
+        let others: Vec<ConnectionId> = self
+            .open_connections
+            .iter()
+            .copied()
+            .filter(is_at_node)
+            .collect();
         for connection in others {
-            self.lose_server_side(connection);
+            self.close_server_side(connection);
         }
-        self.watch_leader();
+        self.update_leader();
     }
 
     /// Stops the process gracefully. Nothing is detached.
-    pub fn terminate(&mut self, place: usize, again: Time) {
-        let stuck = self.nodes[place].stuck_until > self.now;
-        if self.nodes[place].up
+    pub fn terminate(&mut self, node_index: usize, restart_delay: Time) {
+        let stuck = self.nodes[node_index].drops_batches_until > self.now;
+        if self.nodes[node_index].is_up
             && !stuck
-            && self.reaches_leader(place)
-            && let Some(flight) = &self.nodes[place].member.flight
+            && self.reaches_leader(node_index)
+            && let Some(in_flight) = &self.nodes[node_index].member.in_flight
         {
-            let late = Proposal {
-                batches: vec![flight.batch.clone()],
+            let proposal = Proposal {
+                batches: vec![in_flight.batch.clone()],
                 own: Vec::new(),
             };
-            let time = self.luck.between(0, 300);
-            self.after(time, What::CommitLate(Rc::new(late)));
+            let time = self.rng.between(0, 300);
+            self.schedule(time, SimEvent::CommitLate(Rc::new(proposal)));
         }
-        self.crash(place, Some(again));
+        self.crash(node_index, Some(restart_delay));
     }
 
-    pub fn cut(&mut self, place: usize, time: Time) {
-        self.nodes[place].cut = true;
-        self.watch_leader();
-        self.after(time, What::Reachable(place));
+    pub fn isolate(&mut self, node_index: usize, time: Time) {
+        self.nodes[node_index].is_isolated = true;
+        self.update_leader();
+        self.schedule(time, SimEvent::EndIsolation(node_index));
     }
 
-    pub fn reachable_again(&mut self, place: usize) {
-        self.nodes[place].cut = false;
-        let process = self.process(place);
-        self.after(1, What::Apply(process, self.log.len()));
-        self.watch_leader();
+    pub fn end_isolation(&mut self, node_index: usize) {
+        self.nodes[node_index].is_isolated = false;
+        let process = self.process_id(node_index);
+        self.schedule(1, SimEvent::Apply(process, self.log.len()));
+        self.update_leader();
     }
 
-    pub fn pause(&mut self, place: usize, time: Time) {
-        if self.nodes[place].up && !self.nodes[place].paused {
-            self.nodes[place].paused = true;
-            self.watch_leader();
-            self.after(time, What::Resume(place));
+    pub fn pause(&mut self, node_index: usize, time: Time) {
+        if self.nodes[node_index].is_up && !self.nodes[node_index].is_paused {
+            self.nodes[node_index].is_paused = true;
+            self.update_leader();
+            self.schedule(time, SimEvent::Resume(node_index));
         }
     }
 
-    pub fn resume(&mut self, place: usize) {
-        let node = &mut self.nodes[place];
-        if !std::mem::take(&mut node.paused) {
+    pub fn resume(&mut self, node_index: usize) {
+        let node = &mut self.nodes[node_index];
+        if !std::mem::take(&mut node.is_paused) {
             return;
         }
-        node.resumed = self.now;
-        for what in std::mem::take(&mut node.held) {
-            self.after(0, what);
+        node.resumed_at = self.now;
+        for event in std::mem::take(&mut node.deferred_events) {
+            self.schedule(0, event);
         }
-        let process = self.process(place);
-        self.after(1, What::Apply(process, self.log.len()));
-        self.watch_leader();
+        let process = self.process_id(node_index);
+        self.schedule(1, SimEvent::Apply(process, self.log.len()));
+        self.update_leader();
     }
 
     /// Removes the member, and adds a new one with an empty disk in its place.
-    pub fn replace(&mut self, place: usize, time: Time) {
-        let others_work =
-            (0..self.nodes.len()).all(|other| other == place || self.nodes[other].is_reachable());
-        if !others_work || self.leading.is_none() || self.membership.len() < 3 {
+    pub fn replace(&mut self, node_index: usize, time: Time) {
+        let others_work = (0..self.nodes.len())
+            .all(|other| other == node_index || self.nodes[other].is_reachable());
+        if !others_work || self.leader.is_none() || self.membership.len() < 3 {
             return;
         }
-        let removed = self.nodes[place].member.id;
+        let removed = self.nodes[node_index].member.id;
         self.membership.remove(&removed);
-        self.crash(place, None);
-        self.last_member += 1;
-        let node = &mut self.nodes[place];
-        node.member.id = self.last_member;
+        self.crash(node_index, None);
+        self.last_member_id += 1;
+        let node = &mut self.nodes[node_index];
+        node.member.id = self.last_member_id;
         node.member.incarnation = 0;
         node.incarnation = 0;
-        node.disk = (RegistrationDb::new(), 0);
-        node.departed.clear();
-        node.cut = false;
-        self.membership.insert(self.last_member);
-        self.watched.replaced(place);
-        self.watch_leader();
-        self.after(time, What::Start(place));
+        node.checkpoint = (RegistrationDb::new(), 0);
+        node.pending_disconnects.clear();
+        node.is_isolated = false;
+        self.membership.insert(self.last_member_id);
+        self.checker.record_replacement(node_index);
+        self.update_leader();
+        self.schedule(time, SimEvent::StartMember(node_index));
     }
 
     // Background tasks.
 
-    pub fn tick(&mut self, place: usize) {
-        let now = self.time_at(place);
-        if let Some((at, down)) = self.nodes[place].restarts_at
+    pub fn tick(&mut self, node_index: usize) {
+        let now = self.time_at(node_index);
+        if let Some((at, down)) = self.nodes[node_index].restarts_at
             && at <= self.now
         {
-            self.nodes[place].restarts_at = None;
-            self.crash(place, Some(down));
+            self.nodes[node_index].restarts_at = None;
+            self.crash(node_index, Some(down));
             return;
         }
-        let has_quorum = self.reaches_leader(place);
-        let node = &mut self.nodes[place];
-        let grace = node.grace.check(now.monotonic, has_quorum);
-        if let Some(grace) = grace {
-            node.returned_by = now.cluster - grace.as_millis() as u64;
+        let has_quorum = self.reaches_leader(node_index);
+        let node = &mut self.nodes[node_index];
+        let grace_period = node.grace_period.check(now.monotonic, has_quorum);
+        if let Some(grace_period) = grace_period {
+            node.grace_cutoff = now.cluster - grace_period.as_millis() as u64;
         }
         let member = &mut node.member;
         if member.is_recorded_away() {
-            member.present = true;
+            member.needs_empty_batch = true;
         }
         // The member measures its free space regularly, and wakes the batcher when there is enough again.
-        member.woken |= (self.now.saturating_sub(TICK)..=self.now).contains(&node.read_only_until);
+        member.is_woken |=
+            (self.now.saturating_sub(TICK_INTERVAL)..=self.now).contains(&node.read_only_until);
         member.owner.tick(now, member.db.as_ref(), has_quorum);
-        node.departed = member.owner.pending_disconnects();
-        self.carry_out(place);
-        let process = self.process(place);
-        self.after(TICK, What::Tick(process));
+        node.pending_disconnects = member.owner.pending_disconnects();
+        self.apply_effects(node_index);
+        let process = self.process_id(node_index);
+        self.schedule(TICK_INTERVAL, SimEvent::Tick(process));
     }
 
     /// Completes the batcher's barriers.
-    pub fn caught_up(&mut self, place: usize) {
-        let process = self.process(place);
-        let member = &self.nodes[place].member;
-        if !matches!(member.stage, Stage::Late | Stage::Behind) {
+    pub fn complete_batcher_barrier(&mut self, node_index: usize) {
+        let process = self.process_id(node_index);
+        let member = &self.nodes[node_index].member;
+        if !matches!(
+            member.stage,
+            BatcherStage::AwaitingClock | BatcherStage::CatchingUp
+        ) {
             return;
         }
-        if self.reaches_leader(place) && member.applied >= self.log.len() {
-            self.nodes[place].member.has_caught_up();
-            self.propose(place);
+        if self.reaches_leader(node_index) && member.applied >= self.log.len() {
+            self.nodes[node_index].member.complete_barrier();
+            self.propose(node_index);
         }
-        if matches!(self.nodes[place].member.stage, Stage::Late | Stage::Behind) {
-            self.after(30, What::CaughtUp(process));
+        if matches!(
+            self.nodes[node_index].member.stage,
+            BatcherStage::AwaitingClock | BatcherStage::CatchingUp
+        ) {
+            self.schedule(30, SimEvent::BatcherBarrier(process));
         }
     }
 
-    pub fn propose(&mut self, place: usize) {
-        let now = self.time_at(place);
-        let room = Room {
-            removals_only: self.nodes[place].read_only_until > self.now,
-            ..self.room
+    pub fn propose(&mut self, node_index: usize) {
+        let now = self.time_at(node_index);
+        let budget = Room {
+            removals_only: self.nodes[node_index].read_only_until > self.now,
+            ..self.budget
         };
-        let node = &mut self.nodes[place];
-        node.proposes = false;
-        if let Some(batch) = node.member.propose(now, room) {
+        let node = &mut self.nodes[node_index];
+        node.is_proposal_scheduled = false;
+        if let Some(batch) = node.member.propose(now, budget) {
             let (incarnation, sequence) = (batch.incarnation, batch.sequence);
             trace!(
                 self,
                 "m{} proposes {incarnation}.{sequence}: {}",
-                place + 1,
-                crate::text::events(
-                    &self.nodes[place]
+                node_index + 1,
+                crate::text::format_events(
+                    &self.nodes[node_index]
                         .member
-                        .flight
+                        .in_flight
                         .as_ref()
                         .expect("in flight")
                         .batch
                         .events
                 )
             );
-            let process = self.process(place);
-            let way = self.nodes[place].luck.between(1, 10);
-            self.after(way, What::Deliver(process));
+            let process = self.process_id(node_index);
+            let latency = self.nodes[node_index].rng.between(1, 10);
+            self.schedule(latency, SimEvent::DeliverBatch(process));
         }
-        self.carry_out(place);
+        self.apply_effects(node_index);
     }
 
-    pub fn apply(&mut self, place: usize, until: usize) {
-        if !self.nodes[place].is_reachable() || self.nodes[place].member.db.is_none() {
+    pub fn apply(&mut self, node_index: usize, until: usize) {
+        if !self.nodes[node_index].is_reachable() || self.nodes[node_index].member.db.is_none() {
             return;
         }
-        let now = self.time_at(place);
+        let now = self.time_at(node_index);
         let until = match until {
             0 => self.log.len(),
             until => until,
         };
-        if until.saturating_sub(self.nodes[place].member.applied) > self.purged {
-            self.install_snapshot(place);
+        if until.saturating_sub(self.nodes[node_index].member.applied) > self.max_lag_entries {
+            self.install_snapshot(node_index);
             return;
         }
-        while self.nodes[place].member.applied < until {
-            let member = &mut self.nodes[place].member;
+        while self.nodes[node_index].member.applied < until {
+            let member = &mut self.nodes[node_index].member;
             let entry = self.log.entry(member.applied);
             member.apply(now, &entry);
             let applied = member.applied;
-            self.note_excuses(place, &entry);
-            if applied.is_multiple_of(WRITTEN_AFTER) {
-                self.write(place);
+            self.record_exemptions(node_index, &entry);
+            if applied.is_multiple_of(ENTRIES_PER_CHECKPOINT) {
+                self.write_checkpoint(node_index);
             }
-            let hash = self.nodes[place]
+            let hash = self.nodes[node_index]
                 .member
                 .db
                 .as_ref()
                 .map(|db| db.state_hash());
             if hash != Some(self.log.hash_at(applied)) {
-                self.violate("diverged", format!("m{} at entry {applied}", place + 1));
+                self.report_violation(
+                    "diverged",
+                    format!("m{} at entry {applied}", node_index + 1),
+                );
             }
         }
-        let applied = self.nodes[place].member.applied;
-        let node = &mut self.nodes[place];
+        let applied = self.nodes[node_index].member.applied;
+        let node = &mut self.nodes[node_index];
         let mut passed = Vec::new();
         node.barriers.retain(|(index, ticket)| {
             let passes = *index <= applied;
             passed.extend(passes.then_some(*ticket));
             !passes
         });
-        self.carry_out(place);
+        self.apply_effects(node_index);
         for ticket in passed {
-            self.confirm(place, ticket);
+            self.confirm(node_index, ticket);
         }
     }
 
-    fn write(&mut self, place: usize) {
-        let node = &mut self.nodes[place];
+    fn write_checkpoint(&mut self, node_index: usize) {
+        let node = &mut self.nodes[node_index];
         if let Some(db) = &node.member.db {
-            node.disk = (reloaded(db), node.member.applied);
+            node.checkpoint = (reloaded(db), node.member.applied);
         }
     }
 
-    fn install_snapshot(&mut self, place: usize) {
-        trace!(self, "m{} installs a snapshot", place + 1);
-        self.watched.begins(place, self.led_for());
-        let now = self.time_at(place);
-        for connection in self.nodes[place].sessions.values() {
+    fn install_snapshot(&mut self, node_index: usize) {
+        trace!(self, "m{} installs a snapshot", node_index + 1);
+        self.checker
+            .record_incarnation_start(node_index, self.time_with_leader());
+        let now = self.time_at(node_index);
+        for connection in self.nodes[node_index].sessions.values() {
             let producer = self.connections[*connection].producer;
-            self.watched.died(place, producer, self.now);
+            self.checker
+                .record_member_death(node_index, producer, self.now);
         }
         let db = reloaded(&self.log.registry);
         let applied = self.log.len();
-        self.nodes[place].member.install(now, db, applied);
-        self.nodes[place].barriers.clear();
-        self.write(place);
-        self.carry_out(place);
-        let process = self.process(place);
-        self.after(1, What::CaughtUp(process));
+        self.nodes[node_index]
+            .member
+            .install_snapshot(now, db, applied);
+        self.nodes[node_index].barriers.clear();
+        self.write_checkpoint(node_index);
+        self.apply_effects(node_index);
+        let process = self.process_id(node_index);
+        self.schedule(1, SimEvent::BatcherBarrier(process));
     }
 
     // The shell around the owner.
 
     /// Whether a command may be committed.
-    pub fn can_commit(&self, place: usize) -> bool {
-        let node = &self.nodes[place];
+    pub fn can_commit(&self, node_index: usize) -> bool {
+        let node = &self.nodes[node_index];
         node.member.db.is_none()
-            || self.reaches_leader(place)
-            || self.now - node.last_contact < UNNOTICED
+            || self.reaches_leader(node_index)
+            || self.now - node.last_contact < LEADER_LOSS_DETECTION_DELAY
     }
 
     /// Applies the owner's effects, and wakes the batcher.
-    pub fn carry_out(&mut self, place: usize) {
-        let effects = self.nodes[place].member.owner.take_effects();
+    pub fn apply_effects(&mut self, node_index: usize) {
+        let effects = self.nodes[node_index].member.owner.take_effects();
         for effect in effects {
             match effect {
-                Effect::Reply(ticket, Verdict::NeedsBarrier) => self.begin_barrier(place, ticket),
+                Effect::Reply(ticket, Verdict::NeedsBarrier) => {
+                    self.begin_barrier(node_index, ticket)
+                }
                 Effect::Reply(ticket, verdict) => {
-                    if let Some(held) = self.nodes[place].tickets.remove(&ticket) {
-                        self.answer(held, verdict);
+                    if let Some(waiting_command) = self.nodes[node_index].tickets.remove(&ticket) {
+                        self.respond(waiting_command, verdict);
                     }
                 }
-                Effect::Close(session, reason) => self.close_session(place, session, reason),
+                Effect::Close(session, reason) => self.close_session(node_index, session, reason),
                 Effect::DuplicateSessions { .. }
                 | Effect::ActivityChanged(..)
                 | Effect::Abandoned(_) => {}
             }
         }
-        let node = &mut self.nodes[place];
-        node.member.woken |= node.member.owner.has_work();
+        let node = &mut self.nodes[node_index];
+        node.member.is_woken |= node.member.owner.has_work();
         let repairs = node.member.owner.counts(None).repairs;
         if repairs > 0 {
-            self.violate("repaired", format!("m{}", place + 1));
+            self.report_violation("repaired", format!("m{}", node_index + 1));
         }
-        let node = &mut self.nodes[place];
-        let can = node.member.flight.is_none()
+        let node = &mut self.nodes[node_index];
+        let can_propose = node.member.in_flight.is_none()
             && match node.member.stage {
-                Stage::Fence => true,
-                Stage::Live => node.member.woken || node.member.present,
+                BatcherStage::Fencing => true,
+                BatcherStage::Live => node.member.is_woken || node.member.needs_empty_batch,
                 _ => false,
             };
-        if can && !node.proposes {
-            node.proposes = true;
-            let process = self.process(place);
-            self.after(0, What::Propose(process));
+        if can_propose && !node.is_proposal_scheduled {
+            node.is_proposal_scheduled = true;
+            let process = self.process_id(node_index);
+            self.schedule(0, SimEvent::Propose(process));
         }
     }
 
-    fn close_session(&mut self, place: usize, session: SessionId, reason: CloseReason) {
-        let Some(connection) = self.nodes[place].sessions.remove(&session) else {
+    fn close_session(&mut self, node_index: usize, session: SessionId, reason: CloseReason) {
+        let Some(connection) = self.nodes[node_index].sessions.remove(&session) else {
             return;
         };
         trace!(
             self,
             "m{} closes connection {connection}: {reason:?}",
-            place + 1
+            node_index + 1
         );
         if matches!(
             reason,
             CloseReason::TooMuchUndecided | CloseReason::MostUndecided
         ) {
-            self.violate("closed", format!("{reason:?} with so little"));
+            self.report_violation("closed", format!("{reason:?} with so little"));
         }
-        let now = self.time_at(place);
+        let now = self.time_at(node_index);
         let mut dropped = Vec::new();
-        self.nodes[place].tickets.retain(|ticket, held| {
-            let of_it = held.connection == connection && held.number.is_some();
-            dropped.extend(of_it.then_some(*ticket));
-            !of_it
-        });
+        self.nodes[node_index]
+            .tickets
+            .retain(|ticket, waiting_command| {
+                let matches =
+                    waiting_command.connection == connection && waiting_command.number.is_some();
+                dropped.extend(matches.then_some(*ticket));
+                !matches
+            });
         for ticket in dropped {
-            self.nodes[place].member.owner.expire(now, ticket);
+            self.nodes[node_index].member.owner.expire(now, ticket);
         }
-        let can_commit = self.can_commit(place);
-        self.nodes[place]
+        let can_commit = self.can_commit(node_index);
+        self.nodes[node_index]
             .member
             .owner
             .close(now, session, can_commit);
-        self.lose_server_side(connection);
+        self.close_server_side(connection);
     }
 
     /// Continues a command according to the owner's reply.
-    pub fn follow(&mut self, place: usize, held: Held, reply: CommandReply) {
+    pub fn handle_reply(
+        &mut self,
+        node_index: usize,
+        waiting_command: WaitingCommand,
+        reply: CommandReply,
+    ) {
         match reply {
             CommandReply::Now(verdict) => {
-                self.answer(held, verdict);
+                self.respond(waiting_command, verdict);
             }
-            CommandReply::Wait(ticket, patience)
-            | CommandReply::WaitForBarrier(ticket, patience) => {
-                let patience = patience.as_millis() as Time;
-                let until = self.now + patience;
-                self.nodes[place]
-                    .tickets
-                    .insert(ticket, Held { until, ..held });
-                let process = self.process(place);
-                self.after(patience, What::Expire(process, ticket));
+            CommandReply::Wait(ticket, timeout) | CommandReply::WaitForBarrier(ticket, timeout) => {
+                let timeout = timeout.as_millis() as Time;
+                let deadline = self.now + timeout;
+                self.nodes[node_index].tickets.insert(
+                    ticket,
+                    WaitingCommand {
+                        deadline,
+                        ..waiting_command
+                    },
+                );
+                let process = self.process_id(node_index);
+                self.schedule(timeout, SimEvent::Expire(process, ticket));
                 if matches!(reply, CommandReply::WaitForBarrier(..)) {
-                    self.begin_barrier(place, ticket);
+                    self.begin_barrier(node_index, ticket);
                 }
             }
         }
     }
 
-    fn begin_barrier(&mut self, place: usize, ticket: Ticket) {
-        let process = self.process(place);
-        let way = self.nodes[place].luck.between(1, 8);
-        self.after(way, What::Barrier(process, ticket));
+    fn begin_barrier(&mut self, node_index: usize, ticket: Ticket) {
+        let process = self.process_id(node_index);
+        let latency = self.nodes[node_index].rng.between(1, 8);
+        self.schedule(latency, SimEvent::Barrier(process, ticket));
     }
 
-    pub fn barrier(&mut self, place: usize, ticket: Ticket) {
-        if !self.nodes[place].tickets.contains_key(&ticket) {
+    pub fn obtain_read_index(&mut self, node_index: usize, ticket: Ticket) {
+        if !self.nodes[node_index].tickets.contains_key(&ticket) {
             return;
         }
-        if !self.reaches_leader(place) {
-            let process = self.process(place);
-            self.after(20, What::Barrier(process, ticket));
+        if !self.reaches_leader(node_index) {
+            let process = self.process_id(node_index);
+            self.schedule(20, SimEvent::Barrier(process, ticket));
             return;
         }
         let index = self.log.len();
-        if self.nodes[place].member.applied >= index {
-            self.confirm(place, ticket);
+        if self.nodes[node_index].member.applied >= index {
+            self.confirm(node_index, ticket);
         } else {
-            self.nodes[place].barriers.push((index, ticket));
+            self.nodes[node_index].barriers.push((index, ticket));
         }
     }
 
-    fn confirm(&mut self, place: usize, ticket: Ticket) {
-        let Some(held) = self.nodes[place].tickets.remove(&ticket) else {
+    fn confirm(&mut self, node_index: usize, ticket: Ticket) {
+        let Some(waiting_command) = self.nodes[node_index].tickets.remove(&ticket) else {
             return;
         };
-        let now = self.time_at(place);
-        let member = &mut self.nodes[place].member;
+        let now = self.time_at(node_index);
+        let member = &mut self.nodes[node_index].member;
         let Some(db) = &member.db else {
             return;
         };
         let reply = member.owner.confirm(now, ticket, db);
-        self.carry_out(place);
-        self.follow(place, held, reply);
+        self.apply_effects(node_index);
+        self.handle_reply(node_index, waiting_command, reply);
     }
 
-    pub fn expire(&mut self, place: usize, ticket: Ticket) {
-        let Some(held) = self.nodes[place].tickets.remove(&ticket) else {
+    pub fn expire(&mut self, node_index: usize, ticket: Ticket) {
+        let Some(waiting_command) = self.nodes[node_index].tickets.remove(&ticket) else {
             return;
         };
-        if held.until > self.now {
-            self.nodes[place].tickets.insert(ticket, held);
+        if waiting_command.deadline > self.now {
+            self.nodes[node_index]
+                .tickets
+                .insert(ticket, waiting_command);
             return;
         }
-        let now = self.time_at(place);
-        let verdict = self.nodes[place].member.owner.expire(now, ticket);
-        self.carry_out(place);
-        self.answer(held, verdict);
+        let now = self.time_at(node_index);
+        let verdict = self.nodes[node_index].member.owner.expire(now, ticket);
+        self.apply_effects(node_index);
+        self.respond(waiting_command, verdict);
     }
 }

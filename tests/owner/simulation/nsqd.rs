@@ -4,19 +4,19 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::actions::Weather;
+use super::actions::Conditions;
 use super::names::Name;
 use super::random::Random;
 use super::wire::{Client, Command};
-use super::world::{ConnectionId, Time, What, World, trace};
+use super::world::{ConnectionId, SimEvent, Time, World, trace};
 
-const PING: Time = 15_000;
+const PING_INTERVAL: Time = 15_000;
 
-const PATIENCE: Time = 1_000;
+const COMMAND_TIMEOUT: Time = 1_000;
 
 pub struct Nsqd {
     pub producer: usize,
-    pub alive: bool,
+    pub is_running: bool,
     /// Its topics and channels.
     pub names: BTreeSet<Name>,
     /// For each name, since when the nsqd has had it, counting only time with a leader. Reset when the name is deleted
@@ -26,19 +26,19 @@ pub struct Nsqd {
     pub lookupds: Vec<usize>,
     pub connections: Vec<Option<ConnectionId>>,
     /// When a fault last affected it.
-    pub disturbed: Time,
-    pub since: Time,
+    pub disturbed_at: Time,
+    pub started_at: Time,
     /// When it started, counting only time with a leader.
-    pub since_led: Time,
-    pub luck: Random,
-    start: u32,
+    pub started_at_leader_time: Time,
+    pub rng: Random,
+    start_count: u32,
     jobs: VecDeque<Job>,
     /// The job in progress, with its remaining commands.
-    now_for: Option<Now>,
-    slow: Vec<Time>,
-    breaks: Vec<Option<Time>>,
+    current_job: Option<ActiveJob>,
+    command_delays: Vec<Time>,
+    pending_breaks: Vec<Option<Time>>,
     /// For each lookupd, until when the nsqd cannot reach it.
-    blocked: Vec<Time>,
+    blocked_until: Vec<Time>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -50,169 +50,169 @@ enum Job {
 }
 
 /// The current job.
-struct Now {
+struct ActiveJob {
     command: Option<Command>,
     lookupd: usize,
-    script: VecDeque<Command>,
+    commands: VecDeque<Command>,
     /// The unanswered command.
-    sent: Option<(ConnectionId, u32)>,
+    awaiting_response: Option<(ConnectionId, u32)>,
 }
 
 impl Nsqd {
-    pub fn new(weather: Weather, number: usize) -> Self {
-        let mut luck = Random::new(weather.seed, 20 + number as u64);
-        let lookupds = match (number, weather.twins) {
+    pub fn new(conditions: Conditions, number: usize) -> Self {
+        let mut rng = Random::new(conditions.seed, 20 + number as u64);
+        let lookupds = match (number, conditions.has_duplicate_addresses) {
             (0 | 1, _) | (3, true) => vec![0, 1, 2],
             (2, _) => vec![1, 2],
-            _ => vec![vec![2], vec![0, 0, 1]][luck.index(2)].clone(),
+            _ => vec![vec![2], vec![0, 0, 1]][rng.index(2)].clone(),
         };
         Nsqd {
-            producer: if weather.twins && number == 3 {
+            producer: if conditions.has_duplicate_addresses && number == 3 {
                 2
             } else {
                 number
             },
-            alive: false,
+            is_running: false,
             names: BTreeSet::from([Name::new(number % 2, None)]),
             had_since: BTreeMap::new(),
             connections: vec![None; lookupds.len()],
-            slow: vec![0; lookupds.len()],
-            breaks: vec![None; lookupds.len()],
-            blocked: vec![0; lookupds.len()],
+            command_delays: vec![0; lookupds.len()],
+            pending_breaks: vec![None; lookupds.len()],
+            blocked_until: vec![0; lookupds.len()],
             lookupds,
-            disturbed: 0,
-            since: 0,
-            since_led: 0,
-            luck,
-            start: 0,
+            disturbed_at: 0,
+            started_at: 0,
+            started_at_leader_time: 0,
+            rng,
+            start_count: 0,
             jobs: VecDeque::new(),
-            now_for: None,
+            current_job: None,
         }
     }
 }
 
 impl World {
     pub fn start_nsqd(&mut self, number: usize, start: u32) {
-        let led_for = self.led_for();
+        let time_with_leader = self.time_with_leader();
         let nsqd = &mut self.nsqds[number];
-        if nsqd.alive || nsqd.start != start {
+        if nsqd.is_running || nsqd.start_count != start {
             return;
         }
-        nsqd.alive = true;
-        nsqd.since = self.now;
-        nsqd.since_led = led_for;
-        nsqd.disturbed = self.now;
+        nsqd.is_running = true;
+        nsqd.started_at = self.now;
+        nsqd.started_at_leader_time = time_with_leader;
+        nsqd.disturbed_at = self.now;
         nsqd.jobs = VecDeque::from([Job::Connect]);
-        nsqd.now_for = None;
-        let first = nsqd.luck.between(1, PING);
+        nsqd.current_job = None;
+        let first = nsqd.rng.between(1, PING_INTERVAL);
         trace!(self, "n{number} starts");
-        self.after(0, What::Next(number, start));
-        self.after(first, What::Ping(number, start));
+        self.schedule(0, SimEvent::NsqdNextCommand(number, start));
+        self.schedule(first, SimEvent::NsqdPingTimer(number, start));
     }
 
-    pub fn stop_nsqd(&mut self, number: usize, clean: bool, again: Option<Time>) {
+    pub fn stop_nsqd(&mut self, number: usize, clean: bool, restart_delay: Option<Time>) {
         let nsqd = &mut self.nsqds[number];
-        if !nsqd.alive {
+        if !nsqd.is_running {
             return;
         }
-        nsqd.alive = false;
-        nsqd.start += 1;
-        let start = nsqd.start;
+        nsqd.is_running = false;
+        nsqd.start_count += 1;
+        let start = nsqd.start_count;
         let connections: Vec<ConnectionId> = nsqd
             .connections
             .iter_mut()
             .filter_map(Option::take)
             .collect();
         for connection in connections {
-            let noticed = if clean {
+            let notice_delay = if clean {
                 Some(1)
             } else {
-                self.late_end(number)
+                self.random_notice_delay(number)
             };
-            self.hang_up(connection, noticed);
+            self.close_client_side(connection, notice_delay);
         }
-        if let Some(time) = again {
-            self.after(time, What::Restart(number, start));
+        if let Some(time) = restart_delay {
+            self.schedule(time, SimEvent::StartNsqd(number, start));
         }
     }
 
-    fn late_end(&mut self, number: usize) -> Option<Time> {
-        let luck = &mut self.nsqds[number].luck;
-        (!luck.percent(20)).then(|| luck.between(1_000, 40_000))
+    fn random_notice_delay(&mut self, number: usize) -> Option<Time> {
+        let rng = &mut self.nsqds[number].rng;
+        (!rng.percent_chance(20)).then(|| rng.between(1_000, 40_000))
     }
 
-    pub fn create(&mut self, number: usize, name: Name) {
-        let led_for = self.led_for();
+    pub fn create_name(&mut self, number: usize, name: Name) {
+        let time_with_leader = self.time_with_leader();
         let nsqd = &mut self.nsqds[number];
         for name in [name.topic(), name] {
             if nsqd.names.insert(name) {
-                nsqd.had_since.insert(name, led_for);
+                nsqd.had_since.insert(name, time_with_leader);
                 nsqd.jobs.push_back(Job::Notify(name));
             }
         }
-        self.go_on(number);
+        self.schedule_next_command(number);
     }
 
     pub fn drop_name(&mut self, number: usize, name: Name) {
         let nsqd = &mut self.nsqds[number];
-        for below in name.below().map(Name) {
+        for below in name.with_channels().map(Name) {
             if nsqd.names.remove(&below) {
                 nsqd.jobs.push_back(Job::Notify(below));
             }
         }
-        self.go_on(number);
+        self.schedule_next_command(number);
     }
 
-    pub fn break_connection(&mut self, number: usize, peer: usize) {
-        let peer = peer % self.nsqds[number].lookupds.len();
-        if let Some(connection) = self.nsqds[number].connections[peer] {
-            let place = self.connections[connection].place;
-            self.nsqds[number].disturbed = self.now;
-            self.reset(place, connection);
+    pub fn break_connection(&mut self, number: usize, lookupd_index: usize) {
+        let lookupd_index = lookupd_index % self.nsqds[number].lookupds.len();
+        if let Some(connection) = self.nsqds[number].connections[lookupd_index] {
+            let node_index = self.connections[connection].node_index;
+            self.nsqds[number].disturbed_at = self.now;
+            self.reset_connection(node_index, connection);
         }
     }
 
-    pub fn break_next(&mut self, number: usize, peer: usize, time: Time) {
+    pub fn break_after_next_command(&mut self, number: usize, lookupd_index: usize, time: Time) {
         let nsqd = &mut self.nsqds[number];
-        let peer = peer % nsqd.lookupds.len();
-        nsqd.breaks[peer] = Some(time);
+        let lookupd_index = lookupd_index % nsqd.lookupds.len();
+        nsqd.pending_breaks[lookupd_index] = Some(time);
     }
 
     /// Breaks the member's end of a connection. The client notices at its next command.
-    pub fn reset(&mut self, place: usize, connection: ConnectionId) {
-        if !self.nodes[place].paused {
-            self.connections[connection].words.retract();
-            self.send(connection, Command::End, 0);
+    pub fn reset_connection(&mut self, node_index: usize, connection: ConnectionId) {
+        if !self.nodes[node_index].is_paused {
+            self.connections[connection].oracle.withdraw_guarantees();
+            self.send(connection, Command::Close, 0);
         }
     }
 
-    pub fn half_open(&mut self, number: usize, peer: usize, noticed: Option<Time>) {
-        let peer = peer % self.nsqds[number].lookupds.len();
-        if let Some(connection) = self.nsqds[number].connections[peer].take() {
-            self.nsqds[number].disturbed = self.now;
-            self.hang_up(connection, noticed);
+    pub fn half_open(&mut self, number: usize, lookupd_index: usize, notice_delay: Option<Time>) {
+        let lookupd_index = lookupd_index % self.nsqds[number].lookupds.len();
+        if let Some(connection) = self.nsqds[number].connections[lookupd_index].take() {
+            self.nsqds[number].disturbed_at = self.now;
+            self.close_client_side(connection, notice_delay);
         }
     }
 
     /// Blocks all of the nsqd's connections except that to one lookupd.
-    pub fn leave_alone(&mut self, number: usize, peer: usize, time: Time) {
-        let peers = self.nsqds[number].lookupds.len();
-        for other in (0..peers).filter(|other| *other != peer % peers) {
-            self.nsqds[number].blocked[other] = self.now + time;
+    pub fn block_other_lookupds(&mut self, number: usize, lookupd_index: usize, time: Time) {
+        let lookupd_count = self.nsqds[number].lookupds.len();
+        for other in (0..lookupd_count).filter(|other| *other != lookupd_index % lookupd_count) {
+            self.nsqds[number].blocked_until[other] = self.now + time;
             self.break_connection(number, other);
         }
     }
 
-    pub fn slow_down(&mut self, number: usize, peer: usize, time: Time) {
+    pub fn delay_next_command(&mut self, number: usize, lookupd_index: usize, time: Time) {
         let nsqd = &mut self.nsqds[number];
-        let peer = peer % nsqd.lookupds.len();
-        if self.weather.slow_links {
-            nsqd.slow[peer] = time;
+        let lookupd_index = lookupd_index % nsqd.lookupds.len();
+        if self.conditions.has_slow_links {
+            nsqd.command_delays[lookupd_index] = time;
         }
     }
 
-    pub fn ping_time(&mut self, number: usize, start: u32) {
-        if self.nsqds[number].start != start || !self.nsqds[number].alive {
+    pub fn handle_ping_timer(&mut self, number: usize, start: u32) {
+        if self.nsqds[number].start_count != start || !self.nsqds[number].is_running {
             return;
         }
         // A Go ticker drops ticks that are not received.
@@ -223,15 +223,15 @@ impl World {
         {
             self.nsqds[number].jobs.push_back(Job::Ping);
         }
-        self.after(PING, What::Ping(number, start));
-        self.go_on(number);
+        self.schedule(PING_INTERVAL, SimEvent::NsqdPingTimer(number, start));
+        self.schedule_next_command(number);
     }
 
-    fn go_on(&mut self, number: usize) {
+    fn schedule_next_command(&mut self, number: usize) {
         let nsqd = &self.nsqds[number];
-        if nsqd.alive && nsqd.now_for.is_none() {
-            let start = nsqd.start;
-            self.after(0, What::Next(number, start));
+        if nsqd.is_running && nsqd.current_job.is_none() {
+            let start = nsqd.start_count;
+            self.schedule(0, SimEvent::NsqdNextCommand(number, start));
         }
     }
 
@@ -239,10 +239,10 @@ impl World {
     pub fn next_command(&mut self, number: usize, start: u32) {
         loop {
             let nsqd = &mut self.nsqds[number];
-            if nsqd.start != start || !nsqd.alive {
+            if nsqd.start_count != start || !nsqd.is_running {
                 return;
             }
-            let Some(now) = &mut nsqd.now_for else {
+            let Some(active) = &mut nsqd.current_job else {
                 let Some(job) = nsqd.jobs.pop_front() else {
                     return;
                 };
@@ -254,49 +254,52 @@ impl World {
                     }
                     Job::Notify(name) => Some(Command::Unregister(name)),
                 };
-                nsqd.now_for = Some(Now {
+                nsqd.current_job = Some(ActiveJob {
                     command,
                     lookupd: 0,
-                    script: VecDeque::new(),
-                    sent: None,
+                    commands: VecDeque::new(),
+                    awaiting_response: None,
                 });
                 self.begin_lookupd(number);
                 continue;
             };
-            if now.sent.is_some() {
+            if active.awaiting_response.is_some() {
                 return;
             }
-            let lookupd = now.lookupd;
-            let Some(command) = now.script.pop_front() else {
-                now.lookupd += 1;
-                if now.lookupd < nsqd.lookupds.len() {
+            let lookupd = active.lookupd;
+            let Some(command) = active.commands.pop_front() else {
+                active.lookupd += 1;
+                if active.lookupd < nsqd.lookupds.len() {
                     self.begin_lookupd(number);
                 } else {
-                    nsqd.now_for = None;
+                    nsqd.current_job = None;
                 }
                 continue;
             };
             let Some(connection) = nsqd.connections[lookupd] else {
-                now.script.clear();
+                active.commands.clear();
                 continue;
             };
-            let time = match std::mem::take(&mut nsqd.slow[lookupd]) {
+            let time = match std::mem::take(&mut nsqd.command_delays[lookupd]) {
                 0 => 1,
                 time => {
-                    nsqd.disturbed = self.now + time;
+                    nsqd.disturbed_at = self.now + time;
                     time
                 }
             };
             let message = self.send(connection, command, time);
-            if let Some(later) = self.nsqds[number].breaks[lookupd].take() {
-                self.nsqds[number].disturbed = self.now;
-                self.connections[connection].words.retract();
-                self.send(connection, Command::End, time + later);
+            if let Some(later) = self.nsqds[number].pending_breaks[lookupd].take() {
+                self.nsqds[number].disturbed_at = self.now;
+                self.connections[connection].oracle.withdraw_guarantees();
+                self.send(connection, Command::Close, time + later);
             }
-            if let Some(now) = &mut self.nsqds[number].now_for {
-                now.sent = Some((connection, message));
+            if let Some(active) = &mut self.nsqds[number].current_job {
+                active.awaiting_response = Some((connection, message));
             }
-            self.after(PATIENCE, What::Impatience(connection, message));
+            self.schedule(
+                COMMAND_TIMEOUT,
+                SimEvent::ClientTimeout(connection, message),
+            );
             return;
         }
     }
@@ -304,14 +307,14 @@ impl World {
     /// Prepares the commands for the job's next lookupd.
     fn begin_lookupd(&mut self, number: usize) {
         let nsqd = &self.nsqds[number];
-        let Some(now) = &nsqd.now_for else {
+        let Some(active) = &nsqd.current_job else {
             return;
         };
-        let (lookupd, command) = (now.lookupd, now.command);
-        let mut script = VecDeque::new();
+        let (lookupd, command) = (active.lookupd, active.command);
+        let mut commands = VecDeque::new();
         if nsqd.connections[lookupd].is_none() {
-            if nsqd.blocked[lookupd] > self.now && !self.healed {
-                self.nsqds[number].disturbed = self.now;
+            if nsqd.blocked_until[lookupd] > self.now && !self.is_healed {
+                self.nsqds[number].disturbed_at = self.now;
                 return;
             }
             let client = Client::Nsqd(number, lookupd);
@@ -321,60 +324,64 @@ impl World {
             };
             let nsqd = &mut self.nsqds[number];
             nsqd.connections[lookupd] = Some(connection);
-            script.push_back(Command::Identify);
+            commands.push_back(Command::Identify);
             for name in &nsqd.names {
                 // A channel includes its topic.
-                let mut channels = name.below().skip(1).map(Name);
+                let mut channels = name.with_channels().skip(1).map(Name);
                 let covered = name.is_topic() && channels.any(|name| nsqd.names.contains(&name));
                 if !covered {
-                    script.push_back(Command::Register(*name));
+                    commands.push_back(Command::Register(*name));
                 }
             }
         }
-        script.extend(command);
-        if let Some(now) = &mut self.nsqds[number].now_for {
-            now.script = script;
+        commands.extend(command);
+        if let Some(active) = &mut self.nsqds[number].current_job {
+            active.commands = commands;
         }
     }
 
     /// Handles the response to an nsqd's command, or the end of the connection.
-    pub fn nsqd_answered(
+    pub fn handle_nsqd_response(
         &mut self,
         number: usize,
-        peer: usize,
+        lookupd_index: usize,
         connection: ConnectionId,
         message: u32,
         open: bool,
     ) {
         let nsqd = &mut self.nsqds[number];
-        let Some(now) = &mut nsqd.now_for else {
+        let Some(active) = &mut nsqd.current_job else {
             return;
         };
-        if now.sent != Some((connection, message)) {
+        if active.awaiting_response != Some((connection, message)) {
             return;
         }
-        now.sent = None;
+        active.awaiting_response = None;
         if !open {
-            now.script.clear();
-            if nsqd.connections[peer] == Some(connection) {
-                nsqd.connections[peer] = None;
+            active.commands.clear();
+            if nsqd.connections[lookupd_index] == Some(connection) {
+                nsqd.connections[lookupd_index] = None;
             }
-            self.hang_up(connection, None);
+            self.close_client_side(connection, None);
         }
-        let start = self.nsqds[number].start;
-        self.after(0, What::Next(number, start));
+        let start = self.nsqds[number].start_count;
+        self.schedule(0, SimEvent::NsqdNextCommand(number, start));
     }
 
     /// Handles a timeout of one second, after which nsqd closes the connection.
-    pub fn nsqd_impatient(
+    pub fn handle_nsqd_timeout(
         &mut self,
         number: usize,
-        peer: usize,
+        lookupd_index: usize,
         connection: ConnectionId,
         message: u32,
     ) {
         let nsqd = &mut self.nsqds[number];
-        let waits = nsqd.now_for.as_ref().and_then(|now| now.sent) == Some((connection, message));
+        let waits = nsqd
+            .current_job
+            .as_ref()
+            .and_then(|active| active.awaiting_response)
+            == Some((connection, message));
         if !waits {
             return;
         }
@@ -382,14 +389,14 @@ impl World {
             self,
             "n{number} has waited too long for connection {connection}"
         );
-        self.nsqds[number].disturbed = self.now;
-        let half_open = self.weather.slow_links && self.nsqds[number].luck.percent(30);
-        let noticed = if half_open {
-            self.late_end(number)
+        self.nsqds[number].disturbed_at = self.now;
+        let half_open = self.conditions.has_slow_links && self.nsqds[number].rng.percent_chance(30);
+        let notice_delay = if half_open {
+            self.random_notice_delay(number)
         } else {
             Some(1)
         };
-        self.hang_up(connection, noticed);
-        self.nsqd_answered(number, peer, connection, message, false);
+        self.close_client_side(connection, notice_delay);
+        self.handle_nsqd_response(number, lookupd_index, connection, message, false);
     }
 }

@@ -6,30 +6,30 @@ use raftlookupd_raft::storage::event::{Event, Proposal};
 use raftlookupd_raft::storage::registry::db::Lifetimes;
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
-use super::actions::MEMBERS;
-use super::names::{COUNT, Name};
+use super::actions::MEMBER_COUNT;
+use super::names::{NAME_COUNT, Name};
 use super::wire::Connection;
-use super::words::Said;
-use super::world::{TOMBSTONE, Time, World};
+use super::words::Wanted;
+use super::world::{TOMBSTONE_LIFETIME, Time, World};
 
 /// Time within which a member notices, without a refused command, that it cannot commit. The owner has to check the
 /// producer twice, and does so at every second tick.
-const DETECTION_TIME: Time = 5_000;
+const DETECTION_TIMEOUT: Time = 5_000;
 
 /// When a member last applied the events that justify a missing name.
 #[derive(Default)]
-pub struct Excuses {
-    deleted: [Time; COUNT],
+pub struct Exemptions {
+    deleted_at: [Time; NAME_COUNT],
     /// Another member's event may have removed claims. They are recorded again at their session's next PING.
-    taken: Time,
+    remote_removal_at: Time,
     /// The member learned that it was away, possibly for so long that its nsqds are hidden at once.
-    away: Time,
+    away_at: Time,
 }
 
 impl World {
     /// Records the events of an applied entry that justify a missing name.
-    pub fn note_excuses(&mut self, place: usize, entry: &Proposal) {
-        let node = &mut self.nodes[place];
+    pub fn record_exemptions(&mut self, node_index: usize, entry: &Proposal) {
+        let node = &mut self.nodes[node_index];
         let batches = entry.batches.iter();
         let events =
             batches.flat_map(|batch| batch.events.iter().map(|event| (Some(batch.member), event)));
@@ -40,85 +40,95 @@ impl World {
                 Event::Release { .. } | Event::Expire { .. } | Event::ExpireName { .. }
                     if member != Some(node.member.id) =>
                 {
-                    node.excuses.taken = self.now;
+                    node.excuses.remote_removal_at = self.now;
                     continue;
                 }
                 Event::Away { member, .. } if *member == node.member.id => {
-                    node.excuses.away = self.now;
+                    node.excuses.away_at = self.now;
                     continue;
                 }
                 _ => continue,
             };
-            node.excuses.deleted[deleted.below()].fill(self.now);
+            node.excuses.deleted_at[deleted.with_channels()].fill(self.now);
         }
     }
 
     pub fn check_pending(&mut self) {
-        for place in 0..MEMBERS {
-            let node = &self.nodes[place];
-            if !node.up || node.paused || node.member.db.is_none() {
+        for node_index in 0..MEMBER_COUNT {
+            let node = &self.nodes[node_index];
+            if !node.is_up || node.is_paused || node.member.db.is_none() {
                 continue;
             }
             let sessions: Vec<&Connection> = self
-                .open
+                .open_connections
                 .iter()
                 .map(|id| &self.connections[*id])
-                .filter(|open| open.place == place && open.session.is_some())
+                .filter(|open| open.node_index == node_index && open.session.is_some())
                 .collect();
             let missing = sessions
                 .iter()
                 .find_map(|session| self.find_missing(session));
-            let invented = self.find_invented(place, &sessions);
+            let unwanted = self.find_unwanted(node_index, &sessions);
             if let Some(text) = missing {
-                self.violate("not served", format!("{text} at m{}", place + 1));
-            } else if let Some(text) = invented {
-                self.violate("invented", format!("{text} at m{}", place + 1));
+                self.report_violation("not served", format!("{text} at m{}", node_index + 1));
+            } else if let Some(text) = unwanted {
+                self.report_violation("invented", format!("{text} at m{}", node_index + 1));
             }
         }
     }
 
-    fn lifetimes_at(&self, place: usize) -> Lifetimes {
+    fn query_context_at(&self, node_index: usize) -> Lifetimes {
         Lifetimes {
-            now: self.time_at(place).cluster,
-            tombstone: TOMBSTONE,
-            away: self.weather.timeout,
+            now: self.time_at(node_index).cluster,
+            tombstone: TOMBSTONE_LIFETIME,
+            away: self.conditions.inactive_timeout,
         }
     }
 
     /// Describes something that a live session wants, but that the responses of its member lack.
     fn find_missing(&self, session: &Connection) -> Option<String> {
-        let node = &self.nodes[session.place];
-        let excuses = &node.excuses;
-        let mut disturbed = session.changed.max(node.resumed).max(excuses.away);
-        if excuses.taken >= session.opened {
-            disturbed = disturbed.max(session.heard);
+        let node = &self.nodes[session.node_index];
+        let exemptions = &node.excuses;
+        let mut disturbed = session
+            .changed_at
+            .max(node.resumed_at)
+            .max(exemptions.away_at);
+        if exemptions.remote_removal_at >= session.opened_at {
+            disturbed = disturbed.max(session.last_ping);
         }
-        let is_live = self.now < session.heard + self.weather.timeout;
-        if !is_live || session.heard <= excuses.taken || self.now < disturbed + DETECTION_TIME {
+        let is_live = self.now < session.last_ping + self.conditions.inactive_timeout;
+        if !is_live
+            || session.last_ping <= exemptions.remote_removal_at
+            || self.now < disturbed + DETECTION_TIMEOUT
+        {
             return None;
         }
-        let (db, lifetimes) = (node.member.db.as_ref()?, self.lifetimes_at(session.place));
+        let (db, query_context) = (
+            node.member.db.as_ref()?,
+            self.query_context_at(session.node_index),
+        );
         let id = &*self.producers[session.producer];
-        let nodes = node.member.pending(PendingScope::Nodes, lifetimes);
-        if !db.lists_producer(id, lifetimes) && !nodes.nsqds.contains_key(id) {
+        let nodes = node.member.pending(PendingScope::Nodes, query_context);
+        if !db.lists_producer(id, query_context) && !nodes.nsqds.contains_key(id) {
             return Some(format!("h{}", session.producer));
         }
         let wanted = Name::all().filter(|name| {
-            session.words.of(*name).said == Said::Yes && excuses.deleted[name.0] < session.opened
+            session.oracle.state_of(*name).wanted == Wanted::Yes
+                && exemptions.deleted_at[name.0] < session.opened_at
         });
         let mut missing = wanted.filter(|name| {
             let topic = name.topic_text();
             let pending = node
                 .member
-                .pending(PendingScope::Lookup(topic.into()), lifetimes);
+                .pending(PendingScope::Lookup(topic.into()), query_context);
             let is_served = match name.channel_text() {
                 Some(channel) => {
                     db.shared_name(topic, Some(channel)).is_some()
                         || pending.channels.contains(channel)
                 }
                 None => {
-                    db.lists_topic(id, topic, lifetimes)
-                        || db.is_tombstoned(id, topic, lifetimes)
+                    db.lists_topic(id, topic, query_context)
+                        || db.is_tombstoned(id, topic, query_context)
                         || pending.nsqds.contains_key(id)
                 }
             };
@@ -130,19 +140,19 @@ impl World {
     }
 
     /// Describes something that a member serves as pending although no open session wants it.
-    fn find_invented(&self, place: usize, sessions: &[&Connection]) -> Option<String> {
-        let member = &self.nodes[place].member;
+    fn find_unwanted(&self, node_index: usize, sessions: &[&Connection]) -> Option<String> {
+        let member = &self.nodes[node_index].member;
         // The oracle knows the whole log, including deletes that this member has not applied.
         if !member.owner.has_overdue() || member.applied < self.log.len() {
             return None;
         }
-        let wants = |session: &Connection, name| session.words.of(name).said != Said::No;
+        let wants = |session: &Connection, name| session.oracle.state_of(name).wanted != Wanted::No;
         Name::all()
             .filter(|name| name.is_topic())
             .find_map(|topic| {
                 let pending = member.pending(
                     PendingScope::Lookup(topic.topic_text().into()),
-                    self.lifetimes_at(place),
+                    self.query_context_at(node_index),
                 );
                 let has_nsqd = |id: &ProducerId| {
                     sessions.iter().any(|session| {

@@ -32,8 +32,8 @@ impl Random {
         from + self.below(to - from + 1)
     }
 
-    pub fn percent(&mut self, chance: u64) -> bool {
-        self.below(100) < chance
+    pub fn percent_chance(&mut self, percent: u64) -> bool {
+        self.below(100) < percent
     }
 
     pub fn pick<T: Copy>(&mut self, from: &[T]) -> T {

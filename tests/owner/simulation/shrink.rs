@@ -1,29 +1,33 @@
 //! Shrinks a failing list of actions and its conditions while the failure stays the same.
 
-use super::actions::{Timed, Weather};
+use super::actions::{Conditions, TimedAction};
 use super::failure_of;
 
-pub fn shrink(mut weather: Weather, mut actions: Vec<Timed>, kind: &str) -> (Weather, Vec<Timed>) {
-    let fails = |weather: Weather, actions: &[Timed]| {
-        failure_of(weather, actions).is_some_and(|failure| failure.kind == kind)
+pub fn shrink(
+    mut conditions: Conditions,
+    mut actions: Vec<TimedAction>,
+    kind: &str,
+) -> (Conditions, Vec<TimedAction>) {
+    let fails = |conditions: Conditions, actions: &[TimedAction]| {
+        failure_of(conditions, actions).is_some_and(|failure| failure.kind == kind)
     };
-    for calmer in [
-        Weather {
-            losses: false,
-            slow_links: false,
-            ..weather
+    for simpler in [
+        Conditions {
+            has_message_loss: false,
+            has_slow_links: false,
+            ..conditions
         },
-        Weather {
-            losses: false,
-            ..weather
+        Conditions {
+            has_message_loss: false,
+            ..conditions
         },
-        Weather {
-            slow_links: false,
-            ..weather
+        Conditions {
+            has_slow_links: false,
+            ..conditions
         },
     ] {
-        if fails(calmer, &actions) {
-            weather = calmer;
+        if fails(simpler, &actions) {
+            conditions = simpler;
             break;
         }
     }
@@ -34,7 +38,7 @@ pub fn shrink(mut weather: Weather, mut actions: Vec<Timed>, kind: &str) -> (Wea
         for from in (0..actions.len()).step_by(size) {
             let mut rest = actions.clone();
             rest.drain(from..(from + size).min(rest.len()));
-            if fails(weather, &rest) {
+            if fails(conditions, &rest) {
                 shorter = Some(rest);
                 break;
             }
@@ -48,8 +52,8 @@ pub fn shrink(mut weather: Weather, mut actions: Vec<Timed>, kind: &str) -> (Wea
             None => pieces = (pieces * 2).min(actions.len()),
         }
     }
-    if actions.len() == 1 && fails(weather, &[]) {
+    if actions.len() == 1 && fails(conditions, &[]) {
         actions.clear();
     }
-    (weather, actions)
+    (conditions, actions)
 }

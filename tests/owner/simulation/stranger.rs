@@ -1,69 +1,69 @@
 //! Simulates rogue clients, which do not behave like nsqd: they register without PING, pipeline commands, fall silent,
 //! and reconnect before their old connection has ended.
 
-use super::actions::{NSQDS, Weather, Word};
+use super::actions::{Conditions, NSQD_COUNT, RogueCommand};
 use super::names::Name;
 use super::random::Random;
 use super::wire::{Client, Command};
-use super::world::{ConnectionId, Time, What, World};
+use super::world::{ConnectionId, SimEvent, Time, World};
 
-const PING: Time = 10_000;
+const PING_INTERVAL: Time = 10_000;
 
-pub struct Stranger {
+pub struct RogueClient {
     pub producer: usize,
     pub connection: Option<ConnectionId>,
-    pub pings: bool,
-    is_timed: bool,
+    pub is_pinging: bool,
+    has_ping_timer: bool,
 }
 
-impl Stranger {
-    pub fn new(weather: Weather, number: usize) -> Self {
-        let mut luck = Random::new(weather.seed, 30 + number as u64);
-        let own = NSQDS + number;
-        let producer = match (number, weather.twins) {
-            (1, true) => luck.pick(&[0, 3, NSQDS]),
+impl RogueClient {
+    pub fn new(conditions: Conditions, number: usize) -> Self {
+        let mut rng = Random::new(conditions.seed, 30 + number as u64);
+        let own = NSQD_COUNT + number;
+        let producer = match (number, conditions.has_duplicate_addresses) {
+            (1, true) => rng.pick(&[0, 3, NSQD_COUNT]),
             _ => own,
         };
-        Stranger {
+        RogueClient {
             producer,
             connection: None,
-            pings: false,
-            is_timed: false,
+            is_pinging: false,
+            has_ping_timer: false,
         }
     }
 }
 
 impl World {
-    pub fn open_stranger(&mut self, number: usize, place: usize) {
-        if let Some(old) = self.strangers[number].connection.take() {
+    pub fn connect_rogue(&mut self, number: usize, node_index: usize) {
+        if let Some(old) = self.rogues[number].connection.take() {
             // The member never notices that the old connection has ended.
-            self.hang_up(old, None);
+            self.close_client_side(old, None);
         }
-        let producer = self.strangers[number].producer;
-        let connection = self.connect(Client::Stranger(number), producer, place);
-        self.strangers[number].connection = connection;
+        let producer = self.rogues[number].producer;
+        let connection = self.connect(Client::Rogue(number), producer, node_index);
+        self.rogues[number].connection = connection;
         if let Some(connection) = connection {
             self.send(connection, Command::Identify, 1);
         }
     }
 
-    pub fn stranger_says(&mut self, number: usize, word: Word) {
-        let stranger = &mut self.strangers[number];
-        let Some(connection) = stranger.connection else {
+    pub fn send_rogue_command(&mut self, number: usize, rogue_command: RogueCommand) {
+        let rogue = &mut self.rogues[number];
+        let Some(connection) = rogue.connection else {
             return;
         };
-        let command = match word {
-            Word::Register(name) => Command::Register(name),
-            Word::Unregister(name) => Command::Unregister(name),
-            Word::Ping => Command::Ping,
-            Word::FallSilent => {
-                stranger.pings = false;
+        let command = match rogue_command {
+            RogueCommand::Register(name) => Command::Register(name),
+            RogueCommand::Unregister(name) => Command::Unregister(name),
+            RogueCommand::Ping => Command::Ping,
+            RogueCommand::StopPinging => {
+                rogue.is_pinging = false;
                 return;
             }
-            Word::KeepPinging => {
-                stranger.pings = true;
-                if !std::mem::replace(&mut stranger.is_timed, true) {
-                    self.after(PING, What::StrangerPings(number));
+            RogueCommand::StartPinging => {
+                rogue.is_pinging = true;
+                if !std::mem::replace(&mut rogue.has_ping_timer, true) {
+                    self.schedule(PING_INTERVAL, SimEvent::RoguePingTimer(number));
                 }
                 return;
             }
@@ -71,49 +71,51 @@ impl World {
         self.send(connection, command, 1);
     }
 
-    pub fn burst(&mut self, number: usize, name: Name, gives_up: bool, ends: bool) {
-        let Some(connection) = self.strangers[number].connection else {
+    pub fn send_rogue_burst(&mut self, number: usize, name: Name, unregisters: bool, ends: bool) {
+        let Some(connection) = self.rogues[number].connection else {
             return;
         };
         self.send(connection, Command::Register(name), 1);
         self.send(connection, Command::Register(name), 1);
-        if gives_up {
+        if unregisters {
             self.send(connection, Command::Unregister(name), 1);
         }
         if ends {
-            self.end_stranger(number, 1);
+            self.disconnect_rogue(number, 1);
         }
     }
 
-    pub fn stranger_pings(&mut self, number: usize) {
-        self.after(PING, What::StrangerPings(number));
-        let stranger = &self.strangers[number];
-        if let Some(connection) = stranger.connection.filter(|_| stranger.pings) {
+    pub fn handle_rogue_ping_timer(&mut self, number: usize) {
+        self.schedule(PING_INTERVAL, SimEvent::RoguePingTimer(number));
+        let rogue = &self.rogues[number];
+        if let Some(connection) = rogue.connection.filter(|_| rogue.is_pinging) {
             self.send(connection, Command::Ping, 1);
         }
     }
 
-    pub fn end_stranger(&mut self, number: usize, noticed: Time) {
-        if let Some(connection) = self.strangers[number].connection.take() {
-            self.hang_up(connection, Some(noticed));
+    pub fn disconnect_rogue(&mut self, number: usize, notice_delay: Time) {
+        if let Some(connection) = self.rogues[number].connection.take() {
+            self.close_client_side(connection, Some(notice_delay));
         }
     }
 
-    pub fn answered(&mut self, connection: ConnectionId, number: u32, open: bool) {
+    pub fn handle_client_response(&mut self, connection: ConnectionId, number: u32, open: bool) {
         match self.connections[connection].client {
-            Client::Nsqd(nsqd, peer) => self.nsqd_answered(nsqd, peer, connection, number, open),
-            Client::Stranger(stranger) => {
-                if !open && self.strangers[stranger].connection == Some(connection) {
-                    self.strangers[stranger].connection = None;
-                    self.connections[connection].at_client = false;
+            Client::Nsqd(nsqd, lookupd_index) => {
+                self.handle_nsqd_response(nsqd, lookupd_index, connection, number, open)
+            }
+            Client::Rogue(rogue) => {
+                if !open && self.rogues[rogue].connection == Some(connection) {
+                    self.rogues[rogue].connection = None;
+                    self.connections[connection].is_open_at_client = false;
                 }
             }
         }
     }
 
-    pub fn impatient(&mut self, connection: ConnectionId, number: u32) {
-        if let Client::Nsqd(nsqd, peer) = self.connections[connection].client {
-            self.nsqd_impatient(nsqd, peer, connection, number);
+    pub fn handle_client_timeout(&mut self, connection: ConnectionId, number: u32) {
+        if let Client::Nsqd(nsqd, lookupd_index) = self.connections[connection].client {
+            self.handle_nsqd_timeout(nsqd, lookupd_index, connection, number);
         }
     }
 }

@@ -7,15 +7,15 @@ use raftlookupd::nsqd::owner::{CommandReply, SessionId, Verdict};
 use raftlookupd_raft::storage::registry::values::PeerInfo;
 
 use super::names::Name;
-use super::node::Held;
-use super::words::{Said, Words};
-use super::world::{ConnectionId, Process, Time, What, World, trace};
+use super::node::WaitingCommand;
+use super::words::{SessionOracle, Wanted};
+use super::world::{ConnectionId, ProcessId, SimEvent, Time, World, trace};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Client {
     /// An nsqd, and the index of its lookupd.
     Nsqd(usize, usize),
-    Stranger(usize),
+    Rogue(usize),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub enum Command {
     Unregister(Name),
     Ping,
     /// The client closes its side.
-    End,
+    Close,
 }
 
 impl std::fmt::Display for Command {
@@ -35,7 +35,7 @@ impl std::fmt::Display for Command {
             Command::Register(name) => write!(out, "REGISTER {name}"),
             Command::Unregister(name) => write!(out, "UNREGISTER {name}"),
             Command::Ping => out.write_str("PING"),
-            Command::End => out.write_str("its end"),
+            Command::Close => out.write_str("its end"),
         }
     }
 }
@@ -49,30 +49,30 @@ pub struct Message {
 pub struct Connection {
     pub client: Client,
     pub producer: usize,
-    pub place: usize,
+    pub node_index: usize,
     /// The process at the other end.
-    pub process: Process,
+    pub process: ProcessId,
     /// Whether it is open for the client.
-    pub at_client: bool,
+    pub is_open_at_client: bool,
     /// Whether it is open for the member.
-    pub at_server: bool,
+    pub is_open_at_server: bool,
     pub session: Option<SessionId>,
-    pub opened: Time,
-    pub heard: Time,
-    pub pinged: bool,
+    pub opened_at: Time,
+    pub last_ping: Time,
+    pub has_pinged: bool,
     /// The expected effects of the session's commands so far.
-    pub words: Words,
+    pub oracle: SessionOracle,
     /// When the session's expected state last changed.
-    pub changed: Time,
-    pub sent: u32,
-    arrived: Time,
+    pub changed_at: Time,
+    pub sent_count: u32,
+    last_arrival: Time,
     inbox: VecDeque<Message>,
     /// Unanswered commands, with their times.
     waiting: VecDeque<(Message, Time)>,
 }
 
 /// Deadline for a command at a member.
-const LATEST: Time = 1_050;
+const MAX_RESPONSE_TIME: Time = 1_050;
 
 impl World {
     /// Connects a client. Returns `None` if the member is down.
@@ -80,87 +80,90 @@ impl World {
         &mut self,
         client: Client,
         producer: usize,
-        place: usize,
+        node_index: usize,
     ) -> Option<ConnectionId> {
-        if !self.nodes[place].up {
+        if !self.nodes[node_index].is_up {
             return None;
         }
         self.connections.push(Connection {
             client,
             producer,
-            place,
-            process: self.process(place),
-            at_client: true,
-            at_server: true,
+            node_index,
+            process: self.process_id(node_index),
+            is_open_at_client: true,
+            is_open_at_server: true,
             session: None,
-            opened: self.now,
-            heard: self.now,
-            pinged: false,
-            words: Words::default(),
-            changed: self.now,
-            sent: 0,
-            arrived: self.now,
+            opened_at: self.now,
+            last_ping: self.now,
+            has_pinged: false,
+            oracle: SessionOracle::default(),
+            changed_at: self.now,
+            sent_count: 0,
+            last_arrival: self.now,
             inbox: VecDeque::new(),
             waiting: VecDeque::new(),
         });
         let connection = self.connections.len() - 1;
-        self.open.push(connection);
+        self.open_connections.push(connection);
         Some(connection)
     }
 
     /// Sends a command, which arrives after this time and after all earlier ones.
     pub fn send(&mut self, connection: ConnectionId, command: Command, time: Time) -> u32 {
         let sending = &mut self.connections[connection];
-        sending.sent += 1;
-        let number = sending.sent;
-        sending.arrived = sending.arrived.max(self.now + time);
-        let time = sending.arrived - self.now;
-        self.after(time, What::Arrive(connection, Message { number, command }));
+        sending.sent_count += 1;
+        let number = sending.sent_count;
+        sending.last_arrival = sending.last_arrival.max(self.now + time);
+        let time = sending.last_arrival - self.now;
+        self.schedule(
+            time,
+            SimEvent::MessageArrival(connection, Message { number, command }),
+        );
         number
     }
 
-    pub fn arrive(&mut self, connection: ConnectionId, message: Message) {
+    pub fn deliver_message(&mut self, connection: ConnectionId, message: Message) {
         let receiving = &mut self.connections[connection];
-        if !receiving.at_server {
-            self.after(1, What::Answer(connection, message.number, false));
+        if !receiving.is_open_at_server {
+            self.schedule(1, SimEvent::Response(connection, message.number, false));
             return;
         }
         receiving.inbox.push_back(message);
         let process = receiving.process;
-        self.after(0, What::Receive(process, connection));
+        self.schedule(0, SimEvent::Receive(process, connection));
     }
 
     /// Closes the client's end. The member notices after this time, if at all.
-    pub fn hang_up(&mut self, connection: ConnectionId, noticed: Option<Time>) {
+    pub fn close_client_side(&mut self, connection: ConnectionId, notice_delay: Option<Time>) {
         let lost = &mut self.connections[connection];
-        if std::mem::take(&mut lost.at_client) {
-            lost.words.retract();
-            if let Some(time) = noticed {
-                self.send(connection, Command::End, time);
+        if std::mem::take(&mut lost.is_open_at_client) {
+            lost.oracle.withdraw_guarantees();
+            if let Some(time) = notice_delay {
+                self.send(connection, Command::Close, time);
             }
         }
     }
 
     /// Removes the member's end.
-    pub fn lose_server_side(&mut self, connection: ConnectionId) {
+    pub fn close_server_side(&mut self, connection: ConnectionId) {
         let lost = &mut self.connections[connection];
-        if !std::mem::take(&mut lost.at_server) {
+        if !std::mem::take(&mut lost.is_open_at_server) {
             return;
         }
         lost.session = None;
         lost.inbox.clear();
-        lost.changed = self.now;
+        lost.changed_at = self.now;
         let waiting = std::mem::take(&mut lost.waiting);
         for (message, _) in waiting {
-            self.after(1, What::Answer(connection, message.number, false));
+            self.schedule(1, SimEvent::Response(connection, message.number, false));
         }
-        self.watched
-            .session_ended(&self.connections[connection], self.now);
-        self.open.retain(|open| *open != connection);
+        self.checker
+            .record_session_end(&self.connections[connection], self.now);
+        self.open_connections.retain(|open| *open != connection);
     }
 
     /// Processes the received commands, as far as possible.
-    pub fn receive(&mut self, place: usize, connection: ConnectionId) {
+    pub fn process_inbox(&mut self, node_index: usize, connection: ConnectionId) {
         loop {
             let receiving = &mut self.connections[connection];
             let waits = receiving.waiting.back().map(|(message, _)| message.command);
@@ -168,32 +171,32 @@ impl World {
             let Some(next) = receiving.inbox.front().copied() else {
                 return;
             };
-            let ordered = matches!(next.command, Command::Unregister(_) | Command::End);
-            if !receiving.at_server || exclusive || (ordered && waits.is_some()) {
+            let ordered = matches!(next.command, Command::Unregister(_) | Command::Close);
+            if !receiving.is_open_at_server || exclusive || (ordered && waits.is_some()) {
                 return;
             }
             receiving.inbox.pop_front();
-            self.obey(place, connection, next);
+            self.execute_command(node_index, connection, next);
         }
     }
 
-    fn obey(&mut self, place: usize, connection: ConnectionId, message: Message) {
-        let now = self.time_at(place);
-        let can_commit = self.can_commit(place);
-        let can_add = can_commit && self.nodes[place].read_only_until <= self.now;
+    fn execute_command(&mut self, node_index: usize, connection: ConnectionId, message: Message) {
+        let now = self.time_at(node_index);
+        let can_commit = self.can_commit(node_index);
+        let can_add = can_commit && self.nodes[node_index].read_only_until <= self.now;
         let time = self.now;
         let receiving = &mut self.connections[connection];
         let number = Some(message.number);
-        let held = Held {
+        let waiting_command = WaitingCommand {
             connection,
             number,
-            until: 0,
+            deadline: 0,
         };
         if message.command == Command::Identify {
             receiving.waiting.push_back((message, time));
-            receiving.opened = time;
-            receiving.heard = time;
-            receiving.changed = time;
+            receiving.opened_at = time;
+            receiving.last_ping = time;
+            receiving.changed_at = time;
             let producer = (*self.producers[receiving.producer]).clone();
             let info = PeerInfo {
                 hostname: producer.broadcast_address.clone(),
@@ -201,57 +204,57 @@ impl World {
                 ..PeerInfo::default()
             };
             let remote = format!("10.0.0.1:{connection}");
-            let node = &mut self.nodes[place];
+            let node = &mut self.nodes[node_index];
             let owner = &mut node.member.owner;
             let (session, reply) = owner.identify(now, producer, info, remote, can_add);
             receiving.session = Some(session);
             node.sessions.insert(session, connection);
-            self.watched
-                .session_began(&self.connections[connection], time);
+            self.checker
+                .record_session_start(&self.connections[connection], time);
             trace!(
                 self,
                 "connection {connection} is a session of h{} at m{}",
                 self.connections[connection].producer,
-                place + 1
+                node_index + 1
             );
-            self.carry_out(place);
-            self.follow(place, held, reply);
+            self.apply_effects(node_index);
+            self.handle_reply(node_index, waiting_command, reply);
             return;
         }
         let Some(session) = receiving.session else {
-            if message.command == Command::End {
-                self.lose_server_side(connection);
+            if message.command == Command::Close {
+                self.close_server_side(connection);
             }
             return;
         };
-        let member = &mut self.nodes[place].member;
+        let member = &mut self.nodes[node_index].member;
         let (owner, db) = (&mut member.owner, member.db.as_ref());
         let reply = match message.command {
             Command::Identify => return,
-            Command::End => {
+            Command::Close => {
                 trace!(self, "connection {connection} ends");
-                let held = Held {
+                let waiting_command = WaitingCommand {
                     number: None,
-                    ..held
+                    ..waiting_command
                 };
-                self.nodes[place].sessions.remove(&session);
+                self.nodes[node_index].sessions.remove(&session);
                 self.connections[connection].session = None;
-                let reply = self.nodes[place]
+                let reply = self.nodes[node_index]
                     .member
                     .owner
                     .close(now, session, can_commit);
-                self.carry_out(place);
-                self.lose_server_side(connection);
-                self.follow(place, held, reply);
+                self.apply_effects(node_index);
+                self.close_server_side(connection);
+                self.handle_reply(node_index, waiting_command, reply);
                 return;
             }
             Command::Ping => {
-                let silent = receiving.heard + self.weather.timeout < time;
-                receiving.heard = time;
-                let first = !std::mem::replace(&mut receiving.pinged, true);
-                self.watched.session_pinged(receiving, member.incarnation);
+                let silent = receiving.last_ping + self.conditions.inactive_timeout < time;
+                receiving.last_ping = time;
+                let first = !std::mem::replace(&mut receiving.has_pinged, true);
+                self.checker.record_ping(receiving, member.incarnation);
                 if first || silent {
-                    receiving.changed = time;
+                    receiving.changed_at = time;
                 }
                 receiving.waiting.push_back((message, time));
                 owner.ping(now, session, can_add)
@@ -262,15 +265,15 @@ impl World {
                     let (topic, channel) = (name.topic_text(), name.channel_text());
                     self.log.registry.is_recorded(id, producer, topic, channel)
                 };
-                receiving.words.register(name, recorded);
-                receiving.changed = time;
+                receiving.oracle.register(name, recorded);
+                receiving.changed_at = time;
                 receiving.waiting.push_back((message, time));
                 let (topic, channel) = (name.topic_text(), name.channel_text());
                 owner.register(now, session, topic, channel, db, can_add)
             }
             Command::Unregister(name) => {
-                receiving.words.unregister(name);
-                receiving.changed = time;
+                receiving.oracle.unregister(name);
+                receiving.changed_at = time;
                 receiving.waiting.push_back((message, time));
                 let (topic, channel) = (name.topic_text(), name.channel_text());
                 owner.unregister(now, session, topic, channel, db, can_commit)
@@ -280,22 +283,24 @@ impl World {
             let command = message.command;
             trace!(self, "connection {connection}: {command} -> {reply:?}");
         }
-        self.carry_out(place);
-        self.follow(place, held, reply);
+        self.apply_effects(node_index);
+        self.handle_reply(node_index, waiting_command, reply);
     }
 
     /// Answers a command.
-    pub fn answer(&mut self, held: Held, verdict: Verdict) {
-        let Some(number) = held.number else {
+    pub fn respond(&mut self, waiting_command: WaitingCommand, verdict: Verdict) {
+        let Some(number) = waiting_command.number else {
             return;
         };
-        let connection = held.connection;
+        let connection = waiting_command.connection;
         let answering = &mut self.connections[connection];
-        let place = answering
+        let position = answering
             .waiting
             .iter()
             .position(|(message, _)| message.number == number);
-        let Some((message, since)) = place.and_then(|place| answering.waiting.remove(place)) else {
+        let Some((message, since)) =
+            position.and_then(|position| answering.waiting.remove(position))
+        else {
             return;
         };
         if message.command != Command::Ping {
@@ -306,9 +311,9 @@ impl World {
             );
         }
         let took = self.now - since;
-        let resumed = self.nodes[self.connections[connection].place].resumed;
-        if took > LATEST && resumed < since {
-            self.violate("slow", format!("{} took {took} ms", message.command));
+        let resumed = self.nodes[self.connections[connection].node_index].resumed_at;
+        if took > MAX_RESPONSE_TIME && resumed < since {
+            self.report_violation("slow", format!("{} took {took} ms", message.command));
         }
         match message.command {
             Command::Register(name) if verdict == Verdict::Done => {
@@ -317,20 +322,22 @@ impl World {
                     .waiting
                     .iter()
                     .filter(|(other, _)| other.number > number);
-                let again = later.any(
+                let is_repeated = later.any(
                     |(other, _)| matches!(other.command, Command::Register(same) if same == name),
                 );
-                if self.connections[connection].words.of(name).said != Said::No && !again {
-                    self.promise(connection, name);
+                if self.connections[connection].oracle.state_of(name).wanted != Wanted::No
+                    && !is_repeated
+                {
+                    self.check_acknowledged(connection, name);
                 }
             }
             Command::Unregister(name) if verdict == Verdict::Done => {
-                self.check_withdrawn(connection, name);
+                self.check_unregistered(connection, name);
             }
             _ => {}
         }
-        self.after(1, What::Answer(connection, number, true));
+        self.schedule(1, SimEvent::Response(connection, number, true));
         let process = self.connections[connection].process;
-        self.after(0, What::Receive(process, connection));
+        self.schedule(0, SimEvent::Receive(process, connection));
     }
 }

@@ -3,26 +3,26 @@
 //! It implements the rules in `src/nsqd/owner.rs`, and only sees the external behaviour: commands
 //! in the order in which the server reads them, responses, and committed events.
 
-use super::names::{COUNT, Name};
+use super::names::{NAME_COUNT, Name};
 
 /// The state of one name in a session.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Word {
-    pub said: Said,
+pub struct NameState {
+    pub wanted: Wanted,
     /// Whether its REGISTER was answered `OK`.
-    pub confirmed: bool,
+    pub is_confirmed: bool,
     /// Whether it was recorded at the session's member at any time since that REGISTER.
-    pub recorded: bool,
+    pub was_recorded: bool,
     /// Whether it must stay in the registry from now on.
-    pub promised: bool,
+    pub is_guaranteed: bool,
     /// Whether it is a topic that was only registered through a channel.
-    pub implied: bool,
+    pub is_implied: bool,
     /// Whether a delete was committed since that REGISTER.
-    pub deleted: bool,
+    pub was_deleted: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Said {
+pub enum Wanted {
     #[default]
     No,
     /// A delete may count as earlier or later.
@@ -31,117 +31,117 @@ pub enum Said {
 }
 
 #[derive(Debug, Clone, Default)]
-pub struct Words([Word; COUNT]);
+pub struct SessionOracle([NameState; NAME_COUNT]);
 
-impl Words {
-    pub fn of(&self, name: Name) -> Word {
+impl SessionOracle {
+    pub fn state_of(&self, name: Name) -> NameState {
         self.0[name.0]
     }
 
     /// Handles a received REGISTER. `recorded` returns whether a name is recorded now.
     pub fn register(&mut self, name: Name, recorded: impl Fn(Name) -> bool) {
-        let fresh = |name: Name, implied: bool| Word {
-            said: Said::Yes,
-            recorded: recorded(name),
-            implied,
-            ..Word::default()
+        let fresh = |name: Name, is_implied: bool| NameState {
+            wanted: Wanted::Yes,
+            was_recorded: recorded(name),
+            is_implied,
+            ..NameState::default()
         };
         self.0[name.0] = fresh(name, false);
         let topic = name.topic();
-        if topic != name && self.of(topic).said != Said::Yes {
+        if topic != name && self.state_of(topic).wanted != Wanted::Yes {
             self.0[topic.0] = fresh(topic, true);
         }
     }
 
     /// Handles a received UNREGISTER.
     pub fn unregister(&mut self, name: Name) {
-        let word = self.of(name);
-        if !name.is_topic() && word.said == Said::Yes && !word.confirmed {
+        let state = self.state_of(name);
+        if !name.is_topic() && state.wanted == Wanted::Yes && !state.is_confirmed {
             // The implied topic stays, and is unconfirmed as well.
             let topic = &mut self.0[name.topic().0];
-            topic.confirmed = false;
-            topic.implied = true;
+            topic.is_confirmed = false;
+            topic.is_implied = true;
         }
-        for below in name.below() {
-            self.0[below] = Word::default();
+        for below in name.with_channels() {
+            self.0[below] = NameState::default();
         }
     }
 
     /// Handles a REGISTER that is answered `OK` and recorded.
     pub fn confirm(&mut self, name: Name) {
         for sub in [name, name.topic()] {
-            let word = &mut self.0[sub.0];
-            if word.said != Said::No {
-                word.confirmed |= sub == name || word.implied;
-                word.promised = word.said == Said::Yes;
+            let state = &mut self.0[sub.0];
+            if state.wanted != Wanted::No {
+                state.is_confirmed |= sub == name || state.is_implied;
+                state.is_guaranteed = state.wanted == Wanted::Yes;
             }
         }
     }
 
     /// Handles a committed claim of the name for the session's producer and member.
-    pub fn is_recorded(&mut self, name: Name) {
-        self.0[name.0].recorded = true;
-        self.0[name.topic().0].recorded = true;
+    pub fn mark_recorded(&mut self, name: Name) {
+        self.0[name.0].was_recorded = true;
+        self.0[name.topic().0].was_recorded = true;
     }
 
     /// Handles a committed delete of the name.
     pub fn delete(&mut self, name: Name) {
-        let mut stays = Said::No;
-        for below in name.below().rev() {
+        let mut remaining = Wanted::No;
+        for below in name.with_channels().rev() {
             let is_topic = Name(below).is_topic() && name.is_topic();
-            let word = &mut self.0[below];
-            if word.said == Said::No {
+            let state = &mut self.0[below];
+            if state.wanted == Wanted::No {
                 continue;
             }
-            word.promised = false;
-            word.deleted = true;
-            word.said = match word {
-                Word {
-                    confirmed: true, ..
-                } => Said::No,
-                Word {
-                    recorded: false,
-                    implied: false,
+            state.is_guaranteed = false;
+            state.was_deleted = true;
+            state.wanted = match state {
+                NameState {
+                    is_confirmed: true, ..
+                } => Wanted::No,
+                NameState {
+                    was_recorded: false,
+                    is_implied: false,
                     ..
-                } => word.said,
-                _ => Said::Maybe,
+                } => state.wanted,
+                _ => Wanted::Maybe,
             };
-            if is_topic && word.said < stays {
+            if is_topic && state.wanted < remaining {
                 // Remaining channels keep their topic.
-                *word = Word {
-                    said: stays,
-                    recorded: word.recorded,
-                    implied: true,
-                    deleted: true,
-                    ..Word::default()
+                *state = NameState {
+                    wanted: remaining,
+                    was_recorded: state.was_recorded,
+                    is_implied: true,
+                    was_deleted: true,
+                    ..NameState::default()
                 };
             }
-            stays = stays.max(word.said);
+            remaining = remaining.max(state.wanted);
         }
     }
 
     /// Handles a name that was confirmed, but deleted before the response.
-    pub fn was_deleted(&mut self, name: Name) {
+    pub fn mark_deleted_before_response(&mut self, name: Name) {
         for name in [name, name.topic()] {
-            let word = &mut self.0[name.0];
-            word.promised = false;
-            if word.said == Said::Yes {
-                word.said = Said::Maybe;
+            let state = &mut self.0[name.0];
+            state.is_guaranteed = false;
+            if state.wanted == Wanted::Yes {
+                state.wanted = Wanted::Maybe;
             }
         }
     }
 
     /// Withdraws all guarantees while the member is away.
-    pub fn retract(&mut self) {
-        for word in &mut self.0 {
-            word.promised = false;
+    pub fn withdraw_guarantees(&mut self) {
+        for state in &mut self.0 {
+            state.is_guaranteed = false;
         }
     }
 
-    pub fn promised(&self) -> impl Iterator<Item = Name> {
-        let words = self.0.iter().enumerate();
-        words
-            .filter(|(_, word)| word.promised)
+    pub fn guaranteed_names(&self) -> impl Iterator<Item = Name> {
+        let states = self.0.iter().enumerate();
+        states
+            .filter(|(_, state)| state.is_guaranteed)
             .map(|(at, _)| Name(at))
     }
 }

@@ -11,67 +11,67 @@ use raftlookupd_raft::owner::Room;
 use raftlookupd_raft::storage::event::{BatchResult, MemberBatch, Proposal};
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId};
 
-use super::actions::{Action, MEMBERS, NSQDS, STRANGERS, Timed, Weather};
-use super::checks::Watched;
+use super::actions::{Action, Conditions, MEMBER_COUNT, NSQD_COUNT, ROGUE_COUNT, TimedAction};
+use super::checks::CheckerState;
 use super::node::Node;
 use super::nsqd::Nsqd;
 use super::random::Random;
-use super::stranger::Stranger;
+use super::stranger::RogueClient;
 use super::wire::{Connection, Message};
-use crate::leader::Leading;
+use crate::leader::FailureDetector;
 use crate::log::Log;
 
 /// Milliseconds since the start of the world.
 pub type Time = u64;
 
 /// The cluster's clock at the start.
-pub const NOON: u64 = 1_700_000_000_000;
+pub const START_CLOCK_MS: u64 = 1_700_000_000_000;
 
-pub const TOMBSTONE: Time = 10_000;
+pub const TOMBSTONE_LIFETIME: Time = 10_000;
 
 /// How long nothing may change at the end.
-const QUIET: Time = 25_000;
+const QUIET_PERIOD: Time = 25_000;
 
 /// A process: the member and the number of its start.
-pub type Process = (usize, u32);
+pub type ProcessId = (usize, u32);
 
 pub type ConnectionId = usize;
 
 /// An event in the world.
-pub enum What {
-    Do(usize),
+pub enum SimEvent {
+    RunAction(usize),
     Heal,
     Check,
     // One member.
-    Start(usize),
-    Reachable(usize),
+    StartMember(usize),
+    EndIsolation(usize),
     Resume(usize),
-    Load(Process),
-    Tick(Process),
+    Load(ProcessId),
+    Tick(ProcessId),
     /// The first barriers of an incarnation have passed.
-    CaughtUp(Process),
-    Propose(Process),
-    Deliver(Process),
-    Decided(Process, (u64, u64), BatchResult),
-    Apply(Process, usize),
+    BatcherBarrier(ProcessId),
+    Propose(ProcessId),
+    DeliverBatch(ProcessId),
+    BatchResult(ProcessId, (u64, u64), BatchResult),
+    Apply(ProcessId, usize),
     /// A command's barrier has its read index.
-    Barrier(Process, Ticket),
-    Expire(Process, Ticket),
-    Receive(Process, ConnectionId),
+    Barrier(ProcessId, Ticket),
+    Expire(ProcessId, Ticket),
+    Receive(ProcessId, ConnectionId),
     // The leader.
     Elect,
-    Look(u32),
+    LeaderCheck(u32),
     Commit(u32),
     /// A new leader commits an old proposal.
     CommitLate(Rc<Proposal>),
     // Clients.
-    Arrive(ConnectionId, Message),
-    Answer(ConnectionId, u32, bool),
-    Impatience(ConnectionId, u32),
-    Ping(usize, u32),
-    Next(usize, u32),
-    Restart(usize, u32),
-    StrangerPings(usize),
+    MessageArrival(ConnectionId, Message),
+    Response(ConnectionId, u32, bool),
+    ClientTimeout(ConnectionId, u32),
+    NsqdPingTimer(usize, u32),
+    NsqdNextCommand(usize, u32),
+    StartNsqd(usize, u32),
+    RoguePingTimer(usize),
 }
 
 pub struct Violation {
@@ -81,70 +81,70 @@ pub struct Violation {
 
 pub struct World {
     pub now: Time,
-    pub weather: Weather,
-    pub actions: Vec<Timed>,
-    pub healed: bool,
+    pub conditions: Conditions,
+    pub actions: Vec<TimedAction>,
+    pub is_healed: bool,
     pub nodes: Vec<Node>,
     pub log: Log,
-    pub leading: Option<Led>,
+    pub leader: Option<Leader>,
     pub epoch: u32,
     /// Since when there has been a leader with a quorum.
-    pub led_since: Time,
+    pub leader_since: Time,
     /// The total time with earlier leaders.
-    pub led_before: Time,
+    pub earlier_leader_time: Time,
     pub membership: BTreeSet<MemberId>,
-    pub last_member: MemberId,
+    pub last_member_id: MemberId,
     pub nsqds: Vec<Nsqd>,
-    pub strangers: Vec<Stranger>,
+    pub rogues: Vec<RogueClient>,
     pub producers: Vec<Rc<ProducerId>>,
     pub connections: Vec<Connection>,
     /// Connections that are open at one end or both.
-    pub open: Vec<ConnectionId>,
-    pub watched: Watched,
+    pub open_connections: Vec<ConnectionId>,
+    pub checker: CheckerState,
     pub violation: Option<Violation>,
     /// The trace, if enabled.
     pub trace: Option<Vec<String>>,
-    pub luck: Random,
-    pub room: Room,
+    pub rng: Random,
+    pub budget: Room,
     /// How many entries a member may lag behind before it gets a snapshot instead.
-    pub purged: usize,
-    pub last_request: u32,
-    queue: BinaryHeap<Reverse<Item>>,
-    number: u64,
+    pub max_lag_entries: usize,
+    pub last_request_id: u32,
+    queue: BinaryHeap<Reverse<ScheduledEvent>>,
+    last_sequence: u64,
 }
 
 /// The leader, and the requests for its next entry.
-pub struct Led {
-    pub by: usize,
-    pub leading: Leading,
-    pub waiting: BTreeMap<MemberId, (Process, MemberBatch)>,
-    pub own: Vec<raftlookupd_raft::storage::event::Event>,
+pub struct Leader {
+    pub node_index: usize,
+    pub failure_detector: FailureDetector,
+    pub pending_batches: BTreeMap<MemberId, (ProcessId, MemberBatch)>,
+    pub own_events: Vec<raftlookupd_raft::storage::event::Event>,
     pub is_busy: bool,
 }
 
-struct Item {
+struct ScheduledEvent {
     at: Time,
-    number: u64,
-    what: What,
+    sequence: u64,
+    event: SimEvent,
 }
 
-impl PartialEq for Item {
+impl PartialEq for ScheduledEvent {
     fn eq(&self, other: &Self) -> bool {
-        self.number == other.number
+        self.sequence == other.sequence
     }
 }
 
-impl Eq for Item {}
+impl Eq for ScheduledEvent {}
 
-impl PartialOrd for Item {
+impl PartialOrd for ScheduledEvent {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Item {
+impl Ord for ScheduledEvent {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        (self.at, self.number).cmp(&(other.at, other.number))
+        (self.at, self.sequence).cmp(&(other.at, other.sequence))
     }
 }
 
@@ -160,80 +160,80 @@ macro_rules! trace {
 pub(crate) use trace;
 
 /// Runs a world to its end.
-pub fn run(weather: Weather, actions: Vec<Timed>, traced: bool) -> World {
-    let mut world = World::new(weather, actions, traced);
+pub fn run(conditions: Conditions, actions: Vec<TimedAction>, traced: bool) -> World {
+    let mut world = World::new(conditions, actions, traced);
     world.run();
     world
 }
 
 impl World {
-    fn new(weather: Weather, actions: Vec<Timed>, traced: bool) -> Self {
-        let mut luck = Random::new(weather.seed, 2);
-        let producers = (0..NSQDS + STRANGERS).map(|number| {
+    fn new(conditions: Conditions, actions: Vec<TimedAction>, traced: bool) -> Self {
+        let mut rng = Random::new(conditions.seed, 2);
+        let producers = (0..NSQD_COUNT + ROGUE_COUNT).map(|number| {
             Rc::new(ProducerId {
                 broadcast_address: format!("h{number}"),
                 tcp_port: 4150,
             })
         });
-        let small = luck.percent(30);
-        let room = Room {
+        let small = rng.percent_chance(30);
+        let budget = Room {
             first: 0,
             events: if small {
-                luck.between(1, 3) as usize
+                rng.between(1, 3) as usize
             } else {
                 4096
             },
             bytes: 128 * 1024,
             removals_only: false,
         };
-        let purged = luck.between(10, 80) as usize;
+        let max_lag_entries = rng.between(10, 80) as usize;
         let mut world = World {
             now: 0,
-            weather,
+            conditions,
             actions,
-            healed: false,
-            nodes: (0..MEMBERS)
-                .map(|place| Node::new(weather, place))
+            is_healed: false,
+            nodes: (0..MEMBER_COUNT)
+                .map(|node_index| Node::new(conditions, node_index))
                 .collect(),
             log: Log::new(),
-            leading: None,
+            leader: None,
             epoch: 0,
-            led_since: 0,
-            led_before: 0,
-            membership: (1..=MEMBERS as MemberId).collect(),
-            last_member: MEMBERS as MemberId,
-            nsqds: (0..NSQDS)
-                .map(|number| Nsqd::new(weather, number))
+            leader_since: 0,
+            earlier_leader_time: 0,
+            membership: (1..=MEMBER_COUNT as MemberId).collect(),
+            last_member_id: MEMBER_COUNT as MemberId,
+            nsqds: (0..NSQD_COUNT)
+                .map(|number| Nsqd::new(conditions, number))
                 .collect(),
-            strangers: (0..STRANGERS)
-                .map(|number| Stranger::new(weather, number))
+            rogues: (0..ROGUE_COUNT)
+                .map(|number| RogueClient::new(conditions, number))
                 .collect(),
             producers: producers.collect(),
             connections: Vec::new(),
-            open: Vec::new(),
-            watched: Watched::default(),
+            open_connections: Vec::new(),
+            checker: CheckerState::default(),
             violation: None,
             trace: traced.then(Vec::new),
-            luck,
-            room,
-            purged,
-            last_request: 0,
+            rng,
+            budget,
+            max_lag_entries,
+            last_request_id: 0,
             queue: BinaryHeap::new(),
-            number: 0,
+            last_sequence: 0,
         };
-        for place in 0..MEMBERS {
-            world.after(0, What::Start(place));
+        for node_index in 0..MEMBER_COUNT {
+            world.schedule(0, SimEvent::StartMember(node_index));
         }
-        world.after(300, What::Elect);
-        for number in 0..NSQDS {
-            world.after(500, What::Restart(number, 0));
+        world.schedule(300, SimEvent::Elect);
+        for number in 0..NSQD_COUNT {
+            world.schedule(500, SimEvent::StartNsqd(number, 0));
         }
         for number in 0..world.actions.len() {
             let (at, _) = world.actions[number];
-            world.after(at, What::Do(number));
+            world.schedule(at, SimEvent::RunAction(number));
         }
-        world.after(weather.healed(), What::Heal);
-        world.after(1_000, What::Check);
+        world.schedule(conditions.heal_time(), SimEvent::Heal);
+        world.schedule(1_000, SimEvent::Check);
         world
     }
 
@@ -241,170 +241,206 @@ impl World {
         let mut events = 0;
         // After this time nothing may change: half-open connections are detected, their producers have timed out, and
         // the grace period has passed.
-        let rested = self.weather.healed() + self.weather.timeout + 70_000;
-        while let Some(Reverse(Item { at, what, .. })) = self.queue.pop() {
-            if self.violation.is_some() || at > rested + QUIET {
+        let quiescent_at = self.conditions.heal_time() + self.conditions.inactive_timeout + 70_000;
+        while let Some(Reverse(ScheduledEvent { at, event, .. })) = self.queue.pop() {
+            if self.violation.is_some() || at > quiescent_at + QUIET_PERIOD {
                 break;
             }
-            if self.now < rested && at >= rested {
-                self.now = rested;
-                self.check_rest();
+            if self.now < quiescent_at && at >= quiescent_at {
+                self.now = quiescent_at;
+                self.check_quiescent();
             }
             self.now = at;
-            self.happen(what);
+            self.handle_event(event);
             events += 1;
             if events > 400_000 {
-                self.violate("endless", String::from("too much happens"));
+                self.report_violation("endless", String::from("too much happens"));
             }
         }
         if self.violation.is_none() {
-            self.check_quiet();
+            self.check_log_is_idle();
         }
     }
 
     /// Schedules an event after this time.
-    pub fn after(&mut self, time: Time, what: What) {
-        self.number += 1;
-        self.queue.push(Reverse(Item {
+    pub fn schedule(&mut self, time: Time, event: SimEvent) {
+        self.last_sequence += 1;
+        self.queue.push(Reverse(ScheduledEvent {
             at: self.now + time,
-            number: self.number,
-            what,
+            sequence: self.last_sequence,
+            event,
         }));
     }
 
-    fn happen(&mut self, what: What) {
-        let process = match &what {
-            What::Load(process)
-            | What::Tick(process)
-            | What::CaughtUp(process)
-            | What::Propose(process)
-            | What::Deliver(process)
-            | What::Decided(process, ..)
-            | What::Apply(process, _)
-            | What::Barrier(process, _)
-            | What::Expire(process, _)
-            | What::Receive(process, _) => Some(*process),
+    fn handle_event(&mut self, event: SimEvent) {
+        let process = match &event {
+            SimEvent::Load(process)
+            | SimEvent::Tick(process)
+            | SimEvent::BatcherBarrier(process)
+            | SimEvent::Propose(process)
+            | SimEvent::DeliverBatch(process)
+            | SimEvent::BatchResult(process, ..)
+            | SimEvent::Apply(process, _)
+            | SimEvent::Barrier(process, _)
+            | SimEvent::Expire(process, _)
+            | SimEvent::Receive(process, _) => Some(*process),
             _ => None,
         };
-        if let Some((place, start)) = process {
-            let node = &mut self.nodes[place];
-            if !node.up || node.start != start {
+        if let Some((node_index, start)) = process {
+            let node = &mut self.nodes[node_index];
+            if !node.is_up || node.start_count != start {
                 return;
             }
-            if node.paused {
-                node.held.push(what);
+            if node.is_paused {
+                node.deferred_events.push(event);
                 return;
             }
         }
-        match what {
-            What::Do(number) => {
+        match event {
+            SimEvent::RunAction(number) => {
                 let (_, action) = self.actions[number];
-                self.act(action);
+                self.run_action(action);
             }
-            What::Heal => self.heal(),
-            What::Check => {
-                self.check();
-                self.after(1_000, What::Check);
+            SimEvent::Heal => self.heal(),
+            SimEvent::Check => {
+                self.check_periodically();
+                self.schedule(1_000, SimEvent::Check);
             }
-            What::Start(place) => self.start(place),
-            What::Reachable(place) => self.reachable_again(place),
-            What::Resume(place) => self.resume(place),
-            What::Load((place, _)) => self.load(place),
-            What::Tick((place, _)) => self.tick(place),
-            What::CaughtUp((place, _)) => self.caught_up(place),
-            What::Propose((place, _)) => self.propose(place),
-            What::Deliver((place, _)) => self.deliver(place),
-            What::Decided((place, _), batch, result) => self.decided(place, batch, &result),
-            What::Apply((place, _), until) => self.apply(place, until),
-            What::Barrier((place, _), ticket) => self.barrier(place, ticket),
-            What::Expire((place, _), ticket) => self.expire(place, ticket),
-            What::Receive((place, _), connection) => self.receive(place, connection),
-            What::Elect => self.elect(),
-            What::Look(epoch) => self.look(epoch),
-            What::Commit(epoch) => self.commit(epoch),
-            What::CommitLate(entry) => self.commit_late(entry),
-            What::Arrive(connection, message) => self.arrive(connection, message),
-            What::Answer(connection, number, open) => self.answered(connection, number, open),
-            What::Impatience(connection, number) => self.impatient(connection, number),
-            What::Ping(nsqd, start) => self.ping_time(nsqd, start),
-            What::Next(nsqd, start) => self.next_command(nsqd, start),
-            What::Restart(nsqd, start) => self.start_nsqd(nsqd, start),
-            What::StrangerPings(stranger) => self.stranger_pings(stranger),
+            SimEvent::StartMember(node_index) => self.start(node_index),
+            SimEvent::EndIsolation(node_index) => self.end_isolation(node_index),
+            SimEvent::Resume(node_index) => self.resume(node_index),
+            SimEvent::Load((node_index, _)) => self.load(node_index),
+            SimEvent::Tick((node_index, _)) => self.tick(node_index),
+            SimEvent::BatcherBarrier((node_index, _)) => self.complete_batcher_barrier(node_index),
+            SimEvent::Propose((node_index, _)) => self.propose(node_index),
+            SimEvent::DeliverBatch((node_index, _)) => self.deliver_batch(node_index),
+            SimEvent::BatchResult((node_index, _), batch, result) => {
+                self.handle_batch_result(node_index, batch, &result)
+            }
+            SimEvent::Apply((node_index, _), until) => self.apply(node_index, until),
+            SimEvent::Barrier((node_index, _), ticket) => {
+                self.obtain_read_index(node_index, ticket)
+            }
+            SimEvent::Expire((node_index, _), ticket) => self.expire(node_index, ticket),
+            SimEvent::Receive((node_index, _), connection) => {
+                self.process_inbox(node_index, connection)
+            }
+            SimEvent::Elect => self.elect(),
+            SimEvent::LeaderCheck(epoch) => self.run_leader_checks(epoch),
+            SimEvent::Commit(epoch) => self.commit(epoch),
+            SimEvent::CommitLate(entry) => self.commit_late(entry),
+            SimEvent::MessageArrival(connection, message) => {
+                self.deliver_message(connection, message)
+            }
+            SimEvent::Response(connection, number, open) => {
+                self.handle_client_response(connection, number, open)
+            }
+            SimEvent::ClientTimeout(connection, number) => {
+                self.handle_client_timeout(connection, number)
+            }
+            SimEvent::NsqdPingTimer(nsqd, start) => self.handle_ping_timer(nsqd, start),
+            SimEvent::NsqdNextCommand(nsqd, start) => self.next_command(nsqd, start),
+            SimEvent::StartNsqd(nsqd, start) => self.start_nsqd(nsqd, start),
+            SimEvent::RoguePingTimer(rogue) => self.handle_rogue_ping_timer(rogue),
         }
     }
 
     /// Returns the time as seen by a member.
-    pub fn time_at(&self, place: usize) -> Now {
+    pub fn time_at(&self, node_index: usize) -> Now {
         Now {
             monotonic: Duration::from_millis(self.now),
-            cluster: NOON + self.now - self.nodes[place].late,
+            cluster: START_CLOCK_MS + self.now - self.nodes[node_index].clock_lag,
         }
     }
 
-    pub fn violate(&mut self, kind: &'static str, text: String) {
+    pub fn report_violation(&mut self, kind: &'static str, text: String) {
         trace!(self, "VIOLATION {kind}: {text}");
         if self.violation.is_none() {
             self.violation = Some(Violation { kind, text });
         }
     }
 
-    fn act(&mut self, action: Action) {
-        if self.healed {
+    fn run_action(&mut self, action: Action) {
+        if self.is_healed {
             return;
         }
         trace!(self, "--- {action}");
         match action {
-            Action::Crash(place, time) => self.crash(place, Some(time)),
-            Action::Terminate(place, time) => self.terminate(place, time),
-            Action::Stick(place, time) => self.nodes[place].stuck_until = self.now + time,
-            Action::Fill(place, time) => self.nodes[place].read_only_until = self.now + time,
-            Action::Cut(place, time) => self.cut(place, time),
-            Action::Pause(place, time) => self.pause(place, time),
-            Action::Lag(place, time) => self.nodes[place].lags_until = self.now + time,
-            Action::Replace(place, time) => self.replace(place, time),
-            Action::Rolling(apart) => {
-                for place in 0..MEMBERS {
+            Action::Crash(node_index, time) => self.crash(node_index, Some(time)),
+            Action::Terminate(node_index, time) => self.terminate(node_index, time),
+            Action::DropBatches(node_index, time) => {
+                self.nodes[node_index].drops_batches_until = self.now + time
+            }
+            Action::MakeReadOnly(node_index, time) => {
+                self.nodes[node_index].read_only_until = self.now + time
+            }
+            Action::Isolate(node_index, time) => self.isolate(node_index, time),
+            Action::Pause(node_index, time) => self.pause(node_index, time),
+            Action::DelayApply(node_index, time) => {
+                self.nodes[node_index].lags_until = self.now + time
+            }
+            Action::Replace(node_index, time) => self.replace(node_index, time),
+            Action::RollingRestart(apart) => {
+                for node_index in 0..MEMBER_COUNT {
                     let down = apart / 3;
-                    let at = self.now + apart * place as u64;
-                    self.nodes[place].restarts_at = Some((at, down));
+                    let at = self.now + apart * node_index as u64;
+                    self.nodes[node_index].restarts_at = Some((at, down));
                 }
             }
-            Action::Lead => self.lose_leader(),
-            Action::Break(nsqd, peer) => self.break_connection(nsqd, peer),
-            Action::HalfOpen(nsqd, peer, noticed) => self.half_open(nsqd, peer, noticed),
-            Action::Alone(nsqd, peer, time) => self.leave_alone(nsqd, peer, time),
-            Action::Slow(nsqd, peer, time) => self.slow_down(nsqd, peer, time),
-            Action::BreakNext(nsqd, peer, time) => self.break_next(nsqd, peer, time),
-            Action::Burst(stranger, name, gives_up, ends) => {
-                self.burst(stranger, name, gives_up, ends);
+            Action::ChangeLeader => self.lose_leader(),
+            Action::BreakConnection(nsqd, lookupd_index) => {
+                self.break_connection(nsqd, lookupd_index)
             }
-            Action::Create(nsqd, name) => self.create(nsqd, name),
-            Action::Drop(nsqd, name) => self.drop_name(nsqd, name),
-            Action::Stop(nsqd, clean, again) => self.stop_nsqd(nsqd, clean, again),
-            Action::Http(place, http, name) => self.request(place, http, name),
-            Action::Open(stranger, place) => self.open_stranger(stranger, place),
-            Action::Say(stranger, word) => self.stranger_says(stranger, word),
-            Action::End(stranger, noticed) => self.end_stranger(stranger, noticed),
+            Action::HalfOpen(nsqd, lookupd_index, notice_delay) => {
+                self.half_open(nsqd, lookupd_index, notice_delay)
+            }
+            Action::BlockOtherLookupds(nsqd, lookupd_index, time) => {
+                self.block_other_lookupds(nsqd, lookupd_index, time)
+            }
+            Action::DelayNextCommand(nsqd, lookupd_index, time) => {
+                self.delay_next_command(nsqd, lookupd_index, time)
+            }
+            Action::BreakAfterNextCommand(nsqd, lookupd_index, time) => {
+                self.break_after_next_command(nsqd, lookupd_index, time)
+            }
+            Action::RogueBurst(rogue, name, unregisters, ends) => {
+                self.send_rogue_burst(rogue, name, unregisters, ends);
+            }
+            Action::CreateName(nsqd, name) => self.create_name(nsqd, name),
+            Action::DropName(nsqd, name) => self.drop_name(nsqd, name),
+            Action::StopNsqd(nsqd, clean, restart_delay) => {
+                self.stop_nsqd(nsqd, clean, restart_delay)
+            }
+            Action::Http(node_index, http, name) => {
+                self.handle_http_request(node_index, http, name)
+            }
+            Action::RogueConnect(rogue, node_index) => self.connect_rogue(rogue, node_index),
+            Action::RogueSend(rogue, command) => self.send_rogue_command(rogue, command),
+            Action::RogueDisconnect(rogue, notice_delay) => {
+                self.disconnect_rogue(rogue, notice_delay)
+            }
         }
     }
 
     /// Heals all faults, and prevents further ones.
     fn heal(&mut self) {
         trace!(self, "--- all is well again");
-        self.healed = true;
-        for place in 0..MEMBERS {
-            self.nodes[place].lags_until = 0;
-            self.nodes[place].stuck_until = self.nodes[place].stuck_until.min(self.now);
-            self.nodes[place].read_only_until = self.nodes[place].read_only_until.min(self.now);
-            self.nodes[place].restarts_at = None;
-            if self.nodes[place].paused {
-                self.resume(place);
+        self.is_healed = true;
+        for node_index in 0..MEMBER_COUNT {
+            self.nodes[node_index].lags_until = 0;
+            self.nodes[node_index].drops_batches_until =
+                self.nodes[node_index].drops_batches_until.min(self.now);
+            self.nodes[node_index].read_only_until =
+                self.nodes[node_index].read_only_until.min(self.now);
+            self.nodes[node_index].restarts_at = None;
+            if self.nodes[node_index].is_paused {
+                self.resume(node_index);
             }
-            if self.nodes[place].cut {
-                self.reachable_again(place);
+            if self.nodes[node_index].is_isolated {
+                self.end_isolation(node_index);
             }
-            if !self.nodes[place].up {
-                self.start(place);
+            if !self.nodes[node_index].is_up {
+                self.start(node_index);
             }
         }
     }
