@@ -8,13 +8,13 @@ use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_m
 use raftlookupd::http::pages::Listing;
 use raftlookupd::nsqd::owner::PendingRegistrations;
 use raftlookupd_raft::storage::event::{Event, MemberBatch, Proposal};
-use raftlookupd_raft::storage::registry::db::{Lifetimes, RegistrationDb};
+use raftlookupd_raft::storage::registry::db::{QueryContext, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 
-const QUERY_CONTEXT: Lifetimes = Lifetimes {
+const QUERY_CONTEXT: QueryContext = QueryContext {
     now: 1_700_000_000_000,
-    tombstone: 45_000,
-    away: 300_000,
+    tombstone_lifetime_ms: 45_000,
+    away_timeout_ms: 300_000,
 };
 
 /// Creates a registry in which these nsqds have all topics, with two channels each.

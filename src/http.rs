@@ -43,7 +43,7 @@ use axum::http::Request;
 use axum::http::header::ACCEPT;
 use axum::response::{IntoResponse, Response};
 use raftlookupd_raft::health::for_people;
-use raftlookupd_raft::storage::registry::db::Lifetimes;
+use raftlookupd_raft::storage::registry::db::QueryContext;
 use raftlookupd_raft::{Registry, Startup};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
@@ -278,11 +278,11 @@ impl AppState {
     }
 
     /// Returns the current time and the timeouts that queries about producers need.
-    pub(crate) fn query_context(&self, registry: &Registry) -> Lifetimes {
-        Lifetimes {
+    pub(crate) fn query_context(&self, registry: &Registry) -> QueryContext {
+        QueryContext {
             now: registry.now(),
-            tombstone: to_millis(self.tombstone_lifetime),
-            away: to_millis(self.inactive_producer_timeout),
+            tombstone_lifetime_ms: to_millis(self.tombstone_lifetime),
+            away_timeout_ms: to_millis(self.inactive_producer_timeout),
         }
     }
 }

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::accept::ConnectionLimiter;
-use raftlookupd_raft::storage::error::IoErrors;
-use raftlookupd_raft::storage::registry::db::{Lifetimes, ProducerStates};
+use raftlookupd_raft::storage::error::IoErrorCounts;
+use raftlookupd_raft::storage::registry::db::{ProducerStates, QueryContext};
 use raftlookupd_raft::{Measures, Registry};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -49,7 +49,7 @@ pub(crate) struct Metrics {
 /// Everything that is read at a scrape.
 pub(crate) struct ScrapeInput<'a> {
     /// `None` until the registry has loaded.
-    pub(crate) registry: Option<(&'a Registry, Lifetimes)>,
+    pub(crate) registry: Option<(&'a Registry, QueryContext)>,
     /// Counted in advance, since that takes several steps.
     pub(crate) producers: ProducerStates,
     pub(crate) sessions: SessionCounts,
@@ -150,7 +150,7 @@ impl Metrics {
             cluster::encode_producers(&mut encoder, input.producers);
             process::encode_disk(&mut encoder, status, node_metrics);
         }
-        process::encode_io_errors(&mut encoder, IoErrors::so_far());
+        process::encode_io_errors(&mut encoder, IoErrorCounts::current());
         self.sessions.encode(&mut encoder, input.sessions);
         self.commands.encode(&mut encoder);
         let (building, bytes) = (input.responses_in_progress, input.response_bytes);

@@ -2,21 +2,21 @@
 #![allow(clippy::unwrap_used, clippy::panic)] // a check says what it expects
 
 use super::record::{Position, Record};
-use super::replay::{Mending, replay};
-use super::state::{Place, State};
+use super::replay::{Repair, replay};
+use super::state::{EntryLocation, LogState};
 
 const SEGMENT: u64 = 1;
 
 /// Replays a file, first as an intact log, then as a damaged one.
 pub fn log_segment(input: &[u8]) {
-    let _ = replay(&mut State::default(), SEGMENT, input);
+    let _ = replay(&mut LogState::default(), SEGMENT, input);
     let stored = segment(input);
-    let mut state = State::default();
+    let mut state = LogState::default();
     if replay(&mut state, SEGMENT, &stored).is_ok() {
         check(&state, &stored);
     }
     // Everything was durable, so no damage counts as an interrupted write.
-    let mut mending = Mending::new(Some(u64::MAX));
+    let mut mending = Repair::new(Some(u64::MAX));
     if mending.replay(SEGMENT, &stored, true).is_ok()
         && let Some((state, first)) = mending.finish()
     {
@@ -33,7 +33,7 @@ pub fn log_segment(input: &[u8]) {
 /// Writes a header, and then a record for every two bytes of input: its kind and its index.
 fn segment(input: &[u8]) -> Vec<u8> {
     let mut stored = Vec::new();
-    Record::Head { number: SEGMENT }.write(end_of(&stored), &mut stored);
+    Record::Header { number: SEGMENT }.encode(end_of(&stored), &mut stored);
     for bytes in input.chunks_exact(2) {
         let index = match bytes[1] {
             u8::MAX => u64::MAX,
@@ -42,12 +42,12 @@ fn segment(input: &[u8]) -> Vec<u8> {
         let record = match bytes[0] % 6 {
             0 => Record::Entry {
                 index,
-                synced: index,
+                synced_offset: index,
                 bytes,
             },
             1 => Record::Truncated { from: index },
             2 => Record::Purged {
-                upto: index,
+                up_to: index,
                 point: bytes,
             },
             3 => Record::Committed(bytes),
@@ -61,7 +61,7 @@ fn segment(input: &[u8]) -> Vec<u8> {
                 continue;
             }
         };
-        record.write(end_of(&stored), &mut stored);
+        record.encode(end_of(&stored), &mut stored);
     }
     stored
 }
@@ -74,23 +74,23 @@ fn end_of(stored: &[u8]) -> Position {
 }
 
 /// Checks that every entry can be read.
-fn check(state: &State, stored: &[u8]) {
+fn check(state: &LogState, stored: &[u8]) {
     let mut live_bytes = 0;
     for (&index, place) in &state.entries {
-        let Place::Segment(place) = place else {
+        let EntryLocation::Segment(place) = place else {
             panic!("a replayed entry is in memory only");
         };
         let at = place.position.offset as usize;
-        let (record, length) = Record::read(place.position, &stored[at..])
+        let (record, length) = Record::decode(place.position, &stored[at..])
             .unwrap()
             .unwrap();
         let expected = Record::Entry {
             index,
-            synced: index,
-            bytes: &stored[at + length - place.bytes..at + length],
+            synced_offset: index,
+            bytes: &stored[at + length - place.entry_len..at + length],
         };
-        assert_eq!((record, length), (expected, place.length));
-        live_bytes += place.bytes as u64;
+        assert_eq!((record, length), (expected, place.record_len));
+        live_bytes += place.entry_len as u64;
     }
     assert_eq!(state.live_bytes, live_bytes);
 }

@@ -4,21 +4,21 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use crate::backup::{Backup, header};
+use crate::backup::{BackupReader, encode_header};
 use crate::encoding::{decode, encode};
 use crate::error::Result;
-use crate::log::durable_mark::Mark;
+use crate::log::durable_mark::HardState;
 pub use crate::log::fuzzing::log_segment;
 use crate::registry::db::RegistrationDb;
 use crate::registry::event::Proposal;
 use crate::registry::rows::Row;
-use crate::snapshots::format::{self, Decoded, SnapshotWriter};
+use crate::snapshots::format::{self, DecodedSnapshot, SnapshotWriter};
 
 /// Decodes a row of the registry, and the hard state. The first byte is the length of the row's key.
 pub fn stored_value(input: &[u8]) {
-    if let Ok(mark) = decode::<Mark>("a mark", input) {
+    if let Ok(mark) = decode::<HardState>("a mark", input) {
         let again = encode("a mark", &mark).unwrap();
-        assert_eq!(decode::<Mark>("a mark", &again).unwrap(), mark);
+        assert_eq!(decode::<HardState>("a mark", &again).unwrap(), mark);
     }
     let row = input.split_first();
     let Some((key, value)) = row.and_then(|(key, row)| row.split_at_checked((*key).into())) else {
@@ -71,9 +71,13 @@ fn number_batches(db: &RegistrationDb, proposal: &mut Proposal) {
 
 /// Reads a snapshot file, or one that another member sends.
 pub fn snapshot(input: &[u8]) {
-    if let Ok(Decoded { db, mark }) = read_snapshot(input) {
+    if let Ok(DecodedSnapshot {
+        db,
+        applied_state: mark,
+    }) = read_snapshot(input)
+    {
         let again = write_snapshot(&db, &mark);
-        assert_eq!(read_snapshot(&again).unwrap().mark, mark);
+        assert_eq!(read_snapshot(&again).unwrap().applied_state, mark);
     }
     if let Some(corrected) = with_trailer(input) {
         // The state hash is still wrong, but it is checked last.
@@ -81,7 +85,7 @@ pub fn snapshot(input: &[u8]) {
     }
 }
 
-fn read_snapshot(bytes: &[u8]) -> Result<Decoded> {
+fn read_snapshot(bytes: &[u8]) -> Result<DecodedSnapshot> {
     let (length, path) = (bytes.len() as u64, Path::new("snapshot"));
     let decoded = format::read(bytes, length, path);
     if decoded.is_ok() {
@@ -94,11 +98,11 @@ fn write_snapshot(db: &RegistrationDb, mark: &[u8]) -> Vec<u8> {
     let path = Path::new("snapshot");
     let mut writer = SnapshotWriter::begin(Vec::new(), path, db.state_hash(), mark).unwrap();
     for row in db.rows() {
-        writer.row(&row.key(), &row.value().unwrap()).unwrap();
+        writer.write_row(&row.key(), &row.value().unwrap()).unwrap();
     }
     for topic in db.topics() {
-        let packed = db.pack(topic).unwrap().unwrap();
-        writer.topic(topic, &packed).unwrap();
+        let packed = db.encode_topic(topic).unwrap().unwrap();
+        writer.write_topic(topic, &packed).unwrap();
     }
     writer.finish().unwrap().0
 }
@@ -123,19 +127,19 @@ fn with_trailer(snapshot: &[u8]) -> Option<Vec<u8>> {
 /// Reads a backup.
 pub fn backup(input: &[u8]) {
     let corrected = with_header_checksum(input).unwrap_or_else(|| input.into());
-    let open = || Backup::open(&corrected[..], Path::new("backup"));
+    let open = || BackupReader::open(&corrected[..], Path::new("backup"));
     let Ok(backup) = open() else {
         return;
     };
-    if let Ok(again) = header(backup.software(), backup.origin(), 0) {
-        let again = Backup::open(&again[..], Path::new("backup")).unwrap();
+    if let Ok(again) = encode_header(backup.software_version(), backup.origin(), 0) {
+        let again = BackupReader::open(&again[..], Path::new("backup")).unwrap();
         assert_eq!(again.origin(), backup.origin());
     }
-    let length = backup.bytes();
+    let length = backup.total_bytes();
     if backup.load().is_ok() {
         assert_eq!(length, corrected.len() as u64);
         open()
-            .and_then(Backup::check)
+            .and_then(BackupReader::verify)
             .expect("a backup that can be loaded is intact");
     }
 }
@@ -161,7 +165,7 @@ mod seeds;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::Origin;
+    use crate::backup::BackupOrigin;
     use crate::log::durable_mark::StoredVote;
     use crate::registry::event::{Event, MemberBatch};
     use crate::registry::values::{PeerInfo, ProducerId, Requester};
@@ -205,15 +209,15 @@ mod tests {
             node_id: 1,
             committed: true,
         };
-        let mark = Mark {
+        let mark = HardState {
             vote: Some(vote),
-            last: Some(9),
+            durable_index: Some(9),
         };
         encode("a mark", &mark).unwrap()
     }
 
     fn backup_header(db: &RegistrationDb, snapshot: &[u8]) -> Vec<u8> {
-        let origin = Origin {
+        let origin = BackupOrigin {
             cluster: 7,
             member: "a".into(),
             index: 9,
@@ -222,7 +226,7 @@ mod tests {
             taken_at: 1_800_000_000_000,
             stale: false,
         };
-        header("0.1.0", &origin, snapshot.len() as u64).unwrap()
+        encode_header("0.1.0", &origin, snapshot.len() as u64).unwrap()
     }
 
     /// Log entries with every kind of event.
@@ -246,10 +250,10 @@ mod tests {
             },
             at: 1,
         };
-        let time = |at| Event::Time {
+        let time = |at| Event::ClockTick {
             at,
-            longest: 1000,
-            retention: 5000,
+            max_elapsed_ms: 1000,
+            retention_ms: 5000,
         };
         let client = Requester {
             address: "10.0.0.2:6".into(),
@@ -298,12 +302,12 @@ mod tests {
                 producer: producer(),
                 active: false,
             },
-            Event::Administered {
+            Event::AdminAction {
                 change: "cluster add b".into(),
             },
         ];
         let own = vec![
-            Event::Idle {
+            Event::UpdateIdle {
                 names: vec![("u".into(), None)],
             },
             Event::Away {
@@ -337,15 +341,15 @@ mod tests {
                     batch(1, 1, vec![attach(), claim(Some("c")), claim(Some("d"))]),
                     batch(2, 1, vec![attach(), claim(Some("c")), claim(None)]),
                 ],
-                own: vec![time(1)],
+                leader_events: vec![time(1)],
             },
             Proposal {
                 batches: vec![batch(1, 2, requests)],
-                own,
+                leader_events: own,
             },
             Proposal {
                 batches: vec![batch(1, 3, ends), batch(2, 2, vec![detach])],
-                own: vec![time(20)],
+                leader_events: vec![time(20)],
             },
         ]
     }

@@ -10,8 +10,8 @@ use std::io::Read;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use raftlookupd_storage::backup::{Origin, header};
-use raftlookupd_storage::disk::fs::NewFile;
+use raftlookupd_storage::backup::{BackupOrigin, encode_header};
+use raftlookupd_storage::disk::fs::AtomicFile;
 use raftlookupd_storage::registry::values::UnixMillis;
 use raftlookupd_storage::snapshots::SnapshotFiles;
 
@@ -35,7 +35,7 @@ pub struct ReadyBackup {
     /// The snapshot's length.
     pub snapshot_bytes: u64,
     /// The origin, as described in the header.
-    pub origin: Origin,
+    pub origin: BackupOrigin,
 }
 
 /// The origin of a backup, as far as the caller knows it.
@@ -114,13 +114,13 @@ fn open(snapshots: &SnapshotFiles, wanted: LogId, source: Source) -> Result<Opti
     let Some(newest) = snapshots.newest().filter(|newest| *newest >= wanted.index) else {
         return Ok(None);
     };
-    let (snapshot, head) = snapshots.open_whole(newest)?;
-    let mark = AppliedMark::decode(&head.mark)?;
+    let (snapshot, head) = snapshots.open_verified(newest)?;
+    let mark = AppliedMark::decode(&head.applied_state)?;
     let Some(last) = mark.last_applied else {
         return Ok(None);
     };
-    let snapshot_bytes = snapshots.bytes(newest)?;
-    let origin = Origin {
+    let snapshot_bytes = snapshots.file_size(newest)?;
+    let origin = BackupOrigin {
         cluster: source.cluster,
         member: source.member,
         index: last.index,
@@ -130,7 +130,7 @@ fn open(snapshots: &SnapshotFiles, wanted: LogId, source: Source) -> Result<Opti
         stale: source.stale,
     };
     Ok(Some(ReadyBackup {
-        header: header(source.software, &origin, snapshot_bytes)?,
+        header: encode_header(source.software, &origin, snapshot_bytes)?,
         snapshot,
         snapshot_bytes,
         origin,
@@ -150,11 +150,11 @@ impl ReadyBackup {
     pub async fn write(self, path: &Path) -> Result<()> {
         let path = path.to_path_buf();
         blocking(move || {
-            let mut file = NewFile::create(&path)?;
+            let mut file = AtomicFile::create(&path)?;
             let mut whole = self.header.chain(self.snapshot.take(self.snapshot_bytes));
             let copied = std::io::copy(&mut whole, &mut file);
-            copied.map_err(raftlookupd_storage::Error::io("write", file.unfinished()))?;
-            Ok(file.finish()?)
+            copied.map_err(raftlookupd_storage::Error::io("write", file.temp_path()))?;
+            Ok(file.commit()?)
         })
         .await
     }

@@ -1,7 +1,7 @@
 //! Defines this crate's error type, and the channel that reports a fatal error to the caller.
 
 use raftlookupd_storage::event::Refusal;
-use raftlookupd_storage::feature_level::TooNew;
+use raftlookupd_storage::feature_level::LevelTooLow;
 use tokio::sync::watch;
 
 /// The error of all fallible calls in this crate.
@@ -31,7 +31,7 @@ pub enum Error {
     DiskFull,
     /// A member runs a version that cannot read the event. Nothing was proposed.
     #[error(transparent)]
-    TooNew(TooNew),
+    TooNew(LevelTooLow),
     /// The member has not loaded its state yet, or does not belong to a cluster yet.
     #[error("this member is still loading")]
     Loading,

@@ -63,7 +63,7 @@ fn known() -> Known {
 
 #[test]
 fn stored_values() {
-    let proposal = Arc::new(Proposal { batches: vec![batch()], own: vec![] });
+    let proposal = Arc::new(Proposal { batches: vec![batch()], leader_events: vec![] });
     let own = OwnMembership { cluster: 8, id: 1, founding: Some([(1, node())].into()) };
     let identity = Identity { instance: 7, name: "a".into(), incarnation: 3, membership: Some(own) };
     let mut lineage = Lineage::default();

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raftlookupd_storage::feature_level::Level;
+use raftlookupd_storage::feature_level::FeatureLevel;
 use raftlookupd_storage::registry::values::MemberId;
 use serde::{Deserialize, Serialize};
 
@@ -273,7 +273,7 @@ pub struct MemberHealth {
     /// The version of its software; `None` if this member has not talked to it since it started.
     pub version: Option<String>,
     /// Its feature level; 0 if unknown.
-    pub feature_level: Level,
+    pub feature_level: FeatureLevel,
 }
 
 impl MemberHealth {

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raftlookupd_storage::event::{Event, Refusal};
-use raftlookupd_storage::registry::db::{Note, RegistrationDb};
+use raftlookupd_storage::registry::db::{Notification, RegistrationDb};
 use raftlookupd_storage::registry::values::{MemberId, ProducerId, UnixMillis};
 use tokio::sync::Notify;
 
@@ -72,7 +72,7 @@ pub trait SessionOwner: Send {
 
     /// Entries were applied locally, with these effects on this member. Returns whether there is something to propose
     /// now.
-    fn applied(&mut self, notes: Vec<Note>, db: &RegistrationDb) -> bool;
+    fn applied(&mut self, notes: Vec<Notification>, db: &RegistrationDb) -> bool;
 }
 
 /// An owner shared between threads. Always lock it before the registry, never after.
@@ -131,7 +131,7 @@ impl SessionOwner for NoSessions {
         Vec::new()
     }
     fn committed(&mut self, _: u64, _: u64, _: &[(u32, Refusal)]) {}
-    fn applied(&mut self, _: Vec<Note>, _: &RegistrationDb) -> bool {
+    fn applied(&mut self, _: Vec<Notification>, _: &RegistrationDb) -> bool {
         false
     }
 }

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use openraft::{EntryPayload, Membership, StoredMembership as Stored};
-use raftlookupd_storage::disk::fs::measure;
+use raftlookupd_storage::disk::fs::disk_space;
 use raftlookupd_storage::encoding::{decode, encode};
 use raftlookupd_storage::log::StoredVote;
 use raftlookupd_storage::registry::db::{RegistrationDb, Totals};
@@ -166,7 +166,7 @@ impl Found {
         let removed = own.filter(|own| db.member(own.id).is_some_and(|row| row.removed));
         self.usable_id = removed.map(|own| {
             let known = self.membership.nodes().map(|(id, _)| *id);
-            known.chain(db.last_member()).max().unwrap_or(own.id) + 1
+            known.chain(db.max_member_id()).max().unwrap_or(own.id) + 1
         });
     }
 
@@ -261,7 +261,7 @@ const SPACE: u64 = 4 << 20;
 /// Refuses a full disk before anything is changed. A member that has left its old cluster but not created the new one
 /// cannot start.
 fn check_space(data_path: &Path, needed: u64) -> Result<()> {
-    let free = measure(data_path)?.free;
+    let free = disk_space(data_path)?.free_bytes;
     if free >= needed {
         return Ok(());
     }
@@ -301,7 +301,7 @@ mod tests {
         });
         let membership = Membership::new(vec![[1, 2, 3].into()], BTreeMap::from(members));
         let proposal = Proposal {
-            own: vec![event],
+            leader_events: vec![event],
             ..Proposal::default()
         };
         let payloads = [

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use raftlookupd_storage::event::Event;
-use raftlookupd_storage::feature_level::UNKNOWN;
+use raftlookupd_storage::feature_level::UNKNOWN_LEVEL;
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::{MemberId, Requester, UnixMillis};
 use raftlookupd_storage::store::Store;
@@ -183,7 +183,7 @@ impl Registry {
         known.unwrap_or_else(|| {
             self.node
                 .state
-                .read(RegistrationDb::time)
+                .read(RegistrationDb::last_tick_time)
                 .map(|at| self.now().saturating_sub(at))
                 .map_or_else(|| self.node.barrier.age(), Duration::from_millis)
         })
@@ -253,7 +253,7 @@ impl Registry {
                 tcp_address: self.node.reports.tcp_address(id),
                 voter: voters.contains(&id),
                 version: software.get(&id).map(|its| its.version.clone()),
-                feature_level: software.get(&id).map_or(UNKNOWN, |its| its.level),
+                feature_level: software.get(&id).map_or(UNKNOWN_LEVEL, |its| its.level),
                 last_contact: contacts.last(id).responded.map(|at| at.elapsed()),
             });
         let (pending_events, committed_events) = self.node.batcher.counts();
@@ -276,7 +276,7 @@ impl Registry {
             committed_events,
             log_bytes: self.node.log.live_bytes(),
             registry_rebuilt: self.node.rebuilt,
-            syncs: self.node.log.sync_counts(),
+            syncs: self.node.log.sync_histogram(),
             scrubbed: self.node.scrubbed.counts(),
             read_only: self.node.space.level() > SpaceLevel::Enough,
             disk_free_bytes: self.node.space.free(),

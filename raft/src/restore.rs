@@ -19,7 +19,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use openraft::Membership;
-use raftlookupd_storage::backup::{Backup, Origin};
+use raftlookupd_storage::backup::{BackupOrigin, BackupReader};
 use raftlookupd_storage::encoding::encode;
 use raftlookupd_storage::log::StoredVote;
 use raftlookupd_storage::registry::db::{RegistrationDb, Totals};
@@ -79,7 +79,7 @@ struct Agreed {
 /// # Errors
 /// [`Error::Storage`] if the backup cannot be used or the data path cannot be written,
 /// [`Error::Membership`] if the data path has a member's data or the plan is inconsistent.
-pub fn restore<R: Read>(backup: Backup<R>, plan: &Plan) -> Result<Restored> {
+pub fn restore<R: Read>(backup: BackupReader<R>, plan: &Plan) -> Result<Restored> {
     if !plan.members.contains_key(&plan.name) {
         let reason = format!("no member of the new cluster is called {:?}", plan.name);
         return Err(Error::Membership(reason));
@@ -87,7 +87,7 @@ pub fn restore<R: Read>(backup: Backup<R>, plan: &Plan) -> Result<Restored> {
     check_unused(&plan.data_path)?;
     let origin = backup.origin().clone();
     let decoded = backup.load()?;
-    let mark = AppliedMark::decode(&decoded.mark)?;
+    let mark = AppliedMark::decode(&decoded.applied_state)?;
     let last = mark
         .last_applied
         .filter(|last| last.index == origin.index)
@@ -96,7 +96,7 @@ pub fn restore<R: Read>(backup: Backup<R>, plan: &Plan) -> Result<Restored> {
         })?;
     let known = Known {
         membership: &mark.membership,
-        last: decoded.db.last_member(),
+        last: decoded.db.max_member_id(),
         removed: &|id| decoded.db.member(id).is_some_and(|row| row.removed),
     };
     let agreed = Agreed::of(&origin, &known, plan)?;
@@ -149,16 +149,16 @@ pub(crate) fn write_new(
         membership: StoredMembership::new(Some(last), membership),
     };
     let mark = mark.encode()?;
-    let registrations = store.registrations();
+    let registrations = store.checkpoint();
     registrations.install(db, &mark)?;
     if let Some(frozen) = registrations.freeze(db, &mark)? {
-        frozen.write_to(&store.snapshots(), last.index)?;
+        frozen.write_snapshot(&store.snapshots(), last.index)?;
     }
     Ok(log.purge(last.index, &encode("a purge point", &last)?)?)
 }
 
 impl Agreed {
-    fn of(origin: &Origin, known: &Known<'_>, plan: &Plan) -> Result<Agreed> {
+    fn of(origin: &BackupOrigin, known: &Known<'_>, plan: &Plan) -> Result<Agreed> {
         let old: BTreeMap<MemberId, &PeerNode> = known
             .membership
             .nodes()
@@ -208,7 +208,7 @@ impl Agreed {
 
 /// Refuses a data path with a member's data, so that nothing is ever overwritten. Other files do not matter.
 fn check_unused(data_path: &Path) -> Result<()> {
-    let found = own_files::found(data_path)?;
+    let found = own_files::list_existing(data_path)?;
     if found.is_empty() {
         return Ok(());
     }
@@ -236,7 +236,7 @@ mod tests {
 
     /// The backed-up cluster. Some of its members were replaced or removed earlier.
     struct Before {
-        origin: Origin,
+        origin: BackupOrigin,
         membership: StoredMembership,
         ever: BTreeSet<MemberId>,
         last_known: Option<MemberId>,
@@ -274,7 +274,7 @@ mod tests {
             .filter(|_| random.random_bool(0.2))
             .collect();
         Before {
-            origin: Origin {
+            origin: BackupOrigin {
                 cluster: random.random(),
                 member: "a".into(),
                 index: 50,

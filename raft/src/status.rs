@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raftlookupd_storage::feature_level::Level;
-use raftlookupd_storage::histogram::Counts;
+use raftlookupd_storage::feature_level::FeatureLevel;
+use raftlookupd_storage::histogram::HistogramSnapshot;
 use raftlookupd_storage::registry::values::MemberId;
 use raftlookupd_storage::snapshots::SnapshotCounts;
-use raftlookupd_storage::store::DiskBytes;
+use raftlookupd_storage::store::DiskUsage;
 
 use crate::consensus::upkeep::scrub::ScrubCounts;
 use crate::health::SILENT;
@@ -49,7 +49,7 @@ pub struct Status {
     /// Whether the registry's tables were damaged when this member started, and were rebuilt.
     pub registry_rebuilt: bool,
     /// The durations of the log's disk syncs, in microseconds.
-    pub syncs: Counts,
+    pub syncs: HistogramSnapshot,
     /// Results of the background checks of the data on disk.
     pub scrubbed: ScrubCounts,
     /// Whether this member refuses writes other than deletes, because a disk is almost full.
@@ -57,7 +57,7 @@ pub struct Status {
     /// Free bytes on the disk.
     pub disk_free_bytes: u64,
     /// The lowest feature level of all members, as far as this member knows; 0 if unknown.
-    pub feature_level: Level,
+    pub feature_level: FeatureLevel,
     /// All members, learners included.
     pub members: Vec<MemberStatus>,
 }
@@ -80,7 +80,7 @@ pub struct MemberStatus {
     /// The version of its software; `None` if this member has not talked to it since it started.
     pub version: Option<String>,
     /// Its feature level, which determines the events it can read; 0 if it has not reported one.
-    pub feature_level: Level,
+    pub feature_level: FeatureLevel,
     /// The time since the member last responded to the local member; `None` if it never has.
     pub last_contact: Option<Duration>,
 }
@@ -95,11 +95,11 @@ pub struct Measures {
     /// The outcomes of this member's proposals.
     pub proposals: ProposalCounts,
     /// Time to apply each entry, in microseconds.
-    pub applied: Counts,
+    pub applied: HistogramSnapshot,
     /// Snapshot statistics.
     pub snapshots: SnapshotCounts,
     /// The size of the member's files; `None` if it cannot be measured.
-    pub disk: Option<DiskBytes>,
+    pub disk: Option<DiskUsage>,
     /// How many more voters may fail; `None` if this member does not lead.
     pub failure_tolerance: Option<usize>,
     /// The results of comparing the local registry with those of other members.
@@ -120,7 +120,7 @@ pub struct PeerMeasures {
     /// The number of calls that got no response.
     pub lost: u64,
     /// Round trips of heartbeats and keep-alives, in microseconds.
-    pub round_trips: Option<Counts>,
+    pub round_trips: Option<HistogramSnapshot>,
 }
 
 impl Measures {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use openraft::Membership;
 use raftlookupd_storage::event::Event;
-use raftlookupd_storage::feature_level::FIRST;
+use raftlookupd_storage::feature_level::BASE_LEVEL;
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::io::duplex;
@@ -217,6 +217,6 @@ pub(crate) fn levels() -> Levels {
     Levels {
         view: FakeMetrics::new(&[&[1]], Some(1)).view(),
         speakers: speakers(),
-        used: Arc::new(|| FIRST),
+        used: Arc::new(|| BASE_LEVEL),
     }
 }

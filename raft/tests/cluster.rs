@@ -231,7 +231,7 @@ fn the_time_does_not_go_back_when_all_members_restart_with_late_clocks() {
         let members = start_three().await;
         let first = &members[0].1;
         wait_until("the time is recorded", || {
-            first.read(|db| db.time().is_some())
+            first.read(|db| db.last_tick_time().is_some())
         })
         .await;
         let before = first.now();

@@ -6,7 +6,7 @@ use crate::support::{
 };
 use raftlookupd_raft::Registry;
 use raftlookupd_raft::storage::event::Event;
-use raftlookupd_raft::storage::registry::db::Lifetimes;
+use raftlookupd_raft::storage::registry::db::QueryContext;
 use raftlookupd_raft::storage::registry::values::{MemberId, PeerInfo, ProducerId};
 use raftlookupd_raft::storage::rows::MemberRow;
 
@@ -39,10 +39,10 @@ fn row(at: &Registry, member: MemberId) -> Option<MemberRow> {
 
 /// Whether a lookup shows the nsqd.
 fn is_listed(at: &Registry) -> bool {
-    let lifetimes = Lifetimes {
+    let lifetimes = QueryContext {
         now: at.now(),
-        tombstone: 45_000,
-        away: u64::try_from(MEMBER_TIMEOUT.as_millis()).unwrap(),
+        tombstone_lifetime_ms: 45_000,
+        away_timeout_ms: u64::try_from(MEMBER_TIMEOUT.as_millis()).unwrap(),
     };
     at.read(|db| {
         db.producers("orders", lifetimes)

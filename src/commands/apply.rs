@@ -12,7 +12,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use clap::Args;
-use raftlookupd_raft::storage::registry::values::Listed;
+use raftlookupd_raft::storage::registry::values::RegistrationKey;
 use serde_json::{Value, json};
 
 use crate::api::{PinnedName, PinnedNames};
@@ -71,14 +71,14 @@ pub(super) struct ApplyCommand {
 /// The changes that make the cluster match a file.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct SetDiff {
-    missing: Vec<Listed>,
+    missing: Vec<RegistrationKey>,
     /// The names that the set still has, but the file no longer declares.
-    surplus: Vec<Listed>,
+    surplus: Vec<RegistrationKey>,
     unchanged: usize,
 }
 
 /// Compares a file with the pins of its set.
-fn compare(declared: &BTreeSet<Listed>, pinned: Vec<PinnedName>) -> SetDiff {
+fn compare(declared: &BTreeSet<RegistrationKey>, pinned: Vec<PinnedName>) -> SetDiff {
     let mut difference = SetDiff::default();
     let mut present = BTreeSet::new();
     for PinnedName {
@@ -177,10 +177,10 @@ async fn declare_or_withdraw(
     retry_timeout: Duration,
     set: &str,
     is_declaring: bool,
-    names: &[Listed],
+    names: &[RegistrationKey],
 ) -> Result<(), CliError> {
     let mut done = 0;
-    let work = |(topic, channel): Listed| {
+    let work = |(topic, channel): RegistrationKey| {
         let (client, set) = (client.clone(), set.to_string());
         async move {
             let path = if is_declaring {
@@ -208,15 +208,15 @@ async fn declare_or_withdraw(
     })
 }
 
-fn names_to_json(names: &[Listed]) -> Vec<Value> {
-    let object = |(topic, channel): &Listed| json!({ "topic": topic, "channel": channel });
+fn names_to_json(names: &[RegistrationKey]) -> Vec<Value> {
+    let object = |(topic, channel): &RegistrationKey| json!({ "topic": topic, "channel": channel });
     names.iter().map(object).collect()
 }
 
 impl SetDiff {
     fn to_text(&self, dry_run: bool) -> String {
         let line = |sign: char| {
-            move |(topic, channel): &Listed| match channel {
+            move |(topic, channel): &RegistrationKey| match channel {
                 None => format!("{sign} topic {topic}\n"),
                 Some(channel) => format!("{sign} channel {topic}/{channel}\n"),
             }
@@ -239,7 +239,7 @@ mod tests {
     fn missing_and_surplus_names_are_found() {
         let name =
             |topic: &str, channel: Option<&str>| (topic.to_string(), channel.map(String::from));
-        let pinned = |(topic, channel): Listed, listed| PinnedName {
+        let pinned = |(topic, channel): RegistrationKey, listed| PinnedName {
             topic,
             channel,
             set: Some("shop".into()),

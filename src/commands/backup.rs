@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use raftlookupd_raft::restore::{Plan, Restored, restore};
 use raftlookupd_raft::storage::Error as StorageError;
-use raftlookupd_raft::storage::backup::Backup;
-use raftlookupd_raft::storage::disk::fs::NewFile;
+use raftlookupd_raft::storage::backup::BackupReader;
+use raftlookupd_raft::storage::disk::fs::AtomicFile;
 
 use crate::commands::address::Address;
 use crate::commands::credentials::{TlsArgs, authorization};
@@ -38,14 +38,14 @@ pub(super) async fn run(command: BackupCommand) -> Result<(), CliError> {
 }
 
 /// Opens a file, or standard input, as a backup.
-fn open(file: &Path) -> Result<Backup<Box<dyn Read>>, CliError> {
+fn open(file: &Path) -> Result<BackupReader<Box<dyn Read>>, CliError> {
     let opened = || -> raftlookupd_raft::storage::Result<_> {
         let input: Box<dyn Read> = if file == Path::new(STDIO_PATH) {
             Box::new(std::io::stdin().lock())
         } else {
             Box::new(File::open(file).map_err(StorageError::io("open", file))?)
         };
-        Backup::open(input, file)
+        BackupReader::open(input, file)
     };
     opened().map_err(storage_error)
 }
@@ -256,7 +256,7 @@ enum Destination {
     /// A device or a pipe, which must not be replaced by a file. Replacing /dev/null would break the system.
     SpecialFile(File),
     /// A file that appears when it is complete.
-    RegularFile(NewFile),
+    RegularFile(AtomicFile),
 }
 
 impl Destination {
@@ -284,7 +284,7 @@ impl Destination {
         }
         // Keep a symbolic link, and replace its target.
         let real = std::fs::canonicalize(file).unwrap_or_else(|_| PathBuf::from(file));
-        NewFile::create(&real)
+        AtomicFile::create(&real)
             .map(Destination::RegularFile)
             .map_err(storage_error)
     }
@@ -292,7 +292,7 @@ impl Destination {
 
 async fn save_to_file(
     stream: ResponseStream,
-    mut new_file: NewFile,
+    mut new_file: AtomicFile,
     path: &Path,
 ) -> Result<(), CliError> {
     let display_name = path.display().to_string();
@@ -300,15 +300,15 @@ async fn save_to_file(
     new_file.sync().map_err(storage_error)?;
     // Check the file on disk, not the received data.
     let checked = || {
-        let unfinished = new_file.unfinished();
+        let unfinished = new_file.temp_path();
         let written = File::open(unfinished).map_err(StorageError::io("open", unfinished))?;
-        let backup = Backup::open(written, path)?;
+        let backup = BackupReader::open(written, path)?;
         let line = describe::summary_line(&backup);
-        backup.check()?;
+        backup.verify()?;
         Ok(line)
     };
     let line = checked().map_err(storage_error)?;
-    new_file.finish().map_err(storage_error)?;
+    new_file.commit().map_err(storage_error)?;
     print_text(&format!("{display_name}: {line}\n"))
 }
 
@@ -474,7 +474,7 @@ mod tests {
         let Ok(Destination::RegularFile(backup)) = open(&link) else {
             panic!("a link to a file");
         };
-        backup.finish().unwrap();
+        backup.commit().unwrap();
         assert!(link.is_symlink() && !file.is_symlink());
     }
 

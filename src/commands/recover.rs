@@ -106,14 +106,14 @@ fn set_all_aside(recover: &RecoverCommand) -> Result<(), CliError> {
 pub(super) fn chown_to_owner(data_path: &Path) {
     let owner = |path: &Path| Some(path.metadata().ok()?.uid());
     // The lock file was created by the member's first start.
-    if owner(&data_path.join(own_files::LOCK)) == owner(data_path) {
-        own_files::give_to_owner(data_path);
+    if owner(&data_path.join(own_files::LOCK_FILE)) == owner(data_path) {
+        own_files::chown_to_dir_owner(data_path);
     }
 }
 
 /// Sets the data in a data path aside. Returns its new directory; `None` if there is no data.
 fn set_aside_if_used(data_path: &Path) -> raftlookupd_raft::storage::Result<Option<PathBuf>> {
-    if own_files::found(data_path)?.is_empty() {
+    if own_files::list_existing(data_path)?.is_empty() {
         Ok(None)
     } else {
         set_aside(data_path).map(Some)
@@ -304,7 +304,7 @@ mod tests {
     fn files_are_only_chowned_if_the_member_ran_as_the_owner() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path();
-        let files = [own_files::LOCK, own_files::FORMAT].map(|name| path.join(name));
+        let files = [own_files::LOCK_FILE, own_files::FORMAT_FILE].map(|name| path.join(name));
         for file in &files {
             std::fs::write(file, "").unwrap();
         }

@@ -63,8 +63,7 @@ impl Requester {
     /// nobody waits for the entry.
     pub(super) fn record(&self, registry: &Registry, change: impl fmt::Display) {
         let change = change.to_string();
-        if let Err(error) = registry.record(Event::Administered { change }, Some(self.to_stored()))
-        {
+        if let Err(error) = registry.record(Event::AdminAction { change }, Some(self.to_stored())) {
             tracing::debug!(%error, "a change could not be recorded in the history");
         }
     }
@@ -73,7 +72,7 @@ impl Requester {
     pub(super) async fn record_before(&self, registry: &Registry, change: impl fmt::Display) {
         let change = change.to_string();
         let written = registry.write(
-            Event::Administered { change },
+            Event::AdminAction { change },
             Some(self.to_stored()),
             HISTORY_WRITE_TIMEOUT,
         );

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raftlookupd_raft::storage::history::{Action, Cause, HistoryEntry, Kind};
+use raftlookupd_raft::storage::history::{Action, ActionKind, Cause, HistoryEntry};
 use raftlookupd_raft::storage::registry::db::{
-    ExplainedAttachment, Explanation, Hidden, Keeping, Loss, ProducerCopy, TopicExplanation,
+    ExplainedAttachment, HiddenReason, OwnedProducer, ProducerExplanation, RetentionStatus,
+    TopicExplanation, TopicLoss,
 };
 use raftlookupd_raft::storage::registry::values::{
     MemberId, ProducerId, Requester, UnixMillis, is_ephemeral,
@@ -45,10 +46,10 @@ impl ExplainContext {
     }
 
     /// The milliseconds since a producer unregistered the topic, and since it disconnected. At most one is set.
-    fn since_loss(&self, loss: Option<Loss>) -> (Option<u64>, Option<u64>) {
+    fn since_loss(&self, loss: Option<TopicLoss>) -> (Option<u64>, Option<u64>) {
         match loss {
-            Some(Loss::Unregistered(at)) => (Some(self.elapsed_ms(at)), None),
-            Some(Loss::Disconnected(at)) => (None, Some(self.elapsed_ms(at))),
+            Some(TopicLoss::Unregistered(at)) => (Some(self.elapsed_ms(at)), None),
+            Some(TopicLoss::Disconnected(at)) => (None, Some(self.elapsed_ms(at))),
             None => (None, None),
         }
     }
@@ -60,9 +61,12 @@ impl ExplainedTopic {
         explanation: TopicExplanation,
         context: &ExplainContext,
     ) -> ExplainedTopic {
-        let (idle_ms, left_ms) = match explanation.keeping {
-            Keeping::Idle { counted, left } => (Some(counted), left),
-            Keeping::Used | Keeping::Pinned => (None, None),
+        let (idle_ms, left_ms) = match explanation.retention {
+            RetentionStatus::Idle {
+                idle_ms: counted,
+                remaining_ms: left,
+            } => (Some(counted), left),
+            RetentionStatus::InUse | RetentionStatus::Pinned => (None, None),
         };
         let former = explanation
             .former_producers
@@ -79,7 +83,7 @@ impl ExplainedTopic {
         ExplainedTopic {
             name: name.into(),
             ephemeral: is_ephemeral(name),
-            pinned: explanation.keeping == Keeping::Pinned,
+            pinned: explanation.retention == RetentionStatus::Pinned,
             idle_ms,
             left_ms,
             former_producers: former.collect(),
@@ -89,7 +93,7 @@ impl ExplainedTopic {
 }
 
 impl FormerProducer {
-    fn new(producer: &ProducerId, loss: Loss, context: &ExplainContext) -> FormerProducer {
+    fn new(producer: &ProducerId, loss: TopicLoss, context: &ExplainContext) -> FormerProducer {
         let (unregistered_ms, disconnected_ms) = context.since_loss(Some(loss));
         FormerProducer {
             producer: address_of(producer),
@@ -103,7 +107,7 @@ impl ExplainedProducer {
     /// `since_last_ping` refers to the producer's sessions at this member.
     pub(super) fn new(
         topic: &str,
-        explanation: Explanation,
+        explanation: ProducerExplanation,
         since_last_ping: Option<Duration>,
         context: &ExplainContext,
     ) -> ExplainedProducer {
@@ -118,7 +122,7 @@ impl ExplainedProducer {
             listed: explanation.listed,
             pending: false,
             summary,
-            tombstone_left_ms: explanation.tombstone_left,
+            tombstone_left_ms: explanation.tombstone_remaining_ms,
             disconnected_ms: ended.or(disconnected_ms),
             unregistered_ms,
             members: members
@@ -130,7 +134,7 @@ impl ExplainedProducer {
     /// An nsqd that only this member lists, because its registration is pending.
     pub(super) fn pending(
         topic: &str,
-        nsqd: &ProducerCopy,
+        nsqd: &OwnedProducer,
         since_last_ping: Option<Duration>,
         context: &ExplainContext,
     ) -> ExplainedProducer {
@@ -189,10 +193,10 @@ fn explain_connection(
         away_ms: attachment.away_since.map(|at| context.elapsed_ms(at)),
         hidden: attachment.hidden.map(|hidden| {
             let reason = match hidden {
-                Hidden::NotRegistered => "not_registered",
-                Hidden::Inactive => "inactive",
-                Hidden::MemberAway => "member_away",
-                Hidden::MemberRemoved => "member_removed",
+                HiddenReason::NotRegistered => "not_registered",
+                HiddenReason::Inactive => "inactive",
+                HiddenReason::MemberAway => "member_away",
+                HiddenReason::MemberRemoved => "member_removed",
             };
             reason.into()
         }),
@@ -204,21 +208,25 @@ pub(in crate::http) fn topic_summary(
     topic: &str,
     listed: usize,
     registered: usize,
-    retention: Keeping,
+    retention: RetentionStatus,
 ) -> String {
     match registered {
         0 => {
             let kept = match retention {
-                Keeping::Pinned => "; it is kept, because it is pinned".into(),
-                Keeping::Idle {
-                    left: Some(left), ..
+                RetentionStatus::Pinned => "; it is kept, because it is pinned".into(),
+                RetentionStatus::Idle {
+                    remaining_ms: Some(left),
+                    ..
                 } => {
                     format!(
                         "; it is removed in {} unless a producer registers it",
                         format_seconds(left)
                     )
                 }
-                Keeping::Idle { left: None, .. } | Keeping::Used => String::new(),
+                RetentionStatus::Idle {
+                    remaining_ms: None, ..
+                }
+                | RetentionStatus::InUse => String::new(),
             };
             format!("{topic} lists no producer: none has registered it{kept}")
         }
@@ -233,7 +241,7 @@ pub(in crate::http) fn topic_summary(
 /// `h1:4150 is listed for orders: it is connected to a and b`.
 pub(super) fn producer_summary(
     topic: &str,
-    explanation: &Explanation,
+    explanation: &ProducerExplanation,
     context: &ExplainContext,
 ) -> String {
     let address = address_of(&explanation.producer);
@@ -247,9 +255,9 @@ pub(super) fn producer_summary(
 }
 
 /// The reasons why the producer is listed or hidden. Facts that make no difference are left out.
-fn reason_clauses(explanation: &Explanation, context: &ExplainContext) -> Vec<String> {
+fn reason_clauses(explanation: &ProducerExplanation, context: &ExplainContext) -> Vec<String> {
     let mut clauses = Vec::new();
-    if let Some(left) = explanation.tombstone_left {
+    if let Some(left) = explanation.tombstone_remaining_ms {
         clauses.push(format!(
             "is tombstoned for another {}",
             format_seconds(left)
@@ -270,7 +278,7 @@ fn reason_clauses(explanation: &Explanation, context: &ExplainContext) -> Vec<St
     let ago = |at| format_seconds(context.elapsed_ms(at));
     if attachments.is_empty() {
         clauses.push("is connected to no member".into());
-        if let Some(Loss::Disconnected(at)) = explanation.loss {
+        if let Some(TopicLoss::Disconnected(at)) = explanation.loss {
             clauses.push(format!("disconnected {} ago", ago(at)));
         }
     }
@@ -280,20 +288,22 @@ fn reason_clauses(explanation: &Explanation, context: &ExplainContext) -> Vec<St
             .filter(move |one| one.hidden == Some(hidden));
         join_member_names(those, context)
     };
-    clauses.extend(members_hidden_by(Hidden::NotRegistered).map(|members| {
-        format!("is connected to {members}, but has not registered the topic there")
-    }));
-    if let Some(Loss::Unregistered(at)) = explanation.loss {
+    clauses.extend(
+        members_hidden_by(HiddenReason::NotRegistered).map(|members| {
+            format!("is connected to {members}, but has not registered the topic there")
+        }),
+    );
+    if let Some(TopicLoss::Unregistered(at)) = explanation.loss {
         clauses.push(format!("unregistered the topic {} ago", ago(at)));
     }
-    clauses.extend(members_hidden_by(Hidden::Inactive).map(|members| {
+    clauses.extend(members_hidden_by(HiddenReason::Inactive).map(|members| {
         format!("has sent no PING to {members} within --inactive-producer-timeout")
     }));
-    clauses.extend(members_hidden_by(Hidden::MemberAway).map(|members| {
+    clauses.extend(members_hidden_by(HiddenReason::MemberAway).map(|members| {
         format!("was connected to {members}, away for longer than --inactive-producer-timeout")
     }));
     clauses.extend(
-        members_hidden_by(Hidden::MemberRemoved)
+        members_hidden_by(HiddenReason::MemberRemoved)
             .map(|members| format!("was connected to {members}, which the cluster has removed")),
     );
     clauses
@@ -453,8 +463,8 @@ pub(super) fn event_summary(entry: &HistoryEntry, member: &str) -> String {
             let by = describe_cause(&entry.cause, None);
             format!("{change} was requested at {member} by {by}")
         }
-        Action::Omitted(Kind::Admin) => "operators made more changes".into(),
-        Action::Omitted(Kind::Nsqd) => "more nsqds connected or disconnected".into(),
+        Action::Omitted(ActionKind::Admin) => "operators made more changes".into(),
+        Action::Omitted(ActionKind::Nsqd) => "more nsqds connected or disconnected".into(),
         Action::Omitted(_) => "more topics or channels were created or unregistered".into(),
     }
 }
@@ -491,7 +501,7 @@ pub(super) fn address_of(producer: &ProducerId) -> String {
 mod tests {
     use super::*;
 
-    fn attachment(member: MemberId, hidden: Option<Hidden>) -> ExplainedAttachment {
+    fn attachment(member: MemberId, hidden: Option<HiddenReason>) -> ExplainedAttachment {
         ExplainedAttachment {
             member,
             since: 0,
@@ -510,7 +520,7 @@ mod tests {
         }
     }
 
-    fn away(member: MemberId, hidden: Option<Hidden>) -> ExplainedAttachment {
+    fn away(member: MemberId, hidden: Option<HiddenReason>) -> ExplainedAttachment {
         ExplainedAttachment {
             away_since: Some(80_000),
             ..attachment(member, hidden)
@@ -530,11 +540,11 @@ mod tests {
         };
         let listing = attachments.iter().any(|one| one.hidden.is_none());
         check_explanation(
-            &Explanation {
+            &ProducerExplanation {
                 producer,
                 listed: tombstone_left.is_none() && listing,
                 http_port: None,
-                tombstone_left,
+                tombstone_remaining_ms: tombstone_left,
                 ended,
                 loss: None,
                 attachments,
@@ -544,16 +554,16 @@ mod tests {
     }
 
     #[track_caller]
-    fn check_lost(attachments: Vec<ExplainedAttachment>, loss: Loss, expected: &str) {
+    fn check_lost(attachments: Vec<ExplainedAttachment>, loss: TopicLoss, expected: &str) {
         let producer = ProducerId {
             broadcast_address: "h1".into(),
             tcp_port: 4150,
         };
-        let explanation = Explanation {
+        let explanation = ProducerExplanation {
             producer,
             listed: false,
             http_port: None,
-            tombstone_left: None,
+            tombstone_remaining_ms: None,
             ended: None,
             loss: Some(loss),
             attachments,
@@ -562,7 +572,7 @@ mod tests {
     }
 
     #[track_caller]
-    fn check_explanation(explanation: &Explanation, expected: &str) {
+    fn check_explanation(explanation: &ProducerExplanation, expected: &str) {
         let names = [(1, "a"), (2, "b"), (3, "c")].map(|(id, name)| (id, name.to_string()));
         let context = ExplainContext {
             local_member: 1,
@@ -581,7 +591,7 @@ mod tests {
         // It makes no difference that the topic is not registered at b.
         let others = vec![
             attachment(1, None),
-            attachment(2, Some(Hidden::NotRegistered)),
+            attachment(2, Some(HiddenReason::NotRegistered)),
         ];
         check(others, None, None, expected);
         check(
@@ -630,19 +640,19 @@ mod tests {
         );
         for (hidden, why) in [
             (
-                Hidden::NotRegistered,
+                HiddenReason::NotRegistered,
                 "is connected to a and b, but has not registered the topic there",
             ),
             (
-                Hidden::Inactive,
+                HiddenReason::Inactive,
                 "has sent no PING to a and b within --inactive-producer-timeout",
             ),
             (
-                Hidden::MemberAway,
+                HiddenReason::MemberAway,
                 "was connected to a and b, away for longer than --inactive-producer-timeout",
             ),
             (
-                Hidden::MemberRemoved,
+                HiddenReason::MemberRemoved,
                 "was connected to a and b, which the cluster has removed",
             ),
         ] {
@@ -656,8 +666,8 @@ mod tests {
         }
         check(
             vec![
-                attachment(1, Some(Hidden::Inactive)),
-                attachment(2, Some(Hidden::NotRegistered)),
+                attachment(1, Some(HiddenReason::Inactive)),
+                attachment(2, Some(HiddenReason::NotRegistered)),
             ],
             Some(1_000),
             None,
@@ -669,14 +679,14 @@ mod tests {
 
     #[test]
     fn explains_when_a_producer_left() {
-        let disconnected = Loss::Disconnected(93_000);
-        let unregistered = Loss::Unregistered(93_000);
+        let disconnected = TopicLoss::Disconnected(93_000);
+        let unregistered = TopicLoss::Unregistered(93_000);
         let expected =
             "is not listed for orders: it is connected to no member; it disconnected 7s ago";
         check_lost(vec![], disconnected, expected);
         let expected = "is not listed for orders: it is connected to no member; it unregistered the topic 7s ago";
         check_lost(vec![], unregistered, expected);
-        let elsewhere = || vec![attachment(1, Some(Hidden::NotRegistered))];
+        let elsewhere = || vec![attachment(1, Some(HiddenReason::NotRegistered))];
         let begin = "is not listed for orders: it is connected to a, but has not registered the topic there";
         check_lost(elsewhere(), disconnected, begin);
         let expected = format!("{begin}; it unregistered the topic 7s ago");
@@ -704,12 +714,18 @@ mod tests {
             ),
             (2, 3, "lists 2 of the 3 producers that have registered it"),
         ] {
-            let sentence = topic_summary("orders", listed, registered, Keeping::Used);
+            let sentence = topic_summary("orders", listed, registered, RetentionStatus::InUse);
             assert_eq!(sentence, format!("orders {expected}"));
         }
-        let idle = |left| Keeping::Idle { counted: 0, left };
+        let idle = |left| RetentionStatus::Idle {
+            idle_ms: 0,
+            remaining_ms: left,
+        };
         for (retention, expected) in [
-            (Keeping::Pinned, "; it is kept, because it is pinned"),
+            (
+                RetentionStatus::Pinned,
+                "; it is kept, because it is pinned",
+            ),
             (
                 idle(Some(3_600_000)),
                 "; it is removed in 1h0m0s unless a producer registers it",

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use raftlookupd_raft::Registry;
 use raftlookupd_raft::storage::registry::db::{
-    Lifetimes, NodePage, ProducerCopy, ProducerView, RegistrationDb, Revision,
+    NodePage, OwnedProducer, ProducerView, QueryContext, RegistrationDb, Revision,
 };
 use raftlookupd_raft::storage::registry::rows::Pin;
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
@@ -87,7 +87,7 @@ impl Listing {
     pub(super) fn is_small(&self, db: &RegistrationDb, pending: &PendingRegistrations) -> bool {
         match self {
             Listing::Lookup(topic) => {
-                db.size_of(topic) + pending.nsqds.len() <= MAX_SMALL_RESPONSE_ITEMS
+                db.topic_size(topic) + pending.nsqds.len() <= MAX_SMALL_RESPONSE_ITEMS
             }
             Listing::Channels(topic) => db
                 .channels(topic)
@@ -106,7 +106,7 @@ impl Listing {
         &self,
         db: &RegistrationDb,
         pending: &PendingRegistrations,
-        query_context: Lifetimes,
+        query_context: QueryContext,
     ) -> Option<(Vec<u8>, Option<Validity>)> {
         let mut body = Vec::new();
         let validity = self
@@ -121,7 +121,7 @@ impl Listing {
         source: &impl RegistrySource,
         pending: &PendingRegistrations,
         sizes: PageSizes,
-        query_context: Lifetimes,
+        query_context: QueryContext,
         writer: &mut impl BodyWriter,
     ) -> Result<Option<Validity>, HttpError> {
         // Determined before the first page, because later changes may appear in some pages only.
@@ -141,7 +141,7 @@ impl Listing {
         Ok(validity)
     }
 
-    fn validity(&self, db: &RegistrationDb, query_context: Lifetimes) -> Option<Validity> {
+    fn validity(&self, db: &RegistrationDb, query_context: QueryContext) -> Option<Validity> {
         let expiry = match self {
             Listing::Lookup(topic) => db.next_expiry(topic, query_context),
             Listing::Channels(_) | Listing::Topics => None,
@@ -284,11 +284,12 @@ fn write_lookup(
     pending: &PendingRegistrations,
     sizes: PageSizes,
     topic: &str,
-    query_context: Lifetimes,
+    query_context: QueryContext,
     writer: &mut impl BodyWriter,
 ) -> Result<(), HttpError> {
-    let listed =
-        |db: &RegistrationDb, cursor| db.listed_after(topic, cursor, query_context, sizes.names);
+    let listed = |db: &RegistrationDb, cursor| {
+        db.listed_producers_after(topic, cursor, query_context, sizes.names)
+    };
     let numbers = collect_all_pages(source, listed, writer)?;
     if numbers.is_none() && pending.is_empty() {
         return Err(HttpError::TopicNotFound);
@@ -307,7 +308,7 @@ fn write_lookup(
     for items in numbers.unwrap_or_default().chunks(sizes.producers) {
         written.clear();
         source.read(|db| {
-            for view in db.listed_among(topic, items, query_context) {
+            for view in db.listed_producers_among(topic, items, query_context) {
                 unlisted.remove(view.id);
                 write_separator(&mut is_first, &mut written);
                 write_producer(view, &mut written);
@@ -377,7 +378,7 @@ fn write_nodes(
     source: &impl RegistrySource,
     pending: &PendingRegistrations,
     sizes: PageSizes,
-    query_context: Lifetimes,
+    query_context: QueryContext,
     writer: &mut impl BodyWriter,
 ) -> Result<bool, BuildError> {
     writer.write_raw(b"{\"producers\":[");
@@ -411,14 +412,14 @@ pub(super) fn write_nsqds(
     source: &impl RegistrySource,
     pending: &PendingRegistrations,
     sizes: PageSizes,
-    query_context: Lifetimes,
+    query_context: QueryContext,
     explain_context: &ExplainContext,
     connections: impl Fn(&ProducerId) -> Vec<String>,
     writer: &mut impl BodyWriter,
 ) -> Result<(), BuildError> {
     writer.write_raw(b"{\"nsqds\":[");
     let mut is_first = true;
-    let mut write = |nsqd: &ProducerCopy, members: &BTreeSet<MemberId>, writer: &mut _| {
+    let mut write = |nsqd: &OwnedProducer, members: &BTreeSet<MemberId>, writer: &mut _| {
         write_separator(&mut is_first, writer);
         let names = members
             .iter()
@@ -435,7 +436,7 @@ pub(super) fn write_nsqds(
     let mut unlisted = unlisted_nsqds(pending);
     let read_page = |db: &RegistrationDb, cursor| {
         let (nsqds, next) = db.producers_after(cursor, Some(query_context), sizes.producers);
-        let with_members = |nsqd: ProducerCopy| (db.members_of(&nsqd.id), nsqd);
+        let with_members = |nsqd: OwnedProducer| (db.members_of(&nsqd.id), nsqd);
         (nsqds.into_iter().map(with_members).collect(), next)
     };
     write_all_pages(source, read_page, writer, |(members, nsqd), writer| {
@@ -464,7 +465,7 @@ pub(super) fn write_nsqds(
 pub(super) fn write_scrape_targets(
     source: &impl RegistrySource,
     sizes: PageSizes,
-    query_context: Lifetimes,
+    query_context: QueryContext,
     port: Option<u16>,
     writer: &mut impl BodyWriter,
 ) -> Result<(), BuildError> {
@@ -494,7 +495,7 @@ pub(super) fn write_pinned(
     writer.write_raw(b"{\"pinned\":[");
     let (mut is_first, mut cursor) = (true, None);
     loop {
-        let pins = source.read(|db| db.pinned_after(cursor.as_ref(), sizes.names));
+        let pins = source.read(|db| db.pins_after(cursor.as_ref(), sizes.names));
         let is_last = pins.len() < sizes.names;
         cursor = pins.last().map(|(pin, _)| pin.clone());
         let belongs = |pin: &Pin| set.is_none() || pin.set.as_deref() == set;
@@ -600,7 +601,7 @@ fn write_debug_entry(
     let numbers = collect_all_pages(source, claims, writer)?.unwrap_or_default();
     let mut is_empty = true;
     for items in numbers.chunks(sizes.producers) {
-        let copies = |db: &RegistrationDb| db.debug_copies(topic, channel, items);
+        let copies = |db: &RegistrationDb| db.claimants_with_tombstones(topic, channel, items);
         for (copy, tombstoned_at) in source.read(copies) {
             if is_empty {
                 let category = if channel.is_some() {
@@ -629,18 +630,18 @@ fn write_debug_entry(
 fn read_remaining_topics(
     source: &impl RegistrySource,
     sizes: PageSizes,
-    query_context: Lifetimes,
+    query_context: QueryContext,
     node: &mut NodePage,
     writer: &mut impl BodyWriter,
 ) -> Result<(), BuildError> {
-    while node.more {
+    while node.has_more {
         let last = node.topics.last().map(|(name, _)| name.clone());
         let (number, limit) = (node.number, sizes.producers);
         let next =
             source.read(|db| db.node_topics_after(number, last.as_deref(), query_context, limit));
         // The number may have been reassigned to another producer.
         let next = next.filter(|next| next.producer.id == node.producer.id);
-        node.more = next.as_ref().is_some_and(|next| next.more);
+        node.has_more = next.as_ref().is_some_and(|next| next.has_more);
         node.topics
             .extend(next.into_iter().flat_map(|next| next.topics));
         writer.end_page()?;
@@ -648,7 +649,7 @@ fn read_remaining_topics(
     Ok(())
 }
 
-fn write_node(producer: &ProducerCopy, topics: &[(Arc<str>, bool)], writer: &mut impl BodyWriter) {
+fn write_node(producer: &OwnedProducer, topics: &[(Arc<str>, bool)], writer: &mut impl BodyWriter) {
     writer.write_json(&ListedNsqd {
         producer: Producer::from(producer.view()),
         tombstones: topics.iter().map(|(_, tombstoned)| *tombstoned).collect(),
@@ -709,8 +710,8 @@ fn cmp_with_trailing_colon(a: &str, b: &str) -> Ordering {
 
 impl<'a> ScrapeTarget<&'a str> {
     /// `None` if the nsqd has announced a port that nothing can listen on.
-    fn new(nsqd: &'a ProducerCopy, port: Option<u16>) -> Option<Self> {
-        let ProducerCopy { id, info, .. } = nsqd;
+    fn new(nsqd: &'a OwnedProducer, port: Option<u16>) -> Option<Self> {
+        let OwnedProducer { id, info, .. } = nsqd;
         let port = port
             .or(info.http_port.try_into().ok())
             .filter(|port| *port > 0)?;
@@ -773,7 +774,7 @@ pub(in crate::http) fn write_explanation(
     source: &impl RegistrySource,
     pending: &PendingRegistrations,
     topic: &str,
-    query_context: Lifetimes,
+    query_context: QueryContext,
     since_last_ping: impl Fn(&ProducerId) -> Option<Duration>,
     explain_context: &ExplainContext,
     writer: &mut impl BodyWriter,
@@ -785,7 +786,7 @@ pub(in crate::http) fn write_explanation(
         return Ok(None);
     }
     let explanation = source.read(|db| db.explain_topic(topic));
-    let retention = explanation.keeping;
+    let retention = explanation.retention;
     writer.write_raw(b"{\"topic\":");
     writer.write_json(&ExplainedTopic::new(topic, explanation, explain_context));
     writer.write_raw(b",\"producers\":[");

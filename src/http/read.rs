@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use raftlookupd_raft::storage::registry::db::Lifetimes;
+use raftlookupd_raft::storage::registry::db::QueryContext;
 use raftlookupd_raft::{Registry, Watch};
 
 use crate::http::AppState;
@@ -65,7 +65,7 @@ impl<S: Sync> FromRequestParts<S> for Consistency {
 /// The registry, with its staleness for one read.
 pub(super) struct RegistryRead {
     registry: Registry,
-    query_context: Lifetimes,
+    query_context: QueryContext,
     consistency: Consistency,
     /// Set if the registry may miss changes from up to this long ago.
     staleness: Option<Duration>,
@@ -197,7 +197,7 @@ impl RegistryRead {
             &Registry,
             &mut PendingRegistrations,
             &mut PooledWriter,
-            Lifetimes,
+            QueryContext,
         ) -> Result<Option<Validity>, HttpError>
         + Send
         + 'static,
@@ -249,7 +249,7 @@ impl RegistryRead {
     /// Builds a small response from several reads of the registry.
     pub(super) fn respond_small(
         &self,
-        query: impl FnOnce(&Registry, Lifetimes) -> Result<ApiResponse, HttpError>,
+        query: impl FnOnce(&Registry, QueryContext) -> Result<ApiResponse, HttpError>,
     ) -> ApiResponse {
         self.mark_if_stale(query(&self.registry, self.query_context), false)
     }
@@ -309,7 +309,7 @@ impl RegistryRead {
         state: &AppState,
         client: &ClientSocket,
         pool: PoolKind,
-        build: impl FnOnce(&Registry, &mut PooledWriter, Lifetimes) -> Result<(), HttpError>
+        build: impl FnOnce(&Registry, &mut PooledWriter, QueryContext) -> Result<(), HttpError>
         + Send
         + 'static,
     ) -> ApiResponse {
@@ -335,7 +335,7 @@ impl RegistryRead {
             &Registry,
             &mut PendingRegistrations,
             &mut PooledWriter,
-            Lifetimes,
+            QueryContext,
         ) -> Result<(), HttpError>
         + Send
         + 'static,

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use chrono::{DateTime, NaiveDateTime};
-use raftlookupd_raft::storage::backup::Origin;
-use raftlookupd_raft::storage::disk::fs::UNFINISHED;
+use raftlookupd_raft::storage::backup::BackupOrigin;
+use raftlookupd_raft::storage::disk::fs::TEMP_SUFFIX;
 use raftlookupd_raft::{Error, Registry};
 
 use crate::config::BackupSchedule;
@@ -168,7 +168,7 @@ fn file_prefix(cluster_id: &str) -> String {
 }
 
 /// Returns a file name that sorts by time.
-fn file_name(prefix: &str, origin: &Origin) -> String {
+fn file_name(prefix: &str, origin: &BackupOrigin) -> String {
     let time = i64::try_from(origin.taken_at)
         .ok()
         .and_then(DateTime::from_timestamp_millis)
@@ -224,7 +224,7 @@ fn prune(dir: &Path, prefix: &str, keep: usize, max_plausible_time: u64) -> Resu
     }
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
-        if name.starts_with(prefix) && name.ends_with(UNFINISHED) {
+        if name.starts_with(prefix) && name.ends_with(TEMP_SUFFIX) {
             remove_if_exists(&entry.path())?;
         }
     }
@@ -246,7 +246,7 @@ mod tests {
 
     #[test]
     fn names_contain_the_time_and_the_cluster() {
-        let origin = Origin {
+        let origin = BackupOrigin {
             cluster: 0,
             member: "a".into(),
             index: 1234,
@@ -285,7 +285,7 @@ mod tests {
         let own =
             |second: u32| format!("{prefix}20270115T0800{second:02}Z-0000000000000001.backup");
         let other = "raftlookupd-76543210-20200115T080000Z-0000000000000001.backup".to_string();
-        let unfinished = own(9) + UNFINISHED;
+        let unfinished = own(9) + TEMP_SUFFIX;
         let all = [
             own(1),
             own(2),

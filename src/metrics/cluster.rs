@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use raftlookupd_raft::health::Alarm;
-use raftlookupd_raft::storage::registry::db::{Lifetimes, ProducerStates};
+use raftlookupd_raft::storage::registry::db::{ProducerStates, QueryContext};
 use raftlookupd_raft::{Measures, ProposalCounts, Registry, Status};
 
 use crate::metrics::page::Encoder;
@@ -100,7 +100,7 @@ fn encode_proposals(encoder: &mut Encoder, proposals: &ProposalCounts) {
 pub(super) fn encode_members(
     encoder: &mut Encoder,
     registry: &Registry,
-    context: Lifetimes,
+    context: QueryContext,
     status: &Status,
 ) {
     let members = &status.members;
@@ -116,7 +116,7 @@ pub(super) fn encode_members(
         let away = members.iter().filter(|member| is_away(member.id)).count();
         let hidden = members
             .iter()
-            .filter(|member| db.is_hidden(member.id, context))
+            .filter(|member| db.is_member_hidden(member.id, context))
             .count();
         (away, hidden)
     });
@@ -248,7 +248,7 @@ pub(super) fn encode_registry(encoder: &mut Encoder, registry: &Registry, status
             "Registrations of topics and channels by nsqds",
         )
         .value(totals.claims);
-    let (idle, pinned) = registry.read(|db| db.idle_totals());
+    let (idle, pinned) = registry.read(|db| db.idle_and_pinned_counts());
     encoder
         .gauge(
             "nsqlookup_registrations_idle",

@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::time::Duration;
 
-use raftlookupd_raft::storage::histogram::{Histogram, LATENCY_MICROS};
+use raftlookupd_raft::storage::histogram::{Histogram, LATENCY_BUCKETS_MICROS};
 
 use super::page::Encoder;
 
@@ -63,7 +63,7 @@ impl HttpMetrics {
     pub(super) fn register_paths(&self, paths: impl Iterator<Item = &'static str>) {
         let endpoint = || EndpointMetrics {
             status_counts: StatusCounts::default(),
-            durations: Histogram::new(LATENCY_MICROS),
+            durations: Histogram::new(LATENCY_BUCKETS_MICROS),
         };
         let endpoints = paths
             .chain([OTHER_PATH_LABEL])

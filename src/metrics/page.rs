@@ -4,7 +4,7 @@
 
 use std::fmt::{Display, Write};
 
-use raftlookupd_raft::storage::histogram::Counts;
+use raftlookupd_raft::storage::histogram::HistogramSnapshot;
 
 const MICROS_PER_SECOND: f64 = 1e6;
 
@@ -104,16 +104,20 @@ impl MetricFamily<'_> {
     }
 
     /// Writes a histogram of durations that were counted in microseconds.
-    pub(super) fn duration_histogram(&mut self, labels: &[(&str, &str)], counts: &Counts) {
+    pub(super) fn duration_histogram(
+        &mut self,
+        labels: &[(&str, &str)],
+        counts: &HistogramSnapshot,
+    ) {
         self.write_buckets(labels, counts, MICROS_PER_SECOND);
     }
 
     /// Writes a histogram without a unit.
-    pub(super) fn count_histogram(&mut self, labels: &[(&str, &str)], counts: &Counts) {
+    pub(super) fn count_histogram(&mut self, labels: &[(&str, &str)], counts: &HistogramSnapshot) {
         self.write_buckets(labels, counts, 1.0);
     }
 
-    fn write_buckets(&mut self, labels: &[(&str, &str)], counts: &Counts, scale: f64) {
+    fn write_buckets(&mut self, labels: &[(&str, &str)], counts: &HistogramSnapshot, scale: f64) {
         let bounds = counts
             .bounds
             .iter()

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
-use raftlookupd_raft::storage::error::IoErrors;
-use raftlookupd_raft::storage::memory::bytes_of;
+use raftlookupd_raft::storage::error::IoErrorCounts;
+use raftlookupd_raft::storage::memory::parse_proc_size;
 use raftlookupd_raft::storage::snapshots::SnapshotCounts;
 use raftlookupd_raft::{Measures, Status};
 use rustix::process::{Resource, getrlimit};
@@ -84,7 +84,7 @@ fn encode_memory(encoder: &mut Encoder) {
     let Ok(status) = std::fs::read_to_string("/proc/self/status") else {
         return;
     };
-    if let Some(bytes) = bytes_of("VmRSS:", &status) {
+    if let Some(bytes) = parse_proc_size("VmRSS:", &status) {
         encoder
             .gauge(
                 "process_resident_memory_bytes",
@@ -92,7 +92,7 @@ fn encode_memory(encoder: &mut Encoder) {
             )
             .value(bytes);
     }
-    if let Some(bytes) = bytes_of("VmSize:", &status) {
+    if let Some(bytes) = parse_proc_size("VmSize:", &status) {
         encoder
             .gauge(
                 "process_virtual_memory_bytes",
@@ -153,7 +153,7 @@ pub(super) fn encode_disk(encoder: &mut Encoder, status: &Status, node_metrics: 
 }
 
 /// Writes the I/O errors, which also occur before the registry has loaded.
-pub(super) fn encode_io_errors(encoder: &mut Encoder, errors: IoErrors) {
+pub(super) fn encode_io_errors(encoder: &mut Encoder, errors: IoErrorCounts) {
     encoder
         .counter(
             "nsqlookup_storage_errors_total",
@@ -178,7 +178,7 @@ fn encode_snapshots(encoder: &mut Encoder, snapshots: &SnapshotCounts) {
         .by_label(
             "result",
             [
-                ("taken", snapshots.taken.total()),
+                ("taken", snapshots.write_times.total()),
                 ("failed", snapshots.failed),
                 ("installed", snapshots.installed),
             ],
@@ -188,7 +188,7 @@ fn encode_snapshots(encoder: &mut Encoder, snapshots: &SnapshotCounts) {
             "nsqlookup_snapshot_duration_seconds",
             "Time to write a snapshot, which delays neither reads nor writes",
         )
-        .duration_histogram(&[], &snapshots.taken);
+        .duration_histogram(&[], &snapshots.write_times);
 }
 
 fn encode_scrub(encoder: &mut Encoder, status: &Status) {

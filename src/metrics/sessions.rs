@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use raftlookupd_raft::storage::histogram::{Histogram, LATENCY_MICROS};
+use raftlookupd_raft::storage::histogram::{Histogram, LATENCY_BUCKETS_MICROS};
 
 use crate::metrics::page::Encoder;
 
@@ -148,7 +148,7 @@ impl Default for CommandStats {
         CommandStats {
             ok: AtomicU64::new(0),
             unavailable: AtomicU64::new(0),
-            durations: Histogram::new(LATENCY_MICROS),
+            durations: Histogram::new(LATENCY_BUCKETS_MICROS),
         }
     }
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use raftlookupd_raft::Registry;
 use raftlookupd_raft::owner::{Departed, Room, SessionOwner, SharedOwner};
 use raftlookupd_raft::storage::event::{Event, Refusal};
-use raftlookupd_raft::storage::registry::db::{Note, RegistrationDb};
+use raftlookupd_raft::storage::registry::db::{Notification, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{MemberId, PeerInfo, ProducerId, UnixMillis};
 use tokio::sync::{Notify, oneshot, watch};
 
@@ -619,7 +619,7 @@ impl SessionOwner for OwnerState {
         }
     }
 
-    fn applied(&mut self, notifications: Vec<Note>, db: &RegistrationDb) -> bool {
+    fn applied(&mut self, notifications: Vec<Notification>, db: &RegistrationDb) -> bool {
         let now = self.now();
         self.owner.applied(now, notifications, db);
         self.apply_effects();

@@ -83,8 +83,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftlookupd_raft::owner::{Departed, GracePeriod};
-use raftlookupd_raft::storage::hashed_map::HashedMap;
-use raftlookupd_raft::storage::registry::db::{Inherited, Name, RegistrationDb};
+use raftlookupd_raft::storage::hashed_map::SortedHashMap;
+use raftlookupd_raft::storage::registry::db::{
+    InheritedCursor, RegistrationDb, SharedRegistrationKey,
+};
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 
 use budget::{LatencyTracker, SampleStart};
@@ -104,7 +106,7 @@ pub struct Owner {
     local: Option<LocalMember>,
     now: Now,
     sessions: BTreeMap<SessionId, Session>,
-    producers: HashedMap<Arc<ProducerId>, ProducerState>,
+    producers: SortedHashMap<Arc<ProducerId>, ProducerState>,
     /// Disconnects that an earlier incarnation could not commit. If they were forgotten, these nsqds would get a new
     /// grace period.
     pending_disconnects: Departed,
@@ -126,7 +128,7 @@ pub struct Owner {
     /// The grace period has expired for nsqds whose last session ended at or before this time.
     grace_cutoff: UnixMillis,
     /// The last inherited attachment that was checked for a session at any member.
-    inherited_cursor: Option<Inherited>,
+    inherited_cursor: Option<InheritedCursor>,
     /// The last producer that was checked for silence.
     check_cursor: Option<Arc<ProducerId>>,
     /// The last producer that was audited.
@@ -157,7 +159,7 @@ struct InFlightBatch {
     /// applied before this batch.
     last_register: u64,
     /// Already recorded names whose REGISTERs this batch confirms.
-    unconfirmed: Vec<(Arc<ProducerId>, Name)>,
+    unconfirmed: Vec<(Arc<ProducerId>, SharedRegistrationKey)>,
     started: SampleStart,
     /// When the batch became known to be committed, and the waiting commands got their replies.
     committed_at: Option<MonotonicTime>,
@@ -188,7 +190,7 @@ impl Owner {
                 cluster: 0,
             },
             sessions: BTreeMap::new(),
-            producers: HashedMap::default(),
+            producers: SortedHashMap::default(),
             pending_disconnects: Departed::new(),
             producer_queue: VecDeque::new(),
             in_flight: VecDeque::new(),
@@ -283,7 +285,7 @@ impl Owner {
                     .keys()
                     .map(|session| Effect::Close(*session, CloseReason::Replaced)),
             );
-            self.producers = HashedMap::default();
+            self.producers = SortedHashMap::default();
             self.producer_queue.clear();
             self.tickets.clear();
             self.overdue.clear();
@@ -435,7 +437,7 @@ impl Owner {
             undecided_bytes: self.undecided_bytes,
             repairs: self.repairs,
             inherited: inherited.map_or(0, |(local, db)| {
-                db.inherited(local.member, local.incarnation)
+                db.inherited_count(local.member, local.incarnation)
             }),
             pending: db.map_or(0, |db| self.count_pending(db)),
         }

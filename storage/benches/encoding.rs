@@ -10,14 +10,14 @@ use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_m
 use raftlookupd_storage::encoding::{decode, encode};
 use raftlookupd_storage::event::Proposal;
 
-use support::{CHANNELS, Proposals, claims};
+use support::{CHANNELS_PER_TOPIC, ProposalBuilder, claims};
 
 fn proposals(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("proposal");
     for topics in [1, 20, 200] {
-        let proposal = Proposals::default().next(claims(0, 0..topics));
+        let proposal = ProposalBuilder::default().next(claims(0, 0..topics));
         let bytes = encode("a proposal", &proposal).expect("proposals can be encoded");
-        let events = topics * CHANNELS;
+        let events = topics * CHANNELS_PER_TOPIC;
         group.throughput(Throughput::Elements(events as u64));
         group.bench_function(BenchmarkId::new("encode", events), |bencher| {
             bencher.iter(|| encode("a proposal", black_box(&proposal)));

@@ -8,26 +8,28 @@ use std::hint::black_box;
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use raftlookupd_storage::event::Event;
-use raftlookupd_storage::registry::db::Lifetimes;
+use raftlookupd_storage::registry::db::QueryContext;
 
-use support::{CHANNELS, claims, producer, registry, topic};
+use support::{CHANNELS_PER_TOPIC, claims, producer, registry, topic};
 
 /// The topics of a small, a medium and a large registry.
-const SIZES: [usize; 3] = [10, 1_000, 20_000];
+const TOPIC_COUNTS: [usize; 3] = [10, 1_000, 20_000];
 
 /// The number of topics that one proposal claims.
-const NEW: usize = 20;
+const TOPICS_PER_PROPOSAL: usize = 20;
 
-const LIFETIMES: Lifetimes = Lifetimes {
+const CONTEXT: QueryContext = QueryContext {
     now: 1_700_000_000_000,
-    tombstone: 45_000,
-    away: 300_000,
+    tombstone_lifetime_ms: 45_000,
+    away_timeout_ms: 300_000,
 };
 
 fn apply(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("apply");
-    group.throughput(Throughput::Elements((NEW * CHANNELS) as u64));
-    for topics in SIZES {
+    group.throughput(Throughput::Elements(
+        (TOPICS_PER_PROPOSAL * CHANNELS_PER_TOPIC) as u64,
+    ));
+    for topics in TOPIC_COUNTS {
         let (mut db, mut proposals) = registry(topics);
         // Together they leave the registry as it was: one releases what the other claims.
         let release = |topic| Event::Release {
@@ -35,7 +37,7 @@ fn apply(criterion: &mut Criterion) {
             topic,
             channel: None,
         };
-        let new = topics..topics + NEW;
+        let new = topics..topics + TOPICS_PER_PROPOSAL;
         group.bench_function(BenchmarkId::new("claims and releases", topics), |bencher| {
             bencher.iter_batched(
                 || {
@@ -48,12 +50,12 @@ fn apply(criterion: &mut Criterion) {
             );
         });
         let (mut db, mut proposals) = registry(topics);
-        let there = 0..NEW.min(topics);
+        let existing = 0..TOPICS_PER_PROPOSAL.min(topics);
         group.bench_function(
             BenchmarkId::new("claims already there", topics),
             |bencher| {
                 bencher.iter_batched(
-                    || proposals.next(claims(0, there.clone())),
+                    || proposals.next(claims(0, existing.clone())),
                     |proposal| db.apply(&proposal),
                     BatchSize::SmallInput,
                 );
@@ -65,12 +67,12 @@ fn apply(criterion: &mut Criterion) {
 
 fn query(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("query");
-    for topics in SIZES {
+    for topics in TOPIC_COUNTS {
         let (db, _) = registry(topics);
         let name = topic(topics / 2);
         group.bench_function(BenchmarkId::new("producers", topics), |bencher| {
             bencher.iter(|| {
-                let producers = db.producers(black_box(&name), LIFETIMES);
+                let producers = db.producers(black_box(&name), CONTEXT);
                 producers.map(Iterator::count)
             });
         });
@@ -82,7 +84,7 @@ fn query(criterion: &mut Criterion) {
         });
         let nsqd = producer(0);
         group.bench_function(BenchmarkId::new("is_recorded", topics), |bencher| {
-            bencher.iter(|| db.is_recorded(1, &nsqd, black_box(&name), Some("channel-0")));
+            bencher.iter(|| db.is_claim_recorded(1, &nsqd, black_box(&name), Some("channel-0")));
         });
     }
     group.finish();

@@ -5,7 +5,7 @@
 //! | 8 | magic |
 //! | 1 | version |
 //! | 1 + n | the software that wrote it; present in every version |
-//! | 4 + n | the origin, see [`Origin`] |
+//! | 4 + n | the origin, see [`BackupOrigin`] |
 //! | 8 | the length of the snapshot |
 //! | 4 | CRC32 of everything before it |
 //! | n | the snapshot, as in a snapshot file, with a checksum of its own |
@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::encoding::{decode, encode};
 use crate::error::{Error, Result};
 use crate::registry::values::UnixMillis;
-use crate::snapshots::format::{self, Decoded};
+use crate::snapshots::format::{self, DecodedSnapshot};
 
 const MAGIC: &[u8; 8] = b"RLBACKUP";
 
@@ -33,15 +33,15 @@ const _: () = assert!(
     "a new version of snapshots needs a new version of backups"
 );
 
-/// The maximum size of an encoded [`Origin`]. Its names have at most 255 bytes.
-const LONGEST_ORIGIN: u32 = 4096;
+/// The maximum size of an encoded [`BackupOrigin`]. Its names have at most 255 bytes.
+const MAX_ORIGIN_BYTES: u32 = 4096;
 
 /// Length of the magic, the version, and the length of the software's name.
-const SOFTWARE_AT: usize = 10;
+const SOFTWARE_OFFSET: usize = 10;
 
 /// Describes the origin of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Origin {
+pub struct BackupOrigin {
     /// The cluster's id.
     pub cluster: u128,
     /// The name of the member that took it.
@@ -62,17 +62,21 @@ pub struct Origin {
 ///
 /// # Errors
 /// [`Error::Encoding`] if it cannot be represented.
-pub fn header(software: &str, origin: &Origin, snapshot_bytes: u64) -> Result<Vec<u8>> {
-    let refuse = |_| Error::Encoding {
+pub fn encode_header(
+    software: &str,
+    origin: &BackupOrigin,
+    snapshot_bytes: u64,
+) -> Result<Vec<u8>> {
+    let too_long = |_| Error::Encoding {
         what: "a backup",
         reason: "its header is too long".into(),
     };
     let encoded = encode("the origin of a backup", origin)?;
     let mut bytes = MAGIC.to_vec();
     bytes.push(VERSION);
-    bytes.push(u8::try_from(software.len()).map_err(refuse)?);
+    bytes.push(u8::try_from(software.len()).map_err(too_long)?);
     bytes.extend_from_slice(software.as_bytes());
-    let length = u32::try_from(encoded.len()).map_err(refuse)?;
+    let length = u32::try_from(encoded.len()).map_err(too_long)?;
     bytes.extend_from_slice(&length.to_be_bytes());
     bytes.extend_from_slice(&encoded);
     bytes.extend_from_slice(&snapshot_bytes.to_be_bytes());
@@ -82,34 +86,34 @@ pub fn header(software: &str, origin: &Origin, snapshot_bytes: u64) -> Result<Ve
 }
 
 /// A backup whose header has been read.
-pub struct Backup<R> {
+pub struct BackupReader<R> {
     path: PathBuf,
     software: String,
-    origin: Origin,
+    origin: BackupOrigin,
     header_bytes: u64,
     snapshot_bytes: u64,
-    input: Counted<BufReader<R>>,
+    input: CountingReader<BufReader<R>>,
 }
 
-impl<R: Read> Backup<R> {
+impl<R: Read> BackupReader<R> {
     /// Reads the header. `path` is named in errors.
     ///
     /// # Errors
-    /// [`Error::Backup`] if it is damaged or not a backup, [`Error::NewerBackup`] if a newer
+    /// [`Error::InvalidBackup`] if it is damaged or not a backup, [`Error::NewerBackup`] if a newer
     /// version wrote it, [`Error::Io`] if it cannot be read.
-    pub fn open(input: R, path: &Path) -> Result<Backup<R>> {
+    pub fn open(input: R, path: &Path) -> Result<BackupReader<R>> {
         let input = BufReader::with_capacity(256 << 10, input);
-        let mut header = Header {
-            input: Counted { input, at: 0 },
+        let mut header = HeaderReader {
+            input: CountingReader { input, position: 0 },
             path,
             bytes: Vec::new(),
         };
-        if header.array::<8>()? != *MAGIC {
-            return Err(refuse(path, "it is not a raftlookupd backup"));
+        if header.read_array::<8>()? != *MAGIC {
+            return Err(invalid(path, "it is not a raftlookupd backup"));
         }
-        let [version, software_length] = header.array()?;
-        let software = header.value(software_length.into())?;
-        debug_assert_eq!(header.bytes.len(), SOFTWARE_AT + software.len());
+        let [version, software_length] = header.read_array()?;
+        let software = header.read_value(software_length.into())?;
+        debug_assert_eq!(header.bytes.len(), SOFTWARE_OFFSET + software.len());
         let software = String::from_utf8_lossy(&software).replace(char::is_control, "?");
         if version > VERSION {
             return Err(Error::NewerBackup {
@@ -119,52 +123,52 @@ impl<R: Read> Backup<R> {
                 software,
             });
         }
-        let length = u32::from_be_bytes(header.array()?);
-        if length > LONGEST_ORIGIN {
-            return Err(refuse(path, "its header is damaged"));
+        let length = u32::from_be_bytes(header.read_array()?);
+        if length > MAX_ORIGIN_BYTES {
+            return Err(invalid(path, "its header is damaged"));
         }
-        let encoded = header.value(length)?;
-        let snapshot_bytes = u64::from_be_bytes(header.array()?);
-        header.check()?;
+        let encoded = header.read_value(length)?;
+        let snapshot_bytes = u64::from_be_bytes(header.read_array()?);
+        header.verify_checksum()?;
         let origin = decode("the origin of a backup", &encoded)
-            .map_err(|error| refuse(path, error.to_string()))?;
-        Ok(Backup {
+            .map_err(|error| invalid(path, error.to_string()))?;
+        Ok(BackupReader {
             path: path.to_path_buf(),
             software,
             origin,
-            header_bytes: header.input.at,
+            header_bytes: header.input.position,
             snapshot_bytes,
             input: header.input,
         })
     }
 
     /// The version of the software that wrote the backup.
-    pub fn software(&self) -> &str {
+    pub fn software_version(&self) -> &str {
         &self.software
     }
 
     /// The origin of the backup.
-    pub fn origin(&self) -> &Origin {
+    pub fn origin(&self) -> &BackupOrigin {
         &self.origin
     }
 
     /// The length of the whole backup.
-    pub fn bytes(&self) -> u64 {
+    pub fn total_bytes(&self) -> u64 {
         self.header_bytes.saturating_add(self.snapshot_bytes)
     }
 
     /// Reads and checks the whole backup. Only one copy of the registry is held in memory.
     ///
     /// # Errors
-    /// [`Error::Backup`] with the position of the damage; [`Error::Io`] if the backup cannot be
+    /// [`Error::InvalidBackup`] with the position of the damage; [`Error::Io`] if the backup cannot be
     /// read.
-    pub fn load(mut self) -> Result<Decoded> {
+    pub fn load(mut self) -> Result<DecodedSnapshot> {
         let read = format::read(&mut self.input, self.snapshot_bytes, &self.path);
-        let decoded = read.map_err(|error| self.located(error))?;
-        self.end()?;
+        let decoded = read.map_err(|error| self.with_position(error))?;
+        self.expect_eof()?;
         if decoded.db.state_hash() != self.origin.state_hash {
             let other = "its snapshot does not match its header";
-            return Err(refuse(&self.path, other));
+            return Err(invalid(&self.path, other));
         }
         Ok(decoded)
     }
@@ -173,31 +177,34 @@ impl<R: Read> Backup<R> {
     ///
     /// # Errors
     /// As [`load`](Self::load).
-    pub fn check(mut self) -> Result<()> {
+    pub fn verify(mut self) -> Result<()> {
         let checked = format::verify(&mut self.input, self.snapshot_bytes, &self.path);
-        checked.map_err(|error| self.located(error))?;
-        self.end()
+        checked.map_err(|error| self.with_position(error))?;
+        self.expect_eof()
     }
 
     /// Fails if bytes follow the backup.
-    fn end(&mut self) -> Result<()> {
+    fn expect_eof(&mut self) -> Result<()> {
         let mut more = [0];
         match self.input.read(&mut more) {
             Ok(0) => Ok(()),
-            Ok(_) => Err(refuse(
+            Ok(_) => Err(invalid(
                 &self.path,
-                format!("extra bytes follow the {} that belong to it", self.bytes()),
+                format!(
+                    "extra bytes follow the {} that belong to it",
+                    self.total_bytes()
+                ),
             )),
             Err(error) => Err(Error::io("read", &self.path)(error)),
         }
     }
 
     /// Adds the byte offset at which reading stopped to an encoding error.
-    fn located(&self, error: Error) -> Error {
+    fn with_position(&self, error: Error) -> Error {
         match error {
             Error::Encoding { reason, .. } => {
-                let (at, all) = (self.input.at, self.bytes());
-                refuse(&self.path, format!("{reason}, at byte {at} of {all}"))
+                let (at, all) = (self.input.position, self.total_bytes());
+                invalid(&self.path, format!("{reason}, at byte {at} of {all}"))
             }
             error => error,
         }
@@ -205,67 +212,67 @@ impl<R: Read> Backup<R> {
 }
 
 /// Reads the fields of a header.
-struct Header<'a, R> {
-    input: Counted<R>,
+struct HeaderReader<'a, R> {
+    input: CountingReader<R>,
     path: &'a Path,
     /// All bytes read so far, for the checksum.
     bytes: Vec<u8>,
 }
 
-impl<R: Read> Header<'_, R> {
-    fn value(&mut self, length: u32) -> Result<Vec<u8>> {
+impl<R: Read> HeaderReader<'_, R> {
+    fn read_value(&mut self, length: u32) -> Result<Vec<u8>> {
         let mut value = vec![0; length as usize];
-        self.fill(&mut value)?;
+        self.read_exact(&mut value)?;
         Ok(value)
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
+    fn read_array<const N: usize>(&mut self) -> Result<[u8; N]> {
         let mut array = [0; N];
-        self.fill(&mut array)?;
+        self.read_exact(&mut array)?;
         Ok(array)
     }
 
-    fn fill(&mut self, bytes: &mut [u8]) -> Result<()> {
+    fn read_exact(&mut self, bytes: &mut [u8]) -> Result<()> {
         match self.input.read_exact(bytes) {
             Ok(()) => {
                 self.bytes.extend_from_slice(bytes);
                 Ok(())
             }
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
-                let at = self.input.at;
+                let at = self.input.position;
                 let what = format!("it ends in its header, at byte {at}");
-                Err(refuse(self.path, what))
+                Err(invalid(self.path, what))
             }
             Err(error) => Err(Error::io("read", self.path)(error)),
         }
     }
 
-    fn check(&mut self) -> Result<()> {
+    fn verify_checksum(&mut self) -> Result<()> {
         let expected = crc32fast::hash(&self.bytes);
-        if u32::from_be_bytes(self.array()?) == expected {
+        if u32::from_be_bytes(self.read_array()?) == expected {
             Ok(())
         } else {
-            Err(refuse(self.path, "its header fails its checksum"))
+            Err(invalid(self.path, "its header fails its checksum"))
         }
     }
 }
 
 /// Counts the bytes that were read.
-struct Counted<R> {
+struct CountingReader<R> {
     input: R,
-    at: u64,
+    position: u64,
 }
 
-impl<R: Read> Read for Counted<R> {
+impl<R: Read> Read for CountingReader<R> {
     fn read(&mut self, bytes: &mut [u8]) -> std::io::Result<usize> {
         let read = self.input.read(bytes)?;
-        self.at += read as u64;
+        self.position += read as u64;
         Ok(read)
     }
 }
 
-fn refuse(path: &Path, reason: impl Into<String>) -> Error {
-    Error::Backup {
+fn invalid(path: &Path, reason: impl Into<String>) -> Error {
+    Error::InvalidBackup {
         path: path.to_path_buf(),
         reason: reason.into(),
     }
@@ -300,14 +307,14 @@ mod tests {
         };
         db.apply(&Proposal {
             batches: vec![batch],
-            own: Vec::new(),
+            leader_events: Vec::new(),
         })
         .unwrap();
         db
     }
 
-    fn origin(db: &RegistrationDb) -> Origin {
-        Origin {
+    fn origin(db: &RegistrationDb) -> BackupOrigin {
+        BackupOrigin {
             cluster: 7 << 100,
             member: "a".into(),
             index: 1234,
@@ -323,28 +330,28 @@ mod tests {
         let mut writer =
             SnapshotWriter::begin(Vec::new(), path(), db.state_hash(), b"mark").unwrap();
         for row in db.rows() {
-            writer.row(&row.key(), &row.value().unwrap()).unwrap();
+            writer.write_row(&row.key(), &row.value().unwrap()).unwrap();
         }
         for topic in db.topics() {
-            let packed = db.pack(topic).unwrap().unwrap();
-            writer.topic(topic, &packed).unwrap();
+            let packed = db.encode_topic(topic).unwrap().unwrap();
+            writer.write_topic(topic, &packed).unwrap();
         }
         let (snapshot, length) = writer.finish().unwrap();
-        let mut bytes = header("0.1.0", &origin(&db), length).unwrap();
+        let mut bytes = encode_header("0.1.0", &origin(&db), length).unwrap();
         bytes.extend(snapshot);
         (db, bytes)
     }
 
-    fn load(bytes: &[u8]) -> Result<Decoded> {
-        let checked = Backup::open(bytes, path()).and_then(Backup::check);
-        let loaded = Backup::open(bytes, path()).and_then(Backup::load);
+    fn load(bytes: &[u8]) -> Result<DecodedSnapshot> {
+        let checked = BackupReader::open(bytes, path()).and_then(BackupReader::verify);
+        let loaded = BackupReader::open(bytes, path()).and_then(BackupReader::load);
         assert!(loaded.is_err() || checked.is_ok());
         loaded
     }
 
     /// The text of an error.
-    fn error_of<T>(outcome: Result<T>) -> String {
-        let line = outcome.err().expect("an error").to_string();
+    fn error_message<T>(result: Result<T>) -> String {
+        let line = result.err().expect("an error").to_string();
         assert!(line.starts_with("a.backup"), "{line}");
         assert!(!line.contains('\n'), "{line}");
         line
@@ -353,12 +360,12 @@ mod tests {
     #[test]
     fn a_backup_round_trips() {
         let (db, bytes) = backup();
-        let opened = Backup::open(&bytes[..], path()).unwrap();
-        assert_eq!(opened.software(), "0.1.0");
+        let opened = BackupReader::open(&bytes[..], path()).unwrap();
+        assert_eq!(opened.software_version(), "0.1.0");
         assert_eq!(opened.origin(), &origin(&db));
-        assert_eq!(opened.bytes(), bytes.len() as u64);
+        assert_eq!(opened.total_bytes(), bytes.len() as u64);
         let decoded = load(&bytes).unwrap();
-        assert_eq!(decoded.mark, b"mark");
+        assert_eq!(decoded.applied_state, b"mark");
         assert_eq!(decoded.db.state_hash(), db.state_hash());
     }
 
@@ -368,26 +375,27 @@ mod tests {
         for position in 0..bytes.len() {
             let mut bad = bytes.clone();
             bad[position] ^= 1;
-            let check = |bytes: &[u8]| Backup::open(bytes, path()).and_then(Backup::check);
+            let check =
+                |bytes: &[u8]| BackupReader::open(bytes, path()).and_then(BackupReader::verify);
             assert!(check(&bad).is_err(), "byte {position} flipped");
             assert!(load(&bad).is_err(), "byte {position} flipped");
-            let cut = error_of(load(&bytes[..position]));
+            let cut = error_message(load(&bytes[..position]));
             assert!(cut.contains(&format!("at byte {position}")), "{cut}");
         }
         let mut longer = bytes;
         longer.push(0);
-        assert!(error_of(load(&longer)).contains("extra bytes follow"));
+        assert!(error_message(load(&longer)).contains("extra bytes follow"));
     }
 
     #[test]
     fn foreign_and_newer_files_are_refused_with_one_line() {
         let (_, bytes) = backup();
-        assert!(error_of(load(b"{\"topics\": []}")).contains("not a raftlookupd backup"));
-        assert!(error_of(load(b"")).contains("at byte 0"));
+        assert!(error_message(load(b"{\"topics\": []}")).contains("not a raftlookupd backup"));
+        assert!(error_message(load(b"")).contains("at byte 0"));
         // A newer version may write anything after its software's name.
-        let mut newer = bytes[..SOFTWARE_AT + 5].to_vec();
+        let mut newer = bytes[..SOFTWARE_OFFSET + 5].to_vec();
         newer[8] = VERSION + 1;
-        let line = error_of(load(&newer));
+        let line = error_message(load(&newer));
         for part in ["format 2", "raftlookupd 0.1.0", "up to format 1"] {
             assert!(line.contains(part), "{line}");
         }
@@ -396,15 +404,15 @@ mod tests {
     #[test]
     fn a_snapshot_that_does_not_match_its_header_is_refused() {
         let (db, bytes) = backup();
-        let length = header("0.1.0", &origin(&db), 0).unwrap().len();
-        let other = Origin {
+        let length = encode_header("0.1.0", &origin(&db), 0).unwrap().len();
+        let other = BackupOrigin {
             state_hash: 1,
             ..origin(&db)
         };
         let snapshot = &bytes[length..];
-        let mut mixed = header("0.1.0", &other, snapshot.len() as u64).unwrap();
+        let mut mixed = encode_header("0.1.0", &other, snapshot.len() as u64).unwrap();
         // A hash of another length would also change the header's length.
         mixed.extend_from_slice(snapshot);
-        assert!(error_of(load(&mixed)).contains("does not match its header"));
+        assert!(error_message(load(&mixed)).contains("does not match its header"));
     }
 }

@@ -10,7 +10,7 @@ use std::slice;
 
 /// A map with more entries than this is stored as a tree: inserting into a sorted vector moves half
 /// of it.
-const FEW: usize = 32;
+const MAX_VEC_LEN: usize = 32;
 
 /// An ordered map that takes little more memory than its entries.
 #[derive(Debug, Clone)]
@@ -19,14 +19,14 @@ pub struct CompactMap<K, V>(Entries<K, V>);
 #[derive(Debug, Clone)]
 enum Entries<K, V> {
     /// In order of their keys.
-    Few(Vec<(K, V)>),
+    Vec(Vec<(K, V)>),
     #[expect(clippy::box_collection, reason = "the map would be a word larger")]
-    Many(Box<BTreeMap<K, V>>),
+    Tree(Box<BTreeMap<K, V>>),
 }
 
 impl<K, V> Default for CompactMap<K, V> {
     fn default() -> Self {
-        CompactMap(Entries::Few(Vec::new()))
+        CompactMap(Entries::Vec(Vec::new()))
     }
 }
 
@@ -34,8 +34,8 @@ impl<K: Ord, V> CompactMap<K, V> {
     /// The number of entries.
     pub fn len(&self) -> usize {
         match &self.0 {
-            Entries::Few(entries) => entries.len(),
-            Entries::Many(entries) => entries.len(),
+            Entries::Vec(entries) => entries.len(),
+            Entries::Tree(entries) => entries.len(),
         }
     }
 
@@ -50,10 +50,10 @@ impl<K: Ord, V> CompactMap<K, V> {
         K: Borrow<Q>,
     {
         match &self.0 {
-            Entries::Few(entries) => entries
+            Entries::Vec(entries) => entries
                 .get(position(entries, key).ok()?)
                 .map(|(key, value)| (key, value)),
-            Entries::Many(entries) => entries.get_key_value(key),
+            Entries::Tree(entries) => entries.get_key_value(key),
         }
     }
 
@@ -71,11 +71,11 @@ impl<K: Ord, V> CompactMap<K, V> {
         K: Borrow<Q>,
     {
         match &mut self.0 {
-            Entries::Few(entries) => {
+            Entries::Vec(entries) => {
                 let position = position(entries, key).ok()?;
                 entries.get_mut(position).map(|(_, value)| value)
             }
-            Entries::Many(entries) => entries.get_mut(key),
+            Entries::Tree(entries) => entries.get_mut(key),
         }
     }
 
@@ -90,15 +90,15 @@ impl<K: Ord, V> CompactMap<K, V> {
     /// Adds an entry, or replaces its value. Returns the previous value.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         let entries = match &mut self.0 {
-            Entries::Few(entries) => entries,
-            Entries::Many(entries) => return entries.insert(key, value),
+            Entries::Vec(entries) => entries,
+            Entries::Tree(entries) => return entries.insert(key, value),
         };
         match position(entries, &key) {
             Ok(position) => Some(std::mem::replace(&mut entries[position].1, value)),
-            Err(_) if entries.len() == FEW => {
-                let mut many: BTreeMap<K, V> = std::mem::take(entries).into_iter().collect();
-                many.insert(key, value);
-                self.0 = Entries::Many(Box::new(many));
+            Err(_) if entries.len() == MAX_VEC_LEN => {
+                let mut large: BTreeMap<K, V> = std::mem::take(entries).into_iter().collect();
+                large.insert(key, value);
+                self.0 = Entries::Tree(Box::new(large));
                 None
             }
             Err(position) => {
@@ -116,36 +116,36 @@ impl<K: Ord, V> CompactMap<K, V> {
         K: Borrow<Q>,
     {
         match &mut self.0 {
-            Entries::Few(entries) => {
+            Entries::Vec(entries) => {
                 let position = position(entries, key).ok()?;
                 Some(entries.remove(position).1)
             }
-            Entries::Many(entries) => entries.remove(key),
+            Entries::Tree(entries) => entries.remove(key),
         }
     }
 
     /// The last entry.
     pub fn last_key_value(&self) -> Option<(&K, &V)> {
         match &self.0 {
-            Entries::Few(entries) => entries.last().map(|(key, value)| (key, value)),
-            Entries::Many(entries) => entries.last_key_value(),
+            Entries::Vec(entries) => entries.last().map(|(key, value)| (key, value)),
+            Entries::Tree(entries) => entries.last_key_value(),
         }
     }
 
     /// Removes the first entry, and returns it.
     pub fn pop_first(&mut self) -> Option<(K, V)> {
         match &mut self.0 {
-            Entries::Few(entries) if entries.is_empty() => None,
-            Entries::Few(entries) => Some(entries.remove(0)),
-            Entries::Many(entries) => entries.pop_first(),
+            Entries::Vec(entries) if entries.is_empty() => None,
+            Entries::Vec(entries) => Some(entries.remove(0)),
+            Entries::Tree(entries) => entries.pop_first(),
         }
     }
 
     /// All entries, in order.
     pub fn iter(&self) -> Iter<'_, K, V> {
         match &self.0 {
-            Entries::Few(entries) => Iter::Few(entries.iter()),
-            Entries::Many(entries) => Iter::Many(entries.iter()),
+            Entries::Vec(entries) => Iter::Vec(entries.iter()),
+            Entries::Tree(entries) => Iter::Tree(entries.iter()),
         }
     }
 
@@ -160,45 +160,50 @@ impl<K: Ord, V> CompactMap<K, V> {
     }
 
     /// The entries after this key, or all, in order.
-    pub fn after<Q: Ord + ?Sized>(&self, key: Option<&Q>) -> impl Iterator<Item = (&K, &V)> + Clone
+    pub fn iter_after<Q: Ord + ?Sized>(
+        &self,
+        key: Option<&Q>,
+    ) -> impl Iterator<Item = (&K, &V)> + Clone
     where
         K: Borrow<Q>,
     {
-        let (few, many) = match &self.0 {
-            Entries::Few(entries) => {
-                let is_behind = |(known, _): &(K, V)| key.is_some_and(|key| known.borrow() <= key);
-                let start = entries.partition_point(is_behind);
+        let (small, large) = match &self.0 {
+            Entries::Vec(entries) => {
+                let is_skipped =
+                    |(stored_key, _): &(K, V)| key.is_some_and(|key| stored_key.borrow() <= key);
+                let start = entries.partition_point(is_skipped);
                 (entries.get(start..), None)
             }
-            Entries::Many(entries) => {
+            Entries::Tree(entries) => {
                 let from = key.map_or(Unbounded, Excluded);
                 (None, Some(entries.range::<Q, _>((from, Unbounded))))
             }
         };
-        few.unwrap_or_default()
+        small
+            .unwrap_or_default()
             .iter()
             .map(|(key, value)| (key, value))
-            .chain(many.into_iter().flatten())
+            .chain(large.into_iter().flatten())
     }
 }
 
 fn position<K: Borrow<Q>, V, Q: Ord + ?Sized>(entries: &[(K, V)], key: &Q) -> Result<usize, usize> {
-    entries.binary_search_by(|(known, _)| known.borrow().cmp(key))
+    entries.binary_search_by(|(stored_key, _)| stored_key.borrow().cmp(key))
 }
 
 impl<K: Ord, V> FromIterator<(K, V)> for CompactMap<K, V> {
     /// If a key is repeated, its last value wins.
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
-        let mut few: Vec<(K, V)> = entries.into_iter().collect();
-        if few.len() <= FEW && few.is_sorted_by(|(one, _), (next, _)| one < next) {
-            few.shrink_to_fit();
-            return CompactMap(Entries::Few(few));
+        let mut small: Vec<(K, V)> = entries.into_iter().collect();
+        if small.len() <= MAX_VEC_LEN && small.is_sorted_by(|(one, _), (next, _)| one < next) {
+            small.shrink_to_fit();
+            return CompactMap(Entries::Vec(small));
         }
-        let sorted: BTreeMap<K, V> = few.into_iter().collect();
-        CompactMap(if sorted.len() <= FEW {
-            Entries::Few(sorted.into_iter().collect())
+        let sorted: BTreeMap<K, V> = small.into_iter().collect();
+        CompactMap(if sorted.len() <= MAX_VEC_LEN {
+            Entries::Vec(sorted.into_iter().collect())
         } else {
-            Entries::Many(Box::new(sorted))
+            Entries::Tree(Box::new(sorted))
         })
     }
 }
@@ -216,16 +221,16 @@ impl<'a, K: Ord, V> IntoIterator for &'a CompactMap<K, V> {
 #[derive(Debug)]
 pub enum Iter<'a, K, V> {
     /// Iterates over a small map.
-    Few(slice::Iter<'a, (K, V)>),
+    Vec(slice::Iter<'a, (K, V)>),
     /// Iterates over a large map.
-    Many(btree_map::Iter<'a, K, V>),
+    Tree(btree_map::Iter<'a, K, V>),
 }
 
 impl<K, V> Clone for Iter<'_, K, V> {
     fn clone(&self) -> Self {
         match self {
-            Iter::Few(entries) => Iter::Few(entries.clone()),
-            Iter::Many(entries) => Iter::Many(entries.clone()),
+            Iter::Vec(entries) => Iter::Vec(entries.clone()),
+            Iter::Tree(entries) => Iter::Tree(entries.clone()),
         }
     }
 }
@@ -235,15 +240,15 @@ impl<'a, K, V> Iterator for Iter<'a, K, V> {
 
     fn next(&mut self) -> Option<Self::Item> {
         match self {
-            Iter::Few(entries) => entries.next().map(|(key, value)| (key, value)),
-            Iter::Many(entries) => entries.next(),
+            Iter::Vec(entries) => entries.next().map(|(key, value)| (key, value)),
+            Iter::Tree(entries) => entries.next(),
         }
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
         match self {
-            Iter::Few(entries) => entries.size_hint(),
-            Iter::Many(entries) => entries.size_hint(),
+            Iter::Vec(entries) => entries.size_hint(),
+            Iter::Tree(entries) => entries.size_hint(),
         }
     }
 }
@@ -259,29 +264,32 @@ mod tests {
 
     /// Compares the map with a `BTreeMap` after each of many random changes, below and above the size limit.
     #[test]
-    fn behaves_as_a_tree_at_every_size() {
+    fn behaves_like_a_btree_map_at_every_size() {
         for seed in 0..50 {
-            let mut random = SmallRng::seed_from_u64(seed);
+            let mut rng = SmallRng::seed_from_u64(seed);
             let mut map: CompactMap<String, u32> = CompactMap::default();
             let mut model: BTreeMap<String, u32> = BTreeMap::new();
-            let keys = random.random_range(1..4 * FEW);
+            let keys = rng.random_range(1..4 * MAX_VEC_LEN);
             for change in 0..300 {
-                let key = random.random_range(0..keys).to_string();
-                match random.random_range(0..8) {
+                let key = rng.random_range(0..keys).to_string();
+                match rng.random_range(0..8) {
                     0..=4 => {
                         assert_eq!(map.insert(key.clone(), change), model.insert(key, change))
                     }
                     5..=6 => assert_eq!(map.remove(&*key), model.remove(&*key)),
                     _ => assert_eq!(map.pop_first(), model.pop_first()),
                 }
-                let key = &*random.random_range(0..keys).to_string();
+                let key = &*rng.random_range(0..keys).to_string();
                 assert_eq!(map.get_key_value(key), model.get_key_value(key));
                 assert_eq!(map.get_mut(key), model.get_mut(key));
                 assert!(map.iter().eq(&model) && map.len() == model.len());
                 assert_eq!(map.last_key_value(), model.last_key_value());
                 let rest = model.range::<str, _>((Excluded(key), Unbounded));
-                assert!(map.after(Some(key)).eq(rest), "seed {seed}: after {key}");
-                assert!(map.after::<str>(None).eq(&model));
+                assert!(
+                    map.iter_after(Some(key)).eq(rest),
+                    "seed {seed}: after {key}"
+                );
+                assert!(map.iter_after::<str>(None).eq(&model));
             }
             let mut entries: Vec<(String, u32)> = model.into_iter().collect();
             entries.reverse();

@@ -10,30 +10,30 @@ use crate::error::{Error, Result};
 const VERSION: u8 = 2;
 
 /// The maximum memory that one encoded byte can expand to: a `u128` may be encoded in a single byte.
-const MOST_PER_BYTE: usize = 16;
+const MAX_MEMORY_PER_ENCODED_BYTE: usize = 16;
 
 /// Values up to this length are *small*. All messages are, except for chunks of a very large topic.
-const USUAL_LENGTH: usize = 4 << 20;
+const MAX_SMALL_VALUE_BYTES: usize = 4 << 20;
 
 /// Values up to this length are *large*: topics with millions of channel claims. Nothing else is longer.
-const LARGE_LENGTH: usize = 64 << 20;
+const MAX_LARGE_VALUE_BYTES: usize = 64 << 20;
 
 /// The memory limits for decoding a value, by its encoded length. A length inside a value may be forged, and the memory
 /// for a string is reserved before it is read. A valid value always fits.
-const USUAL_MEMORY: usize = USUAL_LENGTH * MOST_PER_BYTE;
-const LARGE_MEMORY: usize = LARGE_LENGTH * MOST_PER_BYTE;
-const MOST_MEMORY: usize = LARGE_MEMORY.saturating_mul(64);
+const MAX_SMALL_DECODE_BYTES: usize = MAX_SMALL_VALUE_BYTES * MAX_MEMORY_PER_ENCODED_BYTE;
+const MAX_LARGE_DECODE_BYTES: usize = MAX_LARGE_VALUE_BYTES * MAX_MEMORY_PER_ENCODED_BYTE;
+const MAX_DECODE_BYTES: usize = MAX_LARGE_DECODE_BYTES.saturating_mul(64);
 
 /// Most values are shorter than this.
-const USUAL: usize = 128;
+const INITIAL_BUFFER_BYTES: usize = 128;
 
 /// Encodes a value, with its version byte.
 ///
 /// # Errors
 /// [`Error::Encoding`] if the value cannot be represented.
 pub fn encode<T: Serialize>(what: &'static str, value: &T) -> Result<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(USUAL);
-    encode_onto(&mut bytes, what, value)?;
+    let mut bytes = Vec::with_capacity(INITIAL_BUFFER_BYTES);
+    encode_into(&mut bytes, what, value)?;
     Ok(bytes)
 }
 
@@ -41,7 +41,7 @@ pub fn encode<T: Serialize>(what: &'static str, value: &T) -> Result<Vec<u8>> {
 ///
 /// # Errors
 /// As [`encode`]. A partial value may have been appended.
-pub fn encode_onto<T: Serialize>(bytes: &mut Vec<u8>, what: &'static str, value: &T) -> Result<()> {
+pub fn encode_into<T: Serialize>(bytes: &mut Vec<u8>, what: &'static str, value: &T) -> Result<()> {
     bytes.push(VERSION);
     bincode::serde::encode_into_std_write(value, bytes, bincode::config::standard()).map_err(
         |error| Error::Encoding {
@@ -57,31 +57,31 @@ pub fn encode_onto<T: Serialize>(bytes: &mut Vec<u8>, what: &'static str, value:
 /// # Errors
 /// [`Error::Encoding`] for an unknown version, a damaged value, or extra bytes.
 pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T> {
-    let refuse = |reason: String| Error::Encoding { what, reason };
+    let invalid = |reason: String| Error::Encoding { what, reason };
     let Some((&version, body)) = bytes.split_first() else {
-        return Err(refuse("it is empty".into()));
+        return Err(invalid("it is empty".into()));
     };
     if version != VERSION {
-        return Err(refuse(format!(
+        return Err(invalid(format!(
             "format version {version} is not supported, only {VERSION} is: another version of raftlookupd \
              wrote it"
         )));
     }
-    let decoded = if body.len() <= USUAL_LENGTH {
-        decode_within::<USUAL_MEMORY, T>(body)
-    } else if body.len() <= LARGE_LENGTH {
-        decode_within::<LARGE_MEMORY, T>(body)
+    let decoded = if body.len() <= MAX_SMALL_VALUE_BYTES {
+        decode_with_limit::<MAX_SMALL_DECODE_BYTES, T>(body)
+    } else if body.len() <= MAX_LARGE_VALUE_BYTES {
+        decode_with_limit::<MAX_LARGE_DECODE_BYTES, T>(body)
     } else {
-        decode_within::<MOST_MEMORY, T>(body)
+        decode_with_limit::<MAX_DECODE_BYTES, T>(body)
     };
-    let (value, read) = decoded.map_err(|error| refuse(error.to_string()))?;
+    let (value, read) = decoded.map_err(|error| invalid(error.to_string()))?;
     if read != body.len() {
-        return Err(refuse(format!("{} extra bytes follow", body.len() - read)));
+        return Err(invalid(format!("{} extra bytes follow", body.len() - read)));
     }
     Ok(value)
 }
 
-fn decode_within<const MEMORY: usize, T: DeserializeOwned>(
+fn decode_with_limit<const MEMORY: usize, T: DeserializeOwned>(
     body: &[u8],
 ) -> std::result::Result<(T, usize), bincode::error::DecodeError> {
     let config = bincode::config::standard().with_limit::<MEMORY>();
@@ -138,9 +138,9 @@ mod tests {
     }
 
     #[test]
-    fn whatever_was_encoded_is_decoded() {
+    fn the_memory_limit_admits_every_encoded_value() {
         // The numbers that take the most memory for their encoded length.
-        for count in [USUAL_LENGTH - 5, USUAL_LENGTH + 1] {
+        for count in [MAX_SMALL_VALUE_BYTES - 5, MAX_SMALL_VALUE_BYTES + 1] {
             let numbers = vec![1u128; count];
             let bytes = encode("a test value", &numbers).unwrap();
             let decoded = decode::<Vec<u128>>("a test value", &bytes);

@@ -42,7 +42,7 @@ pub enum Error {
          with an empty --data-path",
         path.display()
     )]
-    UnknownLog {
+    UnsupportedLog {
         /// The data path.
         path: PathBuf,
         /// What cannot be read, in one clause.
@@ -58,7 +58,7 @@ pub enum Error {
     },
     /// A backup cannot be used.
     #[error("{} cannot be used: {reason}. Use another backup", path.display())]
-    Backup {
+    InvalidBackup {
         /// The file.
         path: PathBuf,
         /// The problem, in one clause.
@@ -116,7 +116,7 @@ pub enum Error {
          --force-new-cluster, and let the other members join with empty data paths",
         path.display()
     )]
-    OlderCluster {
+    OlderFormatInCluster {
         /// The data path.
         path: PathBuf,
         /// The format on disk.
@@ -151,7 +151,7 @@ pub enum ErrorClass {
     Damage,
     /// The process lacks file descriptors, memory or disk space. The files are intact, so none may be set aside;
     /// snapshots, backups and checks are postponed.
-    Shortage,
+    ResourceShortage,
     /// Any other error, which neither a repair nor a later attempt is likely to resolve.
     Fatal,
 }
@@ -161,7 +161,7 @@ impl Error {
     pub fn io(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> Error {
         let path = path.to_path_buf();
         move |source| {
-            count(action);
+            count_io_error(action);
             Error::Io {
                 action,
                 path,
@@ -177,7 +177,7 @@ impl Error {
     pub fn class(&self) -> ErrorClass {
         match self {
             Error::Corrupt { .. } | Error::Encoding { .. } => ErrorClass::Damage,
-            Error::Io { source, .. } if is_shortage(source) => ErrorClass::Shortage,
+            Error::Io { source, .. } if is_shortage(source) => ErrorClass::ResourceShortage,
             Error::Io { action, source, .. } if is_read(action) && is_unreadable(source) => {
                 ErrorClass::Damage
             }
@@ -190,9 +190,9 @@ impl Error {
         self.class() == ErrorClass::Damage
     }
 
-    /// Whether the error is a [shortage](ErrorClass::Shortage).
+    /// Whether the error is a [shortage](ErrorClass::ResourceShortage).
     pub fn is_shortage(&self) -> bool {
-        self.class() == ErrorClass::Shortage
+        self.class() == ErrorClass::ResourceShortage
     }
 
     /// An [`Error::Invariant`], for branches that only a bug can reach.
@@ -248,7 +248,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 
 /// The number of failed file operations since the process started, by kind.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct IoErrors {
+pub struct IoErrorCounts {
     /// Files and directories that could not be opened or read.
     pub read: u64,
     /// Files that could not be created, written, renamed or removed.
@@ -257,27 +257,27 @@ pub struct IoErrors {
     pub sync: u64,
 }
 
-static READ: AtomicU64 = AtomicU64::new(0);
-static WRITE: AtomicU64 = AtomicU64::new(0);
-static SYNC: AtomicU64 = AtomicU64::new(0);
+static READ_ERRORS: AtomicU64 = AtomicU64::new(0);
+static WRITE_ERRORS: AtomicU64 = AtomicU64::new(0);
+static SYNC_ERRORS: AtomicU64 = AtomicU64::new(0);
 
-impl IoErrors {
+impl IoErrorCounts {
     /// The current counts.
-    pub fn so_far() -> IoErrors {
-        IoErrors {
-            read: READ.load(Ordering::Relaxed),
-            write: WRITE.load(Ordering::Relaxed),
-            sync: SYNC.load(Ordering::Relaxed),
+    pub fn current() -> IoErrorCounts {
+        IoErrorCounts {
+            read: READ_ERRORS.load(Ordering::Relaxed),
+            write: WRITE_ERRORS.load(Ordering::Relaxed),
+            sync: SYNC_ERRORS.load(Ordering::Relaxed),
         }
     }
 }
 
 /// Counts a failed [action](crate::Error::Io).
-pub(crate) fn count(action: &str) {
+pub(crate) fn count_io_error(action: &str) {
     let counter = match action {
-        "sync" => &SYNC,
-        _ if is_read(action) => &READ,
-        _ => &WRITE,
+        "sync" => &SYNC_ERRORS,
+        _ if is_read(action) => &READ_ERRORS,
+        _ => &WRITE_ERRORS,
     };
     counter.fetch_add(1, Ordering::Relaxed);
 }
@@ -289,10 +289,10 @@ mod tests {
 
     #[test]
     fn errors_are_counted_when_they_occur() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         // Other tests cause errors meanwhile.
-        let before = IoErrors::so_far();
-        let missing = folder.path().join("missing");
+        let before = IoErrorCounts::current();
+        let missing = dir.path().join("missing");
         std::fs::read(&missing)
             .map_err(Error::io("read", &missing))
             .unwrap_err();
@@ -300,7 +300,7 @@ mod tests {
             let full = std::io::Error::other("no space left");
             drop(Error::io(action, Path::new("log"))(full));
         }
-        let after = IoErrors::so_far();
+        let after = IoErrorCounts::current();
         assert!(after.read > before.read, "{after:?}");
         assert!(after.write > before.write, "{after:?}");
         assert!(after.sync > before.sync, "{after:?}");
@@ -308,16 +308,16 @@ mod tests {
 
     #[test]
     fn io_errors_are_classified_by_action_and_number() {
-        use ErrorClass::{Damage, Fatal, Shortage};
+        use ErrorClass::{Damage, Fatal, ResourceShortage};
         for (errno, reading, writing) in [
             (Errno::IO, Damage, Fatal),
             (Errno::BADMSG, Damage, Fatal),
             (Errno::NOENT, Damage, Fatal),
-            (Errno::MFILE, Shortage, Shortage),
-            (Errno::NFILE, Shortage, Shortage),
-            (Errno::NOMEM, Shortage, Shortage),
-            (Errno::NOSPC, Shortage, Shortage),
-            (Errno::DQUOT, Shortage, Shortage),
+            (Errno::MFILE, ResourceShortage, ResourceShortage),
+            (Errno::NFILE, ResourceShortage, ResourceShortage),
+            (Errno::NOMEM, ResourceShortage, ResourceShortage),
+            (Errno::NOSPC, ResourceShortage, ResourceShortage),
+            (Errno::DQUOT, ResourceShortage, ResourceShortage),
             (Errno::ACCESS, Fatal, Fatal),
             (Errno::ROFS, Fatal, Fatal),
             (Errno::STALE, Fatal, Fatal),

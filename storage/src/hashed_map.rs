@@ -16,36 +16,36 @@ use foldhash::quality::RandomState;
 
 /// A hash table that grows moves all its entries at once. With this many shards, that takes less than a millisecond in
 /// a map of a million entries.
-const TABLES: usize = 64;
+const SHARD_COUNT: usize = 64;
 
 /// A map with the speed of a hash table and the order of a tree. It holds each key twice.
-pub struct HashedMap<K, V> {
-    order: BTreeSet<K>,
+pub struct SortedHashMap<K, V> {
+    sorted_keys: BTreeSet<K>,
     /// The values are boxed, because up to half of a table is unused.
-    tables: Box<[HashMap<K, Box<V>>; TABLES]>,
+    shards: Box<[HashMap<K, Box<V>>; SHARD_COUNT]>,
     /// Chooses the shard of a key.
     hasher: RandomState,
 }
 
-impl<K, V> Default for HashedMap<K, V> {
+impl<K, V> Default for SortedHashMap<K, V> {
     fn default() -> Self {
-        HashedMap {
-            order: BTreeSet::new(),
-            tables: Box::new(std::array::from_fn(|_| HashMap::default())),
+        SortedHashMap {
+            sorted_keys: BTreeSet::new(),
+            shards: Box::new(std::array::from_fn(|_| HashMap::default())),
             hasher: RandomState::default(),
         }
     }
 }
 
-impl<K: Ord + Hash + Clone, V> HashedMap<K, V> {
+impl<K: Ord + Hash + Clone, V> SortedHashMap<K, V> {
     /// The number of entries.
     pub fn len(&self) -> usize {
-        self.order.len()
+        self.sorted_keys.len()
     }
 
     /// Whether there are no entries.
     pub fn is_empty(&self) -> bool {
-        self.order.is_empty()
+        self.sorted_keys.is_empty()
     }
 
     /// The stored key and its value.
@@ -53,7 +53,7 @@ impl<K: Ord + Hash + Clone, V> HashedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let (key, value) = self.tables[self.table_of(key)].get_key_value(key)?;
+        let (key, value) = self.shards[self.shard_of(key)].get_key_value(key)?;
         Some((key, value))
     }
 
@@ -70,7 +70,7 @@ impl<K: Ord + Hash + Clone, V> HashedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        self.tables[self.table_of(key)]
+        self.shards[self.shard_of(key)]
             .get_mut(key)
             .map(Box::as_mut)
     }
@@ -85,17 +85,17 @@ impl<K: Ord + Hash + Clone, V> HashedMap<K, V> {
 
     /// The value of a key, which is added if it is missing.
     pub fn get_or_insert_with(&mut self, key: K, value: impl FnOnce() -> V) -> &mut V {
-        let entry = self.tables[self.table_of(&key)].entry(key);
+        let entry = self.shards[self.shard_of(&key)].entry(key);
         entry.or_insert_with_key(|key| {
-            self.order.insert(key.clone());
+            self.sorted_keys.insert(key.clone());
             Box::new(value())
         })
     }
 
     /// Adds an entry, or replaces its value.
     pub fn insert(&mut self, key: K, value: V) {
-        self.order.insert(key.clone());
-        self.tables[self.table_of(&key)].insert(key, Box::new(value));
+        self.sorted_keys.insert(key.clone());
+        self.shards[self.shard_of(&key)].insert(key, Box::new(value));
     }
 
     /// Removes an entry, and returns its value.
@@ -103,19 +103,19 @@ impl<K: Ord + Hash + Clone, V> HashedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let table = &mut self.tables[self.table_of(key)];
-        let value = table.remove(key)?;
+        let shard = &mut self.shards[self.shard_of(key)];
+        let value = shard.remove(key)?;
         // A member that is short of memory relies on deletes to free some.
-        if table.len() < table.capacity() / 8 {
-            table.shrink_to_fit();
+        if shard.len() < shard.capacity() / 8 {
+            shard.shrink_to_fit();
         }
-        self.order.remove(key);
+        self.sorted_keys.remove(key);
         Some(*value)
     }
 
     /// The keys, in order.
     pub fn keys(&self) -> impl ExactSizeIterator<Item = &K> {
-        self.order.iter()
+        self.sorted_keys.iter()
     }
 
     /// The values, in order of their keys.
@@ -136,17 +136,17 @@ impl<K: Ord + Hash + Clone, V> HashedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        self.order
+        self.sorted_keys
             .range(keys)
             .filter_map(|key| self.get_key_value::<K>(key))
     }
 
-    fn table_of<Q: Hash + ?Sized>(&self, key: &Q) -> usize {
-        self.hasher.hash_one(key) as usize % TABLES
+    fn shard_of<Q: Hash + ?Sized>(&self, key: &Q) -> usize {
+        self.hasher.hash_one(key) as usize % SHARD_COUNT
     }
 }
 
-impl<K: Ord + Hash + Clone + fmt::Debug, V: fmt::Debug> fmt::Debug for HashedMap<K, V> {
+impl<K: Ord + Hash + Clone + fmt::Debug, V: fmt::Debug> fmt::Debug for SortedHashMap<K, V> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_map().entries(self.iter()).finish()
     }
@@ -162,12 +162,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_behaves_like_a_tree() {
-        let mut random = StdRng::seed_from_u64(1);
-        let (mut map, mut tree) = (HashedMap::default(), BTreeMap::new());
+    fn behaves_like_a_btree_map() {
+        let mut rng = StdRng::seed_from_u64(1);
+        let (mut map, mut tree) = (SortedHashMap::default(), BTreeMap::new());
         for step in 0..3_000 {
-            let key = random.random_range(0..200).to_string();
-            match random.random_range(0..4) {
+            let key = rng.random_range(0..200).to_string();
+            match rng.random_range(0..4) {
                 0 => assert_eq!(map.remove(&*key), tree.remove(&key)),
                 1 => assert_eq!(map.get_mut(&*key), tree.get_mut(&key)),
                 2 => assert_eq!(
@@ -185,12 +185,12 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_spread_over_the_tables_and_free_them_again() {
-        let mut map = HashedMap::default();
-        let names = || (0..100 * TABLES).map(|number| format!("topic-{number}"));
+    fn entries_are_spread_over_shards_that_shrink_when_emptied() {
+        let mut map = SortedHashMap::default();
+        let names = || (0..100 * SHARD_COUNT).map(|number| format!("topic-{number}"));
         names().for_each(|name| map.insert(name, ()));
-        assert!(map.tables.iter().all(|table| table.len() < 300));
+        assert!(map.shards.iter().all(|shard| shard.len() < 300));
         names().for_each(|name| assert!(map.remove(&name).is_some()));
-        assert!(map.tables.iter().all(|table| table.capacity() < 8));
+        assert!(map.shards.iter().all(|shard| shard.capacity() < 8));
     }
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Bucket bounds for latencies, in microseconds: from 100 µs to 10 s.
-pub const LATENCY_MICROS: &[u64] = &[
+pub const LATENCY_BUCKETS_MICROS: &[u64] = &[
     100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
     1_000_000, 2_500_000, 10_000_000,
 ];
@@ -22,7 +22,7 @@ pub struct Histogram {
 
 /// A copy of the counts of a [`Histogram`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Counts {
+pub struct HistogramSnapshot {
     /// The upper bounds of all buckets but the last, in ascending order.
     pub bounds: &'static [u64],
     /// The number of values in each bucket, not cumulative.
@@ -31,7 +31,7 @@ pub struct Counts {
     pub sum: u64,
 }
 
-impl Counts {
+impl HistogramSnapshot {
     /// Returns the number of values.
     pub fn total(&self) -> u64 {
         self.buckets.iter().sum()
@@ -64,9 +64,9 @@ impl Histogram {
     }
 
     /// Returns the counts so far.
-    pub fn counts(&self) -> Counts {
+    pub fn counts(&self) -> HistogramSnapshot {
         let buckets = self.buckets.iter();
-        Counts {
+        HistogramSnapshot {
             bounds: self.bounds,
             buckets: buckets.map(|count| count.load(Ordering::Relaxed)).collect(),
             sum: self.sum.load(Ordering::Relaxed),
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn durations_are_counted_in_microseconds() {
-        let histogram = Histogram::new(LATENCY_MICROS);
+        let histogram = Histogram::new(LATENCY_BUCKETS_MICROS);
         histogram.observe_micros(Duration::from_micros(250));
         histogram.observe_micros(Duration::from_secs(11));
         let counts = histogram.counts();

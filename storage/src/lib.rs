@@ -19,7 +19,7 @@
 //! 5. [`snapshots`]: complete registries in checksummed files. A snapshot and the log after it are the source of truth.
 //! 6. [`backup`]: a snapshot for use outside the cluster, with a header that describes its origin.
 //! 7. [`store`]: the [`Store`](store::Store) opens a data path and provides the log, the snapshot files and the
-//!    [`RegistrationStore`](store::registration_store::RegistrationStore). The last one writes a checkpoint of the
+//!    [`CheckpointStore`](store::registration_store::CheckpointStore). The last one writes a checkpoint of the
 //!    registry to sled (the *tables*), which lags behind the applied index. No other code uses sled. `loading` recovers
 //!    the registry at startup, and rebuilds the tables if they are damaged.
 //! 8. [`disk`]: shared file handling: durable directories, small atomic files, and the gate that blocks all writes to a

@@ -41,5 +41,5 @@ mod writer;
 
 pub use durable_mark::StoredVote;
 pub use raft_log::RaftLog;
-pub use recovery::Value;
+pub use recovery::LogValue;
 pub use sync_estimate::SyncEstimate;

@@ -12,9 +12,9 @@ thread_local! {
 /// that.
 pub(crate) fn catch<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     let was_expected = IS_EXPECTED.replace(true);
-    let outcome = catch_unwind(AssertUnwindSafe(work));
+    let result = catch_unwind(AssertUnwindSafe(work));
     IS_EXPECTED.set(was_expected);
-    outcome.map_err(|payload| panic_message(&*payload).into())
+    result.map_err(|payload| panic_message(&*payload).into())
 }
 
 /// Whether this crate would catch a panic on the current thread, and handle it as damage.

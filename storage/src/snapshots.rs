@@ -25,35 +25,36 @@ use std::time::Instant;
 use parking_lot::Mutex;
 
 use crate::disk::fs::{
-    create_private_folder, forget_cached, names_in, number_in, numbered, sync_folder,
+    create_private_dir, evict_from_page_cache, list_file_names, numbered_file_name,
+    parse_file_number, sync_dir,
 };
-use crate::disk::pace::{Pace, Paced};
+use crate::disk::pace::{Throttle, ThrottledReader};
 use crate::disk::write_gate::WriteGate;
 use crate::error::{Error, Result};
-use crate::histogram::{Counts, Histogram};
+use crate::histogram::{Histogram, HistogramSnapshot};
 use format::SnapshotWriter;
-pub use format::{Decoded, Head};
+pub use format::{DecodedSnapshot, SnapshotHeader};
 
 /// The name of the snapshot directory in the data path.
-pub(crate) const FOLDER: &str = "snapshots";
+pub(crate) const DIR: &str = "snapshots";
 
 const EXTENSION: &str = "snapshot";
 
 /// Name of the file that is being written.
-const WRITTEN: &str = "written.tmp";
+const WRITE_TEMP_FILE: &str = "written.tmp";
 
 /// Name of the file that is being received from another member.
-const RECEIVED: &str = "received.tmp";
+const RECEIVE_TEMP_FILE: &str = "received.tmp";
 
 /// Name of the copy of a received file that a later transfer has unlinked. It is a separate name because a snapshot may
 /// be written at the same time.
-const COPIED: &str = "copied.tmp";
+const COPY_TEMP_FILE: &str = "copied.tmp";
 
 /// Name of the file that last turned out to be damaged.
-const DAMAGED: &str = "damaged";
+const DAMAGED_FILE: &str = "damaged";
 
 /// The number of files kept.
-const KEPT: usize = 2;
+const MAX_SNAPSHOT_FILES: usize = 2;
 
 /// The snapshot files of one data path. Clones share them.
 #[derive(Clone)]
@@ -61,14 +62,14 @@ pub struct SnapshotFiles(Arc<Inner>);
 
 struct Inner {
     gate: WriteGate,
-    folder: PathBuf,
+    dir: PathBuf,
     /// The index of each file. Locked while files are renamed or removed.
     indexes: Mutex<BTreeSet<u64>>,
     counters: Counters,
 }
 
 /// Bucket bounds for the time to write a snapshot, in microseconds: from 1 ms to 5 minutes.
-const TAKEN_MICROS: &[u64] = &[
+const WRITE_TIME_BUCKETS_MICROS: &[u64] = &[
     1_000,
     5_000,
     25_000,
@@ -84,7 +85,7 @@ const TAKEN_MICROS: &[u64] = &[
 #[derive(Debug, Clone)]
 pub struct SnapshotCounts {
     /// Time to write each snapshot that was taken, in microseconds.
-    pub taken: Counts,
+    pub write_times: HistogramSnapshot,
     /// Snapshots that could not be written.
     pub failed: u64,
     /// Snapshots received from other members and installed.
@@ -92,33 +93,33 @@ pub struct SnapshotCounts {
 }
 
 struct Counters {
-    taken: Histogram,
+    write_times: Histogram,
     failed: AtomicU64,
     installed: AtomicU64,
 }
 
 impl SnapshotFiles {
     /// Lists the files in the gate's data path, without modifying them. Evicts them from the page cache: see
-    /// [`read_stored`](crate::disk::fs::read_stored).
+    /// [`read_uncached`](crate::disk::fs::read_uncached).
     pub(crate) fn list(gate: &WriteGate) -> Result<SnapshotFiles> {
-        let folder = gate.data_path().join(FOLDER);
-        let names = names_in(&folder)?;
+        let dir = gate.data_path().join(DIR);
+        let names = list_file_names(&dir)?;
         let indexes: BTreeSet<u64> = names
             .iter()
-            .filter_map(|name| number_in(name, EXTENSION))
+            .filter_map(|name| parse_file_number(name, EXTENSION))
             .collect();
         for index in &indexes {
             // A failure to open the file is reported when the file is needed.
-            if let Ok(file) = File::open(folder.join(numbered(*index, EXTENSION))) {
-                forget_cached(&file);
+            if let Ok(file) = File::open(dir.join(numbered_file_name(*index, EXTENSION))) {
+                evict_from_page_cache(&file);
             }
         }
         Ok(SnapshotFiles(Arc::new(Inner {
             gate: gate.clone(),
-            folder,
+            dir,
             indexes: Mutex::new(indexes),
             counters: Counters {
-                taken: Histogram::new(TAKEN_MICROS),
+                write_times: Histogram::new(WRITE_TIME_BUCKETS_MICROS),
                 failed: AtomicU64::new(0),
                 installed: AtomicU64::new(0),
             },
@@ -128,11 +129,11 @@ impl SnapshotFiles {
     /// Creates the directory, removes temporary files, and syncs the directory, since purging the log relies on these
     /// files. Must be called before anything is written.
     pub(crate) fn prepare(&self) -> Result<()> {
-        create_private_folder(&self.0.folder)?;
-        for unfinished in [WRITTEN, RECEIVED, COPIED] {
-            remove(&self.0.folder.join(unfinished))?;
+        create_private_dir(&self.0.dir)?;
+        for temp_file in [WRITE_TEMP_FILE, RECEIVE_TEMP_FILE, COPY_TEMP_FILE] {
+            remove_if_exists(&self.0.dir.join(temp_file))?;
         }
-        sync_folder(&self.0.folder)
+        sync_dir(&self.0.dir)
     }
 
     /// The index of the last entry that the newest file contains.
@@ -146,8 +147,8 @@ impl SnapshotFiles {
     }
 
     /// Whether a file includes the entries up to this index, so that the log need not keep them.
-    pub fn contain(&self, upto: u64) -> bool {
-        self.newest() >= Some(upto)
+    pub fn covers(&self, up_to: u64) -> bool {
+        self.newest() >= Some(up_to)
     }
 
     /// The indexes of all files, newest first.
@@ -161,27 +162,30 @@ impl SnapshotFiles {
         &self,
         index: u64,
         state_hash: u128,
-        mark: &[u8],
-        fill: impl FnOnce(&mut SnapshotWriter<'_, BufWriter<File>>) -> Result<()>,
+        applied_state: &[u8],
+        write_records: impl FnOnce(&mut SnapshotWriter<'_, BufWriter<File>>) -> Result<()>,
     ) -> Result<u64> {
-        let path = self.0.folder.join(WRITTEN);
-        let begun = Instant::now();
-        let outcome = self.write_to(&path, index, state_hash, mark, fill);
-        if outcome.is_err() {
+        let path = self.0.dir.join(WRITE_TEMP_FILE);
+        let started_at = Instant::now();
+        let result = self.write_to(&path, index, state_hash, applied_state, write_records);
+        if result.is_err() {
             // The file may be what fills the disk. If this fails, the next start removes it.
             let _ = std::fs::remove_file(&path);
             self.0.counters.failed.fetch_add(1, Ordering::Relaxed);
         } else {
-            self.0.counters.taken.observe_micros(begun.elapsed());
+            self.0
+                .counters
+                .write_times
+                .observe_micros(started_at.elapsed());
         }
-        outcome
+        result
     }
 
     /// Returns the counts since the start.
     pub fn counts(&self) -> SnapshotCounts {
         let counters = &self.0.counters;
         SnapshotCounts {
-            taken: counters.taken.counts(),
+            write_times: counters.write_times.counts(),
             failed: counters.failed.load(Ordering::Relaxed),
             installed: counters.installed.load(Ordering::Relaxed),
         }
@@ -192,19 +196,19 @@ impl SnapshotFiles {
         path: &Path,
         index: u64,
         state_hash: u128,
-        mark: &[u8],
-        fill: impl FnOnce(&mut SnapshotWriter<'_, BufWriter<File>>) -> Result<()>,
+        applied_state: &[u8],
+        write_records: impl FnOnce(&mut SnapshotWriter<'_, BufWriter<File>>) -> Result<()>,
     ) -> Result<u64> {
-        self.0.gate.check()?;
+        self.0.gate.check_open()?;
         let file = File::create(path).map_err(Error::io("create", path))?;
         let buffered = BufWriter::with_capacity(256 << 10, file);
-        let mut writer = SnapshotWriter::begin(buffered, path, state_hash, mark)?;
-        fill(&mut writer)?;
+        let mut writer = SnapshotWriter::begin(buffered, path, state_hash, applied_state)?;
+        write_records(&mut writer)?;
         let (buffered, length) = writer.finish()?;
         let file = buffered
             .into_inner()
             .map_err(|error| Error::io("write", path)(error.into_error()))?;
-        self.name(path, &file, index)?;
+        self.commit_file(path, &file, index)?;
         Ok(length)
     }
 
@@ -212,10 +216,10 @@ impl SnapshotFiles {
     ///
     /// # Errors
     /// [`Error::Io`] if it cannot be created.
-    pub fn receive(&self) -> Result<File> {
-        self.0.gate.check()?;
-        let path = self.0.folder.join(RECEIVED);
-        remove(&path)?;
+    pub fn create_receive_file(&self) -> Result<File> {
+        self.0.gate.check_open()?;
+        let path = self.0.dir.join(RECEIVE_TEMP_FILE);
+        remove_if_exists(&path)?;
         File::options()
             .read(true)
             .write(true)
@@ -224,15 +228,15 @@ impl SnapshotFiles {
             .map_err(Error::io("create", &path))
     }
 
-    /// Syncs and decodes the received file. The file is not used before [`adopt`](Self::adopt).
+    /// Syncs and decodes the received file. The file is not used before [`install_received`](Self::install_received).
     ///
     /// # Errors
     /// [`Error::Encoding`] if it is not a complete snapshot, [`Error::Io`] if it cannot be written
     /// or read.
-    pub fn read_received(&self, file: &mut File) -> Result<Decoded> {
-        let path = self.0.folder.join(RECEIVED);
+    pub fn read_received(&self, file: &mut File) -> Result<DecodedSnapshot> {
+        let path = self.0.dir.join(RECEIVE_TEMP_FILE);
         file.sync_all().map_err(Error::io("sync", &path))?;
-        let (input, length) = from_beginning(file, &path)?;
+        let (input, length) = rewind_reader(file, &path)?;
         format::read(input, length, &path)
     }
 
@@ -240,49 +244,49 @@ impl SnapshotFiles {
     ///
     /// # Errors
     /// [`Error::Io`] if it cannot be written.
-    pub fn adopt(&self, file: &mut File, index: u64) -> Result<()> {
-        self.0.gate.check()?;
-        let path = self.0.folder.join(RECEIVED);
+    pub fn install_received(&self, file: &mut File, index: u64) -> Result<()> {
+        self.0.gate.check_open()?;
+        let path = self.0.dir.join(RECEIVE_TEMP_FILE);
         if is_file_at(file, &path) {
-            self.name(&path, file, index)?;
+            self.commit_file(&path, file, index)?;
         } else {
-            self.adopt_copy(file, index)?;
+            self.install_copy(file, index)?;
         }
         self.0.counters.installed.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
     /// Installs a copy of a received file that was unlinked.
-    fn adopt_copy(&self, file: &mut File, index: u64) -> Result<()> {
-        let path = self.0.folder.join(COPIED);
+    fn install_copy(&self, file: &mut File, index: u64) -> Result<()> {
+        let path = self.0.dir.join(COPY_TEMP_FILE);
         let copy = File::create(&path).and_then(|mut copy| {
             file.rewind()?;
             std::io::copy(file, &mut copy)?;
             Ok(copy)
         });
-        self.name(&path, &copy.map_err(Error::io("write", &path))?, index)
+        self.commit_file(&path, &copy.map_err(Error::io("write", &path))?, index)
     }
 
     /// Opens a file after verifying its checksum. Also returns its header.
     ///
     /// # Errors
     /// [`Error::Encoding`] if it is damaged, [`Error::Io`] if it cannot be read.
-    pub fn open_whole(&self, index: u64) -> Result<(File, Head)> {
+    pub fn open_verified(&self, index: u64) -> Result<(File, SnapshotHeader)> {
         let path = self.path(index);
         let mut file = File::open(&path).map_err(Error::io("open", &path))?;
-        let (input, length) = from_beginning(&mut file, &path)?;
+        let (input, length) = rewind_reader(&mut file, &path)?;
         format::verify(input, length, &path)?;
-        let (input, length) = from_beginning(&mut file, &path)?;
-        let head = format::read_head(input, length, &path)?;
+        let (input, length) = rewind_reader(&mut file, &path)?;
+        let header = format::read_header(input, length, &path)?;
         file.rewind().map_err(Error::io("read", &path))?;
-        Ok((file, head))
+        Ok((file, header))
     }
 
     /// The index and header of the newest intact file that covers the entries up to `up_to`.
-    pub(crate) fn newest_intact(&self, upto: u64) -> Result<Option<(u64, Head)>> {
+    pub(crate) fn newest_intact(&self, up_to: u64) -> Result<Option<(u64, SnapshotHeader)>> {
         let indexes = self.newest_first().into_iter();
-        first_intact(indexes.take_while(|index| *index >= upto), |index| {
-            Ok(self.open_whole(index)?.1)
+        first_intact(indexes.take_while(|index| *index >= up_to), |index| {
+            Ok(self.open_verified(index)?.1)
         })
     }
 
@@ -291,19 +295,19 @@ impl SnapshotFiles {
     /// # Errors
     /// [`Error::Encoding`] if it is damaged, [`Error::Io`] if it cannot be read or reading was
     /// stopped.
-    pub fn check(&self, index: u64, pace: &mut Pace<'_>) -> Result<()> {
+    pub fn verify(&self, index: u64, throttle: &mut Throttle<'_>) -> Result<()> {
         let path = self.path(index);
         let mut file = File::open(&path).map_err(Error::io("open", &path))?;
-        forget_cached(&file);
-        let (input, length) = from_beginning(&mut file, &path)?;
-        format::verify(Paced { input, pace }, length, &path)
+        evict_from_page_cache(&file);
+        let (input, length) = rewind_reader(&mut file, &path)?;
+        format::verify(ThrottledReader { input, throttle }, length, &path)
     }
 
     /// Reads a file.
-    pub(crate) fn load(&self, index: u64) -> Result<Decoded> {
+    pub(crate) fn load(&self, index: u64) -> Result<DecodedSnapshot> {
         let path = self.path(index);
         let mut file = File::open(&path).map_err(Error::io("open", &path))?;
-        let (input, length) = from_beginning(&mut file, &path)?;
+        let (input, length) = rewind_reader(&mut file, &path)?;
         format::read(input, length, &path)
     }
 
@@ -311,7 +315,7 @@ impl SnapshotFiles {
     /// earlier one.
     pub fn set_aside(&self, index: u64) {
         let mut indexes = self.0.indexes.lock();
-        let to = self.0.folder.join(DAMAGED);
+        let to = self.0.dir.join(DAMAGED_FILE);
         if let Err(error) = std::fs::rename(self.path(index), &to) {
             tracing::warn!(%error, index, "could not rename a damaged snapshot file");
         }
@@ -320,31 +324,31 @@ impl SnapshotFiles {
 
     /// Whether there is no file because the last one was damaged.
     pub fn all_damaged(&self) -> bool {
-        self.newest().is_none() && self.0.folder.join(DAMAGED).exists()
+        self.newest().is_none() && self.0.dir.join(DAMAGED_FILE).exists()
     }
 
     /// The size of a file.
     ///
     /// # Errors
     /// [`Error::Io`] if it cannot be measured.
-    pub fn bytes(&self, index: u64) -> Result<u64> {
+    pub fn file_size(&self, index: u64) -> Result<u64> {
         let path = self.path(index);
         let measured = std::fs::metadata(&path);
         Ok(measured.map_err(Error::io("measure", &path))?.len())
     }
 
     /// Syncs a temporary file, renames it into place, and removes the oldest files beyond the limit.
-    fn name(&self, unfinished: &Path, file: &File, index: u64) -> Result<()> {
-        file.sync_all().map_err(Error::io("sync", unfinished))?;
+    fn commit_file(&self, temp_file: &Path, file: &File, index: u64) -> Result<()> {
+        file.sync_all().map_err(Error::io("sync", temp_file))?;
         let mut indexes = self.0.indexes.lock();
         let path = self.path(index);
-        std::fs::rename(unfinished, &path).map_err(Error::io("create", &path))?;
-        sync_folder(&self.0.folder)?;
+        std::fs::rename(temp_file, &path).map_err(Error::io("create", &path))?;
+        sync_dir(&self.0.dir)?;
         indexes.insert(index);
-        while indexes.len() > KEPT
+        while indexes.len() > MAX_SNAPSHOT_FILES
             && let Some(oldest) = indexes.pop_first()
         {
-            if let Err(error) = remove(&self.path(oldest)) {
+            if let Err(error) = remove_if_exists(&self.path(oldest)) {
                 // An old file only takes space.
                 tracing::warn!(%error, "could not remove an old snapshot file");
             }
@@ -353,7 +357,7 @@ impl SnapshotFiles {
     }
 
     fn path(&self, index: u64) -> PathBuf {
-        self.0.folder.join(numbered(index, EXTENSION))
+        self.0.dir.join(numbered_file_name(index, EXTENSION))
     }
 }
 
@@ -375,7 +379,7 @@ fn first_intact<T>(
 }
 
 /// A reader that starts at the beginning of the file, and the file's length.
-fn from_beginning<'a>(file: &'a mut File, path: &Path) -> Result<(BufReader<&'a mut File>, u64)> {
+fn rewind_reader<'a>(file: &'a mut File, path: &Path) -> Result<(BufReader<&'a mut File>, u64)> {
     let length = file
         .rewind()
         .and_then(|()| file.metadata())
@@ -385,8 +389,15 @@ fn from_beginning<'a>(file: &'a mut File, path: &Path) -> Result<(BufReader<&'a 
 }
 
 /// Whether this is the name of a file that this module writes.
-pub(crate) fn is_own(name: &str) -> bool {
-    [WRITTEN, RECEIVED, COPIED, DAMAGED].contains(&name) || number_in(name, EXTENSION).is_some()
+pub(crate) fn is_snapshot_file(name: &str) -> bool {
+    [
+        WRITE_TEMP_FILE,
+        RECEIVE_TEMP_FILE,
+        COPY_TEMP_FILE,
+        DAMAGED_FILE,
+    ]
+    .contains(&name)
+        || parse_file_number(name, EXTENSION).is_some()
 }
 
 /// Whether this path still leads to the open file.
@@ -397,10 +408,10 @@ pub(crate) fn is_file_at(file: &File, path: &Path) -> bool {
     }
 }
 
-fn remove(path: &Path) -> Result<()> {
+fn remove_if_exists(path: &Path) -> Result<()> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        outcome => outcome.map_err(Error::io("remove", path)),
+        result => result.map_err(Error::io("remove", path)),
     }
 }
 
@@ -413,43 +424,44 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_received_file_is_adopted_while_a_snapshot_is_written() {
-        let folder = tempfile::tempdir().unwrap();
-        let files = SnapshotFiles::list(&WriteGate::for_tests(folder.path())).unwrap();
+    fn a_received_file_is_installed_while_a_snapshot_is_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = SnapshotFiles::list(&WriteGate::for_tests(dir.path())).unwrap();
         files.prepare().unwrap();
-        let mut received = files.receive().unwrap();
+        let mut received = files.create_receive_file().unwrap();
         received.write_all(b"received").unwrap();
         // Another transfer replaces the temporary file.
-        let _other = files.receive().unwrap();
-        let write = files.write(9, 0, b"mark", |_| files.adopt(&mut received, 5));
+        let _other = files.create_receive_file().unwrap();
+        let write = files.write(9, 0, b"mark", |_| files.install_received(&mut received, 5));
         write.unwrap();
         assert_eq!(files.newest_first(), [9, 5]);
-        assert_eq!(files.open_whole(9).unwrap().1.mark, b"mark");
+        assert_eq!(files.open_verified(9).unwrap().1.applied_state, b"mark");
         assert_eq!(std::fs::read(files.path(5)).unwrap(), b"received");
     }
 
     #[test]
     fn only_own_files_are_listed_and_removed() {
-        let folder = tempfile::tempdir().unwrap();
-        let own = folder.path().join(FOLDER);
+        let dir = tempfile::tempdir().unwrap();
+        let own = dir.path().join(DIR);
         std::fs::create_dir(&own).unwrap();
         let all = [
             "monday.snapshot",
             "12.snapshot",
             "x.tmp",
-            WRITTEN,
+            WRITE_TEMP_FILE,
             "0000000000000007.snapshot",
         ];
         for name in all {
             std::fs::write(own.join(name), "").unwrap();
         }
-        let files = SnapshotFiles::list(&WriteGate::for_tests(folder.path())).unwrap();
+        let files = SnapshotFiles::list(&WriteGate::for_tests(dir.path())).unwrap();
         assert_eq!(files.newest_first(), [7]);
         files.prepare().unwrap();
-        let left = names_in(&own).unwrap();
+        let left = list_file_names(&own).unwrap();
         assert!(
             all.iter()
-                .all(|name| left.iter().any(|left| left == name) != (*name == WRITTEN))
+                .all(|commit_file| left.iter().any(|left| left == commit_file)
+                    != (*commit_file == WRITE_TEMP_FILE))
         );
     }
 
@@ -460,13 +472,13 @@ mod tests {
             what: "a snapshot",
             reason: "it is truncated".into(),
         });
-        let outcomes = [
+        let results = [
             (Ok(()), Some(9)),
             (damaged, Some(4)),
             (failed(Errno::IO), Some(4)),
             (failed(Errno::MFILE), None),
         ];
-        for (newest, expected) in outcomes {
+        for (newest, expected) in results {
             let mut opened = [newest, Ok(())].into_iter();
             let found = first_intact([9, 4].into_iter(), |_| opened.next().unwrap())
                 .ok()

@@ -4,9 +4,9 @@
 //!
 //! | name | contents |
 //! |---|---|
-//! | `LOCK` | locked while a process uses the path |
-//! | `format` | the format version of everything below, see [`FORMAT`] |
-//! | `mark` | the hard state: the vote, and the index up to which log entries were durable |
+//! | `LOCK_FILE` | locked while a process uses the path |
+//! | `format` | the format version of everything below, see [`FORMAT_VERSION`] |
+//! | `hard_state` | the hard state: the vote, and the index up to which log entries were durable |
 //! | `log/` | the Raft log, in numbered segments |
 //! | `snapshots/` | the last two snapshots of the registry |
 //! | `sled/` | the *tables*: a checkpoint of the registry, which can be rebuilt from snapshot and log |
@@ -27,35 +27,35 @@ use std::thread::JoinHandle;
 
 use parking_lot::Mutex;
 
-use crate::disk::fs::create_private_folder;
-use crate::disk::fs::folder_bytes;
+use crate::disk::fs::create_private_dir;
+use crate::disk::fs::dir_size;
 use crate::disk::write_gate::WriteGate;
 use crate::error::{Error, Result};
-use crate::log::{RaftLog, Value, segments};
-use crate::registry::feature_level::LEVEL;
+use crate::log::{LogValue, RaftLog, segments};
+use crate::registry::feature_level::CURRENT_LEVEL;
 use crate::snapshots::{self, SnapshotFiles};
 pub use layout::{FORMAT_FILE, is_in_use, set_aside};
 pub use loading::LoadedRegistry;
-use registration_store::RegistrationStore;
+use registration_store::CheckpointStore;
 use registration_store::expendable::{self, set_aside as set_tables_aside};
 
 /// The format version of the data path that this code writes.
-pub const FORMAT: u32 = 9;
+pub const FORMAT_VERSION: u32 = 9;
 
 // A release assumes that it can decode all events in a data path of its own format.
 const _: () = assert!(
-    FORMAT >= LEVEL + 6,
+    FORMAT_VERSION >= CURRENT_LEVEL + 6,
     "a new feature level needs a new format"
 );
 
 /// The oldest format version that this code reads. Format 5 stored the hard state in a file that was replaced as a
 /// whole. Format 6 had no history. Up to format 7, every topic was a separate value in the tables. Up to format 8, the
 /// log's records had no synced offset.
-pub const OLDEST_FORMAT: u32 = 5;
+pub const MIN_FORMAT_VERSION: u32 = 5;
 
 /// The size of the files of a data path, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DiskBytes {
+pub struct DiskUsage {
     /// The Raft log.
     pub log: u64,
     /// The snapshot files.
@@ -64,18 +64,18 @@ pub struct DiskBytes {
     pub tables: u64,
 }
 
-impl DiskBytes {
+impl DiskUsage {
     /// Measures the files of a data path. The log shrinks when it is purged; the tables' files shrink only
     /// at a start. Waits for no lock, since some are held while the disk is written.
     ///
     /// # Errors
     /// [`Error::Io`] if the files cannot be measured.
-    pub fn measure(data_path: &Path) -> Result<DiskBytes> {
-        let bytes = |folder| folder_bytes(&data_path.join(folder));
-        Ok(DiskBytes {
-            log: bytes(segments::FOLDER)?,
-            snapshots: bytes(snapshots::FOLDER)?,
-            tables: bytes(expendable::FOLDER)?,
+    pub fn measure(data_path: &Path) -> Result<DiskUsage> {
+        let bytes = |dir| dir_size(&data_path.join(dir));
+        Ok(DiskUsage {
+            log: bytes(segments::DIR)?,
+            snapshots: bytes(snapshots::DIR)?,
+            tables: bytes(expendable::DIR)?,
         })
     }
 
@@ -91,15 +91,15 @@ pub struct Store {
     gate: WriteGate,
     log: RaftLog,
     /// Whether the log was damaged when it was opened.
-    log_mended: bool,
+    log_was_repaired: bool,
     snapshots: SnapshotFiles,
-    registrations: RegistrationStore,
+    checkpoint: CheckpointStore,
     /// The format version found when the data path was opened.
     format: u32,
     /// The reason why the existing tables could not be opened.
-    tables_lost: Option<String>,
+    tables_lost_reason: Option<String>,
     /// The registry, if it was loaded to [convert](Self::convert) the data path.
-    loaded: Mutex<Option<LoadedRegistry>>,
+    preloaded_registry: Mutex<Option<LoadedRegistry>>,
     /// `None` after the thread has ended.
     sync_thread: Option<JoinHandle<Result<()>>>,
 }
@@ -113,7 +113,7 @@ impl Store {
     /// [`Error::OlderFormat`] if another version wrote it, [`Error::Corrupt`] if something is
     /// missing or damaged, [`Error::Io`] if it cannot be created, read or written.
     pub fn open(data_path: &Path) -> Result<Store> {
-        Store::open_mending(data_path, |_| Ok(None))
+        Store::open_with_repair(data_path, |_| Ok(None))
     }
 
     /// As [`open`](Self::open), but also opens a damaged log if an intact snapshot covers everything that may be
@@ -122,83 +122,85 @@ impl Store {
     ///
     /// # Errors
     /// As [`open`](Self::open), and those of `purge_point_of`.
-    pub fn open_mending(
+    pub fn open_with_repair(
         data_path: &Path,
-        point_of: impl Fn(&[u8]) -> Result<Option<Vec<u8>>>,
+        purge_point_of: impl Fn(&[u8]) -> Result<Option<Vec<u8>>>,
     ) -> Result<Store> {
-        Store::open_checked(data_path, point_of, |_| Ok(()))
+        Store::open_checked(data_path, purge_point_of, |_| Ok(()))
     }
 
-    /// As [`open_mending`](Self::open_mending), but first passes the values in the log to `check`: all of them if the
+    /// As [`open_with_repair`](Self::open_with_repair), but first passes the values in the log to `check`: all of them if the
     /// data path has an earlier format, otherwise only the newest. Nothing is written until they have passed, so a data
     /// path that this version cannot use remains unchanged for the version that wrote it.
     ///
     /// # Errors
-    /// As [`open_mending`](Self::open_mending), and those of `check`.
+    /// As [`open_with_repair`](Self::open_with_repair), and those of `check`.
     pub fn open_checked(
         data_path: &Path,
-        point_of: impl Fn(&[u8]) -> Result<Option<Vec<u8>>>,
-        check: impl Fn(Value<'_>) -> Result<()>,
+        purge_point_of: impl Fn(&[u8]) -> Result<Option<Vec<u8>>>,
+        check: impl Fn(LogValue<'_>) -> Result<()>,
     ) -> Result<Store> {
-        create_private_folder(data_path)?;
+        create_private_dir(data_path)?;
         let lock = layout::lock(data_path)?;
-        let opened = Store::open_locked(lock.gate()?, point_of, check);
+        let opened = Store::open_locked(lock.gate()?, purge_point_of, check);
         if opened.is_err() {
-            lock.withdraw();
+            lock.remove_if_new();
         }
         opened
     }
 
     fn open_locked(
         gate: WriteGate,
-        point_of: impl Fn(&[u8]) -> Result<Option<Vec<u8>>>,
-        check: impl Fn(Value<'_>) -> Result<()>,
+        purge_point_of: impl Fn(&[u8]) -> Result<Option<Vec<u8>>>,
+        check: impl Fn(LogValue<'_>) -> Result<()>,
     ) -> Result<Store> {
         let data_path = gate.data_path();
         layout::finish_setting_aside(data_path)?;
-        let found = layout::check(data_path)?;
-        layout::create_missing(data_path, &found)?;
+        let layout = layout::check(data_path)?;
+        layout::create_missing(data_path, &layout)?;
         let snapshots = SnapshotFiles::list(&gate)?;
-        let covering = |upto| {
-            let Some((last, head)) = snapshots.newest_intact(upto)? else {
+        let find_snapshot = |up_to| {
+            let Some((last, header)) = snapshots.newest_intact(up_to)? else {
                 return Ok(None);
             };
-            Ok(point_of(&head.mark)?.map(|point| (last, point)))
+            Ok(purge_point_of(&header.applied_state)?.map(|point| (last, point)))
         };
-        let check = |value: Value<'_>| {
-            check(value).map_err(|error| Error::UnknownLog {
+        let check = |value: LogValue<'_>| {
+            check(value).map_err(|error| Error::UnsupportedLog {
                 path: data_path.to_path_buf(),
                 what: error.to_string(),
             })
         };
-        let log = RaftLog::read_all(data_path, found.mark, &covering)?;
-        log.check(data_path, found.format == Some(FORMAT), check)?;
-        loading::check_replaceable(data_path, &found, log.purged_index(), &snapshots)?;
+        let log = RaftLog::scan(data_path, layout.hard_state, &find_snapshot)?;
+        log.check_values(data_path, layout.format == Some(FORMAT_VERSION), check)?;
+        loading::check_replaceable(data_path, &layout, log.purged_index(), &snapshots)?;
         // From here on, existing files are changed.
-        let mark = layout::open_mark(data_path)?;
+        let hard_state = layout::open_hard_state(data_path)?;
         snapshots.prepare()?;
-        let (log, log_mended) = RaftLog::open(&gate, mark, log)?;
-        let mut tables_lost = found.tables_missing.then(|| loading::MISSING.into());
-        let registrations = match RegistrationStore::open(&gate) {
+        let (log, log_was_repaired) = RaftLog::open(&gate, hard_state, log)?;
+        let mut tables_lost_reason = layout
+            .tables_missing
+            .then(|| loading::REASON_MISSING.into());
+        let checkpoint = match CheckpointStore::open(&gate) {
             Err(error) if error.is_damage() => {
-                let reason = loading::reason_of(&error);
+                let reason = loading::damage_reason(&error);
                 loading::check_rebuildable(data_path, &log, &snapshots, &reason)?;
                 loading::log_set_aside(set_tables_aside(data_path)?, &reason);
-                tables_lost = Some(reason);
-                RegistrationStore::open(&gate)?
+                tables_lost_reason = Some(reason);
+                CheckpointStore::open(&gate)?
             }
             opened => opened?,
         };
-        let sync_thread = log.start()?;
+        let sync_thread = log.start_sync_thread()?;
         Ok(Store {
             data_path: data_path.to_path_buf(),
             log,
-            log_mended,
+            log_was_repaired,
             snapshots,
-            registrations,
-            format: found.format.unwrap_or(FORMAT),
-            tables_lost,
-            loaded: Mutex::default(),
+            checkpoint,
+            format: layout.format.unwrap_or(FORMAT_VERSION),
+            tables_lost_reason,
+            preloaded_registry: Mutex::default(),
             sync_thread: Some(sync_thread),
             gate,
         })
@@ -210,13 +212,13 @@ impl Store {
     }
 
     /// Whether the log was damaged when it was opened, and begins after a snapshot because of that.
-    pub fn log_mended(&self) -> bool {
-        self.log_mended
+    pub fn log_was_repaired(&self) -> bool {
+        self.log_was_repaired
     }
 
     /// The registry's checkpoint. Call [`load_registry`](Self::load_registry) first.
-    pub fn registrations(&self) -> RegistrationStore {
-        self.registrations.clone()
+    pub fn checkpoint(&self) -> CheckpointStore {
+        self.checkpoint.clone()
     }
 
     /// The snapshots of the registry.
@@ -242,9 +244,9 @@ impl Store {
         let Some(thread) = self.sync_thread.take() else {
             return Ok(());
         };
-        self.registrations.shut_down();
+        self.checkpoint.shut_down();
         self.log.shut_down();
-        let outcome = if thread.thread().id() == std::thread::current().id() {
+        let result = if thread.thread().id() == std::thread::current().id() {
             // Dropped by an append's callback: the sync thread cannot wait for itself.
             Ok(())
         } else {
@@ -253,9 +255,9 @@ impl Store {
                 Err(Error::io("sync", &self.data_path)(source))
             })
         };
-        let outcome = outcome.and(self.registrations.sync());
+        let result = result.and(self.checkpoint.sync());
         self.gate.close("the store is closed");
-        outcome
+        result
     }
 }
 

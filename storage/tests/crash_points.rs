@@ -9,8 +9,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::support::{
-    Feed, Random, append, attach, claim, copy_alive, copy_folder, flush, load, open_mending,
-    release,
+    RegistryDriver, TestRng, append, attach, claim, copy_dir, copy_open_store, flush, load,
+    open_with_repair, release,
 };
 use raftlookupd_storage::Error;
 use raftlookupd_storage::encoding::{decode, encode};
@@ -24,7 +24,7 @@ const STEPS: u64 = 40;
 const STEPS_PER_CRASH: u64 = 6;
 
 /// The number of damaged logs at each crash.
-const DAMAGES: u64 = 3;
+const DAMAGED_LOGS_PER_CRASH: u64 = 3;
 
 /// The seeds of the scenarios. Raise the number for a longer search.
 fn seeds() -> std::ops::Range<u64> {
@@ -32,11 +32,11 @@ fn seeds() -> std::ops::Range<u64> {
     0..count
 }
 
-struct Story {
-    random: Random,
-    folder: TempDir,
+struct Scenario {
+    rng: TestRng,
+    dir: TempDir,
     store: Store,
-    feed: Feed,
+    driver: RegistryDriver,
     /// The events of each batch, and the state hash after it. Batch `n` is entry `n - 1`.
     history: Vec<(Vec<Event>, u128)>,
     /// The number of batches acknowledged here.
@@ -45,47 +45,47 @@ struct Story {
     older_tables: Option<PathBuf>,
     crashes: u64,
     /// The numbers of damaged logs that were repaired from a snapshot, and of those that were refused.
-    mended: u64,
+    repaired: u64,
     refused: u64,
 }
 
-impl Story {
-    fn begin(seed: u64) -> Story {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::open(&folder.path().join("data")).unwrap();
+impl Scenario {
+    fn begin(seed: u64) -> Scenario {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(&dir.path().join("data")).unwrap();
         load(&store).unwrap();
-        Story {
-            random: Random(seed),
-            folder,
+        Scenario {
+            rng: TestRng(seed),
+            dir,
             store,
-            feed: Feed::default(),
+            driver: RegistryDriver::default(),
             history: Vec::new(),
             acknowledged: 0,
             older_tables: None,
             crashes: 0,
-            mended: 0,
+            repaired: 0,
             refused: 0,
         }
     }
 
     fn step(&mut self) {
-        match self.random.below(12) {
-            0..=6 => self.acknowledge(),
-            7 | 8 if self.feed.applied > 0 => self.feed.snapshot(&self.store),
+        match self.rng.below(12) {
+            0..=6 => self.append_and_apply(),
+            7 | 8 if self.driver.applied > 0 => self.driver.snapshot(&self.store),
             9 | 10 => self.purge(),
             11 => self.install(),
             _ => {}
         }
-        if self.random.below(STEPS_PER_CRASH) == 0 {
+        if self.rng.below(STEPS_PER_CRASH) == 0 {
             self.crash();
         }
     }
 
     fn events(&mut self) -> Vec<Event> {
         let mut events = vec![attach()];
-        for _ in 0..self.random.below(200) {
-            let topic = format!("topic-{}", self.random.below(300));
-            events.push(match self.random.below(4) {
+        for _ in 0..self.rng.below(200) {
+            let topic = format!("topic-{}", self.rng.below(300));
+            events.push(match self.rng.below(4) {
                 0 => release(&topic),
                 _ => claim(&topic, Some("channel")),
             });
@@ -93,68 +93,70 @@ impl Story {
         events
     }
 
-    fn acknowledge(&mut self) {
+    fn append_and_apply(&mut self) {
         let events = self.events();
         let encoded = encode("events", &events).unwrap();
-        append(&self.store.log(), vec![(self.feed.applied, encoded)]);
-        self.feed.apply(&self.store.registrations(), events.clone());
-        self.history.push((events, self.feed.db.state_hash()));
-        self.acknowledged = self.feed.applied;
+        append(&self.store.log(), vec![(self.driver.applied, encoded)]);
+        self.driver.apply(&self.store.checkpoint(), events.clone());
+        self.history.push((events, self.driver.db.state_hash()));
+        self.acknowledged = self.driver.applied;
     }
 
     /// Purges the log as a member does: up to the second newest snapshot.
     fn purge(&mut self) {
         let purged = self.store.log().purge_point().unwrap();
-        if let Some(upto) = self.store.snapshots().second_newest()
-            && purged.is_none_or(|(purged, _)| purged < upto)
+        if let Some(up_to) = self.store.snapshots().second_newest()
+            && purged.is_none_or(|(purged, _)| purged < up_to)
         {
-            self.store.log().purge(upto, b"").unwrap();
+            self.store.log().purge(up_to, b"").unwrap();
             flush(&self.store.log());
         }
     }
 
     /// Installs a snapshot of a member that is ahead.
     fn install(&mut self) {
-        let folder = tempfile::tempdir().unwrap();
-        let ahead = Store::open(folder.path()).unwrap();
-        let mut feed = Feed::default();
+        let dir = tempfile::tempdir().unwrap();
+        let ahead = Store::open(dir.path()).unwrap();
+        let mut driver = RegistryDriver::default();
         for (events, _) in self.history.clone() {
-            feed.apply(&ahead.registrations(), events);
+            driver.apply(&ahead.checkpoint(), events);
         }
         for _ in 0..3 {
             let events = self.events();
-            feed.apply(&ahead.registrations(), events.clone());
-            self.history.push((events, feed.db.state_hash()));
+            driver.apply(&ahead.checkpoint(), events.clone());
+            self.history.push((events, driver.db.state_hash()));
         }
-        feed.snapshot(&ahead);
-        let last = feed.applied - 1;
-        let (mut sent, _) = ahead.snapshots().open_whole(last).unwrap();
+        driver.snapshot(&ahead);
+        let last = driver.applied - 1;
+        let (mut sent, _) = ahead.snapshots().open_verified(last).unwrap();
 
         let snapshots = self.store.snapshots();
-        let mut received = snapshots.receive().unwrap();
+        let mut received = snapshots.create_receive_file().unwrap();
         std::io::copy(&mut sent, &mut received).unwrap();
         self.crash();
         let decoded = snapshots.read_received(&mut received).unwrap();
-        let registrations = self.store.registrations();
-        registrations.install(&decoded.db, &decoded.mark).unwrap();
+        let checkpoint = self.store.checkpoint();
+        checkpoint
+            .install(&decoded.db, &decoded.applied_state)
+            .unwrap();
         self.crash();
-        snapshots.adopt(&mut received, last).unwrap();
+        snapshots.install_received(&mut received, last).unwrap();
         self.crash();
         self.store.log().purge(last, b"").unwrap();
         flush(&self.store.log());
         // The snapshot counts as received: from here on, the old log is no longer needed.
-        self.acknowledged = feed.applied;
-        self.feed = feed;
+        self.acknowledged = driver.applied;
+        self.driver = driver;
     }
 
     /// Opens copies in the states that a crash may leave at this moment.
     fn crash(&mut self) {
-        let copies = self.folder.path().join("copies");
+        let copies = self.dir.path().join("copies");
         let as_is = copies.join("as-is");
-        copy_alive(&self.folder.path().join("data"), &as_is);
+        copy_open_store(&self.dir.path().join("data"), &as_is);
         let copy = |name: &str, change: &dyn Fn(&Path)| {
             let path = copies.join(name);
-            copy_folder(&as_is, &path);
+            copy_dir(&as_is, &path);
             change(&path);
             self.check(name, &path);
         };
@@ -168,7 +170,7 @@ impl Story {
         if let Some(older) = &self.older_tables {
             copy("older-tables", &|path| {
                 fs::remove_dir_all(path.join("sled")).unwrap();
-                copy_folder(older, &path.join("sled"));
+                copy_dir(older, &path.join("sled"));
             });
         }
         let purged = self
@@ -187,8 +189,8 @@ impl Story {
                 fs::write(newest, b"damaged").unwrap();
             });
         }
-        let older = self.folder.path().join(format!("older-{}", self.crashes));
-        copy_folder(&as_is.join("sled"), &older);
+        let older = self.dir.path().join(format!("older-{}", self.crashes));
+        copy_dir(&as_is.join("sled"), &older);
         self.older_tables = Some(older);
         self.check("as-is", &as_is);
         // The copy was closed, so its hard state is up to date.
@@ -198,26 +200,26 @@ impl Story {
     }
 
     fn damage_log(&mut self, good: &Path, path: &Path) {
-        for _ in 0..DAMAGES {
-            copy_folder(good, path);
+        for _ in 0..DAMAGED_LOGS_PER_CRASH {
+            copy_dir(good, path);
             let mut files: Vec<_> = fs::read_dir(path.join("log"))
                 .unwrap()
                 .map(|file| file.unwrap().path())
                 .collect();
             files.sort();
-            let file = &files[self.random.below(files.len() as u64) as usize];
-            let mut stored = fs::read(file).unwrap();
-            let used = 1 + stored.iter().rposition(|byte| *byte != 0).unwrap();
-            let from = self.random.below(used as u64) as usize;
-            match self.random.below(3) {
-                0 => stored[from] ^= 4,
-                1 => stored[from..used.min(from + 512)].fill(0),
-                _ => stored[from..used.min(from + 4096)].fill(0xA5),
+            let file = &files[self.rng.below(files.len() as u64) as usize];
+            let mut data = fs::read(file).unwrap();
+            let used = 1 + data.iter().rposition(|byte| *byte != 0).unwrap();
+            let from = self.rng.below(used as u64) as usize;
+            match self.rng.below(3) {
+                0 => data[from] ^= 4,
+                1 => data[from..used.min(from + 512)].fill(0),
+                _ => data[from..used.min(from + 4096)].fill(0xA5),
             }
-            fs::write(file, stored).unwrap();
-            match open_mending(path) {
+            fs::write(file, data).unwrap();
+            match open_with_repair(path) {
                 Ok(store) => {
-                    self.mended += u64::from(store.log_mended());
+                    self.repaired += u64::from(store.log_was_repaired());
                     self.check_opened("damaged-log", store, path);
                 }
                 Err(Error::Corrupt { .. }) => self.refused += 1,
@@ -234,52 +236,52 @@ impl Story {
 
     fn check_opened(&self, name: &str, store: Store, path: &Path) {
         let loaded = load(&store).unwrap_or_else(|error| panic!("{name}: {error}"));
-        let mut feed = match &loaded.mark {
-            Some(mark) => Feed::from(loaded.db, mark),
-            None => Feed::default(),
+        let mut driver = match &loaded.applied_state {
+            Some(applied_state) => RegistryDriver::resume(loaded.db, applied_state),
+            None => RegistryDriver::default(),
         };
-        let entries = store.log().read(feed.applied, u64::MAX, usize::MAX);
+        let entries = store.log().read(driver.applied, u64::MAX, usize::MAX);
         for (index, bytes) in entries.unwrap() {
-            assert_eq!(index, feed.applied, "{name}: the log leaves a gap");
+            assert_eq!(index, driver.applied, "{name}: the log leaves a gap");
             let events = decode("events", &bytes).unwrap();
-            feed.apply(&store.registrations(), events);
+            driver.apply(&store.checkpoint(), events);
         }
         assert!(
-            feed.applied >= self.acknowledged,
+            driver.applied >= self.acknowledged,
             "{name}: {} of {} acknowledged batches",
-            feed.applied,
+            driver.applied,
             self.acknowledged
         );
-        let expected = feed
+        let expected = driver
             .applied
             .checked_sub(1)
             .map_or(0, |last| self.history[last as usize].1);
-        assert_eq!(feed.db.state_hash(), expected, "{name}");
-        feed.write(&store.registrations());
+        assert_eq!(driver.db.state_hash(), expected, "{name}");
+        driver.write(&store.checkpoint());
         store.close().unwrap();
-        if loaded.rebuilt.is_none() {
+        if loaded.rebuild_reason.is_none() {
             return;
         }
-        let store = open_mending(path).unwrap();
+        let store = open_with_repair(path).unwrap();
         let loaded = load(&store).unwrap();
         assert_eq!(loaded.db.state_hash(), expected, "{name}, again");
-        assert_eq!(loaded.rebuilt, None, "{name}, again");
+        assert_eq!(loaded.rebuild_reason, None, "{name}, again");
     }
 }
 
 #[test]
 fn nothing_acknowledged_depends_on_the_tables() {
     for seed in seeds() {
-        let mut story = Story::begin(seed);
+        let mut scenario = Scenario::begin(seed);
         for _ in 0..STEPS {
-            story.step();
+            scenario.step();
         }
-        story.crash();
+        scenario.crash();
         println!(
             "seed {seed}: {} batches, {} crashes, damaged logs: {} opened, {} refused",
-            story.acknowledged, story.crashes, story.mended, story.refused
+            scenario.acknowledged, scenario.crashes, scenario.repaired, scenario.refused
         );
-        assert!(story.acknowledged > 10 && story.crashes > 5);
-        assert!(story.mended > 0, "no damage was covered by a snapshot");
+        assert!(scenario.acknowledged > 10 && scenario.crashes > 5);
+        assert!(scenario.repaired > 0, "no damage was covered by a snapshot");
     }
 }

@@ -7,17 +7,17 @@
 use std::path::{Path, PathBuf};
 
 use crate::support::{
-    Feed, POINT, Random, append, attach, claim, copy_folder, entry, open_mending,
+    PURGE_POINT, RegistryDriver, TestRng, append, attach, claim, copy_dir, entry, open_with_repair,
 };
 use raftlookupd_storage::Result;
 use raftlookupd_storage::log::StoredVote;
 use raftlookupd_storage::store::Store;
 
-const LAST: u64 = 299;
-const PURGED: u64 = 199;
+const LAST_INDEX: u64 = 299;
+const PURGED_INDEX: u64 = 199;
 
 /// The last entry that the snapshot has.
-const SNAPSHOT: u64 = 249;
+const SNAPSHOT_INDEX: u64 = 249;
 
 /// Large enough for three segments, of which the first is purged.
 const ENTRY_BYTES: usize = 30_000;
@@ -35,34 +35,36 @@ fn seeds() -> std::ops::Range<u64> {
 }
 
 /// Writes a store and closes it. Returns the state hash of its registry.
-fn write_good(path: &Path) -> u128 {
+fn write_intact_store(path: &Path) -> u128 {
     let store = Store::open(path).unwrap();
     let log = store.log();
-    let mut feed = Feed::default();
+    let mut driver = RegistryDriver::default();
     // First, so that a lost suffix consists of entries.
     log.save_vote(VOTE).unwrap();
-    for first in (0..=LAST).step_by(10) {
+    for first in (0..=LAST_INDEX).step_by(10) {
         append(
             &log,
             (first..first + 10).map(|n| entry(n, ENTRY_BYTES)).collect(),
         );
         let topics = (0..100).map(|n| claim(&format!("topic-{first}-{n}"), Some("channel")));
         let events = [attach()].into_iter().chain(topics);
-        feed.apply(&store.registrations(), events.collect());
+        driver.apply(&store.checkpoint(), events.collect());
         // A batch has ten entries here.
-        if first + 9 == SNAPSHOT {
+        if first + 9 == SNAPSHOT_INDEX {
             let frozen = store
-                .registrations()
-                .freeze(&feed.db, &feed.mark())
+                .checkpoint()
+                .freeze(&driver.db, &driver.applied_state())
                 .unwrap()
                 .unwrap();
-            frozen.write_to(&store.snapshots(), SNAPSHOT).unwrap();
-            log.purge(PURGED, POINT).unwrap();
+            frozen
+                .write_snapshot(&store.snapshots(), SNAPSHOT_INDEX)
+                .unwrap();
+            log.purge(PURGED_INDEX, PURGE_POINT).unwrap();
         }
     }
-    feed.write(&store.registrations());
+    driver.write(&store.checkpoint());
     store.close().unwrap();
-    feed.db.state_hash()
+    driver.db.state_hash()
 }
 
 /// Reads everything, or returns an error. Panics if something is missing without an error.
@@ -75,76 +77,86 @@ fn check(store: Store, state_hash: u128) -> Result<()> {
     let found = log.read(0, u64::MAX, usize::MAX)?;
     // A purge may be lost as long as nothing was deleted.
     let purged = log.purge_point()?.map_or(0, |(index, _)| index + 1);
-    let last = if store.log_mended() { SNAPSHOT } else { PURGED };
+    let last = if store.log_was_repaired() {
+        SNAPSHOT_INDEX
+    } else {
+        PURGED_INDEX
+    };
     assert!(purged <= last + 1);
-    let expected: Vec<_> = (purged..=LAST).map(|n| entry(n, ENTRY_BYTES)).collect();
+    let expected: Vec<_> = (purged..=LAST_INDEX)
+        .map(|n| entry(n, ENTRY_BYTES))
+        .collect();
     assert!(found == expected, "entries are missing");
     assert_eq!(log.vote()?, Some(VOTE));
-    let number = |mark: &[u8]| u64::from_be_bytes(mark.try_into().unwrap());
-    let loaded = store.load_registry(|mark| Ok((number(mark) * 10).checked_sub(1)))?;
-    let applied = loaded.mark.as_deref().map_or(0, |mark| number(mark) * 10);
+    let number = |applied_state: &[u8]| u64::from_be_bytes(applied_state.try_into().unwrap());
+    let loaded =
+        store.load_registry(|applied_state| Ok((number(applied_state) * 10).checked_sub(1)))?;
+    let applied = loaded
+        .applied_state
+        .as_deref()
+        .map_or(0, |applied_state| number(applied_state) * 10);
     assert!(applied >= purged, "the registry ends before the log begins");
-    assert!(applied <= LAST || loaded.db.state_hash() == state_hash);
+    assert!(applied <= LAST_INDEX || loaded.db.state_hash() == state_hash);
     Ok(())
 }
 
 /// Damages copies of a store and reads them. Returns the number of refused ones.
-fn count_refused(name: &str, damage: impl Fn(&Path, &mut Random)) -> usize {
-    let folder = tempfile::tempdir().unwrap();
-    let good = folder.path().join("good");
-    let state_hash = write_good(&good);
+fn count_refused(name: &str, damage: impl Fn(&Path, &mut TestRng)) -> usize {
+    let dir = tempfile::tempdir().unwrap();
+    let good = dir.path().join("good");
+    let state_hash = write_intact_store(&good);
     // Uses a copy, because opening a store makes sled write a snapshot of its own, which it then trusts. Without one,
     // sled mistakes the first damage for the end of an interrupted log.
-    let other = folder.path().join("other");
-    copy_folder(&good, &other);
+    let other = dir.path().join("other");
+    copy_dir(&good, &other);
     read_all(&other, state_hash).unwrap();
-    let (mut refused, mut mended) = (0, 0);
+    let (mut refused, mut repaired) = (0, 0);
     for seed in seeds() {
-        let bad: PathBuf = folder.path().join(format!("bad-{seed}"));
-        copy_folder(if seed % 2 == 0 { &good } else { &other }, &bad);
-        damage(&bad, &mut Random(seed));
+        let bad: PathBuf = dir.path().join(format!("bad-{seed}"));
+        copy_dir(if seed % 2 == 0 { &good } else { &other }, &bad);
+        damage(&bad, &mut TestRng(seed));
         // Twice: a failed attempt must not repair it.
-        let outcomes = [read_all(&bad, state_hash), read_all(&bad, state_hash)];
-        for outcome in &outcomes {
-            if let Err(error) = outcome {
+        let results = [read_all(&bad, state_hash), read_all(&bad, state_hash)];
+        for result in &results {
+            if let Err(error) = result {
                 println!("{name} {seed}: {error}");
                 assert!(!error.to_string().contains('\n'));
                 // Damage to the tables alone must not matter.
                 assert!(!error.to_string().contains("tables"), "{error}");
             }
         }
-        if outcomes[0].is_err() {
-            assert!(outcomes[1].is_err(), "{name} {seed}: repaired by opening");
+        if results[0].is_err() {
+            assert!(results[1].is_err(), "{name} {seed}: repaired by opening");
             refused += 1;
-            if let Ok(store) = open_mending(&bad) {
+            if let Ok(store) = open_with_repair(&bad) {
                 check(store, state_hash).unwrap();
-                check(open_mending(&bad).unwrap(), state_hash).unwrap();
-                mended += 1;
+                check(open_with_repair(&bad).unwrap(), state_hash).unwrap();
+                repaired += 1;
             }
         }
         std::fs::remove_dir_all(bad).unwrap();
     }
     println!(
-        "{name}: {refused} of {} refused, {mended} of these opened behind the snapshot",
+        "{name}: {refused} of {} refused, {repaired} of these opened behind the snapshot",
         seeds().end
     );
     refused
 }
 
 /// Changes bytes of sled's main file, or of one of the log's files.
-fn change_file(path: &Path, random: &mut Random, change: impl FnOnce(&mut Vec<u8>, &mut Random)) {
+fn change_file(path: &Path, rng: &mut TestRng, change: impl FnOnce(&mut Vec<u8>, &mut TestRng)) {
     let mut large = files(&path.join("log"));
     // As often as all of the log's files together.
     large.resize(2 * large.len(), path.join("sled/db"));
-    let file = &large[random.below(large.len() as u64) as usize];
+    let file = &large[rng.below(large.len() as u64) as usize];
     let mut bytes = std::fs::read(file).unwrap();
-    change(&mut bytes, random);
+    change(&mut bytes, rng);
     std::fs::write(file, bytes).unwrap();
 }
 
 /// The non-empty files in a directory, in order.
-fn files(folder: &Path) -> Vec<PathBuf> {
-    let mut files: Vec<_> = std::fs::read_dir(folder)
+fn files(dir: &Path) -> Vec<PathBuf> {
+    let mut files: Vec<_> = std::fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.is_file() && path.metadata().unwrap().len() > 0)
@@ -154,23 +166,23 @@ fn files(folder: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn flipped_bytes() {
-    count_refused("flip", |path, random| {
-        change_file(path, random, |bytes, random| {
-            for _ in 0..=random.below(3) {
-                let position = random.below(bytes.len() as u64) as usize;
-                bytes[position] ^= 1 << random.below(8);
+fn flipped_bytes_lose_no_data_silently() {
+    count_refused("flip", |path, rng| {
+        change_file(path, rng, |bytes, rng| {
+            for _ in 0..=rng.below(3) {
+                let position = rng.below(bytes.len() as u64) as usize;
+                bytes[position] ^= 1 << rng.below(8);
             }
         });
     });
 }
 
 #[test]
-fn zeroed_blocks() {
-    count_refused("zero", |path, random| {
-        change_file(path, random, |bytes, random| {
-            let block = random.below(bytes.len() as u64 / 4096) as usize * 4096;
-            let blocks = 1 + random.below(40) as usize;
+fn zeroed_blocks_lose_no_data_silently() {
+    count_refused("zero", |path, rng| {
+        change_file(path, rng, |bytes, rng| {
+            let block = rng.below(bytes.len() as u64 / 4096) as usize * 4096;
+            let blocks = 1 + rng.below(40) as usize;
             let end = bytes.len().min(block + blocks * 4096);
             bytes[block..end].fill(0);
         });
@@ -178,10 +190,10 @@ fn zeroed_blocks() {
 }
 
 #[test]
-fn a_cut_off_file() {
-    let refused = count_refused("cut", |path, random| {
-        change_file(path, random, |bytes, random| {
-            let length = random.below(bytes.len() as u64) as usize;
+fn a_truncated_file_loses_no_data_silently() {
+    let refused = count_refused("cut", |path, rng| {
+        change_file(path, rng, |bytes, rng| {
+            let length = rng.below(bytes.len() as u64) as usize;
             bytes.truncate(length);
         });
     });
@@ -189,11 +201,11 @@ fn a_cut_off_file() {
 }
 
 #[test]
-fn swapped_blocks() {
-    count_refused("swap", |path, random| {
-        change_file(path, random, |bytes, random| {
+fn swapped_blocks_lose_no_data_silently() {
+    count_refused("swap", |path, rng| {
+        change_file(path, rng, |bytes, rng| {
             let blocks = bytes.len() as u64 / 4096;
-            let (from, to) = (random.below(blocks), random.below(blocks));
+            let (from, to) = (rng.below(blocks), rng.below(blocks));
             let (from, to) = (from as usize * 4096, to as usize * 4096);
             let moved = bytes[from..from + 4096].to_vec();
             bytes[to..to + 4096].copy_from_slice(&moved);
@@ -202,17 +214,17 @@ fn swapped_blocks() {
 }
 
 #[test]
-fn missing_and_damaged_side_files() {
-    count_refused("side", |path, random| {
-        let folders = [path.to_path_buf(), path.join("sled"), path.join("log")];
-        let files: Vec<_> = folders.iter().flat_map(|folder| files(folder)).collect();
-        let file = &files[random.below(files.len() as u64) as usize];
-        match random.below(3) {
+fn missing_and_damaged_small_files_lose_no_data_silently() {
+    count_refused("side", |path, rng| {
+        let dirs = [path.to_path_buf(), path.join("sled"), path.join("log")];
+        let files: Vec<_> = dirs.iter().flat_map(|dir| files(dir)).collect();
+        let file = &files[rng.below(files.len() as u64) as usize];
+        match rng.below(3) {
             0 => std::fs::remove_file(file).unwrap(),
             1 => std::fs::write(file, b"").unwrap(),
             _ => {
                 let mut bytes = std::fs::read(file).unwrap();
-                let position = random.below(bytes.len() as u64) as usize;
+                let position = rng.below(bytes.len() as u64) as usize;
                 bytes[position] ^= 0x10;
                 std::fs::write(file, bytes).unwrap();
             }

@@ -3,11 +3,11 @@
 //!
 //! Two well-known projects dropped sled over disk growth.
 
-use crate::support::{Feed, append, attach, claim, entry, release};
-use raftlookupd_storage::store::{DiskBytes, Store};
+use crate::support::{RegistryDriver, append, attach, claim, entry, release};
+use raftlookupd_storage::store::{DiskUsage, Store};
 
 /// The number of entries that stay in the log.
-const KEPT: u64 = 100;
+const RETAINED_ENTRIES: u64 = 100;
 
 const BATCHES_PER_ROUND: u64 = 150;
 
@@ -17,15 +17,15 @@ const ROUNDS: u64 = 20;
 
 /// The maximum size of the log's files: the retained entries, those before them in the same segment, those after them
 /// in the next, and a segment that is just being removed.
-const LOG_BYTES: u64 = 3 * (4 << 20) + KEPT * 6000;
+const MAX_LOG_BYTES: u64 = 3 * (4 << 20) + RETAINED_ENTRIES * 6000;
 
 #[test]
 fn churn_stays_within_bounds() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = Store::open(folder.path()).unwrap();
-    let (log, registrations) = (store.log(), store.registrations());
-    let mut feed = Feed::default();
-    feed.apply(&registrations, vec![attach()]);
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    let (log, checkpoint) = (store.log(), store.checkpoint());
+    let mut driver = RegistryDriver::default();
+    driver.apply(&checkpoint, vec![attach()]);
     let mut next = 0;
     let mut written = 0;
     let mut bound = u64::MAX;
@@ -47,15 +47,15 @@ fn churn_stays_within_bounds() {
                 .iter()
                 .flat_map(|topic| [release(topic), release(&format!("{topic}#ephemeral"))]);
             for events in [claims.collect(), releases.collect()] {
-                feed.apply(&registrations, events);
+                driver.apply(&checkpoint, events);
                 // Otherwise, claims that are released at once would never be written.
-                feed.write(&registrations);
+                driver.write(&checkpoint);
             }
-            if next > KEPT && next % 50 == 0 {
-                log.purge(next - KEPT, b"").unwrap();
+            if next > RETAINED_ENTRIES && next % 50 == 0 {
+                log.purge(next - RETAINED_ENTRIES, b"").unwrap();
             }
         }
-        let on_disk = DiskBytes::measure(folder.path()).unwrap();
+        let on_disk = DiskUsage::measure(dir.path()).unwrap();
         let (in_log, registry) = (on_disk.log, on_disk.tables);
         println!(
             "round {round}: {written} bytes of entries written, {in_log} + {registry} on disk"
@@ -64,8 +64,11 @@ fn churn_stays_within_bounds() {
             bound = 2 * registry;
         }
         assert!(registry <= bound, "round {round}: {registry} bytes of rows");
-        assert!(in_log <= LOG_BYTES, "round {round}: {in_log} bytes of log");
+        assert!(
+            in_log <= MAX_LOG_BYTES,
+            "round {round}: {in_log} bytes of log"
+        );
     }
-    assert_eq!(log.live_entries(), KEPT - 1);
+    assert_eq!(log.live_entries(), RETAINED_ENTRIES - 1);
     store.close().unwrap();
 }

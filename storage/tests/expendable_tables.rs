@@ -3,55 +3,55 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::support::{Feed, append, attach, claim, copy_folder, entry, load};
+use crate::support::{RegistryDriver, append, attach, claim, copy_dir, entry, load};
 use raftlookupd_storage::record_file::RecordFile;
-use raftlookupd_storage::store::{FORMAT, OLDEST_FORMAT, Store};
+use raftlookupd_storage::store::{FORMAT_VERSION, MIN_FORMAT_VERSION, Store};
 use tempfile::TempDir;
 
 /// The number of batches applied to the registry, and of entries in the log.
 const BATCHES: u64 = 40;
 
 /// The batches after which a snapshot is taken.
-const SNAPSHOTS: [u64; 2] = [20, 30];
+const SNAPSHOT_BATCHES: [u64; 2] = [20, 30];
 
 /// A closed store with two snapshots, and a log purged up to the first.
-struct Good {
-    folder: TempDir,
+struct IntactStore {
+    dir: TempDir,
     /// The state hash after each batch.
     hashes: Vec<u128>,
 }
 
-impl Good {
-    fn write() -> Good {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("good");
+impl IntactStore {
+    fn write() -> IntactStore {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("good");
         let store = Store::open(&path).unwrap();
-        let (log, registrations) = (store.log(), store.registrations());
-        let mut feed = Feed::default();
+        let (log, checkpoint) = (store.log(), store.checkpoint());
+        let mut driver = RegistryDriver::default();
         let mut hashes = vec![0];
         for batch in 1..=BATCHES {
             append(&log, vec![entry(batch - 1, 100)]);
             let claims = (0..60).map(|n| claim(&format!("topic-{batch}-{n}"), Some("channel")));
             let events = [attach()].into_iter().chain(claims);
-            feed.apply(&registrations, events.collect());
-            hashes.push(feed.db.state_hash());
-            if SNAPSHOTS.contains(&batch) {
-                feed.snapshot(&store);
+            driver.apply(&checkpoint, events.collect());
+            hashes.push(driver.db.state_hash());
+            if SNAPSHOT_BATCHES.contains(&batch) {
+                driver.snapshot(&store);
             }
-            if batch == SNAPSHOTS[0] {
-                let older = folder.path().join("older");
-                crate::support::copy_alive(&path, &older);
+            if batch == SNAPSHOT_BATCHES[0] {
+                let older = dir.path().join("older");
+                crate::support::copy_open_store(&path, &older);
             }
         }
-        feed.write(&registrations);
-        log.purge(SNAPSHOTS[0] - 1, b"").unwrap();
+        driver.write(&checkpoint);
+        log.purge(SNAPSHOT_BATCHES[0] - 1, b"").unwrap();
         store.close().unwrap();
-        Good { folder, hashes }
+        IntactStore { dir, hashes }
     }
 
     fn copy(&self, name: &str) -> PathBuf {
-        let path = self.folder.path().join(name);
-        copy_folder(&self.folder.path().join("good"), &path);
+        let path = self.dir.path().join(name);
+        copy_dir(&self.dir.path().join("good"), &path);
         path
     }
 
@@ -61,10 +61,10 @@ impl Good {
         let [first, second] = [(), ()].map(|()| {
             let store = Store::open(path).unwrap();
             let loaded = load(&store).unwrap();
-            let batch = u64::from_be_bytes(loaded.mark.unwrap().try_into().unwrap());
+            let batch = u64::from_be_bytes(loaded.applied_state.unwrap().try_into().unwrap());
             assert_eq!(loaded.db.state_hash(), self.hashes[batch as usize]);
             store.close().unwrap();
-            (batch, loaded.rebuilt)
+            (batch, loaded.rebuild_reason)
         });
         assert_eq!(
             second,
@@ -75,7 +75,7 @@ impl Good {
     }
 }
 
-fn refusal(path: &Path) -> String {
+fn open_error(path: &Path) -> String {
     let text = Store::open(path)
         .and_then(|store| load(&store).map(drop))
         .expect_err("it was loaded")
@@ -84,7 +84,7 @@ fn refusal(path: &Path) -> String {
     text
 }
 
-fn snapshot(path: &Path, batch: u64) -> PathBuf {
+fn snapshot_path(path: &Path, batch: u64) -> PathBuf {
     path.join(format!("snapshots/{:016}.snapshot", batch - 1))
 }
 
@@ -92,7 +92,7 @@ fn snapshot(path: &Path, batch: u64) -> PathBuf {
 type Case<'a> = (&'a str, &'a dyn Fn(&Path));
 
 /// Flips one bit in the middle.
-fn damage(file: &Path) {
+fn flip_bit(file: &Path) {
     let mut bytes = fs::read(file).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
@@ -101,30 +101,30 @@ fn damage(file: &Path) {
 
 #[test]
 fn leftovers_of_an_interruption_need_no_rebuild() {
-    let good = Good::write();
+    let intact = IntactStore::write();
     for (number, content) in [vec![], vec![7; 30], vec![0; 100_000]].iter().enumerate() {
-        let path = good.copy(&format!("stump-{number}"));
-        let stump = path.join("sled/snap.00000000FF9999E7.generating");
-        fs::write(&stump, content).unwrap();
-        assert_eq!(good.open(&path), (BATCHES, None));
-        assert!(!stump.exists());
+        let path = intact.copy(&format!("stump-{number}"));
+        let leftover = path.join("sled/snap.00000000FF9999E7.generating");
+        fs::write(&leftover, content).unwrap();
+        assert_eq!(intact.open(&path), (BATCHES, None));
+        assert!(!leftover.exists());
     }
-    let whole = fs::read(good.folder.path().join("good/sled/conf")).unwrap();
+    let whole = fs::read(intact.dir.path().join("good/sled/conf")).unwrap();
     for length in [0, 5, 9, 20, whole.len() - 1] {
         let mut zeros = whole.clone();
         zeros[length..].fill(0);
         for (shape, content) in [("cut", &whole[..length]), ("zeros", &zeros)] {
-            let path = good.copy(&format!("conf-{shape}-{length}"));
+            let path = intact.copy(&format!("conf-{shape}-{length}"));
             fs::write(path.join("sled/conf"), content).unwrap();
-            assert_eq!(good.open(&path), (BATCHES, None), "{shape} at {length}");
+            assert_eq!(intact.open(&path), (BATCHES, None), "{shape} at {length}");
         }
     }
 }
 
 #[test]
 fn damaged_tables_are_rebuilt() {
-    let good = Good::write();
-    let length = fs::metadata(good.folder.path().join("good/sled/db"))
+    let intact = IntactStore::write();
+    let length = fs::metadata(intact.dir.path().join("good/sled/db"))
         .unwrap()
         .len();
     let cases: [Case<'_>; 6] = [
@@ -143,8 +143,8 @@ fn damaged_tables_are_rebuilt() {
         }),
         ("zeros", &|sled| {
             let mut bytes = fs::read(sled.join("db")).unwrap();
-            let most = bytes.len() * 3 / 4;
-            bytes[20_000..most].fill(0);
+            let end = bytes.len() * 3 / 4;
+            bytes[20_000..end].fill(0);
             fs::write(sled.join("db"), bytes).unwrap();
         }),
         ("a file", &|sled| {
@@ -153,10 +153,10 @@ fn damaged_tables_are_rebuilt() {
         }),
     ];
     for (name, change) in cases {
-        let path = good.copy(name);
+        let path = intact.copy(name);
         change(&path.join("sled"));
-        let (batch, reason) = good.open(&path);
-        assert_eq!(batch, SNAPSHOTS[1], "{name}: {reason:?}");
+        let (batch, reason) = intact.open(&path);
+        assert_eq!(batch, SNAPSHOT_BATCHES[1], "{name}: {reason:?}");
         assert!(reason.is_some(), "{name}");
         let aside = path.join("sled.damaged");
         assert_eq!(aside.exists(), name != "missing", "{name}");
@@ -165,12 +165,12 @@ fn damaged_tables_are_rebuilt() {
 
 #[test]
 fn tables_without_their_newest_rows_are_rebuilt() {
-    let good = Good::write();
-    let path = good.copy("missing-rows");
+    let intact = IntactStore::write();
+    let path = intact.copy("missing-rows");
     fs::remove_dir_all(path.join("sled")).unwrap();
-    copy_folder(&good.folder.path().join("older/sled"), &path.join("sled"));
-    let (batch, reason) = good.open(&path);
-    assert_eq!(batch, SNAPSHOTS[1]);
+    copy_dir(&intact.dir.path().join("older/sled"), &path.join("sled"));
+    let (batch, reason) = intact.open(&path);
+    assert_eq!(batch, SNAPSHOT_BATCHES[1]);
     assert_eq!(
         reason.unwrap(),
         "it ends at entry 19, the newest snapshot at entry 29"
@@ -179,22 +179,22 @@ fn tables_without_their_newest_rows_are_rebuilt() {
 
 #[test]
 fn one_damaged_snapshot_file_loses_nothing() {
-    let good = Good::write();
-    let path = good.copy("newest");
-    damage(&snapshot(&path, SNAPSHOTS[1]));
+    let intact = IntactStore::write();
+    let path = intact.copy("newest");
+    flip_bit(&snapshot_path(&path, SNAPSHOT_BATCHES[1]));
     // The tables are intact, so the file is not needed.
-    assert_eq!(good.open(&path), (BATCHES, None));
+    assert_eq!(intact.open(&path), (BATCHES, None));
     fs::remove_dir_all(path.join("sled")).unwrap();
-    let (batch, reason) = good.open(&path);
-    assert_eq!((batch, reason.is_some()), (SNAPSHOTS[0], true));
+    let (batch, reason) = intact.open(&path);
+    assert_eq!((batch, reason.is_some()), (SNAPSHOT_BATCHES[0], true));
     // Both damaged, and no tables: refused, twice.
-    let path = good.copy("both");
-    damage(&snapshot(&path, SNAPSHOTS[0]));
-    damage(&snapshot(&path, SNAPSHOTS[1]));
-    assert_eq!(good.open(&path), (BATCHES, None));
+    let path = intact.copy("both");
+    flip_bit(&snapshot_path(&path, SNAPSHOT_BATCHES[0]));
+    flip_bit(&snapshot_path(&path, SNAPSHOT_BATCHES[1]));
+    assert_eq!(intact.open(&path), (BATCHES, None));
     fs::remove_dir_all(path.join("sled")).unwrap();
     for _ in 0..2 {
-        let text = refusal(&path);
+        let text = open_error(&path);
         let expected = "no intact snapshot file that reaches the log, which begins after entry 19";
         assert!(text.contains(expected), "{text}");
         assert!(text.contains("empty --data-path"), "{text}");
@@ -203,35 +203,38 @@ fn one_damaged_snapshot_file_loses_nothing() {
 
 #[test]
 fn a_log_that_was_never_purged_is_enough() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = Store::open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
     append(&store.log(), (0..10).map(|n| entry(n, 10)).collect());
     store.close().unwrap();
-    fs::remove_dir_all(folder.path().join("sled")).unwrap();
-    let store = Store::open(folder.path()).unwrap();
+    fs::remove_dir_all(dir.path().join("sled")).unwrap();
+    let store = Store::open(dir.path()).unwrap();
     let loaded = load(&store).unwrap();
-    assert!(loaded.mark.is_none() && loaded.rebuilt.is_some());
+    assert!(loaded.applied_state.is_none() && loaded.rebuild_reason.is_some());
 }
 
 #[test]
 fn purged_entries_are_in_a_snapshot_before_the_tables_are_used() {
-    let good = Good::write();
-    let path = good.copy("no-snapshots");
+    let intact = IntactStore::write();
+    let path = intact.copy("no-snapshots");
     fs::remove_dir_all(path.join("snapshots")).unwrap();
-    assert_eq!(good.open(&path), (BATCHES, None));
-    assert!(snapshot(&path, BATCHES).exists());
+    assert_eq!(intact.open(&path), (BATCHES, None));
+    assert!(snapshot_path(&path, BATCHES).exists());
     fs::remove_dir_all(path.join("sled")).unwrap();
-    assert_eq!(good.open(&path).0, BATCHES);
+    assert_eq!(intact.open(&path).0, BATCHES);
 }
 
 #[test]
 fn tables_of_an_earlier_format_are_replaced() {
-    let good = Good::write();
-    let path = good.copy("earlier-format");
+    let intact = IntactStore::write();
+    let path = intact.copy("earlier-format");
     let format = RecordFile::new(path.join("format"));
-    format.save(&OLDEST_FORMAT.to_be_bytes()).unwrap();
+    format.save(&MIN_FORMAT_VERSION.to_be_bytes()).unwrap();
     // The log has the rest.
-    assert_eq!(good.open(&path), (SNAPSHOTS[1], None));
-    assert_eq!(format.load().unwrap().unwrap(), FORMAT.to_be_bytes());
+    assert_eq!(intact.open(&path), (SNAPSHOT_BATCHES[1], None));
+    assert_eq!(
+        format.load().unwrap().unwrap(),
+        FORMAT_VERSION.to_be_bytes()
+    );
     assert!(!path.join("sled.damaged").exists());
 }

@@ -15,10 +15,10 @@ use std::sync::mpsc;
 
 use raftlookupd_storage::log::StoredVote;
 use raftlookupd_storage::store::Store;
-use support::{Feed, Random, attach, claim, entry, flush, load, release};
+use support::{RegistryDriver, TestRng, attach, claim, entry, flush, load, release};
 
 /// The child's data path; set only for the child.
-const DATA_PATH: &str = "RAFTLOOKUPD_KILL9_DATA_PATH";
+const DATA_PATH_ENV: &str = "RAFTLOOKUPD_KILL9_DATA_PATH";
 
 /// How often the child is killed; `KILLS` sets another number.
 fn cycles() -> u64 {
@@ -26,18 +26,18 @@ fn cycles() -> u64 {
 }
 
 /// The number of appends that the child has in flight.
-const IN_FLIGHT: usize = 4;
+const MAX_IN_FLIGHT_APPENDS: usize = 4;
 
 #[test]
 fn nothing_acknowledged_is_lost() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut promised = Promised::default();
-    let mut random = Random(9);
+    let dir = tempfile::tempdir().unwrap();
+    let mut acknowledged = Acknowledged::default();
+    let mut rng = TestRng(9);
     for cycle in 0..cycles() {
-        let words = 1 + random.below(400);
+        let lines_before_kill = 1 + rng.below(400);
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "child", "--ignored", "--nocapture"])
-            .env(DATA_PATH, folder.path())
+            .env(DATA_PATH_ENV, dir.path())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
@@ -49,32 +49,32 @@ fn nothing_acknowledged_is_lost() {
         let after_vote = cycle % 2 == 1;
         let mut lines_seen = 0;
         for line in stdout.lines() {
-            let word = promised.hear(&line.unwrap());
-            lines_seen += u64::from(word != Word::None);
-            if lines_seen >= words && (!after_vote || word == Word::Vote) {
+            let kind = acknowledged.record_line(&line.unwrap());
+            lines_seen += u64::from(kind != LineKind::None);
+            if lines_seen >= lines_before_kill && (!after_vote || kind == LineKind::Vote) {
                 // SIGKILL. What it printed before is still in the pipe.
                 child.kill().unwrap();
-            } else if word == Word::Vote {
+            } else if kind == LineKind::Vote {
                 // It may have exited already.
                 let _ = stdin.write_all(b"go on\n");
             }
         }
         child.wait().unwrap();
         assert!(
-            lines_seen >= words,
+            lines_seen >= lines_before_kill,
             "cycle {cycle}: the child ended by itself"
         );
-        promised.check(folder.path(), cycle);
+        acknowledged.check(dir.path(), cycle);
     }
-    assert!(promised.purged > 0 && promised.vote > 0 && promised.committed > 0);
+    assert!(acknowledged.purged > 0 && acknowledged.vote > 0 && acknowledged.committed > 0);
     // Segments were created and removed.
-    let first = folder.path().join("log/0000000000000001.log");
+    let first = dir.path().join("log/0000000000000001.log");
     assert!(!first.exists());
 }
 
 /// The kind of a line that the child prints.
 #[derive(PartialEq)]
-enum Word {
+enum LineKind {
     /// Other output, of the child's test harness.
     None,
     Vote,
@@ -83,7 +83,7 @@ enum Word {
 
 /// The acknowledgements printed by the child.
 #[derive(Default)]
-struct Promised {
+struct Acknowledged {
     /// One more than the last acknowledged index.
     end: u64,
     /// The term of the last acknowledged vote.
@@ -94,25 +94,25 @@ struct Promised {
     committed: u64,
 }
 
-impl Promised {
-    fn hear(&mut self, line: &str) -> Word {
-        let Some((word, number)) = line.strip_prefix("> ").and_then(|w| w.split_once(' ')) else {
-            return Word::None;
+impl Acknowledged {
+    fn record_line(&mut self, line: &str) -> LineKind {
+        let Some((kind, number)) = line.strip_prefix("> ").and_then(|w| w.split_once(' ')) else {
+            return LineKind::None;
         };
         let number: u64 = number.parse().unwrap();
-        match word {
+        match kind {
             "appended" => self.end = number + 1,
             // Printed before it starts, since the child may be killed in the middle.
             "truncating" => self.end = self.end.min(number),
             "voted" => {
                 self.vote = number;
-                return Word::Vote;
+                return LineKind::Vote;
             }
             "purged" => self.purged = number + 1,
             "committed" => self.committed = number,
             other => panic!("the child printed {other}"),
         }
-        Word::Other
+        LineKind::Other
     }
 
     fn check(&self, path: &Path, cycle: u64) {
@@ -141,10 +141,13 @@ impl Promised {
         );
         // The registry may be older than printed, but not too old for the log to continue it.
         let loaded = load(&store).unwrap();
-        let applied = loaded
-            .mark
-            .map_or(0, |mark| u64::from_be_bytes(mark.try_into().unwrap()));
-        assert_eq!(loaded.rebuilt, None, "cycle {cycle}: damaged by a kill");
+        let applied = loaded.applied_state.map_or(0, |applied_state| {
+            u64::from_be_bytes(applied_state.try_into().unwrap())
+        });
+        assert_eq!(
+            loaded.rebuild_reason, None,
+            "cycle {cycle}: damaged by a kill"
+        );
         assert!(applied >= purged, "cycle {cycle}: {applied} < {purged}");
         store.close().unwrap();
     }
@@ -154,57 +157,57 @@ impl Promised {
 #[test]
 #[ignore = "runs only as the child of the test above"]
 fn child() {
-    let Some(path) = std::env::var_os(DATA_PATH) else {
+    let Some(path) = std::env::var_os(DATA_PATH_ENV) else {
         return;
     };
     // The harness has started a line.
     println!();
     let store = Store::open(Path::new(&path)).unwrap();
     let log = store.log();
-    let registrations = store.registrations();
+    let checkpoint = store.checkpoint();
     let loaded = load(&store).unwrap();
-    let mut feed = match loaded.mark {
-        Some(mark) => Feed::from(loaded.db, &mark),
-        None => Feed::default(),
+    let mut driver = match loaded.applied_state {
+        Some(applied_state) => RegistryDriver::resume(loaded.db, &applied_state),
+        None => RegistryDriver::default(),
     };
-    let mut next = match log.last().unwrap() {
+    let mut next = match log.last_entry().unwrap() {
         Some((last, _)) => last + 1,
         None => log.purge_point().unwrap().map_or(0, |(index, _)| index + 1),
     };
     let mut term = log.vote().unwrap().map_or(0, |vote| vote.term);
-    let mut random = Random(next);
+    let mut rng = TestRng(next);
     let mut waiting = VecDeque::new();
     loop {
-        let length = match random.below(10) {
+        let length = match rng.below(10) {
             // Large enough for several segments.
             0 => 100_000,
             1 => 5_000,
             _ => 200,
         };
-        let (done, outcome) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let index = next;
         log.append(vec![entry(index, length)], move |result| {
             result.unwrap();
             println!("> appended {index}");
-            done.send(()).unwrap();
+            sender.send(()).unwrap();
         })
         .unwrap();
         next += 1;
-        waiting.push_back(outcome);
-        if waiting.len() > IN_FLIGHT {
+        waiting.push_back(receiver);
+        if waiting.len() > MAX_IN_FLIGHT_APPENDS {
             waiting.pop_front().unwrap().recv().unwrap();
         }
         // Applies only acknowledged entries.
-        while feed.applied + (waiting.len() as u64) < next {
-            let topic = format!("topic-{}", feed.applied % 50);
-            let events = match feed.applied % 3 {
+        while driver.applied + (waiting.len() as u64) < next {
+            let topic = format!("topic-{}", driver.applied % 50);
+            let events = match driver.applied % 3 {
                 0 => vec![attach(), claim(&topic, Some("channel"))],
                 1 => vec![claim(&topic, None)],
                 _ => vec![release(&topic)],
             };
-            feed.apply(&registrations, events);
+            driver.apply(&checkpoint, events);
         }
-        match random.below(40) {
+        match rng.below(40) {
             0 => {
                 term += 1;
                 let vote = StoredVote {
@@ -213,31 +216,31 @@ fn child() {
                     committed: false,
                 };
                 // Nothing is in flight: the vote must be durable by itself.
-                for outcome in waiting.drain(..) {
-                    outcome.recv().unwrap();
+                for receiver in waiting.drain(..) {
+                    receiver.recv().unwrap();
                 }
                 log.save_vote(vote).unwrap();
                 println!("> voted {term}");
                 std::io::stdin().read_line(&mut String::new()).unwrap();
             }
-            1 if feed.applied > 20 => {
-                let upto = feed.applied - 1 - random.below(20);
-                feed.snapshot(&store);
-                log.purge(upto, b"").unwrap();
+            1 if driver.applied > 20 => {
+                let up_to = driver.applied - 1 - rng.below(20);
+                driver.snapshot(&store);
+                log.purge(up_to, b"").unwrap();
                 flush(&log);
-                println!("> purged {upto}");
+                println!("> purged {up_to}");
             }
             4 => {
-                log.save_committed(&feed.applied.to_be_bytes()).unwrap();
+                log.save_committed(&driver.applied.to_be_bytes()).unwrap();
                 flush(&log);
-                println!("> committed {}", feed.applied);
+                println!("> committed {}", driver.applied);
             }
-            2 | 3 if feed.applied < next => {
+            2 | 3 if driver.applied < next => {
                 // Only entries that are not applied, as Raft truncates uncommitted ones.
-                for outcome in waiting.drain(..) {
-                    outcome.recv().unwrap();
+                for receiver in waiting.drain(..) {
+                    receiver.recv().unwrap();
                 }
-                let from = feed.applied + random.below(next - feed.applied);
+                let from = driver.applied + rng.below(next - driver.applied);
                 println!("> truncating {from}");
                 log.truncate(from).unwrap();
                 next = from;

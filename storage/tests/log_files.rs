@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use crate::support::{Random, append, copy_alive, copy_folder, entry, flush};
+use crate::support::{TestRng, append, copy_dir, copy_open_store, entry, flush};
 use raftlookupd_storage::Error;
 use raftlookupd_storage::log::RaftLog;
-use raftlookupd_storage::store::{DiskBytes, Store};
+use raftlookupd_storage::store::{DiskUsage, Store};
 
 /// One more entry than this would make a segment longer than 4 MiB.
-const LARGE: usize = 1_000_000;
-const LARGE_IN_SEGMENT: u64 = 4;
+const LARGE_ENTRY_BYTES: usize = 1_000_000;
+const LARGE_ENTRIES_PER_SEGMENT: u64 = 4;
 
 fn open(path: &Path) -> (Store, RaftLog) {
     let store = Store::open(path).unwrap();
@@ -19,27 +19,27 @@ fn open(path: &Path) -> (Store, RaftLog) {
     (store, log)
 }
 
-fn segment(path: &Path, number: u64) -> PathBuf {
+fn segment_path(path: &Path, number: u64) -> PathBuf {
     path.join(format!("log/{number:016}.log"))
 }
 
 fn segments(path: &Path) -> Vec<u64> {
     (0..100)
-        .filter(|number| segment(path, *number).exists())
+        .filter(|number| segment_path(path, *number).exists())
         .collect()
 }
 
-fn change(path: &Path, number: u64, change: impl FnOnce(&mut Vec<u8>)) {
-    let file = segment(path, number);
-    let mut stored = std::fs::read(&file).unwrap();
-    change(&mut stored);
-    std::fs::write(file, stored).unwrap();
+fn modify_segment(path: &Path, number: u64, change: impl FnOnce(&mut Vec<u8>)) {
+    let file = segment_path(path, number);
+    let mut data = std::fs::read(&file).unwrap();
+    change(&mut data);
+    std::fs::write(file, data).unwrap();
 }
 
 /// The end of the first segment's records. The last one must not end in zeros.
 fn end_of_records(path: &Path) -> usize {
-    let stored = std::fs::read(segment(path, 1)).unwrap();
-    1 + stored.iter().rposition(|byte| *byte != 0).unwrap()
+    let data = std::fs::read(segment_path(path, 1)).unwrap();
+    1 + data.iter().rposition(|byte| *byte != 0).unwrap()
 }
 
 fn indexes(log: &RaftLog) -> Vec<u64> {
@@ -50,7 +50,7 @@ fn indexes(log: &RaftLog) -> Vec<u64> {
     found.into_iter().map(|(index, _)| index).collect()
 }
 
-fn refusal(path: &Path) -> String {
+fn open_error(path: &Path) -> String {
     let error = Store::open(path).err().expect("it was opened");
     assert!(matches!(error, Error::Corrupt { .. }), "{error:?}");
     let text = error.to_string();
@@ -59,55 +59,55 @@ fn refusal(path: &Path) -> String {
 }
 
 /// The length of a segment's header record.
-const HEAD: usize = 17;
+const HEADER_RECORD_BYTES: usize = 17;
 
 /// The length of the record of a small entry.
-const SMALL: usize = 25 + 12;
+const SMALL_RECORD_BYTES: usize = 25 + 12;
 
 /// Leaves the files of a process that was killed while it synced these small entries, which were written
 /// at once. Returns the end of each record.
-fn killed_after(path: &Path, entries: &[(u64, Vec<u8>)]) -> Vec<usize> {
+fn write_killed_store(path: &Path, entries: &[(u64, Vec<u8>)]) -> Vec<usize> {
     let alive = path.with_extension("alive");
     let (_store, log) = open(&alive);
-    let mark = std::fs::read(alive.join("mark")).unwrap();
+    let hard_state = std::fs::read(alive.join("mark")).unwrap();
     append(&log, entries.to_vec());
-    copy_alive(&alive, path);
-    std::fs::write(path.join("mark"), mark).unwrap();
+    copy_open_store(&alive, path);
+    std::fs::write(path.join("mark"), hard_state).unwrap();
     let ends: Vec<usize> = (0..=entries.len())
-        .map(|number| HEAD + number * SMALL)
+        .map(|number| HEADER_RECORD_BYTES + number * SMALL_RECORD_BYTES)
         .collect();
     // The `Synced` record is not written yet.
-    change(path, 1, |stored| stored[ends[entries.len()]..].fill(0));
+    modify_segment(path, 1, |data| data[ends[entries.len()]..].fill(0));
     ends
 }
 
 /// An entry whose last byte is not zero.
-fn small(index: u64) -> (u64, Vec<u8>) {
+fn small_entry(index: u64) -> (u64, Vec<u8>) {
     let (index, bytes) = entry(index, 12);
     assert_ne!(bytes.last(), Some(&0));
     (index, bytes)
 }
 
 #[test]
-fn a_torn_end_is_cut_off() {
-    let folder = tempfile::tempdir().unwrap();
-    let good = folder.path().join("good");
-    let entries: Vec<_> = (0..3).map(small).collect();
-    let ends = killed_after(&good, &entries);
+fn a_torn_tail_is_truncated() {
+    let dir = tempfile::tempdir().unwrap();
+    let good = dir.path().join("good");
+    let entries: Vec<_> = (0..3).map(small_entry).collect();
+    let ends = write_killed_store(&good, &entries);
     for torn in ends[2]..=ends[3] {
         for tail in ["zeros", "end", "garbage"] {
-            let path = folder.path().join(format!("{torn}-{tail}"));
-            copy_folder(&good, &path);
-            change(&path, 1, |stored| match tail {
-                "zeros" => stored[torn..].fill(0),
-                "end" => stored.truncate(torn),
-                _ => stored[torn..].fill(0xA5),
+            let path = dir.path().join(format!("{torn}-{tail}"));
+            copy_dir(&good, &path);
+            modify_segment(&path, 1, |data| match tail {
+                "zeros" => data[torn..].fill(0),
+                "end" => data.truncate(torn),
+                _ => data[torn..].fill(0xA5),
             });
             let kept = if torn == ends[3] { 3 } else { 2 };
             let (store, log) = open(&path);
             assert_eq!(indexes(&log), (0..kept).collect::<Vec<_>>());
-            append(&log, vec![small(kept)]);
-            append(&log, vec![small(kept + 1)]);
+            append(&log, vec![small_entry(kept)]);
+            append(&log, vec![small_entry(kept + 1)]);
             store.close().unwrap();
             drop(log);
             let (_store, log) = open(&path);
@@ -120,82 +120,82 @@ fn a_torn_end_is_cut_off() {
 
 #[test]
 fn records_after_a_lost_one_never_come_back() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("data");
-    let entries: Vec<_> = (0..5).map(small).collect();
-    let ends = killed_after(&path, &entries);
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("data");
+    let entries: Vec<_> = (0..5).map(small_entry).collect();
+    let ends = write_killed_store(&path, &entries);
     // The disk wrote entries 3 and 4, but not 2.
-    change(&path, 1, |stored| stored[ends[2]..ends[3]].fill(0));
+    modify_segment(&path, 1, |data| data[ends[2]..ends[3]].fill(0));
     let (store, log) = open(&path);
     assert_eq!(indexes(&log), [0, 1]);
-    let length = segment(&path, 1).metadata().unwrap().len();
+    let length = segment_path(&path, 1).metadata().unwrap().len();
     assert_eq!(length, ends[2] as u64);
     // The same bytes at the same position.
-    append(&log, vec![small(2)]);
+    append(&log, vec![small_entry(2)]);
     store.close().unwrap();
     drop(log);
     let (store, log) = open(&path);
     assert_eq!(indexes(&log), [0, 1, 2]);
-    append(&log, vec![small(3)]);
+    append(&log, vec![small_entry(3)]);
     store.close().unwrap();
     drop(log);
     assert_eq!(indexes(&open(&path).1), [0, 1, 2, 3]);
 }
 
 #[test]
-fn a_torn_end_that_was_durable_is_refused_and_not_changed() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("data");
+fn a_torn_tail_that_was_durable_is_refused_and_not_changed() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("data");
     let (store, log) = open(&path);
-    append(&log, (0..3).map(small).collect());
+    append(&log, (0..3).map(small_entry).collect());
     store.close().unwrap();
     drop(log);
     let end = end_of_records(&path);
     // Also overwrites the `Synced` record.
-    change(&path, 1, |stored| {
-        stored[HEAD + 3 * SMALL - 1..end].fill(0xA5);
+    modify_segment(&path, 1, |data| {
+        data[HEADER_RECORD_BYTES + 3 * SMALL_RECORD_BYTES - 1..end].fill(0xA5);
     });
-    let damaged = std::fs::read(segment(&path, 1)).unwrap();
+    let damaged = std::fs::read(segment_path(&path, 1)).unwrap();
     for _ in 0..2 {
-        let text = refusal(&path);
+        let text = open_error(&path);
         let expected = "entries up to 2 were durable, but the log ends at 1";
         assert!(text.contains(expected), "{text}");
-        assert_eq!(std::fs::read(segment(&path, 1)).unwrap(), damaged);
+        assert_eq!(std::fs::read(segment_path(&path, 1)).unwrap(), damaged);
     }
 }
 
 /// The durable index in the hard state lags, but later records show what was durable.
 #[test]
 fn damage_just_before_a_kill_is_refused_and_not_changed() {
-    let folder = tempfile::tempdir().unwrap();
-    let alive = folder.path().join("alive");
+    let dir = tempfile::tempdir().unwrap();
+    let alive = dir.path().join("alive");
     let (_store, log) = open(&alive);
-    let mark = std::fs::read(alive.join("mark")).unwrap();
+    let hard_state = std::fs::read(alive.join("mark")).unwrap();
     for index in 0..6 {
-        append(&log, vec![small(index)]);
+        append(&log, vec![small_entry(index)]);
     }
     let end = end_of_records(&alive);
-    for at in (HEAD..end - HEAD).step_by(11) {
-        let path = folder.path().join(at.to_string());
-        copy_alive(&alive, &path);
-        std::fs::write(path.join("mark"), &mark).unwrap();
-        change(&path, 1, |stored| stored[at] ^= 0x10);
-        let damaged = std::fs::read(segment(&path, 1)).unwrap();
-        let text = refusal(&path);
+    for at in (HEADER_RECORD_BYTES..end - HEADER_RECORD_BYTES).step_by(11) {
+        let path = dir.path().join(at.to_string());
+        copy_open_store(&alive, &path);
+        std::fs::write(path.join("mark"), &hard_state).unwrap();
+        modify_segment(&path, 1, |data| data[at] ^= 0x10);
+        let damaged = std::fs::read(segment_path(&path, 1)).unwrap();
+        let text = open_error(&path);
         assert!(
             text.contains("segment 1 of the log: the record at"),
             "{text}"
         );
-        assert!(std::fs::read(segment(&path, 1)).unwrap() == damaged);
+        assert!(std::fs::read(segment_path(&path, 1)).unwrap() == damaged);
         std::fs::remove_dir_all(path).unwrap();
     }
 }
 
 /// A closed log of three full segments and a fourth.
-fn four_segments(path: &Path) {
+fn write_four_segments(path: &Path) {
     let (store, log) = open(path);
-    for index in 0..=3 * LARGE_IN_SEGMENT {
-        append(&log, vec![entry(index, LARGE)]);
+    for index in 0..=3 * LARGE_ENTRIES_PER_SEGMENT {
+        append(&log, vec![entry(index, LARGE_ENTRY_BYTES)]);
     }
     store.close().unwrap();
     assert_eq!(segments(path), [1, 2, 3, 4]);
@@ -203,12 +203,12 @@ fn four_segments(path: &Path) {
 
 #[test]
 fn missing_and_damaged_segments_are_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let good = folder.path().join("good");
-    four_segments(&good);
-    let remove = |path: &Path, number| std::fs::remove_file(segment(path, number)).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let good = dir.path().join("good");
+    write_four_segments(&good);
+    let remove = |path: &Path, number| std::fs::remove_file(segment_path(path, number)).unwrap();
     let flip = |path: &Path, number, byte: usize| {
-        change(path, number, |stored| stored[byte] ^= 0x10);
+        modify_segment(path, number, |data| data[byte] ^= 0x10);
     };
     type Damage<'a> = &'a dyn Fn(&Path);
     let cases: [(Damage<'_>, &str); 11] = [
@@ -239,33 +239,33 @@ fn missing_and_damaged_segments_are_refused() {
             "segment 4 of the log: the record at byte 17 fails its checksum",
         ),
         (
-            &|path| change(path, 2, |stored| stored.truncate(3_500_000)),
+            &|path| modify_segment(path, 2, |data| data.truncate(3_500_000)),
             "segment 2 of the log: the record at byte 3000143 is truncated",
         ),
         (
             &|path| {
-                change(path, 2, |stored| {
-                    *stored.last_mut().unwrap() = 1;
+                modify_segment(path, 2, |data| {
+                    *data.last_mut().unwrap() = 1;
                 })
             },
             "segment 2 of the log: the record at byte 4000185 fails its checksum",
         ),
         (
             &|path| {
-                std::fs::rename(segment(path, 1), path.join("moved")).unwrap();
-                std::fs::rename(segment(path, 2), segment(path, 1)).unwrap();
-                std::fs::rename(path.join("moved"), segment(path, 2)).unwrap();
+                std::fs::rename(segment_path(path, 1), path.join("moved")).unwrap();
+                std::fs::rename(segment_path(path, 2), segment_path(path, 1)).unwrap();
+                std::fs::rename(path.join("moved"), segment_path(path, 2)).unwrap();
             },
             "segment 1 of the log: its head is missing",
         ),
     ];
     for (damage, expected) in cases {
-        let bad = folder.path().join("bad");
-        copy_folder(&good, &bad);
+        let bad = dir.path().join("bad");
+        copy_dir(&good, &bad);
         damage(&bad);
         // Twice: a failed attempt must not repair it.
         for _ in 0..2 {
-            let text = refusal(&bad);
+            let text = open_error(&bad);
             assert!(text.contains(expected), "{text}");
         }
         std::fs::remove_dir_all(bad).unwrap();
@@ -274,14 +274,14 @@ fn missing_and_damaged_segments_are_refused() {
 
 #[test]
 fn an_interrupted_creation_of_a_segment_is_repeated() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("data");
-    four_segments(&path);
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("data");
+    write_four_segments(&path);
     std::fs::write(path.join("log/0000000000000005.tmp"), b"half a head").unwrap();
-    let last = 3 * LARGE_IN_SEGMENT + 20;
+    let last = 3 * LARGE_ENTRIES_PER_SEGMENT + 20;
     let (store, log) = open(&path);
-    for index in 3 * LARGE_IN_SEGMENT + 1..=last {
-        append(&log, vec![entry(index, LARGE)]);
+    for index in 3 * LARGE_ENTRIES_PER_SEGMENT + 1..=last {
+        append(&log, vec![entry(index, LARGE_ENTRY_BYTES)]);
     }
     store.close().unwrap();
     drop(log);
@@ -290,16 +290,16 @@ fn an_interrupted_creation_of_a_segment_is_repeated() {
 }
 
 #[test]
-fn facts_that_are_still_needed_survive_their_segments() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("data");
+fn purge_point_and_commit_point_survive_segment_removal() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("data");
     let (store, log) = open(&path);
     append(&log, (0..10).map(|index| entry(index, 100)).collect());
     log.save_committed(b"committed").unwrap();
     // Beyond the end, as after installing a snapshot.
     log.purge(1000, b"point").unwrap();
     for index in 1001..1021 {
-        append(&log, vec![entry(index, LARGE)]);
+        append(&log, vec![entry(index, LARGE_ENTRY_BYTES)]);
     }
     store.close().unwrap();
     drop(log);
@@ -308,16 +308,16 @@ fn facts_that_are_still_needed_survive_their_segments() {
     assert_eq!(indexes(&log), (1001..1021).collect::<Vec<_>>());
     assert_eq!(log.purge_point().unwrap(), Some((1000, b"point".to_vec())));
     assert_eq!(segments(&path)[0], 1);
-    let bytes = DiskBytes::measure(&path).unwrap().total();
+    let bytes = DiskUsage::measure(&path).unwrap().total();
     assert_eq!(log.committed().unwrap(), Some(b"committed".to_vec()));
     log.purge(1020, b"all").unwrap();
     wait_until(|| segments(&path).len() == 1);
-    assert!(DiskBytes::measure(&path).unwrap().total() + 10_000_000 < bytes);
+    assert!(DiskUsage::measure(&path).unwrap().total() + 10_000_000 < bytes);
     store.close().unwrap();
     drop(log);
 
     let (store, log) = open(&path);
-    assert_eq!((log.last().unwrap(), log.live_entries()), (None, 0));
+    assert_eq!((log.last_entry().unwrap(), log.live_entries()), (None, 0));
     assert_eq!(log.purge_point().unwrap(), Some((1020, b"all".to_vec())));
     assert_eq!(log.committed().unwrap(), Some(b"committed".to_vec()));
     append(&log, vec![entry(1021, 100)]);
@@ -329,15 +329,15 @@ fn facts_that_are_still_needed_survive_their_segments() {
 /// Truncated entries are in older segments than the truncation record. None of them may come back.
 #[test]
 fn segments_of_truncated_entries_are_removed_with_the_others() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("data");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("data");
     let (store, log) = open(&path);
     for index in 0..20 {
-        append(&log, vec![entry(index, LARGE)]);
+        append(&log, vec![entry(index, LARGE_ENTRY_BYTES)]);
     }
     log.truncate(3).unwrap();
     for index in 3..12 {
-        append(&log, vec![entry(index, LARGE + 1)]);
+        append(&log, vec![entry(index, LARGE_ENTRY_BYTES + 1)]);
     }
     log.purge(8, b"").unwrap();
     let oldest = segments(&path)[0];
@@ -351,8 +351,8 @@ fn segments_of_truncated_entries_are_removed_with_the_others() {
 /// the durable ones that replaced them.
 #[test]
 fn damage_does_not_bring_truncated_entries_back() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("data");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("data");
     let (store, log) = open(&path);
     append(&log, (0..10).map(|index| entry(index, 100)).collect());
     let end = end_of_records(&path);
@@ -360,14 +360,14 @@ fn damage_does_not_bring_truncated_entries_back() {
     append(&log, vec![entry(5, 200)]);
     store.close().unwrap();
     drop(log);
-    change(&path, 1, |stored| stored[end..].fill(0xA5));
-    refusal(&path);
+    modify_segment(&path, 1, |data| data[end..].fill(0xA5));
+    open_error(&path);
 }
 
 #[test]
 fn entries_longer_than_a_segment_are_kept() {
-    let folder = tempfile::tempdir().unwrap();
-    let (store, log) = open(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (store, log) = open(dir.path());
     let lengths = [3 << 20, 8 << 20, 10, 3 << 20, 3 << 20, 4 << 20, 0];
     let entries = || {
         (0..)
@@ -377,19 +377,19 @@ fn entries_longer_than_a_segment_are_kept() {
     entries().for_each(|entry| append(&log, vec![entry]));
     store.close().unwrap();
     drop(log);
-    let (_store, log) = open(folder.path());
+    let (_store, log) = open(dir.path());
     let expected: Vec<_> = entries().collect();
     assert!(log.read(0, 100, usize::MAX).unwrap() == expected);
 }
 
 #[test]
 fn an_unchanged_commit_point_is_not_written_again() {
-    let folder = tempfile::tempdir().unwrap();
-    let (_store, log) = open(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (_store, log) = open(dir.path());
     for _ in 0..2 {
         log.save_committed(b"seven").unwrap();
         flush(&log);
-        let written = std::fs::read(segment(folder.path(), 1)).unwrap();
+        let written = std::fs::read(segment_path(dir.path(), 1)).unwrap();
         let times = written.windows(5).filter(|bytes| bytes == b"seven");
         assert_eq!(times.count(), 1);
     }
@@ -422,7 +422,7 @@ impl Model {
     }
 
     fn first(&self) -> u64 {
-        self.purged.as_ref().map_or(0, |(upto, _)| upto + 1)
+        self.purged.as_ref().map_or(0, |(up_to, _)| up_to + 1)
     }
 
     fn next(&self) -> u64 {
@@ -430,10 +430,10 @@ impl Model {
         last.map_or(self.first(), |(index, _)| index + 1)
     }
 
-    fn purge(&mut self, upto: u64, point: &[u8]) {
-        if self.purged.as_ref().is_none_or(|(old, _)| *old <= upto) {
-            self.purged = Some((upto, point.to_vec()));
-            self.entries = self.entries.split_off(&(upto + 1));
+    fn purge(&mut self, up_to: u64, point: &[u8]) {
+        if self.purged.as_ref().is_none_or(|(old, _)| *old <= up_to) {
+            self.purged = Some((up_to, point.to_vec()));
+            self.entries = self.entries.split_off(&(up_to + 1));
         }
     }
 }
@@ -442,35 +442,35 @@ impl Model {
 fn random_changes_match_a_simple_model() {
     let seeds = std::env::var("LOG_SEEDS").map_or(6, |seeds| seeds.parse().unwrap());
     for seed in 0..seeds {
-        let folder = tempfile::tempdir().unwrap();
-        let mut random = Random(seed);
+        let dir = tempfile::tempdir().unwrap();
+        let mut rng = TestRng(seed);
         let mut model = Model::default();
-        let (mut store, mut log) = open(folder.path());
+        let (mut store, mut log) = open(dir.path());
         for step in 0..120 {
             let next = model.next();
-            match random.below(12) {
+            match rng.below(12) {
                 0..=5 => {
-                    let longest = [20, 5000, 900_000][random.below(3) as usize];
-                    let entries: Vec<_> = (next..next + 1 + random.below(5))
+                    let max_len = [20, 5000, 900_000][rng.below(3) as usize];
+                    let entries: Vec<_> = (next..next + 1 + rng.below(5))
                         .map(|index| {
-                            let length = 8 + random.below(longest) as usize;
-                            (index, entry(random.next(), length).1)
+                            let length = 8 + rng.below(max_len) as usize;
+                            (index, entry(rng.next(), length).1)
                         })
                         .collect();
                     model.entries.extend(entries.iter().cloned());
                     append(&log, entries);
                 }
                 6 | 7 => {
-                    let from = next.saturating_sub(random.below(12));
+                    let from = next.saturating_sub(rng.below(12));
                     let _removed = model.entries.split_off(&from);
                     log.truncate(from).unwrap();
                 }
                 8 | 9 => {
                     // Sometimes beyond the end.
-                    let upto = (next + 1).saturating_sub(random.below(20));
-                    let point = random.next().to_be_bytes();
-                    model.purge(upto, &point);
-                    log.purge(upto, &point).unwrap();
+                    let up_to = (next + 1).saturating_sub(rng.below(20));
+                    let point = rng.next().to_be_bytes();
+                    model.purge(up_to, &point);
+                    log.purge(up_to, &point).unwrap();
                 }
                 10 => {
                     let committed = next.to_be_bytes().to_vec();
@@ -479,14 +479,14 @@ fn random_changes_match_a_simple_model() {
                 }
                 _ => {
                     drop(log);
-                    if random.below(2) == 0 {
+                    if rng.below(2) == 0 {
                         store.close().unwrap();
-                        (store, log) = open(folder.path());
+                        (store, log) = open(dir.path());
                     } else {
                         // As if the process had been killed.
                         flush(&store.log());
                         let copy = tempfile::tempdir().unwrap();
-                        copy_alive(folder.path(), &copy.path().join("data"));
+                        copy_open_store(dir.path(), &copy.path().join("data"));
                         let (_killed, log_of_killed) = open(&copy.path().join("data"));
                         assert!(
                             Model::of(&log_of_killed) == model,
@@ -500,7 +500,7 @@ fn random_changes_match_a_simple_model() {
         }
         store.close().unwrap();
         drop(log);
-        let (_store, log) = open(folder.path());
+        let (_store, log) = open(dir.path());
         assert!(Model::of(&log) == model, "seed {seed}");
     }
 }

@@ -27,9 +27,9 @@ fn indexes(log: &RaftLog, start: u64, end: u64, max_bytes: usize) -> Vec<u64> {
 
 #[test]
 fn a_new_log_is_empty() {
-    let folder = tempfile::tempdir().unwrap();
-    let (_store, log) = open(folder.path());
-    assert_eq!(log.last().unwrap(), None);
+    let dir = tempfile::tempdir().unwrap();
+    let (_store, log) = open(dir.path());
+    assert_eq!(log.last_entry().unwrap(), None);
     assert_eq!(log.vote().unwrap(), None);
     assert_eq!(log.committed().unwrap(), None);
     assert_eq!(log.purge_point().unwrap(), None);
@@ -38,8 +38,8 @@ fn a_new_log_is_empty() {
 
 #[test]
 fn everything_survives_a_restart() {
-    let folder = tempfile::tempdir().unwrap();
-    let (store, log) = open(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (store, log) = open(dir.path());
     let vote = StoredVote {
         term: 3,
         node_id: 2,
@@ -54,9 +54,9 @@ fn everything_survives_a_restart() {
     store.close().unwrap();
     drop(log);
 
-    let (_store, log) = open(folder.path());
+    let (_store, log) = open(dir.path());
     assert_eq!(indexes(&log, 0, 100, usize::MAX), [0, 1, 2, 3, 4, 5, 6]);
-    assert_eq!(log.last().unwrap(), Some(entry(6, 8)));
+    assert_eq!(log.last_entry().unwrap(), Some(entry(6, 8)));
     assert_eq!(log.vote().unwrap(), Some(vote));
     assert_eq!(log.committed().unwrap(), Some(b"4".to_vec()));
     assert_eq!((log.live_bytes(), log.live_entries()), (bytes, 7));
@@ -64,25 +64,25 @@ fn everything_survives_a_restart() {
 
 #[test]
 fn appended_entries_are_readable_before_they_are_durable() {
-    let folder = tempfile::tempdir().unwrap();
-    let (_store, log) = open(folder.path());
-    let (done, outcomes) = mpsc::channel();
+    let dir = tempfile::tempdir().unwrap();
+    let (_store, log) = open(dir.path());
+    let (sender, receiver) = mpsc::channel();
     for index in 0..50 {
-        let done = done.clone();
+        let sender = sender.clone();
         log.append(vec![entry(index, 100)], move |result| {
-            done.send(result.map(|()| index)).unwrap();
+            sender.send(result.map(|()| index)).unwrap();
         })
         .unwrap();
-        assert_eq!(log.last().unwrap(), Some(entry(index, 100)));
+        assert_eq!(log.last_entry().unwrap(), Some(entry(index, 100)));
     }
-    let acknowledged: Vec<u64> = outcomes.iter().take(50).map(Result::unwrap).collect();
+    let acknowledged: Vec<u64> = receiver.iter().take(50).map(Result::unwrap).collect();
     assert_eq!(acknowledged, (0..50).collect::<Vec<_>>());
 }
 
 #[test]
-fn reading_respects_range_and_budget() {
-    let folder = tempfile::tempdir().unwrap();
-    let (_store, log) = open(folder.path());
+fn reading_respects_range_and_size_limit() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_store, log) = open(dir.path());
     append(&log, entries(0..10));
     for (start, end, max_bytes, expected) in [
         (3, 3, 1000, vec![]),
@@ -102,8 +102,8 @@ fn reading_respects_range_and_budget() {
 
 #[test]
 fn truncated_entries_can_be_replaced() {
-    let folder = tempfile::tempdir().unwrap();
-    let (store, log) = open(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (store, log) = open(dir.path());
     append(&log, entries(0..40));
     log.truncate(50).unwrap();
     assert_eq!(log.live_entries(), 40);
@@ -113,22 +113,22 @@ fn truncated_entries_can_be_replaced() {
     store.close().unwrap();
     drop(log);
 
-    let (store, log) = open(folder.path());
+    let (store, log) = open(dir.path());
     assert_eq!(indexes(&log, 0, 100, usize::MAX), [0, 1, 2, 3, 4]);
-    assert_eq!(log.last().unwrap(), Some(entry(4, 5000)));
+    assert_eq!(log.last_entry().unwrap(), Some(entry(4, 5000)));
     log.truncate(0).unwrap();
-    assert_eq!((log.last().unwrap(), log.live_bytes()), (None, 0));
+    assert_eq!((log.last_entry().unwrap(), log.live_bytes()), (None, 0));
     store.close().unwrap();
     drop(log);
 
-    let (_store, log) = open(folder.path());
-    assert_eq!(log.last().unwrap(), None);
+    let (_store, log) = open(dir.path());
+    assert_eq!(log.last_entry().unwrap(), None);
 }
 
 #[test]
 fn purged_entries_are_never_read_again() {
-    let folder = tempfile::tempdir().unwrap();
-    let (store, log) = open(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (store, log) = open(dir.path());
     append(&log, entries(0..100));
     log.purge(59, b"point 59").unwrap();
     for _ in 0..2 {
@@ -143,35 +143,35 @@ fn purged_entries_are_never_read_again() {
     drop(log);
 
     // The removal was interrupted, and continues.
-    let (store, log) = open(folder.path());
+    let (store, log) = open(dir.path());
     assert_eq!(indexes(&log, 0, 63, usize::MAX), [60, 61, 62]);
     assert_eq!(log.purge_point().unwrap(), Some((59, b"point 59".to_vec())));
     log.truncate(20).unwrap();
-    assert_eq!((log.last().unwrap(), log.live_entries()), (None, 0));
+    assert_eq!((log.last_entry().unwrap(), log.live_entries()), (None, 0));
     append(&log, entries(60..62));
     store.close().unwrap();
     drop(log);
-    let (_store, log) = open(folder.path());
+    let (_store, log) = open(dir.path());
     assert_eq!(indexes(&log, 0, 100, usize::MAX), [60, 61]);
 }
 
 #[test]
 fn a_purge_beyond_the_end_moves_the_log() {
-    let folder = tempfile::tempdir().unwrap();
-    let (store, log) = open(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (store, log) = open(dir.path());
     append(&log, entries(0..10));
     log.purge(1000, b"installed").unwrap();
-    assert_eq!((log.last().unwrap(), log.live_entries()), (None, 0));
+    assert_eq!((log.last_entry().unwrap(), log.live_entries()), (None, 0));
     store.close().unwrap();
     drop(log);
 
-    let (store, log) = open(folder.path());
-    assert_eq!(log.last().unwrap(), None);
+    let (store, log) = open(dir.path());
+    assert_eq!(log.last_entry().unwrap(), None);
     append(&log, entries(1001..1003));
     store.close().unwrap();
     drop(log);
 
-    let (_store, log) = open(folder.path());
+    let (_store, log) = open(dir.path());
     assert_eq!(indexes(&log, 0, 5000, usize::MAX), [1001, 1002]);
     let purged = log.purge_point().unwrap();
     assert_eq!(purged, Some((1000, b"installed".to_vec())));
@@ -179,8 +179,8 @@ fn a_purge_beyond_the_end_moves_the_log() {
 
 #[test]
 fn entries_that_would_overwrite_are_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let (_store, log) = open(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (_store, log) = open(dir.path());
     append(&log, entries(0..10));
     log.purge(20, b"").unwrap();
     for bad in [vec![entry(20, 10)], vec![entry(22, 10), entry(21, 10)]] {
@@ -192,8 +192,8 @@ fn entries_that_would_overwrite_are_refused() {
 
 #[test]
 fn a_closed_log_can_be_read_but_not_written() {
-    let folder = tempfile::tempdir().unwrap();
-    let (store, log) = open(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (store, log) = open(dir.path());
     append(&log, entries(0..3));
     store.close().unwrap();
     let vote = StoredVote {
@@ -201,14 +201,14 @@ fn a_closed_log_can_be_read_but_not_written() {
         node_id: 1,
         committed: false,
     };
-    for outcome in [
+    for result in [
         log.append(entries(3..4), |_| panic!("not appended")),
         log.truncate(1),
         log.save_vote(vote),
         log.save_committed(b"1"),
         log.purge(1, b""),
     ] {
-        let error = outcome.unwrap_err().to_string();
+        let error = result.unwrap_err().to_string();
         assert!(error.ends_with("the store is closed"), "{error}");
     }
     assert_eq!(indexes(&log, 0, 10, usize::MAX), [0, 1, 2]);
@@ -216,8 +216,8 @@ fn a_closed_log_can_be_read_but_not_written() {
 
 #[test]
 fn reading_while_others_purge_and_truncate_finds_no_damage() {
-    let folder = tempfile::tempdir().unwrap();
-    let (_store, log) = open(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (_store, log) = open(dir.path());
     append(&log, (0..200).map(|index| entry(index, 6000)).collect());
     let reader = {
         let log = log.clone();
@@ -233,7 +233,7 @@ fn reading_while_others_purge_and_truncate_finds_no_damage() {
                     assert_eq!(*bytes, entry(*index, bytes.len()).1);
                 }
                 assert!(found.windows(2).all(|pair| pair[0].0 + 1 == pair[1].0));
-                log.last().unwrap();
+                log.last_entry().unwrap();
                 reads += 1;
             }
             reads

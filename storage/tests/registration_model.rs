@@ -4,24 +4,30 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use crate::model::{CHANNELS, LIFETIMES, Model, Step, TOPICS, steps};
+use crate::model::{CHANNELS, CONTEXT, Model, Step, TOPICS, steps};
 use proptest::prelude::*;
 use raftlookupd_storage::event::{Event, Proposal};
 use raftlookupd_storage::history::Action;
-use raftlookupd_storage::registry::db::{Applying, HistoryFilter, Lifetimes, Name, RegistrationDb};
+use raftlookupd_storage::registry::db::{
+    HistoryFilter, ProposalApplier, QueryContext, RegistrationDb, SharedRegistrationKey,
+};
 use raftlookupd_storage::registry::values::ProducerId;
 use raftlookupd_storage::registry::values::is_ephemeral;
 
 /// An empty registry that keeps a history.
 fn registry() -> RegistrationDb {
     let mut db = RegistrationDb::new();
-    let own = vec![Event::Time {
+    let leader_events = vec![Event::ClockTick {
         at: 1,
-        longest: 0,
-        retention: 0,
+        max_elapsed_ms: 0,
+        retention_ms: 0,
     }];
     let batches = Vec::new();
-    db.apply(&Proposal { batches, own }).unwrap();
+    db.apply(&Proposal {
+        batches,
+        leader_events,
+    })
+    .unwrap();
     db
 }
 
@@ -31,19 +37,19 @@ fn other_channels() -> Proposal {
         topic: topic.into(),
         channel: format!("other-{channel}"),
     };
-    let own = TOPICS
+    let leader_events = TOPICS
         .into_iter()
         .flat_map(|topic| (0..64).map(move |channel| create(topic, channel)));
     Proposal {
-        own: own.collect(),
+        leader_events: leader_events.collect(),
         ..Proposal::default()
     }
 }
 
 /// A topic, or a channel of it.
-type Listed = (String, Option<String>);
+type RegistrationKey = (String, Option<String>);
 
-fn listed(model: &Model) -> BTreeSet<Listed> {
+fn listed(model: &Model) -> BTreeSet<RegistrationKey> {
     let channels = || CHANNELS.into_iter().map(Some).chain([None]);
     TOPICS
         .into_iter()
@@ -56,17 +62,17 @@ fn listed(model: &Model) -> BTreeSet<Listed> {
 /// The entry that the history should have for the names that a step has created or deleted.
 fn expected_entry(
     step: &Step,
-    before: &BTreeSet<Listed>,
-    after: &BTreeSet<Listed>,
-) -> Option<(Action, Listed)> {
+    before: &BTreeSet<RegistrationKey>,
+    after: &BTreeSet<RegistrationKey>,
+) -> Option<(Action, RegistrationKey)> {
     if matches!(step, Step::DeleteTopic(_) | Step::DeleteChannel(..)) {
         let first = before.difference(after).next()?;
         return Some((Action::Deleted, first.clone()));
     }
-    let lasts = |(topic, channel): &&Listed| {
+    let is_persistent = |(topic, channel): &&RegistrationKey| {
         !is_ephemeral(topic) && !channel.as_deref().is_some_and(is_ephemeral)
     };
-    let last = after.difference(before).filter(lasts).last()?;
+    let last = after.difference(before).filter(is_persistent).last()?;
     Some((Action::Created, last.clone()))
 }
 
@@ -87,7 +93,7 @@ fn assert_equals(model: &Model, db: &RegistrationDb) {
             .collect();
         let listed = model.is_listed(topic, None);
         assert_eq!(channels, listed.then_some(expected), "channels of {topic}");
-        let producers: Option<BTreeSet<String>> = db.producers(topic, LIFETIMES).map(|found| {
+        let producers: Option<BTreeSet<String>> = db.producers(topic, CONTEXT).map(|found| {
             found
                 .map(|view| view.id.broadcast_address.clone())
                 .collect()
@@ -97,7 +103,7 @@ fn assert_equals(model: &Model, db: &RegistrationDb) {
     }
     assert_eq!(db.totals().claims, model.claims.len());
     assert_eq!(db.totals().attachments, model.attachments.len());
-    assert_eq!(db.totals().channels, model.channels());
+    assert_eq!(db.totals().channels, model.channel_count());
 }
 
 /// Explanations must agree with lookups about every producer, at any time.
@@ -106,18 +112,18 @@ fn assert_explained(db: &RegistrationDb) {
         let times = [0, 30_000, 50_000, 100_000, 1_000_000];
         times.map(|now| (topic, now))
     }) {
-        let lifetimes = Lifetimes {
+        let context = QueryContext {
             now,
-            away: 20_000,
-            ..LIFETIMES
+            away_timeout_ms: 20_000,
+            ..CONTEXT
         };
         let listed: Option<Vec<ProducerId>> = db
-            .producers(topic, lifetimes)
+            .producers(topic, context)
             .map(|found| found.map(|view| view.id.clone()).collect());
         for host in 0..3 {
             let producer = crate::model::producer(host);
             let explained = db
-                .explain(topic, &producer, lifetimes)
+                .explain(topic, &producer, context)
                 .map(|explanation| explanation.listed);
             let expected = listed.as_ref().map(|listed| listed.contains(&producer));
             assert_eq!(explained, expected, "{producer:?} of {topic} at {now}");
@@ -129,7 +135,7 @@ fn assert_explained(db: &RegistrationDb) {
         claimants.sort_unstable();
         claimants.dedup();
         let explained: Vec<ProducerId> = db
-            .explain_claimants(topic, &claimants, lifetimes)
+            .explain_claimants(topic, &claimants, context)
             .into_iter()
             .filter(|one| one.listed)
             .map(|one| one.producer)
@@ -144,13 +150,13 @@ fn assert_recorded(model: &Model, db: &RegistrationDb) {
         let producer = crate::model::producer(*host);
         let expected = model.claims_of(*host, *member);
         for (topic, channel) in &expected {
-            assert!(db.is_recorded(*member, &producer, topic, channel.as_deref()));
+            assert!(db.is_claim_recorded(*member, &producer, topic, channel.as_deref()));
         }
-        for most in [1, 2, 7] {
-            let mut found: Vec<Name> = Vec::new();
+        for limit in [1, 2, 7] {
+            let mut found: Vec<SharedRegistrationKey> = Vec::new();
             loop {
-                let page = db.recorded_after(*member, &producer, found.last(), most);
-                assert!(page.len() <= most);
+                let page = db.recorded_claims_after(*member, &producer, found.last(), limit);
+                assert!(page.len() <= limit);
                 if page.is_empty() {
                     break;
                 }
@@ -162,34 +168,34 @@ fn assert_recorded(model: &Model, db: &RegistrationDb) {
                     (topic.to_string(), channel.as_ref().map(|c| c.to_string()))
                 })
                 .collect();
-            assert_eq!(found, expected, "{most} at a time");
+            assert_eq!(found, expected, "{limit} at a time");
         }
     }
 }
 
 /// What lookups of a topic return.
-fn looked_up(db: &RegistrationDb, topic: &str, lifetimes: Lifetimes) -> String {
+fn lookup_result(db: &RegistrationDb, topic: &str, context: QueryContext) -> String {
     let channels: Option<Vec<&str>> = db.channels(topic).map(Iterator::collect);
-    let producers: Option<Vec<_>> = db.producers(topic, lifetimes).map(Iterator::collect);
+    let producers: Option<Vec<_>> = db.producers(topic, context).map(Iterator::collect);
     format!("{channels:?} {producers:?}")
 }
 
 /// Applies a proposal, and checks that every watcher of something that changed is woken.
-fn apply_watched(db: &mut RegistrationDb, proposal: &Proposal, lifetimes: Lifetimes) {
+fn apply_watched(db: &mut RegistrationDb, proposal: &Proposal, context: QueryContext) {
     let watch = |names: &[&'static str]| -> HashMap<Arc<str>, &'static str> {
         names.iter().map(|name| (Arc::from(*name), *name)).collect()
     };
     // The search goes through the watched topics or through the nsqd's, whichever are fewer.
     let watched = [watch(&TOPICS), watch(&TOPICS[..1]), watch(&TOPICS[1..2])];
-    let mut applying = Applying::new(proposal, None);
+    let mut applier = ProposalApplier::new(proposal, None);
     loop {
-        let before = TOPICS.map(|topic| looked_up(db, topic, lifetimes));
+        let before = TOPICS.map(|topic| lookup_result(db, topic, context));
         let listed: Vec<String> = db.topics().map(String::from).collect();
         let revision = db.revision();
-        let step = applying.step(db).unwrap();
+        let step = applier.step(db).unwrap();
         for (topic, before) in TOPICS.into_iter().zip(&before) {
             let is_revised = db.topic_revision(topic) > revision;
-            let same = looked_up(db, topic, lifetimes) == *before;
+            let same = lookup_result(db, topic, context) == *before;
             assert!(
                 same || is_revised,
                 "{topic} kept its revision: {proposal:?}"
@@ -197,38 +203,35 @@ fn apply_watched(db: &mut RegistrationDb, proposal: &Proposal, lifetimes: Lifeti
         }
         for watched in &watched {
             let mut woken = BTreeSet::new();
-            db.affected(&step.changes, &step.broad, watched, |topic| {
+            db.for_each_affected_watcher(&step.changes, &step.invalidations, watched, |topic| {
                 woken.insert(*topic);
             });
             for (topic, before) in TOPICS.into_iter().zip(&before) {
-                let changed = looked_up(db, topic, lifetimes) != *before;
+                let changed = lookup_result(db, topic, context) != *before;
                 let missed = changed && watched.contains_key(topic) && !woken.contains(topic);
                 assert!(!missed, "{topic} changed from {before}: {proposal:?}");
             }
         }
         let same = db.topics().eq(listed.iter().map(String::as_str));
-        assert!(same || db.changes_topics(&step.changes), "{proposal:?}");
-        if step.done {
+        assert!(same || db.changes_topic_list(&step.changes), "{proposal:?}");
+        if step.is_last {
             return;
         }
     }
 }
 
 /// Lookups must stay the same until the announced time.
-fn assert_expiry(db: &RegistrationDb, topic: &str, lifetimes: Lifetimes) {
-    let next = db.next_expiry(topic, lifetimes).unwrap_or(u64::MAX);
-    assert!(next > lifetimes.now);
-    let now = looked_up(db, topic, lifetimes);
-    for at in [lifetimes.now + 1_000, lifetimes.now + 30_000, next - 1] {
-        let then = Lifetimes {
-            now: at,
-            ..lifetimes
-        };
-        let same = at >= next || looked_up(db, topic, then) == now;
+fn assert_expiry(db: &RegistrationDb, topic: &str, context: QueryContext) {
+    let next = db.next_expiry(topic, context).unwrap_or(u64::MAX);
+    assert!(next > context.now);
+    let now = lookup_result(db, topic, context);
+    for at in [context.now + 1_000, context.now + 30_000, next - 1] {
+        let then = QueryContext { now: at, ..context };
+        let same = at >= next || lookup_result(db, topic, then) == now;
         assert!(
             same,
             "{topic} changes between {} and {at}, not at {next}",
-            lifetimes.now
+            context.now
         );
     }
 }
@@ -243,17 +246,17 @@ proptest! {
         let mut db = RegistrationDb::new();
         for (at, (step, (topic, host))) in (0..).zip(steps.iter().zip(tombstones)) {
             // Short, so that members return after their attachments were hidden.
-            let lifetimes = Lifetimes { now: at * 1_000, away: 2_000, ..LIFETIMES };
+            let context = QueryContext { now: at * 1_000, away_timeout_ms: 2_000, ..CONTEXT };
             if let Some(proposal) = model.step(step) {
-                apply_watched(&mut db, &proposal, lifetimes);
+                apply_watched(&mut db, &proposal, context);
             }
             if at % 4 == 0 {
                 // Some clocks are wrong.
-                let at = lifetimes.now + [0, 0, 60_000][host];
-                apply_watched(&mut db, &crate::model::tombstone(topic, host, at), lifetimes);
+                let at = context.now + [0, 0, 60_000][host];
+                apply_watched(&mut db, &crate::model::tombstone(topic, host, at), context);
             }
             for topic in TOPICS {
-                assert_expiry(&db, topic, lifetimes);
+                assert_expiry(&db, topic, context);
             }
         }
     }
@@ -289,7 +292,7 @@ proptest! {
     }
 
     #[test]
-    fn the_history_tells_what_was_created_and_deleted(steps in steps()) {
+    fn the_history_records_what_was_created_and_deleted(steps in steps()) {
         let mut model = Model::default();
         let mut db = registry();
         for step in &steps {
@@ -305,7 +308,7 @@ proptest! {
             let (found, _) = db.history(&filter, usize::MAX);
             let found = found.into_iter().map(|(_, entry)| entry);
             let found = found.filter(|entry| matches!(entry.action, Action::Created | Action::Deleted));
-            let found: Vec<(Action, Listed)> = found
+            let found: Vec<(Action, RegistrationKey)> = found
                 .map(|entry| (entry.action, (entry.topic.unwrap(), entry.channel)))
                 .collect();
             let expected = expected_entry(step, &before, &listed(&model));
@@ -341,7 +344,7 @@ proptest! {
                 db.apply(&proposal).unwrap();
             }
             let found: BTreeSet<String> = db
-                .expirable(u64::MAX, None, usize::MAX)
+                .expirable_producers(u64::MAX, None, usize::MAX)
                 .0
                 .into_iter()
                 .map(|(producer, _)| producer.broadcast_address)
@@ -373,7 +376,7 @@ proptest! {
             .collect();
         let batches = |index: usize| Proposal {
             batches: proposals[index].batches.clone(),
-            own: Vec::new(),
+            leader_events: Vec::new(),
         };
         let mut once = registry();
         for proposal in &proposals {

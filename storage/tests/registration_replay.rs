@@ -21,9 +21,9 @@ use raftlookupd_storage::registry::values::{MemberId, PeerInfo, ProducerId, Requ
 use raftlookupd_storage::rows::Row;
 
 /// A name, and the function that makes the proposals.
-type Subject = (&'static str, fn(&mut Recording));
+type Scenario = (&'static str, fn(&mut Recorder));
 
-const SUBJECTS: [Subject; 8] = [
+const SCENARIOS: [Scenario; 8] = [
     ("steps", record_steps),
     ("restarts", record_restarts),
     ("deletions", record_deletions),
@@ -35,11 +35,11 @@ const SUBJECTS: [Subject; 8] = [
 ];
 
 /// The proposals, and the combined state hashes after them.
-type Recorded = (Vec<Proposal>, u128);
+type FixtureContents = (Vec<Proposal>, u128);
 
-fn path(subject: &str) -> PathBuf {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/proposals");
-    folder.join(subject)
+fn path(scenario: &str) -> PathBuf {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/proposals");
+    dir.join(scenario)
 }
 
 fn replay(proposals: &[Proposal]) -> u128 {
@@ -51,51 +51,51 @@ fn replay(proposals: &[Proposal]) -> u128 {
 }
 
 #[test]
-fn recorded_proposals_have_the_same_effect_as_ever() {
-    for (subject, _) in SUBJECTS {
-        let bytes = std::fs::read(path(subject)).unwrap();
-        let (proposals, expected): Recorded = decode("recorded proposals", &bytes).unwrap();
-        assert_eq!(replay(&proposals), expected, "{subject}");
+fn recorded_proposals_produce_the_recorded_state_hashes() {
+    for (scenario, _) in SCENARIOS {
+        let bytes = std::fs::read(path(scenario)).unwrap();
+        let (proposals, expected): FixtureContents = decode("recorded proposals", &bytes).unwrap();
+        assert_eq!(replay(&proposals), expected, "{scenario}");
     }
 }
 
 #[test]
 #[ignore = "writes into tests/fixtures"]
 fn record() {
-    for (subject, record) in SUBJECTS {
-        if path(subject).exists() {
+    for (scenario, record) in SCENARIOS {
+        if path(scenario).exists() {
             continue;
         }
-        let mut recording = Recording::new();
-        record(&mut recording);
-        let proposals = recording.proposals;
-        let recorded: Recorded = (proposals.clone(), replay(&proposals));
+        let mut recorder = Recorder::new();
+        record(&mut recorder);
+        let proposals = recorder.proposals;
+        let recorded: FixtureContents = (proposals.clone(), replay(&proposals));
         let bytes = encode("recorded proposals", &recorded).unwrap();
-        std::fs::create_dir_all(path(subject).parent().unwrap()).unwrap();
-        std::fs::write(path(subject), bytes).unwrap();
+        std::fs::create_dir_all(path(scenario).parent().unwrap()).unwrap();
+        std::fs::write(path(scenario), bytes).unwrap();
     }
 }
 
 /// Makes proposals, and applies them to learn their effect.
-struct Recording {
+struct Recorder {
     proposals: Vec<Proposal>,
     db: RegistrationDb,
     now: u64,
     /// The last batch of each member.
-    last: BTreeMap<MemberId, (u64, u64)>,
+    last_batches: BTreeMap<MemberId, (u64, u64)>,
 }
 
-impl Recording {
+impl Recorder {
     /// Begins with a history.
     fn new() -> Self {
-        let mut recording = Recording {
+        let mut recorder = Recorder {
             proposals: Vec::new(),
             db: RegistrationDb::new(),
             now: 1_000_000,
-            last: BTreeMap::new(),
+            last_batches: BTreeMap::new(),
         };
-        recording.pass_time(0);
-        recording
+        recorder.tick_clock(0);
+        recorder
     }
 
     fn propose(&mut self, proposal: Proposal) {
@@ -103,15 +103,15 @@ impl Recording {
         self.proposals.push(proposal);
     }
 
-    fn own(&mut self, event: Event) {
+    fn apply_leader_event(&mut self, event: Event) {
         self.propose(Proposal {
             batches: Vec::new(),
-            own: vec![event],
+            leader_events: vec![event],
         });
     }
 
     fn batch(&mut self, member: MemberId, events: Vec<Event>) {
-        let (incarnation, sequence) = self.last.entry(member).or_insert((1, 0));
+        let (incarnation, sequence) = self.last_batches.entry(member).or_insert((1, 0));
         *sequence += 1;
         let batch = MemberBatch {
             member,
@@ -122,35 +122,35 @@ impl Recording {
         };
         self.propose(Proposal {
             batches: vec![batch],
-            own: Vec::new(),
+            leader_events: Vec::new(),
         });
     }
 
     fn restart(&mut self, member: MemberId) {
-        let (incarnation, sequence) = self.last.entry(member).or_insert((1, 0));
+        let (incarnation, sequence) = self.last_batches.entry(member).or_insert((1, 0));
         (*incarnation, *sequence) = (*incarnation + 1, 0);
         self.batch(member, Vec::new());
     }
 
     fn away(&mut self, member: MemberId, last_heard: u64) {
-        self.own(Event::Away {
+        self.apply_leader_event(Event::Away {
             member,
             last_heard,
             at: self.now,
         });
     }
 
-    fn pass_time(&mut self, retention: u64) {
-        self.own(Event::Time {
+    fn tick_clock(&mut self, retention: u64) {
+        self.apply_leader_event(Event::ClockTick {
             at: self.now,
-            longest: 60_000,
-            retention,
+            max_elapsed_ms: 60_000,
+            retention_ms: retention,
         });
     }
 
     fn sweep(&mut self) {
         while self.db.needs_sweep() {
-            self.own(Event::Sweep);
+            self.apply_leader_event(Event::Sweep);
         }
     }
 
@@ -172,7 +172,7 @@ impl Recording {
         });
         let events: Vec<Event> = ended.chain(names).collect();
         if let Some(event) = events.get(choice % events.len().max(1)) {
-            self.own(event.clone());
+            self.apply_leader_event(event.clone());
         }
     }
 }
@@ -232,133 +232,133 @@ fn delete_channel(topic: &str, channel: String) -> Event {
 }
 
 /// Removes claims that are too many for one event.
-fn record_steps(recording: &mut Recording) {
+fn record_steps(recorder: &mut Recorder) {
     for (number, suffix) in [(1, ""), (2, "#ephemeral")] {
         let channels = (0..2_300).map(|channel| Some(format!("{channel}{suffix}")));
-        let mut events = vec![attach(number, recording.now)];
+        let mut events = vec![attach(number, recorder.now)];
         events.extend(channels.map(|channel| claim(number, "t", channel)));
-        recording.batch(1, events);
+        recorder.batch(1, events);
     }
-    recording.batch(1, vec![release(1, "t", None)]);
-    recording.sweep();
-    recording.batch(1, vec![detach(2, recording.now)]);
-    recording.sweep();
+    recorder.batch(1, vec![release(1, "t", None)]);
+    recorder.sweep();
+    recorder.batch(1, vec![detach(2, recorder.now)]);
+    recorder.sweep();
 }
 
 /// Restarts members that have attachments, and expires those of absent ones.
-fn record_restarts(recording: &mut Recording) {
+fn record_restarts(recorder: &mut Recorder) {
     for restart in 0..300 {
-        recording.now += 1_000 + restart as u64;
-        recording.batch(1, vec![attach(restart, recording.now)]);
-        recording.restart(1);
+        recorder.now += 1_000 + restart as u64;
+        recorder.batch(1, vec![attach(restart, recorder.now)]);
+        recorder.restart(1);
     }
     // Because of clock skew, a member may be known to be alive slightly after a session has ended elsewhere.
     for (number, later) in (1_000..).zip([0, 499, 500, 501, 1_000]) {
         for member in [2, 3] {
-            let events = vec![attach(number, recording.now), claim(number, "t", None)];
-            recording.batch(member, events);
+            let events = vec![attach(number, recorder.now), claim(number, "t", None)];
+            recorder.batch(member, events);
         }
-        recording.now += 10_000;
-        let ended = recording.now;
-        recording.batch(2, vec![detach(number, ended)]);
-        recording.away(3, ended + later);
-        recording.own(Event::Expire {
+        recorder.now += 10_000;
+        let ended = recorder.now;
+        recorder.batch(2, vec![detach(number, ended)]);
+        recorder.away(3, ended + later);
+        recorder.apply_leader_event(Event::Expire {
             producer: producer(number),
             ended,
         });
-        recording.restart(3);
+        recorder.restart(3);
     }
 }
 
 /// Deletes channels at several members, and more than are remembered.
-fn record_deletions(recording: &mut Recording) {
+fn record_deletions(recorder: &mut Recorder) {
     for (channel, later) in [14_999, 15_000, 15_001].into_iter().enumerate() {
         let channel = format!("x{channel}");
         let events = vec![
             create_channel("t", channel.clone()),
             delete_channel("t", channel.clone()),
         ];
-        recording.batch(1, events);
-        recording.now += later;
-        recording.batch(2, vec![delete_channel("t", channel)]);
+        recorder.batch(1, events);
+        recorder.now += later;
+        recorder.batch(2, vec![delete_channel("t", channel)]);
     }
     for part in 0..42 {
         let channels = (0..100).map(|channel| (part * 100 + channel).to_string());
         let both = |name: String| [create_channel("t", name.clone()), delete_channel("t", name)];
-        recording.batch(1, channels.flat_map(both).collect());
+        recorder.batch(1, channels.flat_map(both).collect());
     }
     // Later, each deletion forgets some of them.
-    recording.now += 15_001;
+    recorder.now += 15_001;
     for channel in ["y", "z"] {
         let events = vec![
             create_channel("t", channel.into()),
             delete_channel("t", channel.into()),
         ];
-        recording.batch(1, events);
+        recorder.batch(1, events);
     }
 }
 
 /// Removes names without producers, more than one event may remove.
-fn record_retention(recording: &mut Recording) {
+fn record_retention(recorder: &mut Recorder) {
     let names: Vec<String> = (0..1_100).map(|topic| topic.to_string()).collect();
     let create = |topic: &String| Event::CreateTopic {
         topic: topic.clone(),
     };
-    recording.batch(1, names.iter().map(create).collect());
+    recorder.batch(1, names.iter().map(create).collect());
     let names = names.into_iter().map(|topic| (topic, None)).collect();
-    recording.own(Event::Idle { names });
+    recorder.apply_leader_event(Event::UpdateIdle { names });
     for _ in 0..25 {
-        recording.now += 20_000;
-        recording.pass_time(30_000);
+        recorder.now += 20_000;
+        recorder.tick_clock(30_000);
     }
 }
 
 /// Fills the history's quota of each kind, and exceeds its rate limit.
-fn record_history(recording: &mut Recording) {
-    let many = |count: usize, event: &dyn Fn(usize, u64) -> Event, recording: &mut Recording| {
+fn record_history(recorder: &mut Recorder) {
+    let many = |count: usize, event: &dyn Fn(usize, u64) -> Event, recorder: &mut Recorder| {
         for part in 0..count.div_ceil(16) {
-            recording.now += 1_000;
-            let now = recording.now;
+            recorder.now += 1_000;
+            let now = recorder.now;
             let events = (0..16).map(|number| event(part * 16 + number, now));
-            recording.batch(1, events.collect());
+            recorder.batch(1, events.collect());
         }
     };
     let create = |number: usize, _| Event::CreateTopic {
         topic: number.to_string(),
     };
-    many(3_050, &create, recording);
+    many(3_050, &create, recorder);
     let connect = |number: usize, now| match number % 2 {
         0 => attach(1, now),
         _ => detach(1, now),
     };
-    many(2_050, &connect, recording);
-    let administer = |number: usize, _| Event::Administered {
+    many(2_050, &connect, recorder);
+    let administer = |number: usize, _| Event::AdminAction {
         change: number.to_string(),
     };
-    many(1_050, &administer, recording);
+    many(1_050, &administer, recorder);
     for _ in 0..1_050 {
-        recording.restart(2);
+        recorder.restart(2);
     }
-    recording.now += 1_000;
+    recorder.now += 1_000;
     let same_second = (0..40).map(|topic| Event::CreateTopic {
         topic: format!("same{topic}"),
     });
-    recording.batch(1, same_second.collect());
+    recorder.batch(1, same_second.collect());
 }
 
 /// Exceeds the history's rate limit, at times that do not fall on full seconds.
-fn record_seconds(recording: &mut Recording) {
+fn record_seconds(recorder: &mut Recorder) {
     for step in 0..60 {
-        recording.now += 137;
+        recorder.now += 137;
         let create = |topic: u32| Event::CreateTopic {
             topic: format!("{step}-{topic}"),
         };
-        recording.batch(1, (0..7).map(create).collect());
+        recorder.batch(1, (0..7).map(create).collect());
     }
 }
 
 /// Applies all kinds of events at random.
-fn record_mixture(recording: &mut Recording) {
+fn record_mixture(recorder: &mut Recorder) {
     const TOPICS: [&str; 4] = ["a", "b", "c", "d#ephemeral"];
     const CHANNELS: [&str; 3] = ["x", "y", "z#ephemeral"];
     let mut state = 1_u64;
@@ -369,8 +369,8 @@ fn record_mixture(recording: &mut Recording) {
         (state >> 20) as usize % limit
     };
     for _ in 0..4_000 {
-        recording.now += [0, 10, 300, 700, 5_000][below(5)];
-        let now = recording.now;
+        recorder.now += [0, 10, 300, 700, 5_000][below(5)];
+        let now = recorder.now;
         let (member, number) = (1 + below(3) as MemberId, below(5));
         let topic = TOPICS[below(4)];
         let channel = [None, Some(CHANNELS[below(3)].to_string())][below(2)].clone();
@@ -406,7 +406,7 @@ fn record_mixture(recording: &mut Recording) {
                 channel,
                 pinned: below(2) == 0,
             },
-            30 => Event::Administered {
+            30 => Event::AdminAction {
                 change: topic.into(),
             },
             31 => {
@@ -417,31 +417,31 @@ fn record_mixture(recording: &mut Recording) {
                 let delete = Event::DeleteTopic {
                     topic: topic.into(),
                 };
-                recording.batch(member, vec![Event::RequestedBy { client }, delete]);
+                recorder.batch(member, vec![Event::RequestedBy { client }, delete]);
                 continue;
             }
             other => {
                 match other {
-                    32 => recording.restart(member),
-                    33 | 34 => recording.away(member, now.saturating_sub(below(5_000) as u64)),
-                    35 | 36 => recording.expire(below(100)),
-                    37 => recording.own(Event::Idle {
+                    32 => recorder.restart(member),
+                    33 | 34 => recorder.away(member, now.saturating_sub(below(5_000) as u64)),
+                    35 | 36 => recorder.expire(below(100)),
+                    37 => recorder.apply_leader_event(Event::UpdateIdle {
                         names: vec![listed],
                     }),
-                    38 => recording.pass_time([0, 20_000][below(2)]),
-                    _ => recording.own(Event::Sweep),
+                    38 => recorder.tick_clock([0, 20_000][below(2)]),
+                    _ => recorder.apply_leader_event(Event::Sweep),
                 }
                 continue;
             }
         };
-        recording.batch(member, vec![event]);
+        recorder.batch(member, vec![event]);
     }
-    recording.own(Event::RemoveMember { member: 3 });
-    recording.sweep();
+    recorder.apply_leader_event(Event::RemoveMember { member: 3 });
+    recorder.sweep();
 }
 
 /// Two sets declare names and withdraw them, while the retention removes what neither keeps.
-fn record_declarations(recording: &mut Recording) {
+fn record_declarations(recorder: &mut Recorder) {
     for (set, channel, declared) in [
         ("shop", Some("billing"), true),
         ("mail", Some("billing"), true),
@@ -457,11 +457,11 @@ fn record_declarations(recording: &mut Recording) {
             channel: channel.map(Into::into),
             declared,
         };
-        recording.batch(1, vec![event]);
-        let (names, _) = recording.db.idle_after(None, 100);
-        recording.own(Event::Idle { names });
-        recording.now += 2_000;
-        recording.pass_time(1_000);
+        recorder.batch(1, vec![event]);
+        let (names, _) = recorder.db.unmarked_idle_names_after(None, 100);
+        recorder.apply_leader_event(Event::UpdateIdle { names });
+        recorder.now += 2_000;
+        recorder.tick_clock(1_000);
     }
-    assert_eq!(recording.db.topics().len(), 0);
+    assert_eq!(recorder.db.topics().len(), 0);
 }

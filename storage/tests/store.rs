@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use crate::support::{Feed, append, attach, claim, copy_folder, entry, load};
+use crate::support::{RegistryDriver, append, attach, claim, copy_dir, entry, load};
 use raftlookupd_storage::Error;
-use raftlookupd_storage::log::{StoredVote, Value};
+use raftlookupd_storage::log::{LogValue, StoredVote};
 use raftlookupd_storage::record_file::RecordFile;
-use raftlookupd_storage::store::{DiskBytes, FORMAT, OLDEST_FORMAT, Store};
+use raftlookupd_storage::store::{DiskUsage, FORMAT_VERSION, MIN_FORMAT_VERSION, Store};
 
 /// A store with entries up to `last` and a vote for `term`.
-fn write(path: &Path, last: u64, term: u64) {
+fn write_store(path: &Path, last: u64, term: u64) {
     let store = Store::open(path).unwrap();
     let log = store.log();
-    let first = log.last().unwrap().map_or(0, |(index, _)| index + 1);
+    let first = log.last_entry().unwrap().map_or(0, |(index, _)| index + 1);
     append(&log, (first..=last).map(|index| entry(index, 50)).collect());
     log.save_vote(StoredVote {
         term,
@@ -24,7 +24,7 @@ fn write(path: &Path, last: u64, term: u64) {
     store.close().unwrap();
 }
 
-fn refusal(path: &Path) -> String {
+fn open_error(path: &Path) -> String {
     let error = Store::open(path).err().expect("it was opened");
     assert!(matches!(error, Error::Corrupt { .. }), "{error:?}");
     let text = error.to_string();
@@ -34,12 +34,12 @@ fn refusal(path: &Path) -> String {
 
 #[test]
 fn a_new_path_is_created_for_its_owner_only() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("deeper/data");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("deeper/data");
     let store = Store::open(&path).unwrap();
     assert_eq!(store.data_path(), path);
-    assert!(store.registrations().load().unwrap().is_none());
-    assert!(DiskBytes::measure(&path).unwrap().total() > 0);
+    assert!(store.checkpoint().load().unwrap().is_none());
+    assert!(DiskUsage::measure(&path).unwrap().total() > 0);
     #[cfg(unix)]
     {
         use std::os::unix::fs::PermissionsExt;
@@ -50,26 +50,23 @@ fn a_new_path_is_created_for_its_owner_only() {
 
 #[test]
 fn a_second_process_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = Store::open(folder.path()).unwrap();
-    let error = Store::open(folder.path()).err().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    let error = Store::open(dir.path()).err().unwrap();
     assert!(matches!(error, Error::Locked { .. }), "{error:?}");
     assert!(error.to_string().contains("is in use by another process"));
     // A handle that outlives the store keeps the lock.
     let log = store.log();
     drop(store);
-    assert!(matches!(
-        Store::open(folder.path()),
-        Err(Error::Locked { .. })
-    ));
+    assert!(matches!(Store::open(dir.path()), Err(Error::Locked { .. })));
     drop(log);
-    Store::open(folder.path()).unwrap();
+    Store::open(dir.path()).unwrap();
 }
 
 #[test]
 fn an_unusable_path_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("file");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("file");
     std::fs::write(&file, b"").unwrap();
     for path in [file.clone(), file.join("below")] {
         let error = Store::open(&path).err().unwrap();
@@ -81,28 +78,30 @@ fn an_unusable_path_is_refused() {
 
 #[test]
 fn other_formats_are_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    write(folder.path(), 3, 1);
-    let format = RecordFile::new(folder.path().join("format"));
-    format.save(&(FORMAT + 1).to_be_bytes()).unwrap();
-    let error = Store::open(folder.path()).err().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    write_store(dir.path(), 3, 1);
+    let format = RecordFile::new(dir.path().join("format"));
+    format.save(&(FORMAT_VERSION + 1).to_be_bytes()).unwrap();
+    let error = Store::open(dir.path()).err().unwrap();
     assert!(matches!(error, Error::NewerFormat { .. }), "{error:?}");
     let expected = format!(
-        "has data of format {}, this version reads up to {FORMAT}",
-        FORMAT + 1
+        "has data of format {}, this version reads up to {FORMAT_VERSION}",
+        FORMAT_VERSION + 1
     );
     assert!(error.to_string().contains(&expected), "{error}");
-    format.save(&(OLDEST_FORMAT - 1).to_be_bytes()).unwrap();
-    let error = Store::open(folder.path()).err().unwrap();
+    format
+        .save(&(MIN_FORMAT_VERSION - 1).to_be_bytes())
+        .unwrap();
+    let error = Store::open(dir.path()).err().unwrap();
     assert!(error.to_string().contains("raftlookupd import"), "{error}");
-    format.save(&FORMAT.to_be_bytes()).unwrap();
-    Store::open(folder.path()).unwrap();
+    format.save(&FORMAT_VERSION.to_be_bytes()).unwrap();
+    Store::open(dir.path()).unwrap();
 }
 
 /// All files below a directory, with their contents.
-fn files(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
-    for entry in std::fs::read_dir(folder).unwrap() {
+    for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
             files.extend(self::files(&path));
@@ -117,10 +116,10 @@ fn files(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 type Case<'a> = (&'a str, &'a dyn Fn(&Path));
 
 #[test]
-fn a_path_that_is_refused_stays_as_it_is() {
-    let folder = tempfile::tempdir().unwrap();
-    let good = folder.path().join("good");
-    write(&good, 3, 1);
+fn a_path_that_is_refused_is_left_unchanged() {
+    let dir = tempfile::tempdir().unwrap();
+    let good = dir.path().join("good");
+    write_store(&good, 3, 1);
     std::fs::remove_file(good.join("LOCK")).unwrap();
     // Remains of a crash.
     std::fs::write(good.join("snapshots/written.tmp"), "x").unwrap();
@@ -131,8 +130,8 @@ fn a_path_that_is_refused_stays_as_it_is() {
     };
     let cases: [Case<'_>; 5] = [
         ("an entry of another version", &|_| {}),
-        ("an older format", &|path| format(path, OLDEST_FORMAT)),
-        ("a newer format", &|path| format(path, FORMAT + 1)),
+        ("an older format", &|path| format(path, MIN_FORMAT_VERSION)),
+        ("a newer format", &|path| format(path, FORMAT_VERSION + 1)),
         ("a lost entry", &|path| {
             std::fs::write(path.join(segment), "").unwrap()
         }),
@@ -141,13 +140,13 @@ fn a_path_that_is_refused_stays_as_it_is() {
         }),
     ];
     for (name, change) in cases {
-        let path = folder.path().join(name);
-        copy_folder(&good, &path);
+        let path = dir.path().join(name);
+        copy_dir(&good, &path);
         change(&path);
         let before = files(&path);
         for _ in 0..2 {
-            let unknown = |value: Value<'_>| match value {
-                Value::Entry(_) => Err(Error::Encoding {
+            let unknown = |value: LogValue<'_>| match value {
+                LogValue::Entry(_) => Err(Error::Encoding {
                     what: "a log entry",
                     reason: "it is of another version".into(),
                 }),
@@ -162,75 +161,81 @@ fn a_path_that_is_refused_stays_as_it_is() {
 
 #[test]
 fn the_whole_log_is_checked_only_before_its_format_is_raised() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = Store::open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
     // Each fills most of a segment.
     (0..3).for_each(|index| append(&store.log(), vec![entry(index, 3 << 20)]));
     store.close().unwrap();
-    for (format, expected) in [(FORMAT, 1), (FORMAT - 1, 3)] {
-        let file = RecordFile::new(folder.path().join("format"));
+    for (format, expected) in [(FORMAT_VERSION, 1), (FORMAT_VERSION - 1, 3)] {
+        let file = RecordFile::new(dir.path().join("format"));
         file.save(&format.to_be_bytes()).unwrap();
         let checked = std::cell::Cell::new(0);
-        let count = |value: Value<'_>| {
-            checked.update(|count| count + usize::from(matches!(value, Value::Entry(_))));
+        let count = |value: LogValue<'_>| {
+            checked.update(|count| count + usize::from(matches!(value, LogValue::Entry(_))));
             Ok(())
         };
-        let store = Store::open_checked(folder.path(), |_| Ok(None), count).unwrap();
+        let store = Store::open_checked(dir.path(), |_| Ok(None), count).unwrap();
         store.close().unwrap();
         assert_eq!(checked.get(), expected, "format {format}");
     }
 }
 
 #[test]
-fn a_path_without_a_usable_registry_stays_as_it_is() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = Store::open(folder.path()).unwrap();
+fn a_path_without_a_usable_registry_is_left_unchanged() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
     store.log().purge(7, b"").unwrap();
     store.close().unwrap();
-    let format = RecordFile::new(folder.path().join("format"));
-    format.save(&OLDEST_FORMAT.to_be_bytes()).unwrap();
+    let format = RecordFile::new(dir.path().join("format"));
+    format.save(&MIN_FORMAT_VERSION.to_be_bytes()).unwrap();
     for _ in 0..2 {
-        let before = files(folder.path());
-        let text = refusal(folder.path());
+        let before = files(dir.path());
+        let text = open_error(dir.path());
         assert!(text.contains("no intact snapshot file"), "{text}");
-        assert!(files(folder.path()) == before, "it was changed");
-        let _ = std::fs::remove_dir_all(folder.path().join("sled"));
+        assert!(files(dir.path()) == before, "it was changed");
+        let _ = std::fs::remove_dir_all(dir.path().join("sled"));
     }
 }
 
 #[test]
 fn reading_the_registry_keeps_the_format() {
-    let folder = tempfile::tempdir().unwrap();
-    write(folder.path(), 3, 1);
-    let format = RecordFile::new(folder.path().join("format"));
-    format.save(&OLDEST_FORMAT.to_be_bytes()).unwrap();
-    let store = Store::open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    write_store(dir.path(), 3, 1);
+    let format = RecordFile::new(dir.path().join("format"));
+    format.save(&MIN_FORMAT_VERSION.to_be_bytes()).unwrap();
+    let store = Store::open(dir.path()).unwrap();
     store.read_registry(|_| Ok(None)).unwrap();
-    assert_eq!(format.load().unwrap().unwrap(), OLDEST_FORMAT.to_be_bytes());
-    store.convert(|_| Ok(None)).unwrap();
-    assert_eq!(format.load().unwrap().unwrap(), FORMAT.to_be_bytes());
+    assert_eq!(
+        format.load().unwrap().unwrap(),
+        MIN_FORMAT_VERSION.to_be_bytes()
+    );
+    store.upgrade_format(|_| Ok(None)).unwrap();
+    assert_eq!(
+        format.load().unwrap().unwrap(),
+        FORMAT_VERSION.to_be_bytes()
+    );
     load(&store).unwrap();
 }
 
 #[test]
 fn missing_files_are_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let good = folder.path().join("good");
-    write(&good, 3, 1);
+    let dir = tempfile::tempdir().unwrap();
+    let good = dir.path().join("good");
+    write_store(&good, 3, 1);
     for (name, expected) in [
         ("mark", "`mark` is missing"),
         ("format", "`format` is missing"),
         ("log", "`log` is missing"),
     ] {
-        let bad = folder.path().join(format!("without-{name}"));
-        copy_folder(&good, &bad);
+        let bad = dir.path().join(format!("without-{name}"));
+        copy_dir(&good, &bad);
         let missing = bad.join(name);
         std::fs::remove_file(&missing)
             .or_else(|_| std::fs::remove_dir_all(&missing))
             .unwrap();
         // Twice: a failed attempt must not repair it.
         for _ in 0..2 {
-            let text = refusal(&bad);
+            let text = open_error(&bad);
             assert!(text.contains(expected), "{text}");
         }
     }
@@ -238,16 +243,16 @@ fn missing_files_are_refused() {
 
 #[test]
 fn an_interrupted_creation_is_repeated() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let remove = |names: &[&str]| {
         for name in names {
-            let path = folder.path().join(name);
+            let path = dir.path().join(name);
             std::fs::remove_file(&path)
                 .or_else(|_| std::fs::remove_dir_all(&path))
                 .unwrap();
         }
     };
-    drop(Store::open(folder.path()).unwrap());
+    drop(Store::open(dir.path()).unwrap());
     // In the order of creation, from the end.
     for interrupted in [
         &["sled"][..],
@@ -257,34 +262,34 @@ fn an_interrupted_creation_is_repeated() {
         &["sled", "log", "format", "mark"],
     ] {
         remove(interrupted);
-        drop(Store::open(folder.path()).unwrap());
+        drop(Store::open(dir.path()).unwrap());
     }
 }
 
 #[test]
 fn an_older_copy_of_the_log_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("data");
-    let older = folder.path().join("older");
-    write(&path, 10, 1);
-    copy_folder(&path.join("log"), &older);
-    write(&path, 20, 1);
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("data");
+    let older = dir.path().join("older");
+    write_store(&path, 10, 1);
+    copy_dir(&path.join("log"), &older);
+    write_store(&path, 20, 1);
     std::fs::remove_dir_all(path.join("log")).unwrap();
-    copy_folder(&older, &path.join("log"));
-    let text = refusal(&path);
+    copy_dir(&older, &path.join("log"));
+    let text = open_error(&path);
     let expected = "entries up to 20 were durable, but the log ends at 10";
     assert!(text.contains(expected), "{text}");
 }
 
 #[test]
 fn a_purged_log_without_a_registry_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = Store::open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
     store.log().purge(7, b"").unwrap();
     store.close().unwrap();
     // Twice: a failed attempt must not repair it.
     for _ in 0..2 {
-        let store = Store::open(folder.path()).unwrap();
+        let store = Store::open(dir.path()).unwrap();
         let text = load(&store).unwrap_err().to_string();
         let expected = "it is empty, the log begins after entry 7";
         assert!(text.contains(expected), "{text}");
@@ -294,19 +299,16 @@ fn a_purged_log_without_a_registry_is_refused() {
 
 #[test]
 fn the_registry_survives_a_restart() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = Store::open(folder.path()).unwrap();
-    let mut feed = Feed::default();
-    feed.apply(&store.registrations(), vec![attach()]);
-    feed.apply(
-        &store.registrations(),
-        vec![claim("orders", Some("billing"))],
-    );
-    feed.write(&store.registrations());
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    let mut driver = RegistryDriver::default();
+    driver.apply(&store.checkpoint(), vec![attach()]);
+    driver.apply(&store.checkpoint(), vec![claim("orders", Some("billing"))]);
+    driver.write(&store.checkpoint());
     store.close().unwrap();
 
-    let store = Store::open(folder.path()).unwrap();
-    let loaded = store.registrations().load().unwrap().unwrap();
-    assert_eq!(loaded.db.state_hash(), feed.db.state_hash());
-    assert_eq!(loaded.mark, feed.mark());
+    let store = Store::open(dir.path()).unwrap();
+    let loaded = store.checkpoint().load().unwrap().unwrap();
+    assert_eq!(loaded.db.state_hash(), driver.db.state_hash());
+    assert_eq!(loaded.applied_state, driver.applied_state());
 }

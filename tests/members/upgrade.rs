@@ -13,9 +13,9 @@ use crate::support::member::{Member, copy_dir};
 use crate::support::skip::skip;
 use crate::support::traffic::Traffic;
 use crate::support::{operator, wait_for, wait_until};
-use raftlookupd_raft::storage::feature_level::LEVEL;
+use raftlookupd_raft::storage::feature_level::CURRENT_LEVEL;
 use raftlookupd_raft::storage::record_file::RecordFile;
-use raftlookupd_raft::storage::store::{FORMAT, FORMAT_FILE};
+use raftlookupd_raft::storage::store::{FORMAT_FILE, FORMAT_VERSION};
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
@@ -117,7 +117,7 @@ fn write_fixture() {
     });
     let contents = registry_contents(&member);
     assert_eq!(member.terminate(), Some(0));
-    let fixture = fixtures_dir().join(format!("format-{FORMAT}"));
+    let fixture = fixtures_dir().join(format!("format-{FORMAT_VERSION}"));
     let _ = std::fs::remove_dir_all(&fixture);
     std::fs::create_dir_all(&fixture).unwrap();
     copy_dir(&member.data_path, &fixture.join("data"));
@@ -148,10 +148,10 @@ fn open_fixture(name: &str, without: &[&str]) -> (TempDir, Member) {
 
 #[test]
 fn data_of_every_earlier_format_opens() {
-    for format in 5..=FORMAT {
+    for format in 5..=FORMAT_VERSION {
         let name = format!("format-{format}");
         // The fixture of the current format is written for its release.
-        if format == FORMAT && !fixtures_dir().join(&name).exists() {
+        if format == FORMAT_VERSION && !fixtures_dir().join(&name).exists() {
             continue;
         }
         let (_dir, member) = open_fixture(&name, &[]);
@@ -261,19 +261,19 @@ fn data_of_a_newer_version_is_refused_with_one_line() {
     member.wait_ready();
     member.terminate();
     let format = RecordFile::new(member.data_path.join(FORMAT_FILE));
-    format.save(&(FORMAT + 1).to_be_bytes()).unwrap();
+    format.save(&(FORMAT_VERSION + 1).to_be_bytes()).unwrap();
     for _ in 0..2 {
         let (code, log) = member.run_until_exit();
         assert_eq!(code, Some(74), "{log}");
         let line = format!(
-            "data of format {}, this version reads up to {FORMAT}",
-            FORMAT + 1
+            "data of format {}, this version reads up to {FORMAT_VERSION}",
+            FORMAT_VERSION + 1
         );
         let lines: Vec<_> = log.lines().filter(|found| found.contains(&line)).collect();
         assert_eq!(lines.len(), 1, "{log}");
         assert!(lines[0].contains("start the newer version"), "{log}");
     }
-    format.save(&FORMAT.to_be_bytes()).unwrap();
+    format.save(&FORMAT_VERSION.to_be_bytes()).unwrap();
     member.start();
     member.wait_ready();
 }
@@ -350,7 +350,7 @@ fn a_cluster_is_upgraded_one_member_after_the_other() {
         wait_until("the level of all is known", || {
             let status = member.status().unwrap();
             let members = status["members"].as_array().unwrap().iter();
-            status["feature_level"] == LEVEL
+            status["feature_level"] == CURRENT_LEVEL
                 && members
                     .clone()
                     .all(|one| one["version"] == env!("CARGO_PKG_VERSION"))

@@ -80,7 +80,7 @@ impl FailureDetector {
                 at: clock,
             });
         }
-        let removed = db.present_members().filter(|id| !membership.contains(id));
+        let removed = db.current_members().filter(|id| !membership.contains(id));
         events.extend(removed.map(|member| Event::RemoveMember { member }));
         events
     }
@@ -98,7 +98,7 @@ pub fn expiry_events(db: &RegistrationDb, cutoff: UnixMillis) -> Vec<Event> {
         channel: found.name.1.as_deref().map(String::from),
         released: found.released,
     });
-    let (producers, _) = db.expirable(cutoff, None, PAGE_SIZE);
+    let (producers, _) = db.expirable_producers(cutoff, None, PAGE_SIZE);
     let producers = producers
         .into_iter()
         .map(|(producer, ended)| Event::Expire { producer, ended });

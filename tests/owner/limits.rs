@@ -8,7 +8,7 @@ use raftlookupd::nsqd::owner::{
 };
 use raftlookupd_raft::owner::Room;
 use raftlookupd_raft::storage::event::{BatchResult, Event, Proposal};
-use raftlookupd_raft::storage::registry::db::{Lifetimes, RegistrationDb};
+use raftlookupd_raft::storage::registry::db::{QueryContext, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 
 use crate::member::{Member, RequestId};
@@ -56,7 +56,7 @@ fn commit_until_idle(member: &mut Member) {
         let number = (batch.incarnation, batch.sequence);
         let entry = Proposal {
             batches: vec![batch],
-            own: Vec::new(),
+            leader_events: Vec::new(),
         };
         member.apply(at_second(0), &entry);
         let refused = Vec::new();
@@ -168,10 +168,10 @@ fn many_pending_registrations_are_found_in_short_steps() {
             );
         }
     }
-    let query_context = Lifetimes {
+    let query_context = QueryContext {
         now: 0,
-        tombstone: 0,
-        away: 0,
+        tombstone_lifetime_ms: 0,
+        away_timeout_ms: 0,
     };
     let mut scan = PendingScan::new(PendingScope::Lookup("orders".into()), query_context);
     let mut steps = (1..100).filter_map(|step| Some((step, scan.step(&owner, &db)?)));

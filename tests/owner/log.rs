@@ -21,14 +21,14 @@ impl Log {
             hashes: Vec::new(),
             registry: RegistrationDb::new(),
         };
-        let time = Event::Time {
+        let time = Event::ClockTick {
             at: 1,
-            longest: 0,
-            retention: 0,
+            max_elapsed_ms: 0,
+            retention_ms: 0,
         };
         log.commit(Rc::new(Proposal {
             batches: Vec::new(),
-            own: vec![time],
+            leader_events: vec![time],
         }));
         log
     }

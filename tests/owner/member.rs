@@ -6,7 +6,7 @@ use raftlookupd::nsqd::owner::{
 };
 use raftlookupd_raft::owner::Room;
 use raftlookupd_raft::storage::event::{BatchResult, Event, MemberBatch, Proposal, Refusal};
-use raftlookupd_raft::storage::registry::db::{Applying, Lifetimes, RegistrationDb};
+use raftlookupd_raft::storage::registry::db::{ProposalApplier, QueryContext, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::MemberId;
 
 /// A change requested over HTTP.
@@ -101,14 +101,14 @@ impl Member {
         let Some(db) = &mut self.db else {
             return;
         };
-        let mut applying = Applying::new(entry, Some(self.id));
+        let mut applying = ProposalApplier::new(entry, Some(self.id));
         loop {
             let step = applying.step(db).expect("the registry is usable");
-            if !step.notes.is_empty() {
-                self.owner.applied(now, step.notes, db);
+            if !step.notifications.is_empty() {
+                self.owner.applied(now, step.notifications, db);
                 self.is_woken |= self.owner.has_work();
             }
-            if step.done {
+            if step.is_last {
                 break;
             }
         }
@@ -218,7 +218,11 @@ impl Member {
     }
 
     /// Returns the pending registrations that this member adds to a response. The registry must have loaded.
-    pub fn pending(&self, scope: PendingScope, query_context: Lifetimes) -> PendingRegistrations {
+    pub fn pending(
+        &self,
+        scope: PendingScope,
+        query_context: QueryContext,
+    ) -> PendingRegistrations {
         let db = self.db.as_ref().expect("the registry has loaded");
         let mut scan = PendingScan::new(scope, query_context);
         loop {

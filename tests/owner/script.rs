@@ -40,7 +40,9 @@ use raftlookupd::nsqd::owner::{
 };
 use raftlookupd_raft::owner::{GracePeriod, Room};
 use raftlookupd_raft::storage::event::{Event, MemberBatch, Proposal};
-use raftlookupd_raft::storage::registry::db::{Lifetimes, Name, RegistrationDb};
+use raftlookupd_raft::storage::registry::db::{
+    QueryContext, RegistrationDb, SharedRegistrationKey,
+};
 use raftlookupd_raft::storage::registry::values::{MemberId, PeerInfo, ProducerId};
 
 use crate::leader::{FailureDetector, expiry_events};
@@ -444,7 +446,7 @@ impl Scenario {
         let number = (batch.incarnation, batch.sequence);
         let entry = Proposal {
             batches: vec![batch],
-            own: Vec::new(),
+            leader_events: Vec::new(),
         };
         let result = self.log.commit(Rc::new(entry)).remove(0);
         let now = self.now();
@@ -505,7 +507,10 @@ impl Scenario {
                 }
                 if !own.is_empty() {
                     let batches = Vec::new();
-                    self.log.commit(Rc::new(Proposal { batches, own }));
+                    self.log.commit(Rc::new(Proposal {
+                        batches,
+                        leader_events: own,
+                    }));
                 }
             }
             self.settle();
@@ -539,7 +544,7 @@ impl Scenario {
         };
         self.log.commit(Rc::new(Proposal {
             batches: vec![batch],
-            own: Vec::new(),
+            leader_events: Vec::new(),
         }));
     }
 
@@ -573,18 +578,19 @@ impl Scenario {
 
     fn recorded_names(&self, member: MemberId, host: &str) -> String {
         let db = &self.log.registry;
-        let names: Vec<Name> = db.recorded_after(member, &producer(host), None, 1_000);
+        let names: Vec<SharedRegistrationKey> =
+            db.recorded_claims_after(member, &producer(host), None, 1_000);
         let names = names
             .iter()
             .map(|(topic, channel)| text::format_name(topic, channel.as_deref()));
         join_or_nothing(&names.collect::<Vec<_>>())
     }
 
-    fn query_context(&self) -> Lifetimes {
-        Lifetimes {
+    fn query_context(&self) -> QueryContext {
+        QueryContext {
             now: self.now().cluster,
-            tombstone: 45_000,
-            away: u64::try_from(INACTIVE_PRODUCER_TIMEOUT.as_millis()).unwrap(),
+            tombstone_lifetime_ms: 45_000,
+            away_timeout_ms: u64::try_from(INACTIVE_PRODUCER_TIMEOUT.as_millis()).unwrap(),
         }
     }
 

@@ -80,7 +80,7 @@ impl Cluster {
             let number = (in_flight.batch.incarnation, in_flight.batch.sequence);
             let entry = Proposal {
                 batches: vec![in_flight.batch.clone()],
-                own: Vec::new(),
+                leader_events: Vec::new(),
             };
             member.apply(now, &entry);
             let refused = Vec::new();

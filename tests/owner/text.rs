@@ -52,10 +52,10 @@ pub fn format_event(event: &Event) -> String {
         }
         Event::RemoveMember { member } => format!("remove member {member}"),
         Event::Sweep => "sweep".to_string(),
-        Event::Administered { change } => format!("administered {change}"),
+        Event::AdminAction { change } => format!("administered {change}"),
         Event::RequestedBy { client } => format!("by {}", client.address),
-        Event::Time { .. } => "time".to_string(),
-        Event::Idle { names } => format!("{} idle names", names.len()),
+        Event::ClockTick { .. } => "time".to_string(),
+        Event::UpdateIdle { names } => format!("{} idle names", names.len()),
         Event::Pin {
             topic,
             channel,
@@ -93,8 +93,8 @@ pub fn format_proposal(proposal: &Proposal) -> String {
         format!("m{} {incarnation}.{sequence}: {events}", batch.member)
     });
     let mut parts: Vec<String> = batches.collect();
-    if !proposal.own.is_empty() {
-        parts.push(format_events(&proposal.own));
+    if !proposal.leader_events.is_empty() {
+        parts.push(format_events(&proposal.leader_events));
     }
     parts.join("; ")
 }

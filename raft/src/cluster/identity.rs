@@ -21,7 +21,7 @@ use crate::peer::message::LogInfo;
 use crate::types::{LeaderId, PeerNode};
 
 /// Name of the identity's file.
-pub(crate) const FILE: &str = own_files::IDENTITY;
+pub(crate) const FILE: &str = own_files::IDENTITY_FILE;
 
 /// Names the boot history in error messages.
 const LINEAGE: &str = "the boot history";
@@ -135,7 +135,7 @@ pub(crate) fn begin_start(store: &Store) -> raftlookupd_storage::Result<Lineage>
 }
 
 fn lineage_in(data_path: &Path) -> raftlookupd_storage::Result<(RecordFile, Lineage)> {
-    let file = RecordFile::new(data_path.join(own_files::STARTS));
+    let file = RecordFile::new(data_path.join(own_files::BOOT_HISTORY_FILE));
     let Some(bytes) = file.load()? else {
         return Ok((file, Lineage::default()));
     };

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use raftlookupd_storage::event::Event;
-use raftlookupd_storage::feature_level::{self, Level, UNKNOWN};
+use raftlookupd_storage::feature_level::{self, FeatureLevel, UNKNOWN_LEVEL};
 use raftlookupd_storage::registry::values::MemberId;
 
 use crate::cluster::view::View;
@@ -19,7 +19,7 @@ use crate::peer::speakers::{Software, Speakers};
 
 /// The level of the oldest release that this release communicates with: see
 /// [`MIN_PROTOCOL_VERSION`](crate::peer::identity::handshake::MIN_PROTOCOL_VERSION).
-const MIN_PEER_LEVEL: Level = feature_level::SETS;
+const MIN_PEER_LEVEL: FeatureLevel = feature_level::DECLARED_SETS_LEVEL;
 
 /// The software versions of the cluster, as far as this member knows them.
 #[derive(Clone)]
@@ -27,7 +27,7 @@ pub(crate) struct Levels {
     pub(crate) view: View,
     pub(crate) speakers: Arc<Speakers>,
     /// The level that the registry already uses.
-    pub(crate) used: Arc<dyn Fn() -> Level + Send + Sync>,
+    pub(crate) used: Arc<dyn Fn() -> FeatureLevel + Send + Sync>,
 }
 
 impl Levels {
@@ -39,26 +39,26 @@ impl Levels {
     }
 
     /// The feature level of the cluster, as far as it is known here.
-    pub(crate) fn of_cluster(&self) -> Level {
+    pub(crate) fn of_cluster(&self) -> FeatureLevel {
         let members = self.of_members().into_iter();
-        feature_level::of_cluster(members.map(|(_, level)| level.unwrap_or(UNKNOWN)))
+        feature_level::cluster_level(members.map(|(_, level)| level.unwrap_or(UNKNOWN_LEVEL)))
     }
 
     /// Checks that all members can read an event.
     pub(crate) fn check(&self, event: &Event) -> Result<()> {
-        let needed = feature_level::level_of(event);
-        if needed <= feature_level::FIRST || needed <= (self.used)() {
+        let needed = feature_level::required_level(event);
+        if needed <= feature_level::BASE_LEVEL || needed <= (self.used)() {
             return Ok(());
         }
         let known = self.of_members();
         let members = known
             .iter()
             .map(|(name, level)| (name.as_str(), level.unwrap_or(MIN_PEER_LEVEL)));
-        feature_level::check(needed, members).map_err(Error::TooNew)
+        feature_level::check_supported(needed, members).map_err(Error::TooNew)
     }
 
     /// The name of each member, and its level if it has reported one.
-    fn of_members(&self) -> Vec<(String, Option<Level>)> {
+    fn of_members(&self) -> Vec<(String, Option<FeatureLevel>)> {
         let software = self.software();
         let level = |id| software.get(&id).map(|software| software.level);
         self.view
@@ -98,7 +98,7 @@ mod tests {
             };
             levels.check(&declare).unwrap();
             let mut older = me(2).party();
-            older.level = feature_level::HISTORY;
+            older.level = feature_level::HISTORY_LEVEL;
             levels.speakers.met(2, &older, "").await.unwrap();
             assert!(matches!(levels.check(&declare), Err(Error::TooNew(_))));
         });

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use raftlookupd_storage::Result;
 use raftlookupd_storage::encoding::decode;
-use raftlookupd_storage::log::Value;
+use raftlookupd_storage::log::LogValue;
 use raftlookupd_storage::store::Store;
 
 use crate::consensus::applied_state::AppliedMark;
@@ -18,14 +18,14 @@ pub(crate) fn open(data_path: &Path) -> Result<Store> {
 /// Opens a data path for a running member, and converts it if it has an earlier format.
 pub(crate) fn open_to_run(data_path: &Path) -> Result<Store> {
     let store = open(data_path)?;
-    store.convert(AppliedMark::index_in)?;
+    store.upgrade_format(AppliedMark::index_in)?;
     Ok(store)
 }
 
-fn check(value: Value<'_>) -> Result<()> {
+fn check(value: LogValue<'_>) -> Result<()> {
     match value {
-        Value::Entry(bytes) => decode::<Entry>("a log entry", bytes).map(drop),
-        Value::PurgePoint(bytes) => decode::<LogId>("a purge point", bytes).map(drop),
-        Value::CommitPoint(bytes) => decode::<Option<LogId>>("a commit point", bytes).map(drop),
+        LogValue::Entry(bytes) => decode::<Entry>("a log entry", bytes).map(drop),
+        LogValue::PurgePoint(bytes) => decode::<LogId>("a purge point", bytes).map(drop),
+        LogValue::CommitPoint(bytes) => decode::<Option<LogId>>("a commit point", bytes).map(drop),
     }
 }

@@ -118,7 +118,7 @@ impl DurableIndex {
         let waiting = waits_since.map(|since| since.elapsed());
         self.wal
             .as_ref()
-            .map(RaftLog::usual_sync_time)
+            .map(RaftLog::estimated_sync_time)
             .max(waiting)
             .unwrap_or_default()
     }

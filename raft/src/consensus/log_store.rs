@@ -203,7 +203,7 @@ impl LogStore {
     fn last_log_id(&self) -> Result<Option<LogId>, raftlookupd_storage::Error> {
         let last: Option<Entry> = self
             .table
-            .last()?
+            .last_entry()?
             .map(|(_, bytes)| decode("a log entry", &bytes))
             .transpose()?;
         Ok(last.map(|entry| *entry.get_log_id()))
@@ -213,7 +213,7 @@ impl LogStore {
 impl Behind {
     /// Whether the registry has applied this entry, and a snapshot file includes it.
     fn has(&self, index: u64) -> bool {
-        self.registry.applied() >= index && self.snapshots.contain(index)
+        self.registry.applied() >= index && self.snapshots.covers(index)
     }
 }
 
@@ -364,7 +364,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
         let index = log_id.index;
         let behind = self.behind.clone().filter(|behind| !behind.has(index));
-        let held = behind.map(|behind| (behind, self.table.hold(), self.durable.written(index)));
+        let held = behind.map(|behind| {
+            (
+                behind,
+                self.table.hold_writes(),
+                self.durable.written(index),
+            )
+        });
         encode("a purge point", &log_id)
             .and_then(|point| self.table.purge(index, &point))
             .map_err(|error| failed(ErrorVerb::Delete, error))?;
@@ -520,7 +526,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let store = Store::open(directory.path()).unwrap();
         let log = LogStore::new(store.log()).unwrap();
-        let hold = store.log().hold();
+        let hold = store.log().hold_writes();
         for index in 0..3 {
             let entry = Entry {
                 log_id: LogId::new(LeaderId::new(1, 1), index),
@@ -547,12 +553,12 @@ mod tests {
             let snapshots = store.snapshots();
             let mut log = log.purged_behind(Arc::new(registry), snapshots.clone());
             let take_snapshot = |index| {
-                let registrations = store.registrations();
+                let registrations = store.checkpoint();
                 let frozen = registrations
                     .freeze(&RegistrationDb::new(), b"mark")
                     .unwrap()
                     .unwrap();
-                frozen.write_to(&snapshots, index).unwrap();
+                frozen.write_snapshot(&snapshots, index).unwrap();
             };
             take_snapshot(100);
             let id = |index| LogId::new(LeaderId::new(1, 1), index);
@@ -581,10 +587,10 @@ mod tests {
             // Entries that no snapshot includes are never purged.
             applied.send_replace(reached(id(200)));
             log.purge(id(200)).await.unwrap();
-            while store.log().failure().is_none() {
+            while store.log().write_failure().is_none() {
                 tokio::task::yield_now().await;
             }
-            let reason = store.log().failure().unwrap();
+            let reason = store.log().write_failure().unwrap();
             assert!(reason.contains("no snapshot includes it"), "{reason}");
         })
         .await;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::{Mutex, RwLock};
-use raftlookupd_storage::histogram::{Histogram, LATENCY_MICROS};
-use raftlookupd_storage::registry::db::{RegistrationDb, Step};
+use raftlookupd_storage::histogram::{Histogram, LATENCY_BUCKETS_MICROS};
+use raftlookupd_storage::registry::db::{RegistrationDb, StepResult};
 use tokio::sync::watch;
 
 use crate::types::LogId;
@@ -39,7 +39,7 @@ impl RegistryState {
         RegistryState {
             db: RwLock::new(db),
             applied,
-            applications: Histogram::new(LATENCY_MICROS),
+            applications: Histogram::new(LATENCY_BUCKETS_MICROS),
             trail: Mutex::default(),
             watched: Arc::default(),
             proposed: AtomicU64::new(0),
@@ -73,7 +73,7 @@ impl RegistryState {
     }
 
     /// Wakes the tasks that wait for something that an applied step may have changed.
-    pub(crate) fn wake(&self, step: &Step) {
+    pub(crate) fn wake(&self, step: &StepResult) {
         if !self.watched.is_idle() {
             self.read(|db| self.watched.applied(step, db));
         }
@@ -207,12 +207,12 @@ impl Watched {
     }
 
     /// Wakes the tasks that wait for something that this step may have changed.
-    pub(crate) fn applied(&self, step: &Step, db: &RegistrationDb) {
+    pub(crate) fn applied(&self, step: &StepResult, db: &RegistrationDb) {
         let names = self.names.lock();
-        db.affected(&step.changes, &step.broad, &names.topics, |topic| {
+        db.for_each_affected_watcher(&step.changes, &step.invalidations, &names.topics, |topic| {
             topic.send_replace(());
         });
-        if db.changes_topics(&step.changes) {
+        if db.changes_topic_list(&step.changes) {
             names.list.send_replace(());
         }
     }
@@ -258,7 +258,7 @@ mod tests {
     use std::task::{Context, Poll, Waker};
 
     use raftlookupd_storage::event::{Event, MemberBatch, Proposal};
-    use raftlookupd_storage::registry::db::Applying;
+    use raftlookupd_storage::registry::db::ProposalApplier;
 
     use super::*;
     use crate::testing::create;
@@ -287,10 +287,10 @@ mod tests {
         };
         let proposal = Proposal {
             batches: vec![batch],
-            own: Vec::new(),
+            leader_events: Vec::new(),
         };
-        let step = Applying::new(&proposal, None).step(db).unwrap();
-        assert!(step.done);
+        let step = ProposalApplier::new(&proposal, None).step(db).unwrap();
+        assert!(step.is_last);
         watched.applied(&step, db);
     }
 

@@ -14,10 +14,10 @@ use openraft::{
     StorageIOError,
 };
 use raftlookupd_storage::event::{BatchResult, Proposal};
-use raftlookupd_storage::registration_store::Frozen;
-use raftlookupd_storage::registry::db::{Applying, Change, RegistrationDb, Step};
+use raftlookupd_storage::registration_store::FrozenCheckpoint;
+use raftlookupd_storage::registry::db::{Change, ProposalApplier, RegistrationDb, StepResult};
 use raftlookupd_storage::registry::values::MemberId;
-use raftlookupd_storage::snapshots::{Head, SnapshotFiles};
+use raftlookupd_storage::snapshots::{SnapshotFiles, SnapshotHeader};
 use raftlookupd_storage::store::{LoadedRegistry, Store};
 use raftlookupd_storage::{Error, ErrorClass, Result};
 use tokio::fs::File;
@@ -80,7 +80,7 @@ impl StateMachine {
 
     fn over(store: &Store, log: &LogStore, loaded: LoadedRegistry) -> Result<Self> {
         let db = loaded.db;
-        let mark = match loaded.mark {
+        let mark = match loaded.applied_state {
             Some(mark) => AppliedMark::decode(&mark)?,
             None => AppliedMark::default(),
         };
@@ -92,11 +92,11 @@ impl StateMachine {
         let state = Arc::new(RegistryState::new(db, its_end));
         state.note(point);
         let scrubbed: Arc<ScrubReport> = Arc::default();
-        if store.log_mended() {
+        if store.log_was_repaired() {
             scrubbed.log_damaged();
         }
         Ok(StateMachine {
-            tables: Tables::new(store.registrations(), state.clone(), scrubbed.clone()),
+            tables: Tables::new(store.checkpoint(), state.clone(), scrubbed.clone()),
             state,
             applied,
             served: None,
@@ -104,7 +104,7 @@ impl StateMachine {
             durable: log.durable_index(),
             facts: log.facts(),
             mark,
-            rebuilt: loaded.rebuilt.is_some(),
+            rebuilt: loaded.rebuild_reason.is_some(),
             scrubbed,
         })
     }
@@ -177,12 +177,12 @@ impl StateMachine {
     /// Applies a proposal in steps, so that readers and sessions never wait long for one.
     async fn apply_proposal(&self, proposal: &Proposal) -> Result<(Vec<BatchResult>, Vec<Change>)> {
         let noted = self.served.as_ref().map(|served| served.member);
-        let mut applying = Applying::new(proposal, noted);
+        let mut applying = ProposalApplier::new(proposal, noted);
         let mut changes = Vec::new();
         loop {
             let mut step = self.step(&mut applying)?;
             changes.append(&mut step.changes);
-            if step.done {
+            if step.is_last {
                 return Ok((applying.results(), changes));
             }
             tokio::task::yield_now().await;
@@ -190,10 +190,10 @@ impl StateMachine {
     }
 
     /// Locks the owner during the step, so that the owner never sees a change before its notifications.
-    fn step(&self, applying: &mut Applying<'_>) -> Result<Step> {
+    fn step(&self, applying: &mut ProposalApplier<'_>) -> Result<StepResult> {
         let mut owner = self.served.as_ref().map(|served| served.owner.lock());
         let mut step = self.state.write(|db| applying.step(db))?;
-        let notes = std::mem::take(&mut step.notes);
+        let notes = std::mem::take(&mut step.notifications);
         if let Some(owner) = &mut owner
             && !notes.is_empty()
         {
@@ -204,7 +204,7 @@ impl StateMachine {
         }
         drop(owner);
         self.state.wake(&step);
-        drop(std::mem::take(&mut step.discarded));
+        drop(std::mem::take(&mut step.garbage));
         Ok(step)
     }
 
@@ -220,7 +220,7 @@ impl StateMachine {
     async fn install(&mut self, meta: &SnapshotMeta, mut file: std::fs::File) -> Result<()> {
         self.tables.settle().await?;
         let decoded = aside(|| self.snapshots.read_received(&mut file))?;
-        let mark = AppliedMark::decode(&decoded.mark)?;
+        let mark = AppliedMark::decode(&decoded.applied_state)?;
         let (Some(last), true) = (mark.last_applied, mark.last_applied == meta.last_log_id) else {
             return Err(Error::Encoding {
                 what: "a snapshot",
@@ -229,10 +229,14 @@ impl StateMachine {
         };
         // The file comes first. Once it exists, a restart rebuilds the tables if they are older or incomplete.
         let mut shortage = Shortage::default();
-        while let Err(error) = aside(|| self.snapshots.adopt(&mut file, last.index)) {
+        while let Err(error) = aside(|| self.snapshots.install_received(&mut file, last.index)) {
             shortage.wait(error).await?;
         }
-        while let Err(error) = self.tables.install(&decoded.db, &decoded.mark).await {
+        while let Err(error) = self
+            .tables
+            .install(&decoded.db, &decoded.applied_state)
+            .await
+        {
             shortage.wait(error).await?;
         }
         aside(|| {
@@ -287,7 +291,7 @@ impl StateMachine {
     /// a peer needs a snapshot and there is none.
     fn export(&self) -> Result<Option<Snapshot>> {
         let opened = match self.snapshots.newest() {
-            Some(newest) => match self.snapshots.open_whole(newest) {
+            Some(newest) => match self.snapshots.open_verified(newest) {
                 Ok(opened) => Ok(opened),
                 Err(error) => {
                     self.give_up_file(newest, error)?;
@@ -306,7 +310,7 @@ impl StateMachine {
             opened => opened?,
         };
         Ok(Some(Snapshot {
-            meta: snapshot_meta(&AppliedMark::decode(&head.mark)?),
+            meta: snapshot_meta(&AppliedMark::decode(&head.applied_state)?),
             snapshot: Box::new(File::from_std(file)),
         }))
     }
@@ -314,7 +318,7 @@ impl StateMachine {
     /// Handles a snapshot file that cannot be opened. Fails if a new file would not help.
     fn give_up_file(&self, index: u64, error: Error) -> Result<()> {
         match error.class() {
-            ErrorClass::Shortage => return Err(error),
+            ErrorClass::ResourceShortage => return Err(error),
             ErrorClass::Damage => {
                 tracing::warn!(index, %error, "a snapshot file is damaged: taking a new one");
                 self.snapshots.set_aside(index);
@@ -328,17 +332,17 @@ impl StateMachine {
     }
 
     /// Takes a snapshot of everything applied, and opens it.
-    fn take_now(&self) -> Result<(std::fs::File, Head)> {
+    fn take_now(&self) -> Result<(std::fs::File, SnapshotHeader)> {
         let index = applied_index(&self.mark);
-        if let Err(error) = self.freeze_soon()?.write_to(&self.snapshots, index) {
+        if let Err(error) = self.freeze_soon()?.write_snapshot(&self.snapshots, index) {
             note_damage(&self.scrubbed, error)?;
-            self.freeze_soon()?.write_to(&self.snapshots, index)?;
+            self.freeze_soon()?.write_snapshot(&self.snapshots, index)?;
         }
-        self.snapshots.open_whole(index)
+        self.snapshots.open_verified(index)
     }
 
     /// Freezes the tables, waiting while another snapshot holds them frozen.
-    fn freeze_soon(&self) -> Result<Frozen> {
+    fn freeze_soon(&self) -> Result<FrozenCheckpoint> {
         loop {
             if let Some(frozen) = self.tables.freeze(&self.mark.encode()?)? {
                 return Ok(frozen);
@@ -347,7 +351,7 @@ impl StateMachine {
         }
     }
 
-    async fn freeze(&mut self) -> Result<Option<Frozen>> {
+    async fn freeze(&mut self) -> Result<Option<FrozenCheckpoint>> {
         self.tables.settle().await?;
         let mark = self.mark.encode()?;
         aside(|| self.tables.freeze(&mark))
@@ -394,7 +398,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn begin_receiving_snapshot(&mut self) -> std::result::Result<Box<File>, StorageError> {
-        let created = Shortage::retry(|| self.snapshots.receive()).await;
+        let created = Shortage::retry(|| self.snapshots.create_receive_file()).await;
         let file = created
             .map_err(|error| failed(ErrorSubject::Snapshot(None), ErrorVerb::Write, &error))?;
         Ok(Box::new(File::from_std(file)))
@@ -427,7 +431,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 /// Copies the registry, as of the builder's creation, into a file.
 pub struct SnapshotBuilder {
     /// The frozen tables, or why they could not be frozen; `None` after they were copied.
-    frozen: Option<Result<Option<Frozen>>>,
+    frozen: Option<Result<Option<FrozenCheckpoint>>>,
     snapshots: SnapshotFiles,
     meta: SnapshotMeta,
     scrubbed: Arc<ScrubReport>,
@@ -437,7 +441,7 @@ impl SnapshotBuilder {
     /// Writes the file. Returns the position to report to openraft: that of the new snapshot, or
     /// none during a shortage or if the tables are damaged. The log is then kept for longer.
     fn write(
-        frozen: Result<Option<Frozen>>,
+        frozen: Result<Option<FrozenCheckpoint>>,
         snapshots: &SnapshotFiles,
         meta: SnapshotMeta,
         scrubbed: &ScrubReport,
@@ -446,7 +450,7 @@ impl SnapshotBuilder {
         let Some(frozen) = frozen? else {
             return Ok(SnapshotMeta::default());
         };
-        match frozen.write_to(snapshots, index) {
+        match frozen.write_snapshot(snapshots, index) {
             Ok(bytes) => {
                 tracing::info!(
                     index,
@@ -493,7 +497,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     }
 }
 
-/// Waits for the end of a [resource shortage](ErrorClass::Shortage). openraft stops the member at any error of the
+/// Waits for the end of a [resource shortage](ErrorClass::ResourceShortage). openraft stops the member at any error of the
 /// state machine, so a call that cannot report a temporary failure has to wait.
 #[derive(Default)]
 struct Shortage {
@@ -558,7 +562,7 @@ mod tests {
     use std::time::Duration;
 
     use raftlookupd_storage::event::{Event, MemberBatch, Refusal};
-    use raftlookupd_storage::registry::db::Note;
+    use raftlookupd_storage::registry::db::Notification;
     use raftlookupd_storage::registry::values::{PeerInfo, ProducerId, UnixMillis};
 
     use super::*;
@@ -592,7 +596,7 @@ mod tests {
             Vec::new()
         }
         fn committed(&mut self, _: u64, _: u64, _: &[(u32, Refusal)]) {}
-        fn applied(&mut self, _: Vec<Note>, _: &RegistrationDb) -> bool {
+        fn applied(&mut self, _: Vec<Notification>, _: &RegistrationDb) -> bool {
             self.committed.push(self.facts.committed_index());
             false
         }
@@ -650,7 +654,7 @@ mod tests {
         };
         let proposal = Proposal {
             batches: vec![batch],
-            own: Vec::new(),
+            leader_events: Vec::new(),
         };
         let entry = Entry {
             log_id: LogId::new(LeaderId::new(1, 1), 7),
@@ -694,7 +698,7 @@ mod tests {
                     at: 1,
                     events: vec![create("orders")],
                 }],
-                own: Vec::new(),
+                leader_events: Vec::new(),
             };
             let entry = Entry {
                 log_id: LogId::new(LeaderId::new(1, 1), 7),
@@ -751,7 +755,7 @@ mod tests {
                         at: 1,
                         events: vec![create(topic)],
                     }],
-                    own: Vec::new(),
+                    leader_events: Vec::new(),
                 })),
             };
             let topics = || state.read(|db| db.topics().count());

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd_storage::registration_store::{Frozen, RegistrationStore};
+use raftlookupd_storage::registration_store::{CheckpointStore, FrozenCheckpoint};
 use raftlookupd_storage::registry::db::{Change, RegistrationDb};
 use raftlookupd_storage::{Error, Result};
 use tokio::task::JoinHandle;
@@ -20,7 +20,7 @@ pub(super) const FREEZE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Writes the state machine's changes to the registry's tables.
 pub(super) struct Tables {
-    store: RegistrationStore,
+    store: CheckpointStore,
     state: Arc<RegistryState>,
     /// The write that is in progress while further entries are applied.
     writing: Option<JoinHandle<Result<()>>>,
@@ -29,7 +29,7 @@ pub(super) struct Tables {
 
 impl Tables {
     pub(super) fn new(
-        store: RegistrationStore,
+        store: CheckpointStore,
         state: Arc<RegistryState>,
         report: Arc<ScrubReport>,
     ) -> Tables {
@@ -44,7 +44,10 @@ impl Tables {
     /// Collects changes, and writes them in the background once there are enough. `applied_state` is the position in
     /// the log after the changes.
     pub(super) async fn note(&mut self, changes: Vec<Change>, mark: &[u8]) -> Result<()> {
-        if !self.state.read(|db| self.store.note(db, changes, mark)) {
+        if !self
+            .state
+            .read(|db| self.store.record_changes(db, changes, mark))
+        {
             return Ok(());
         }
         self.settle().await?;
@@ -67,7 +70,7 @@ impl Tables {
 
     /// Freezes the tables for a snapshot; `None` if they are frozen already. Call
     /// [`wait_for_write`](Self::wait_for_write) first.
-    pub(super) fn freeze(&self, mark: &[u8]) -> Result<Option<Frozen>> {
+    pub(super) fn freeze(&self, mark: &[u8]) -> Result<Option<FrozenCheckpoint>> {
         self.with_intact(mark, |db| self.store.freeze(db, mark))
     }
 
@@ -142,7 +145,7 @@ mod tests {
     fn tables_in(store: &Store) -> Tables {
         let (_applied, point) = watch::channel(Default::default());
         let state = Arc::new(RegistryState::new(RegistrationDb::new(), point));
-        Tables::new(store.registrations(), state, Arc::default())
+        Tables::new(store.checkpoint(), state, Arc::default())
     }
 
     #[test]
@@ -164,8 +167,8 @@ mod tests {
             drop(frozen);
             installed.await.unwrap();
             assert!(aside.exists());
-            let loaded = store.registrations().load().unwrap().unwrap();
-            assert_eq!(loaded.mark, b"2");
+            let loaded = store.checkpoint().load().unwrap().unwrap();
+            assert_eq!(loaded.applied_state, b"2");
         });
     }
 
@@ -187,7 +190,7 @@ mod tests {
             };
             let proposal = Proposal {
                 batches: vec![batch],
-                own: Vec::new(),
+                leader_events: Vec::new(),
             };
             state.write(|db| db.apply(&proposal)).unwrap().changes
         };
@@ -204,8 +207,8 @@ mod tests {
         tables.note(apply(3), b"3").await.unwrap();
         tables.settle().await.unwrap();
         assert_eq!(report.counts().tables, 1);
-        let loaded = store.registrations().load().unwrap().unwrap();
-        assert_eq!(loaded.mark, b"3");
+        let loaded = store.checkpoint().load().unwrap().unwrap();
+        assert_eq!(loaded.applied_state, b"3");
         assert_eq!(
             loaded.db.state_hash(),
             state.read(RegistrationDb::state_hash)

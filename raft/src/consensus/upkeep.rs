@@ -22,7 +22,7 @@ pub(crate) async fn watch_store(log: RaftLog, failure: Failure, hangs: impl Fn(b
     let mut reported = WATCH_INTERVAL;
     loop {
         tokio::time::sleep(WATCH_INTERVAL).await;
-        let running = log.sync_running_for();
+        let running = log.current_sync_elapsed();
         hangs(running.is_some_and(|running| running >= HANGS_AFTER));
         match running {
             Some(running) if running >= reported => {
@@ -36,7 +36,7 @@ pub(crate) async fn watch_store(log: RaftLog, failure: Failure, hangs: impl Fn(b
             Some(_) => {}
             None => reported = WATCH_INTERVAL,
         }
-        if let Some(reason) = log.failure() {
+        if let Some(reason) = log.write_failure() {
             failure.send_replace(Some(Ending::Storage(reason)));
             return;
         }

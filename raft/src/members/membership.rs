@@ -121,7 +121,7 @@ impl Membership {
     /// row stays in the registry.
     fn next_id(&self, members: &BTreeMap<MemberId, PeerNode>) -> MemberId {
         let in_membership = members.last_key_value().map(|(id, _)| *id);
-        let in_registry = self.state.read(|db| db.last_member());
+        let in_registry = self.state.read(|db| db.max_member_id());
         in_membership.max(in_registry).map_or(1, |last| last + 1)
     }
 

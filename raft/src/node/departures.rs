@@ -47,7 +47,7 @@ struct Seen {
 impl Departures {
     /// Restores the disconnects that an earlier process could not commit. Called before the registry has loaded.
     pub(crate) fn load(data_path: &Path, owner: SharedOwner) -> Departures {
-        let file = RecordFile::new(data_path.join(own_files::DEPARTED));
+        let file = RecordFile::new(data_path.join(own_files::PENDING_DISCONNECTS_FILE));
         let stored: Departed = file.load().and_then(|bytes| match bytes {
             Some(bytes) => decode::<EndedNsqds>(WHAT, &bytes),
             None => Ok(EndedNsqds::new()),

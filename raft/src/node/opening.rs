@@ -245,7 +245,7 @@ impl Opened {
         let levels = Levels {
             view: view.clone(),
             speakers: self.speakers.clone(),
-            used: Arc::new(move || its_state.read(RegistrationDb::used_level)),
+            used: Arc::new(move || its_state.read(RegistrationDb::used_feature_level)),
         };
 
         // Reads.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
-use raftlookupd_storage::histogram::{Histogram, LATENCY_MICROS};
+use raftlookupd_storage::histogram::{Histogram, LATENCY_BUCKETS_MICROS};
 use raftlookupd_storage::registry::values::MemberId;
 
 use crate::health::SILENT;
@@ -64,7 +64,7 @@ impl Default for Contact {
             lost: 0,
             unknown_here: false,
             refuses: None,
-            round_trips: Arc::new(Histogram::new(LATENCY_MICROS)),
+            round_trips: Arc::new(Histogram::new(LATENCY_BUCKETS_MICROS)),
         }
     }
 }

@@ -7,7 +7,7 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-use raftlookupd_storage::encoding::{decode, encode_onto};
+use raftlookupd_storage::encoding::{decode, encode_into};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
@@ -149,7 +149,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Frames<S> {
 /// Encodes a value as a frame. The request id is set later.
 pub(crate) fn to_frame<T: Serialize>(value: &T, longest: usize) -> io::Result<Vec<u8>> {
     let mut frame = vec![0; HEADER];
-    encode_onto(&mut frame, "a peer message", value).map_err(io::Error::other)?;
+    encode_into(&mut frame, "a peer message", value).map_err(io::Error::other)?;
     let length = frame.len().saturating_sub(HEADER);
     if length > longest {
         return Err(io::ErrorKind::InvalidInput.into());

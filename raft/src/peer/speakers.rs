@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use raftlookupd_storage::encoding::encode;
-use raftlookupd_storage::feature_level::{LEVEL, Level};
+use raftlookupd_storage::feature_level::{CURRENT_LEVEL, FeatureLevel};
 use raftlookupd_storage::record_file::RecordFile;
 use raftlookupd_storage::registry::values::MemberId;
 use raftlookupd_storage::store::own_files;
@@ -70,7 +70,7 @@ pub(crate) struct Software {
     /// The version of the program.
     pub(crate) version: String,
     /// Its feature level.
-    pub(crate) level: Level,
+    pub(crate) level: FeatureLevel,
 }
 
 impl Software {
@@ -78,7 +78,7 @@ impl Software {
     pub(crate) fn own() -> Self {
         Software {
             version: env!("CARGO_PKG_VERSION").into(),
-            level: LEVEL,
+            level: CURRENT_LEVEL,
         }
     }
 }
@@ -98,7 +98,7 @@ struct Peers {
 pub(crate) fn forget_all(data_path: &Path) -> raftlookupd_storage::Result<()> {
     let none = Acquaintances::default().to_stored();
     let bytes = encode("the known peers", &none)?;
-    RecordFile::new(data_path.join(own_files::PEERS)).save(&bytes)
+    RecordFile::new(data_path.join(own_files::KNOWN_PEERS_FILE)).save(&bytes)
 }
 
 /// Fails if the stored members cannot be read.
@@ -107,7 +107,7 @@ pub(crate) fn check(data_path: &Path) -> raftlookupd_storage::Result<()> {
 }
 
 fn stored(data_path: &Path) -> raftlookupd_storage::Result<(RecordFile, Acquaintances)> {
-    let file = RecordFile::new(data_path.join(own_files::PEERS));
+    let file = RecordFile::new(data_path.join(own_files::KNOWN_PEERS_FILE));
     let stored = match file.load()? {
         Some(bytes) => Stored::decode(&bytes)?,
         None => Default::default(),

@@ -92,7 +92,7 @@ pub(crate) fn start_time(wall_clock: UnixMillis, db: &RegistrationDb) -> UnixMil
     let (last_change, _) = db.history(&HistoryFilter::default(), 1);
     let changed = last_change.last().map(|(_, entry)| entry.at);
     let plausible = wall_clock..=wall_clock.saturating_add(millis(MAX_START_AHEAD));
-    db.time()
+    db.last_tick_time()
         .max(changed)
         .filter(|recorded| plausible.contains(recorded))
         .unwrap_or(wall_clock)
@@ -143,14 +143,14 @@ mod tests {
         let (recorded, changed) = (1_000 * HOUR, 1_000 * HOUR + 30_000);
         let mut db = RegistrationDb::new();
         assert_eq!(start_time(HOUR, &db), HOUR);
-        let time = Event::Time {
+        let time = Event::ClockTick {
             at: recorded,
-            longest: 0,
-            retention: 0,
+            max_elapsed_ms: 0,
+            retention_ms: 0,
         };
         db.apply(&Proposal {
             batches: Vec::new(),
-            own: vec![time],
+            leader_events: vec![time],
         })
         .unwrap();
         assert_eq!(start_time(recorded - 1, &db), recorded);
@@ -163,7 +163,7 @@ mod tests {
         };
         db.apply(&Proposal {
             batches: vec![batch],
-            own: Vec::new(),
+            leader_events: Vec::new(),
         })
         .unwrap();
         for (wall_clock, expected) in [

@@ -9,10 +9,10 @@ use std::path::Path;
 use openraft::{Membership, StoredMembership as Stored};
 use raftlookupd_storage::encoding::decode;
 use raftlookupd_storage::registry::db::{RegistrationDb, Totals};
-use raftlookupd_storage::registry::format_3::Proposal3;
+use raftlookupd_storage::registry::format_3::LegacyProposal;
 use raftlookupd_storage::registry::values::MemberId;
 use raftlookupd_storage::store::Store;
-use raftlookupd_storage::store::conversion::{CONVERTED, Conversion};
+use raftlookupd_storage::store::conversion::{Conversion, LEGACY_FORMAT_VERSION};
 use serde::Deserialize;
 
 use super::Found;
@@ -32,7 +32,7 @@ struct Entry3 {
 #[derive(Deserialize)]
 enum Payload3 {
     Blank,
-    Normal(Proposal3),
+    Normal(LegacyProposal),
     Membership(Membership<MemberId, PeerNode>),
 }
 
@@ -48,10 +48,12 @@ pub(crate) fn convert_if_alone(data_path: &Path) -> Result<()> {
     match Member3::open(data_path)? {
         None => Ok(()),
         Some(member) if member.is_alone() => member.convert(),
-        Some(_) => Err(Error::Storage(raftlookupd_storage::Error::OlderCluster {
-            path: data_path.to_path_buf(),
-            found: CONVERTED,
-        })),
+        Some(_) => Err(Error::Storage(
+            raftlookupd_storage::Error::OlderFormatInCluster {
+                path: data_path.to_path_buf(),
+                found: LEGACY_FORMAT_VERSION,
+            },
+        )),
     }
 }
 
@@ -63,7 +65,7 @@ impl Member3 {
         };
         let mut stored = conversion.read()?;
         let mark = stored
-            .mark
+            .applied_state
             .as_deref()
             .map(AppliedMark::decode)
             .transpose()?

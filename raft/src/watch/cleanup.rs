@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::registry::db::{RegistrationDb, ReleasedCursor};
-use raftlookupd_storage::registry::values::{Listed, UnixMillis};
+use raftlookupd_storage::registry::values::{RegistrationKey, UnixMillis};
 use tokio::time::Instant;
 
 use crate::cluster::leader_contact::LeaderContact;
@@ -110,7 +110,9 @@ impl Expiry {
     async fn expire_producers(&self, until: UnixMillis) {
         let mut behind = None;
         loop {
-            let (found, next) = self.state.read(|db| db.expirable(until, behind, PAGE));
+            let (found, next) = self
+                .state
+                .read(|db| db.expirable_producers(until, behind, PAGE));
             let events = found
                 .into_iter()
                 .map(|(producer, ended)| Event::Expire { producer, ended });
@@ -223,8 +225,12 @@ impl Timekeeping {
 
     /// The time until the next `Time` event, chosen so that names are removed on time.
     fn pause(&self, interval: Duration, is_paused: bool) -> Duration {
-        let next =
-            |db: &RegistrationDb| (db.keeps_history(), db.next_removal().filter(|_| !is_paused));
+        let next = |db: &RegistrationDb| {
+            (
+                db.keeps_history(),
+                db.next_removal_in_ms().filter(|_| !is_paused),
+            )
+        };
         match self.state.read(next) {
             (false, _) => START,
             (true, None) => interval,
@@ -234,10 +240,10 @@ impl Timekeeping {
 
     /// Records the time. At most `max_elapsed` of the time since the last `Time` event counts towards the retention.
     async fn record(&self, longest: Duration) {
-        let time = Event::Time {
+        let time = Event::ClockTick {
             at: self.clock.now(),
-            longest: millis(longest),
-            retention: millis(self.retention),
+            max_elapsed_ms: millis(longest),
+            retention_ms: millis(self.retention),
         };
         // Not worth a warning: during a rolling upgrade, this is the normal state.
         if self.levels.check(&time).is_ok() {
@@ -248,23 +254,23 @@ impl Timekeeping {
     /// Marks names without producers, and removes the marks of names that are pinned or deleted.
     async fn mark_idle(&self) {
         if self.state.read(RegistrationDb::keeps_history)
-            && self.search(RegistrationDb::idle_after).await
+            && self.search(RegistrationDb::unmarked_idle_names_after).await
         {
-            self.search(RegistrationDb::outdated_after).await;
+            self.search(RegistrationDb::stale_idle_marks_after).await;
         }
     }
 
     /// Proposes `Idle` events for all names that a scan finds. Returns `false` if the scan was interrupted.
     async fn search<C>(
         &self,
-        find: impl Fn(&RegistrationDb, Option<&C>, usize) -> (Vec<Listed>, Option<C>),
+        find: impl Fn(&RegistrationDb, Option<&C>, usize) -> (Vec<RegistrationKey>, Option<C>),
     ) -> bool {
         let mut behind = None;
         loop {
             let (found, next) = self.state.read(|db| find(db, behind.as_ref(), PAGE));
             for names in found.chunks(MOST_MARKED) {
                 let names = names.to_vec();
-                if !self.propose(Event::Idle { names }).await {
+                if !self.propose(Event::UpdateIdle { names }).await {
                     return false;
                 }
             }

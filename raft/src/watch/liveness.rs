@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftlookupd_storage::event::{Event, MemberBatch};
-use raftlookupd_storage::registry::db::{Lifetimes, RegistrationDb};
+use raftlookupd_storage::registry::db::{QueryContext, RegistrationDb};
 use raftlookupd_storage::registry::values::{MemberId, UnixMillis};
 use tokio::time::Instant;
 
@@ -191,16 +191,16 @@ impl Liveness {
         let members = self.view.nodes();
         self.state.read(|db| {
             let gone = |id: &MemberId| !members.contains_key(id);
-            db.present_members().filter(gone).collect()
+            db.current_members().filter(gone).collect()
         })
     }
 
     /// Logs one line for each transition, at every member.
     fn log_absence(&self, logged: &mut Logged) {
-        let lifetimes = Lifetimes {
+        let lifetimes = QueryContext {
             now: self.clock.now(),
-            tombstone: 0,
-            away: millis(self.timeout),
+            tombstone_lifetime_ms: 0,
+            away_timeout_ms: millis(self.timeout),
         };
         let (mut away, mut hidden) = (BTreeSet::new(), BTreeSet::new());
         for (id, node) in &self.view.nodes() {
@@ -209,8 +209,8 @@ impl Liveness {
                 let is_away = db.member(*id).is_some_and(|row| row.away.is_some());
                 (
                     is_away,
-                    db.is_hidden(*id, lifetimes),
-                    db.attachments_at(*id),
+                    db.is_member_hidden(*id, lifetimes),
+                    db.attachment_count(*id),
                 )
             });
             if is_away && !logged.away.contains(id) {
@@ -262,7 +262,10 @@ mod tests {
 
     impl EntryWriter for FakeLog {
         async fn write(&self, entry: Proposal) -> Option<Vec<BatchResult>> {
-            self.proposed.lock().unwrap().extend(entry.own.clone());
+            self.proposed
+                .lock()
+                .unwrap()
+                .extend(entry.leader_events.clone());
             if !self.commits.load(Ordering::Relaxed) {
                 return None;
             }
@@ -308,7 +311,7 @@ mod tests {
             };
             let entry = Proposal {
                 batches: members.iter().map(fence).collect(),
-                own: Vec::new(),
+                leader_events: Vec::new(),
             };
             state.write(|db| db.apply(&entry)).unwrap();
             let commits = Arc::new(AtomicBool::new(true));
@@ -503,7 +506,7 @@ mod tests {
             };
             let entry = Proposal {
                 batches: Vec::new(),
-                own: vec![away],
+                leader_events: vec![away],
             };
             scene.state.write(|db| db.apply(&entry)).unwrap();
             seconds(2).await;
@@ -545,7 +548,7 @@ mod tests {
             assert_eq!(missed(&batch(1, 2)), None, "it has not restarted");
             let recorded = Proposal {
                 batches: Vec::new(),
-                own: vec![away],
+                leader_events: vec![away],
             };
             scene.state.write(|db| db.apply(&recorded)).unwrap();
             assert_eq!(missed(&batch(2, 1)), None, "it is recorded");

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
-use raftlookupd_storage::histogram::{Counts, Histogram, LATENCY_MICROS};
+use raftlookupd_storage::histogram::{Histogram, HistogramSnapshot, LATENCY_BUCKETS_MICROS};
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::{Notify, oneshot};
 
@@ -129,10 +129,10 @@ impl Proposer {
             // Only the periodic `Time` events know whether the elapsed time may count towards the retention.
             events.insert(
                 0,
-                Event::Time {
+                Event::ClockTick {
                     at: self.clock.now(),
-                    longest: 0,
-                    retention,
+                    max_elapsed_ms: 0,
+                    retention_ms: retention,
                 },
             );
         }
@@ -257,7 +257,10 @@ async fn propose(log: &impl EntryWriter, taken: Waiting, outcomes: &Outcomes) ->
     let (batches, waiters): (Vec<_>, Vec<_>) = taken.batches.into_values().unzip();
     let (own, own_waiters): (Vec<_>, Vec<_>) = taken.own.into_iter().unzip();
     let own = own.concat();
-    let entry = Proposal { batches, own };
+    let entry = Proposal {
+        batches,
+        leader_events: own,
+    };
     let begun = Instant::now();
     outcomes.proposed(&entry, taken.since.unwrap_or(begun));
     let written = tokio::time::timeout(GIVE_UP, log.write(entry))
@@ -311,9 +314,9 @@ pub struct ProposalCounts {
     /// Entries that timed out without an outcome.
     pub unknown: u64,
     /// Time from the proposal of an entry until it was applied here, in microseconds.
-    pub durations: Counts,
+    pub durations: HistogramSnapshot,
     /// The number of events per entry.
-    pub events: Counts,
+    pub events: HistogramSnapshot,
 }
 
 /// Finds the slowest write of about the last second, including those that still wait.
@@ -395,7 +398,7 @@ impl Default for Outcomes {
             committed: AtomicU64::new(0),
             refused: AtomicU64::new(0),
             unknown: AtomicU64::new(0),
-            durations: Histogram::new(LATENCY_MICROS),
+            durations: Histogram::new(LATENCY_BUCKETS_MICROS),
             events: Histogram::new(EVENTS),
             slowest: Mutex::default(),
         }
@@ -408,7 +411,7 @@ impl Outcomes {
     fn proposed(&self, entry: &Proposal, since: Instant) {
         self.slowest.lock().proposed(since, Instant::now());
         let batches = entry.batches.iter().map(|batch| batch.events.len());
-        let events = batches.sum::<usize>() + entry.own.len();
+        let events = batches.sum::<usize>() + entry.leader_events.len();
         self.events.observe(events as u64);
     }
 
@@ -647,7 +650,7 @@ mod tests {
             let (entry, outcome) = scene.entry().await;
             assert_eq!(first.get(), Some(Ok(applied(&[]))));
             assert_eq!(batches(&entry), [(2, 4), (3, 1)]);
-            assert_eq!(entry.own, [create("a"), create("b")]);
+            assert_eq!(entry.leader_events, [create("a"), create("b")]);
             let results = vec![applied(&[2]), BatchResult::Superseded];
             outcome.send(Some(results)).unwrap();
             settle().await;

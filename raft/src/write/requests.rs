@@ -285,9 +285,9 @@ fn is_awaited(event: &Event) -> bool {
         | Event::RemoveMember { .. }
         | Event::Sweep
         | Event::RequestedBy { .. }
-        | Event::Time { .. }
-        | Event::Idle { .. }
-        | Event::Administered { .. } => false,
+        | Event::ClockTick { .. }
+        | Event::UpdateIdle { .. }
+        | Event::AdminAction { .. } => false,
     }
 }
 
@@ -402,7 +402,7 @@ mod tests {
             let mut db = RegistrationDb::new();
             let proposal = Proposal {
                 batches: vec![batch],
-                own: Vec::new(),
+                leader_events: Vec::new(),
             };
             let applied = db.apply(&proposal).unwrap();
             let topics: Vec<String> = db.topics().map(String::from).collect();
@@ -456,7 +456,7 @@ mod tests {
         for events in alone.chain([all_requests()]) {
             let proposal = Proposal {
                 batches: vec![batch(events)],
-                own: Vec::new(),
+                leader_events: Vec::new(),
             };
             let results = RegistrationDb::new().apply(&proposal).unwrap().results;
             let [BatchResult::Applied { refused }] = &results[..] else {
@@ -471,7 +471,7 @@ mod tests {
 
     #[test]
     fn only_requests_are_dropped_from_an_old_batch() {
-        let change = || Event::Administered {
+        let change = || Event::AdminAction {
             change: "cluster remove b".into(),
         };
         let kept = || vec![Event::Sweep, requested_by(), change()];

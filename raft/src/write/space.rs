@@ -16,10 +16,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
-use raftlookupd_storage::disk::fs::measure;
+use raftlookupd_storage::disk::fs::disk_space;
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::memory;
-use raftlookupd_storage::store::DiskBytes;
+use raftlookupd_storage::store::DiskUsage;
 
 use crate::health::Alarm;
 use crate::peer::message::DiskState;
@@ -59,7 +59,7 @@ impl DiskSpace {
         limit: Option<u64>,
         most_memory: Option<u64>,
     ) -> DiskSpace {
-        let default = || memory::total().map(|total| total / 4 * MEMORY_QUARTERS);
+        let default = || memory::total_bytes().map(|total| total / 4 * MEMORY_QUARTERS);
         let space = DiskSpace {
             data_path,
             limit,
@@ -172,29 +172,29 @@ impl DiskSpace {
     }
 
     /// The size of this member's files; `None` if they cannot be measured.
-    pub(crate) fn used(&self) -> Option<DiskBytes> {
-        DiskBytes::measure(&self.data_path).ok()
+    pub(crate) fn used(&self) -> Option<DiskUsage> {
+        DiskUsage::measure(&self.data_path).ok()
     }
 
     fn update(&self) {
         self.update_memory();
-        let space = match measure(&self.data_path) {
+        let space = match disk_space(&self.data_path) {
             Ok(space) => space,
             Err(error) => {
                 tracing::debug!(%error, "free space unknown");
                 return;
             }
         };
-        self.free.store(space.free, Ordering::Relaxed);
+        self.free.store(space.free_bytes, Ordering::Relaxed);
         let limit = limit(self.limit, space);
         self.needed.store(limit, Ordering::Relaxed);
         let before = self.disk_level();
-        let level = next(before, space.free, limit);
+        let level = next(before, space.free_bytes, limit);
         if level == before {
             return;
         }
         self.level.store(level as u8, Ordering::Release);
-        let free = space.free;
+        let free = space.free_bytes;
         match level {
             SpaceLevel::Enough => {
                 tracing::info!(free, "disk space regained: writes are accepted again")
@@ -213,7 +213,7 @@ impl DiskSpace {
     }
 
     fn update_memory(&self) {
-        let (Some(most), Some(used)) = (self.most_memory, memory::used()) else {
+        let (Some(most), Some(used)) = (self.most_memory, memory::used_bytes()) else {
             return;
         };
         let before = self.is_memory_full();

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use raftlookupd_raft::owner::{Room, SessionOwner, SharedOwner};
 use raftlookupd_raft::storage::event::{Event, Refusal};
-use raftlookupd_raft::storage::registry::db::{Note, RegistrationDb};
+use raftlookupd_raft::storage::registry::db::{Notification, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{MemberId, UnixMillis};
 use raftlookupd_raft::{
     Changed, Error, Forming, MemberConfig, MembershipChange, Registry, Security, Startup,
@@ -139,7 +139,7 @@ impl SessionOwner for Sessions {
 
     fn committed(&mut self, _: u64, _: u64, _: &[(u32, Refusal)]) {}
 
-    fn applied(&mut self, _: Vec<Note>, _: &RegistrationDb) -> bool {
+    fn applied(&mut self, _: Vec<Notification>, _: &RegistrationDb) -> bool {
         false
     }
 }

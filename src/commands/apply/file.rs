@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use raftlookupd_raft::storage::registry::values::{Listed, is_ephemeral};
+use raftlookupd_raft::storage::registry::values::{RegistrationKey, is_ephemeral};
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
 use crate::commands::parse_topic_or_channel;
@@ -24,7 +24,7 @@ pub(super) struct Declaration {
     /// The name of the set.
     pub(super) set: String,
     /// Each channel, and the topics without channels. A declared channel keeps its topic as well.
-    pub(super) names: BTreeSet<Listed>,
+    pub(super) names: BTreeSet<RegistrationKey>,
 }
 
 /// A value of either format. Keeps repeated keys, of which JSON's parser would drop all but one.
@@ -156,7 +156,7 @@ impl Validator {
         })
     }
 
-    fn check_topics(&mut self, topics: Vec<(String, RawValue)>) -> BTreeSet<Listed> {
+    fn check_topics(&mut self, topics: Vec<(String, RawValue)>) -> BTreeSet<RegistrationKey> {
         let mut names = BTreeSet::new();
         for (topic, item) in self.check_unique_keys("topics.", topics) {
             let location = format!("topics.{topic}");
@@ -309,7 +309,7 @@ mod tests {
     use super::*;
 
     fn names(declaration: &Declaration) -> Vec<String> {
-        let name = |(topic, channel): &Listed| match channel {
+        let name = |(topic, channel): &RegistrationKey| match channel {
             None => topic.clone(),
             Some(channel) => format!("{topic}/{channel}"),
         };

@@ -5,8 +5,8 @@ use std::io;
 use std::io::{Read, Write};
 use std::path::Path;
 
-use raftlookupd_raft::storage::backup::{Backup, Origin};
-use raftlookupd_raft::storage::registry::db::{Lifetimes, ProducerView, RegistrationDb, Totals};
+use raftlookupd_raft::storage::backup::{BackupOrigin, BackupReader};
+use raftlookupd_raft::storage::registry::db::{ProducerView, QueryContext, RegistrationDb, Totals};
 use serde::Serialize;
 
 use crate::commands::backup::{open, storage_error};
@@ -53,19 +53,22 @@ pub(super) fn verify(file: &Path) -> Result<(), CliError> {
 /// Reads a backup completely.
 pub(super) fn load(file: &Path) -> Result<(Description, RegistrationDb), CliError> {
     let backup = open(file)?;
-    let (software, origin) = (backup.software().to_string(), backup.origin().clone());
-    let bytes = backup.bytes();
+    let (software, origin) = (
+        backup.software_version().to_string(),
+        backup.origin().clone(),
+    );
+    let bytes = backup.total_bytes();
     let db = backup.load().map_err(storage_error)?.db;
     let description = Description::new(software, &origin, bytes, db.totals());
     Ok((description, db))
 }
 
 /// Describes a backup on one line.
-pub(super) fn summary_line<R: Read>(backup: &Backup<R>) -> String {
+pub(super) fn summary_line<R: Read>(backup: &BackupReader<R>) -> String {
     let origin = backup.origin();
     format!(
         "{} bytes, cluster {:032x} at entry {}, taken {} from {}{}",
-        backup.bytes(),
+        backup.total_bytes(),
         origin.cluster,
         origin.index,
         format_utc(origin.taken_at),
@@ -75,7 +78,7 @@ pub(super) fn summary_line<R: Read>(backup: &Backup<R>) -> String {
 }
 
 impl Description {
-    fn new(software: String, origin: &Origin, bytes: u64, totals: Totals) -> Description {
+    fn new(software: String, origin: &BackupOrigin, bytes: u64, totals: Totals) -> Description {
         Description {
             cluster_id: format!("{:032x}", origin.cluster),
             member: origin.member.clone(),
@@ -151,10 +154,10 @@ fn write_export(
     db: &RegistrationDb,
 ) -> io::Result<()> {
     // Include everything that was registered, whatever its age.
-    let all = Lifetimes {
+    let all = QueryContext {
         now: 0,
-        tombstone: 0,
-        away: u64::MAX,
+        tombstone_lifetime_ms: 0,
+        away_timeout_ms: u64::MAX,
     };
     write!(out, "{{\"backup\":")?;
     json::to_writer(&mut out, description)?;
@@ -214,7 +217,7 @@ mod tests {
 
     #[test]
     fn a_backup_is_described_as_table_and_json() {
-        let origin = Origin {
+        let origin = BackupOrigin {
             cluster: 0xab,
             member: "a".into(),
             index: 12,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use http_body_util::BodyExt;
 use raftlookupd_raft::storage::event::{Event, MemberBatch, Proposal};
-use raftlookupd_raft::storage::registry::db::{Lifetimes, ProducerCopy, RegistrationDb};
+use raftlookupd_raft::storage::registry::db::{OwnedProducer, QueryContext, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{MemberId, PeerInfo, ProducerId};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -26,11 +26,11 @@ struct TestRegistry {
 }
 
 impl TestRegistry {
-    fn query_context(&self) -> Lifetimes {
-        Lifetimes {
+    fn query_context(&self) -> QueryContext {
+        QueryContext {
             now: self.now,
-            tombstone: 50,
-            away: 30,
+            tombstone_lifetime_ms: 50,
+            away_timeout_ms: 30,
         }
     }
 
@@ -44,7 +44,7 @@ impl TestRegistry {
         };
         let proposal = Proposal {
             batches: vec![batch],
-            own: Vec::new(),
+            leader_events: Vec::new(),
         };
         self.db.apply(&proposal).unwrap();
     }
@@ -66,7 +66,7 @@ impl TestRegistry {
                 self.db
                     .apply(&Proposal {
                         batches,
-                        own: leader_events,
+                        leader_events,
                     })
                     .unwrap();
             }
@@ -177,7 +177,7 @@ fn random_pending(rng: &mut StdRng) -> PendingRegistrations {
     }
     if rng.random_bool(0.4) {
         let nsqd = PendingNsqd {
-            producer: ProducerCopy {
+            producer: OwnedProducer {
                 id: producer(rng.random_range(2..4)),
                 remote_address: format!("10.0.0.2:{}", rng.random_range(0..2)),
                 info: PeerInfo::default(),

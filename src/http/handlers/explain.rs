@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::extract::State;
 use raftlookupd_raft::Registry;
 use raftlookupd_raft::storage::registry::db::{
-    Explanation, HistoryFilter, Lifetimes, RegistrationDb,
+    HistoryFilter, ProducerExplanation, QueryContext, RegistrationDb,
 };
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
@@ -88,7 +88,7 @@ fn explain_one(
     topic: &str,
     requested: &ProducerId,
     explain_context: &ExplainContext,
-    query_context: Lifetimes,
+    query_context: QueryContext,
 ) -> Option<Explained> {
     pending.nsqds.retain(|id, nsqd| {
         id.broadcast_address == requested.broadcast_address
@@ -111,7 +111,7 @@ fn explain_one(
         None => {
             let is_topic_pending = !pending.topics.is_empty();
             let explanation = explanation
-                .or_else(|| is_topic_pending.then(|| Explanation::unknown(requested)))?;
+                .or_else(|| is_topic_pending.then(|| ProducerExplanation::unknown(requested)))?;
             let since_last_ping = owner.since_last_ping(&explanation.producer);
             ExplainedProducer::new(topic, explanation, since_last_ping, explain_context)
         }
@@ -125,7 +125,7 @@ fn explain_one(
 
 /// The error for a topic that is not listed, with who deleted it if that is known.
 fn not_found(registry: &Registry, topic: &str, context: &ExplainContext) -> HttpError {
-    let deletion = registry.read(|db| db.deletion(topic).cloned());
+    let deletion = registry.read(|db| db.last_deletion(topic).cloned());
     deletion.map_or(HttpError::TopicNotFound, |deletion| {
         let member = deletion.member.map(|member| context.member_name(member));
         let what = event_summary(&deletion, member.as_deref().unwrap_or_default());
@@ -134,7 +134,7 @@ fn not_found(registry: &Registry, topic: &str, context: &ExplainContext) -> Http
     })
 }
 
-pub(super) fn explain_context(registry: &Registry, query_context: Lifetimes) -> ExplainContext {
+pub(super) fn explain_context(registry: &Registry, query_context: QueryContext) -> ExplainContext {
     let names: BTreeMap<_, _> = registry
         .status()
         .members
@@ -271,8 +271,8 @@ pub(in crate::http) async fn idle(
 }
 
 fn idle_names(db: &RegistrationDb, dry_run: Option<u64>) -> IdleNames {
-    let retention = Some(dry_run.unwrap_or(db.retention())).filter(|retention| *retention > 0);
-    let (idle, more) = db.idle(MAX_IDLE_NAMES);
+    let retention = Some(dry_run.unwrap_or(db.retention_ms())).filter(|retention| *retention > 0);
+    let (idle, more) = db.idle_names(MAX_IDLE_NAMES);
     let idle: Vec<IdleName> = idle
         .into_iter()
         .map(|idle| {
@@ -281,14 +281,14 @@ fn idle_names(db: &RegistrationDb, dry_run: Option<u64>) -> IdleNames {
                 topic,
                 channel,
                 since_ms: idle.since,
-                idle_ms: idle.counted,
-                left_ms: retention.map(|retention| retention.saturating_sub(idle.counted)),
+                idle_ms: idle.idle_ms,
+                left_ms: retention.map(|retention| retention.saturating_sub(idle.idle_ms)),
             }
         })
         .filter(|name| dry_run.is_none() || name.left_ms == Some(0))
         .collect();
     let mut pinned = match dry_run {
-        None => db.pinned_after(None, MAX_IDLE_NAMES + 1),
+        None => db.pins_after(None, MAX_IDLE_NAMES + 1),
         Some(_) => Vec::new(),
     };
     let more_pinned = pinned.len() > MAX_IDLE_NAMES;

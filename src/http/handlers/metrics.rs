@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, HeaderName, header};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use raftlookupd_raft::Registry;
-use raftlookupd_raft::storage::registry::db::{Lifetimes, ProducerCount, ProducerStates};
+use raftlookupd_raft::storage::registry::db::{ProducerCounter, ProducerStates, QueryContext};
 
 use crate::http::answer::ApiResponse;
 use crate::http::error::HttpError;
@@ -70,8 +70,8 @@ fn scrape(
 }
 
 /// Counts in steps. Between them, other tasks run, and the registry can change.
-async fn count_producers(registry: &Registry, query_context: Lifetimes) -> ProducerStates {
-    let mut count = ProducerCount::default();
+async fn count_producers(registry: &Registry, query_context: QueryContext) -> ProducerStates {
+    let mut count = ProducerCounter::default();
     loop {
         if let Some(states) = registry.read(|db| count.step(db, query_context)) {
             return states;

@@ -10,10 +10,10 @@ use rand::{Rng, SeedableRng};
 use super::*;
 use crate::api::{Channels, Lookup, Nodes, Registrations, Topics};
 
-const QUERY_CONTEXT: Lifetimes = Lifetimes {
+const QUERY_CONTEXT: QueryContext = QueryContext {
     now: 1_000,
-    tombstone: 500,
-    away: 500,
+    tombstone_lifetime_ms: 500,
+    away_timeout_ms: 500,
 };
 
 /// Names that sort differently before a colon.
@@ -273,7 +273,7 @@ fn responses_stay_valid_if_the_registry_changes_between_pages() {
 fn pending_registrations_are_merged_in_order_and_only_once() {
     let names = |names: &[&str]| names.iter().map(|name| Arc::from(*name)).collect();
     let nsqd = |number| {
-        let producer = ProducerCopy {
+        let producer = OwnedProducer {
             id: producer(number),
             remote_address: String::new(),
             info: PeerInfo::default(),
@@ -339,7 +339,7 @@ fn a_producer_is_written_as_the_serializer_writes_it() {
     let others = ['\u{9b}', '\u{e9}', '\u{202e}'];
     for character in ('\0'..='\u{7f}').chain(others) {
         let text = |field: &str| format!("{field}{character}");
-        let nsqd = ProducerCopy {
+        let nsqd = OwnedProducer {
             id: ProducerId {
                 broadcast_address: text("address"),
                 tcp_port: -1,

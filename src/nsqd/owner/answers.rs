@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd_raft::storage::registry::db::{Name, RegistrationDb};
+use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
 use super::budget::{LatencyTracker, SampleStart};
@@ -259,19 +259,19 @@ impl Owner {
     pub(super) fn is_claim_settled(
         &self,
         id: &Arc<ProducerId>,
-        name: &Name,
+        name: &SharedRegistrationKey,
         db: &RegistrationDb,
     ) -> bool {
         let (Some(local), Some(producer)) = (self.local, self.producers.get(id)) else {
             return false;
         };
         let is_current = || {
-            let attached = db.recorded(local.member, id);
+            let attached = db.recorded_attachment(local.member, id);
             attached.is_some_and(|known| known.incarnation == local.incarnation && !known.vacant)
         };
         let (topic, channel) = name;
         !producer.undecided.attachment
-            && db.is_recorded(local.member, id, topic, channel.as_deref())
+            && db.is_claim_recorded(local.member, id, topic, channel.as_deref())
             && !producer.undecided.contains(name)
             && is_current()
     }
@@ -280,7 +280,7 @@ impl Owner {
     pub(super) fn needs_release(
         &self,
         id: &Arc<ProducerId>,
-        name: &Name,
+        name: &SharedRegistrationKey,
         db: &RegistrationDb,
     ) -> bool {
         let (topic, channel) = name;
@@ -301,15 +301,15 @@ impl Owner {
             };
         !is_wanted
             && (is_undecided
-                || db.is_recorded(local.member, id, topic, channel)
-                || db.release_matters(local.member, id, topic, channel))
+                || db.is_claim_recorded(local.member, id, topic, channel)
+                || db.release_has_effect(local.member, id, topic, channel))
     }
 
     pub(super) fn queue_release(
         &mut self,
         session: SessionId,
         id: &Arc<ProducerId>,
-        name: Name,
+        name: SharedRegistrationKey,
         withdrawn: Withdrawal,
         can_commit: bool,
     ) -> CommandReply {
@@ -329,7 +329,7 @@ impl Owner {
     pub(super) fn confirm_registers(
         &mut self,
         id: &Arc<ProducerId>,
-        name: Name,
+        name: SharedRegistrationKey,
         last_register: u64,
     ) {
         let sessions = self
@@ -343,7 +343,11 @@ impl Owner {
     }
 
     /// Queues a name for comparison while a REGISTER of it is unconfirmed.
-    pub(super) fn requeue_if_unconfirmed(&mut self, id: &Arc<ProducerId>, name: Name) {
+    pub(super) fn requeue_if_unconfirmed(
+        &mut self,
+        id: &Arc<ProducerId>,
+        name: SharedRegistrationKey,
+    ) {
         let Some(producer) = self.producers.get_mut(id) else {
             return;
         };

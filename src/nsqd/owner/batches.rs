@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use raftlookupd_raft::owner::Room;
 use raftlookupd_raft::storage::event::{Event, Refusal};
-use raftlookupd_raft::storage::registry::db::{Name, Note, RegistrationDb};
+use raftlookupd_raft::storage::registry::db::{
+    Notification, RegistrationDb, SharedRegistrationKey,
+};
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
 use super::budget::LatencyTracker;
@@ -41,7 +43,7 @@ struct BatchBuilder<'a> {
     /// Commands that need a barrier.
     need_barrier: Vec<Ticket>,
     /// Recorded names whose REGISTERs the batch confirms.
-    unconfirmed: Vec<(Arc<ProducerId>, Name)>,
+    unconfirmed: Vec<(Arc<ProducerId>, SharedRegistrationKey)>,
 }
 
 impl BatchBuilder<'_> {
@@ -263,11 +265,11 @@ impl Owner {
     }
 
     /// Handles applied log entries, given their effects on this member and the registry after them.
-    pub fn applied(&mut self, now: Now, notifications: Vec<Note>, db: &RegistrationDb) {
+    pub fn applied(&mut self, now: Now, notifications: Vec<Notification>, db: &RegistrationDb) {
         self.now = now;
         for notification in notifications {
             match notification {
-                Note::Batch {
+                Notification::BatchApplied {
                     incarnation,
                     sequence,
                     refused: rejected,
@@ -276,15 +278,17 @@ impl Owner {
                         self.on_batch_applied(sequence, &rejected, db);
                     }
                 }
-                Note::Deleted {
+                Notification::Deleted {
                     topic,
                     channel,
                     holders,
                 } => self.on_deleted(&topic, channel.as_ref(), holders),
-                Note::ChannelNotFound { topic, channel } => {
+                Notification::ChannelNotFound { topic, channel } => {
                     self.remove_overdue_name(&topic, Some(&channel))
                 }
-                Note::Taken { producer, name } => self.on_removed_remotely(producer, name),
+                Notification::Revoked { producer, name } => {
+                    self.on_removed_remotely(producer, name)
+                }
             }
         }
     }
@@ -336,7 +340,7 @@ impl Owner {
     fn confirm_if_still_recorded(
         &mut self,
         id: &Arc<ProducerId>,
-        name: Name,
+        name: SharedRegistrationKey,
         last_register: u64,
         db: &RegistrationDb,
     ) {
@@ -344,7 +348,7 @@ impl Owner {
             return;
         };
         let (topic, channel) = &name;
-        if db.is_recorded(local.member, id, topic, channel.as_deref())
+        if db.is_claim_recorded(local.member, id, topic, channel.as_deref())
             && !producer.undecided.contains(&name)
         {
             self.confirm_registers(id, name, last_register);
@@ -379,7 +383,7 @@ impl Owner {
         let (Some(producer), Some(local)) = (self.producers.get_mut(&id), self.local) else {
             return;
         };
-        let recorded = || db.recorded(local.member, &id);
+        let recorded = || db.recorded_attachment(local.member, &id);
         let mut disagrees = false;
         match change {
             ProposedChange::Attached(_) => {
@@ -425,12 +429,12 @@ impl Owner {
     fn on_claim_applied(
         &mut self,
         id: &Arc<ProducerId>,
-        name: Name,
+        name: SharedRegistrationKey,
         last_register: u64,
         db: &RegistrationDb,
     ) {
         let (topic, channel) = &name;
-        let name = db.shared_name(topic, channel.as_deref()).unwrap_or(name);
+        let name = db.shared_key(topic, channel.as_deref()).unwrap_or(name);
         let (topic, channel) = &name;
         let Some(producer) = self.producers.get_mut(id) else {
             return;
@@ -457,7 +461,7 @@ impl Owner {
                 is_explicit: false,
                 ..Withdrawal::explicit(&name)
             });
-        } else if !db.is_recorded(local.member, id, topic, channel.as_deref()) {
+        } else if !db.is_claim_recorded(local.member, id, topic, channel.as_deref()) {
             // Deleted right after the claim.
             producer.registered.insert(name);
         }
@@ -504,7 +508,7 @@ impl Owner {
             let Some(producer) = self.producers.get_mut(&id) else {
                 continue;
             };
-            let is_deleted = |(other, sub): &Name| {
+            let is_deleted = |(other, sub): &SharedRegistrationKey| {
                 other == topic && channel.is_none_or(|channel| sub.as_ref() == Some(channel))
             };
             producer.removed_remotely.retain(|name| !is_deleted(name));
@@ -524,7 +528,11 @@ impl Owner {
         }
     }
 
-    pub(super) fn on_removed_remotely(&mut self, producer: ProducerId, name: Option<Name>) {
+    pub(super) fn on_removed_remotely(
+        &mut self,
+        producer: ProducerId,
+        name: Option<SharedRegistrationKey>,
+    ) {
         let Some(producer) = self.producers.get_mut(&producer) else {
             return;
         };

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd_raft::storage::registry::db::{Name, RegistrationDb};
+use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 
 use super::Owner;
@@ -173,7 +173,7 @@ impl Owner {
             changed = true;
         }
         if !producer.removed_remotely.is_empty() {
-            let wanted: Vec<Name> = producer
+            let wanted: Vec<SharedRegistrationKey> = producer
                 .removed_remotely
                 .iter()
                 .filter(|(topic, channel)| state.claims.contains(topic, channel.as_deref()))
@@ -228,21 +228,21 @@ impl Owner {
         topic: &str,
         channel: Option<&str>,
         db: Option<&RegistrationDb>,
-    ) -> Option<(Arc<ProducerId>, Name)> {
+    ) -> Option<(Arc<ProducerId>, SharedRegistrationKey)> {
         let id = self.sessions.get(&session)?.producer.clone();
-        let shared = db.and_then(|db| db.shared_name(topic, channel));
+        let shared = db.and_then(|db| db.shared_key(topic, channel));
         let name = shared.unwrap_or_else(|| (topic.into(), channel.map(Into::into)));
         Some((id, name))
     }
 
     /// Removes an unregistered name, with its channels, from the comparison queue unless another session wants it. A
     /// read-only member does not drain that queue, which would otherwise grow with every short-lived name.
-    fn dequeue_unwanted(&mut self, id: &Arc<ProducerId>, name: &Name) {
+    fn dequeue_unwanted(&mut self, id: &Arc<ProducerId>, name: &SharedRegistrationKey) {
         let Some(producer) = self.producers.get(id) else {
             return;
         };
         let (topic, channel) = name;
-        let unwanted: Vec<Name> = producer
+        let unwanted: Vec<SharedRegistrationKey> = producer
             .registered
             .range(name.clone()..)
             .take_while(|(queued_topic, queued_channel)| {
@@ -266,7 +266,7 @@ impl Owner {
         &mut self,
         session: SessionId,
         id: &Arc<ProducerId>,
-        name: Name,
+        name: SharedRegistrationKey,
         withdrawn: Withdrawal,
         db: Option<&RegistrationDb>,
         can_commit: bool,

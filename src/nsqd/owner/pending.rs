@@ -19,7 +19,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
-use raftlookupd_raft::storage::registry::db::{Lifetimes, Name, ProducerCopy, RegistrationDb};
+use raftlookupd_raft::storage::registry::db::{
+    OwnedProducer, QueryContext, RegistrationDb, SharedRegistrationKey,
+};
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId};
 
 use super::producer::{ProducerState, ProposedChange, WaitCondition};
@@ -86,7 +88,7 @@ pub struct PendingRegistrations {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct PendingNsqd {
     /// The nsqd, as its newest session describes it.
-    pub producer: ProducerCopy,
+    pub producer: OwnedProducer,
     /// In [`PendingScope::Nodes`], its missing topics, each with whether a tombstone hides the nsqd there.
     pub topics: BTreeMap<Arc<str>, bool>,
 }
@@ -100,7 +102,7 @@ impl PendingRegistrations {
     fn nsqd_entry(&mut self, session: &Session) -> &mut PendingNsqd {
         let id = &*session.producer;
         self.nsqds.entry(id.clone()).or_insert_with(|| PendingNsqd {
-            producer: ProducerCopy {
+            producer: OwnedProducer {
                 id: id.clone(),
                 remote_address: session.remote_address.clone(),
                 info: session.info.clone(),
@@ -117,7 +119,7 @@ impl PendingRegistrations {
 #[derive(Debug)]
 pub struct PendingScan {
     scope: PendingScope,
-    context: Lifetimes,
+    context: QueryContext,
     found: PendingRegistrations,
     /// The last producer that the previous step examined.
     producer_cursor: Option<Arc<ProducerId>>,
@@ -127,7 +129,7 @@ pub struct PendingScan {
 
 impl PendingScan {
     /// Starts a scan.
-    pub fn new(scope: PendingScope, context: Lifetimes) -> Self {
+    pub fn new(scope: PendingScope, context: QueryContext) -> Self {
         PendingScan {
             scope,
             context,
@@ -179,7 +181,7 @@ impl PendingScan {
             }
             PendingScope::Nodes => !db.lists_producer(id, context),
             PendingScope::Connections => {
-                !wanted.is_active() || db.is_hidden(wanted.member, context)
+                !wanted.is_active() || db.is_member_hidden(wanted.member, context)
             }
             PendingScope::Channels(_) | PendingScope::Topics => false,
         };
@@ -199,7 +201,7 @@ impl PendingScan {
         let page = wanted.next_page(topic, after);
         for name in &page {
             if let Some(topic) = topic {
-                if db.shared_name(topic, Some(name)).is_none()
+                if db.shared_key(topic, Some(name)).is_none()
                     && wanted.is_served(&(topic.clone(), Some(name.clone())))
                 {
                     self.found.channels.insert(name.clone());
@@ -234,13 +236,15 @@ struct WantedView<'a> {
 
 impl WantedView<'_> {
     /// Whether responses must contain the name: the table at the top of this file.
-    fn is_served(&self, name: &Name) -> bool {
+    fn is_served(&self, name: &SharedRegistrationKey) -> bool {
         let (topic, channel) = name;
         let channel = channel.as_deref();
         self.sessions.iter().any(|session| {
             session.overdue.contains(topic, channel)
                 || session.claims.contains(topic, channel)
-                    && (self.db.is_recorded(self.member, self.id, topic, channel)
+                    && (self
+                        .db
+                        .is_claim_recorded(self.member, self.id, topic, channel)
                         || session.is_confirmed(name) && !self.producer.is_removed_remotely(name))
         })
     }
@@ -264,7 +268,7 @@ impl WantedView<'_> {
 
     /// Whether the registry has an active attachment at this member.
     fn is_active(&self) -> bool {
-        let recorded = self.db.recorded(self.member, self.id);
+        let recorded = self.db.recorded_attachment(self.member, self.id);
         recorded.is_some_and(|recorded| recorded.active)
     }
 
@@ -395,11 +399,11 @@ impl Owner {
         let (Some(local), Some(producer)) = (self.local, self.producers.get(id)) else {
             return false;
         };
-        let stays_recorded = |name: &Name| {
+        let stays_recorded = |name: &SharedRegistrationKey| {
             let (topic, channel) = name;
             !producer.undecided.attachment
                 && !producer.undecided.contains(name)
-                && db.is_recorded(local.member, id, topic, channel.as_deref())
+                && db.is_claim_recorded(local.member, id, topic, channel.as_deref())
         };
         let mut is_any_left = false;
         for session in &producer.sessions {

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use raftlookupd_raft::storage::registry::db::Name;
+use raftlookupd_raft::storage::registry::db::SharedRegistrationKey;
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
 use super::session::{Channels, Claims};
@@ -29,7 +29,7 @@ pub(super) struct ProducerState {
     pub(super) is_reconnecting: bool,
     /// Claims that another member's event removed. They are recorded again at the next PING of a
     /// session that wants them.
-    pub(super) removed_remotely: BTreeSet<Name>,
+    pub(super) removed_remotely: BTreeSet<SharedRegistrationKey>,
     /// Whether the attachment was removed with all claims.
     pub(super) all_removed_remotely: bool,
     /// Whether the attachment or claims were removed, and may not be recorded again yet.
@@ -37,7 +37,7 @@ pub(super) struct ProducerState {
     /// Since when the registry has failed to show the attachment, or names that were confirmed earlier.
     pub(super) needs_repair_since: Option<MonotonicTime>,
     /// Registered names to compare with the registry.
-    pub(super) registered: BTreeSet<Name>,
+    pub(super) registered: BTreeSet<SharedRegistrationKey>,
     /// Withdrawn names to compare with the registry.
     pub(super) withdrawn: VecDeque<Withdrawal>,
     /// Registered and withdrawn names that wait for an undecided change.
@@ -71,7 +71,7 @@ pub(super) struct Withdrawal {
 
 impl Withdrawal {
     /// A name that was unregistered.
-    pub(super) fn explicit((topic, channel): &Name) -> Self {
+    pub(super) fn explicit((topic, channel): &SharedRegistrationKey) -> Self {
         Withdrawal {
             topic: topic.clone(),
             is_whole_topic: channel.is_none(),
@@ -96,7 +96,7 @@ impl Withdrawal {
 
 #[derive(Debug, Default)]
 pub(super) struct BlockedNames {
-    pub(super) registered: BTreeSet<Name>,
+    pub(super) registered: BTreeSet<SharedRegistrationKey>,
     pub(super) withdrawn: Vec<Withdrawal>,
 }
 
@@ -104,9 +104,9 @@ pub(super) struct BlockedNames {
 #[derive(Debug, Default)]
 pub(super) struct FullScan {
     /// Remaining names of the page.
-    pub(super) page: VecDeque<Name>,
+    pub(super) page: VecDeque<SharedRegistrationKey>,
     /// The last name of the page.
-    pub(super) cursor: Option<Name>,
+    pub(super) cursor: Option<SharedRegistrationKey>,
     /// The session whose wanted names are being scanned; `None` while the recorded names are.
     pub(super) session: Option<SessionId>,
     /// Whether it is a periodic check, which should find nothing.
@@ -119,7 +119,7 @@ pub(super) struct PendingChanges {
     pub(super) attachment: bool,
     pub(super) activity: bool,
     /// Claims, and releases of channels.
-    pub(super) names: BTreeSet<Name>,
+    pub(super) names: BTreeSet<SharedRegistrationKey>,
     /// Releases of topics with all their channels.
     pub(super) topics: BTreeSet<Arc<str>>,
 }
@@ -130,7 +130,7 @@ impl PendingChanges {
     }
 
     /// Whether a change of the name is undecided.
-    pub(super) fn contains(&self, name: &Name) -> bool {
+    pub(super) fn contains(&self, name: &SharedRegistrationKey) -> bool {
         let (topic, _) = name;
         self.topics.contains(topic) || self.names.contains(name)
     }
@@ -147,8 +147,8 @@ impl PendingChanges {
 pub(super) enum WaitCondition {
     Attached,
     Active,
-    Claim(Name),
-    Release(Name),
+    Claim(SharedRegistrationKey),
+    Release(SharedRegistrationKey),
     /// The claims of an ended session are removed.
     SessionEnded,
 }
@@ -185,7 +185,7 @@ impl ProducerState {
     }
 
     /// Whether another member's event removed the name, or its topic.
-    pub(super) fn is_removed_remotely(&self, name: &Name) -> bool {
+    pub(super) fn is_removed_remotely(&self, name: &SharedRegistrationKey) -> bool {
         let (topic, _) = name;
         !self.removed_remotely.is_empty()
             && (self.removed_remotely.contains(name)
@@ -259,8 +259,8 @@ pub(super) enum ProposedChange {
     Detached(Arc<ProducerId>),
     Vacated(Arc<ProducerId>),
     Active(Arc<ProducerId>, bool),
-    Claimed(Arc<ProducerId>, Name),
-    Released(Arc<ProducerId>, Name),
+    Claimed(Arc<ProducerId>, SharedRegistrationKey),
+    Released(Arc<ProducerId>, SharedRegistrationKey),
 }
 
 impl ProposedChange {

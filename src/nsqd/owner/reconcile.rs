@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use raftlookupd_raft::storage::event::Event;
-use raftlookupd_raft::storage::registry::db::{Name, Recorded, RegistrationDb};
+use raftlookupd_raft::storage::registry::db::{
+    RecordedAttachment, RegistrationDb, SharedRegistrationKey,
+};
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 
 use super::producer::{FullScan, ProducerState, ProposedChange, WaitCondition, Withdrawal};
@@ -48,7 +50,7 @@ pub(super) struct Reconciler<'a> {
     /// Commands that need a barrier.
     pub(super) need_barrier: &'a mut Vec<Ticket>,
     /// Recorded names with unconfirmed REGISTERs for which no command waits.
-    pub(super) unconfirmed: &'a mut Vec<(Arc<ProducerId>, Name)>,
+    pub(super) unconfirmed: &'a mut Vec<(Arc<ProducerId>, SharedRegistrationKey)>,
     /// How many more names may be audited before the next tick.
     pub(super) audit_budget: &'a mut usize,
     /// Number of differences found by audits.
@@ -61,7 +63,7 @@ impl Reconciler<'_> {
         if self.producer.undecided.attachment {
             return ReconcileStep::Idle;
         }
-        let recorded = self.db.recorded(self.member, self.id);
+        let recorded = self.db.recorded_attachment(self.member, self.id);
         let newest = self
             .producer
             .sessions
@@ -91,7 +93,7 @@ impl Reconciler<'_> {
 
     /// Whether the claims are kept although the last session has ended, and the registry does not record that end yet.
     /// Always false until all members can read the event that records it.
-    fn has_unrecorded_disconnect(&self, known: Recorded) -> bool {
+    fn has_unrecorded_disconnect(&self, known: RecordedAttachment) -> bool {
         self.producer.disconnected_at > 0 && !known.vacant && self.db.keeps_history()
     }
 
@@ -135,7 +137,10 @@ impl Reconciler<'_> {
         }
     }
 
-    fn reconcile_registered(&mut self, name: Name) -> Option<(Event, ProposedChange)> {
+    fn reconcile_registered(
+        &mut self,
+        name: SharedRegistrationKey,
+    ) -> Option<(Event, ProposedChange)> {
         if self.producer.undecided.contains(&name) {
             self.producer.blocked.registered.insert(name);
             return None;
@@ -211,14 +216,18 @@ impl Reconciler<'_> {
         self.release(name, is_explicit)
     }
 
-    fn release(&mut self, name: Name, is_explicit: bool) -> Option<(Event, ProposedChange)> {
+    fn release(
+        &mut self,
+        name: SharedRegistrationKey,
+        is_explicit: bool,
+    ) -> Option<(Event, ProposedChange)> {
         if !is_explicit && self.keeps_unwanted_claims() {
             return None;
         }
         let (topic, channel) = &name;
         let matters_elsewhere = || {
             self.db
-                .release_matters(self.member, self.id, topic, channel.as_deref())
+                .release_has_effect(self.member, self.id, topic, channel.as_deref())
         };
         let matters = self.is_recorded(&name) || (is_explicit && matters_elsewhere());
         if !matters {
@@ -296,14 +305,16 @@ impl Reconciler<'_> {
         self.producer.full_scan = None;
         self.producer.removed_remotely.clear();
         self.producer.all_removed_remotely = false;
-        if !self.producer.undecided.attachment && self.db.recorded(self.member, self.id).is_none() {
+        if !self.producer.undecided.attachment
+            && self.db.recorded_attachment(self.member, self.id).is_none()
+        {
             let waiting = self.producer.waiters.remove(&WaitCondition::SessionEnded);
             self.already_recorded.extend(waiting.into_iter().flatten());
         }
     }
 
     /// Makes commands that wait for the release of one name wait for the release of another.
-    fn move_release_waiters(&mut self, name: &Name, other: Name) {
+    fn move_release_waiters(&mut self, name: &SharedRegistrationKey, other: SharedRegistrationKey) {
         let waiting = self
             .producer
             .waiters
@@ -314,7 +325,7 @@ impl Reconciler<'_> {
         }
     }
 
-    fn complete_release_waiters(&mut self, name: &Name) {
+    fn complete_release_waiters(&mut self, name: &SharedRegistrationKey) {
         let waiting = self
             .producer
             .waiters
@@ -323,13 +334,13 @@ impl Reconciler<'_> {
     }
 
     /// Whether an open session has registered the name.
-    pub(super) fn is_wanted(&self, (topic, channel): &Name) -> bool {
+    pub(super) fn is_wanted(&self, (topic, channel): &SharedRegistrationKey) -> bool {
         self.open_sessions()
             .any(|session| session.claims.contains(topic, channel.as_deref()))
     }
 
     /// Whether an open session's REGISTER of the name is unconfirmed.
-    fn is_unconfirmed(&self, name: &Name) -> bool {
+    fn is_unconfirmed(&self, name: &SharedRegistrationKey) -> bool {
         self.open_sessions()
             .any(|session| session.is_unconfirmed(name))
     }
@@ -341,9 +352,9 @@ impl Reconciler<'_> {
             .filter_map(|session| self.sessions.get(session))
     }
 
-    pub(super) fn is_recorded(&self, (topic, channel): &Name) -> bool {
+    pub(super) fn is_recorded(&self, (topic, channel): &SharedRegistrationKey) -> bool {
         self.db
-            .is_recorded(self.member, self.id, topic, channel.as_deref())
+            .is_claim_recorded(self.member, self.id, topic, channel.as_deref())
     }
 
     /// Whether recorded but unwanted claims are kept, because the nsqd may still register them.
@@ -370,7 +381,7 @@ impl Reconciler<'_> {
             None => {
                 let after = scan.cursor.as_ref();
                 self.db
-                    .recorded_after(self.member, self.id, after, SCAN_PAGE_LEN)
+                    .recorded_claims_after(self.member, self.id, after, SCAN_PAGE_LEN)
             }
             Some(session) => {
                 let session = self.sessions.get(&session);
@@ -403,7 +414,7 @@ impl Reconciler<'_> {
         self.producer.full_scan = Some(scan);
     }
 
-    fn scan_recorded_name(&mut self, name: Name, is_audit: bool) {
+    fn scan_recorded_name(&mut self, name: SharedRegistrationKey, is_audit: bool) {
         let is_undecided = self.producer.undecided.contains(&name);
         if is_undecided || self.is_wanted(&name) || self.keeps_unwanted_claims() {
             return;
@@ -417,7 +428,7 @@ impl Reconciler<'_> {
             .push_back(Withdrawal::explicit(&name));
     }
 
-    fn scan_wanted_name(&mut self, name: Name, is_audit: bool) {
+    fn scan_wanted_name(&mut self, name: SharedRegistrationKey, is_audit: bool) {
         let is_undecided =
             self.producer.undecided.contains(&name) || self.producer.is_removed_remotely(&name);
         if is_undecided || self.is_recorded(&name) || self.is_implied_by_channel(&name) {
@@ -428,7 +439,7 @@ impl Reconciler<'_> {
     }
 
     /// Whether this is a topic that will be recorded with the claim of a channel.
-    fn is_implied_by_channel(&self, (topic, channel): &Name) -> bool {
+    fn is_implied_by_channel(&self, (topic, channel): &SharedRegistrationKey) -> bool {
         channel.is_none()
             && self
                 .open_sessions()

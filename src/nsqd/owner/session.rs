@@ -6,7 +6,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
 use raftlookupd_raft::storage::compact_map::CompactMap;
-use raftlookupd_raft::storage::registry::db::Name;
+use raftlookupd_raft::storage::registry::db::SharedRegistrationKey;
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId, UnixMillis};
 
 use super::MonotonicTime;
@@ -23,7 +23,7 @@ pub(super) type Channels = CompactMap<Arc<str>, ()>;
 pub(super) struct Claims(BTreeMap<Arc<str>, Channels>);
 
 impl Claims {
-    pub(super) fn insert(&mut self, (topic, channel): &Name) {
+    pub(super) fn insert(&mut self, (topic, channel): &SharedRegistrationKey) {
         let channels = self.0.entry(topic.clone()).or_default();
         if let Some(channel) = channel {
             channels.insert(channel.clone(), ());
@@ -53,7 +53,7 @@ impl Claims {
         topic: &str,
         after: Option<&Arc<str>>,
     ) -> impl Iterator<Item = &Arc<str>> {
-        let channels = self.0.get(topic).map(|channels| channels.after(after));
+        let channels = self.0.get(topic).map(|channels| channels.iter_after(after));
         channels.into_iter().flatten().map(|(channel, ())| channel)
     }
 
@@ -66,7 +66,7 @@ impl Claims {
     }
 
     /// Removes a name that the registry now has. A recorded channel implies its topic, which stays only for other channels.
-    pub(super) fn remove_recorded(&mut self, (topic, channel): &Name) {
+    pub(super) fn remove_recorded(&mut self, (topic, channel): &SharedRegistrationKey) {
         if let Some(channel) = channel {
             self.remove_channel(topic, channel);
         }
@@ -107,13 +107,17 @@ impl Claims {
     }
 
     /// Returns at most `limit` names after this one, each topic before its channels.
-    pub(super) fn names_after(&self, after: Option<&Name>, limit: usize) -> Vec<Name> {
+    pub(super) fn names_after(
+        &self,
+        after: Option<&SharedRegistrationKey>,
+        limit: usize,
+    ) -> Vec<SharedRegistrationKey> {
         let mut names = Vec::new();
         let mut from = Unbounded;
         if let Some((topic, channel)) = after {
             from = Excluded(topic.clone());
             if let Some(channels) = self.0.get(topic) {
-                let rest = channels.after(channel.as_ref()).take(limit);
+                let rest = channels.iter_after(channel.as_ref()).take(limit);
                 names.extend(rest.map(|(channel, ())| (topic.clone(), Some(channel.clone()))));
             }
         }
@@ -149,12 +153,12 @@ pub(super) struct Session {
     pub(super) claims: Claims,
     /// Names whose REGISTER is not confirmed yet, with the number of that REGISTER. A delete that is applied in the
     /// meantime is ordered before the REGISTER.
-    unconfirmed: BTreeMap<Name, u64>,
+    unconfirmed: BTreeMap<SharedRegistrationKey, u64>,
     unconfirmed_bytes: usize,
     /// The unconfirmed names whose REGISTERs already got a response, and that were not deleted since.
     pub(super) overdue: Claims,
     /// The registry is known to have the overdue names up to this one.
-    pub(super) recorded_until: Option<Name>,
+    pub(super) recorded_until: Option<SharedRegistrationKey>,
     pub(super) budget: WaitBudget,
 }
 
@@ -183,7 +187,7 @@ impl Session {
     }
 
     /// Handles the REGISTER with this number: the name is wanted but unconfirmed.
-    pub(super) fn register(&mut self, name: &Name, number: u64) {
+    pub(super) fn register(&mut self, name: &SharedRegistrationKey, number: u64) {
         self.claims.insert(name);
         if self.unconfirmed.insert(name.clone(), number).is_none() {
             self.unconfirmed_bytes += name_bytes(name);
@@ -191,7 +195,7 @@ impl Session {
     }
 
     /// Confirms REGISTERs of the name up to this number: the claim is recorded.
-    pub(super) fn confirm(&mut self, name: &Name, last_register: u64) {
+    pub(super) fn confirm(&mut self, name: &SharedRegistrationKey, last_register: u64) {
         if self
             .unconfirmed
             .get(name)
@@ -202,7 +206,7 @@ impl Session {
         }
     }
 
-    fn remove_unconfirmed(&mut self, name: &Name) {
+    fn remove_unconfirmed(&mut self, name: &SharedRegistrationKey) {
         if self.unconfirmed.remove(name).is_some() {
             self.unconfirmed_bytes -= name_bytes(name);
         }
@@ -244,12 +248,12 @@ impl Session {
         }
     }
 
-    pub(super) fn is_unconfirmed(&self, name: &Name) -> bool {
+    pub(super) fn is_unconfirmed(&self, name: &SharedRegistrationKey) -> bool {
         self.unconfirmed.contains_key(name)
     }
 
     /// Whether every REGISTER that would create this name is confirmed. Registering a channel also creates its topic.
-    pub(super) fn is_confirmed(&self, name: &Name) -> bool {
+    pub(super) fn is_confirmed(&self, name: &SharedRegistrationKey) -> bool {
         let (topic, channel) = name;
         let next = self.unconfirmed.range(name.clone()..).next();
         next.is_none_or(|((next_topic, next_channel), _)| {
@@ -263,7 +267,10 @@ impl Session {
     }
 
     /// Names of the topic whose REGISTERs are not confirmed.
-    pub(super) fn unconfirmed_names_of_topic(&self, topic: &Arc<str>) -> Vec<Name> {
+    pub(super) fn unconfirmed_names_of_topic(
+        &self,
+        topic: &Arc<str>,
+    ) -> Vec<SharedRegistrationKey> {
         self.unconfirmed
             .range((topic.clone(), None)..)
             .map(|(name, _)| name)
@@ -273,7 +280,7 @@ impl Session {
     }
 }
 
-fn name_bytes((topic, channel): &Name) -> usize {
+fn name_bytes((topic, channel): &SharedRegistrationKey) -> usize {
     NAME_OVERHEAD_BYTES + topic.len() + channel.as_ref().map_or(0, |channel| channel.len())
 }
 
@@ -281,7 +288,7 @@ fn name_bytes((topic, channel): &Name) -> usize {
 mod tests {
     use super::*;
 
-    fn name(topic: &str, channel: Option<&str>) -> Name {
+    fn name(topic: &str, channel: Option<&str>) -> SharedRegistrationKey {
         (topic.into(), channel.map(Into::into))
     }
 
@@ -300,7 +307,7 @@ mod tests {
             claims.insert(name);
         }
         for limit in 1..8 {
-            let mut found: Vec<Name> = Vec::new();
+            let mut found: Vec<SharedRegistrationKey> = Vec::new();
             loop {
                 let page = claims.names_after(found.last(), limit);
                 assert!(page.len() <= limit);

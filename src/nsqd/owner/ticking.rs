@@ -119,8 +119,9 @@ impl Owner {
         let Some(producer) = self.producers.get_mut(id) else {
             return;
         };
-        let recorded =
-            |(local, db): (LocalMember, &RegistrationDb)| db.recorded(local.member, id).is_some();
+        let recorded = |(local, db): (LocalMember, &RegistrationDb)| {
+            db.recorded_attachment(local.member, id).is_some()
+        };
         let is_recorded = self.local.zip(db).is_some_and(recorded);
         if !producer.sessions.is_empty() || !producer.undecided.is_empty() || is_recorded {
             return;
@@ -170,7 +171,8 @@ impl Owner {
         }
         let timeout = to_millis(self.settings.inactive_producer_timeout);
         let until = self.now.cluster.saturating_sub(timeout);
-        let mut found = db.abandoned(local.member, local.incarnation, until, MIN_CHECKS_PER_TICK);
+        let mut found =
+            db.abandoned_producers(local.member, local.incarnation, until, MIN_CHECKS_PER_TICK);
         found.extend(self.find_not_reconnected(local, db));
         let mut abandoned = 0;
         for id in found {
@@ -211,7 +213,7 @@ impl Owner {
             return Vec::new();
         }
         let (until, cursor) = (self.grace_cutoff, self.inherited_cursor);
-        let (mut found, next) = db.unattended(
+        let (mut found, next) = db.producers_without_session(
             local.member,
             local.incarnation,
             until,
@@ -306,7 +308,7 @@ impl Owner {
             .map(|(id, ended)| (id.clone(), *ended))
             .collect();
         disconnects.retain(|(id, ended)| {
-            let recorded = db.recorded(local.member, id);
+            let recorded = db.recorded_attachment(local.member, id);
             // Otherwise, the nsqd has reconnected since, or its disconnect is recorded.
             let is_missing = recorded.is_some_and(|recorded| recorded.at <= *ended);
             if !is_missing {

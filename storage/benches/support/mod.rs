@@ -7,18 +7,18 @@ use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::{PeerInfo, ProducerId};
 
 /// The number of nsqds, all attached to the only member.
-pub const NSQDS: u64 = 10;
+pub const NSQD_COUNT: u64 = 10;
 
 /// The number of channels of each topic.
-pub const CHANNELS: usize = 5;
+pub const CHANNELS_PER_TOPIC: usize = 5;
 
 /// One member's proposals, numbered in sequence.
 #[derive(Default)]
-pub struct Proposals {
+pub struct ProposalBuilder {
     sequence: u64,
 }
 
-impl Proposals {
+impl ProposalBuilder {
     pub fn next(&mut self, events: Vec<Event>) -> Proposal {
         self.sequence += 1;
         let batch = MemberBatch {
@@ -64,7 +64,8 @@ pub fn attach(nsqd: u64) -> Event {
 
 /// The events that claim all channels of these topics for an nsqd.
 pub fn claims(nsqd: u64, topics: std::ops::Range<usize>) -> Vec<Event> {
-    let channels = topics.flat_map(|number| (0..CHANNELS).map(move |channel| (number, channel)));
+    let channels =
+        topics.flat_map(|number| (0..CHANNELS_PER_TOPIC).map(move |channel| (number, channel)));
     let claim = |(number, channel)| Event::Claim {
         producer: producer(nsqd),
         topic: topic(number),
@@ -74,9 +75,9 @@ pub fn claims(nsqd: u64, topics: std::ops::Range<usize>) -> Vec<Event> {
 }
 
 /// A registry in which every nsqd claims all topics, and its next proposals.
-pub fn registry(topics: usize) -> (RegistrationDb, Proposals) {
-    let (mut db, mut proposals) = (RegistrationDb::new(), Proposals::default());
-    for nsqd in 0..NSQDS {
+pub fn registry(topics: usize) -> (RegistrationDb, ProposalBuilder) {
+    let (mut db, mut proposals) = (RegistrationDb::new(), ProposalBuilder::default());
+    for nsqd in 0..NSQD_COUNT {
         let mut events = vec![attach(nsqd)];
         events.extend(claims(nsqd, 0..topics));
         db.apply(&proposals.next(events))

@@ -5,55 +5,55 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 /// The maximum size of one read.
-pub(crate) const STEP: usize = 128 << 10;
+pub(crate) const MAX_READ_BYTES: usize = 128 << 10;
 
 /// Limits the rate of reading, and counts the bytes.
-pub struct Pace<'a> {
+pub struct Throttle<'a> {
     bytes_per_second: u64,
-    begun: Instant,
-    read: u64,
-    stopped: &'a dyn Fn() -> bool,
+    started_at: Instant,
+    bytes_read: u64,
+    is_cancelled: &'a dyn Fn() -> bool,
 }
 
-impl<'a> Pace<'a> {
+impl<'a> Throttle<'a> {
     /// Allows this many bytes per second. Reading fails once `is_cancelled` returns true.
-    pub fn new(bytes_per_second: u64, stopped: &'a dyn Fn() -> bool) -> Self {
-        Pace {
+    pub fn new(bytes_per_second: u64, is_cancelled: &'a dyn Fn() -> bool) -> Self {
+        Throttle {
             bytes_per_second: bytes_per_second.max(1),
-            begun: Instant::now(),
-            read: 0,
-            stopped,
+            started_at: Instant::now(),
+            bytes_read: 0,
+            is_cancelled,
         }
     }
 
     /// The number of bytes read so far.
-    pub fn bytes(&self) -> u64 {
-        self.read
+    pub fn bytes_read(&self) -> u64 {
+        self.bytes_read
     }
 
     /// Counts these bytes, and sleeps until the rate allows more.
-    pub(crate) fn spend(&mut self, bytes: usize) -> IoResult<()> {
-        if (self.stopped)() {
+    pub(crate) fn consume(&mut self, bytes: usize) -> IoResult<()> {
+        if (self.is_cancelled)() {
             return Err(IoError::other("the background read was stopped"));
         }
-        self.read += bytes as u64;
-        let due = Duration::from_secs_f64(self.read as f64 / self.bytes_per_second as f64);
-        sleep(due.saturating_sub(self.begun.elapsed()));
+        self.bytes_read += bytes as u64;
+        let due = Duration::from_secs_f64(self.bytes_read as f64 / self.bytes_per_second as f64);
+        sleep(due.saturating_sub(self.started_at.elapsed()));
         Ok(())
     }
 }
 
 /// A reader whose rate is limited.
-pub(crate) struct Paced<'a, 'b, R> {
+pub(crate) struct ThrottledReader<'a, 'b, R> {
     pub(crate) input: R,
-    pub(crate) pace: &'a mut Pace<'b>,
+    pub(crate) throttle: &'a mut Throttle<'b>,
 }
 
-impl<R: Read> Read for Paced<'_, '_, R> {
+impl<R: Read> Read for ThrottledReader<'_, '_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> IoResult<usize> {
-        let step = buffer.len().min(STEP);
+        let step = buffer.len().min(MAX_READ_BYTES);
         let read = self.input.read(&mut buffer[..step])?;
-        self.pace.spend(read)?;
+        self.throttle.consume(read)?;
         Ok(read)
     }
 }
@@ -64,22 +64,22 @@ mod tests {
 
     #[test]
     fn reading_is_rate_limited_and_can_be_stopped() {
-        let begun = Instant::now();
-        let mut pace = Pace::new(1 << 20, &|| false);
-        let mut paced = Paced {
+        let started_at = Instant::now();
+        let mut throttle = Throttle::new(1 << 20, &|| false);
+        let mut reader = ThrottledReader {
             input: std::io::repeat(7).take(200_000),
-            pace: &mut pace,
+            throttle: &mut throttle,
         };
         let mut all = Vec::new();
-        paced.read_to_end(&mut all).unwrap();
-        assert_eq!((all.len(), pace.bytes()), (200_000, 200_000));
-        assert!(begun.elapsed() >= Duration::from_millis(190));
+        reader.read_to_end(&mut all).unwrap();
+        assert_eq!((all.len(), throttle.bytes_read()), (200_000, 200_000));
+        assert!(started_at.elapsed() >= Duration::from_millis(190));
 
-        let mut pace = Pace::new(1, &|| true);
-        let mut paced = Paced {
+        let mut throttle = Throttle::new(1, &|| true);
+        let mut reader = ThrottledReader {
             input: std::io::repeat(7),
-            pace: &mut pace,
+            throttle: &mut throttle,
         };
-        paced.read(&mut [0]).unwrap_err();
+        reader.read(&mut [0]).unwrap_err();
     }
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-use super::fs::{parent_of, read_stored, sync_folder};
+use super::fs::{parent_dir, read_uncached, sync_dir};
 use crate::error::{Error, Result};
 
 /// The version written by [`seal`].
@@ -23,7 +23,7 @@ const HEADER_BYTES: usize = 5;
 pub struct RecordFile {
     path: PathBuf,
     /// Held while saving: concurrent calls would share the temporary file.
-    saving: Mutex<()>,
+    write_lock: Mutex<()>,
 }
 
 impl RecordFile {
@@ -31,7 +31,7 @@ impl RecordFile {
     pub fn new(path: impl Into<PathBuf>) -> RecordFile {
         RecordFile {
             path: path.into(),
-            saving: Mutex::new(()),
+            write_lock: Mutex::new(()),
         }
     }
 
@@ -46,14 +46,14 @@ impl RecordFile {
     /// [`Error::Corrupt`] if the contents fail their checksum, [`Error::NewerFormat`] if a newer
     /// version wrote them, [`Error::Io`] if the file cannot be read.
     pub fn load(&self) -> Result<Option<Vec<u8>>> {
-        let stored = match read_stored(&self.path) {
-            Ok(stored) => stored,
+        let contents = match read_uncached(&self.path) {
+            Ok(contents) => contents,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(Error::io("read", &self.path)(error)),
         };
-        match unseal(&[], &stored) {
+        match unseal(&[], &contents) {
             Ok(bytes) => Ok(Some(bytes.to_vec())),
-            Err(Damage::Version(found)) => Err(Error::NewerFormat {
+            Err(UnsealError::UnsupportedVersion(found)) => Err(Error::NewerFormat {
                 path: self.path.clone(),
                 found: found.into(),
                 supported: VERSION.into(),
@@ -61,7 +61,7 @@ impl RecordFile {
             Err(damage) => {
                 let name = self.path.file_name().unwrap_or_default().to_string_lossy();
                 Err(Error::corrupt(
-                    parent_of(&self.path),
+                    parent_dir(&self.path),
                     format!("`{name}` {damage}"),
                 ))
             }
@@ -74,7 +74,7 @@ impl RecordFile {
     /// # Errors
     /// [`Error::Io`]: it is then unknown which of the two is stored.
     pub fn save(&self, bytes: &[u8]) -> Result<()> {
-        let _alone = self.saving.lock();
+        let _guard = self.write_lock.lock();
         let mut name = self.path.file_name().unwrap_or_default().to_os_string();
         name.push(".tmp");
         let temporary = self.path.with_file_name(name);
@@ -86,7 +86,7 @@ impl RecordFile {
             })
             .map_err(Error::io("write", &temporary))?;
         std::fs::rename(&temporary, &self.path).map_err(Error::io("write", &self.path))?;
-        sync_folder(parent_of(&self.path))
+        sync_dir(parent_dir(&self.path))
     }
 
     /// Removes the file, if there is one.
@@ -94,57 +94,62 @@ impl RecordFile {
     /// # Errors
     /// [`Error::Io`] if it is still there.
     pub fn remove(&self) -> Result<()> {
-        let _alone = self.saving.lock();
+        let _guard = self.write_lock.lock();
         match std::fs::remove_file(&self.path) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 Err(Error::io("remove", &self.path)(error))
             }
-            _ => sync_folder(parent_of(&self.path)),
+            _ => sync_dir(parent_dir(&self.path)),
         }
     }
 }
 
 /// The reason why sealed bytes were rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Damage {
+pub(crate) enum UnsealError {
     /// Fewer bytes than a header.
     #[error("is truncated")]
-    Short,
+    Truncated,
     /// An unknown version.
     #[error("has format version {0}, which this version cannot read")]
-    Version(u8),
+    UnsupportedVersion(u8),
     /// Damaged contents.
     #[error("fails its checksum")]
-    Checksum,
+    BadChecksum,
 }
 
 /// Prepends version and checksum. The checksum also covers `context`, such as the value's key, so that a misplaced
 /// value is rejected.
-pub(crate) fn seal(place: &[u8], bytes: &[u8]) -> Vec<u8> {
+pub(crate) fn seal(context: &[u8], bytes: &[u8]) -> Vec<u8> {
     let mut sealed = Vec::with_capacity(HEADER_BYTES + bytes.len());
     sealed.push(VERSION);
-    sealed.extend_from_slice(&checksum(place, bytes).to_be_bytes());
+    sealed.extend_from_slice(&checksum(context, bytes).to_be_bytes());
     sealed.extend_from_slice(bytes);
     sealed
 }
 
 /// Returns the bytes that were passed to [`seal`].
-pub(crate) fn unseal<'a>(place: &[u8], sealed: &'a [u8]) -> std::result::Result<&'a [u8], Damage> {
-    let (&version, rest) = sealed.split_first().ok_or(Damage::Short)?;
-    let (expected, bytes) = rest.split_first_chunk::<4>().ok_or(Damage::Short)?;
-    let matches = checksum(place, bytes) == u32::from_be_bytes(*expected);
+pub(crate) fn unseal<'a>(
+    context: &[u8],
+    sealed: &'a [u8],
+) -> std::result::Result<&'a [u8], UnsealError> {
+    let (&version, rest) = sealed.split_first().ok_or(UnsealError::Truncated)?;
+    let (expected, bytes) = rest
+        .split_first_chunk::<4>()
+        .ok_or(UnsealError::Truncated)?;
+    let matches = checksum(context, bytes) == u32::from_be_bytes(*expected);
     match (version, matches) {
         (VERSION, true) => Ok(bytes),
         // No smaller version ever existed. A greater one may be damage, or a future format whose
         // checksum may differ.
-        (version, _) if version > VERSION => Err(Damage::Version(version)),
-        _ => Err(Damage::Checksum),
+        (version, _) if version > VERSION => Err(UnsealError::UnsupportedVersion(version)),
+        _ => Err(UnsealError::BadChecksum),
     }
 }
 
-fn checksum(place: &[u8], bytes: &[u8]) -> u32 {
+fn checksum(context: &[u8], bytes: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
-    hasher.update(place);
+    hasher.update(context);
     hasher.update(bytes);
     hasher.finalize()
 }
@@ -155,22 +160,22 @@ mod tests {
 
     #[test]
     fn the_last_saved_value_is_loaded() {
-        let folder = tempfile::tempdir().unwrap();
-        let record = RecordFile::new(folder.path().join("record"));
+        let dir = tempfile::tempdir().unwrap();
+        let record = RecordFile::new(dir.path().join("record"));
         assert_eq!(record.load().unwrap(), None);
         for value in [b"first".as_slice(), b"", b"third"] {
             record.save(value).unwrap();
             assert_eq!(record.load().unwrap().as_deref(), Some(value));
         }
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 
     #[test]
     fn an_interrupted_save_leaves_the_old_value() {
-        let folder = tempfile::tempdir().unwrap();
-        let record = RecordFile::new(folder.path().join("record"));
+        let dir = tempfile::tempdir().unwrap();
+        let record = RecordFile::new(dir.path().join("record"));
         record.save(b"old").unwrap();
-        std::fs::write(folder.path().join("record.tmp"), b"half").unwrap();
+        std::fs::write(dir.path().join("record.tmp"), b"half").unwrap();
         assert_eq!(record.load().unwrap().as_deref(), Some(b"old".as_slice()));
         record.save(b"new").unwrap();
         assert_eq!(record.load().unwrap().as_deref(), Some(b"new".as_slice()));
@@ -178,8 +183,8 @@ mod tests {
 
     #[test]
     fn any_flipped_or_missing_byte_is_detected() {
-        let folder = tempfile::tempdir().unwrap();
-        let record = RecordFile::new(folder.path().join("record"));
+        let dir = tempfile::tempdir().unwrap();
+        let record = RecordFile::new(dir.path().join("record"));
         record.save(b"precious").unwrap();
         let good = std::fs::read(record.path()).unwrap();
         for position in 0..good.len() {
@@ -199,8 +204,11 @@ mod tests {
     }
 
     #[test]
-    fn a_value_in_the_wrong_place_is_rejected() {
+    fn a_value_sealed_with_another_context_is_rejected() {
         assert_eq!(unseal(b"a", &seal(b"a", b"x")), Ok(b"x".as_slice()));
-        assert_eq!(unseal(b"b", &seal(b"a", b"x")), Err(Damage::Checksum));
+        assert_eq!(
+            unseal(b"b", &seal(b"a", b"x")),
+            Err(UnsealError::BadChecksum)
+        );
     }
 }

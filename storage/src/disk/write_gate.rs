@@ -2,7 +2,7 @@
 //!
 //! After a failed write or sync, the kernel may have dropped the dirty pages and may report the
 //! next `fsync` as a success ("fsyncgate"). Only a restart shows what is stored, since it reads the disk again
-//! (see [`read_stored`](super::fs::read_stored)). So every writer to the data path checks the same gate, and one
+//! (see [`read_uncached`](super::fs::read_uncached)). So every writer to the data path checks the same gate, and one
 //! failure anywhere closes it until the restart.
 
 use std::fs::File;
@@ -19,7 +19,7 @@ pub(crate) struct WriteGate(Arc<Inner>);
 struct Inner {
     data_path: PathBuf,
     /// The reason why writes are refused; set once.
-    closed: OnceLock<String>,
+    close_reason: OnceLock<String>,
     _lock: File,
 }
 
@@ -28,7 +28,7 @@ impl WriteGate {
     pub(crate) fn new(data_path: &Path, lock: File) -> WriteGate {
         WriteGate(Arc::new(Inner {
             data_path: data_path.to_path_buf(),
-            closed: OnceLock::new(),
+            close_reason: OnceLock::new(),
             _lock: lock,
         }))
     }
@@ -39,8 +39,8 @@ impl WriteGate {
     }
 
     /// Fails if the gate is closed.
-    pub(crate) fn check(&self) -> Result<()> {
-        match self.0.closed.get() {
+    pub(crate) fn check_open(&self) -> Result<()> {
+        match self.0.close_reason.get() {
             None => Ok(()),
             Some(reason) => Err(Error::Io {
                 action: "write to",
@@ -51,17 +51,17 @@ impl WriteGate {
     }
 
     /// Returns the outcome of a write or sync unchanged, and closes the gate if it failed.
-    pub(crate) fn close_if_failed<T>(&self, outcome: Result<T>) -> Result<T> {
-        if let Err(error) = &outcome {
+    pub(crate) fn close_if_failed<T>(&self, result: Result<T>) -> Result<T> {
+        if let Err(error) = &result {
             self.close(&format!("{error}; no further writes until a restart"));
         }
-        outcome
+        result
     }
 
     /// Refuses all further writes, with this reason.
     pub(crate) fn close(&self, reason: &str) {
         // Keeps only the first reason, since later failures are its consequences.
-        let _ = self.0.closed.set(reason.to_string());
+        let _ = self.0.close_reason.set(reason.to_string());
     }
 }
 
@@ -79,17 +79,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_failure_closes_it_for_every_clone() {
-        let folder = tempfile::tempdir().unwrap();
-        let gate = WriteGate::for_tests(folder.path());
+    fn the_first_failure_closes_the_gate_for_every_clone() {
+        let dir = tempfile::tempdir().unwrap();
+        let gate = WriteGate::for_tests(dir.path());
         let other = gate.clone();
         gate.close_if_failed(Ok(())).unwrap();
-        other.check().unwrap();
+        other.check_open().unwrap();
         let failed = std::io::Error::other("no space left");
-        let failed: Result<()> = Err(Error::io("sync", folder.path())(failed));
+        let failed: Result<()> = Err(Error::io("sync", dir.path())(failed));
         gate.close_if_failed(failed).unwrap_err();
         gate.close("the store is closed");
-        let reason = other.check().unwrap_err().to_string();
+        let reason = other.check_open().unwrap_err().to_string();
         assert!(reason.contains("no space left"), "{reason}");
         assert!(reason.ends_with("until a restart"), "{reason}");
     }

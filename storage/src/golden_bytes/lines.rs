@@ -8,15 +8,15 @@ use serde::de::DeserializeOwned;
 use super::{decode, encode};
 
 /// A value, its bytes in this version, and in released ones.
-pub(crate) struct Line(pub(crate) String, pub(crate) Vec<u8>, pub(crate) &'static [u8]);
+pub(crate) struct GoldenCase(pub(crate) String, pub(crate) Vec<u8>, pub(crate) &'static [u8]);
 
-pub(crate) fn line<T: Serialize + Debug>(value: T, released: &'static [u8]) -> Line {
-    Line(format!("{value:?}"), encode("a value", &value).unwrap(), released)
+pub(crate) fn line<T: Serialize + Debug>(value: T, released: &'static [u8]) -> GoldenCase {
+    GoldenCase(format!("{value:?}"), encode("a value", &value).unwrap(), released)
 }
 
-pub(crate) fn check(lines: &[Line]) {
-    let changed = lines.iter().filter(|Line(_, now, released)| now != released);
-    let changed = changed.map(|Line(value, now, released)| {
+pub(crate) fn check(lines: &[GoldenCase]) {
+    let changed = lines.iter().filter(|GoldenCase(_, now, released)| now != released);
+    let changed = changed.map(|GoldenCase(value, now, released)| {
         let (now, released) = (now.escape_ascii(), released.escape_ascii());
         format!("{value}\n  is now  b\"{now}\"\n  and was b\"{released}\"\n")
     });
@@ -25,7 +25,7 @@ pub(crate) fn check(lines: &[Line]) {
 }
 
 /// Also checks that each variant of the enum has a line.
-pub(crate) fn check_all<T: DeserializeOwned>(lines: &[Line]) {
+pub(crate) fn check_all_variants<T: DeserializeOwned>(lines: &[GoldenCase]) {
     let next = encode("a variant", &lines.len()).unwrap();
     let error = decode::<T>("a variant", &next).err().unwrap().to_string();
     assert!(error.contains("variant index"), "variant {} needs a line: {error}", lines.len());

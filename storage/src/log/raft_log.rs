@@ -12,32 +12,32 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::disk::fs::forget_cached;
-use crate::disk::pace::{Pace, STEP};
+use crate::disk::fs::evict_from_page_cache;
+use crate::disk::pace::{MAX_READ_BYTES, Throttle};
 use crate::disk::write_gate::WriteGate;
 use crate::error::{Error, Result};
-use crate::histogram::Counts;
-use crate::log::durable_mark::{DurableMark, Mark, StoredVote};
+use crate::histogram::HistogramSnapshot;
+use crate::log::durable_mark::{HardState, HardStateFile, StoredVote};
 use crate::log::record::{Position, Record};
-use crate::log::recovery::{Covering, ReadLog, Recovered};
-use crate::log::shared::Shared;
-use crate::log::state::{Change, Place};
+use crate::log::recovery::{FindCoveringSnapshot, RecoveredLog, ScannedLog};
+use crate::log::shared::SharedLog;
+use crate::log::state::{EntryLocation, PendingWrite};
 use crate::log::{recovery, sync_thread};
 
 /// The log of one member. Clones share it.
 #[derive(Clone)]
 pub struct RaftLog {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<SharedLog>,
 }
 
 /// Keeps all later changes of the log from being written. If the hold is dropped without being released, they are never
 /// written.
-pub struct Hold {
-    shared: Arc<Shared>,
+pub struct WriteHold {
+    shared: Arc<SharedLog>,
     released: Arc<AtomicBool>,
 }
 
-impl Hold {
+impl WriteHold {
     /// Lets the later changes be written.
     pub fn release(self) {
         self.released.store(true, Ordering::Release);
@@ -52,40 +52,40 @@ impl Hold {
 
 impl RaftLog {
     /// Reads and validates the log without modifying any file.
-    pub(crate) fn read_all(
+    pub(crate) fn scan(
         data_path: &Path,
-        mark: Mark,
-        covering: Covering<'_>,
-    ) -> Result<ReadLog> {
-        recovery::read_all(data_path, mark, covering)
+        hard_state: HardState,
+        find_snapshot: FindCoveringSnapshot<'_>,
+    ) -> Result<ScannedLog> {
+        recovery::scan(data_path, hard_state, find_snapshot)
     }
 
     /// Opens a log that was scanned, and purges damaged parts that a snapshot covers. Returns the log, and whether
     /// there was such damage.
     pub(crate) fn open(
         gate: &WriteGate,
-        mark: DurableMark,
-        log: ReadLog,
+        hard_state: HardStateFile,
+        log: ScannedLog,
     ) -> Result<(RaftLog, bool)> {
         let recovered = recovery::open(gate, log)?;
         let purged = recovered.state.purged.clone();
-        let Recovered {
+        let RecoveredLog {
             state,
             segments,
             writer,
             damage,
         } = recovered;
-        let shared = Arc::new(Shared::new(gate, mark, state, segments, writer));
+        let shared = Arc::new(SharedLog::new(gate, hard_state, state, segments, writer));
         let log = RaftLog { shared };
         let Some(damage) = damage else {
             return Ok((log, false));
         };
-        if let Some((upto, point)) = &purged {
-            log.purge(*upto, point)?;
+        if let Some((up_to, point)) = &purged {
+            log.purge(*up_to, point)?;
         }
         tracing::warn!(
             damage,
-            snapshot = purged.map(|(upto, _)| upto),
+            snapshot = purged.map(|(up_to, _)| up_to),
             "the log is damaged, but a snapshot covers every entry that may be missing: continuing from the \
              snapshot; check this member's disk"
         );
@@ -93,7 +93,7 @@ impl RaftLog {
     }
 
     /// Starts the thread that writes all changes.
-    pub(crate) fn start(&self) -> Result<JoinHandle<Result<()>>> {
+    pub(crate) fn start_sync_thread(&self) -> Result<JoinHandle<Result<()>>> {
         sync_thread::start(self.shared.clone())
     }
 
@@ -106,21 +106,21 @@ impl RaftLog {
     pub fn append(
         &self,
         entries: Vec<(u64, Vec<u8>)>,
-        done: impl FnOnce(IoResult<()>) + Send + 'static,
+        callback: impl FnOnce(IoResult<()>) + Send + 'static,
     ) -> Result<()> {
         let shared = &*self.shared;
-        shared.gate.check()?;
+        shared.gate.check_open()?;
         let mut state = shared.state.lock();
-        shared.check_continues(&state, &entries)?;
+        shared.validate_append(&state, &entries)?;
         let entries: Vec<_> = entries
             .into_iter()
             .map(|(index, bytes)| (index, Arc::new(bytes)))
             .collect();
         for (index, bytes) in &entries {
-            state.add(*index, Place::Memory(bytes.clone()));
+            state.add(*index, EntryLocation::Memory(bytes.clone()));
         }
-        let done = Box::new(done);
-        shared.queue(state, Change::Append { entries, done });
+        let callback = Box::new(callback);
+        shared.enqueue(state, PendingWrite::Append { entries, callback });
         Ok(())
     }
 
@@ -133,19 +133,19 @@ impl RaftLog {
     pub fn read(&self, start: u64, end: u64, max_bytes: usize) -> Result<Vec<(u64, Vec<u8>)>> {
         let shared = &*self.shared;
         loop {
-            let (selected, epoch) = {
+            let (selected, truncation_count) = {
                 let state = shared.state.lock();
-                (state.select(start, end, max_bytes), state.epoch)
+                (state.select(start, end, max_bytes), state.truncation_count)
             };
             let Some(first) = selected.first().map(|(first, _)| *first) else {
                 return Ok(Vec::new());
             };
-            let outcome = shared.read_entries(&selected);
+            let result = shared.read_entries(&selected);
             // A concurrent purge or truncation may have removed the selected entries: a missing one
             // is then not damage, and a found one may be obsolete.
             let state = shared.state.lock();
-            if state.epoch == epoch && state.is_live(first) {
-                return outcome;
+            if state.truncation_count == truncation_count && state.is_live(first) {
+                return result;
             }
         }
     }
@@ -154,9 +154,9 @@ impl RaftLog {
     ///
     /// # Errors
     /// As [`read`](Self::read).
-    pub fn last(&self) -> Result<Option<(u64, Vec<u8>)>> {
+    pub fn last_entry(&self) -> Result<Option<(u64, Vec<u8>)>> {
         loop {
-            let Some(last) = self.shared.state.lock().last_entry() else {
+            let Some(last) = self.shared.state.lock().last_index() else {
                 return Ok(None);
             };
             // Empty if the log was truncated in between.
@@ -169,7 +169,7 @@ impl RaftLog {
 
     /// The index of the last entry; `None` if the log is empty.
     pub fn last_index(&self) -> Option<u64> {
-        self.shared.state.lock().last_entry()
+        self.shared.state.lock().last_index()
     }
 
     /// The index up to which the log was purged, and the `point` passed to [`purge`](Self::purge).
@@ -187,43 +187,43 @@ impl RaftLog {
     /// stop, since the entries may still be on disk.
     pub fn truncate(&self, from: u64) -> Result<()> {
         let shared = &*self.shared;
-        shared.gate.check()?;
+        shared.gate.check_open()?;
         let mut state = shared.state.lock();
         // Purged entries are gone already.
-        let from = from.max(state.first_possible());
+        let from = from.max(state.first_index());
         state.truncate(from);
-        shared.queue(state, Change::Truncate { from });
+        shared.enqueue(state, PendingWrite::Truncate { from });
         Ok(())
     }
 
-    /// Purges the log up to `upto` and stores `point`. `upto` may be beyond the last entry, as
+    /// Purges the log up to `up_to` and stores `point`. `up_to` may be beyond the last entry, as
     /// after installing a snapshot: the log then continues after it.
     ///
     /// By the time that the purge record is written, a durable snapshot file must include these entries, because the
-    /// record may reach the disk without a sync: see [`hold`](Self::hold). The purge is durable before the sync thread
+    /// record may reach the disk without a sync: see [`hold_writes`](Self::hold_writes). The purge is durable before the sync thread
     /// removes any segment.
     ///
     /// # Errors
     /// [`Io`](crate::Error::Io) if an earlier write or sync failed.
-    pub fn purge(&self, upto: u64, point: &[u8]) -> Result<()> {
+    pub fn purge(&self, up_to: u64, point: &[u8]) -> Result<()> {
         let shared = &*self.shared;
-        shared.gate.check()?;
+        shared.gate.check_open()?;
         let mut state = shared.state.lock();
-        if state.purged_index() > Some(upto) {
+        if state.purged_index() > Some(up_to) {
             return Ok(());
         }
         let point = point.to_vec();
-        state.purge(upto, point.clone());
-        shared.queue(state, Change::Purge { upto, point });
+        state.purge(up_to, point.clone());
+        shared.enqueue(state, PendingWrite::Purge { up_to, point });
         Ok(())
     }
 
     /// Keeps all later changes from being written until the returned hold is released.
-    pub fn hold(&self) -> Hold {
+    pub fn hold_writes(&self) -> WriteHold {
         let released = Arc::new(AtomicBool::new(false));
         let shared = &*self.shared;
-        shared.queue(shared.state.lock(), Change::Hold(released.clone()));
-        Hold {
+        shared.enqueue(shared.state.lock(), PendingWrite::Hold(released.clone()));
+        WriteHold {
             shared: self.shared.clone(),
             released,
         }
@@ -235,8 +235,10 @@ impl RaftLog {
     /// [`Io`](crate::Error::Io) if it cannot be made durable, or an earlier sync failed.
     pub fn save_vote(&self, vote: StoredVote) -> Result<()> {
         let shared = &*self.shared;
-        shared.gate.check()?;
-        let saved = shared.times.measure_mark(|| shared.mark.set_vote(vote));
+        shared.gate.check_open()?;
+        let saved = shared
+            .sync_timer
+            .measure_hard_state_write(|| shared.hard_state.set_vote(vote));
         // If the sync was slow, the thread must probe the disk.
         shared.wake_thread();
         // After a failure it is unknown which vote a restart would find.
@@ -248,7 +250,7 @@ impl RaftLog {
     /// # Errors
     /// Never fails today; callers must not rely on that.
     pub fn vote(&self) -> Result<Option<StoredVote>> {
-        Ok(self.shared.mark.get().vote)
+        Ok(self.shared.hard_state.get().vote)
     }
 
     /// Saves the committed position. Not synced: after a crash, an older value is good enough.
@@ -257,11 +259,11 @@ impl RaftLog {
     /// [`Io`](crate::Error::Io) if an earlier write or sync failed.
     pub fn save_committed(&self, bytes: &[u8]) -> Result<()> {
         let shared = &*self.shared;
-        shared.gate.check()?;
+        shared.gate.check_open()?;
         let mut state = shared.state.lock();
         if state.committed.as_deref() != Some(bytes) {
             state.committed = Some(bytes.to_vec());
-            shared.queue(state, Change::Commit(bytes.to_vec()));
+            shared.enqueue(state, PendingWrite::Commit(bytes.to_vec()));
         }
         Ok(())
     }
@@ -275,8 +277,8 @@ impl RaftLog {
     }
 
     /// The reason why writes are refused; `None` if they are not.
-    pub fn failure(&self) -> Option<String> {
-        let writable = self.shared.gate.check();
+    pub fn write_failure(&self) -> Option<String> {
+        let writable = self.shared.gate.check_open();
         writable.err().map(|error| error.to_string())
     }
 
@@ -291,24 +293,24 @@ impl RaftLog {
     }
 
     /// The distribution of sync durations.
-    pub fn sync_counts(&self) -> Counts {
-        self.shared.times.counts()
+    pub fn sync_histogram(&self) -> HistogramSnapshot {
+        self.shared.sync_timer.histogram()
     }
 
     /// The expected duration of the next sync: see [`SyncEstimate`](super::SyncEstimate).
-    pub fn usual_sync_time(&self) -> Duration {
-        self.shared.times.estimate.lock().get()
+    pub fn estimated_sync_time(&self) -> Duration {
+        self.shared.sync_timer.estimate.lock().get()
     }
 
     /// For how long the current sync has been running; `None` if none is.
-    pub fn sync_running_for(&self) -> Option<Duration> {
-        self.shared.times.running_for()
+    pub fn current_sync_elapsed(&self) -> Option<Duration> {
+        self.shared.sync_timer.current_sync_elapsed()
     }
 
     /// Tells the sync thread to write and sync pending changes, save the hard state, and exit.
     pub(crate) fn shut_down(&self) {
-        self.shared.state.lock().closing = true;
-        self.shared.wake.notify_one();
+        self.shared.state.lock().is_closing = true;
+        self.shared.wakeup.notify_one();
     }
 }
 
@@ -317,12 +319,12 @@ impl RaftLog {
     ///
     /// # Errors
     /// [`Error::Io`] if a segment cannot be read, or reading was stopped.
-    pub fn scrub(&self, pace: &mut Pace<'_>) -> Result<Option<String>> {
+    pub fn scrub(&self, throttle: &mut Throttle<'_>) -> Result<Option<String>> {
         // After a failed write, the files end before the writer's offset.
-        self.shared.gate.check()?;
+        self.shared.gate.check_open()?;
         let (last, end) = {
             let writer = self.shared.writer.lock();
-            (writer.tail.number, writer.tail.end)
+            (writer.active.number, writer.active.end)
         };
         for (number, file) in self.shared.segments.all() {
             let end = (number == last).then_some(end);
@@ -331,11 +333,11 @@ impl RaftLog {
                 break;
             }
             let path = self.shared.segments.path(number);
-            let stored = match read(&file, end, pace).map_err(Error::io("read", &path)) {
+            let data = match read_segment(&file, end, throttle).map_err(Error::io("read", &path)) {
                 Err(error) if error.is_damage() => return Ok(Some(error.to_string())),
-                stored => stored?,
+                data => data?,
             };
-            if let Some(damage) = damage_in(number, &stored, end.is_some()) {
+            if let Some(damage) = find_damage(number, &data, end.is_some()) {
                 return Ok(Some(format!("segment {number} of the log: {damage}")));
             }
         }
@@ -347,48 +349,52 @@ impl RaftLog {
     ///
     /// # Errors
     /// [`Error::Io`] if the segment cannot be created.
-    pub fn begin_segment(&self) -> Result<Option<u64>> {
-        self.shared.writer.lock().begin_segment(&self.shared)?;
-        let end = self.shared.state.lock().end();
+    pub fn rotate_segment(&self) -> Result<Option<u64>> {
+        self.shared.writer.lock().rotate_segment(&self.shared)?;
+        let end = self.shared.state.lock().last_or_purged_index();
         // The earlier segments may be unneeded already.
-        self.shared.wake.notify_one();
+        self.shared.wakeup.notify_one();
         Ok(end)
     }
 }
 
 /// Reads a segment, completely or up to `end`.
-fn read(file: &Arc<File>, end: Option<u64>, pace: &mut Pace<'_>) -> std::io::Result<Vec<u8>> {
-    forget_cached(file);
+fn read_segment(
+    file: &Arc<File>,
+    end: Option<u64>,
+    throttle: &mut Throttle<'_>,
+) -> std::io::Result<Vec<u8>> {
+    evict_from_page_cache(file);
     let end = match end {
         Some(end) => end,
         None => file.metadata()?.len(),
     };
-    let mut stored = vec![0; usize::try_from(end).map_err(std::io::Error::other)?];
+    let mut data = vec![0; usize::try_from(end).map_err(std::io::Error::other)?];
     let mut offset = 0;
-    for step in stored.chunks_mut(STEP) {
+    for step in data.chunks_mut(MAX_READ_BYTES) {
         file.read_exact_at(step, offset)?;
         offset += step.len() as u64;
-        pace.spend(step.len())?;
+        throttle.consume(step.len())?;
     }
-    Ok(stored)
+    Ok(data)
 }
 
 /// Describes the damage in a segment, if any. Zeros may follow the last record, except in the last segment, which was
 /// read only up to the end of its records.
-fn damage_in(number: u64, stored: &[u8], is_last: bool) -> Option<String> {
+fn find_damage(number: u64, data: &[u8], is_last: bool) -> Option<String> {
     let mut end = 0;
     loop {
         let position = Position {
             segment: number,
             offset: end as u64,
         };
-        match Record::read(position, &stored[end..]) {
+        match Record::decode(position, &data[end..]) {
             Ok(Some((_, length))) => end += length,
-            Ok(None) if is_last && end < stored.len() => {
+            Ok(None) if is_last && end < data.len() => {
                 return Some(format!("the record at byte {end} is missing"));
             }
             Ok(None) => {
-                let zeros = stored[end..].iter().all(|byte| *byte == 0);
+                let zeros = data[end..].iter().all(|byte| *byte == 0);
                 return (!zeros).then(|| format!("the record at byte {end} is missing"));
             }
             Err(damage) => return Some(format!("the record at byte {end} {damage}")),
@@ -406,27 +412,27 @@ mod scrub_tests {
     use std::path::Path;
     use std::sync::mpsc;
 
-    const NO_STOP: &dyn Fn() -> bool = &|| false;
+    const NEVER_CANCELLED: &dyn Fn() -> bool = &|| false;
 
     fn append(store: &Store, indexes: std::ops::Range<u64>) {
-        let (done, outcome) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let entries = indexes.map(|index| (index, vec![7; 1000])).collect();
         let log = store.log();
-        log.append(entries, move |result| done.send(result).unwrap())
+        log.append(entries, move |result| sender.send(result).unwrap())
             .unwrap();
-        outcome.recv().unwrap().unwrap();
+        receiver.recv().unwrap().unwrap();
     }
 
-    fn flip(folder: &Path, name: &str, offset: u64) {
-        let path = folder.join("log").join(name);
+    fn flip_bit(dir: &Path, name: &str, offset: u64) {
+        let path = dir.join("log").join(name);
         let file = File::options().read(true).write(true).open(path).unwrap();
         let mut byte = [0];
         file.read_exact_at(&mut byte, offset).unwrap();
         file.write_all_at(&[byte[0] ^ 4], offset).unwrap();
     }
 
-    fn segments(folder: &Path) -> Vec<String> {
-        let entries = std::fs::read_dir(folder.join("log")).unwrap();
+    fn segment_names(dir: &Path) -> Vec<String> {
+        let entries = std::fs::read_dir(dir.join("log")).unwrap();
         let mut names: Vec<_> = entries
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
             .collect();
@@ -436,30 +442,33 @@ mod scrub_tests {
 
     #[test]
     fn damage_is_found_and_removed_with_its_segment() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::open(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path()).unwrap();
         let log = store.log();
         append(&store, 0..100);
-        let scrub = || log.scrub(&mut Pace::new(u64::MAX, NO_STOP)).unwrap();
+        let scrub = || {
+            log.scrub(&mut Throttle::new(u64::MAX, NEVER_CANCELLED))
+                .unwrap()
+        };
         assert_eq!(scrub(), None);
-        let [damaged] = &segments(folder.path())[..] else {
+        let [damaged] = &segment_names(dir.path())[..] else {
             panic!("there are several segments");
         };
-        flip(folder.path(), damaged, 50_000);
+        flip_bit(dir.path(), damaged, 50_000);
         let found = scrub().unwrap();
         assert!(found.contains("fails its checksum"), "{found}");
 
-        assert_eq!(log.begin_segment().unwrap(), Some(99));
+        assert_eq!(log.rotate_segment().unwrap(), Some(99));
         append(&store, 100..150);
         assert!(scrub().is_some());
         log.purge(99, b"point").unwrap();
-        while segments(folder.path()).contains(damaged) {
+        while segment_names(dir.path()).contains(damaged) {
             std::thread::yield_now();
         }
         assert_eq!(scrub(), None);
         drop(log);
         store.close().unwrap();
-        let store = Store::open(folder.path()).unwrap();
+        let store = Store::open(dir.path()).unwrap();
         assert_eq!(
             store.log().purge_point().unwrap(),
             Some((99, b"point".to_vec()))
@@ -469,14 +478,16 @@ mod scrub_tests {
 
     #[test]
     fn a_zeroed_end_is_damage() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::open(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path()).unwrap();
         append(&store, 0..3);
-        let path = folder.path().join("log").join(&segments(folder.path())[0]);
+        let path = dir.path().join("log").join(&segment_names(dir.path())[0]);
         let file = File::options().write(true).open(path).unwrap();
-        file.write_all_at(&[0; 500], store.log().shared.writer.lock().tail.end - 500)
+        file.write_all_at(&[0; 500], store.log().shared.writer.lock().active.end - 500)
             .unwrap();
-        let found = store.log().scrub(&mut Pace::new(u64::MAX, NO_STOP));
+        let found = store
+            .log()
+            .scrub(&mut Throttle::new(u64::MAX, NEVER_CANCELLED));
         assert!(found.unwrap().is_some());
     }
 }

@@ -22,25 +22,25 @@ const PREFIX_BYTES: usize = 8;
 const NUMBER_BYTES: usize = 8;
 
 /// The maximum size of kind and contents.
-const LONGEST: usize = u32::MAX as usize;
+const MAX_BODY_BYTES: usize = u32::MAX as usize;
 
-const HEAD: u8 = 1;
+const KIND_HEADER: u8 = 1;
 /// An entry of format 8 or earlier, which has no synced offset.
-const OLD_ENTRY: u8 = 2;
-const TRUNCATED: u8 = 3;
-const PURGED: u8 = 4;
-const COMMITTED: u8 = 5;
-const ENTRY: u8 = 6;
-const SYNCED: u8 = 7;
+const KIND_LEGACY_ENTRY: u8 = 2;
+const KIND_TRUNCATED: u8 = 3;
+const KIND_PURGED: u8 = 4;
+const KIND_COMMITTED: u8 = 5;
+const KIND_ENTRY: u8 = 6;
+const KIND_SYNCED: u8 = 7;
 
 /// The length of a [`Record::Synced`].
-pub(super) const SYNCED_LENGTH: usize = PREFIX_BYTES + 1 + NUMBER_BYTES;
+pub(super) const SYNCED_RECORD_BYTES: usize = PREFIX_BYTES + 1 + NUMBER_BYTES;
 
 /// A record. Later records override earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Record<'a> {
     /// The first record of every segment. It occurs nowhere else.
-    Head {
+    Header {
         /// The segment's number.
         number: u64,
     },
@@ -49,7 +49,7 @@ pub(super) enum Record<'a> {
         /// Its index.
         index: u64,
         /// The segment was durable up to this offset when the entry was written.
-        synced: u64,
+        synced_offset: u64,
         /// The entry's bytes.
         bytes: &'a [u8],
     },
@@ -58,10 +58,10 @@ pub(super) enum Record<'a> {
         /// The first removed index.
         from: u64,
     },
-    /// The entries up to `upto` are purged.
+    /// The entries up to `up_to` are purged.
     Purged {
         /// The last purged index.
-        upto: u64,
+        up_to: u64,
         /// The purge point.
         point: &'a [u8],
     },
@@ -70,7 +70,7 @@ pub(super) enum Record<'a> {
     /// The segment is durable up to this offset. Written after each sync of entries, but not synced itself.
     Synced {
         /// The offset.
-        upto: u64,
+        up_to: u64,
     },
 }
 
@@ -85,35 +85,35 @@ pub(super) struct Position {
 
 /// The reason why bytes are not a valid record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Damage {
+pub(super) enum DecodeError {
     /// The record is longer than the remaining bytes.
     #[error("is truncated")]
-    Short,
+    Truncated,
     /// The record does not match its checksum.
     #[error("fails its checksum")]
-    Checksum,
+    BadChecksum,
     /// The checksum matches, so this is not a torn write, but this version never writes such a record.
     #[error("is of an unknown kind")]
-    Unknown,
+    UnknownKind,
 }
 
 impl<'a> Record<'a> {
     /// The length of the record.
-    pub(super) fn length(&self) -> usize {
+    pub(super) fn encoded_len(&self) -> usize {
         let (_, numbers, bytes) = self.parts();
         PREFIX_BYTES + 1 + numbers.iter().flatten().count() * NUMBER_BYTES + bytes.len()
     }
 
     /// Whether the record is too long to be encoded.
     pub(super) fn is_too_long(&self) -> bool {
-        self.length() - PREFIX_BYTES > LONGEST
+        self.encoded_len() - PREFIX_BYTES > MAX_BODY_BYTES
     }
 
     /// Appends the record, encoded for this position, to `buffer`. It must not be too long.
-    pub(super) fn write(&self, position: Position, buffer: &mut Vec<u8>) {
+    pub(super) fn encode(&self, position: Position, buffer: &mut Vec<u8>) {
         debug_assert!(!self.is_too_long(), "a record is too long");
         let (kind, numbers, bytes) = self.parts();
-        let length = (self.length() - PREFIX_BYTES) as u32;
+        let length = (self.encoded_len() - PREFIX_BYTES) as u32;
         buffer.extend_from_slice(&length.to_be_bytes());
         let begin = buffer.len();
         buffer.extend_from_slice(&[0; 4]);
@@ -131,77 +131,82 @@ impl<'a> Record<'a> {
     }
 
     /// A cheap test of whether a record may start here. It does not accept a segment header.
-    pub(super) fn may_begin(stored: &[u8]) -> bool {
-        let Some((length, behind)) = stored.split_first_chunk::<4>() else {
+    pub(super) fn looks_like_record(data: &[u8]) -> bool {
+        let Some((length, rest)) = data.split_first_chunk::<4>() else {
             return false;
         };
-        let kind = behind.get(PREFIX_BYTES - 4);
+        let kind = rest.get(PREFIX_BYTES - 4);
         let length = u32::from_be_bytes(*length) as usize;
-        length <= stored.len() && kind.is_some_and(|kind| (OLD_ENTRY..=SYNCED).contains(kind))
+        length <= data.len()
+            && kind.is_some_and(|kind| (KIND_LEGACY_ENTRY..=KIND_SYNCED).contains(kind))
     }
 
     /// Decodes the record at the start of `data`, which was read from `position`. Returns the record and its length, or
     /// `None` if the segment ends here.
-    pub(super) fn read(
+    pub(super) fn decode(
         position: Position,
-        stored: &'a [u8],
-    ) -> Result<Option<(Record<'a>, usize)>, Damage> {
-        if stored.iter().take(PREFIX_BYTES).all(|byte| *byte == 0) {
+        data: &'a [u8],
+    ) -> Result<Option<(Record<'a>, usize)>, DecodeError> {
+        if data.iter().take(PREFIX_BYTES).all(|byte| *byte == 0) {
             return Ok(None);
         }
-        let (length, behind) = stored.split_first_chunk::<4>().ok_or(Damage::Short)?;
-        let (expected, behind) = behind.split_first_chunk::<4>().ok_or(Damage::Short)?;
+        let (length, rest) = data
+            .split_first_chunk::<4>()
+            .ok_or(DecodeError::Truncated)?;
+        let (expected, rest) = rest
+            .split_first_chunk::<4>()
+            .ok_or(DecodeError::Truncated)?;
         let length = u32::from_be_bytes(*length) as usize;
-        let body = behind.get(..length).ok_or(Damage::Short)?;
+        let body = rest.get(..length).ok_or(DecodeError::Truncated)?;
         if checksum(position, body) != u32::from_be_bytes(*expected) {
-            return Err(Damage::Checksum);
+            return Err(DecodeError::BadChecksum);
         }
-        let record = Record::from_body(body).ok_or(Damage::Unknown)?;
+        let record = Record::from_body(body).ok_or(DecodeError::UnknownKind)?;
         Ok(Some((record, PREFIX_BYTES + length)))
     }
 
     fn parts(&self) -> (u8, [Option<u64>; 2], &'a [u8]) {
         match *self {
-            Record::Head { number } => (HEAD, [Some(number), None], &[]),
+            Record::Header { number } => (KIND_HEADER, [Some(number), None], &[]),
             Record::Entry {
                 index,
-                synced,
+                synced_offset,
                 bytes,
-            } => (ENTRY, [Some(index), Some(synced)], bytes),
-            Record::Truncated { from } => (TRUNCATED, [Some(from), None], &[]),
-            Record::Purged { upto, point } => (PURGED, [Some(upto), None], point),
-            Record::Committed(bytes) => (COMMITTED, [None; 2], bytes),
-            Record::Synced { upto } => (SYNCED, [Some(upto), None], &[]),
+            } => (KIND_ENTRY, [Some(index), Some(synced_offset)], bytes),
+            Record::Truncated { from } => (KIND_TRUNCATED, [Some(from), None], &[]),
+            Record::Purged { up_to, point } => (KIND_PURGED, [Some(up_to), None], point),
+            Record::Committed(bytes) => (KIND_COMMITTED, [None; 2], bytes),
+            Record::Synced { up_to } => (KIND_SYNCED, [Some(up_to), None], &[]),
         }
     }
 
     fn from_body(body: &'a [u8]) -> Option<Record<'a>> {
         let (&kind, contents) = body.split_first()?;
-        if kind == COMMITTED {
+        if kind == KIND_COMMITTED {
             return Some(Record::Committed(contents));
         }
         let (number, bytes) = split_number(contents)?;
         match kind {
-            HEAD if bytes.is_empty() => Some(Record::Head { number }),
-            OLD_ENTRY => Some(Record::Entry {
+            KIND_HEADER if bytes.is_empty() => Some(Record::Header { number }),
+            KIND_LEGACY_ENTRY => Some(Record::Entry {
                 index: number,
-                synced: 0,
+                synced_offset: 0,
                 bytes,
             }),
-            ENTRY => {
-                let (synced, bytes) = split_number(bytes)?;
+            KIND_ENTRY => {
+                let (synced_offset, bytes) = split_number(bytes)?;
                 Some(Record::Entry {
                     index: number,
-                    synced,
+                    synced_offset,
                     bytes,
                 })
             }
-            TRUNCATED if bytes.is_empty() => Some(Record::Truncated { from: number }),
-            PURGED => Some(Record::Purged {
-                upto: number,
+            KIND_TRUNCATED if bytes.is_empty() => Some(Record::Truncated { from: number }),
+            KIND_PURGED => Some(Record::Purged {
+                up_to: number,
                 point: bytes,
             }),
-            SYNCED if bytes.is_empty() => Some(Record::Synced { upto: number }),
+            KIND_SYNCED if bytes.is_empty() => Some(Record::Synced { up_to: number }),
             _ => None,
         }
     }
@@ -224,87 +229,96 @@ fn checksum(position: Position, body: &[u8]) -> u32 {
 mod tests {
     use super::*;
 
-    const AT: Position = Position {
+    const POSITION: Position = Position {
         segment: 3,
         offset: 70,
     };
 
     const RECORDS: [Record<'_>; 9] = [
-        Record::Head { number: 3 },
+        Record::Header { number: 3 },
         Record::Entry {
             index: 9,
-            synced: 70,
+            synced_offset: 70,
             bytes: b"entry",
         },
         Record::Entry {
             index: 0,
-            synced: 0,
+            synced_offset: 0,
             bytes: b"",
         },
         Record::Truncated { from: 7 },
         Record::Purged {
-            upto: u64::MAX,
+            up_to: u64::MAX,
             point: b"point",
         },
         Record::Purged {
-            upto: 0,
+            up_to: 0,
             point: b"",
         },
         Record::Committed(b"9"),
         Record::Committed(b""),
-        Record::Synced { upto: 70 },
+        Record::Synced { up_to: 70 },
     ];
 
-    fn written(record: &Record<'_>) -> Vec<u8> {
+    fn encoded(record: &Record<'_>) -> Vec<u8> {
         let mut buffer = Vec::new();
-        record.write(AT, &mut buffer);
+        record.encode(POSITION, &mut buffer);
         buffer
     }
 
     #[test]
-    fn reads_back_what_it_wrote() {
+    fn records_round_trip() {
         for record in RECORDS {
-            let mut stored = written(&record);
-            assert_eq!(stored.len(), record.length());
-            stored.extend_from_slice(b"the next one");
-            let found = Record::read(AT, &stored).unwrap().unwrap();
-            assert_eq!(found, (record, record.length()));
+            let mut data = encoded(&record);
+            assert_eq!(data.len(), record.encoded_len());
+            data.extend_from_slice(b"the next one");
+            let found = Record::decode(POSITION, &data).unwrap().unwrap();
+            assert_eq!(found, (record, record.encoded_len()));
         }
-        assert_eq!(Record::Synced { upto: 7 }.length(), SYNCED_LENGTH);
+        assert_eq!(
+            Record::Synced { up_to: 7 }.encoded_len(),
+            SYNCED_RECORD_BYTES
+        );
     }
 
     #[test]
     fn entries_of_earlier_formats_are_read() {
-        let body = [&[OLD_ENTRY][..], &7_u64.to_be_bytes(), b"entry"].concat();
-        let mut stored = (body.len() as u32).to_be_bytes().to_vec();
-        stored.extend_from_slice(&checksum(AT, &body).to_be_bytes());
-        stored.extend_from_slice(&body);
+        let body = [&[KIND_LEGACY_ENTRY][..], &7_u64.to_be_bytes(), b"entry"].concat();
+        let mut data = (body.len() as u32).to_be_bytes().to_vec();
+        data.extend_from_slice(&checksum(POSITION, &body).to_be_bytes());
+        data.extend_from_slice(&body);
         let entry = Record::Entry {
             index: 7,
-            synced: 0,
+            synced_offset: 0,
             bytes: b"entry",
         };
-        assert_eq!(Record::read(AT, &stored), Ok(Some((entry, stored.len()))));
+        assert_eq!(
+            Record::decode(POSITION, &data),
+            Ok(Some((entry, data.len())))
+        );
     }
 
     #[test]
-    fn zeros_are_the_end() {
+    fn zeros_end_a_segment() {
         for length in [0, 1, 3, 4, 8, 100] {
-            assert_eq!(Record::read(AT, &vec![0; length]), Ok(None));
+            assert_eq!(Record::decode(POSITION, &vec![0; length]), Ok(None));
         }
     }
 
     #[test]
-    fn any_flipped_or_missing_byte_is_noticed() {
+    fn any_flipped_or_missing_byte_is_detected() {
         for record in RECORDS {
-            let good = written(&record);
+            let good = encoded(&record);
             for position in 0..good.len() {
                 for bit in 0..8 {
                     let mut bad = good.clone();
                     bad[position] ^= 1 << bit;
-                    let found = Record::read(AT, &bad);
+                    let found = Record::decode(POSITION, &bad);
                     assert!(
-                        matches!(found, Err(Damage::Short | Damage::Checksum)),
+                        matches!(
+                            found,
+                            Err(DecodeError::Truncated | DecodeError::BadChecksum)
+                        ),
                         "{record:?}, byte {position}: {found:?}"
                     );
                 }
@@ -312,7 +326,7 @@ mod tests {
                 let mut zeros = good.clone();
                 zeros[position..].fill(0);
                 for cut in [&good[..position], &zeros] {
-                    let found = Record::read(AT, cut);
+                    let found = Record::decode(POSITION, cut);
                     let as_good = cut == good && found.is_ok();
                     assert!(
                         as_good || matches!(found, Ok(None) | Err(_)),
@@ -324,21 +338,36 @@ mod tests {
     }
 
     #[test]
-    fn a_record_in_another_place_is_noticed() {
-        let stored = written(&RECORDS[1]);
-        let elsewhere = [Position { segment: 4, ..AT }, Position { offset: 71, ..AT }];
+    fn a_record_at_another_position_fails_its_checksum() {
+        let data = encoded(&RECORDS[1]);
+        let elsewhere = [
+            Position {
+                segment: 4,
+                ..POSITION
+            },
+            Position {
+                offset: 71,
+                ..POSITION
+            },
+        ];
         for position in elsewhere {
-            assert_eq!(Record::read(position, &stored), Err(Damage::Checksum));
+            assert_eq!(
+                Record::decode(position, &data),
+                Err(DecodeError::BadChecksum)
+            );
         }
     }
 
     #[test]
-    fn what_was_written_by_other_code_is_no_torn_end() {
-        for body in [&[9; 9][..], &[HEAD; 10], &[ENTRY; 3]] {
-            let mut stored = (body.len() as u32).to_be_bytes().to_vec();
-            stored.extend_from_slice(&checksum(AT, body).to_be_bytes());
-            stored.extend_from_slice(body);
-            assert_eq!(Record::read(AT, &stored), Err(Damage::Unknown));
+    fn an_unknown_record_is_not_a_torn_write() {
+        for body in [&[9; 9][..], &[KIND_HEADER; 10], &[KIND_ENTRY; 3]] {
+            let mut data = (body.len() as u32).to_be_bytes().to_vec();
+            data.extend_from_slice(&checksum(POSITION, body).to_be_bytes());
+            data.extend_from_slice(body);
+            assert_eq!(
+                Record::decode(POSITION, &data),
+                Err(DecodeError::UnknownKind)
+            );
         }
     }
 }

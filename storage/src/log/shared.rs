@@ -7,62 +7,62 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::disk::write_gate::WriteGate;
 use crate::error::{Error, Result};
-use crate::log::durable_mark::DurableMark;
+use crate::log::durable_mark::HardStateFile;
 use crate::log::record::Record;
 use crate::log::segments::Segments;
-use crate::log::state::{Change, Place, State, Stored};
-use crate::log::sync_timer::SyncTimes;
+use crate::log::state::{EntryLocation, LogState, PendingWrite, SegmentLocation};
+use crate::log::sync_timer::SyncTimer;
 use crate::log::writer::Writer;
 
 /// The parts of an open log, each behind its lock.
-pub(super) struct Shared {
+pub(super) struct SharedLog {
     pub(super) gate: WriteGate,
-    pub(super) mark: DurableMark,
+    pub(super) hard_state: HardStateFile,
     pub(super) segments: Segments,
-    pub(super) times: SyncTimes,
+    pub(super) sync_timer: SyncTimer,
     /// Locked while the disk is written and synced. Taken before `state`.
     pub(super) writer: Mutex<Writer>,
     /// Never locked during I/O.
-    pub(super) state: Mutex<State>,
+    pub(super) state: Mutex<LogState>,
     /// Wakes the sync thread.
-    pub(super) wake: Condvar,
+    pub(super) wakeup: Condvar,
     /// Copies of counters in `state`, for metrics.
     live_bytes: AtomicU64,
     live_entries: AtomicU64,
 }
 
-impl Shared {
+impl SharedLog {
     pub(super) fn new(
         gate: &WriteGate,
-        mark: DurableMark,
-        state: State,
+        hard_state: HardStateFile,
+        state: LogState,
         segments: Segments,
         writer: Writer,
-    ) -> Shared {
-        let shared = Shared {
+    ) -> SharedLog {
+        let shared = SharedLog {
             gate: gate.clone(),
-            mark,
+            hard_state,
             segments,
-            times: SyncTimes::new(),
+            sync_timer: SyncTimer::new(),
             writer: Mutex::new(writer),
             state: Mutex::new(state),
-            wake: Condvar::new(),
+            wakeup: Condvar::new(),
             live_bytes: AtomicU64::new(0),
             live_entries: AtomicU64::new(0),
         };
-        shared.count(&shared.state.lock());
+        shared.update_gauges(&shared.state.lock());
         shared
     }
 
     /// Passes a change to the sync thread. The change must already be applied to `state`.
-    pub(super) fn queue(&self, mut state: MutexGuard<'_, State>, change: Change) {
-        self.count(&state);
-        let waits = state.lingers && matches!(change, Change::Commit(_));
+    pub(super) fn enqueue(&self, mut state: MutexGuard<'_, LogState>, change: PendingWrite) {
+        self.update_gauges(&state);
+        let can_wait = state.is_lingering && matches!(change, PendingWrite::Commit(_));
         state.queue.push_back(change);
         // The thread locks the state as soon as it wakes.
         drop(state);
-        if !waits {
-            self.wake.notify_one();
+        if !can_wait {
+            self.wakeup.notify_one();
         }
     }
 
@@ -70,10 +70,10 @@ impl Shared {
     pub(super) fn wake_thread(&self) {
         // Taking the lock prevents a lost wakeup between the thread's check and its wait.
         drop(self.state.lock());
-        self.wake.notify_one();
+        self.wakeup.notify_one();
     }
 
-    pub(super) fn count(&self, state: &State) {
+    pub(super) fn update_gauges(&self, state: &LogState) {
         self.live_bytes.store(state.live_bytes, Ordering::Relaxed);
         let entries = state.entries.len() as u64;
         self.live_entries.store(entries, Ordering::Relaxed);
@@ -82,43 +82,50 @@ impl Shared {
     /// Checks that entries continue the log, and that they can be written. A hole is accepted here
     /// (openraft's test suite creates some) but refused when the log is opened. Overwriting needs a
     /// truncation first.
-    pub(super) fn check_continues(&self, state: &State, entries: &[(u64, Vec<u8>)]) -> Result<()> {
-        let refuse = Error::io("append to", self.gate.data_path());
+    pub(super) fn validate_append(
+        &self,
+        state: &LogState,
+        entries: &[(u64, Vec<u8>)],
+    ) -> Result<()> {
+        let io_error = Error::io("append to", self.gate.data_path());
         let invalid = |reason: String| IoError::new(ErrorKind::InvalidInput, reason);
-        if state.closing {
-            return Err(refuse(invalid("the store is closed".into())));
+        if state.is_closing {
+            return Err(io_error(invalid("the store is closed".into())));
         }
-        let mut end = state.end();
+        let mut end = state.last_or_purged_index();
         for (index, bytes) in entries {
             if let Some(end) = end.filter(|end| end >= index) {
-                return Err(refuse(invalid(format!(
+                return Err(io_error(invalid(format!(
                     "entry {index} follows entry {end}"
                 ))));
             }
             if let Err(error) = check_length(bytes) {
-                return Err(refuse(error));
+                return Err(io_error(error));
             }
             end = Some(*index);
         }
         Ok(())
     }
 
-    pub(super) fn read_entries(&self, selected: &[(u64, Place)]) -> Result<Vec<(u64, Vec<u8>)>> {
+    pub(super) fn read_entries(
+        &self,
+        selected: &[(u64, EntryLocation)],
+    ) -> Result<Vec<(u64, Vec<u8>)>> {
         selected
             .iter()
-            .map(|(index, place)| {
-                let bytes = match place {
-                    Place::Memory(bytes) => bytes.to_vec(),
-                    Place::Segment(stored) => self.read_entry(*index, *stored)?,
+            .map(|(index, location)| {
+                let bytes = match location {
+                    EntryLocation::Memory(bytes) => bytes.to_vec(),
+                    EntryLocation::Segment(in_segment) => self.read_entry(*index, *in_segment)?,
                 };
                 Ok((*index, bytes))
             })
             .collect()
     }
 
-    fn read_entry(&self, index: u64, place: Stored) -> Result<Vec<u8>> {
-        let stored = self.segments.read(place.position, place.length)?;
-        match Record::read(place.position, &stored) {
+    fn read_entry(&self, index: u64, location: SegmentLocation) -> Result<Vec<u8>> {
+        let data = self.segments.read(location.position, location.record_len)?;
+        match Record::decode(location.position, &data) {
             Ok(Some((
                 Record::Entry {
                     index: found,
@@ -127,12 +134,12 @@ impl Shared {
                 },
                 _,
             ))) if found == index => Ok(bytes.to_vec()),
-            Ok(_) => Err(self.damage(format!("log entry {index} is missing"))),
-            Err(damage) => Err(self.damage(format!("log entry {index} {damage}"))),
+            Ok(_) => Err(self.corruption_error(format!("log entry {index} is missing"))),
+            Err(damage) => Err(self.corruption_error(format!("log entry {index} {damage}"))),
         }
     }
 
-    fn damage(&self, what: String) -> Error {
+    fn corruption_error(&self, what: String) -> Error {
         Error::corrupt(self.gate.data_path(), what)
     }
 
@@ -149,7 +156,7 @@ impl Shared {
 fn check_length(bytes: &[u8]) -> std::result::Result<(), IoError> {
     let record = Record::Entry {
         index: 0,
-        synced: 0,
+        synced_offset: 0,
         bytes,
     };
     if record.is_too_long() {

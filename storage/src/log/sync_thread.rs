@@ -5,31 +5,31 @@ use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
-use super::shared::Shared;
-use super::state::{Change, State};
+use super::shared::SharedLog;
+use super::state::{LogState, PendingWrite};
 use crate::error::{Error, Result};
 
 /// How long the stored durable index may lag behind new entries. Also the interval between probes of a slow disk.
-const MARK_INTERVAL: Duration = Duration::from_secs(1);
+const HARD_STATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a committed position may wait to be written with the next append. Writing it at once would wake the thread
 /// a second time for each entry.
-const LINGER: Duration = Duration::from_millis(10);
+const COMMIT_LINGER_PERIOD: Duration = Duration::from_millis(10);
 
 /// Starts the thread. It syncs everything and exits once `is_closing` is set.
-pub(super) fn start(shared: Arc<Shared>) -> Result<JoinHandle<Result<()>>> {
+pub(super) fn start(shared: Arc<SharedLog>) -> Result<JoinHandle<Result<()>>> {
     let data_path = shared.gate.data_path().to_path_buf();
     Builder::new()
         .name("log-sync".into())
         .spawn(move || {
             // Also runs after a panic. Without this thread nothing becomes durable, so waiting appends must fail.
             let _stop = StopOnDrop(shared.clone());
-            Worker::new(shared).run()
+            SyncThread::new(shared).run()
         })
         .map_err(Error::io("start a thread for", &data_path))
 }
 
-struct StopOnDrop(Arc<Shared>);
+struct StopOnDrop(Arc<SharedLog>);
 
 impl Drop for StopOnDrop {
     fn drop(&mut self) {
@@ -38,12 +38,12 @@ impl Drop for StopOnDrop {
         }
         let unwritten = {
             let mut state = self.0.state.lock();
-            state.closing = true;
+            state.is_closing = true;
             std::mem::take(&mut state.queue)
         };
         for change in unwritten {
-            if let Change::Append { done, .. } = change {
-                done(Err(IoError::other("the store was closed")));
+            if let PendingWrite::Append { callback, .. } = change {
+                callback(Err(IoError::other("the store was closed")));
             }
         }
     }
@@ -51,54 +51,56 @@ impl Drop for StopOnDrop {
 
 /// The next job, most urgent first.
 enum Job {
-    Write(Vec<Change>),
-    Mark,
-    /// Remove the oldest segment. All segments before `first_needed` are obsolete.
-    Sweep {
-        before: u64,
+    Write(Vec<PendingWrite>),
+    SaveHardState,
+    /// Remove the oldest segment. All segments before `first_needed_segment` are obsolete.
+    RemoveOldestSegment {
+        first_needed: u64,
     },
-    End,
+    Shutdown,
 }
 
-struct Worker {
-    shared: Arc<Shared>,
-    mark_due: Instant,
+struct SyncThread {
+    shared: Arc<SharedLog>,
+    hard_state_due: Instant,
     /// Until this time, a committed position is written only together with another change.
-    lingers_until: Instant,
+    linger_deadline: Instant,
     /// The index up to which entries are synced.
-    durable: Option<u64>,
+    durable_index: Option<u64>,
     /// The segments before this one are obsolete, and the purge or truncation that made them so is durable.
-    sweep_before: u64,
+    removable_before: u64,
 }
 
-impl Worker {
-    fn new(shared: Arc<Shared>) -> Worker {
-        let durable = shared.writer.lock().durable();
-        Worker {
+impl SyncThread {
+    fn new(shared: Arc<SharedLog>) -> SyncThread {
+        let durable_index = shared.writer.lock().durable_index();
+        SyncThread {
             shared,
-            mark_due: Instant::now() + MARK_INTERVAL,
-            lingers_until: Instant::now(),
-            durable,
-            sweep_before: 0,
+            hard_state_due: Instant::now() + HARD_STATE_INTERVAL,
+            linger_deadline: Instant::now(),
+            durable_index,
+            removable_before: 0,
         }
     }
 
     fn run(mut self) -> Result<()> {
         loop {
-            let outcome = match self.next_job() {
+            let result = match self.next_job() {
                 Job::Write(changes) => self.write(changes),
-                Job::Mark => {
+                Job::SaveHardState => {
                     // The log is still durable; only damage to its tail might go undetected. The write is retried after
                     // the next interval.
-                    if let Err(error) = self.mark() {
+                    if let Err(error) = self.save_hard_state() {
                         tracing::warn!(%error, "could not advance the durable mark; retrying");
                     }
                     Ok(())
                 }
-                Job::Sweep { before } => self.sweep(before),
-                Job::End => return self.end(),
+                Job::RemoveOldestSegment { first_needed } => {
+                    self.remove_oldest_segment(first_needed)
+                }
+                Job::Shutdown => return self.shut_down(),
             };
-            if let Err(error) = outcome {
+            if let Err(error) = result {
                 // Later appends fail with this reason, so the failure is reported.
                 tracing::error!(%error, "log writes stopped");
                 self.shared.gate.close(&error.to_string());
@@ -110,30 +112,31 @@ impl Worker {
         let mut state = self.shared.state.lock();
         loop {
             let now = Instant::now();
-            let healthy = self.shared.gate.check().is_ok();
-            let mark = (healthy && self.needs_mark()).then_some(self.mark_due);
+            let is_writable = self.shared.gate.check_open().is_ok();
+            let save_due =
+                (is_writable && self.needs_hard_state_write()).then_some(self.hard_state_due);
             // Changes have priority, unless they have starved the hard state for a whole interval.
-            if mark.is_some_and(|due| now >= due + MARK_INTERVAL) {
-                return Job::Mark;
+            if save_due.is_some_and(|due| now >= due + HARD_STATE_INTERVAL) {
+                return Job::SaveHardState;
             }
-            state.lingers = now < self.lingers_until && !state.closing;
+            state.is_lingering = now < self.linger_deadline && !state.is_closing;
             let changes = state.take_writable();
             if !changes.is_empty() {
                 return Job::Write(changes);
             }
-            if state.closing {
-                return Job::End;
+            if state.is_closing {
+                return Job::Shutdown;
             }
-            if mark.is_some_and(|due| now >= due) {
-                return Job::Mark;
+            if save_due.is_some_and(|due| now >= due) {
+                return Job::SaveHardState;
             }
             // One segment at a time, so that appends are not delayed.
-            if healthy && let Some(before) = self.unneeded(&state) {
-                return Job::Sweep { before };
+            if is_writable && let Some(first_needed) = self.first_needed_segment(&state) {
+                return Job::RemoveOldestSegment { first_needed };
             }
-            let wake = &self.shared.wake;
-            let lingers = state.lingers.then_some(self.lingers_until);
-            match mark.into_iter().chain(lingers).min() {
+            let wake = &self.shared.wakeup;
+            let linger_deadline = state.is_lingering.then_some(self.linger_deadline);
+            match save_due.into_iter().chain(linger_deadline).min() {
                 None => wake.wait(&mut state),
                 Some(due) => {
                     wake.wait_until(&mut state, due);
@@ -144,83 +147,92 @@ impl Worker {
 
     /// Whether the hard state must be written: because it lags, or to probe a disk that was slow. Without the probe, an
     /// idle member would delay the next election although its disk has recovered.
-    fn needs_mark(&self) -> bool {
-        self.shared.mark.is_behind(self.durable) || self.shared.times.estimate.lock().needs_probe()
+    fn needs_hard_state_write(&self) -> bool {
+        self.shared.hard_state.is_behind(self.durable_index)
+            || self.shared.sync_timer.estimate.lock().needs_probe()
     }
 
     /// The first segment that is still needed; `None` if no earlier segment can be removed.
-    fn unneeded(&self, state: &State) -> Option<u64> {
-        let (oldest, last) = self.shared.segments.range();
-        state.first_needed(last).filter(|needed| oldest < *needed)
+    fn first_needed_segment(&self, state: &LogState) -> Option<u64> {
+        let (oldest, last) = self.shared.segments.number_range();
+        state
+            .first_needed_segment(last)
+            .filter(|needed| oldest < *needed)
     }
 
     /// Writes these changes, and syncs once for all appends among them.
-    fn write(&mut self, changes: Vec<Change>) -> Result<()> {
-        let mut appends = Vec::new();
-        let mut outcome = Ok(());
+    fn write(&mut self, changes: Vec<PendingWrite>) -> Result<()> {
+        let mut callbacks = Vec::new();
+        let mut result = Ok(());
         let mut writer = self.shared.writer.lock();
         for change in changes {
-            outcome = outcome.and_then(|()| writer.add(&self.shared, &change));
-            if let Change::Append { done, .. } = change {
-                appends.push(done);
+            result = result.and_then(|()| writer.add_change(&self.shared, &change));
+            if let PendingWrite::Append { callback, .. } = change {
+                callbacks.push(callback);
             }
         }
-        if appends.is_empty() {
-            outcome = outcome.and_then(|()| writer.write(&self.shared));
+        if callbacks.is_empty() {
+            result = result.and_then(|()| writer.flush(&self.shared));
         } else {
-            outcome = outcome.and_then(|()| writer.sync(&self.shared));
-            self.lingers_until = Instant::now() + LINGER;
+            result = result.and_then(|()| writer.sync(&self.shared));
+            self.linger_deadline = Instant::now() + COMMIT_LINGER_PERIOD;
         }
-        if !self.shared.mark.is_behind(self.durable) {
-            self.mark_due = Instant::now() + MARK_INTERVAL;
+        if !self.shared.hard_state.is_behind(self.durable_index) {
+            self.hard_state_due = Instant::now() + HARD_STATE_INTERVAL;
         }
-        self.durable = writer.durable();
+        self.durable_index = writer.durable_index();
         drop(writer);
-        let has_synced = !appends.is_empty();
-        for done in appends {
-            done(match &outcome {
+        let has_synced = !callbacks.is_empty();
+        for callback in callbacks {
+            callback(match &result {
                 Ok(()) => Ok(()),
                 Err(error) => Err(IoError::other(error.to_string())),
             });
         }
         // Written after the callbacks, since nobody waits for this record.
         if has_synced {
-            outcome.and_then(|()| self.shared.writer.lock().note_synced(&self.shared))
+            result.and_then(|()| self.shared.writer.lock().write_synced_record(&self.shared))
         } else {
-            outcome
+            result
         }
     }
 
-    fn mark(&mut self) -> Result<()> {
-        let Shared { mark, times, .. } = &*self.shared;
-        let outcome = times.measure_mark(|| {
-            if mark.is_behind(self.durable) {
-                mark.raise(self.durable)
+    fn save_hard_state(&mut self) -> Result<()> {
+        let SharedLog {
+            hard_state,
+            sync_timer,
+            ..
+        } = &*self.shared;
+        let result = sync_timer.measure_hard_state_write(|| {
+            if hard_state.is_behind(self.durable_index) {
+                hard_state.raise_durable_index(self.durable_index)
             } else {
                 // Syncing a file without changes would not reach the disk.
-                mark.rewrite()
+                hard_state.rewrite()
             }
         });
         // Also postponed after a failure: syncs come first.
-        self.mark_due = Instant::now() + MARK_INTERVAL;
-        outcome
+        self.hard_state_due = Instant::now() + HARD_STATE_INTERVAL;
+        result
     }
 
-    fn sweep(&mut self, before: u64) -> Result<()> {
-        if before > self.sweep_before {
+    fn remove_oldest_segment(&mut self, first_needed: u64) -> Result<()> {
+        if first_needed > self.removable_before {
             // The purge point must be durable before the segments are removed. The snapshot is durable already.
             self.shared.writer.lock().sync(&self.shared)?;
-            self.sweep_before = before;
+            self.removable_before = first_needed;
         }
         self.shared.segments.remove_oldest()
     }
 
     /// Syncs all written records, then the hard state.
-    fn end(&mut self) -> Result<()> {
+    fn shut_down(&mut self) -> Result<()> {
         let mut writer = self.shared.writer.lock();
         writer.sync(&self.shared)?;
-        self.durable = writer.durable();
+        self.durable_index = writer.durable_index();
         drop(writer);
-        self.shared.mark.raise(self.durable)
+        self.shared
+            .hard_state
+            .raise_durable_index(self.durable_index)
     }
 }

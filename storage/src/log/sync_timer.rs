@@ -5,27 +5,27 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::histogram::{Counts, Histogram, LATENCY_MICROS};
+use crate::histogram::{Histogram, HistogramSnapshot, LATENCY_BUCKETS_MICROS};
 use crate::log::sync_estimate::SyncEstimate;
 
 /// A sync that takes longer is logged.
-const SLOW: Duration = Duration::from_secs(1);
+const SLOW_SYNC_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// Times the syncs of segments, of which only one runs at a time. The estimate also includes syncs of the hard state.
-pub(super) struct SyncTimes {
-    base: Instant,
+pub(super) struct SyncTimer {
+    created_at: Instant,
     /// Microseconds from `created_at` to the start of the running sync, plus one; 0 if none is running.
-    running: AtomicU64,
+    sync_start_micros: AtomicU64,
     durations: Histogram,
     pub(super) estimate: Mutex<SyncEstimate>,
 }
 
-impl SyncTimes {
-    pub(super) fn new() -> SyncTimes {
-        SyncTimes {
-            base: Instant::now(),
-            running: AtomicU64::new(0),
-            durations: Histogram::new(LATENCY_MICROS),
+impl SyncTimer {
+    pub(super) fn new() -> SyncTimer {
+        SyncTimer {
+            created_at: Instant::now(),
+            sync_start_micros: AtomicU64::new(0),
+            durations: Histogram::new(LATENCY_BUCKETS_MICROS),
             estimate: Mutex::default(),
         }
     }
@@ -33,39 +33,42 @@ impl SyncTimes {
     /// Runs a sync and records its duration.
     pub(super) fn measure<T>(&self, sync: impl FnOnce() -> T) -> T {
         let started = Instant::now();
-        let since = micros(started.duration_since(self.base)).saturating_add(1);
-        self.running.store(since, Ordering::Relaxed);
-        let outcome = sync();
-        self.running.store(0, Ordering::Relaxed);
-        self.count(started.elapsed());
-        outcome
+        let since = micros(started.duration_since(self.created_at)).saturating_add(1);
+        self.sync_start_micros.store(since, Ordering::Relaxed);
+        let result = sync();
+        self.sync_start_micros.store(0, Ordering::Relaxed);
+        self.record(started.elapsed());
+        result
     }
 
     /// Runs a write of the hard state, which takes one sync, and adds its duration to the estimate.
-    pub(super) fn measure_mark<T>(&self, write: impl FnOnce() -> T) -> T {
+    pub(super) fn measure_hard_state_write<T>(&self, write: impl FnOnce() -> T) -> T {
         let started = Instant::now();
-        let outcome = write();
+        let result = write();
         self.estimate.lock().record(started.elapsed());
-        outcome
+        result
     }
 
     /// The time since the running sync started; `None` if none is running.
-    pub(super) fn running_for(&self) -> Option<Duration> {
-        let since = self.running.load(Ordering::Relaxed).checked_sub(1)?;
+    pub(super) fn current_sync_elapsed(&self) -> Option<Duration> {
+        let since = self
+            .sync_start_micros
+            .load(Ordering::Relaxed)
+            .checked_sub(1)?;
         let since = Duration::from_micros(since);
-        Some(self.base.elapsed().saturating_sub(since))
+        Some(self.created_at.elapsed().saturating_sub(since))
     }
 
     /// The distribution of sync durations, in microseconds.
-    pub(super) fn counts(&self) -> Counts {
+    pub(super) fn histogram(&self) -> HistogramSnapshot {
         self.durations.counts()
     }
 
-    fn count(&self, took: Duration) {
-        self.durations.observe_micros(took);
-        self.estimate.lock().record(took);
-        if took > SLOW {
-            tracing::warn!(took_ms = took.as_millis(), "disk sync was slow");
+    fn record(&self, elapsed: Duration) {
+        self.durations.observe_micros(elapsed);
+        self.estimate.lock().record(elapsed);
+        if elapsed > SLOW_SYNC_THRESHOLD {
+            tracing::warn!(took_ms = elapsed.as_millis(), "disk sync was slow");
         }
     }
 }
@@ -85,15 +88,15 @@ mod tests {
 
     /// Collects log lines.
     #[derive(Clone, Default)]
-    struct Lines(Arc<Mutex<String>>);
+    struct LogCapture(Arc<Mutex<String>>);
 
-    impl Visit for Lines {
+    impl Visit for LogCapture {
         fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
             *self.0.lock().unwrap() += &format!("{field}={value:?};");
         }
     }
 
-    impl Subscriber for Lines {
+    impl Subscriber for LogCapture {
         fn enabled(&self, _: &Metadata<'_>) -> bool {
             true
         }
@@ -117,24 +120,24 @@ mod tests {
 
     #[test]
     fn a_slow_sync_is_logged_with_its_duration_and_counted() {
-        let (lines, times) = (Lines::default(), SyncTimes::new());
+        let (lines, timer) = (LogCapture::default(), SyncTimer::new());
         tracing::subscriber::with_default(lines.clone(), || {
-            times.count(SLOW);
+            timer.record(SLOW_SYNC_THRESHOLD);
             assert_eq!(*lines.0.lock().unwrap(), "");
-            times.count(Duration::from_millis(1234));
+            timer.record(Duration::from_millis(1234));
         });
         let logged = lines.0.lock().unwrap().clone();
         assert_eq!(logged, "message=disk sync was slow;took_ms=1234;");
-        let counts = times.counts();
+        let counts = timer.histogram();
         assert_eq!((counts.total(), counts.sum), (2, 2_234_000));
     }
 
     #[test]
-    fn a_running_sync_is_seen() {
-        let times = SyncTimes::new();
-        assert_eq!(times.running_for(), None);
-        times.measure(|| assert!(times.running_for().is_some()));
-        assert_eq!(times.running_for(), None);
-        assert_eq!(times.counts().total(), 1);
+    fn a_running_sync_reports_its_elapsed_time() {
+        let timer = SyncTimer::new();
+        assert_eq!(timer.current_sync_elapsed(), None);
+        timer.measure(|| assert!(timer.current_sync_elapsed().is_some()));
+        assert_eq!(timer.current_sync_elapsed(), None);
+        assert_eq!(timer.histogram().total(), 1);
     }
 }

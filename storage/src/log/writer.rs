@@ -11,232 +11,243 @@ use std::sync::Arc;
 use rustix::fs::{AtFlags, StatxFlags, statx};
 
 use crate::error::{Error, Result};
-use crate::log::record::{Position, Record, SYNCED_LENGTH};
-use crate::log::segments::{self, SEGMENT_BYTES};
-use crate::log::shared::Shared;
-use crate::log::state::{Change, Stored};
+use crate::log::record::{Position, Record, SYNCED_RECORD_BYTES};
+use crate::log::segments::{self, MAX_SEGMENT_BYTES};
+use crate::log::shared::SharedLog;
+use crate::log::state::{PendingWrite, SegmentLocation};
 
 /// The buffer capacity that is kept between writes.
-const LARGEST_BUFFER: usize = 64 << 10;
+const MAX_RETAINED_BUFFER_BYTES: usize = 64 << 10;
 
 /// The last segment, to which records are appended.
-pub(super) struct Tail {
+pub(super) struct ActiveSegment {
     /// Its number.
     pub(super) number: u64,
     /// The offset of the next record, after those that are still buffered.
     pub(super) end: u64,
     /// The segment is durable up to this offset.
-    pub(super) synced: u64,
+    pub(super) synced_offset: u64,
     /// The length of the file. The bytes after `end` are zeros.
-    pub(super) length: u64,
+    pub(super) file_len: u64,
     /// The file.
     pub(super) file: Arc<File>,
 }
 
 /// Appends records to the active segment. Its fields describe the log without the changes that are still queued.
 pub(super) struct Writer {
-    pub(super) tail: Tail,
-    unwritten: Unwritten,
+    pub(super) active: ActiveSegment,
+    buffer: WriteBuffer,
     /// The purge point. Each segment begins with it and with the committed position, so that they are
     /// not lost with earlier segments.
     purged: Option<(u64, Vec<u8>)>,
     committed: Option<Vec<u8>>,
     /// The index of the last entry, or of the purge point if there is no entry after it.
-    end: Option<u64>,
+    last_index: Option<u64>,
     /// The durable index: entries up to here survive a crash.
-    durable: Option<u64>,
+    durable_index: Option<u64>,
 }
 
 /// Records for the end of the active segment. They are buffered because one sync often covers several.
 #[derive(Default)]
-struct Unwritten {
+struct WriteBuffer {
     bytes: Vec<u8>,
     /// The index, contents and location of each entry in the buffer.
-    entries: Vec<(u64, Arc<Vec<u8>>, Stored)>,
+    entries: Vec<(u64, Arc<Vec<u8>>, SegmentLocation)>,
 }
 
 impl Writer {
     /// Continues a log that was just opened, and is durable.
     pub(super) fn new(
-        tail: Tail,
-        end: Option<u64>,
+        active: ActiveSegment,
+        last_index: Option<u64>,
         purged: Option<(u64, Vec<u8>)>,
         committed: Option<Vec<u8>>,
     ) -> Writer {
         Writer {
-            tail,
-            unwritten: Unwritten::default(),
+            active,
+            buffer: WriteBuffer::default(),
             purged,
             committed,
-            end,
-            durable: end,
+            last_index,
+            durable_index: last_index,
         }
     }
 
-    pub(super) fn durable(&self) -> Option<u64> {
-        self.durable
+    pub(super) fn durable_index(&self) -> Option<u64> {
+        self.durable_index
     }
 
     /// Buffers a change. Only a truncation is written and durable when this returns.
-    pub(super) fn add(&mut self, log: &Shared, change: &Change) -> Result<()> {
+    pub(super) fn add_change(&mut self, log: &SharedLog, change: &PendingWrite) -> Result<()> {
         match change {
-            Change::Append { entries, .. } => {
+            PendingWrite::Append { entries, .. } => {
                 let entry = |index, synced, bytes| Record::Entry {
                     index,
-                    synced,
+                    synced_offset: synced,
                     bytes,
                 };
-                let lengths = entries.iter().map(|(_, bytes)| entry(0, 0, bytes).length());
+                let lengths = entries
+                    .iter()
+                    .map(|(_, bytes)| entry(0, 0, bytes).encoded_len());
                 // This may rotate the segment, which changes the synced offset.
-                self.make_room(log, lengths.sum())?;
+                self.rotate_if_full(log, lengths.sum())?;
                 for (index, bytes) in entries {
-                    let record = entry(*index, self.tail.synced, bytes);
-                    let stored = Stored {
-                        position: self.put(&record),
-                        length: record.length(),
-                        bytes: bytes.len(),
+                    let record = entry(*index, self.active.synced_offset, bytes);
+                    let location = SegmentLocation {
+                        position: self.buffer_record(&record),
+                        record_len: record.encoded_len(),
+                        entry_len: bytes.len(),
                     };
-                    let unwritten = (*index, bytes.clone(), stored);
-                    self.unwritten.entries.push(unwritten);
+                    let buffer = (*index, bytes.clone(), location);
+                    self.buffer.entries.push(buffer);
                 }
-                self.end = entries.last().map(|(index, _)| *index).max(self.end);
+                self.last_index = entries.last().map(|(index, _)| *index).max(self.last_index);
             }
-            Change::Truncate { from } => {
-                log.gate.close_if_failed(log.mark.lower(*from))?;
+            PendingWrite::Truncate { from } => {
+                log.gate
+                    .close_if_failed(log.hard_state.lower_durable_index(*from))?;
                 self.add_record(log, &Record::Truncated { from: *from })?;
-                self.end = self.end.min(from.checked_sub(1));
+                self.last_index = self.last_index.min(from.checked_sub(1));
                 // Damage at the end of the last segment can look like a torn write. If it hid the truncation, the
                 // removed entries would reappear. Damage in an earlier segment is always detected.
-                self.begin_segment(log)?;
+                self.rotate_segment(log)?;
             }
-            Change::Purge { upto, point } => {
-                self.add_record(log, &Record::Purged { upto: *upto, point })?;
-                self.purged = Some((*upto, point.clone()));
-                self.end = self.end.max(Some(*upto));
+            PendingWrite::Purge { up_to, point } => {
+                self.add_record(
+                    log,
+                    &Record::Purged {
+                        up_to: *up_to,
+                        point,
+                    },
+                )?;
+                self.purged = Some((*up_to, point.clone()));
+                self.last_index = self.last_index.max(Some(*up_to));
             }
-            Change::Commit(bytes) => {
+            PendingWrite::Commit(bytes) => {
                 self.add_record(log, &Record::Committed(bytes))?;
                 self.committed = Some(bytes.clone());
             }
-            Change::Hold(_) => {}
+            PendingWrite::Hold(_) => {}
         }
         Ok(())
     }
 
     /// Buffers a record.
-    pub(super) fn add_record(&mut self, log: &Shared, record: &Record<'_>) -> Result<()> {
-        self.make_room(log, record.length())?;
-        self.put(record);
+    pub(super) fn add_record(&mut self, log: &SharedLog, record: &Record<'_>) -> Result<()> {
+        self.rotate_if_full(log, record.encoded_len())?;
+        self.buffer_record(record);
         Ok(())
     }
 
     /// Starts a new segment if this many bytes do not fit into the active one.
-    fn make_room(&mut self, log: &Shared, bytes: usize) -> Result<()> {
-        log.gate.check()?;
+    fn rotate_if_full(&mut self, log: &SharedLog, bytes: usize) -> Result<()> {
+        log.gate.check_open()?;
         // Leaves room for the `Synced` record.
-        if self.tail.end + (bytes + SYNCED_LENGTH) as u64 > SEGMENT_BYTES {
-            self.begin_segment(log)
+        if self.active.end + (bytes + SYNCED_RECORD_BYTES) as u64 > MAX_SEGMENT_BYTES {
+            self.rotate_segment(log)
         } else {
             Ok(())
         }
     }
 
     /// Buffers a record that fits into the active segment. Returns its position.
-    fn put(&mut self, record: &Record<'_>) -> Position {
+    fn buffer_record(&mut self, record: &Record<'_>) -> Position {
         let position = Position {
-            segment: self.tail.number,
-            offset: self.tail.end,
+            segment: self.active.number,
+            offset: self.active.end,
         };
-        record.write(position, &mut self.unwritten.bytes);
-        self.tail.end += record.length() as u64;
+        record.encode(position, &mut self.buffer.bytes);
+        self.active.end += record.encoded_len() as u64;
         position
     }
 
     /// Writes the buffered records without a sync. They then survive a crash of the process.
-    pub(super) fn write(&mut self, log: &Shared) -> Result<()> {
-        log.gate.check()?;
-        let (tail, unwritten) = (&mut self.tail, &mut self.unwritten);
-        if unwritten.bytes.is_empty() {
+    pub(super) fn flush(&mut self, log: &SharedLog) -> Result<()> {
+        log.gate.check_open()?;
+        let (active, buffer) = (&mut self.active, &mut self.buffer);
+        if buffer.bytes.is_empty() {
             return Ok(());
         }
-        let offset = tail.end - unwritten.bytes.len() as u64;
-        debug_assert!(offset <= tail.length, "the log ends beyond its file");
+        let offset = active.end - buffer.bytes.len() as u64;
+        debug_assert!(offset <= active.file_len, "the log ends beyond its file");
         // This may extend the file by preallocated zeros.
         let written =
-            segments::write_padded(&tail.file, &unwritten.bytes, offset, &mut tail.length);
-        let failed = |error| Error::io("write", &log.segments.path(tail.number))(error);
+            segments::write_padded(&active.file, &buffer.bytes, offset, &mut active.file_len);
+        let failed = |error| Error::io("write", &log.segments.path(active.number))(error);
         log.gate.close_if_failed(written.map_err(failed))?;
         let mut state = log.state.lock();
-        for (index, bytes, stored) in unwritten.entries.drain(..) {
-            state.written(index, &bytes, stored);
+        for (index, bytes, location) in buffer.entries.drain(..) {
+            state.set_location(index, &bytes, location);
         }
-        unwritten.bytes.clear();
-        unwritten.bytes.shrink_to(LARGEST_BUFFER);
+        buffer.bytes.clear();
+        buffer.bytes.shrink_to(MAX_RETAINED_BUFFER_BYTES);
         Ok(())
     }
 
     /// Makes everything that was added survive a power failure.
-    pub(super) fn sync(&mut self, log: &Shared) -> Result<()> {
-        self.write(log)?;
+    pub(super) fn sync(&mut self, log: &SharedLog) -> Result<()> {
+        self.flush(log)?;
         let synced = log
-            .times
-            .measure(|| self.tail.file.sync_data())
-            .and_then(|()| check_exists(&self.tail.file));
-        let failed = |error| Error::io("sync", &log.segments.path(self.tail.number))(error);
+            .sync_timer
+            .measure(|| self.active.file.sync_data())
+            .and_then(|()| check_not_deleted(&self.active.file));
+        let failed = |error| Error::io("sync", &log.segments.path(self.active.number))(error);
         log.gate.close_if_failed(synced.map_err(failed))?;
-        self.durable = self.end;
-        self.tail.synced = self.tail.end;
+        self.durable_index = self.last_index;
+        self.active.synced_offset = self.active.end;
         Ok(())
     }
 
     /// Appends a record with the synced offset. The record itself is not synced: it survives if the process is killed,
     /// and becomes durable with the next sync.
-    pub(super) fn note_synced(&mut self, log: &Shared) -> Result<()> {
-        let upto = self.tail.synced;
+    pub(super) fn write_synced_record(&mut self, log: &SharedLog) -> Result<()> {
+        let up_to = self.active.synced_offset;
         // This record alone is not worth extending the file or rotating the segment.
-        if self.tail.end + SYNCED_LENGTH as u64 <= self.tail.length.min(SEGMENT_BYTES) {
-            self.put(&Record::Synced { upto });
+        if self.active.end + SYNCED_RECORD_BYTES as u64
+            <= self.active.file_len.min(MAX_SEGMENT_BYTES)
+        {
+            self.buffer_record(&Record::Synced { up_to });
         }
-        self.write(log)
+        self.flush(log)
     }
 
     /// Starts a new segment, and makes everything before it durable.
-    pub(super) fn begin_segment(&mut self, log: &Shared) -> Result<()> {
-        let outcome = self.create_segment(log);
-        log.gate.close_if_failed(outcome)
+    pub(super) fn rotate_segment(&mut self, log: &SharedLog) -> Result<()> {
+        let result = self.create_segment(log);
+        log.gate.close_if_failed(result)
     }
 
-    fn create_segment(&mut self, log: &Shared) -> Result<()> {
-        self.write(log)?;
+    fn create_segment(&mut self, log: &SharedLog) -> Result<()> {
+        self.flush(log)?;
         // A segment with a successor is complete: only the end of the last one may be torn.
-        let synced = log.times.measure(|| self.tail.file.sync_data());
-        synced.map_err(Error::io("sync", &log.segments.path(self.tail.number)))?;
-        let purged = self
-            .purged
-            .as_ref()
-            .map(|(upto, point)| Record::Purged { upto: *upto, point });
+        let synced = log.sync_timer.measure(|| self.active.file.sync_data());
+        synced.map_err(Error::io("sync", &log.segments.path(self.active.number)))?;
+        let purged = self.purged.as_ref().map(|(up_to, point)| Record::Purged {
+            up_to: *up_to,
+            point,
+        });
         let committed = self.committed.as_deref().map(Record::Committed);
         let kept: Vec<Record<'_>> = purged.into_iter().chain(committed).collect();
-        let number = self.tail.number + 1;
-        let (file, end) = segments::create(log.segments.folder(), number, &kept)?;
+        let number = self.active.number + 1;
+        let (file, end) = segments::create(log.segments.dir(), number, &kept)?;
         let path = log.segments.path(number);
         let length = file.metadata().map_err(Error::io("read", &path))?.len();
         let file = Arc::new(file);
         log.segments.add(number, file.clone());
-        self.tail = Tail {
+        self.active = ActiveSegment {
             number,
             end,
-            synced: end,
-            length,
+            synced_offset: end,
+            file_len: length,
             file,
         };
-        self.durable = self.end;
+        self.durable_index = self.last_index;
         Ok(())
     }
 }
 
 /// Fails if the file was deleted. Syncing such a file succeeds, but its data is lost when the process exits.
-fn check_exists(file: &File) -> std::result::Result<(), IoError> {
+fn check_not_deleted(file: &File) -> std::result::Result<(), IoError> {
     // Requests only the link count. Once a file's timestamps have been read, Linux updates its inode at the next write,
     // which doubles the work of the sync thread.
     let links = match statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::NLINK) {

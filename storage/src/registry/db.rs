@@ -70,29 +70,33 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
-use crate::hashed_map::HashedMap;
+use crate::hashed_map::SortedHashMap;
 use crate::registry::event::Refusal;
 use crate::registry::rows::{
     AttachmentNumber, AttachmentRow, ClockRow, ProducerNumber, ProducerRow,
 };
 use crate::registry::values::{MemberId, ProducerId, Requester, UnixMillis};
 pub use absence::{ExpirableName, ReleasedCursor};
-pub use applying::{Applied, Applying, Step};
+pub use applying::{ApplyResult, ProposalApplier, StepResult};
 use attachments::NumberPool;
-pub use explain::{ChannelDeletion, ExplainedAttachment, Explanation, Loss, TopicExplanation};
+pub use explain::{
+    ChannelDeletion, ExplainedAttachment, ProducerExplanation, TopicExplanation, TopicLoss,
+};
 use history::History;
 pub use history::HistoryFilter;
 pub(crate) use load::{Loader, topic_hash};
 use members::Member;
-pub use owned::{Inherited, Name, Recorded};
-pub use pages::{NodePage, ProducerCopy};
-pub use queries::{Hidden, Lifetimes, ProducerCount, ProducerStates, ProducerView, Totals};
+pub use owned::{InheritedCursor, RecordedAttachment, SharedRegistrationKey};
+pub use pages::{NodePage, OwnedProducer};
+pub use queries::{
+    HiddenReason, ProducerCounter, ProducerStates, ProducerView, QueryContext, Totals,
+};
 use retention::Retention;
-pub use retention::{Idle, IdleMark, Keeping};
+pub use retention::{IdleMark, IdleName, RetentionStatus};
 pub use revisions::Revision;
 use revisions::Revisions;
-use row_log::RowLog;
-pub use row_log::{Broad, Change, Discarded};
+use row_log::ChangeSet;
+pub use row_log::{Change, Garbage, Invalidations};
 use topic::Topic;
 use topics::DeletedChannels;
 
@@ -101,7 +105,7 @@ use topics::DeletedChannels;
 pub struct RegistrationDb {
     members: BTreeMap<MemberId, Member>,
     producers: BTreeMap<ProducerNumber, Producer>,
-    numbers: HashedMap<ProducerId, ProducerNumber>,
+    producers_by_id: SortedHashMap<ProducerId, ProducerNumber>,
     producer_numbers: NumberPool,
     attachments: BTreeMap<AttachmentNumber, Attachment>,
     attachment_numbers: NumberPool,
@@ -111,10 +115,10 @@ pub struct RegistrationDb {
     vacant: BTreeMap<AttachmentNumber, UnixMillis>,
     /// Claims of topics that are being removed step by step, while their attachments are live.
     releasing: BTreeSet<(Arc<str>, AttachmentNumber)>,
-    topics: HashedMap<Arc<str>, Topic>,
+    topics: SortedHashMap<Arc<str>, Topic>,
     /// Topics that have recorded releases.
-    given_up: BTreeSet<Arc<str>>,
-    deleted: DeletedChannels,
+    topics_with_releases: BTreeSet<Arc<str>>,
+    deleted_channels: DeletedChannels,
     history: History,
     retention: Retention,
     /// Set once all members can read the history.
@@ -134,7 +138,7 @@ struct Producer {
     /// Live attachments, by member.
     attachments: BTreeMap<MemberId, AttachmentNumber>,
     /// The number of ended attachments that still have claims to be removed.
-    leaving: u32,
+    leaving_count: u32,
 }
 
 impl Producer {
@@ -142,12 +146,12 @@ impl Producer {
         Producer {
             row,
             attachments: BTreeMap::new(),
-            leaving: 0,
+            leaving_count: 0,
         }
     }
 
     /// Whether a live attachment claims this topic, or a channel of it.
-    fn claims(&self, topic: &Topic, channel: Option<&str>) -> bool {
+    fn has_claim(&self, topic: &Topic, channel: Option<&str>) -> bool {
         let mut attachments = self.attachments.values();
         attachments.any(|number| topic.is_claimed_by(*number, channel))
     }
@@ -162,9 +166,9 @@ struct Attachment {
 
 /// Reports the effect of an applied event to the member that observes notifications.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Note {
+pub enum Notification {
     /// A batch of the member was applied, with these refusals.
-    Batch {
+    BatchApplied {
         /// Its incarnation.
         incarnation: u64,
         /// Its sequence number.
@@ -189,11 +193,11 @@ pub enum Note {
         channel: Arc<str>,
     },
     /// An event of another member removed a claim, or the attachment, of a producer at this member.
-    Taken {
+    Revoked {
         /// The producer.
         producer: ProducerId,
         /// The name; `None` if the attachment was removed.
-        name: Option<Name>,
+        name: Option<SharedRegistrationKey>,
     },
 }
 
@@ -215,64 +219,73 @@ impl RegistrationDb {
 }
 
 /// Whether an event was accepted or refused.
-type Outcome = std::result::Result<(), Refusal>;
+type EventResult = std::result::Result<(), Refusal>;
 
 /// The origin of an event, and the member to notify.
 #[derive(Debug, Clone, Copy)]
-struct Source<'a> {
+struct EventContext<'a> {
     /// The batch that carries the event; `None` for the leader's own events.
-    origin: Option<Origin>,
+    origin: Option<BatchOrigin>,
     /// The HTTP client that requested the event, if the batch says so.
     client: Option<&'a Requester>,
     /// The member for which notifications are collected.
-    noted: Option<MemberId>,
+    observer: Option<MemberId>,
 }
 
 /// The batch that carries an event.
 #[derive(Debug, Clone, Copy)]
-struct Origin {
+struct BatchOrigin {
     member: MemberId,
     incarnation: u64,
     /// When the batch was created.
     at: UnixMillis,
 }
 
-impl Source<'_> {
+impl EventContext<'_> {
     /// Records a notification, if notifications are collected for the affected member.
-    fn note(self, of: MemberId, log: &mut RowLog, note: impl FnOnce() -> Note) {
-        if self.noted == Some(of) {
-            log.note(note());
+    fn notify_member(
+        self,
+        member: MemberId,
+        change_set: &mut ChangeSet,
+        notification: impl FnOnce() -> Notification,
+    ) {
+        if self.observer == Some(member) {
+            change_set.notify(notification());
         }
     }
 
     /// Records a notification, if notifications are collected for any member.
-    fn note_own(self, log: &mut RowLog, note: impl FnOnce() -> Note) {
-        if self.noted.is_some() {
-            log.note(note());
+    fn notify(self, change_set: &mut ChangeSet, notification: impl FnOnce() -> Notification) {
+        if self.observer.is_some() {
+            change_set.notify(notification());
         }
     }
 }
 
 /// Returns the value of a key that must exist.
-fn present<'a, K, Q, V>(map: &'a BTreeMap<K, V>, key: &Q, what: &str) -> Result<&'a V>
+fn expect_entry<'a, K, Q, V>(map: &'a BTreeMap<K, V>, key: &Q, what: &str) -> Result<&'a V>
 where
     K: Borrow<Q> + Ord,
     Q: Ord + Debug + ?Sized,
 {
-    found(map.get(key), key, what)
+    expect_found(map.get(key), key, what)
 }
 
 /// The mutable variant of [`expect_entry`].
-fn present_mut<'a, K, Q, V>(map: &'a mut BTreeMap<K, V>, key: &Q, what: &str) -> Result<&'a mut V>
+fn expect_entry_mut<'a, K, Q, V>(
+    map: &'a mut BTreeMap<K, V>,
+    key: &Q,
+    what: &str,
+) -> Result<&'a mut V>
 where
     K: Borrow<Q> + Ord,
     Q: Ord + Debug + ?Sized,
 {
-    found(map.get_mut(key), key, what)
+    expect_found(map.get_mut(key), key, what)
 }
 
 /// Turns a missing entry, for a key that must exist, into an error about a violated invariant.
-fn found<T>(entry: Option<T>, key: &(impl Debug + ?Sized), what: &str) -> Result<T> {
+fn expect_found<T>(entry: Option<T>, key: &(impl Debug + ?Sized), what: &str) -> Result<T> {
     let missing = || Error::invariant(format!("{what} {key:?} is indexed but missing"));
     entry.ok_or_else(missing)
 }

@@ -2,11 +2,13 @@
 //!
 //! Stored logs and peers of other versions contain these values. So variants and fields are only
 //! appended, and a changed meaning is a new variant. A new variant raises the
-//! [`LEVEL`](crate::registry::feature_level::LEVEL).
+//! [`CURRENT_LEVEL`](crate::registry::feature_level::CURRENT_LEVEL).
 
 use serde::{Deserialize, Serialize};
 
-use crate::registry::values::{Listed, MemberId, PeerInfo, ProducerId, Requester, UnixMillis};
+use crate::registry::values::{
+    MemberId, PeerInfo, ProducerId, RegistrationKey, Requester, UnixMillis,
+};
 
 /// One change to the registry.
 ///
@@ -142,19 +144,19 @@ pub enum Event {
     },
     /// The leader's time, which it proposes regularly. The first tick starts the [history](crate::registry::history).
     /// Removes topics and channels that have had no producer for too long.
-    Time {
+    ClockTick {
         /// The time.
         at: UnixMillis,
         /// The maximum time since the last tick that counts, in milliseconds. Any excess is ignored, because the
         /// cluster had no leader then.
-        longest: u64,
+        max_elapsed_ms: u64,
         /// How long names without producers are kept, in milliseconds; 0 keeps them indefinitely.
-        retention: u64,
+        retention_ms: u64,
     },
     /// Names that the leader has found to be idle, or no longer idle. Applying the event checks each name again.
-    Idle {
+    UpdateIdle {
         /// Topics and channels.
-        names: Vec<Listed>,
+        names: Vec<RegistrationKey>,
     },
     /// POST /topic/pin, /topic/unpin, /channel/pin, /channel/unpin.
     Pin {
@@ -176,7 +178,7 @@ pub enum Event {
     },
     /// An operator has changed something that is not in the registry. The event only adds an entry to the
     /// [history](crate::registry::history).
-    Administered {
+    AdminAction {
         /// The change, as its command.
         change: String,
     },
@@ -197,15 +199,15 @@ pub enum Event {
 impl Event {
     /// Whether only the leader proposes this kind of event. It is refused in a member's batch: a
     /// faulty member could otherwise remove others.
-    pub fn is_leaders_own(&self) -> bool {
+    pub fn is_leader_only(&self) -> bool {
         match self {
             Self::Away { .. }
             | Self::Expire { .. }
             | Self::ExpireName { .. }
             | Self::RemoveMember { .. }
             | Self::Sweep
-            | Self::Time { .. }
-            | Self::Idle { .. } => true,
+            | Self::ClockTick { .. }
+            | Self::UpdateIdle { .. } => true,
             Self::Attach { .. }
             | Self::Claim { .. }
             | Self::Release { .. }
@@ -219,7 +221,7 @@ impl Event {
             | Self::Tombstone { .. }
             | Self::Pin { .. }
             | Self::RequestedBy { .. }
-            | Self::Administered { .. }
+            | Self::AdminAction { .. }
             | Self::Declare { .. } => false,
         }
     }
@@ -250,9 +252,9 @@ pub struct MemberBatch {
 pub struct Proposal {
     /// At most one batch per member.
     pub batches: Vec<MemberBatch>,
-    /// The [leader-only events](Event::is_leaders_own). They are not retried: a retry could be committed by the next
+    /// The [leader-only events](Event::is_leader_only). They are not retried: a retry could be committed by the next
     /// leader, after the member has returned.
-    pub own: Vec<Event>,
+    pub leader_events: Vec<Event>,
 }
 
 /// The reason why an event changed nothing, for its proposer.

@@ -20,26 +20,26 @@ use crate::error::{Error, Result};
 
 /// The content of a log entry.
 #[derive(Deserialize)]
-pub struct Proposal3 {
-    batches: Vec<Batch3>,
-    own: Vec<Event3>,
+pub struct LegacyProposal {
+    batches: Vec<LegacyBatch>,
+    leader_events: Vec<LegacyEvent>,
 }
 
 #[derive(Deserialize)]
-struct Batch3 {
+struct LegacyBatch {
     member: MemberId,
     incarnation: u64,
     sequence: u64,
-    events: Vec<Event3>,
+    events: Vec<LegacyEvent>,
 }
 
 #[derive(Deserialize)]
-enum Event3 {
-    Attach(ProducerId, Session3, String, PeerInfo, UnixMillis),
-    Claim(Session3, String, Option<String>),
-    Release(Session3, String, Option<String>),
-    Detach(Session3),
-    SetActive(Session3, bool),
+enum LegacyEvent {
+    Attach(ProducerId, LegacySession, String, PeerInfo, UnixMillis),
+    Claim(LegacySession, String, Option<String>),
+    Release(LegacySession, String, Option<String>),
+    Detach(LegacySession),
+    SetActive(LegacySession, bool),
     CreateTopic(String),
     DeleteTopic(String),
     CreateChannel(String, String),
@@ -53,16 +53,16 @@ enum Event3 {
 
 /// A session of a member: its incarnation, and a number. Of two sessions of a producer, the greater is the newer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
-struct Session3(u64, u64);
+struct LegacySession(u64, u64);
 
 /// The session of an attachment that had ended and still had claims to be removed.
-const ENDED: Session3 = Session3(0, 0);
+const ENDED_SESSION: LegacySession = LegacySession(0, 0);
 
 /// The incarnation of a removed member.
-const REMOVED: u64 = u64::MAX;
+const REMOVED_INCARNATION: u64 = u64::MAX;
 
 #[derive(Deserialize)]
-struct MemberRow3 {
+struct LegacyMemberRow {
     incarnation: u64,
     sequence: u64,
     _refused: Vec<(u32, Refusal)>,
@@ -70,8 +70,8 @@ struct MemberRow3 {
 }
 
 #[derive(Deserialize)]
-struct AttachmentRow3 {
-    session: Session3,
+struct LegacyAttachmentRow {
+    session: LegacySession,
     remote_address: String,
     info: PeerInfo,
     active: bool,
@@ -79,47 +79,47 @@ struct AttachmentRow3 {
 }
 
 /// The claims of one name.
-type Claims3 = Vec<(ProducerNumber, MemberId)>;
+type LegacyClaims = Vec<(ProducerNumber, MemberId)>;
 
 #[derive(Deserialize)]
-struct Topic3 {
-    claims: Claims3,
-    channels: BTreeMap<String, Claims3>,
+struct LegacyTopic {
+    claims: LegacyClaims,
+    channels: BTreeMap<String, LegacyClaims>,
     tombstones: BTreeMap<ProducerNumber, UnixMillis>,
 }
 
 /// A registry to which the rest of the log can be applied.
 #[derive(Default)]
-pub struct Registry3 {
+pub struct LegacyRegistry {
     db: RegistrationDb,
     /// The newest session of each producer at each member.
-    sessions: BTreeMap<(MemberId, Session3), ProducerId>,
+    sessions: BTreeMap<(MemberId, LegacySession), ProducerId>,
     /// Incarnation and sequence number of each member's last batch.
-    applied: BTreeMap<MemberId, (u64, u64)>,
+    last_batches: BTreeMap<MemberId, (u64, u64)>,
     /// The last sequence number of each member in `db`.
     sequences: BTreeMap<MemberId, u64>,
     /// The latest time of an event.
-    now: UnixMillis,
+    latest_event_time: UnixMillis,
 }
 
-impl Registry3 {
+impl LegacyRegistry {
     /// Rebuilds the registry from all rows of its table, in the order of their keys.
     ///
     /// # Errors
     /// [`Error::Encoding`] if rows are damaged, or do not have this state hash.
-    pub fn from_rows(rows: &[(Vec<u8>, Vec<u8>)], state_hash: u128) -> Result<Registry3> {
-        let rows = Rows3::read(rows)?;
+    pub fn from_rows(rows: &[(Vec<u8>, Vec<u8>)], state_hash: u128) -> Result<LegacyRegistry> {
+        let rows = LegacyRows::read(rows)?;
         if rows.hash != state_hash {
-            return Err(refuse("rows are missing or changed"));
+            return Err(invalid("rows are missing or changed"));
         }
-        let mut registry = Registry3::default();
+        let mut registry = LegacyRegistry::default();
         let applied = rows
             .members
             .iter()
             .map(|(member, row)| (*member, (row.incarnation, row.sequence)));
-        registry.applied = applied.collect();
-        let (batches, own) = rows.into_events()?;
-        registry.write(batches, own)?;
+        registry.last_batches = applied.collect();
+        let (batches, leader_events) = rows.into_events()?;
+        registry.apply_translated(batches, leader_events)?;
         Ok(registry)
     }
 
@@ -127,22 +127,22 @@ impl Registry3 {
     ///
     /// # Errors
     /// As [`RegistrationDb::apply`].
-    pub fn apply(&mut self, proposal: Proposal3) -> Result<()> {
+    pub fn apply(&mut self, proposal: LegacyProposal) -> Result<()> {
         for batch in proposal.batches {
-            let last = self.applied.entry(batch.member).or_default();
+            let last = self.last_batches.entry(batch.member).or_default();
             let this = (batch.incarnation, batch.sequence);
             // A repeated batch, or one of a removed member.
             if this > *last {
                 *last = this;
-                self.write([(batch.member, batch.events)], Vec::new())?;
+                self.apply_translated([(batch.member, batch.events)], Vec::new())?;
             }
         }
-        self.write([], proposal.own)
+        self.apply_translated([], proposal.leader_events)
     }
 
     /// The latest time in an event; `None` if there was none.
     pub fn last_change(&self) -> Option<UnixMillis> {
-        (self.now > 0).then_some(self.now)
+        (self.latest_event_time > 0).then_some(self.latest_event_time)
     }
 
     /// Pins the names that have no producer, and returns the registry.
@@ -150,29 +150,29 @@ impl Registry3 {
     /// # Errors
     /// As [`RegistrationDb::apply`].
     pub fn finish(mut self) -> Result<RegistrationDb> {
-        let (idle, _) = self.db.idle_after(None, usize::MAX);
-        let lasting = |name: &str| !is_ephemeral(name);
-        let idle = idle
-            .into_iter()
-            .filter(|(topic, channel)| lasting(topic) && channel.as_deref().is_none_or(lasting));
+        let (idle, _) = self.db.unmarked_idle_names_after(None, usize::MAX);
+        let is_persistent = |name: &str| !is_ephemeral(name);
+        let idle = idle.into_iter().filter(|(topic, channel)| {
+            is_persistent(topic) && channel.as_deref().is_none_or(is_persistent)
+        });
         let pin = |(topic, channel)| Event::Pin {
             topic,
             channel,
             pinned: true,
         };
-        let own = idle.map(pin).collect();
+        let leader_events = idle.map(pin).collect();
         self.db.apply(&Proposal {
             batches: Vec::new(),
-            own,
+            leader_events,
         })?;
         Ok(self.db)
     }
 
     /// Translates events and applies them.
-    fn write(
+    fn apply_translated(
         &mut self,
-        batches: impl IntoIterator<Item = (MemberId, Vec<Event3>)>,
-        own: Vec<Event3>,
+        batches: impl IntoIterator<Item = (MemberId, Vec<LegacyEvent>)>,
+        leader_events: Vec<LegacyEvent>,
     ) -> Result<()> {
         let mut proposal = Proposal::default();
         for (member, events) in batches {
@@ -186,29 +186,31 @@ impl Registry3 {
                 member,
                 incarnation: 1,
                 sequence: *sequence,
-                at: self.now,
+                at: self.latest_event_time,
                 events,
             });
         }
-        let own = own.into_iter();
-        proposal.own = own.filter_map(|event| self.translate(0, event)).collect();
+        let leader_events = leader_events.into_iter();
+        proposal.leader_events = leader_events
+            .filter_map(|event| self.translate(0, event))
+            .collect();
         self.db.apply(&proposal)?;
         // Large changes take several steps, which this version's log has as events.
         while self.db.needs_sweep() {
-            let own = vec![Event::Sweep];
+            let leader_events = vec![Event::Sweep];
             self.db.apply(&Proposal {
                 batches: Vec::new(),
-                own,
+                leader_events,
             })?;
         }
         Ok(())
     }
 
     /// Translates an event to the current version; `None` if it has no effect.
-    fn translate(&mut self, member: MemberId, event: Event3) -> Option<Event> {
+    fn translate(&mut self, member: MemberId, event: LegacyEvent) -> Option<Event> {
         let producer = |session| self.sessions.get(&(member, session)).cloned();
         Some(match event {
-            Event3::Attach(producer, session, remote_address, info, at) => {
+            LegacyEvent::Attach(producer, session, remote_address, info, at) => {
                 let known = self
                     .sessions
                     .iter()
@@ -221,7 +223,7 @@ impl Registry3 {
                     self.sessions.remove(&known);
                 }
                 self.sessions.insert((member, session), producer.clone());
-                self.now = self.now.max(at);
+                self.latest_event_time = self.latest_event_time.max(at);
                 Event::Attach {
                     producer,
                     remote_address,
@@ -229,36 +231,39 @@ impl Registry3 {
                     at,
                 }
             }
-            Event3::Claim(session, topic, channel) => Event::Claim {
+            LegacyEvent::Claim(session, topic, channel) => Event::Claim {
                 producer: producer(session)?,
                 topic,
                 channel,
             },
-            Event3::Release(session, topic, channel) => Event::Release {
+            LegacyEvent::Release(session, topic, channel) => Event::Release {
                 producer: producer(session)?,
                 topic,
                 channel,
             },
-            Event3::Detach(session) => Event::Detach {
+            LegacyEvent::Detach(session) => Event::Detach {
                 producer: self.sessions.remove(&(member, session))?,
-                at: self.now,
+                at: self.latest_event_time,
             },
-            Event3::SetActive(session, active) => Event::SetActive {
+            LegacyEvent::SetActive(session, active) => Event::SetActive {
                 producer: producer(session)?,
                 active,
             },
-            Event3::CreateTopic(topic) => Event::CreateTopic { topic },
-            Event3::DeleteTopic(topic) => Event::DeleteTopic { topic },
-            Event3::CreateChannel(topic, channel) => Event::CreateChannel { topic, channel },
-            Event3::DeleteChannel(topic, channel) => Event::DeleteChannel { topic, channel },
-            Event3::Tombstone(topic, node, at) => {
-                self.now = self.now.max(at);
+            LegacyEvent::CreateTopic(topic) => Event::CreateTopic { topic },
+            LegacyEvent::DeleteTopic(topic) => Event::DeleteTopic { topic },
+            LegacyEvent::CreateChannel(topic, channel) => Event::CreateChannel { topic, channel },
+            LegacyEvent::DeleteChannel(topic, channel) => Event::DeleteChannel { topic, channel },
+            LegacyEvent::Tombstone(topic, node, at) => {
+                self.latest_event_time = self.latest_event_time.max(at);
                 Event::Tombstone { topic, node, at }
             }
             // The next start of the member ends its absence.
-            Event3::SuspendMember(_) | Event3::ResumeMember(_) | Event3::Sweep => return None,
-            Event3::RemoveMember(member) => {
-                self.applied.insert(member, (REMOVED, u64::MAX));
+            LegacyEvent::SuspendMember(_) | LegacyEvent::ResumeMember(_) | LegacyEvent::Sweep => {
+                return None;
+            }
+            LegacyEvent::RemoveMember(member) => {
+                self.last_batches
+                    .insert(member, (REMOVED_INCARNATION, u64::MAX));
                 Event::RemoveMember { member }
             }
         })
@@ -266,21 +271,21 @@ impl Registry3 {
 }
 
 /// The events of each member.
-type Batches3 = BTreeMap<MemberId, Vec<Event3>>;
+type LegacyBatches = BTreeMap<MemberId, Vec<LegacyEvent>>;
 
 /// The decoded rows of a registry.
 #[derive(Default)]
-struct Rows3 {
-    members: BTreeMap<MemberId, MemberRow3>,
+struct LegacyRows {
+    members: BTreeMap<MemberId, LegacyMemberRow>,
     producers: BTreeMap<ProducerNumber, ProducerId>,
-    attachments: BTreeMap<(ProducerNumber, MemberId), AttachmentRow3>,
-    topics: BTreeMap<String, Topic3>,
+    attachments: BTreeMap<(ProducerNumber, MemberId), LegacyAttachmentRow>,
+    topics: BTreeMap<String, LegacyTopic>,
     hash: u128,
 }
 
-impl Rows3 {
-    fn read(rows: &[(Vec<u8>, Vec<u8>)]) -> Result<Rows3> {
-        let mut read = Rows3::default();
+impl LegacyRows {
+    fn read(rows: &[(Vec<u8>, Vec<u8>)]) -> Result<LegacyRows> {
+        let mut read = LegacyRows::default();
         let mut topics: BTreeMap<&[u8], Vec<u8>> = BTreeMap::new();
         for (key, value) in rows {
             if let [b't', rest @ ..] = key.as_slice() {
@@ -292,26 +297,26 @@ impl Rows3 {
             read.hash = read.hash.wrapping_add(row_hash(key, value));
             match key.as_slice() {
                 [b'm', id @ ..] => {
-                    let row = decode_1("a member row", value)?;
-                    read.members.insert(u64::from_be_bytes(array(id)?), row);
+                    let row = decode_v1("a member row", value)?;
+                    read.members.insert(u64::from_be_bytes(to_array(id)?), row);
                 }
                 [b'p', number @ ..] => {
-                    let id = decode_1("a producer row", value)?;
+                    let id = decode_v1("a producer row", value)?;
                     read.producers
-                        .insert(u32::from_be_bytes(array(number)?), id);
+                        .insert(u32::from_be_bytes(to_array(number)?), id);
                 }
                 [b'a', a, b, c, d, member @ ..] => {
                     let number = u32::from_be_bytes([*a, *b, *c, *d]);
-                    let row = decode_1("an attachment row", value)?;
-                    let member = u64::from_be_bytes(array(member)?);
+                    let row = decode_v1("an attachment row", value)?;
+                    let member = u64::from_be_bytes(to_array(member)?);
                     read.attachments.insert((number, member), row);
                 }
-                _ => return Err(refuse(format!("it has a row {}", key.escape_ascii()))),
+                _ => return Err(invalid(format!("it has a row {}", key.escape_ascii()))),
             }
         }
         for (name, pieces) in topics {
             let name = String::from_utf8_lossy(name).into_owned();
-            let topic = Topic3::decode(&name, &pieces)?;
+            let topic = LegacyTopic::decode(&name, &pieces)?;
             read.hash = read.hash.wrapping_add(topic.hash(&name)?);
             read.topics.insert(name, topic);
         }
@@ -319,33 +324,34 @@ impl Rows3 {
     }
 
     /// The events that reproduce these rows: the batches of the members, and the leader's events.
-    fn into_events(mut self) -> Result<(Batches3, Vec<Event3>)> {
-        let mut batches = Batches3::new();
-        let mut own = Vec::new();
+    fn into_events(mut self) -> Result<(LegacyBatches, Vec<LegacyEvent>)> {
+        let mut batches = LegacyBatches::new();
+        let mut leader_events = Vec::new();
         // Includes members without attachments, because node ids are never reused.
         for (id, row) in &self.members {
             match row.incarnation {
-                REMOVED => own.push(Event3::RemoveMember(*id)),
+                REMOVED_INCARNATION => leader_events.push(LegacyEvent::RemoveMember(*id)),
                 _ => drop(batches.insert(*id, Vec::new())),
             }
         }
         let mut nodes = BTreeMap::new();
-        self.attachments.retain(|_, row| row.session != ENDED);
+        self.attachments
+            .retain(|_, row| row.session != ENDED_SESSION);
         for ((number, member), row) in &self.attachments {
             let id = self
                 .producers
                 .get(number)
-                .ok_or_else(|| refuse(format!("producer {number} is missing")))?;
+                .ok_or_else(|| invalid(format!("producer {number} is missing")))?;
             let node = format!("{}:{}", id.broadcast_address, row.info.http_port);
             nodes.insert(*number, node);
             let (info, address) = (row.info.clone(), row.remote_address.clone());
             batches.entry(*member).or_default().extend([
-                Event3::Attach(id.clone(), row.session, address, info, row.at),
-                Event3::SetActive(row.session, row.active),
+                LegacyEvent::Attach(id.clone(), row.session, address, info, row.at),
+                LegacyEvent::SetActive(row.session, row.active),
             ]);
         }
         for (name, topic) in self.topics {
-            own.push(Event3::CreateTopic(name.clone()));
+            leader_events.push(LegacyEvent::CreateTopic(name.clone()));
             let channels = topic
                 .channels
                 .into_iter()
@@ -353,28 +359,30 @@ impl Rows3 {
             for (channel, claims) in channels.chain([(None, topic.claims)]) {
                 for (producer, member) in claims {
                     if let Some(row) = self.attachments.get(&(producer, member)) {
-                        let claim = Event3::Claim(row.session, name.clone(), channel.clone());
+                        let claim = LegacyEvent::Claim(row.session, name.clone(), channel.clone());
                         batches.entry(member).or_default().push(claim);
                     }
                 }
-                own.extend(channel.map(|channel| Event3::CreateChannel(name.clone(), channel)));
+                leader_events.extend(
+                    channel.map(|channel| LegacyEvent::CreateChannel(name.clone(), channel)),
+                );
             }
-            own.extend(topic.tombstones.into_iter().filter_map(|(producer, at)| {
+            leader_events.extend(topic.tombstones.into_iter().filter_map(|(producer, at)| {
                 let node = nodes.get(&producer)?.clone();
-                Some(Event3::Tombstone(name.clone(), node, at))
+                Some(LegacyEvent::Tombstone(name.clone(), node, at))
             }));
         }
-        Ok((batches, own))
+        Ok((batches, leader_events))
     }
 }
 
-impl Topic3 {
-    fn decode(name: &str, pieces: &[u8]) -> Result<Topic3> {
+impl LegacyTopic {
+    fn decode(name: &str, pieces: &[u8]) -> Result<LegacyTopic> {
         match pieces.split_first_chunk() {
             Some((length, packed)) if u32::from_be_bytes(*length) as usize == packed.len() => {
-                decode_1("a topic", packed)
+                decode_v1("a topic", packed)
             }
-            _ => Err(refuse(format!("pieces of topic {name} are missing"))),
+            _ => Err(invalid(format!("pieces of topic {name} are missing"))),
         }
     }
 
@@ -384,7 +392,7 @@ impl Topic3 {
             let names = names.iter().map(|name| [name.as_bytes(), &[0]].concat());
             [kind, &names.collect::<Vec<_>>().concat(), &numbers.concat()].concat()
         };
-        let claims = |channel: &str, claims: &Claims3| {
+        let claims = |channel: &str, claims: &LegacyClaims| {
             claims
                 .iter()
                 .map(|(producer, member)| {
@@ -409,16 +417,16 @@ impl Topic3 {
     }
 }
 
-fn decode_1<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T> {
+fn decode_v1<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T> {
     decode(what, &from_version_1(what, bytes.to_vec())?)
 }
 
-fn array<const N: usize>(bytes: &[u8]) -> Result<[u8; N]> {
+fn to_array<const N: usize>(bytes: &[u8]) -> Result<[u8; N]> {
     let array = bytes.try_into();
-    array.map_err(|_| refuse("a key is not as long as it should be"))
+    array.map_err(|_| invalid("a key is not as long as it should be"))
 }
 
-fn refuse(reason: impl Into<String>) -> Error {
+fn invalid(reason: impl Into<String>) -> Error {
     Error::Encoding {
         what: "a registry of format 3",
         reason: reason.into(),

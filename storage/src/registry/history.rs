@@ -66,13 +66,13 @@ pub enum Action {
     /// An operator has changed the membership or a member's settings, or made a backup.
     Administered,
     /// Further changes of this kind within the same second are not remembered.
-    Omitted(Kind),
+    Omitted(ActionKind),
 }
 
 /// A category of entries. Each has its own quota in the history, so that a mass reconnect of nsqds does not displace
 /// the deletions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Kind {
+pub enum ActionKind {
     /// Deletions, tombstones and pins that somebody requested.
     Request,
     /// New topics and channels, and those that nsqds unregistered.
@@ -118,43 +118,43 @@ impl HistoryEntry {
 
 impl Action {
     /// The kind whose quota this action uses.
-    pub fn kind(self) -> Kind {
+    pub fn kind(self) -> ActionKind {
         match self {
             Action::Deleted | Action::Tombstoned | Action::Pinned | Action::Unpinned => {
-                Kind::Request
+                ActionKind::Request
             }
-            Action::Administered => Kind::Admin,
-            Action::Expired => Kind::Retention,
-            Action::Created | Action::Unregistered => Kind::Name,
+            Action::Administered => ActionKind::Admin,
+            Action::Expired => ActionKind::Retention,
+            Action::Created | Action::Unregistered => ActionKind::Name,
             Action::Connected | Action::Disconnected | Action::Inactive | Action::Active => {
-                Kind::Nsqd
+                ActionKind::Nsqd
             }
             Action::Joined
             | Action::Restarted
             | Action::Away
             | Action::Returned
-            | Action::Removed => Kind::Member,
+            | Action::Removed => ActionKind::Member,
             Action::Omitted(kind) => kind,
         }
     }
 }
 
-impl Kind {
+impl ActionKind {
     /// The maximum number of entries of this kind in the history.
-    pub fn most(self) -> usize {
+    pub fn max_entries(self) -> usize {
         match self {
-            Kind::Request | Kind::Name => 3_000,
-            Kind::Nsqd => 2_000,
-            Kind::Member | Kind::Retention | Kind::Admin => 1_000,
+            ActionKind::Request | ActionKind::Name => 3_000,
+            ActionKind::Nsqd => 2_000,
+            ActionKind::Member | ActionKind::Retention | ActionKind::Admin => 1_000,
         }
     }
 
     /// The maximum number of entries of this kind per second; `None` if there is no such limit. A thousand nsqds that
     /// connect at once would otherwise displace everything older, and slow down their own registrations.
-    pub fn most_of_a_second(self) -> Option<usize> {
+    pub fn max_entries_per_second(self) -> Option<usize> {
         match self {
-            Kind::Name | Kind::Nsqd | Kind::Admin => Some(16),
-            Kind::Request | Kind::Member | Kind::Retention => None,
+            ActionKind::Name | ActionKind::Nsqd | ActionKind::Admin => Some(16),
+            ActionKind::Request | ActionKind::Member | ActionKind::Retention => None,
         }
     }
 }

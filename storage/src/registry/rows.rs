@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 use crate::registry::event::Refusal;
 use crate::registry::history::HistoryEntry;
 pub use crate::registry::values::{AttachmentNumber, ProducerNumber};
-use crate::registry::values::{Listed, MemberId, PeerInfo, ProducerId, UnixMillis};
+use crate::registry::values::{MemberId, PeerInfo, ProducerId, RegistrationKey, UnixMillis};
 
 /// A changed row that belongs to no topic.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub enum Row {
     Member(MemberId, MemberRow),
     /// `s member incarnation`: when that incarnation began. Kept while attachments of earlier ones
     /// exist.
-    Start(MemberId, u64, Start),
+    IncarnationStart(MemberId, u64, IncarnationStart),
     /// `p number`: the producer with this number.
     Producer(ProducerNumber, ProducerRow),
     /// `a number`: a member has a session of a producer.
@@ -39,7 +39,7 @@ pub enum Row {
     /// `e number`: the attachment has no session, since this time.
     Vacant(AttachmentNumber, UnixMillis),
     /// `d topic channel`: a channel that was deleted recently.
-    Deleted(String, String, DeletedRow),
+    DeletedChannel(String, String, DeletedChannelRow),
     /// `h number`: an entry of the history.
     History(u64, HistoryEntry),
     /// `w`: the cluster's clock.
@@ -60,14 +60,14 @@ pub struct MemberRow {
     /// The refusals of that batch, which are returned again if the batch is repeated.
     pub refused: Vec<(u32, Refusal)>,
     /// Set while the leader receives no keep-alives from the member.
-    pub away: Option<Away>,
+    pub away: Option<AwayState>,
     /// Whether the member was removed from the cluster. Its late batches are not applied.
     pub removed: bool,
 }
 
 /// The absence of a member that the leader receives no keep-alives from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Away {
+pub struct AwayState {
     /// When the leader noticed the absence. The member's attachments are hidden if this is too long ago.
     pub since: UnixMillis,
     /// When it was last known to be alive.
@@ -76,7 +76,7 @@ pub struct Away {
 
 /// The start of a member's incarnation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Start {
+pub struct IncarnationStart {
     /// When its first batch was made.
     pub at: UnixMillis,
     /// When the previous incarnation was last known to be alive. An estimate if the leader had not
@@ -111,12 +111,12 @@ pub struct AttachmentRow {
     /// When the nsqd sent IDENTIFY.
     pub at: UnixMillis,
     /// Whether the attachment has ended and its claims are being removed step by step.
-    pub leaving: bool,
+    pub is_leaving: bool,
 }
 
 /// A channel that was deleted recently.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DeletedRow {
+pub struct DeletedChannelRow {
     /// When it was deleted.
     pub at: UnixMillis,
     /// The members at which the deletion was requested, ascending.
@@ -129,9 +129,9 @@ pub struct ClockRow {
     /// The time.
     pub at: UnixMillis,
     /// The total time for which the cluster has had a leader, in milliseconds. Never decreases.
-    pub reading: u64,
+    pub uptime_ms: u64,
     /// How long names without producers are kept, in milliseconds; 0 keeps them indefinitely.
-    pub retention: u64,
+    pub retention_ms: u64,
 }
 
 /// The reason why a name is kept even without producers. Ordered by name.
@@ -150,8 +150,8 @@ pub struct Pin {
 pub struct IdleRow {
     /// When the leader noticed that the name is idle.
     pub since: UnixMillis,
-    /// The cluster's [uptime](ClockRow::reading) at that time.
-    pub clock: u64,
+    /// The cluster's [uptime](ClockRow::uptime_ms) at that time.
+    pub uptime_ms: u64,
 }
 
 impl Row {
@@ -159,20 +159,24 @@ impl Row {
     pub fn key(&self) -> Vec<u8> {
         let key = KeyWriter::new;
         match self {
-            Row::Member(member, _) => key(b'm').u64(*member).done(),
-            Row::Start(member, incarnation, _) => key(b's').u64(*member).u64(*incarnation).done(),
-            Row::Producer(number, _) => key(b'p').u32(*number).done(),
-            Row::Attachment(number, _) => key(b'a').u32(*number).done(),
-            Row::Vacant(number, _) => key(b'e').u32(*number).done(),
-            Row::Deleted(topic, channel, _) => key(b'd').name(topic).name(channel).done(),
-            Row::History(number, _) => key(b'h').u64(*number).done(),
-            Row::Clock(_) => key(b'w').done(),
-            Row::Idle(topic, channel, _) => listed(b'i', topic, channel.as_ref()).done(),
+            Row::Member(member, _) => key(b'm').u64(*member).finish(),
+            Row::IncarnationStart(member, incarnation, _) => {
+                key(b's').u64(*member).u64(*incarnation).finish()
+            }
+            Row::Producer(number, _) => key(b'p').u32(*number).finish(),
+            Row::Attachment(number, _) => key(b'a').u32(*number).finish(),
+            Row::Vacant(number, _) => key(b'e').u32(*number).finish(),
+            Row::DeletedChannel(topic, channel, _) => key(b'd').name(topic).name(channel).finish(),
+            Row::History(number, _) => key(b'h').u64(*number).finish(),
+            Row::Clock(_) => key(b'w').finish(),
+            Row::Idle(topic, channel, _) => {
+                registration_key_writer(b'i', topic, channel.as_ref()).finish()
+            }
             Row::Pinned(pin) => {
-                let key = listed(b'k', &pin.topic, pin.channel.as_ref());
+                let key = registration_key_writer(b'k', &pin.topic, pin.channel.as_ref());
                 match &pin.set {
-                    Some(set) => key.name(set).done(),
-                    None => key.done(),
+                    Some(set) => key.name(set).finish(),
+                    None => key.finish(),
                 }
             }
         }
@@ -185,10 +189,10 @@ impl Row {
     pub fn value(&self) -> Result<Vec<u8>> {
         match self {
             Row::Member(_, row) => encode("a member row", row),
-            Row::Start(_, _, start) => encode("a start row", start),
+            Row::IncarnationStart(_, _, start) => encode("a start row", start),
             Row::Producer(_, row) => encode("a producer row", row),
             Row::Attachment(_, row) => encode("an attachment row", row),
-            Row::Deleted(_, _, row) => encode("a deleted row", row),
+            Row::DeletedChannel(_, _, row) => encode("a deleted row", row),
             Row::History(_, entry) => encode("a history entry", entry),
             Row::Clock(row) => encode("a clock row", row),
             Row::Idle(_, _, row) => encode("an idle row", row),
@@ -206,14 +210,16 @@ impl Row {
         let (kind, mut reader) = KeyReader::new(key)?;
         let row = match kind {
             b'm' => Row::Member(reader.u64()?, decode("a member row", value)?),
-            b's' => Row::Start(reader.u64()?, reader.u64()?, decode("a start row", value)?),
+            b's' => {
+                Row::IncarnationStart(reader.u64()?, reader.u64()?, decode("a start row", value)?)
+            }
             b'p' => Row::Producer(reader.u32()?, decode("a producer row", value)?),
             b'a' => Row::Attachment(reader.u32()?, decode("an attachment row", value)?),
             b'e' => {
                 let since = <[u8; 8]>::try_from(value).map_err(|_| bad_key(key))?;
                 Row::Vacant(reader.u32()?, u64::from_be_bytes(since))
             }
-            b'd' => Row::Deleted(
+            b'd' => Row::DeletedChannel(
                 reader.name()?,
                 reader.name()?,
                 decode("a deleted row", value)?,
@@ -221,11 +227,11 @@ impl Row {
             b'h' => Row::History(reader.u64()?, decode("a history entry", value)?),
             b'w' => Row::Clock(decode("a clock row", value)?),
             b'i' => {
-                let (topic, channel) = read_listed(&mut reader)?;
+                let (topic, channel) = read_registration_key(&mut reader)?;
                 Row::Idle(topic, channel, decode("an idle row", value)?)
             }
             b'k' if value.is_empty() => {
-                let (topic, channel) = read_listed(&mut reader)?;
+                let (topic, channel) = read_registration_key(&mut reader)?;
                 let set = (!reader.rest.is_empty()).then(|| reader.name());
                 Row::Pinned(Pin {
                     topic,
@@ -241,12 +247,12 @@ impl Row {
 }
 
 /// Begins the key of a topic, or of a channel of it.
-fn listed(kind: u8, topic: &str, channel: Option<&String>) -> KeyWriter {
+fn registration_key_writer(kind: u8, topic: &str, channel: Option<&String>) -> KeyWriter {
     let channel = channel.map_or("", String::as_str);
     KeyWriter::new(kind).name(topic).name(channel)
 }
 
-fn read_listed(reader: &mut KeyReader<'_>) -> Result<Listed> {
+fn read_registration_key(reader: &mut KeyReader<'_>) -> Result<RegistrationKey> {
     let (topic, channel) = (reader.name()?, reader.name()?);
     Ok((topic, Some(channel).filter(|channel| !channel.is_empty())))
 }
@@ -257,11 +263,11 @@ pub(super) struct KeyWriter(Vec<u8>);
 impl KeyWriter {
     /// A key of this kind.
     pub(super) fn new(kind: u8) -> Self {
-        KeyWriter::reusing(Vec::new(), kind)
+        KeyWriter::with_buffer(Vec::new(), kind)
     }
 
     /// A key of this kind, reusing a buffer whose contents are discarded.
-    fn reusing(mut buffer: Vec<u8>, kind: u8) -> Self {
+    fn with_buffer(mut buffer: Vec<u8>, kind: u8) -> Self {
         buffer.clear();
         buffer.push(kind);
         KeyWriter(buffer)
@@ -284,7 +290,7 @@ impl KeyWriter {
         self
     }
 
-    pub(super) fn done(self) -> Vec<u8> {
+    pub(super) fn finish(self) -> Vec<u8> {
         self.0
     }
 }
@@ -347,7 +353,7 @@ fn bad_key(key: &[u8]) -> Error {
 
 /// A row that belongs to a topic. Borrows its names, since there can be millions of rows.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum TopicFact<'a> {
+pub(crate) enum TopicRow<'a> {
     /// `t topic`: the topic is listed.
     Topic,
     /// `c topic channel`: the channel is listed.
@@ -363,42 +369,44 @@ pub(crate) enum TopicFact<'a> {
     Released(ProducerNumber, Option<&'a str>, UnixMillis),
 }
 
-impl TopicFact<'_> {
+impl TopicRow<'_> {
     /// Writes the row's key to `key`, replacing its contents.
     fn write_key(self, topic: &str, key: &mut Vec<u8>) {
         let buffer = std::mem::take(key);
-        let of = |kind| KeyWriter::reusing(buffer, kind).name(topic);
+        let start_key = |kind| KeyWriter::with_buffer(buffer, kind).name(topic);
         let writer = match self {
-            TopicFact::Topic => of(b't'),
-            TopicFact::Channel(channel) => of(b'c').name(channel),
-            TopicFact::Claim(number, _) => of(b'q').u32(number),
-            TopicFact::ChannelClaim(channel, number) => of(b'r').name(channel).u32(number),
-            TopicFact::Tombstone(number, _) => of(b'x').u32(number),
-            TopicFact::Released(number, None, _) => of(b'u').u32(number),
-            TopicFact::Released(number, Some(channel), _) => of(b'v').name(channel).u32(number),
+            TopicRow::Topic => start_key(b't'),
+            TopicRow::Channel(channel) => start_key(b'c').name(channel),
+            TopicRow::Claim(number, _) => start_key(b'q').u32(number),
+            TopicRow::ChannelClaim(channel, number) => start_key(b'r').name(channel).u32(number),
+            TopicRow::Tombstone(number, _) => start_key(b'x').u32(number),
+            TopicRow::Released(number, None, _) => start_key(b'u').u32(number),
+            TopicRow::Released(number, Some(channel), _) => {
+                start_key(b'v').name(channel).u32(number)
+            }
         };
-        *key = writer.done();
+        *key = writer.finish();
     }
 
     /// The [`row_hash`] of this row. Overwrites `scratch`.
     pub(crate) fn hash(self, topic: &str, scratch: &mut Vec<u8>) -> u128 {
         self.write_key(topic, scratch);
         match self {
-            TopicFact::Claim(_, true) => row_hash(scratch, &[1]),
-            TopicFact::Tombstone(_, at) | TopicFact::Released(_, _, at) => {
+            TopicRow::Claim(_, true) => row_hash(scratch, &[1]),
+            TopicRow::Tombstone(_, at) | TopicRow::Released(_, _, at) => {
                 row_hash(scratch, &at.to_be_bytes())
             }
-            TopicFact::Topic
-            | TopicFact::Channel(_)
-            | TopicFact::Claim(_, false)
-            | TopicFact::ChannelClaim(..) => row_hash(scratch, &[]),
+            TopicRow::Topic
+            | TopicRow::Channel(_)
+            | TopicRow::Claim(_, false)
+            | TopicRow::ChannelClaim(..) => row_hash(scratch, &[]),
         }
     }
 }
 
 /// Rows up to this length are hashed in one call, which is several times faster than streaming. Nearly all names are
 /// far shorter.
-const SHORT: usize = 192;
+const MAX_ONE_SHOT_HASH_BYTES: usize = 192;
 
 /// The contribution of one row to the state hash.
 ///
@@ -406,7 +414,7 @@ const SHORT: usize = 192;
 /// published, so all versions agree on it.
 pub fn row_hash(key: &[u8], value: &[u8]) -> u128 {
     let length = (key.len() as u64).to_be_bytes();
-    let mut row = [0; SHORT];
+    let mut row = [0; MAX_ONE_SHOT_HASH_BYTES];
     let parts = [&length, key, value];
     if let Some(row) = concatenate(&mut row, &parts) {
         return xxhash_rust::xxh3::xxh3_128(row);
@@ -417,14 +425,14 @@ pub fn row_hash(key: &[u8], value: &[u8]) -> u128 {
 }
 
 /// Concatenates the parts in `buffer`; `None` if they do not fit.
-fn concatenate<'a>(room: &'a mut [u8], parts: &[&[u8]]) -> Option<&'a [u8]> {
+fn concatenate<'a>(buffer: &'a mut [u8], parts: &[&[u8]]) -> Option<&'a [u8]> {
     let mut end = 0;
     for part in parts {
         let start = end;
         end += part.len();
-        room.get_mut(start..end)?.copy_from_slice(part);
+        buffer.get_mut(start..end)?.copy_from_slice(part);
     }
-    room.get(..end)
+    buffer.get(..end)
 }
 
 #[cfg(test)]
@@ -434,7 +442,7 @@ mod tests {
     /// Members with different versions compare their hashes.
     #[test]
     fn a_hash_does_not_depend_on_how_it_is_computed() {
-        for length in 0..2 * SHORT {
+        for length in 0..2 * MAX_ONE_SHOT_HASH_BYTES {
             let key: Vec<u8> = (0..length).map(|at| at as u8).collect();
             for value in [&[][..], &[1], &[7; 100]] {
                 let mut hasher = xxhash_rust::xxh3::Xxh3::new();

@@ -21,7 +21,7 @@ pub type ProducerNumber = u32;
 pub type AttachmentNumber = u32;
 
 /// A topic, and optionally one of its channels: nsqlookupd's key and subkey.
-pub type Listed = (String, Option<String>);
+pub type RegistrationKey = (String, Option<String>);
 
 /// The suffix that marks a topic or channel as ephemeral, as in nsqd and nsqlookupd.
 const EPHEMERAL_SUFFIX: &str = "#ephemeral";

@@ -26,19 +26,19 @@ const MAGIC: &[u8; 8] = b"RLOOKUPD";
 /// The version written by [`SnapshotWriter`].
 pub(crate) const VERSION: u8 = 3;
 
-const ROW: u8 = b'r';
-const TOPIC: u8 = b't';
-const END: u8 = b'e';
+const TAG_ROW: u8 = b'r';
+const TAG_TOPIC: u8 = b't';
+const TAG_END: u8 = b'e';
 
 const CHECKSUM_BYTES: u64 = 4;
 
 /// The contents of a snapshot.
 #[derive(Debug)]
-pub struct Decoded {
+pub struct DecodedSnapshot {
     /// The registry.
     pub db: RegistrationDb,
     /// The applied state passed to `SnapshotWriter::begin`.
-    pub mark: Vec<u8>,
+    pub applied_state: Vec<u8>,
 }
 
 /// Writes a snapshot record by record, and checks that the records add up to the state hash.
@@ -46,72 +46,77 @@ pub(crate) struct SnapshotWriter<'a, W> {
     out: W,
     path: &'a Path,
     hasher: crc32fast::Hasher,
-    expected: u128,
-    found: u128,
-    count: u64,
-    written: u64,
+    expected_hash: u128,
+    actual_hash: u128,
+    record_count: u64,
+    bytes_written: u64,
 }
 
 impl<'a, W: Write> SnapshotWriter<'a, W> {
     /// Starts the snapshot of a registry with this state hash. `path` is named in errors.
-    pub(crate) fn begin(out: W, path: &'a Path, state_hash: u128, mark: &[u8]) -> Result<Self> {
+    pub(crate) fn begin(
+        out: W,
+        path: &'a Path,
+        state_hash: u128,
+        applied_state: &[u8],
+    ) -> Result<Self> {
         let mut writer = SnapshotWriter {
             out,
             path,
             hasher: crc32fast::Hasher::new(),
-            expected: state_hash,
-            found: 0,
-            count: 0,
-            written: 0,
+            expected_hash: state_hash,
+            actual_hash: 0,
+            record_count: 0,
+            bytes_written: 0,
         };
-        writer.put(MAGIC)?;
-        writer.put(&[VERSION])?;
-        writer.put(&state_hash.to_be_bytes())?;
-        writer.value(mark)?;
+        writer.write_bytes(MAGIC)?;
+        writer.write_bytes(&[VERSION])?;
+        writer.write_bytes(&state_hash.to_be_bytes())?;
+        writer.write_value(applied_state)?;
         Ok(writer)
     }
 
     /// Adds a row that belongs to no topic.
-    pub(crate) fn row(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
-        self.found = self.found.wrapping_add(row_hash(key, value));
-        self.record(ROW, key, value)
+    pub(crate) fn write_row(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
+        self.actual_hash = self.actual_hash.wrapping_add(row_hash(key, value));
+        self.write_record(TAG_ROW, key, value)
     }
 
-    /// Adds a topic encoded by [`RegistrationDb::pack`].
-    pub(crate) fn topic(&mut self, name: &str, packed: &[u8]) -> Result<()> {
-        self.found = self.found.wrapping_add(topic_hash(name, packed)?);
-        self.record(TOPIC, name.as_bytes(), packed)
+    /// Adds a topic encoded by [`RegistrationDb::encode_topic`].
+    pub(crate) fn write_topic(&mut self, name: &str, packed: &[u8]) -> Result<()> {
+        self.actual_hash = self.actual_hash.wrapping_add(topic_hash(name, packed)?);
+        self.write_record(TAG_TOPIC, name.as_bytes(), packed)
     }
 
     /// Ends the snapshot. Returns the underlying writer, and the snapshot's length.
     pub(crate) fn finish(mut self) -> Result<(W, u64)> {
-        if self.found != self.expected {
-            return Err(refuse("its rows do not match its state hash"));
+        if self.actual_hash != self.expected_hash {
+            return Err(invalid("its rows do not match its state hash"));
         }
-        self.put(&[END])?;
-        self.put(&self.count.to_be_bytes())?;
+        self.write_bytes(&[TAG_END])?;
+        self.write_bytes(&self.record_count.to_be_bytes())?;
         let checksum = self.hasher.clone().finalize();
-        self.put(&checksum.to_be_bytes())?;
+        self.write_bytes(&checksum.to_be_bytes())?;
         self.out.flush().map_err(Error::io("write", self.path))?;
-        Ok((self.out, self.written))
+        Ok((self.out, self.bytes_written))
     }
 
-    fn record(&mut self, kind: u8, key: &[u8], value: &[u8]) -> Result<()> {
-        self.count += 1;
-        self.put(&[kind])?;
-        self.value(key)?;
-        self.value(value)
+    fn write_record(&mut self, kind: u8, key: &[u8], value: &[u8]) -> Result<()> {
+        self.record_count += 1;
+        self.write_bytes(&[kind])?;
+        self.write_value(key)?;
+        self.write_value(value)
     }
 
-    fn value(&mut self, value: &[u8]) -> Result<()> {
-        let length = u32::try_from(value.len()).map_err(|_| refuse("a value is too long"))?;
-        self.put(&length.to_be_bytes())?;
-        self.put(value)
+    fn write_value(&mut self, value: &[u8]) -> Result<()> {
+        let length = u32::try_from(value.len()).map_err(|_| invalid("a value is too long"))?;
+        self.write_bytes(&length.to_be_bytes())?;
+        self.write_bytes(value)
     }
 
-    fn put(&mut self, bytes: &[u8]) -> Result<()> {
+    fn write_bytes(&mut self, bytes: &[u8]) -> Result<()> {
         self.hasher.update(bytes);
-        self.written += bytes.len() as u64;
+        self.bytes_written += bytes.len() as u64;
         self.out
             .write_all(bytes)
             .map_err(Error::io("write", self.path))
@@ -119,173 +124,178 @@ impl<'a, W: Write> SnapshotWriter<'a, W> {
 }
 
 /// Reads a snapshot of `length` bytes written by [`SnapshotWriter`].
-pub(crate) fn read(input: impl Read, length: u64, path: &Path) -> Result<Decoded> {
-    let mut reader = Reader::begin(input, length, path)?;
+pub(crate) fn read(input: impl Read, length: u64, path: &Path) -> Result<DecodedSnapshot> {
+    let mut reader = SnapshotReader::begin(input, length, path)?;
     let mut loader = Loader::default();
-    while let Some(record) = reader.record()? {
+    while let Some(record) = reader.read_record()? {
         match record {
-            Record::Row(key, value) => loader.row(&key, &value)?,
-            Record::Topic(name, packed) => loader.topic(name.into(), &packed)?,
+            Record::Row(key, value) => loader.add_row(&key, &value)?,
+            Record::Topic(name, packed) => loader.add_topic(name.into(), &packed)?,
         }
     }
-    let (state_hash, mark) = reader.finish()?;
+    let (state_hash, applied_state) = reader.finish()?;
     let db = loader.finish()?;
     if db.state_hash() != state_hash {
-        return Err(refuse("its rows do not match its state hash"));
+        return Err(invalid("its rows do not match its state hash"));
     }
-    Ok(Decoded { db, mark })
+    Ok(DecodedSnapshot { db, applied_state })
 }
 
 /// The part of a snapshot before its records.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Head {
+pub struct SnapshotHeader {
     /// The registry's state hash.
     pub state_hash: u128,
     /// The applied state passed to `SnapshotWriter::begin`.
-    pub mark: Vec<u8>,
+    pub applied_state: Vec<u8>,
 }
 
 /// Reads the header of a snapshot.
-pub(crate) fn read_head(input: impl Read, length: u64, path: &Path) -> Result<Head> {
-    let Reader {
-        state_hash, mark, ..
-    } = Reader::begin(input, length, path)?;
-    Ok(Head { state_hash, mark })
+pub(crate) fn read_header(input: impl Read, length: u64, path: &Path) -> Result<SnapshotHeader> {
+    let SnapshotReader {
+        state_hash,
+        applied_state,
+        ..
+    } = SnapshotReader::begin(input, length, path)?;
+    Ok(SnapshotHeader {
+        state_hash,
+        applied_state,
+    })
 }
 
 /// Checks that a snapshot is intact, without decoding it.
 pub(crate) fn verify(input: impl Read, length: u64, path: &Path) -> Result<()> {
-    let mut reader = Reader::begin(input, length, path)?;
+    let mut reader = SnapshotReader::begin(input, length, path)?;
     let mut buffer = vec![0; 64 << 10];
-    while reader.left > 0 {
-        let next = reader.left.min(buffer.len() as u64) as usize;
-        reader.get(&mut buffer[..next])?;
+    while reader.remaining > 0 {
+        let next = reader.remaining.min(buffer.len() as u64) as usize;
+        reader.read_hashed(&mut buffer[..next])?;
     }
-    reader.check()
+    reader.verify_checksum()
 }
 
 /// Memory for a long value is allocated in steps of this size, as its bytes arrive: the length may be
 /// forged.
-const STEP_BYTES: usize = 1 << 20;
+const ALLOCATION_STEP_BYTES: usize = 1 << 20;
 
 enum Record {
     Row(Vec<u8>, Vec<u8>),
     Topic(String, Vec<u8>),
 }
 
-struct Reader<'a, R> {
+struct SnapshotReader<'a, R> {
     input: R,
     path: &'a Path,
     hasher: crc32fast::Hasher,
     /// Bytes left before the checksum.
-    left: u64,
+    remaining: u64,
     state_hash: u128,
-    mark: Vec<u8>,
-    count: u64,
+    applied_state: Vec<u8>,
+    record_count: u64,
 }
 
-impl<'a, R: Read> Reader<'a, R> {
+impl<'a, R: Read> SnapshotReader<'a, R> {
     fn begin(input: R, length: u64, path: &'a Path) -> Result<Self> {
-        let left = length.checked_sub(CHECKSUM_BYTES);
-        let mut reader = Reader {
+        let remaining = length.checked_sub(CHECKSUM_BYTES);
+        let mut reader = SnapshotReader {
             input,
             path,
             hasher: crc32fast::Hasher::new(),
-            left: left.ok_or_else(|| refuse("it is truncated"))?,
+            remaining: remaining.ok_or_else(|| invalid("it is truncated"))?,
             state_hash: 0,
-            mark: Vec::new(),
-            count: 0,
+            applied_state: Vec::new(),
+            record_count: 0,
         };
-        if reader.array::<8>()? != *MAGIC {
-            return Err(refuse("it has no snapshot header"));
+        if reader.read_array::<8>()? != *MAGIC {
+            return Err(invalid("it has no snapshot header"));
         }
-        let [version] = reader.array()?;
+        let [version] = reader.read_array()?;
         if version != VERSION {
-            return Err(refuse(format!(
+            return Err(invalid(format!(
                 "format version {version} is not supported, only {VERSION} is"
             )));
         }
-        reader.state_hash = u128::from_be_bytes(reader.array()?);
-        reader.mark = reader.value()?;
+        reader.state_hash = u128::from_be_bytes(reader.read_array()?);
+        reader.applied_state = reader.read_value()?;
         Ok(reader)
     }
 
     /// The next record; `None` at the end.
-    fn record(&mut self) -> Result<Option<Record>> {
-        let [kind] = self.array()?;
-        if kind == END {
+    fn read_record(&mut self) -> Result<Option<Record>> {
+        let [kind] = self.read_array()?;
+        if kind == TAG_END {
             return Ok(None);
         }
-        self.count += 1;
-        let (key, value) = (self.value()?, self.value()?);
+        self.record_count += 1;
+        let (key, value) = (self.read_value()?, self.read_value()?);
         match kind {
-            ROW => Ok(Some(Record::Row(key, value))),
-            TOPIC => {
+            TAG_ROW => Ok(Some(Record::Row(key, value))),
+            TAG_TOPIC => {
                 let name = String::from_utf8(key)
-                    .map_err(|_| refuse("the name of a topic is not UTF-8"))?;
+                    .map_err(|_| invalid("the name of a topic is not UTF-8"))?;
                 Ok(Some(Record::Topic(name, value)))
             }
-            _ => Err(refuse("a record has an unknown kind")),
+            _ => Err(invalid("a record has an unknown kind")),
         }
     }
 
     /// Checks the trailer. Returns the state hash and the applied state.
     fn finish(mut self) -> Result<(u128, Vec<u8>)> {
-        let count = u64::from_be_bytes(self.array()?);
-        if count != self.count || self.left != 0 {
-            return Err(refuse("its row count is wrong"));
+        let count = u64::from_be_bytes(self.read_array()?);
+        if count != self.record_count || self.remaining != 0 {
+            return Err(invalid("its row count is wrong"));
         }
-        self.check()?;
-        Ok((self.state_hash, self.mark))
+        self.verify_checksum()?;
+        Ok((self.state_hash, self.applied_state))
     }
 
-    fn check(&mut self) -> Result<()> {
+    fn verify_checksum(&mut self) -> Result<()> {
         let expected = self.hasher.clone().finalize();
         let mut checksum = [0; CHECKSUM_BYTES as usize];
-        self.fill(&mut checksum)?;
+        self.read_exact(&mut checksum)?;
         if u32::from_be_bytes(checksum) == expected {
             Ok(())
         } else {
-            Err(refuse("it fails its checksum"))
+            Err(invalid("it fails its checksum"))
         }
     }
 
-    fn value(&mut self) -> Result<Vec<u8>> {
-        let length = u32::from_be_bytes(self.array()?) as usize;
+    fn read_value(&mut self) -> Result<Vec<u8>> {
+        let length = u32::from_be_bytes(self.read_array()?) as usize;
         let mut value = Vec::new();
         while value.len() < length {
-            let begun = value.len();
-            value.resize(length.min(begun + STEP_BYTES), 0);
-            self.get(&mut value[begun..])?;
+            let start = value.len();
+            value.resize(length.min(start + ALLOCATION_STEP_BYTES), 0);
+            self.read_hashed(&mut value[start..])?;
         }
         Ok(value)
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
+    fn read_array<const N: usize>(&mut self) -> Result<[u8; N]> {
         let mut array = [0; N];
-        self.get(&mut array)?;
+        self.read_hashed(&mut array)?;
         Ok(array)
     }
 
-    fn get(&mut self, bytes: &mut [u8]) -> Result<()> {
-        let left = self.left.checked_sub(bytes.len() as u64);
-        self.left = left.ok_or_else(|| refuse("it is truncated"))?;
-        self.fill(bytes)?;
+    fn read_hashed(&mut self, bytes: &mut [u8]) -> Result<()> {
+        let remaining = self.remaining.checked_sub(bytes.len() as u64);
+        self.remaining = remaining.ok_or_else(|| invalid("it is truncated"))?;
+        self.read_exact(bytes)?;
         self.hasher.update(bytes);
         Ok(())
     }
 
-    fn fill(&mut self, bytes: &mut [u8]) -> Result<()> {
+    fn read_exact(&mut self, bytes: &mut [u8]) -> Result<()> {
         match self.input.read_exact(bytes) {
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
-                Err(refuse("it is truncated"))
+                Err(invalid("it is truncated"))
             }
-            outcome => outcome.map_err(Error::io("read", self.path)),
+            result => result.map_err(Error::io("read", self.path)),
         }
     }
 }
 
-fn refuse(reason: impl Into<String>) -> Error {
+fn invalid(reason: impl Into<String>) -> Error {
     Error::Encoding {
         what: "a snapshot",
         reason: reason.into(),
@@ -336,21 +346,22 @@ mod tests {
         Path::new("snapshot")
     }
 
-    fn encode(db: &RegistrationDb, mark: &[u8]) -> Vec<u8> {
-        let mut writer = SnapshotWriter::begin(Vec::new(), path(), db.state_hash(), mark).unwrap();
+    fn encode(db: &RegistrationDb, applied_state: &[u8]) -> Vec<u8> {
+        let mut writer =
+            SnapshotWriter::begin(Vec::new(), path(), db.state_hash(), applied_state).unwrap();
         for row in db.rows() {
-            writer.row(&row.key(), &row.value().unwrap()).unwrap();
+            writer.write_row(&row.key(), &row.value().unwrap()).unwrap();
         }
         for topic in db.topics() {
-            let packed = db.pack(topic).unwrap().unwrap();
-            writer.topic(topic, &packed).unwrap();
+            let packed = db.encode_topic(topic).unwrap().unwrap();
+            writer.write_topic(topic, &packed).unwrap();
         }
         let (bytes, length) = writer.finish().unwrap();
         assert_eq!(bytes.len() as u64, length);
         bytes
     }
 
-    fn decode(bytes: &[u8]) -> Result<Decoded> {
+    fn decode(bytes: &[u8]) -> Result<DecodedSnapshot> {
         let decoded = read(bytes, bytes.len() as u64, path());
         let verified = verify(bytes, bytes.len() as u64, path());
         // The converse need not hold: `verify` does not decode the records.
@@ -369,17 +380,17 @@ mod tests {
 
     #[test]
     fn a_registry_round_trips() {
-        for (db, mark) in [
+        for (db, applied_state) in [
             (registry(), b"mark".as_slice()),
             (RegistrationDb::new(), b""),
         ] {
-            let bytes = encode(&db, mark);
+            let bytes = encode(&db, applied_state);
             let decoded = decode(&bytes).unwrap();
-            assert_eq!(decoded.mark, mark);
+            assert_eq!(decoded.applied_state, applied_state);
             assert_eq!(decoded.db.state_hash(), db.state_hash());
-            assert_eq!(encode(&decoded.db, mark), bytes);
-            let found = read_head(&bytes[..], bytes.len() as u64, path()).unwrap();
-            assert_eq!(found.mark, mark);
+            assert_eq!(encode(&decoded.db, applied_state), bytes);
+            let found = read_header(&bytes[..], bytes.len() as u64, path()).unwrap();
+            assert_eq!(found.applied_state, applied_state);
             assert_eq!(found.state_hash, db.state_hash());
         }
     }
@@ -420,12 +431,12 @@ mod tests {
     }
 
     #[test]
-    fn rows_that_do_not_add_up_are_never_written() {
+    fn rows_that_do_not_match_the_state_hash_are_never_written() {
         let db = registry();
         let mut writer =
             SnapshotWriter::begin(Vec::new(), path(), db.state_hash(), b"mark").unwrap();
         for row in db.rows() {
-            writer.row(&row.key(), &row.value().unwrap()).unwrap();
+            writer.write_row(&row.key(), &row.value().unwrap()).unwrap();
         }
         writer.finish().expect_err("topics are missing");
     }

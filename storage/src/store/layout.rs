@@ -4,22 +4,22 @@
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 
-use crate::disk::fs::{create_private_folder, names_in, sync_folder};
+use crate::disk::fs::{create_private_dir, list_file_names, sync_dir};
 use crate::disk::record_file::RecordFile;
 use crate::disk::write_gate::WriteGate;
 use crate::error::{Error, Result};
-use crate::log::durable_mark::{DurableMark, FILE as HARD_STATE_FILE, Mark};
-use crate::log::segments::{FOLDER as LOG_DIR, create_log};
+use crate::log::durable_mark::{FILE_NAME as HARD_STATE_FILE, HardState, HardStateFile};
+use crate::log::segments::{DIR as LOG_DIR, create_log};
 use crate::snapshots::is_file_at;
-use crate::store::registration_store::FOLDER as TABLES_DIR;
-use crate::store::{FORMAT, OLDEST_FORMAT, own_files};
+use crate::store::registration_store::DIR as TABLES_DIR;
+use crate::store::{FORMAT_VERSION, MIN_FORMAT_VERSION, own_files};
 
-pub(super) const LOCK_FILE: &str = own_files::LOCK;
+pub(super) const LOCK_FILE: &str = own_files::LOCK_FILE;
 /// Name of the file with the format version.
-pub const FORMAT_FILE: &str = own_files::FORMAT;
+pub const FORMAT_FILE: &str = own_files::FORMAT_FILE;
 
 /// The lock of a data path. It is released when the last clone of the file is closed, or the process exits.
-pub(super) struct Lock<'a> {
+pub(super) struct DataPathLock<'a> {
     data_path: &'a Path,
     file: File,
     /// Whether the file did not exist before.
@@ -27,7 +27,7 @@ pub(super) struct Lock<'a> {
 }
 
 /// Locks the data path.
-pub(super) fn lock(data_path: &Path) -> Result<Lock<'_>> {
+pub(super) fn lock(data_path: &Path) -> Result<DataPathLock<'_>> {
     let path = data_path.join(LOCK_FILE);
     loop {
         let is_new = !path.exists();
@@ -40,7 +40,7 @@ pub(super) fn lock(data_path: &Path) -> Result<Lock<'_>> {
         match file.try_lock() {
             // Otherwise another process has removed the file in the meantime.
             Ok(()) if is_file_at(&file, &path) => {
-                return Ok(Lock {
+                return Ok(DataPathLock {
                     data_path,
                     file,
                     is_new,
@@ -57,7 +57,7 @@ pub(super) fn lock(data_path: &Path) -> Result<Lock<'_>> {
     }
 }
 
-impl Lock<'_> {
+impl DataPathLock<'_> {
     /// Returns the right to write to the data path.
     pub(super) fn gate(&self) -> Result<WriteGate> {
         let file = self
@@ -68,7 +68,7 @@ impl Lock<'_> {
     }
 
     /// Removes the lock file if this lock created it, so that a failed start leaves nothing behind.
-    pub(super) fn withdraw(self) {
+    pub(super) fn remove_if_new(self) {
         if self.is_new {
             // An empty file does no harm.
             let _ = std::fs::remove_file(self.data_path.join(LOCK_FILE));
@@ -83,92 +83,92 @@ pub fn is_in_use(data_path: &Path) -> bool {
 }
 
 /// What a data path contains.
-pub(super) struct Found {
+pub(super) struct Layout {
     /// The format version; `None` if the data path is new, or its creation was interrupted.
     pub(super) format: Option<u32>,
-    pub(super) mark: Mark,
+    pub(super) hard_state: HardState,
     /// Whether the tables are missing although they must have existed.
     pub(super) tables_missing: bool,
 }
 
 /// Checks that a data path is new or complete. Changes nothing.
-pub(super) fn check(data_path: &Path) -> Result<Found> {
+pub(super) fn check(data_path: &Path) -> Result<Layout> {
     let format = RecordFile::new(data_path.join(FORMAT_FILE)).load()?;
     // Checked before anything else is read: a newer format may store the hard state differently.
     let format = format
-        .map(|format| checked_format(data_path, &format))
+        .map(|format| parse_format(data_path, &format))
         .transpose()?;
     let missing = |name| Err(Error::corrupt(data_path, format!("`{name}` is missing")));
-    let mark = DurableMark::read(data_path)?;
-    let used = mark.is_some_and(|mark| mark != Mark::default());
-    let found = own_files::found(data_path)?;
+    let hard_state = HardStateFile::read(data_path)?;
+    let is_used = hard_state.is_some_and(|hard_state| hard_state != HardState::default());
+    let found = own_files::list_existing(data_path)?;
     let has = |name| found.contains(&name);
-    match (format, mark) {
+    match (format, hard_state) {
         // The hard state is created first.
-        (None, _) if used || found.iter().any(|name| *name != HARD_STATE_FILE) => {
+        (None, _) if is_used || found.iter().any(|name| *name != HARD_STATE_FILE) => {
             return missing(FORMAT_FILE);
         }
         (Some(_), None) => return missing(HARD_STATE_FILE),
         _ => {}
     }
-    if (used || has(TABLES_DIR)) && !has(LOG_DIR) {
+    if (is_used || has(TABLES_DIR)) && !has(LOG_DIR) {
         return missing(LOG_DIR);
     }
-    Ok(Found {
+    Ok(Layout {
         format,
-        mark: mark.unwrap_or_default(),
-        tables_missing: used && !has(TABLES_DIR),
+        hard_state: hard_state.unwrap_or_default(),
+        tables_missing: is_used && !has(TABLES_DIR),
     })
 }
 
 /// Creates the files of a new data path, in this order: hard state, format, log. So if a file is missing while a later
 /// one exists, it was lost. Existing files are left unchanged.
-pub(super) fn create_missing(data_path: &Path, found: &Found) -> Result<()> {
+pub(super) fn create_missing(data_path: &Path, found: &Layout) -> Result<()> {
     if found.format.is_none() {
-        DurableMark::create(data_path)?;
+        HardStateFile::create(data_path)?;
         save_format(data_path)?;
     }
     create_log(data_path)
 }
 
 /// Opens the hard state of a data path that was checked.
-pub(super) fn open_mark(data_path: &Path) -> Result<DurableMark> {
-    let mark = DurableMark::load(data_path)?;
-    mark.ok_or_else(|| Error::corrupt(data_path, format!("`{HARD_STATE_FILE}` is missing")))
+pub(super) fn open_hard_state(data_path: &Path) -> Result<HardStateFile> {
+    let hard_state = HardStateFile::load(data_path)?;
+    hard_state.ok_or_else(|| Error::corrupt(data_path, format!("`{HARD_STATE_FILE}` is missing")))
 }
 
 /// Records that the data path has the current format.
 pub(super) fn save_format(data_path: &Path) -> Result<()> {
     let format = RecordFile::new(data_path.join(FORMAT_FILE));
-    format.save(&FORMAT.to_be_bytes())
+    format.save(&FORMAT_VERSION.to_be_bytes())
 }
 
-fn checked_format(data_path: &Path, found: &[u8]) -> Result<u32> {
+fn parse_format(data_path: &Path, found: &[u8]) -> Result<u32> {
     let found = <[u8; 4]>::try_from(found)
         .map(u32::from_be_bytes)
         .map_err(|_| Error::corrupt(data_path, format!("`{FORMAT_FILE}` is not a number")))?;
-    if found < OLDEST_FORMAT {
+    if found < MIN_FORMAT_VERSION {
         return Err(Error::OlderFormat {
             path: data_path.to_path_buf(),
             found,
-            supported: OLDEST_FORMAT,
+            supported: MIN_FORMAT_VERSION,
         });
     }
-    if found > FORMAT {
+    if found > FORMAT_VERSION {
         return Err(Error::NewerFormat {
             path: data_path.to_path_buf(),
             found,
-            supported: FORMAT,
+            supported: FORMAT_VERSION,
         });
     }
     Ok(found)
 }
 
 /// The prefix of a set-aside directory's name. A number follows.
-const PREFIX: &str = "set-aside-";
+const SET_ASIDE_PREFIX: &str = "set-aside-";
 
 /// The suffix of that name while the directory is being filled.
-const UNFINISHED: &str = ".unfinished";
+const UNFINISHED_SUFFIX: &str = ".unfinished";
 
 /// Moves the member's data into a new subdirectory, and returns it. No process may be using the data path.
 ///
@@ -176,38 +176,38 @@ const UNFINISHED: &str = ".unfinished";
 /// [`Error::Locked`] if a process uses the data path, [`Error::Io`] if files cannot be moved.
 pub fn set_aside(data_path: &Path) -> Result<PathBuf> {
     let _locked = lock(data_path)?;
-    let name = unused_name(data_path);
-    create_private_folder(&data_path.join(name.clone() + UNFINISHED))?;
-    sync_folder(data_path)?;
+    let name = next_set_aside_name(data_path);
+    create_private_dir(&data_path.join(name.clone() + UNFINISHED_SUFFIX))?;
+    sync_dir(data_path)?;
     finish_setting_aside(data_path)?;
     Ok(data_path.join(name))
 }
 
 /// The first unused name for a set-aside directory.
-pub(super) fn unused_name(data_path: &Path) -> String {
-    let mut names = (1..).map(|number: u32| format!("{PREFIX}{number}"));
+pub(super) fn next_set_aside_name(data_path: &Path) -> String {
+    let mut names = (1..).map(|number: u32| format!("{SET_ASIDE_PREFIX}{number}"));
     let is_unused = |name: &String| {
-        !data_path.join(name).exists() && !data_path.join(name.clone() + UNFINISHED).exists()
+        !data_path.join(name).exists() && !data_path.join(name.clone() + UNFINISHED_SUFFIX).exists()
     };
     names.find(is_unused).unwrap_or_default()
 }
 
 /// Completes a move that an earlier process began.
 pub(super) fn finish_setting_aside(data_path: &Path) -> Result<()> {
-    for name in names_in(data_path)? {
+    for name in list_file_names(data_path)? {
         let number = name
-            .strip_prefix(PREFIX)
+            .strip_prefix(SET_ASIDE_PREFIX)
             .unwrap_or_default()
-            .strip_suffix(UNFINISHED)
+            .strip_suffix(UNFINISHED_SUFFIX)
             .unwrap_or_default();
         if number.parse::<u32>().is_err() {
             continue;
         }
-        let folder = data_path.join(&name);
-        own_files::move_all(data_path, &folder)?;
-        let done = data_path.join(format!("{PREFIX}{number}"));
-        std::fs::rename(&folder, &done).map_err(Error::io("move", &folder))?;
-        sync_folder(data_path)?;
+        let dir = data_path.join(&name);
+        own_files::move_all(data_path, &dir)?;
+        let done = data_path.join(format!("{SET_ASIDE_PREFIX}{number}"));
+        std::fs::rename(&dir, &done).map_err(Error::io("move", &dir))?;
+        sync_dir(data_path)?;
     }
     Ok(())
 }
@@ -219,23 +219,23 @@ mod tests {
     use super::*;
     use crate::store::Store;
 
-    fn sorted(folder: &Path) -> Vec<String> {
-        let mut names = names_in(folder).unwrap();
+    fn sorted_file_names(dir: &Path) -> Vec<String> {
+        let mut names = list_file_names(dir).unwrap();
         names.sort();
         names
     }
 
     #[test]
     fn all_data_is_moved() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path();
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path();
         let store = Store::open(path).unwrap();
         assert!(matches!(set_aside(path), Err(Error::Locked { .. })));
         store.close().unwrap();
-        let before = sorted(path);
+        let before = sorted_file_names(path);
         let first = set_aside(path).unwrap();
-        assert_eq!(sorted(path), ["LOCK", "set-aside-1"]);
-        let mut kept = sorted(&first);
+        assert_eq!(sorted_file_names(path), ["LOCK", "set-aside-1"]);
+        let mut kept = sorted_file_names(&first);
         kept.push("LOCK".into());
         kept.sort();
         assert_eq!(kept, before);
@@ -248,8 +248,8 @@ mod tests {
 
     #[test]
     fn an_interrupted_move_is_completed() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path();
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path();
         Store::open(path).unwrap().close().unwrap();
         let unfinished = path.join("set-aside-1.unfinished");
         fs::create_dir(&unfinished).unwrap();

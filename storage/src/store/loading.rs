@@ -6,27 +6,27 @@
 
 use std::path::{Path, PathBuf};
 
-use super::registration_store::Loaded;
+use super::registration_store::Checkpoint;
 use super::registration_store::expendable::{discard, set_aside};
-use super::{FORMAT, Store, layout};
+use super::{FORMAT_VERSION, Store, layout};
 use crate::error::{Error, Result};
 use crate::log::RaftLog;
 use crate::registry::db::RegistrationDb;
 use crate::snapshots::SnapshotFiles;
 
 /// Tables up to this size are never rebuilt because of their size.
-const SMALL_TABLES: u64 = 64 << 20;
+const MIN_SHRINKABLE_TABLES_BYTES: u64 = 64 << 20;
 
 /// Tables are rebuilt if they are this many times as large as their contents. Up to two thirds of the topic blocks are
 /// garbage, and sled takes up to twice their size.
-const MOST_TIMES_CONTENTS: u64 = 8;
+const MAX_SPACE_AMPLIFICATION: u64 = 8;
 
 /// Since this format, topics that are written together share values. Earlier tables are replaced.
-const PARCELS: u32 = 8;
+const TOPIC_BLOCKS_FORMAT_VERSION: u32 = 8;
 
 /// Reasons why the tables cannot be used.
-pub(super) const MISSING: &str = "its tables are missing";
-const EARLIER: &str = "they have an earlier format";
+pub(super) const REASON_MISSING: &str = "its tables are missing";
+const REASON_OLD_FORMAT: &str = "they have an earlier format";
 
 /// The registry found in a data path.
 #[derive(Debug, Default)]
@@ -34,30 +34,30 @@ pub struct LoadedRegistry {
     /// The registry.
     pub db: RegistrationDb,
     /// The applied state that was stored with the registry; `None` if nothing was ever applied.
-    pub mark: Option<Vec<u8>>,
+    pub applied_state: Option<Vec<u8>>,
     /// The reason why the tables had to be rebuilt, if they were.
-    pub rebuilt: Option<String>,
+    pub rebuild_reason: Option<String>,
 }
 
 /// The reason why the tables cannot be used.
-struct Damaged(String);
+struct TablesDamaged(String);
 
 /// A registry, and what must be written before the log may be replayed on top of it.
-struct FoundRegistry {
+struct RecoveryPlan {
     registry: LoadedRegistry,
-    tables: Tables,
+    tables: TablesAction,
     /// Snapshot files that turned out to be damaged.
-    damaged: Vec<u64>,
+    damaged_snapshots: Vec<u64>,
 }
 
 /// What to do with the tables once the registry is loaded.
-enum Tables {
+enum TablesAction {
     /// The tables hold the registry, in this many bytes.
-    Kept(u64),
+    Keep(u64),
     /// The tables are empty, because they were missing or have been set aside.
-    Filled,
+    Fill,
     /// The tables have an earlier format, and are replaced.
-    Replaced,
+    Replace,
     /// The tables are damaged, and are set aside.
     SetAside,
 }
@@ -69,10 +69,10 @@ impl Store {
     ///
     /// # Errors
     /// As [`load_registry`](Self::load_registry), which then returns the registry without loading it again.
-    pub fn convert(&self, index_of: impl Fn(&[u8]) -> Result<Option<u64>>) -> Result<()> {
-        if self.format != FORMAT {
+    pub fn upgrade_format(&self, index_of: impl Fn(&[u8]) -> Result<Option<u64>>) -> Result<()> {
+        if self.format != FORMAT_VERSION {
             let registry = self.load_registry(index_of)?;
-            *self.loaded.lock() = Some(registry);
+            *self.preloaded_registry.lock() = Some(registry);
         }
         Ok(())
     }
@@ -89,21 +89,21 @@ impl Store {
         &self,
         index_of: impl Fn(&[u8]) -> Result<Option<u64>>,
     ) -> Result<LoadedRegistry> {
-        if let Some(loaded) = self.loaded.lock().take() {
+        if let Some(loaded) = self.preloaded_registry.lock().take() {
             return Ok(loaded);
         }
-        let found = self.find(&index_of)?;
+        let plan = self.plan_recovery(&index_of)?;
         // A damaged snapshot must not count as the newest, since the new tables may end before it.
-        for index in &found.damaged {
+        for index in &plan.damaged_snapshots {
             self.snapshots.set_aside(*index);
         }
-        let index = index_in(&found.registry, &index_of)?;
-        self.write_tables(&found, index)?;
-        self.cover(&found.registry, index)?;
-        if self.format != FORMAT {
+        let index = applied_index(&plan.registry, &index_of)?;
+        self.write_tables(&plan, index)?;
+        self.ensure_snapshot_covers_log(&plan.registry, index)?;
+        if self.format != FORMAT_VERSION {
             layout::save_format(&self.data_path)?;
         }
-        Ok(found.registry)
+        Ok(plan.registry)
     }
 
     /// Loads the registry without modifying the data path, so that the version that wrote it can still use it.
@@ -114,25 +114,28 @@ impl Store {
         &self,
         index_of: impl Fn(&[u8]) -> Result<Option<u64>>,
     ) -> Result<LoadedRegistry> {
-        Ok(self.find(&index_of)?.registry)
+        Ok(self.plan_recovery(&index_of)?.registry)
     }
 
-    fn find(&self, index_of: &impl Fn(&[u8]) -> Result<Option<u64>>) -> Result<FoundRegistry> {
-        if let Some(reason) = &self.tables_lost {
-            return self.rebuilt(reason.clone(), Tables::Filled);
+    fn plan_recovery(
+        &self,
+        index_of: &impl Fn(&[u8]) -> Result<Option<u64>>,
+    ) -> Result<RecoveryPlan> {
+        if let Some(reason) = &self.tables_lost_reason {
+            return self.plan_rebuild(reason.clone(), TablesAction::Fill);
         }
-        if self.format < PARCELS {
-            let mut found = self.rebuilt(EARLIER.into(), Tables::Replaced)?;
-            found.registry.rebuilt = None;
-            return Ok(found);
+        if self.format < TOPIC_BLOCKS_FORMAT_VERSION {
+            let mut plan = self.plan_rebuild(REASON_OLD_FORMAT.into(), TablesAction::Replace)?;
+            plan.registry.rebuild_reason = None;
+            return Ok(plan);
         }
         match self.load_tables(index_of)? {
-            Ok((registry, bytes)) => Ok(FoundRegistry {
+            Ok((registry, bytes)) => Ok(RecoveryPlan {
                 registry,
-                tables: Tables::Kept(bytes),
-                damaged: Vec::new(),
+                tables: TablesAction::Keep(bytes),
+                damaged_snapshots: Vec::new(),
             }),
-            Err(Damaged(reason)) => self.rebuilt(reason, Tables::SetAside),
+            Err(TablesDamaged(reason)) => self.plan_rebuild(reason, TablesAction::SetAside),
         }
     }
 
@@ -140,33 +143,40 @@ impl Store {
     fn load_tables(
         &self,
         index_of: &impl Fn(&[u8]) -> Result<Option<u64>>,
-    ) -> Result<std::result::Result<(LoadedRegistry, u64), Damaged>> {
-        let loaded = match self.registrations.load() {
-            Err(error) if error.is_damage() => return Ok(Err(Damaged(reason_of(&error)))),
+    ) -> Result<std::result::Result<(LoadedRegistry, u64), TablesDamaged>> {
+        let loaded = match self.checkpoint.load() {
+            Err(error) if error.is_damage() => {
+                return Ok(Err(TablesDamaged(damage_reason(&error))));
+            }
             loaded => loaded?,
         };
-        let Some(Loaded { db, mark, bytes }) = loaded else {
-            return Ok(match self.missing_behind(None)? {
-                Some(missing) => Err(Damaged(format!("it is empty, {missing}"))),
+        let Some(Checkpoint {
+            db,
+            applied_state,
+            size_bytes: bytes,
+        }) = loaded
+        else {
+            return Ok(match self.missing_entries_after(None)? {
+                Some(missing) => Err(TablesDamaged(format!("it is empty, {missing}"))),
                 None => Ok((LoadedRegistry::default(), 0)),
             });
         };
-        let index = index_of(&mark)?;
-        if let Some(missing) = self.missing_behind(index)? {
+        let index = index_of(&applied_state)?;
+        if let Some(missing) = self.missing_entries_after(index)? {
             let index = index.unwrap_or(0);
             let reason = format!("it ends at entry {index}, {missing}");
-            return Ok(Err(Damaged(reason)));
+            return Ok(Err(TablesDamaged(reason)));
         }
         let registry = LoadedRegistry {
             db,
-            mark: Some(mark),
-            rebuilt: None,
+            applied_state: Some(applied_state),
+            rebuild_reason: None,
         };
         Ok(Ok((registry, bytes)))
     }
 
     /// Describes why a registry that ends at this index is incomplete; `None` if it is complete.
-    fn missing_behind(&self, index: Option<u64>) -> Result<Option<String>> {
+    fn missing_entries_after(&self, index: Option<u64>) -> Result<Option<String>> {
         if let Some(purged) = purged_index(&self.log)?.filter(|purged| index < Some(*purged)) {
             return Ok(Some(format!("the log begins after entry {purged}")));
         }
@@ -176,13 +186,13 @@ impl Store {
 
     /// Loads the registry from the newest intact snapshot that reaches the log, ignoring the tables. The registry is
     /// empty if there is no snapshot and the log was never purged.
-    fn rebuilt(&self, reason: String, tables: Tables) -> Result<FoundRegistry> {
+    fn plan_rebuild(&self, reason: String, tables: TablesAction) -> Result<RecoveryPlan> {
         check_rebuildable(&self.data_path, &self.log, &self.snapshots, &reason)?;
         let purged = purged_index(&self.log)?;
-        let mut found = FoundRegistry {
+        let mut plan = RecoveryPlan {
             registry: LoadedRegistry::default(),
             tables,
-            damaged: Vec::new(),
+            damaged_snapshots: Vec::new(),
         };
         for index in self.snapshots.newest_first() {
             if Some(index) < purged {
@@ -190,35 +200,35 @@ impl Store {
             }
             match self.snapshots.load(index) {
                 Ok(decoded) => {
-                    found.registry.db = decoded.db;
-                    found.registry.mark = Some(decoded.mark);
+                    plan.registry.db = decoded.db;
+                    plan.registry.applied_state = Some(decoded.applied_state);
                     break;
                 }
                 Err(error) if error.is_damage() => {
                     tracing::warn!(index, %error, "a snapshot file is damaged");
-                    found.damaged.push(index);
+                    plan.damaged_snapshots.push(index);
                 }
                 Err(error) => return Err(error),
             }
         }
-        if let (None, Some(purged)) = (&found.registry.mark, purged) {
-            return Err(unusable(&self.data_path, &reason, purged));
+        if let (None, Some(purged)) = (&plan.registry.applied_state, purged) {
+            return Err(unrecoverable_error(&self.data_path, &reason, purged));
         }
-        found.registry.rebuilt = Some(reason);
-        Ok(found)
+        plan.registry.rebuild_reason = Some(reason);
+        Ok(plan)
     }
 
     /// Writes the registry to new tables, unless the existing tables hold it.
-    fn write_tables(&self, found: &FoundRegistry, index: Option<u64>) -> Result<()> {
-        let registry = &found.registry;
-        let reason = registry.rebuilt.as_deref().unwrap_or_default();
-        match &found.tables {
-            Tables::Kept(bytes) => return self.shrink_tables(registry, *bytes),
-            Tables::Filled => {}
-            Tables::Replaced => self.registrations.start_over(discard)?,
-            Tables::SetAside => {
+    fn write_tables(&self, plan: &RecoveryPlan, index: Option<u64>) -> Result<()> {
+        let registry = &plan.registry;
+        let reason = registry.rebuild_reason.as_deref().unwrap_or_default();
+        match &plan.tables {
+            TablesAction::Keep(bytes) => return self.shrink_tables(registry, *bytes),
+            TablesAction::Fill => {}
+            TablesAction::Replace => self.checkpoint.reset(discard)?,
+            TablesAction::SetAside => {
                 let mut aside = None;
-                self.registrations.start_over(|data_path| {
+                self.checkpoint.reset(|data_path| {
                     aside = set_aside(data_path)?;
                     Ok(())
                 })?;
@@ -226,11 +236,11 @@ impl Store {
             }
         }
         // Without an applied state, the log has everything.
-        if let Some(mark) = &registry.mark {
-            self.registrations.fill(&registry.db, mark)?;
+        if let Some(applied_state) = &registry.applied_state {
+            self.checkpoint.write_all(&registry.db, applied_state)?;
         }
-        match found.tables {
-            Tables::Replaced => {
+        match plan.tables {
+            TablesAction::Replace => {
                 tracing::info!("wrote the registry's tables in the format of this version");
             }
             _ => tracing::warn!(
@@ -244,16 +254,16 @@ impl Store {
 
     /// Rebuilds tables that consist mostly of garbage, since their files never shrink.
     fn shrink_tables(&self, registry: &LoadedRegistry, contents: u64) -> Result<()> {
-        let Some(mark) = &registry.mark else {
+        let Some(applied_state) = &registry.applied_state else {
             return Ok(());
         };
-        let bytes = self.registrations.disk_bytes()?;
-        let most = contents.saturating_mul(MOST_TIMES_CONTENTS);
-        if bytes <= most.max(SMALL_TABLES) || !self.is_expendable()? {
+        let bytes = self.checkpoint.disk_bytes()?;
+        let limit = contents.saturating_mul(MAX_SPACE_AMPLIFICATION);
+        if bytes <= limit.max(MIN_SHRINKABLE_TABLES_BYTES) || !self.can_rebuild_tables()? {
             return Ok(());
         }
-        self.registrations.install(&registry.db, mark)?;
-        let now = self.registrations.disk_bytes()?;
+        self.checkpoint.install(&registry.db, applied_state)?;
+        let now = self.checkpoint.disk_bytes()?;
         tracing::info!(
             bytes,
             now,
@@ -263,30 +273,36 @@ impl Store {
     }
 
     /// Whether the registry could be rebuilt without the tables.
-    fn is_expendable(&self) -> Result<bool> {
+    fn can_rebuild_tables(&self) -> Result<bool> {
         let Some(purged) = purged_index(&self.log)? else {
             return Ok(true);
         };
         let newest = self.snapshots.newest().filter(|newest| *newest >= purged);
-        Ok(newest.is_some_and(|newest| self.snapshots.open_whole(newest).is_ok()))
+        Ok(newest.is_some_and(|newest| self.snapshots.open_verified(newest).is_ok()))
     }
 
     /// Takes a snapshot if no file includes the entries that the log lacks: purged ones at its
     /// beginning or, after an installed snapshot, missing ones at its end.
-    fn cover(&self, registry: &LoadedRegistry, index: Option<u64>) -> Result<()> {
+    fn ensure_snapshot_covers_log(
+        &self,
+        registry: &LoadedRegistry,
+        index: Option<u64>,
+    ) -> Result<()> {
         let end = self.log.last_index().max(purged_index(&self.log)?);
         let needed = match index {
             Some(index) if end < Some(index) => Some(index),
             _ => purged_index(&self.log)?,
         };
-        let (Some(needed), Some(index), Some(mark)) = (needed, index, &registry.mark) else {
+        let (Some(needed), Some(index), Some(applied_state)) =
+            (needed, index, &registry.applied_state)
+        else {
             return Ok(());
         };
-        if self.snapshots.contain(needed) {
+        if self.snapshots.covers(needed) {
             return Ok(());
         }
-        if let Some(frozen) = self.registrations.freeze(&registry.db, mark)? {
-            let bytes = frozen.write_to(&self.snapshots, index)?;
+        if let Some(frozen) = self.checkpoint.freeze(&registry.db, applied_state)? {
+            let bytes = frozen.write_snapshot(&self.snapshots, index)?;
             tracing::info!(
                 index,
                 bytes,
@@ -298,11 +314,15 @@ impl Store {
 }
 
 /// The index of the last entry that a registry has applied.
-fn index_in(
+fn applied_index(
     registry: &LoadedRegistry,
     index_of: impl Fn(&[u8]) -> Result<Option<u64>>,
 ) -> Result<Option<u64>> {
-    let index = registry.mark.as_deref().map(index_of).transpose()?;
+    let index = registry
+        .applied_state
+        .as_deref()
+        .map(index_of)
+        .transpose()?;
     Ok(index.flatten())
 }
 
@@ -310,18 +330,18 @@ fn index_in(
 /// the tables is detected later.
 pub(super) fn check_replaceable(
     data_path: &Path,
-    found: &layout::Found,
+    layout: &layout::Layout,
     purged: Option<u64>,
     snapshots: &SnapshotFiles,
 ) -> Result<()> {
-    let reason = match found.format {
-        _ if found.tables_missing => MISSING,
-        Some(format) if format < PARCELS => EARLIER,
+    let reason = match layout.format {
+        _ if layout.tables_missing => REASON_MISSING,
+        Some(format) if format < TOPIC_BLOCKS_FORMAT_VERSION => REASON_OLD_FORMAT,
         _ => return Ok(()),
     };
     match purged {
         Some(purged) if snapshots.newest_intact(purged)?.is_none() => {
-            Err(unusable(data_path, reason, purged))
+            Err(unrecoverable_error(data_path, reason, purged))
         }
         _ => Ok(()),
     }
@@ -335,7 +355,9 @@ pub(super) fn check_rebuildable(
     reason: &str,
 ) -> Result<()> {
     match purged_index(log)? {
-        Some(purged) if !snapshots.contain(purged) => Err(unusable(data_path, reason, purged)),
+        Some(purged) if !snapshots.covers(purged) => {
+            Err(unrecoverable_error(data_path, reason, purged))
+        }
         _ => Ok(()),
     }
 }
@@ -348,14 +370,14 @@ pub(super) fn log_set_aside(aside: Option<PathBuf>, reason: &str) {
 }
 
 /// The reason for an error, in one clause.
-pub(super) fn reason_of(error: &Error) -> String {
+pub(super) fn damage_reason(error: &Error) -> String {
     match error {
         Error::Corrupt { what, .. } => what.clone(),
         other => other.to_string(),
     }
 }
 
-fn unusable(data_path: &Path, reason: &str, purged: u64) -> Error {
+fn unrecoverable_error(data_path: &Path, reason: &str, purged: u64) -> Error {
     let what = format!(
         "the registry's tables cannot be used ({reason}), and there is no intact snapshot file that reaches the \
          log, which begins after entry {purged}"

@@ -9,79 +9,79 @@ use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::Path;
 
 use crate::disk::fs;
-use crate::disk::fs::{create_private_folder, names_in, sync_folder};
+use crate::disk::fs::{create_private_dir, list_file_names, sync_dir};
 use crate::error::{Error, Result};
 use crate::log::{durable_mark, segments};
 use crate::snapshots as snapshot_files;
 
 /// Locked while a process uses the data path.
-pub const LOCK: &str = "LOCK";
+pub const LOCK_FILE: &str = "LOCK";
 
 /// The record with the format version. It exists from the first start on.
-pub const FORMAT: &str = "format";
+pub const FORMAT_FILE: &str = "format";
 
 /// The record with the member's identity.
-pub const IDENTITY: &str = "identity";
+pub const IDENTITY_FILE: &str = "identity";
 
 /// The record with the member's boot history.
-pub const STARTS: &str = "starts";
+pub const BOOT_HISTORY_FILE: &str = "starts";
 
 /// The record with what the member knows of its peers.
-pub const PEERS: &str = "peers";
+pub const KNOWN_PEERS_FILE: &str = "peers";
 
 /// The record with the nsqds whose disconnects could not be recorded in the log.
-pub const DEPARTED: &str = "departed";
+pub const PENDING_DISCONNECTS_FILE: &str = "departed";
 
 /// The prefix of a conversion's work directory. Only a directory with a marker file belongs to raftlookupd.
-pub(super) const CONVERSION: &str = "raftlookupd-conversion";
+pub(super) const CONVERSION_DIR_PREFIX: &str = "raftlookupd-conversion";
 
 /// Files with one record each.
-const RECORDS: [&str; 7] = [
-    IDENTITY,
-    FORMAT,
-    durable_mark::FILE,
-    durable_mark::OLD_FILE,
-    STARTS,
-    PEERS,
-    DEPARTED,
+const RECORD_FILES: [&str; 7] = [
+    IDENTITY_FILE,
+    FORMAT_FILE,
+    durable_mark::FILE_NAME,
+    durable_mark::LEGACY_FILE_NAME,
+    BOOT_HISTORY_FILE,
+    KNOWN_PEERS_FILE,
+    PENDING_DISCONNECTS_FILE,
 ];
 
 /// The suffixes of a record's name while it is being replaced.
-const UNFINISHED: [&str; 2] = [".tmp", fs::UNFINISHED];
+const TEMP_SUFFIXES: [&str; 2] = [".tmp", fs::TEMP_SUFFIX];
 
-const FOLDERS: [OwnFolder; 4] = [
-    OwnFolder {
-        name: segments::FOLDER,
-        owns: segments::is_own,
+const OWN_DIRS: [OwnDir; 4] = [
+    OwnDir {
+        name: segments::DIR,
+        is_own_file: segments::is_log_file,
     },
-    OwnFolder {
-        name: snapshot_files::FOLDER,
-        owns: snapshot_files::is_own,
+    OwnDir {
+        name: snapshot_files::DIR,
+        is_own_file: snapshot_files::is_snapshot_file,
     },
-    TABLES,
-    DAMAGED_TABLES,
+    TABLES_DIR,
+    DAMAGED_TABLES_DIR,
 ];
 
 /// sled's files.
-pub(super) const TABLES: OwnFolder = OwnFolder {
+pub(super) const TABLES_DIR: OwnDir = OwnDir {
     name: "sled",
-    owns: is_of_sled,
+    is_own_file: is_sled_file,
 };
 
 /// The tables that were set aside last.
-pub(super) const DAMAGED_TABLES: OwnFolder = OwnFolder {
+pub(super) const DAMAGED_TABLES_DIR: OwnDir = OwnDir {
     name: "sled.damaged",
-    owns: is_of_sled,
+    is_own_file: is_sled_file,
 };
 
 /// A directory in the data path that may also contain foreign files.
-pub(super) struct OwnFolder {
+pub(super) struct OwnDir {
     pub(super) name: &'static str,
     /// Whether raftlookupd wrote the file with this name.
-    owns: fn(&str) -> bool,
+    is_own_file: fn(&str) -> bool,
 }
 
-fn is_of_sled(name: &str) -> bool {
+fn is_sled_file(name: &str) -> bool {
     ["conf", "db", "blobs"].contains(&name) || name.starts_with("snap.")
 }
 
@@ -90,15 +90,15 @@ fn is_of_sled(name: &str) -> bool {
 ///
 /// # Errors
 /// [`Error::Io`] if the directory cannot be read.
-pub fn found(data_path: &Path) -> Result<Vec<&'static str>> {
-    let names = names_in(data_path)?;
-    let mut found: Vec<_> = RECORDS
+pub fn list_existing(data_path: &Path) -> Result<Vec<&'static str>> {
+    let names = list_file_names(data_path)?;
+    let mut found: Vec<_> = RECORD_FILES
         .into_iter()
         .filter(|record| names.iter().any(|name| name == record))
         .collect();
-    for folder in &FOLDERS {
-        if folder.name != DAMAGED_TABLES.name && folder.exists(data_path)? {
-            found.push(folder.name);
+    for dir in &OWN_DIRS {
+        if dir.name != DAMAGED_TABLES_DIR.name && dir.has_own_files(data_path)? {
+            found.push(dir.name);
         }
     }
     Ok(found)
@@ -106,8 +106,8 @@ pub fn found(data_path: &Path) -> Result<Vec<&'static str>> {
 
 /// Moves a member's data into another directory on the same file system. Can be repeated after an interruption.
 pub(super) fn move_all(data_path: &Path, to: &Path) -> Result<()> {
-    for record in RECORDS {
-        for suffix in [""].into_iter().chain(UNFINISHED) {
+    for record in RECORD_FILES {
+        for suffix in [""].into_iter().chain(TEMP_SUFFIXES) {
             let name = format!("{record}{suffix}");
             let from = data_path.join(&name);
             if from.exists() {
@@ -115,64 +115,64 @@ pub(super) fn move_all(data_path: &Path, to: &Path) -> Result<()> {
             }
         }
         // The identity is moved first, durably: an identity without the other files would look like damage.
-        if record == IDENTITY {
-            sync_folder(data_path)?;
+        if record == IDENTITY_FILE {
+            sync_dir(data_path)?;
         }
     }
-    for folder in &FOLDERS {
-        folder.move_to(data_path, &to.join(folder.name))?;
+    for dir in &OWN_DIRS {
+        dir.move_to(data_path, &to.join(dir.name))?;
     }
-    sync_folder(to)?;
-    sync_folder(data_path)
+    sync_dir(to)?;
+    sync_dir(data_path)
 }
 
 /// Changes the owner of raftlookupd's files to the owner of the data path. A command that root runs would otherwise
 /// leave files that the service's user cannot read. Other users cannot change owners, and need not.
-pub fn give_to_owner(data_path: &Path) {
+pub fn chown_to_dir_owner(data_path: &Path) {
     let Ok(owner) = std::fs::metadata(data_path) else {
         return;
     };
-    let give = |path: &Path| {
+    let chown = |path: &Path| {
         let found = std::fs::symlink_metadata(path);
         if found.is_ok_and(|found| found.uid() != owner.uid()) {
             // If this fails, the service later reports who owns the file.
             let _ = lchown(path, Some(owner.uid()), Some(owner.gid()));
         }
     };
-    RECORDS
+    RECORD_FILES
         .into_iter()
-        .chain([LOCK])
-        .for_each(|name| give(&data_path.join(name)));
-    for folder in &FOLDERS {
-        let names = folder.own_names(data_path).unwrap_or_default();
+        .chain([LOCK_FILE])
+        .for_each(|name| chown(&data_path.join(name)));
+    for dir in &OWN_DIRS {
+        let names = dir.own_names(data_path).unwrap_or_default();
         if names.is_empty() {
             continue;
         }
-        let path = data_path.join(folder.name);
-        give(&path);
+        let path = data_path.join(dir.name);
+        chown(&path);
         for path in names.iter().map(|name| path.join(name)) {
-            give(&path);
+            chown(&path);
             // sled's `blobs` directory.
-            let inner = names_in(&path).unwrap_or_default();
-            inner.iter().for_each(|name| give(&path.join(name)));
+            let inner = list_file_names(&path).unwrap_or_default();
+            inner.iter().for_each(|name| chown(&path.join(name)));
         }
     }
 }
 
-impl OwnFolder {
+impl OwnDir {
     /// Whether raftlookupd has written files to it.
-    pub(super) fn exists(&self, data_path: &Path) -> Result<bool> {
+    pub(super) fn has_own_files(&self, data_path: &Path) -> Result<bool> {
         Ok(!self.own_names(data_path)?.is_empty())
     }
 
     fn own_names(&self, data_path: &Path) -> Result<Vec<String>> {
-        let folder = data_path.join(self.name);
+        let dir = data_path.join(self.name);
         // A file of this name belongs to another program.
-        if !folder.is_dir() {
+        if !dir.is_dir() {
             return Ok(Vec::new());
         }
-        let mut names = names_in(&folder)?;
-        names.retain(|name| (self.owns)(name));
+        let mut names = list_file_names(&dir)?;
+        names.retain(|name| (self.is_own_file)(name));
         Ok(names)
     }
 
@@ -184,22 +184,22 @@ impl OwnFolder {
         }
         let own = self.own_names(data_path)?;
         // Moves the whole directory if possible: it may be a symlink to another disk.
-        if own.len() == names_in(&from)?.len() && !to.exists() {
+        if own.len() == list_file_names(&from)?.len() && !to.exists() {
             return rename(&from, to);
         }
-        create_private_folder(to)?;
+        create_private_dir(to)?;
         for name in own {
             rename(&from.join(&name), &to.join(&name))?;
         }
-        sync_folder(to)?;
-        sync_folder(&from)
+        sync_dir(to)?;
+        sync_dir(&from)
     }
 
     /// Removes the directory, or only raftlookupd's files if it also has foreign ones.
     pub(super) fn remove(&self, data_path: &Path) -> Result<()> {
-        let folder = data_path.join(self.name);
+        let dir = data_path.join(self.name);
         for name in self.own_names(data_path)? {
-            let path = folder.join(name);
+            let path = dir.join(name);
             let removed = if path.is_dir() && !path.is_symlink() {
                 std::fs::remove_dir_all(&path)
             } else {
@@ -207,15 +207,17 @@ impl OwnFolder {
             };
             removed.map_err(Error::io("remove", &path))?;
         }
-        match std::fs::remove_dir(&folder) {
-            Err(error) if !is_kept(error.kind()) => Err(Error::io("remove", &folder)(error)),
+        match std::fs::remove_dir(&dir) {
+            Err(error) if !is_harmless_rmdir_error(error.kind()) => {
+                Err(Error::io("remove", &dir)(error))
+            }
             _ => Ok(()),
         }
     }
 }
 
 /// Whether `rmdir` failed only because there is no such directory, or because it has foreign files.
-fn is_kept(error: ErrorKind) -> bool {
+fn is_harmless_rmdir_error(error: ErrorKind) -> bool {
     matches!(
         error,
         ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::DirectoryNotEmpty
@@ -235,7 +237,7 @@ mod tests {
     use crate::store::registration_store::expendable;
 
     /// Files that nsqd and an operator keep in the same directory, some under names that raftlookupd uses, too.
-    const FOREIGN: [&str; 12] = [
+    const FOREIGN_FILES: [&str; 12] = [
         "nsqd.dat",
         "orders.diskqueue.meta.dat",
         "secret",
@@ -250,18 +252,18 @@ mod tests {
         "sled.damaged/notes",
     ];
 
-    fn write_foreign(folder: &Path) {
-        for name in FOREIGN {
-            let path = folder.join(name);
+    fn write_foreign(dir: &Path) {
+        for name in FOREIGN_FILES {
+            let path = dir.join(name);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, name).unwrap();
         }
     }
 
     #[track_caller]
-    fn check_foreign(folder: &Path) {
-        for name in FOREIGN {
-            let there = fs::read_to_string(folder.join(name));
+    fn check_foreign(dir: &Path) {
+        for name in FOREIGN_FILES {
+            let there = fs::read_to_string(dir.join(name));
             assert_eq!(there.unwrap_or_default(), name);
         }
     }
@@ -269,46 +271,49 @@ mod tests {
     /// Only root can change the owner of a file.
     #[test]
     fn the_owner_of_the_data_path_gets_its_files() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path();
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path();
         Store::open(path).unwrap().close().unwrap();
         write_foreign(path);
         let root = fs::metadata(path).unwrap().uid();
         if lchown(path, Some(1234), None).is_err() {
             return;
         }
-        give_to_owner(path);
+        chown_to_dir_owner(path);
         let owner = |name: &str| fs::metadata(path.join(name)).unwrap().uid();
-        for name in [LOCK, FORMAT, "log", "log/0000000000000001.log", "sled/db"] {
+        for name in [
+            LOCK_FILE,
+            FORMAT_FILE,
+            "log",
+            "log/0000000000000001.log",
+            "sled/db",
+        ] {
             assert_eq!(owner(name), 1234, "{name}");
         }
-        for name in FOREIGN {
+        for name in FOREIGN_FILES {
             assert_eq!(owner(name), root, "{name}");
         }
     }
 
     #[test]
-    fn files_of_others_stay_where_they_are() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path();
+    fn foreign_files_are_not_moved() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path();
         write_foreign(path);
-        assert_eq!(found(path).unwrap(), Vec::<&str>::new());
+        assert_eq!(list_existing(path).unwrap(), Vec::<&str>::new());
         for aside in ["set-aside-1", "set-aside-2"] {
             let store = Store::open(path).unwrap();
-            store
-                .registrations()
-                .start_over(expendable::discard)
-                .unwrap();
+            store.checkpoint().reset(expendable::discard).unwrap();
             store.close().unwrap();
-            for record in [IDENTITY, "peers.tmp"] {
+            for record in [IDENTITY_FILE, "peers.tmp"] {
                 fs::write(path.join(record), "").unwrap();
             }
             let all = ["identity", "format", "mark", "log", "sled"];
-            assert_eq!(found(path).unwrap(), all);
+            assert_eq!(list_existing(path).unwrap(), all);
             expendable::set_aside(path).unwrap().unwrap();
             let kept = super::super::set_aside(path).unwrap();
             assert_eq!(kept, path.join(aside));
-            assert_eq!(found(path).unwrap(), Vec::<&str>::new());
+            assert_eq!(list_existing(path).unwrap(), Vec::<&str>::new());
             for own in [
                 "format",
                 "identity",

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use raftlookupd_storage::event::{Event, MemberBatch, Proposal};
-use raftlookupd_storage::registry::db::Lifetimes;
+use raftlookupd_storage::registry::db::QueryContext;
 use raftlookupd_storage::registry::values::{MemberId, PeerInfo, ProducerId};
 
 pub const TOPICS: [&str; 3] = ["mails", "orders", "t#ephemeral"];
@@ -13,17 +13,17 @@ const MEMBERS: [MemberId; 3] = [1, 2, 3];
 const HOSTS: [&str; 3] = ["h1", "h2", "h3"];
 
 /// Time between two steps.
-const STEP: u64 = 1_000;
+const STEP_INTERVAL_MS: u64 = 1_000;
 
 /// Time in which a restart is not noticed, and the tolerance for clock differences.
-const UNNOTICED: u64 = 4_000;
-const CLOCKS_DIFFER: u64 = 500;
+const UNNOTICED_RESTART_WINDOW_MS: u64 = 4_000;
+const CLOCK_SKEW_TOLERANCE_MS: u64 = 500;
 
 /// Members are never away for too long in these tests.
-pub const LIFETIMES: Lifetimes = Lifetimes {
+pub const CONTEXT: QueryContext = QueryContext {
     now: 0,
-    tombstone: 45_000,
-    away: u64::MAX,
+    tombstone_lifetime_ms: 45_000,
+    away_timeout_ms: u64::MAX,
 };
 
 /// A step. Small numbers select names: (member, host, topic, channel).
@@ -79,7 +79,7 @@ pub fn producer(host: usize) -> ProducerId {
 pub fn tombstone(topic: usize, host: usize, at: u64) -> Proposal {
     Proposal {
         batches: Vec::new(),
-        own: vec![Event::Tombstone {
+        leader_events: vec![Event::Tombstone {
             topic: TOPICS[topic].into(),
             node: format!("{}:0", HOSTS[host]),
             at,
@@ -87,7 +87,7 @@ pub fn tombstone(topic: usize, host: usize, at: u64) -> Proposal {
     }
 }
 
-type Listed = (String, Option<String>);
+type RegistrationKey = (String, Option<String>);
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub struct Claim {
@@ -111,7 +111,7 @@ struct Member {
     incarnation: u64,
     sequence: u64,
     /// The newest incarnation that has proposed.
-    recorded: u64,
+    recorded_incarnation: u64,
     /// When the member was last known to be alive, if it is away.
     away: Option<u64>,
     removed: bool,
@@ -122,7 +122,7 @@ struct Member {
 #[derive(Default)]
 pub struct Model {
     now: u64,
-    listed: BTreeSet<Listed>,
+    listed: BTreeSet<RegistrationKey>,
     pub claims: BTreeSet<Claim>,
     pub attachments: BTreeMap<(usize, MemberId), Attachment>,
     members: BTreeMap<MemberId, Member>,
@@ -133,7 +133,7 @@ pub struct Model {
 impl Model {
     /// Applies a step to the model. Returns the proposal for the registry.
     pub fn step(&mut self, step: &Step) -> Option<Proposal> {
-        self.now += STEP;
+        self.now += STEP_INTERVAL_MS;
         let topic = |t: &usize| TOPICS[*t].to_string();
         let channel = |c: &usize| CHANNELS[*c].to_string();
         match step {
@@ -184,7 +184,7 @@ impl Model {
             Step::Detach(m, host) => self.batch(*m, |model, member, _| {
                 if model.attachments.contains_key(&(*host, member)) {
                     let was_present = model.is_present(*host, member);
-                    model.leave(*host, member);
+                    model.end_attachment(*host, member);
                     if was_present && model.members_of(*host).next().is_some() {
                         model.ended.insert(*host, model.now);
                     }
@@ -232,7 +232,7 @@ impl Model {
                     claim.topic != topic || claim.channel.as_deref() != Some(channel.as_str())
                 };
                 model.claims.retain(other);
-                model.forget_released();
+                model.prune_releases();
                 Event::DeleteChannel { topic, channel }
             }),
             Step::Restart(m) => {
@@ -243,14 +243,14 @@ impl Model {
             }
             Step::Away(m) => {
                 let (id, now) = (MEMBERS[*m], self.now);
-                let last_heard = now.saturating_sub(2 * STEP);
+                let last_heard = now.saturating_sub(2 * STEP_INTERVAL_MS);
                 if let Some(member) = self.members.get_mut(&id)
                     && !member.removed
-                    && member.recorded > 0
+                    && member.recorded_incarnation > 0
                 {
                     member.away.get_or_insert(last_heard);
                 }
-                own(Event::Away {
+                leader_proposal(Event::Away {
                     member: id,
                     last_heard,
                     at: now,
@@ -259,11 +259,11 @@ impl Model {
             Step::Expire(host) => {
                 let ended = self.ended.get(host).copied();
                 if let Some(ended) = ended {
-                    for member in self.ended_there(*host, ended) {
-                        self.leave(*host, member);
+                    for member in self.expirable_attachments(*host, ended) {
+                        self.end_attachment(*host, member);
                     }
                 }
-                own(Event::Expire {
+                leader_proposal(Event::Expire {
                     producer: producer(*host),
                     ended: ended.unwrap_or(0),
                 })
@@ -273,11 +273,11 @@ impl Model {
                 let key = (*host, topic.clone(), channel.clone());
                 let released = self.released.get(&key).copied();
                 if let Some(released) = released {
-                    for member in self.given_up_at(&key, released) {
+                    for member in self.expirable_claims(&key, released) {
                         self.drop_claim(*host, member, &topic, channel.as_deref());
                     }
                 }
-                own(Event::ExpireName {
+                leader_proposal(Event::ExpireName {
                     producer: producer(*host),
                     topic,
                     channel,
@@ -289,9 +289,9 @@ impl Model {
                 let member = self.members.entry(id).or_default();
                 (member.removed, member.away) = (true, None);
                 for host in 0..HOSTS.len() {
-                    self.leave(host, id);
+                    self.end_attachment(host, id);
                 }
-                own(Event::RemoveMember { member: id })
+                leader_proposal(Event::RemoveMember { member: id })
             }
         }
     }
@@ -311,11 +311,13 @@ impl Model {
         member.incarnation = member.incarnation.max(1);
         member.sequence += 1;
         let (incarnation, sequence) = (member.incarnation, member.sequence);
-        if member.recorded < incarnation && has_attachments {
-            let last_heard = member.away.unwrap_or(now.saturating_sub(UNNOTICED));
+        if member.recorded_incarnation < incarnation && has_attachments {
+            let last_heard = member
+                .away
+                .unwrap_or(now.saturating_sub(UNNOTICED_RESTART_WINDOW_MS));
             member.starts.push((incarnation, last_heard));
         }
-        member.recorded = incarnation;
+        member.recorded_incarnation = incarnation;
         member.away = None;
         let event = event(self, id, incarnation);
         Some(Proposal {
@@ -326,7 +328,7 @@ impl Model {
                 at: now,
                 events: vec![event],
             }],
-            own: Vec::new(),
+            leader_events: Vec::new(),
         })
     }
 
@@ -354,7 +356,7 @@ impl Model {
         self.drop_claims(released);
     }
 
-    fn leave(&mut self, host: usize, member: MemberId) {
+    fn end_attachment(&mut self, host: usize, member: MemberId) {
         self.attachments.remove(&(host, member));
         self.drop_claims(|claim| claim.host == host && claim.member == member);
         if self.members_of(host).next().is_none() {
@@ -363,7 +365,7 @@ impl Model {
     }
 
     fn drop_claims(&mut self, gone: impl Fn(&Claim) -> bool) {
-        let touched: BTreeSet<Listed> = self
+        let touched: BTreeSet<RegistrationKey> = self
             .claims
             .iter()
             .filter(|claim| gone(claim))
@@ -371,11 +373,11 @@ impl Model {
             .collect();
         self.claims.retain(|claim| !gone(claim));
         self.drop_ephemeral(&touched);
-        self.forget_released();
+        self.prune_releases();
     }
 
     /// Removes ephemeral names without claims, among the given ones; a topic with all its channels.
-    fn drop_ephemeral(&mut self, touched: &BTreeSet<Listed>) {
+    fn drop_ephemeral(&mut self, touched: &BTreeSet<RegistrationKey>) {
         for (topic, channel) in touched {
             let name = channel.as_ref().unwrap_or(topic);
             let claimed = self
@@ -397,11 +399,11 @@ impl Model {
     fn delete(&mut self, topic: &str) {
         self.listed.retain(|(name, _)| name != topic);
         self.claims.retain(|claim| claim.topic != topic);
-        self.forget_released();
+        self.prune_releases();
     }
 
     /// Forgets released names that no attachment claims any more.
-    fn forget_released(&mut self) {
+    fn prune_releases(&mut self) {
         let claims = &self.claims;
         self.released.retain(|(host, topic, channel), _| {
             claims.iter().any(|claim| {
@@ -432,7 +434,7 @@ impl Model {
         let attachment = &self.attachments[&(host, member)];
         let member = &self.members[&member];
         member.away.is_none()
-            && member.recorded == attachment.incarnation
+            && member.recorded_incarnation == attachment.incarnation
             && attachment.vacant.is_none()
     }
 
@@ -448,22 +450,22 @@ impl Model {
         attachment.vacant.or(heard)
     }
 
-    fn speaks_for(&self, host: usize, member: MemberId, at: u64) -> bool {
+    fn last_heard_before(&self, host: usize, member: MemberId, at: u64) -> bool {
         let heard = self.last_heard(host, member);
-        heard.is_some_and(|heard| at + CLOCKS_DIFFER >= heard)
+        heard.is_some_and(|heard| at + CLOCK_SKEW_TOLERANCE_MS >= heard)
     }
 
-    fn ended_there(&self, host: usize, ended: u64) -> Vec<MemberId> {
+    fn expirable_attachments(&self, host: usize, ended: u64) -> Vec<MemberId> {
         let members: Vec<MemberId> = self.members_of(host).collect();
         if members.iter().any(|member| self.is_present(host, *member)) {
             return Vec::new();
         }
         let mut members = members;
-        members.retain(|member| self.speaks_for(host, *member, ended));
+        members.retain(|member| self.last_heard_before(host, *member, ended));
         members
     }
 
-    fn given_up_at(
+    fn expirable_claims(
         &self,
         (host, topic, channel): &(usize, String, Option<String>),
         released: u64,
@@ -472,14 +474,14 @@ impl Model {
         if holders.iter().any(|member| self.is_present(*host, *member)) {
             return Vec::new();
         }
-        holders.retain(|member| self.speaks_for(*host, *member, released));
+        holders.retain(|member| self.last_heard_before(*host, *member, released));
         holders
     }
 
     pub fn expirable(&self) -> BTreeSet<String> {
         self.ended
             .iter()
-            .filter(|(host, ended)| !self.ended_there(**host, **ended).is_empty())
+            .filter(|(host, ended)| !self.expirable_attachments(**host, **ended).is_empty())
             .map(|(host, _)| HOSTS[*host].to_string())
             .collect()
     }
@@ -487,7 +489,7 @@ impl Model {
     pub fn expirable_names(&self) -> BTreeSet<(String, String, Option<String>)> {
         self.released
             .iter()
-            .filter(|(key, at)| !self.given_up_at(key, **at).is_empty())
+            .filter(|(key, at)| !self.expirable_claims(key, **at).is_empty())
             .map(|((host, topic, channel), _)| {
                 (HOSTS[*host].to_string(), topic.clone(), channel.clone())
             })
@@ -499,14 +501,14 @@ impl Model {
             .contains(&(topic.to_string(), channel.map(String::from)))
     }
 
-    pub fn channels(&self) -> usize {
+    pub fn channel_count(&self) -> usize {
         self.listed
             .iter()
             .filter(|(_, channel)| channel.is_some())
             .count()
     }
 
-    pub fn claims_of(&self, host: usize, member: MemberId) -> Vec<Listed> {
+    pub fn claims_of(&self, host: usize, member: MemberId) -> Vec<RegistrationKey> {
         let of_both = |claim: &&Claim| claim.host == host && claim.member == member;
         self.claims
             .iter()
@@ -526,9 +528,9 @@ impl Model {
     }
 }
 
-fn own(event: Event) -> Option<Proposal> {
+fn leader_proposal(event: Event) -> Option<Proposal> {
     Some(Proposal {
         batches: Vec::new(),
-        own: vec![event],
+        leader_events: vec![event],
     })
 }

@@ -8,17 +8,17 @@ use std::sync::mpsc;
 use raftlookupd_storage::Result;
 use raftlookupd_storage::event::{Event, MemberBatch, Proposal};
 use raftlookupd_storage::log::RaftLog;
-use raftlookupd_storage::registration_store::RegistrationStore;
+use raftlookupd_storage::registration_store::CheckpointStore;
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::{PeerInfo, ProducerId};
 use raftlookupd_storage::store::{LoadedRegistry, Store};
 
 /// Appends, and waits until the entries are durable.
 pub fn append(log: &RaftLog, entries: Vec<(u64, Vec<u8>)>) {
-    let (done, outcome) = mpsc::channel();
-    log.append(entries, move |result| done.send(result).unwrap())
+    let (sender, receiver) = mpsc::channel();
+    log.append(entries, move |result| sender.send(result).unwrap())
         .unwrap();
-    outcome.recv().unwrap().unwrap();
+    receiver.recv().unwrap().unwrap();
 }
 
 /// Waits until all earlier changes of the log are written.
@@ -29,18 +29,18 @@ pub fn flush(log: &RaftLog) {
 /// An entry that differs from all others.
 pub fn entry(index: u64, length: usize) -> (u64, Vec<u8>) {
     let mut bytes = index.to_be_bytes().to_vec();
-    let mut random = Random(index);
+    let mut rng = TestRng(index);
     while bytes.len() < length {
-        bytes.extend_from_slice(&random.next().to_be_bytes());
+        bytes.extend_from_slice(&rng.next().to_be_bytes());
     }
     bytes.truncate(length.max(8));
     (index, bytes)
 }
 
 /// xorshift64*: the same seed gives the same numbers.
-pub struct Random(pub u64);
+pub struct TestRng(pub u64);
 
-impl Random {
+impl TestRng {
     pub fn next(&mut self) -> u64 {
         let mut x = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         self.0 = x;
@@ -56,20 +56,20 @@ impl Random {
 
 /// Drives a registry with the batches of one member and one nsqd.
 #[derive(Default)]
-pub struct Feed {
+pub struct RegistryDriver {
     pub db: RegistrationDb,
     pub applied: u64,
 }
 
-impl Feed {
+impl RegistryDriver {
     /// Continues a loaded registry.
-    pub fn from(db: RegistrationDb, mark: &[u8]) -> Feed {
-        let applied = u64::from_be_bytes(mark.try_into().unwrap());
-        Feed { db, applied }
+    pub fn resume(db: RegistrationDb, applied_state: &[u8]) -> RegistryDriver {
+        let applied = u64::from_be_bytes(applied_state.try_into().unwrap());
+        RegistryDriver { db, applied }
     }
 
     /// Applies events as the next batch, in memory and on disk. The applied state is the batch's number.
-    pub fn apply(&mut self, store: &RegistrationStore, events: Vec<Event>) {
+    pub fn apply(&mut self, store: &CheckpointStore, events: Vec<Event>) {
         self.applied += 1;
         let proposal = Proposal {
             batches: vec![MemberBatch {
@@ -82,13 +82,13 @@ impl Feed {
             ..Proposal::default()
         };
         let applied = self.db.apply(&proposal).unwrap();
-        if store.note(&self.db, applied.changes, &self.mark()) {
+        if store.record_changes(&self.db, applied.changes, &self.applied_state()) {
             write(store, &self.db);
         }
     }
 
     /// Writes everything applied so far to the tables.
-    pub fn write(&self, store: &RegistrationStore) {
+    pub fn write(&self, store: &CheckpointStore) {
         write(store, &self.db);
     }
 
@@ -99,30 +99,30 @@ impl Feed {
 
     pub fn try_snapshot(&self, store: &Store) -> Result<()> {
         let frozen = store
-            .registrations()
-            .freeze(&self.db, &self.mark())?
+            .checkpoint()
+            .freeze(&self.db, &self.applied_state())?
             .expect("nothing else freezes the tables");
-        frozen.write_to(&store.snapshots(), self.applied - 1)?;
+        frozen.write_snapshot(&store.snapshots(), self.applied - 1)?;
         Ok(())
     }
 
-    pub fn mark(&self) -> [u8; 8] {
+    pub fn applied_state(&self) -> [u8; 8] {
         self.applied.to_be_bytes()
     }
 }
 
 /// Opens a store, and repairs its log if a snapshot covers the damage.
-pub fn open_mending(path: &Path) -> Result<Store> {
-    Store::open_mending(path, |_| Ok(Some(POINT.to_vec())))
+pub fn open_with_repair(path: &Path) -> Result<Store> {
+    Store::open_with_repair(path, |_| Ok(Some(PURGE_POINT.to_vec())))
 }
 
 /// The purge point at any snapshot.
-pub const POINT: &[u8] = b"point";
+pub const PURGE_POINT: &[u8] = b"point";
 
 /// Loads a registry whose batch `n` belongs to entry `n - 1`.
 pub fn load(store: &Store) -> Result<LoadedRegistry> {
-    store.load_registry(|mark| {
-        let applied = u64::from_be_bytes(mark.try_into().unwrap());
+    store.load_registry(|applied_state| {
+        let applied = u64::from_be_bytes(applied_state.try_into().unwrap());
         Ok(applied.checked_sub(1))
     })
 }
@@ -161,25 +161,25 @@ pub fn release(topic: &str) -> Event {
 }
 
 /// Copies a directory and its contents.
-pub fn copy_folder(from: &Path, to: &Path) {
-    try_copy_folder(from, to).unwrap();
+pub fn copy_dir(from: &Path, to: &Path) {
+    try_copy_dir(from, to).unwrap();
 }
 
 /// Copies the data path of an open store that is not being written to, as a kill would leave it.
 /// Files may still be removed or replaced in the background.
-pub fn copy_alive(from: &Path, to: &Path) {
-    while try_copy_folder(from, to).is_err() {
+pub fn copy_open_store(from: &Path, to: &Path) {
+    while try_copy_dir(from, to).is_err() {
         std::fs::remove_dir_all(to).unwrap();
     }
 }
 
-fn try_copy_folder(from: &Path, to: &Path) -> std::io::Result<()> {
+fn try_copy_dir(from: &Path, to: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(to)?;
     for entry in std::fs::read_dir(from)? {
         let entry = entry?;
         let target = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
-            try_copy_folder(&entry.path(), &target)?;
+            try_copy_dir(&entry.path(), &target)?;
         } else {
             std::fs::copy(entry.path(), target)?;
         }
@@ -187,8 +187,8 @@ fn try_copy_folder(from: &Path, to: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-fn write(store: &RegistrationStore, db: &RegistrationDb) {
-    if let Some(begun) = store.begin_write(db).unwrap() {
-        begun.finish().unwrap();
+fn write(store: &CheckpointStore, db: &RegistrationDb) {
+    if let Some(pending) = store.begin_write(db).unwrap() {
+        pending.finish().unwrap();
     }
 }

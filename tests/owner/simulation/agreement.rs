@@ -81,7 +81,7 @@ impl World {
             let batches = leader.pending_batches.into_values().map(|(_, batch)| batch);
             let proposal = Proposal {
                 batches: batches.collect(),
-                own: leader.own_events,
+                leader_events: leader.own_events,
             };
             self.schedule(0, SimEvent::CommitLate(Rc::new(proposal)));
         }
@@ -193,10 +193,13 @@ impl World {
         if !missed.is_empty() {
             self.append(&Rc::new(Proposal {
                 batches: Vec::new(),
-                own: missed,
+                leader_events: missed,
             }));
         }
-        let entry = Rc::new(Proposal { batches, own });
+        let entry = Rc::new(Proposal {
+            batches,
+            leader_events: own,
+        });
         let results = self.append(&entry);
         let lags = self.nodes[leader_index].lags_until > self.now;
         for ((process, batch), result) in processes.into_iter().zip(&entry.batches).zip(results) {
@@ -211,7 +214,7 @@ impl World {
         if self.conditions.has_message_loss && !self.is_healed && self.rng.percent_chance(10) {
             let repeated = Proposal {
                 batches: entry.batches.clone(),
-                own: Vec::new(),
+                leader_events: Vec::new(),
             };
             let time = self.rng.between(1, 3_000);
             self.schedule(time, SimEvent::CommitLate(Rc::new(repeated)));

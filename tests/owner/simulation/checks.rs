@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raftlookupd_raft::storage::event::{Event, Proposal};
-use raftlookupd_raft::storage::registry::db::Lifetimes;
+use raftlookupd_raft::storage::registry::db::QueryContext;
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId};
 
 use super::actions::{MEMBER_COUNT, NSQD_COUNT, ROGUE_COUNT};
@@ -139,7 +139,7 @@ impl World {
         let producer = &self.producers[producer];
         self.log
             .registry
-            .is_recorded(member, producer, topic, channel)
+            .is_claim_recorded(member, producer, topic, channel)
     }
 
     /// Whether the registry has an attachment at a present member.
@@ -148,7 +148,7 @@ impl World {
         let recorded = self
             .log
             .registry
-            .recorded(member, &self.producers[producer]);
+            .recorded_attachment(member, &self.producers[producer]);
         let row = self.log.registry.member(member);
         recorded.zip(row).is_some_and(|(recorded, row)| {
             row.away.is_none() && row.incarnation == recorded.incarnation && !recorded.vacant
@@ -177,8 +177,8 @@ impl World {
                 self.before_event(node_index, event, entry);
             }
         }
-        self.checker.events_in_window += entry.own.len();
-        for event in &entry.own {
+        self.checker.events_in_window += entry.leader_events.len();
+        for event in &entry.leader_events {
             self.before_event(None, event, entry);
         }
     }
@@ -278,7 +278,10 @@ impl World {
                 let at = (0..MEMBER_COUNT)
                     .filter(|node_index| {
                         let member = self.nodes[*node_index].member.id;
-                        self.log.registry.recorded(member, producer).is_some()
+                        self.log
+                            .registry
+                            .recorded_attachment(member, producer)
+                            .is_some()
                     })
                     .collect();
                 self.checker
@@ -363,7 +366,7 @@ impl World {
 
     pub fn after_commit(&mut self, entry: &Proposal) {
         let batches = entry.batches.iter().flat_map(|batch| &batch.events);
-        let mut events = batches.chain(&entry.own);
+        let mut events = batches.chain(&entry.leader_events);
         let may_remove =
             events.any(|event| !matches!(event, Event::Claim { .. } | Event::Attach { .. }));
         if may_remove {
@@ -459,7 +462,7 @@ impl World {
                 let recorded = self
                     .log
                     .registry
-                    .recorded(member, &self.producers[producer]);
+                    .recorded_attachment(member, &self.producers[producer]);
                 recorded.is_none()
             });
             let nsqd = self.nsqds.iter().find(|nsqd| nsqd.producer == producer);
@@ -515,7 +518,7 @@ impl World {
             let mut recorded = (0..MEMBER_COUNT).map(|node_index| {
                 let member = self.nodes[node_index].member.id;
                 let registry = &self.log.registry;
-                registry.recorded(member, &self.producers[producer])
+                registry.recorded_attachment(member, &self.producers[producer])
             });
             let nsqd = self.nsqds.iter().find(|nsqd| nsqd.producer == producer);
             let Some(nsqd) = nsqd.filter(|_| self.is_unique(producer)) else {
@@ -565,7 +568,7 @@ impl World {
         let registry = &self.log.registry;
         (1..=self.last_member_id).any(|member| {
             let mut producers = self.producers.iter();
-            producers.any(|producer| registry.is_recorded(member, producer, topic, channel))
+            producers.any(|producer| registry.is_claim_recorded(member, producer, topic, channel))
         })
     }
 
@@ -645,7 +648,7 @@ impl World {
         let recorded = self
             .log
             .registry
-            .recorded(member, &self.producers[producer]);
+            .recorded_attachment(member, &self.producers[producer]);
         let who = format!("h{producer} at m{}", node_index + 1);
         let opened = self.checker.session_opened_at[node_index][producer];
         let inherits = self.checker.pinged_incarnation[node_index][producer] != incarnation
@@ -751,7 +754,7 @@ impl World {
                 .is_some_and(|row| row.away.is_some());
             !is_away
                 && registry
-                    .recorded(member, &self.producers[producer])
+                    .recorded_attachment(member, &self.producers[producer])
                     .is_some()
         };
         let holders: Vec<usize> = (0..MEMBER_COUNT).filter(is_held).collect();
@@ -790,7 +793,7 @@ impl World {
             let recorded = self
                 .log
                 .registry
-                .recorded(member, &self.producers[producer]);
+                .recorded_attachment(member, &self.producers[producer]);
             if recorded.is_none()
                 || self.is_present(node_index, producer)
                 || !sessions[node_index].is_empty()
@@ -899,10 +902,10 @@ impl World {
     /// Checks that a producer is listed for a topic if and only if one of its open sessions has
     /// registered it.
     fn check_listed(&mut self) {
-        let query_context = Lifetimes {
+        let query_context = QueryContext {
             now: START_CLOCK_MS + self.now,
-            tombstone: TOMBSTONE_LIFETIME,
-            away: self.conditions.inactive_timeout,
+            tombstone_lifetime_ms: TOMBSTONE_LIFETIME,
+            away_timeout_ms: self.conditions.inactive_timeout,
         };
         for producer in 0..PRODUCER_COUNT {
             let mut sessions = Vec::new();

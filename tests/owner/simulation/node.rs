@@ -217,7 +217,7 @@ impl World {
         {
             let proposal = Proposal {
                 batches: vec![in_flight.batch.clone()],
-                own: Vec::new(),
+                leader_events: Vec::new(),
             };
             let time = self.rng.between(0, 300);
             self.schedule(time, SimEvent::CommitLate(Rc::new(proposal)));

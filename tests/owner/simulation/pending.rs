@@ -3,7 +3,7 @@
 
 use raftlookupd::nsqd::owner::PendingScope;
 use raftlookupd_raft::storage::event::{Event, Proposal};
-use raftlookupd_raft::storage::registry::db::Lifetimes;
+use raftlookupd_raft::storage::registry::db::QueryContext;
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
 use super::actions::MEMBER_COUNT;
@@ -33,7 +33,7 @@ impl World {
         let batches = entry.batches.iter();
         let events =
             batches.flat_map(|batch| batch.events.iter().map(|event| (Some(batch.member), event)));
-        for (member, event) in events.chain(entry.own.iter().map(|event| (None, event))) {
+        for (member, event) in events.chain(entry.leader_events.iter().map(|event| (None, event))) {
             let deleted = match event {
                 Event::DeleteTopic { topic } => Name::find(topic, None),
                 Event::DeleteChannel { topic, channel } => Name::find(topic, Some(channel)),
@@ -77,11 +77,11 @@ impl World {
         }
     }
 
-    fn query_context_at(&self, node_index: usize) -> Lifetimes {
-        Lifetimes {
+    fn query_context_at(&self, node_index: usize) -> QueryContext {
+        QueryContext {
             now: self.time_at(node_index).cluster,
-            tombstone: TOMBSTONE_LIFETIME,
-            away: self.conditions.inactive_timeout,
+            tombstone_lifetime_ms: TOMBSTONE_LIFETIME,
+            away_timeout_ms: self.conditions.inactive_timeout,
         }
     }
 
@@ -123,7 +123,7 @@ impl World {
                 .pending(PendingScope::Lookup(topic.into()), query_context);
             let is_served = match name.channel_text() {
                 Some(channel) => {
-                    db.shared_name(topic, Some(channel)).is_some()
+                    db.shared_key(topic, Some(channel)).is_some()
                         || pending.channels.contains(channel)
                 }
                 None => {

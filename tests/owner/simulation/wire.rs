@@ -263,7 +263,9 @@ impl World {
                 let (id, producer) = (member.id, &self.producers[receiving.producer]);
                 let recorded = |name: Name| {
                     let (topic, channel) = (name.topic_text(), name.channel_text());
-                    self.log.registry.is_recorded(id, producer, topic, channel)
+                    self.log
+                        .registry
+                        .is_claim_recorded(id, producer, topic, channel)
                 };
                 receiving.oracle.register(name, recorded);
                 receiving.changed_at = time;

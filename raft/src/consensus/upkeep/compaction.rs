@@ -74,7 +74,7 @@ impl Compaction {
         }
         let newest = self.snapshots.newest();
         let size = newest
-            .and_then(|newest| self.snapshots.bytes(newest).ok())
+            .and_then(|newest| self.snapshots.file_size(newest).ok())
             .unwrap_or(0);
         let worthwhile = size <= SMALL_SNAPSHOT || grown >= size / GROWTH;
         grown > self.bytes || (entries >= self.entries && worthwhile)
@@ -84,7 +84,7 @@ impl Compaction {
     /// was applied since the last one.
     fn replaces_damaged(&self, metrics: &RaftMetrics) -> bool {
         let applied = metrics.last_applied.map(|id| id.index);
-        let frees_log = |upto| applied >= Some(upto) && !self.snapshots.contain(upto);
+        let frees_log = |upto| applied >= Some(upto) && !self.snapshots.covers(upto);
         applied_since_snapshot(metrics) > 0
             && (self.scrubbed.wants_snapshot()
                 || self.scrubbed.wants_purge().is_some_and(frees_log))
@@ -94,7 +94,7 @@ impl Compaction {
     /// stopped.
     async fn purge_damaged(&self) -> Option<()> {
         if let Some(upto) = self.scrubbed.wants_purge()
-            && self.snapshots.contain(upto)
+            && self.snapshots.covers(upto)
         {
             self.raft.trigger().purge_log(upto).await.ok()?;
             self.scrubbed.purged();

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use raftlookupd_storage::Result;
-use raftlookupd_storage::disk::pace::Pace;
+use raftlookupd_storage::disk::pace::Throttle;
 use raftlookupd_storage::log::RaftLog;
 use raftlookupd_storage::snapshots::SnapshotFiles;
 use tokio_util::sync::CancellationToken;
@@ -142,9 +142,9 @@ impl Scrub {
 
     fn read_all(&self) -> Result<()> {
         let stopped = || self.stop.is_cancelled();
-        let mut pace = Pace::new(BYTES_PER_SECOND, &stopped);
+        let mut pace = Throttle::new(BYTES_PER_SECOND, &stopped);
         let read = self.read_files(&mut pace);
-        let bytes = pace.bytes();
+        let bytes = pace.bytes_read();
         self.report.count(|counts| counts.bytes += bytes);
         if stopped() {
             return Ok(());
@@ -156,9 +156,9 @@ impl Scrub {
         Ok(())
     }
 
-    fn read_files(&self, pace: &mut Pace<'_>) -> Result<()> {
+    fn read_files(&self, pace: &mut Throttle<'_>) -> Result<()> {
         for index in self.snapshots.newest_first() {
-            let Err(error) = self.snapshots.check(index, pace) else {
+            let Err(error) = self.snapshots.verify(index, pace) else {
                 continue;
             };
             // The file may have been removed meanwhile, as the oldest one.
@@ -184,7 +184,7 @@ impl Scrub {
             "the log is damaged: purging that part after a new snapshot; check this member's disk"
         );
         self.report.log_damaged();
-        let last = self.log.begin_segment()?;
+        let last = self.log.rotate_segment()?;
         let upto = last.map_or(0, |last| last.saturating_add(1));
         self.report.purge.store(upto, Ordering::Release);
         Ok(())

@@ -13,7 +13,7 @@ mod wire;
 
 use std::time::Duration;
 
-use raftlookupd_storage::feature_level::Level;
+use raftlookupd_storage::feature_level::FeatureLevel;
 use raftlookupd_storage::registry::values::MemberId;
 use serde::{Deserialize, Serialize};
 
@@ -69,7 +69,7 @@ pub(crate) struct Place {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Party {
     /// Its feature level.
-    pub(crate) level: Level,
+    pub(crate) level: FeatureLevel,
     /// The member's name.
     pub(crate) name: String,
     /// Random; chosen once for each data path.

@@ -1,7 +1,7 @@
 //! Tests the batcher, with a leader whose responses the test controls.
 
 use raftlookupd_storage::event::Proposal;
-use raftlookupd_storage::registry::db::Note;
+use raftlookupd_storage::registry::db::Notification;
 use raftlookupd_storage::registry::values::UnixMillis;
 use std::sync::Mutex;
 use tempfile::TempDir;
@@ -70,7 +70,7 @@ impl SessionOwner for Wants {
     fn committed(&mut self, incarnation: u64, sequence: u64, _: &[(u32, Refusal)]) {
         self.committed.push((incarnation, sequence));
     }
-    fn applied(&mut self, _: Vec<Note>, _: &RegistrationDb) -> bool {
+    fn applied(&mut self, _: Vec<Notification>, _: &RegistrationDb) -> bool {
         false
     }
 }
@@ -367,7 +367,7 @@ async fn superseded(removed: bool) -> Ending {
     // Applied here slightly later than at the leader.
     let removal = Proposal {
         batches: Vec::new(),
-        own: vec![Event::RemoveMember { member: 1 }],
+        leader_events: vec![Event::RemoveMember { member: 1 }],
     };
     if removed {
         scene.state.write(|db| db.apply(&removal)).unwrap();

@@ -1,6 +1,6 @@
 //! Decides when the disk or the memory counts as almost full, and which events are still accepted then. PURE.
 
-use raftlookupd_storage::disk::fs::Space;
+use raftlookupd_storage::disk::fs::FileSystemSpace;
 use raftlookupd_storage::event::Event;
 
 /// The default limit is this many bytes, or one part in [`DEFAULT_MIN_FREE_DIVISOR`] of the disk if that is less.
@@ -30,8 +30,8 @@ pub(super) fn exceeds(used: u64, most: u64, before: bool) -> bool {
     used > if before { most - most / MARGIN } else { most }
 }
 
-pub(super) fn limit(configured: Option<u64>, space: Space) -> u64 {
-    configured.unwrap_or_else(|| DEFAULT.min(space.total / SHARE))
+pub(super) fn limit(configured: Option<u64>, space: FileSystemSpace) -> u64 {
+    configured.unwrap_or_else(|| DEFAULT.min(space.total_bytes / SHARE))
 }
 
 pub(super) fn next(before: SpaceLevel, free: u64, limit: u64) -> SpaceLevel {
@@ -66,8 +66,8 @@ pub(super) fn is_removal(event: &Event) -> bool {
             | Event::RemoveMember { .. }
             | Event::Sweep
             | Event::RequestedBy { .. }
-            | Event::Administered { .. }
-            | Event::Time { .. }
+            | Event::AdminAction { .. }
+            | Event::ClockTick { .. }
     )
 }
 
@@ -113,7 +113,10 @@ mod tests {
 
     #[test]
     fn a_small_disk_has_a_small_limit() {
-        let space = |total| Space { free: 0, total };
+        let space = |total| FileSystemSpace {
+            free_bytes: 0,
+            total_bytes: total,
+        };
         assert_eq!(limit(None, space(1 << 40)), DEFAULT);
         assert_eq!(limit(None, space(40 << 20)), 2 << 20);
         assert_eq!(limit(Some(7), space(1 << 40)), 7);

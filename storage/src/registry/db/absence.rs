@@ -14,47 +14,49 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
 use crate::error::Result;
-use crate::registry::db::row_log::RowLog;
-use crate::registry::db::topic::{Released, Topic};
+use crate::registry::db::row_log::ChangeSet;
+use crate::registry::db::topic::{ReleaseKey, Topic};
 use crate::registry::db::topics::topic_mut;
-use crate::registry::db::{Name, Note, RegistrationDb, Source, found, present};
-use crate::registry::rows::{AttachmentNumber, Away, ProducerNumber, Row};
+use crate::registry::db::{
+    EventContext, Notification, RegistrationDb, SharedRegistrationKey, expect_entry, expect_found,
+};
+use crate::registry::rows::{AttachmentNumber, AwayState, ProducerNumber, Row};
 use crate::registry::values::{MemberId, ProducerId, UnixMillis};
 
 /// Tolerance for clock differences, in milliseconds. Members adopt the leader's time, so their
 /// clocks are behind by the network delay.
-const CLOCKS_DIFFER: UnixMillis = 500;
+const CLOCK_SKEW_TOLERANCE_MS: UnixMillis = 500;
 
 /// An nsqd needs at most 30 s to reconnect to a member that has restarted. That is this many milliseconds less than the
 /// grace period after its last session.
-const RETURNS_EARLIER: UnixMillis = 15_000;
+const RECONNECT_MARGIN_MS: UnixMillis = 15_000;
 
 impl RegistrationDb {
     /// Finds the producers for which [`Event::Expire`](crate::registry::event::Event::Expire) would remove an
     /// attachment, each with the end of its last session. That end must be no later than `until`, which is one grace
     /// period ago. Skips producers that may still reconnect to a member that has restarted. Examines up to `limit`
-    /// producers after `cursor`, and returns the next cursor if there are more.
-    pub fn expirable(
+    /// producers after `position`, and returns the next cursor if there are more.
+    pub fn expirable_producers(
         &self,
         until: UnixMillis,
-        behind: Option<ProducerNumber>,
-        most: usize,
+        cursor: Option<ProducerNumber>,
+        limit: usize,
     ) -> (Vec<(ProducerId, UnixMillis)>, Option<ProducerNumber>) {
-        let from = behind.map_or(0, |number| number.saturating_add(1));
+        let from = cursor.map_or(0, |number| number.saturating_add(1));
         let mut found = Vec::new();
         let mut last = None;
-        for (looked, (number, producer)) in self.producers.range(from..).enumerate() {
-            if looked == most {
+        for (examined, (number, producer)) in self.producers.range(from..).enumerate() {
+            if examined == limit {
                 return (found, last);
             }
             last = Some(*number);
             let Some(ended) = producer.row.ended.filter(|ended| *ended <= until) else {
                 continue;
             };
-            let removed = self.ended_elsewhere(*number, ended);
+            let removed = self.expirable_attachments(*number, ended);
             let may_return = |(_, attachment): &_| {
-                let restarted = self.restarted(*attachment);
-                restarted.is_some_and(|at| at > until.saturating_add(RETURNS_EARLIER))
+                let restarted_at = self.restarted_at(*attachment);
+                restarted_at.is_some_and(|at| at > until.saturating_add(RECONNECT_MARGIN_MS))
             };
             if !removed.is_empty() && !removed.iter().any(may_return) {
                 found.push((producer.row.id.clone(), ended));
@@ -63,7 +65,7 @@ impl RegistrationDb {
         (found, None)
     }
 
-    /// Whether any attachment is absent, so that [`expirable`](Self::expirable) may find something.
+    /// Whether any attachment is absent, so that [`expirable_producers`](Self::expirable_producers) may find something.
     pub fn has_absent_attachments(&self) -> bool {
         let of_members = self.members.values().any(|member| {
             member.attachments.first().is_some_and(|(incarnation, _)| {
@@ -90,49 +92,52 @@ impl RegistrationDb {
         })
     }
 
-    pub(super) fn note_away(
+    pub(super) fn record_away(
         &mut self,
         member: MemberId,
         last_heard: UnixMillis,
         at: UnixMillis,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
         let known = self.members.get(&member);
-        let counts = known.is_some_and(|known| known.row.away.is_none() && !known.row.removed);
-        if !counts {
+        let is_newly_away =
+            known.is_some_and(|known| known.row.away.is_none() && !known.row.removed);
+        if !is_newly_away {
             return Ok(());
         }
         let since = at;
-        let away = Some(Away { since, last_heard });
-        self.change_member(member, log, |row| row.away = away)
+        let away = Some(AwayState { since, last_heard });
+        self.change_member(member, change_set, |row| row.away = away)
     }
 
     /// Removes a producer's absent attachments whose members were last known to be alive before the producer's last
     /// session at another member ended.
     pub(super) fn expire(
         &mut self,
-        source: Source,
+        source: EventContext,
         producer: &ProducerId,
         ended: UnixMillis,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
-        let Some(number) = self.numbers.get(producer).copied() else {
+        let Some(number) = self.producers_by_id.get(producer).copied() else {
             return Ok(());
         };
-        let recorded = present(&self.producers, &number, "producer")?.row.ended;
+        let recorded = expect_entry(&self.producers, &number, "producer")?
+            .row
+            .ended;
         if recorded != Some(ended) {
             return Ok(());
         }
-        for (member, attachment) in self.ended_elsewhere(number, ended) {
-            self.leave(attachment, log)?;
-            source.note(member, log, || Note::Taken {
+        for (member, attachment) in self.expirable_attachments(number, ended) {
+            self.end_attachment(attachment, change_set)?;
+            source.notify_member(member, change_set, || Notification::Revoked {
                 producer: producer.clone(),
                 name: None,
             });
         }
         // A producer is removed with its last attachment.
         if self.producers.contains_key(&number) {
-            self.set_ended(number, recorded, log)
+            self.set_ended(number, recorded, change_set)
         } else {
             Ok(())
         }
@@ -140,7 +145,7 @@ impl RegistrationDb {
 
     /// The absent attachments that also end because the producer's session elsewhere has ended;
     /// none while the producer has a present one.
-    fn ended_elsewhere(
+    fn expirable_attachments(
         &self,
         number: ProducerNumber,
         ended: UnixMillis,
@@ -153,7 +158,7 @@ impl RegistrationDb {
             if self.is_present(*number) {
                 return Vec::new();
             }
-            if self.ended_after_last_heard(*number, ended) {
+            if self.last_heard_before(*number, ended) {
                 found.push((*member, *number));
             }
         }
@@ -161,16 +166,17 @@ impl RegistrationDb {
     }
 
     /// When the member of an attachment first restarted after recording it.
-    fn restarted(&self, number: AttachmentNumber) -> Option<UnixMillis> {
+    fn restarted_at(&self, number: AttachmentNumber) -> Option<UnixMillis> {
         let row = &self.attachments.get(&number)?.row;
         let member = self.members.get(&row.member)?;
         member.start_after(row.incarnation).map(|start| start.at)
     }
 
     /// Whether the member of an absent attachment was last known to be alive before this time.
-    fn ended_after_last_heard(&self, number: AttachmentNumber, at: UnixMillis) -> bool {
-        let heard = self.last_heard(number);
-        heard.is_some_and(|heard| at.saturating_add(CLOCKS_DIFFER) >= heard)
+    fn last_heard_before(&self, number: AttachmentNumber, at: UnixMillis) -> bool {
+        let last_heard = self.last_heard(number);
+        last_heard
+            .is_some_and(|last_heard| at.saturating_add(CLOCK_SKEW_TOLERANCE_MS) >= last_heard)
     }
 
     /// When the member of an absent attachment was last known to serve its sessions, or when the
@@ -181,8 +187,8 @@ impl RegistrationDb {
         }
         let row = &self.attachments.get(&number)?.row;
         let member = self.members.get(&row.member)?;
-        let restarted = member.start_after(row.incarnation);
-        restarted
+        let restarted_at = member.start_after(row.incarnation);
+        restarted_at
             .map(|start| start.last_heard)
             .or(member.row.away.map(|away| away.last_heard))
     }
@@ -195,16 +201,16 @@ impl RegistrationDb {
         member: MemberId,
         producer: &ProducerId,
         at: UnixMillis,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
         let Some(number) = self.attachment_of(member, producer) else {
             return Ok(());
         };
-        self.set_vacant(number, Some(at), log)?;
-        let producer = present(&self.attachments, &number, "attachment")?
+        self.set_vacant(number, Some(at), change_set)?;
+        let producer = expect_entry(&self.attachments, &number, "attachment")?
             .row
             .producer;
-        self.note_end(producer, at, log)
+        self.record_session_end(producer, at, change_set)
     }
 
     /// Sets or clears the time since which an attachment is vacant.
@@ -212,7 +218,7 @@ impl RegistrationDb {
         &mut self,
         number: AttachmentNumber,
         since: Option<UnixMillis>,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
         let before = match since {
             Some(since) => self.vacant.insert(number, since),
@@ -221,10 +227,10 @@ impl RegistrationDb {
         let row = |since| Row::Vacant(number, since);
         match (before, since) {
             (None, None) => Ok(()),
-            (None, Some(since)) => log.insert(&row(since)),
-            (Some(before), None) => log.remove(&row(before)),
+            (None, Some(since)) => change_set.insert(&row(since)),
+            (Some(before), None) => change_set.remove(&row(before)),
             (Some(before), Some(since)) if before == since => Ok(()),
-            (Some(before), Some(since)) => log.replace(&row(before), &row(since)),
+            (Some(before), Some(since)) => change_set.replace(&row(before), &row(since)),
         }
     }
 }
@@ -233,7 +239,7 @@ impl RegistrationDb {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReleasedCursor {
     topic: Arc<str>,
-    last: Option<Released>,
+    last: Option<ReleaseKey>,
 }
 
 /// A name whose claims [`Event::ExpireName`](crate::registry::event::Event::ExpireName) would
@@ -243,25 +249,25 @@ pub struct ExpirableName {
     /// The producer that released it.
     pub producer: ProducerId,
     /// The released name.
-    pub name: Name,
+    pub name: SharedRegistrationKey,
     /// When it was released.
     pub released: UnixMillis,
 }
 
 impl RegistrationDb {
-    /// Finds released names that only absent attachments still claim. Examines up to `limit` names after `cursor`, and
+    /// Finds released names that only absent attachments still claim. Examines up to `limit` names after `position`, and
     /// returns the next cursor if there are more.
     pub fn expirable_names(
         &self,
-        behind: Option<&ReleasedCursor>,
-        most: usize,
+        cursor: Option<&ReleasedCursor>,
+        limit: usize,
     ) -> (Vec<ExpirableName>, Option<ReleasedCursor>) {
         let mut found = Vec::new();
-        let mut looked = 0;
-        let begun = behind.map(|cursor| (cursor.topic.clone(), cursor.last.clone()));
-        let from = behind.map_or(Unbounded, |cursor| Excluded(cursor.topic.clone()));
-        let others = self.given_up.range((from, Unbounded));
-        for (name, last) in begun
+        let mut examined = 0;
+        let resumed = cursor.map(|position| (position.topic.clone(), position.last.clone()));
+        let from = cursor.map_or(Unbounded, |position| Excluded(position.topic.clone()));
+        let others = self.topics_with_releases.range((from, Unbounded));
+        for (name, last) in resumed
             .into_iter()
             .chain(others.map(|name| (name.clone(), None)))
         {
@@ -270,7 +276,7 @@ impl RegistrationDb {
             };
             let from = last.map_or(Unbounded, Excluded);
             for (released, at) in topic.released.range((from, Unbounded)) {
-                if looked == most {
+                if examined == limit {
                     let last = topic
                         .released
                         .range(..released)
@@ -278,7 +284,7 @@ impl RegistrationDb {
                         .map(|(released, _)| released.clone());
                     return (found, Some(ReleasedCursor { topic: name, last }));
                 }
-                looked += 1;
+                examined += 1;
                 found.extend(self.expirable_name(&name, topic, released, *at));
             }
         }
@@ -289,11 +295,11 @@ impl RegistrationDb {
         &self,
         name: &Arc<str>,
         topic: &Topic,
-        (number, channel): &Released,
+        (number, channel): &ReleaseKey,
         released: UnixMillis,
     ) -> Option<ExpirableName> {
-        let taken = self.given_up_by(topic, *number, channel.as_deref(), released);
-        let producer = self.producers.get(number).filter(|_| !taken.is_empty())?;
+        let claims = self.expirable_claims(topic, *number, channel.as_deref(), released);
+        let producer = self.producers.get(number).filter(|_| !claims.is_empty())?;
         Some(ExpirableName {
             producer: producer.row.id.clone(),
             name: (name.clone(), channel.clone()),
@@ -303,14 +309,14 @@ impl RegistrationDb {
 
     pub(super) fn expire_name(
         &mut self,
-        source: Source,
+        source: EventContext,
         producer: &ProducerId,
         topic_name: &str,
         channel: Option<&str>,
         released: UnixMillis,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
-        let number = self.numbers.get(producer).copied();
+        let number = self.producers_by_id.get(producer).copied();
         let found = self.topics.get(topic_name).zip(number);
         let Some((topic, number)) = found else {
             return Ok(());
@@ -319,9 +325,9 @@ impl RegistrationDb {
         if topic.released.get(&key) != Some(&released) {
             return Ok(());
         }
-        for (member, attachment) in self.given_up_by(topic, number, channel, released) {
-            self.release_claim(attachment, topic_name, channel, log)?;
-            source.note(member, log, || Note::Taken {
+        for (member, attachment) in self.expirable_claims(topic, number, channel, released) {
+            self.release_claim(attachment, topic_name, channel, change_set)?;
+            source.notify_member(member, change_set, || Notification::Revoked {
                 producer: producer.clone(),
                 name: Some((topic_name.into(), channel.map(Into::into))),
             });
@@ -331,7 +337,7 @@ impl RegistrationDb {
 
     /// The attachments that claim a name although their producer released it after their member was last known to be
     /// alive; none while a present attachment claims it.
-    fn given_up_by(
+    fn expirable_claims(
         &self,
         topic: &Topic,
         number: ProducerNumber,
@@ -349,7 +355,7 @@ impl RegistrationDb {
             if self.is_present(*attachment) {
                 return Vec::new();
             }
-            if self.ended_after_last_heard(*attachment, released) {
+            if self.last_heard_before(*attachment, released) {
                 found.push((*member, *attachment));
             }
         }
@@ -357,15 +363,15 @@ impl RegistrationDb {
     }
 
     /// Records a release if another attachment of the producer still claims the name.
-    pub(super) fn remember_release(
+    pub(super) fn record_release(
         &mut self,
         at: UnixMillis,
         producer: &ProducerId,
         topic: &str,
         channel: Option<&str>,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
-        let Some(number) = self.numbers.get(producer).copied() else {
+        let Some(number) = self.producers_by_id.get(producer).copied() else {
             return Ok(());
         };
         let Some((name, found)) = self.topics.get_key_value(topic) else {
@@ -381,61 +387,66 @@ impl RegistrationDb {
         };
         if self.is_name_claimed(&name, number, channel) {
             let topic = topic_mut(&mut self.topics, &name)?;
-            topic.set_released(&name, &(number, shared), Some(at), log);
-            self.given_up.insert(name);
+            topic.set_released(&name, &(number, shared), Some(at), change_set);
+            self.topics_with_releases.insert(name);
         }
         Ok(())
     }
 
     /// Drops the recorded release of a channel if no attachment of the producer claims the channel any longer.
-    pub(super) fn forget_release(
+    pub(super) fn prune_channel_release(
         &mut self,
         name: &Arc<str>,
         attachment: AttachmentNumber,
         channel: &str,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
-        let number = present(&self.attachments, &attachment, "attachment")?
+        let number = expect_entry(&self.attachments, &attachment, "attachment")?
             .row
             .producer;
         if self.is_name_claimed(name, number, Some(channel)) {
             return Ok(());
         }
-        self.forget(name, &[(number, Some(channel.into()))], log)
+        self.remove_releases(name, &[(number, Some(channel.into()))], change_set)
     }
 
     /// Drops the recorded releases, in one topic, of names that no attachment of the producer claims any longer.
-    pub(super) fn forget_releases(
+    pub(super) fn prune_topic_releases(
         &mut self,
         name: &Arc<str>,
         number: ProducerNumber,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
-        let mut gone = found(self.topics.get(name), name, "topic")?.released_by(number);
-        gone.retain(|(_, channel)| !self.is_name_claimed(name, number, channel.as_deref()));
-        self.forget(name, &gone, log)
+        let mut obsolete = expect_found(self.topics.get(name), name, "topic")?.releases_of(number);
+        obsolete.retain(|(_, channel)| !self.is_name_claimed(name, number, channel.as_deref()));
+        self.remove_releases(name, &obsolete, change_set)
     }
 
     /// Drops the recorded releases of a channel that was removed.
-    pub(super) fn forget_channel(
+    pub(super) fn remove_channel_releases(
         &mut self,
         name: &Arc<str>,
         channel: &str,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
-        let topic = found(self.topics.get(name), name, "topic")?;
-        let of_channel = |(_, released): &&Released| released.as_deref() == Some(channel);
-        let gone: Vec<Released> = topic.released.keys().filter(of_channel).cloned().collect();
-        self.forget(name, &gone, log)
+        let topic = expect_found(self.topics.get(name), name, "topic")?;
+        let of_channel = |(_, released): &&ReleaseKey| released.as_deref() == Some(channel);
+        let obsolete: Vec<ReleaseKey> = topic.released.keys().filter(of_channel).cloned().collect();
+        self.remove_releases(name, &obsolete, change_set)
     }
 
-    fn forget(&mut self, name: &Arc<str>, gone: &[Released], log: &mut RowLog) -> Result<()> {
+    fn remove_releases(
+        &mut self,
+        name: &Arc<str>,
+        obsolete: &[ReleaseKey],
+        change_set: &mut ChangeSet,
+    ) -> Result<()> {
         let topic = topic_mut(&mut self.topics, name)?;
-        for released in gone {
-            topic.set_released(name, released, None, log);
+        for released in obsolete {
+            topic.set_released(name, released, None, change_set);
         }
         if topic.released.is_empty() {
-            self.given_up.remove(name);
+            self.topics_with_releases.remove(name);
         }
         Ok(())
     }
@@ -448,15 +459,15 @@ impl Topic {
         name: &Arc<str>,
         number: ProducerNumber,
         channel: Option<&str>,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) {
         if self.released.contains_key(&(number, None)) {
-            self.set_released(name, &(number, None), None, log);
+            self.set_released(name, &(number, None), None, change_set);
         }
         if let Some(channel) = channel {
             let key = (number, Some(Arc::from(channel)));
             if self.released.contains_key(&key) {
-                self.set_released(name, &key, None, log);
+                self.set_released(name, &key, None, change_set);
             }
         }
     }

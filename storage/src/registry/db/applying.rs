@@ -2,22 +2,23 @@
 //! each event.
 
 use crate::error::{Error, Result};
-use crate::registry::db::row_log::RowLog;
+use crate::registry::db::row_log::ChangeSet;
 use crate::registry::db::topics::find_or_create;
 use crate::registry::db::{
-    Broad, Change, Discarded, Note, Origin, Outcome, RegistrationDb, Source,
+    BatchOrigin, Change, EventContext, EventResult, Garbage, Invalidations, Notification,
+    RegistrationDb,
 };
 use crate::registry::event::{BatchResult, Event, MemberBatch, Proposal, Refusal};
 use crate::registry::rows::{AttachmentRow, Pin};
 use crate::registry::values::{MemberId, ProducerId, Requester};
 
 /// A step ends after this many rows or events: a few hundred microseconds.
-const STEP_ROWS: usize = 512;
-const STEP_EVENTS: usize = 128;
+const MAX_STEP_ROWS: usize = 512;
+const MAX_STEP_EVENTS: usize = 128;
 
 /// The result of applying a [`Proposal`].
 #[derive(Debug, Default)]
-pub struct Applied {
+pub struct ApplyResult {
     /// One result per batch, in order.
     pub results: Vec<BatchResult>,
     /// The changes to write, in order. The last change of a key wins.
@@ -26,25 +27,25 @@ pub struct Applied {
 
 /// The result of one step.
 #[derive(Debug)]
-pub struct Step {
+pub struct StepResult {
     /// The changes to write.
     pub changes: Vec<Change>,
     /// Changes that may affect many topics.
-    pub broad: Broad,
+    pub invalidations: Invalidations,
     /// Notifications for the observing member.
-    pub notes: Vec<Note>,
+    pub notifications: Vec<Notification>,
     /// Memory to be freed outside of locks.
-    pub discarded: Discarded,
+    pub garbage: Garbage,
     /// Whether this was the last step.
-    pub done: bool,
+    pub is_last: bool,
 }
 
 /// A proposal that is being applied.
 #[derive(Debug)]
-pub struct Applying<'a> {
+pub struct ProposalApplier<'a> {
     proposal: &'a Proposal,
-    noted: Option<MemberId>,
-    log: RowLog,
+    observer: Option<MemberId>,
+    change_set: ChangeSet,
     results: Vec<BatchResult>,
     /// The number of events already applied of the current batch, or of the leader's own events.
     position: usize,
@@ -60,27 +61,27 @@ impl RegistrationDb {
     /// [`Encoding`](crate::Error::Encoding) if a row cannot be represented,
     /// [`Invariant`](crate::Error::Invariant) if the registry is inconsistent. It is then unusable,
     /// and the member must stop.
-    pub fn apply(&mut self, proposal: &Proposal) -> Result<Applied> {
-        let mut applying = Applying::new(proposal, None);
+    pub fn apply(&mut self, proposal: &Proposal) -> Result<ApplyResult> {
+        let mut applier = ProposalApplier::new(proposal, None);
         let mut changes = Vec::new();
         loop {
-            let mut step = applying.step(self)?;
+            let mut step = applier.step(self)?;
             changes.append(&mut step.changes);
-            if step.done {
-                let results = applying.results();
-                return Ok(Applied { results, changes });
+            if step.is_last {
+                let results = applier.results();
+                return Ok(ApplyResult { results, changes });
             }
         }
     }
 }
 
-impl<'a> Applying<'a> {
+impl<'a> ProposalApplier<'a> {
     /// Prepares to apply a proposal, collecting notifications for the member `observer`.
-    pub fn new(proposal: &'a Proposal, noted: Option<MemberId>) -> Self {
-        Applying {
+    pub fn new(proposal: &'a Proposal, observer: Option<MemberId>) -> Self {
+        ProposalApplier {
             proposal,
-            noted,
-            log: RowLog::default(),
+            observer,
+            change_set: ChangeSet::default(),
             results: Vec::new(),
             position: 0,
             refused: Vec::new(),
@@ -92,11 +93,11 @@ impl<'a> Applying<'a> {
     ///
     /// # Errors
     /// As [`RegistrationDb::apply`].
-    pub fn step(&mut self, db: &mut RegistrationDb) -> Result<Step> {
-        self.log.state_hash = db.state_hash;
+    pub fn step(&mut self, db: &mut RegistrationDb) -> Result<StepResult> {
+        self.change_set.state_hash = db.state_hash;
         let mut events = 0;
-        let done = loop {
-            if self.log.work() >= STEP_ROWS || events >= STEP_EVENTS {
+        let is_last = loop {
+            if self.change_set.rows_changed() >= MAX_STEP_ROWS || events >= MAX_STEP_EVENTS {
                 break false;
             }
             events += 1;
@@ -104,20 +105,28 @@ impl<'a> Applying<'a> {
                 break true;
             }
         };
-        db.state_hash = self.log.state_hash;
-        count(&mut db.claim_count, &mut self.log.claims, "claims")?;
-        count(&mut db.channel_count, &mut self.log.channels, "channels")?;
-        if cfg!(debug_assertions) && done {
-            db.check_sometimes()?;
+        db.state_hash = self.change_set.state_hash;
+        apply_delta(
+            &mut db.claim_count,
+            &mut self.change_set.claim_delta,
+            "claims",
+        )?;
+        apply_delta(
+            &mut db.channel_count,
+            &mut self.change_set.channel_delta,
+            "channels",
+        )?;
+        if cfg!(debug_assertions) && is_last {
+            db.check_sampled()?;
         }
-        let (changes, notes, discarded) = self.log.take();
-        db.revise(&changes, &self.log.broad);
-        Ok(Step {
+        let (changes, notifications, garbage) = self.change_set.take();
+        db.revise(&changes, &self.change_set.invalidations);
+        Ok(StepResult {
             changes,
-            broad: std::mem::take(&mut self.log.broad),
-            notes,
-            discarded,
-            done,
+            invalidations: std::mem::take(&mut self.change_set.invalidations),
+            notifications,
+            garbage,
+            is_last,
         })
     }
 
@@ -136,55 +145,55 @@ impl<'a> Applying<'a> {
         if let Some(batch) = proposal.batches.get(self.results.len()) {
             if self.position == 0
                 && self.refused.is_empty()
-                && let Some(known) = db.known_result(batch)
+                && let Some(known) = db.duplicate_result(batch)
             {
                 self.results.push(known);
                 return Ok(true);
             }
             match batch.events.get(self.position) {
-                Some(event) => self.apply_of(batch, event, db)?,
-                None => self.finish(batch, db)?,
+                Some(event) => self.apply_batch_event(batch, event, db)?,
+                None => self.finish_batch(batch, db)?,
             }
             return Ok(true);
         }
-        let Some(event) = proposal.own.get(self.position) else {
+        let Some(event) = proposal.leader_events.get(self.position) else {
             return Ok(false);
         };
         self.position += 1;
-        let source = Source {
+        let source = EventContext {
             origin: None,
             client: None,
-            noted: self.noted,
+            observer: self.observer,
         };
-        self.log.begin_event();
+        self.change_set.begin_event();
         // A refusal needs no response: the leader re-reads the registry.
-        let _ = db.apply_recorded(source, event, &mut self.log)?;
+        let _ = db.apply_and_record(source, event, &mut self.change_set)?;
         Ok(true)
     }
 
-    fn apply_of(
+    fn apply_batch_event(
         &mut self,
         batch: &MemberBatch,
         event: &'a Event,
         db: &mut RegistrationDb,
     ) -> Result<()> {
         if self.position == 0 {
-            db.begin_batch(batch, &mut self.log)?;
+            db.begin_batch(batch, &mut self.change_set)?;
         }
-        let source = Source {
-            origin: Some(Origin {
+        let source = EventContext {
+            origin: Some(BatchOrigin {
                 member: batch.member,
                 incarnation: batch.incarnation,
                 at: batch.at,
             }),
             client: self.client.take(),
-            noted: self.noted,
+            observer: self.observer,
         };
-        self.log.begin_event();
+        self.change_set.begin_event();
         if let Event::RequestedBy { client } = event {
             self.client = Some(client);
         }
-        if let Err(refusal) = db.apply_recorded(source, event, &mut self.log)? {
+        if let Err(refusal) = db.apply_and_record(source, event, &mut self.change_set)? {
             let position = u32::try_from(self.position).unwrap_or(u32::MAX);
             debug_assert!(
                 self.refused.last().is_none_or(|(last, _)| *last < position),
@@ -196,9 +205,9 @@ impl<'a> Applying<'a> {
         Ok(())
     }
 
-    fn finish(&mut self, batch: &MemberBatch, db: &mut RegistrationDb) -> Result<()> {
+    fn finish_batch(&mut self, batch: &MemberBatch, db: &mut RegistrationDb) -> Result<()> {
         if self.position == 0 {
-            db.begin_batch(batch, &mut self.log)?;
+            db.begin_batch(batch, &mut self.change_set)?;
         }
         debug_assert!(
             self.position == batch.events.len(),
@@ -206,9 +215,9 @@ impl<'a> Applying<'a> {
         );
         self.position = 0;
         let refused = std::mem::take(&mut self.refused);
-        db.end_batch(batch, &refused, &mut self.log)?;
-        if self.noted == Some(batch.member) {
-            self.log.note(Note::Batch {
+        db.end_batch(batch, &refused, &mut self.change_set)?;
+        if self.observer == Some(batch.member) {
+            self.change_set.notify(Notification::BatchApplied {
                 incarnation: batch.incarnation,
                 sequence: batch.sequence,
                 refused: refused.clone(),
@@ -220,8 +229,8 @@ impl<'a> Applying<'a> {
 }
 
 /// Adds `delta` to a total, and resets `delta`.
-fn count(total: &mut usize, change: &mut isize, what: &str) -> Result<()> {
-    let changed = total.checked_add_signed(std::mem::take(change));
+fn apply_delta(total: &mut usize, delta: &mut isize, what: &str) -> Result<()> {
+    let changed = total.checked_add_signed(std::mem::take(delta));
     *total = changed.ok_or_else(|| {
         Error::invariant(format!(
             "more {what} were removed than the {total} there were"
@@ -232,24 +241,29 @@ fn count(total: &mut usize, change: &mut isize, what: &str) -> Result<()> {
 
 impl RegistrationDb {
     /// Applies one event, and records its effect in the history.
-    fn apply_recorded(
+    fn apply_and_record(
         &mut self,
-        source: Source,
+        source: EventContext,
         event: &Event,
-        log: &mut RowLog,
-    ) -> Result<Outcome> {
+        change_set: &mut ChangeSet,
+    ) -> Result<EventResult> {
         self.applied_events += 1;
-        let before = self.before(source, event, log);
-        let outcome = self.apply_event(source, event, log)?;
-        if outcome.is_ok() {
-            self.record_event(source, event, before, log)?;
+        let before = self.capture_state(source, event, change_set);
+        let result = self.apply_event(source, event, change_set)?;
+        if result.is_ok() {
+            self.record_event(source, event, before, change_set)?;
         }
-        Ok(outcome)
+        Ok(result)
     }
 
     /// Applies one event. A refused event changes nothing.
-    fn apply_event(&mut self, source: Source, event: &Event, log: &mut RowLog) -> Result<Outcome> {
-        if source.origin.is_some() && event.is_leaders_own() {
+    fn apply_event(
+        &mut self,
+        source: EventContext,
+        event: &Event,
+        change_set: &mut ChangeSet,
+    ) -> Result<EventResult> {
+        if source.origin.is_some() && event.is_leader_only() {
             return Ok(Err(Refusal::NotAttached));
         }
         match event {
@@ -260,23 +274,27 @@ impl RegistrationDb {
             | Event::Vacate { .. }
             | Event::SetActive { .. } => {
                 return match source.origin {
-                    Some(origin) => self.apply_session_event(source, origin, event, log),
+                    Some(origin) => self.apply_session_event(source, origin, event, change_set),
                     None => Ok(Err(Refusal::NotAttached)),
                 };
             }
-            Event::CreateTopic { topic } => self.create_topic(topic, log)?,
-            Event::DeleteTopic { topic } => self.delete_topic(source, topic, log)?,
-            Event::CreateChannel { topic, channel } => self.create_channel(topic, channel, log)?,
-            Event::DeleteChannel { topic, channel } => {
-                return self.delete_channel(source, topic, channel, log);
+            Event::CreateTopic { topic } => self.create_topic(topic, change_set)?,
+            Event::DeleteTopic { topic } => self.delete_topic(source, topic, change_set)?,
+            Event::CreateChannel { topic, channel } => {
+                self.create_channel(topic, channel, change_set)?
             }
-            Event::Tombstone { topic, node, at } => self.tombstone(topic, node, *at, log)?,
+            Event::DeleteChannel { topic, channel } => {
+                return self.delete_channel(source, topic, channel, change_set);
+            }
+            Event::Tombstone { topic, node, at } => self.tombstone(topic, node, *at, change_set)?,
             Event::Away {
                 member,
                 last_heard,
                 at,
-            } => self.note_away(*member, *last_heard, *at, log)?,
-            Event::Expire { producer, ended } => self.expire(source, producer, *ended, log)?,
+            } => self.record_away(*member, *last_heard, *at, change_set)?,
+            Event::Expire { producer, ended } => {
+                self.expire(source, producer, *ended, change_set)?
+            }
             Event::ExpireName {
                 producer,
                 topic,
@@ -284,16 +302,16 @@ impl RegistrationDb {
                 released,
             } => {
                 let channel = channel.as_deref();
-                self.expire_name(source, producer, topic, channel, *released, log)?;
+                self.expire_name(source, producer, topic, channel, *released, change_set)?;
             }
-            Event::RemoveMember { member } => self.remove_member(*member, log)?,
-            Event::Sweep => self.sweep(log)?,
-            Event::Time {
+            Event::RemoveMember { member } => self.remove_member(*member, change_set)?,
+            Event::Sweep => self.sweep(change_set)?,
+            Event::ClockTick {
                 at,
-                longest,
-                retention,
-            } => self.pass_time(*at, *longest, *retention, log)?,
-            Event::Idle { names } => self.mark_idle(names, log)?,
+                max_elapsed_ms,
+                retention_ms,
+            } => self.advance_clock(*at, *max_elapsed_ms, *retention_ms, change_set)?,
+            Event::UpdateIdle { names } => self.mark_idle(names, change_set)?,
             Event::Pin {
                 topic,
                 channel,
@@ -304,7 +322,7 @@ impl RegistrationDb {
                     channel: channel.clone(),
                     set: None,
                 };
-                self.pin(pin, *pinned, log)?;
+                self.pin(pin, *pinned, change_set)?;
             }
             Event::Declare {
                 set,
@@ -314,32 +332,37 @@ impl RegistrationDb {
             } => {
                 match channel {
                     _ if !declared => {}
-                    Some(channel) => self.create_channel(topic, channel, log)?,
-                    None => self.create_topic(topic, log)?,
+                    Some(channel) => self.create_channel(topic, channel, change_set)?,
+                    None => self.create_topic(topic, change_set)?,
                 }
                 let pin = Pin {
                     topic: topic.clone(),
                     channel: channel.clone(),
                     set: Some(set.clone()),
                 };
-                self.pin(pin, *declared, log)?;
+                self.pin(pin, *declared, change_set)?;
             }
             // These only affect the history. `RequestedBy` is recorded with the event that follows it.
-            Event::RequestedBy { .. } | Event::Administered { .. } => {}
+            Event::RequestedBy { .. } | Event::AdminAction { .. } => {}
         }
         Ok(Ok(()))
     }
 
-    fn create_topic(&mut self, topic: &str, log: &mut RowLog) -> Result<()> {
-        self.note_use(topic, None, log)?;
-        find_or_create(&mut self.topics, topic, log);
+    fn create_topic(&mut self, topic: &str, change_set: &mut ChangeSet) -> Result<()> {
+        self.record_use(topic, None, change_set)?;
+        find_or_create(&mut self.topics, topic, change_set);
         Ok(())
     }
 
-    fn create_channel(&mut self, topic: &str, channel: &str, log: &mut RowLog) -> Result<()> {
-        self.note_use(topic, Some(channel), log)?;
-        let (name, topic) = find_or_create(&mut self.topics, topic, log);
-        topic.create_channel(&name, channel, log);
+    fn create_channel(
+        &mut self,
+        topic: &str,
+        channel: &str,
+        change_set: &mut ChangeSet,
+    ) -> Result<()> {
+        self.record_use(topic, Some(channel), change_set)?;
+        let (name, topic) = find_or_create(&mut self.topics, topic, change_set);
+        topic.create_channel(&name, channel, change_set);
         Ok(())
     }
 
@@ -349,23 +372,23 @@ impl RegistrationDb {
         member: MemberId,
         producer: &ProducerId,
         active: bool,
-        log: &mut RowLog,
-    ) -> Result<Outcome> {
+        change_set: &mut ChangeSet,
+    ) -> Result<EventResult> {
         let Some(number) = self.attachment_of(member, producer) else {
             return Ok(Err(Refusal::NotAttached));
         };
-        self.change_attachment(number, log, |row| row.active = active)?;
+        self.change_attachment(number, change_set, |row| row.active = active)?;
         Ok(Ok(()))
     }
 
     /// Applies an event about the sessions of the member that proposed it.
     fn apply_session_event(
         &mut self,
-        source: Source,
-        origin: Origin,
+        source: EventContext,
+        origin: BatchOrigin,
         event: &Event,
-        log: &mut RowLog,
-    ) -> Result<Outcome> {
+        change_set: &mut ChangeSet,
+    ) -> Result<EventResult> {
         match event {
             Event::Attach {
                 producer,
@@ -381,9 +404,9 @@ impl RegistrationDb {
                     info: info.clone(),
                     active: true,
                     at: *at,
-                    leaving: false,
+                    is_leaving: false,
                 };
-                self.attach(producer, origin.member, row, log)?;
+                self.attach(producer, origin.member, row, change_set)?;
             }
             Event::Claim {
                 producer,
@@ -394,21 +417,32 @@ impl RegistrationDb {
                     return Ok(Err(Refusal::NotAttached));
                 };
                 let channel = channel.as_deref();
-                let outcome = self.claim(number, topic, channel, log)?;
-                if outcome.is_ok() {
-                    self.note_use(topic, channel, log)?;
+                let result = self.claim(number, topic, channel, change_set)?;
+                if result.is_ok() {
+                    self.record_use(topic, channel, change_set)?;
                 }
-                return Ok(outcome);
+                return Ok(result);
             }
             Event::Release {
                 producer,
                 topic,
                 channel,
-            } => self.release(source, origin, producer, topic, channel.as_deref(), log)?,
-            Event::Detach { producer, at } => self.detach(origin.member, producer, *at, log)?,
-            Event::Vacate { producer, at } => self.vacate(origin.member, producer, *at, log)?,
+            } => self.release(
+                source,
+                origin,
+                producer,
+                topic,
+                channel.as_deref(),
+                change_set,
+            )?,
+            Event::Detach { producer, at } => {
+                self.detach(origin.member, producer, *at, change_set)?
+            }
+            Event::Vacate { producer, at } => {
+                self.vacate(origin.member, producer, *at, change_set)?
+            }
             Event::SetActive { producer, active } => {
-                return self.set_active(origin.member, producer, *active, log);
+                return self.set_active(origin.member, producer, *active, change_set);
             }
             other => {
                 let what = format!("{other:?} is not an event of a session");

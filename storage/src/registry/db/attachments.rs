@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
-use crate::registry::db::row_log::RowLog;
-use crate::registry::db::{Attachment, Producer, RegistrationDb, present, present_mut};
+use crate::registry::db::row_log::ChangeSet;
+use crate::registry::db::{Attachment, Producer, RegistrationDb, expect_entry, expect_entry_mut};
 use crate::registry::rows::{AttachmentNumber, AttachmentRow, ProducerNumber, ProducerRow, Row};
 use crate::registry::values::{MemberId, ProducerId, UnixMillis};
 
@@ -19,7 +19,7 @@ impl RegistrationDb {
     pub fn needs_sweep(&self) -> bool {
         !self.leaving.is_empty()
             || !self.releasing.is_empty()
-            || self.removed_attachment().is_some()
+            || self.attachment_of_removed_member().is_some()
     }
 
     /// The live attachment of a producer at a member.
@@ -28,7 +28,7 @@ impl RegistrationDb {
         member: MemberId,
         producer: &ProducerId,
     ) -> Option<AttachmentNumber> {
-        let number = self.numbers.get(producer)?;
+        let number = self.producers_by_id.get(producer)?;
         let producer = self.producers.get(number)?;
         producer.attachments.get(&member).copied()
     }
@@ -38,7 +38,7 @@ impl RegistrationDb {
         &self,
         producer: &ProducerId,
     ) -> impl Iterator<Item = (MemberId, AttachmentNumber)> {
-        let number = self.numbers.get(producer);
+        let number = self.producers_by_id.get(producer);
         let producer = number.and_then(|number| self.producers.get(number));
         producer
             .into_iter()
@@ -53,30 +53,30 @@ impl RegistrationDb {
         id: &ProducerId,
         member: MemberId,
         row: impl FnOnce(ProducerNumber) -> AttachmentRow,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
-        let producer_number = self.producer_number(id, log)?;
-        self.set_ended(producer_number, None, log)?;
+        let producer_number = self.get_or_create_producer(id, change_set)?;
+        self.set_ended(producer_number, None, change_set)?;
         let row = row(producer_number);
         debug_assert!(
-            row.member == member && !row.leaving,
+            row.member == member && !row.is_leaving,
             "a new attachment belongs to another member or has ended"
         );
-        let producer = present_mut(&mut self.producers, &producer_number, "producer")?;
+        let producer = expect_entry_mut(&mut self.producers, &producer_number, "producer")?;
         let known = producer.attachments.get(&member).copied();
         if let Some(number) = known {
-            self.set_vacant(number, None, log)?;
+            self.set_vacant(number, None, change_set)?;
             let incarnation = row.incarnation;
-            let before = self.change_attachment(number, log, |known| *known = row)?;
-            self.index(member, before, number, false);
-            self.index(member, incarnation, number, true);
+            let before = self.change_attachment(number, change_set, |known| *known = row)?;
+            self.update_attachment_index(member, before, number, false);
+            self.update_attachment_index(member, incarnation, number, true);
             return Ok(());
         }
-        let number = self.attachment_numbers.take();
+        let number = self.attachment_numbers.allocate();
         producer.attachments.insert(member, number);
-        log.broad.producers.push(producer_number);
-        self.index(member, row.incarnation, number, true);
-        log.insert(&Row::Attachment(number, row.clone()))?;
+        change_set.invalidations.producers.push(producer_number);
+        self.update_attachment_index(member, row.incarnation, number, true);
+        change_set.insert(&Row::Attachment(number, row.clone()))?;
         let topics = BTreeSet::new();
         let replaced = self.attachments.insert(number, Attachment { row, topics });
         debug_assert!(
@@ -93,59 +93,64 @@ impl RegistrationDb {
         member: MemberId,
         producer: &ProducerId,
         at: UnixMillis,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
         let Some(number) = self.attachment_of(member, producer) else {
             return Ok(());
         };
         let was_present = self.is_present(number);
-        self.leave(number, log)?;
-        match self.numbers.get(producer).copied() {
-            Some(number) if was_present => self.note_end(number, at, log),
+        self.end_attachment(number, change_set)?;
+        match self.producers_by_id.get(producer).copied() {
+            Some(number) if was_present => self.record_session_end(number, at, change_set),
             _ => Ok(()),
         }
     }
 
     /// Records the end of a producer's last session at a member, unless a later end is known.
-    pub(super) fn note_end(
+    pub(super) fn record_session_end(
         &mut self,
         producer: ProducerNumber,
         at: UnixMillis,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
-        let known = present(&self.producers, &producer, "producer")?;
+        let known = expect_entry(&self.producers, &producer, "producer")?;
         let ended = known.row.ended.map_or(at, |ended| ended.max(at));
-        self.set_ended(producer, Some(ended), log)
+        self.set_ended(producer, Some(ended), change_set)
     }
 
     /// Ends an attachment, and removes as many of its claims as this step allows.
-    pub(super) fn leave(&mut self, number: AttachmentNumber, log: &mut RowLog) -> Result<()> {
-        self.set_vacant(number, None, log)?;
-        let incarnation = self.change_attachment(number, log, |row| row.leaving = true)?;
-        let row = &present(&self.attachments, &number, "attachment")?.row;
+    pub(super) fn end_attachment(
+        &mut self,
+        number: AttachmentNumber,
+        change_set: &mut ChangeSet,
+    ) -> Result<()> {
+        self.set_vacant(number, None, change_set)?;
+        let incarnation =
+            self.change_attachment(number, change_set, |row| row.is_leaving = true)?;
+        let row = &expect_entry(&self.attachments, &number, "attachment")?.row;
         let (member, producer) = (row.member, row.producer);
-        self.index(member, incarnation, number, false);
-        let producer = present_mut(&mut self.producers, &producer, "producer")?;
+        self.update_attachment_index(member, incarnation, number, false);
+        let producer = expect_entry_mut(&mut self.producers, &producer, "producer")?;
         let counted = producer.attachments.remove(&member);
         debug_assert!(
             counted == Some(number),
             "attachment {number} ends and was not live"
         );
-        producer.leaving += 1;
+        producer.leaving_count += 1;
         let first = self.leaving.insert(number);
         debug_assert!(first, "attachment {number} ends twice");
-        self.sweep_attachment(number, log)
+        self.sweep_attachment(number, change_set)
     }
 
     /// Removes a bounded number of claims of ended attachments and of released topics.
-    pub(super) fn sweep(&mut self, log: &mut RowLog) -> Result<()> {
-        while log.has_room() {
+    pub(super) fn sweep(&mut self, change_set: &mut ChangeSet) -> Result<()> {
+        while change_set.has_budget() {
             if let Some(number) = self.leaving.first().copied() {
-                self.sweep_attachment(number, log)?;
+                self.sweep_attachment(number, change_set)?;
             } else if let Some((topic, number)) = self.releasing.first().cloned() {
-                self.release_topic(number, &topic, log)?;
-            } else if let Some(number) = self.removed_attachment() {
-                self.leave(number, log)?;
+                self.release_topic(number, &topic, change_set)?;
+            } else if let Some(number) = self.attachment_of_removed_member() {
+                self.end_attachment(number, change_set)?;
             } else {
                 break;
             }
@@ -153,12 +158,16 @@ impl RegistrationDb {
         Ok(())
     }
 
-    fn sweep_attachment(&mut self, number: AttachmentNumber, log: &mut RowLog) -> Result<()> {
+    fn sweep_attachment(
+        &mut self,
+        number: AttachmentNumber,
+        change_set: &mut ChangeSet,
+    ) -> Result<()> {
         while let Some(topic) = self.first_topic(number) {
-            if !log.has_room() {
+            if !change_set.has_budget() {
                 return Ok(());
             }
-            self.release_topic(number, &topic, log)?;
+            self.release_topic(number, &topic, change_set)?;
         }
         self.leaving.remove(&number);
         let Some(attachment) = self.attachments.remove(&number) else {
@@ -170,36 +179,40 @@ impl RegistrationDb {
             "attachment {number} is removed before its claims"
         );
         debug_assert!(
-            attachment.row.leaving,
+            attachment.row.is_leaving,
             "attachment {number} is swept while it is live"
         );
-        self.attachment_numbers.give_back(number);
+        self.attachment_numbers.release(number);
         let producer = attachment.row.producer;
-        log.remove(&Row::Attachment(number, attachment.row))?;
-        let known = present_mut(&mut self.producers, &producer, "producer")?;
-        known.leaving = known.leaving.checked_sub(1).ok_or_else(|| {
+        change_set.remove(&Row::Attachment(number, attachment.row))?;
+        let known = expect_entry_mut(&mut self.producers, &producer, "producer")?;
+        known.leaving_count = known.leaving_count.checked_sub(1).ok_or_else(|| {
             Error::invariant(format!(
                 "more attachments of producer {producer} are swept than have ended"
             ))
         })?;
-        self.forget_if_gone(producer, log)
+        self.remove_producer_if_unused(producer, change_set)
     }
 
     fn first_topic(&self, number: AttachmentNumber) -> Option<Arc<str>> {
         self.attachments.get(&number)?.topics.first().cloned()
     }
 
-    fn producer_number(&mut self, id: &ProducerId, log: &mut RowLog) -> Result<ProducerNumber> {
-        if let Some(number) = self.numbers.get(id) {
+    fn get_or_create_producer(
+        &mut self,
+        id: &ProducerId,
+        change_set: &mut ChangeSet,
+    ) -> Result<ProducerNumber> {
+        if let Some(number) = self.producers_by_id.get(id) {
             return Ok(*number);
         }
-        let number = self.producer_numbers.take();
+        let number = self.producer_numbers.allocate();
         let row = ProducerRow {
             id: id.clone(),
             ended: None,
         };
-        log.insert(&Row::Producer(number, row.clone()))?;
-        self.numbers.insert(id.clone(), number);
+        change_set.insert(&Row::Producer(number, row.clone()))?;
+        self.producers_by_id.insert(id.clone(), number);
         let replaced = self.producers.insert(number, Producer::new(row));
         debug_assert!(replaced.is_none(), "producer number {number} was not free");
         Ok(number)
@@ -209,9 +222,9 @@ impl RegistrationDb {
         &mut self,
         number: ProducerNumber,
         ended: Option<UnixMillis>,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
-        let producer = present_mut(&mut self.producers, &number, "producer")?;
+        let producer = expect_entry_mut(&mut self.producers, &number, "producer")?;
         // Without live attachments, there is nothing left to expire.
         let ended = ended.filter(|_| !producer.attachments.is_empty());
         if producer.row.ended == ended {
@@ -219,25 +232,29 @@ impl RegistrationDb {
         }
         let old = producer.row.clone();
         producer.row.ended = ended;
-        log.replace(
+        change_set.replace(
             &Row::Producer(number, old),
             &Row::Producer(number, producer.row.clone()),
         )
     }
 
-    fn forget_if_gone(&mut self, number: ProducerNumber, log: &mut RowLog) -> Result<()> {
-        let producer = present(&self.producers, &number, "producer")?;
-        if !producer.attachments.is_empty() || producer.leaving > 0 {
+    fn remove_producer_if_unused(
+        &mut self,
+        number: ProducerNumber,
+        change_set: &mut ChangeSet,
+    ) -> Result<()> {
+        let producer = expect_entry(&self.producers, &number, "producer")?;
+        if !producer.attachments.is_empty() || producer.leaving_count > 0 {
             return Ok(());
         }
         if let Some(producer) = self.producers.remove(&number) {
-            let indexed = self.numbers.remove(&producer.row.id);
+            let indexed = self.producers_by_id.remove(&producer.row.id);
             debug_assert!(
                 indexed == Some(number),
                 "producer {number} was not indexed by its address"
             );
-            self.producer_numbers.give_back(number);
-            log.remove(&Row::Producer(number, producer.row))?;
+            self.producer_numbers.release(number);
+            change_set.remove(&Row::Producer(number, producer.row))?;
         }
         Ok(())
     }
@@ -246,10 +263,10 @@ impl RegistrationDb {
     pub(super) fn change_attachment(
         &mut self,
         number: AttachmentNumber,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
         change: impl FnOnce(&mut AttachmentRow),
     ) -> Result<u64> {
-        let attachment = present_mut(&mut self.attachments, &number, "attachment")?;
+        let attachment = expect_entry_mut(&mut self.attachments, &number, "attachment")?;
         let old = attachment.row.clone();
         change(&mut attachment.row);
         let (before, new) = (old.incarnation, attachment.row.clone());
@@ -257,10 +274,10 @@ impl RegistrationDb {
             (old.member, old.producer) == (new.member, new.producer),
             "attachment {number} changes its producer or member"
         );
-        debug_assert!(!old.leaving, "attachment {number} changes after its end");
+        debug_assert!(!old.is_leaving, "attachment {number} changes after its end");
         if old != new {
-            log.broad.producers.push(new.producer);
-            log.replace(&Row::Attachment(number, old), &Row::Attachment(number, new))?;
+            change_set.invalidations.producers.push(new.producer);
+            change_set.replace(&Row::Attachment(number, old), &Row::Attachment(number, new))?;
         }
         Ok(before)
     }
@@ -272,39 +289,39 @@ impl RegistrationDb {
 pub(super) struct NumberPool {
     /// The free ranges below `next`, as start and exclusive end. No two touch each other or `next`, so the state
     /// depends only on which numbers are allocated.
-    free: BTreeMap<u32, u32>,
+    free_ranges: BTreeMap<u32, u32>,
     next: u32,
 }
 
 impl NumberPool {
     /// A pool in which these numbers, given in ascending order, are allocated.
-    pub(super) fn with_taken(taken: impl Iterator<Item = u32>) -> Self {
+    pub(super) fn with_allocated(taken: impl Iterator<Item = u32>) -> Self {
         let mut pool = NumberPool::default();
         for number in taken {
             debug_assert!(number >= pool.next, "taken numbers are out of order");
             if pool.next < number {
-                pool.free.insert(pool.next, number);
+                pool.free_ranges.insert(pool.next, number);
             }
             pool.next = number.saturating_add(1);
         }
         pool
     }
 
-    pub(super) fn take(&mut self) -> u32 {
-        let Some((number, end)) = self.free.pop_first() else {
+    pub(super) fn allocate(&mut self) -> u32 {
+        let Some((number, end)) = self.free_ranges.pop_first() else {
             let number = self.next;
             self.next = self.next.saturating_add(1);
             return number;
         };
         if number + 1 < end {
-            self.free.insert(number + 1, end);
+            self.free_ranges.insert(number + 1, end);
         }
         number
     }
 
-    fn give_back(&mut self, number: u32) {
+    fn release(&mut self, number: u32) {
         let before = self
-            .free
+            .free_ranges
             .range(..=number)
             .next_back()
             .map(|(start, end)| (*start, *end));
@@ -317,12 +334,12 @@ impl NumberPool {
             _ => number,
         };
         let end = number.saturating_add(1);
-        let end = self.free.remove(&end).unwrap_or(end);
+        let end = self.free_ranges.remove(&end).unwrap_or(end);
         if end == self.next {
-            self.free.remove(&start);
+            self.free_ranges.remove(&start);
             self.next = start;
         } else {
-            self.free.insert(start, end);
+            self.free_ranges.insert(start, end);
         }
     }
 }
@@ -334,28 +351,34 @@ mod tests {
     #[test]
     fn the_smallest_free_number_comes_first() {
         let mut pool = NumberPool::default();
-        assert_eq!([pool.take(), pool.take(), pool.take()], [0, 1, 2]);
-        pool.give_back(0);
-        pool.give_back(2);
-        let loaded = NumberPool::with_taken([1].into_iter());
+        assert_eq!(
+            [pool.allocate(), pool.allocate(), pool.allocate()],
+            [0, 1, 2]
+        );
+        pool.release(0);
+        pool.release(2);
+        let loaded = NumberPool::with_allocated([1].into_iter());
         assert_eq!(format!("{pool:?}"), format!("{loaded:?}"));
-        assert_eq!([pool.take(), pool.take(), pool.take()], [0, 2, 3]);
+        assert_eq!(
+            [pool.allocate(), pool.allocate(), pool.allocate()],
+            [0, 2, 3]
+        );
     }
 
     #[test]
-    fn the_state_depends_only_on_which_numbers_are_taken() {
+    fn the_state_depends_only_on_which_numbers_are_allocated() {
         const LARGEST: u32 = 5;
         // Every set of allocated numbers, reached by releasing the others in two orders.
         for taken in 0..1 << (LARGEST + 1) {
             let is_taken = |number: &u32| taken & (1 << number) != 0;
-            let loaded = NumberPool::with_taken((0..=LARGEST).filter(is_taken));
+            let loaded = NumberPool::with_allocated((0..=LARGEST).filter(is_taken));
             let given_back = (0..=LARGEST).filter(|number| !is_taken(number));
             let orders: [Vec<u32>; 2] = [given_back.clone().collect(), given_back.rev().collect()];
             for order in orders {
-                let mut pool = NumberPool::with_taken(0..=LARGEST);
-                order.iter().for_each(|number| pool.give_back(*number));
+                let mut pool = NumberPool::with_allocated(0..=LARGEST);
+                order.iter().for_each(|number| pool.release(*number));
                 assert_eq!(format!("{pool:?}"), format!("{loaded:?}"), "{order:?}");
-                let again: Vec<u32> = order.iter().map(|_| pool.take()).collect();
+                let again: Vec<u32> = order.iter().map(|_| pool.allocate()).collect();
                 assert!(again.is_sorted() && again.iter().all(|number| order.contains(number)));
             }
         }
@@ -363,10 +386,10 @@ mod tests {
 
     #[test]
     fn a_large_number_costs_no_more_than_a_small_one() {
-        let mut pool = NumberPool::with_taken([u32::MAX - 1].into_iter());
-        assert_eq!(pool.free.len(), 1);
-        assert_eq!([pool.take(), pool.take()], [0, 1]);
-        pool.give_back(u32::MAX - 1);
-        assert_eq!((pool.free.len(), pool.next), (0, 2));
+        let mut pool = NumberPool::with_allocated([u32::MAX - 1].into_iter());
+        assert_eq!(pool.free_ranges.len(), 1);
+        assert_eq!([pool.allocate(), pool.allocate()], [0, 1]);
+        pool.release(u32::MAX - 1);
+        assert_eq!((pool.free_ranges.len(), pool.next), (0, 2));
     }
 }

@@ -10,114 +10,125 @@ use std::sync::Arc;
 use crate::compact_map::CompactMap;
 use crate::registry::values::is_ephemeral;
 
-/// The number of slots, which are the bits of [`Claimed::placed`].
-const PLACES: u8 = 64;
+/// The number of slots, which are the bits of [`ClaimedChannels::slot_bits`].
+const SLOT_COUNT: u8 = 64;
 
 /// The channels of a topic.
 #[derive(Debug, Default)]
 pub(super) struct Channels {
-    all: CompactMap<Arc<str>, Channel>,
+    by_name: CompactMap<Arc<str>, Channel>,
     /// The channel in each slot that was ever used.
-    placed: Vec<Option<Arc<str>>>,
+    slots: Vec<Option<Arc<str>>>,
 }
 
 #[derive(Debug)]
 struct Channel {
-    place: Option<u8>,
+    slot: Option<u8>,
     /// The number of claims of an ephemeral channel. For other channels it stays 0.
-    claims: u32,
+    claim_count: u32,
 }
 
 /// A reference to a channel that exists.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Found<'a> {
+pub(super) struct ChannelRef<'a> {
     pub(super) name: &'a Arc<str>,
-    place: Option<u8>,
+    slot: Option<u8>,
 }
 
-fn found<'a>((name, channel): (&'a Arc<str>, &Channel)) -> Found<'a> {
-    let place = channel.place;
-    Found { name, place }
+fn channel_ref<'a>((name, channel): (&'a Arc<str>, &Channel)) -> ChannelRef<'a> {
+    let slot = channel.slot;
+    ChannelRef { name, slot }
 }
 
 impl Channels {
     pub(super) fn len(&self) -> usize {
-        self.all.len()
+        self.by_name.len()
     }
 
     /// All names, in order.
     pub(super) fn names(&self) -> impl ExactSizeIterator<Item = &Arc<str>> {
-        self.all.keys()
+        self.by_name.keys()
     }
 
     /// The names after this one, or all, in order.
-    pub(super) fn after(&self, name: Option<&str>) -> impl Iterator<Item = &Arc<str>> {
-        self.all.after(name).map(|(name, _)| name)
+    pub(super) fn names_after(&self, name: Option<&str>) -> impl Iterator<Item = &Arc<str>> {
+        self.by_name.iter_after(name).map(|(name, _)| name)
     }
 
-    pub(super) fn find(&self, name: &str) -> Option<Found<'_>> {
-        self.all.get_key_value(name).map(found)
+    pub(super) fn find(&self, name: &str) -> Option<ChannelRef<'_>> {
+        self.by_name.get_key_value(name).map(channel_ref)
     }
 
     /// All channels, in order.
-    pub(super) fn iter(&self) -> impl Iterator<Item = Found<'_>> {
-        self.all.iter().map(found)
+    pub(super) fn iter(&self) -> impl Iterator<Item = ChannelRef<'_>> {
+        self.by_name.iter().map(channel_ref)
     }
 
     /// Whether the slots and the channels refer to each other.
-    pub(super) fn are_placed(&self) -> bool {
-        let at = |place: u8| self.placed.get(usize::from(place))?.as_ref();
+    pub(super) fn slots_are_consistent(&self) -> bool {
+        let at = |slot: u8| self.slots.get(usize::from(slot))?.as_ref();
         let mut all = self.iter();
-        let placed = self.iter().filter(|channel| channel.place.is_some());
+        let slotted = self.iter().filter(|channel| channel.slot.is_some());
         all.all(|channel| {
             channel
-                .place
-                .is_none_or(|place| at(place) == Some(channel.name))
-        }) && self.placed.iter().flatten().count() == placed.count()
+                .slot
+                .is_none_or(|slot| at(slot) == Some(channel.name))
+        }) && self.slots.iter().flatten().count() == slotted.count()
     }
 
     /// The position of each channel in the order of their names.
-    pub(super) fn positions(&self) -> Positions<'_> {
+    pub(super) fn positions(&self) -> ChannelPositions<'_> {
         let names: Vec<&str> = self.names().map(|name| &**name).collect();
         let position = |name: &Option<Arc<str>>| position(&names, name.as_deref()?);
-        let placed = self.placed.iter().map(position).collect();
-        Positions { names, placed }
+        let slotted = self.slots.iter().map(position).collect();
+        ChannelPositions {
+            names,
+            by_slot: slotted,
+        }
     }
 
     /// The number of claims of an ephemeral channel, to be changed; `None` if it does not exist.
-    pub(super) fn claims_mut(&mut self, name: &str) -> Option<&mut u32> {
-        self.all.get_mut(name).map(|channel| &mut channel.claims)
+    pub(super) fn claim_count_mut(&mut self, name: &str) -> Option<&mut u32> {
+        self.by_name
+            .get_mut(name)
+            .map(|channel| &mut channel.claim_count)
     }
 
     /// The number of claims of an ephemeral channel.
-    pub(super) fn claims(&self, name: &str) -> Option<u32> {
-        self.all.get(name).map(|channel| channel.claims)
+    pub(super) fn claim_count(&self, name: &str) -> Option<u32> {
+        self.by_name.get(name).map(|channel| channel.claim_count)
     }
 
     /// Adds a channel that does not exist.
     pub(super) fn insert(&mut self, name: Arc<str>) {
-        let free = self.placed.iter().position(Option::is_none);
-        let place = free.unwrap_or(self.placed.len());
-        let place = u8::try_from(place).ok().filter(|place| *place < PLACES);
-        match place.and_then(|place| self.placed.get_mut(usize::from(place))) {
+        let free = self.slots.iter().position(Option::is_none);
+        let slot = free.unwrap_or(self.slots.len());
+        let slot = u8::try_from(slot).ok().filter(|slot| *slot < SLOT_COUNT);
+        match slot.and_then(|slot| self.slots.get_mut(usize::from(slot))) {
             Some(free) => *free = Some(name.clone()),
-            None if place.is_some() => {
-                self.placed.reserve_exact(1);
-                self.placed.push(Some(name.clone()));
+            None if slot.is_some() => {
+                self.slots.reserve_exact(1);
+                self.slots.push(Some(name.clone()));
             }
             None => {}
         }
-        let replaced = self.all.insert(name, Channel { place, claims: 0 });
+        let replaced = self.by_name.insert(
+            name,
+            Channel {
+                slot,
+                claim_count: 0,
+            },
+        );
         debug_assert!(replaced.is_none(), "a channel is created twice");
     }
 
     /// Removes a channel without claims. Returns whether it existed.
     pub(super) fn remove(&mut self, name: &str) -> bool {
-        let Some(channel) = self.all.remove(name) else {
+        let Some(channel) = self.by_name.remove(name) else {
             return false;
         };
-        let place = channel.place.map(usize::from);
-        if let Some(taken) = place.and_then(|place| self.placed.get_mut(place)) {
+        let slot = channel.slot.map(usize::from);
+        if let Some(taken) = slot.and_then(|slot| self.slots.get_mut(slot)) {
             *taken = None;
         }
         true
@@ -126,27 +137,36 @@ impl Channels {
 
 impl FromIterator<Arc<str>> for Channels {
     fn from_iter<I: IntoIterator<Item = Arc<str>>>(names: I) -> Self {
-        let mut placed = Vec::new();
+        let mut slotted = Vec::new();
         let all = (0..)
             .zip(names)
-            .map(|(place, name): (usize, Arc<str>)| {
-                let place = u8::try_from(place).ok().filter(|place| *place < PLACES);
-                if place.is_some() {
-                    placed.push(Some(name.clone()));
+            .map(|(slot, name): (usize, Arc<str>)| {
+                let slot = u8::try_from(slot).ok().filter(|slot| *slot < SLOT_COUNT);
+                if slot.is_some() {
+                    slotted.push(Some(name.clone()));
                 }
-                (name, Channel { place, claims: 0 })
+                (
+                    name,
+                    Channel {
+                        slot,
+                        claim_count: 0,
+                    },
+                )
             })
             .collect();
-        placed.shrink_to_fit();
-        Channels { all, placed }
+        slotted.shrink_to_fit();
+        Channels {
+            by_name: all,
+            slots: slotted,
+        }
     }
 }
 
 /// The position of each channel of a topic in the order of their names.
-pub(super) struct Positions<'a> {
+pub(super) struct ChannelPositions<'a> {
     pub(super) names: Vec<&'a str>,
     /// The position of the channel in each slot.
-    placed: Vec<Option<u32>>,
+    by_slot: Vec<Option<u32>>,
 }
 
 fn position(names: &[&str], name: &str) -> Option<u32> {
@@ -156,112 +176,116 @@ fn position(names: &[&str], name: &str) -> Option<u32> {
 
 /// The channels of one topic that an attachment claims.
 #[derive(Debug, Default)]
-pub(super) struct Claimed {
+pub(super) struct ClaimedChannels {
     /// One bit for each slot.
-    placed: u64,
-    others: Option<Box<Others>>,
+    slot_bits: u64,
+    overflow: Option<Box<OverflowChannels>>,
 }
 
 /// Claimed channels without a slot.
 #[derive(Debug, Default)]
-struct Others {
-    lasting: CompactMap<Arc<str>, ()>,
+struct OverflowChannels {
+    persistent: CompactMap<Arc<str>, ()>,
     /// The sum of the row hashes of the persistent channels, so that all of them can be subtracted from the state hash
     /// without visiting each one.
-    sum: u128,
+    hash_sum: u128,
     ephemeral: CompactMap<Arc<str>, ()>,
 }
 
-impl Others {
+impl OverflowChannels {
     fn names(&self) -> impl Iterator<Item = &Arc<str>> {
-        self.lasting.keys().chain(self.ephemeral.keys())
+        self.persistent.keys().chain(self.ephemeral.keys())
     }
 
     fn len(&self) -> usize {
-        self.lasting.len() + self.ephemeral.len()
+        self.persistent.len() + self.ephemeral.len()
     }
 }
 
-impl Claimed {
-    pub(super) fn has(&self, channel: Found<'_>) -> bool {
-        match (channel.place, &self.others) {
-            (Some(place), _) => self.placed & bit(place) != 0,
-            (None, Some(others)) => {
+impl ClaimedChannels {
+    pub(super) fn contains(&self, channel: ChannelRef<'_>) -> bool {
+        match (channel.slot, &self.overflow) {
+            (Some(slot), _) => self.slot_bits & bit(slot) != 0,
+            (None, Some(overflow)) => {
                 let name = &**channel.name;
-                others.lasting.contains_key(name) || others.ephemeral.contains_key(name)
+                overflow.persistent.contains_key(name) || overflow.ephemeral.contains_key(name)
             }
             (None, None) => false,
         }
     }
 
     pub(super) fn len(&self) -> usize {
-        let others = self.others.as_ref().map_or(0, |others| others.len());
-        self.placed.count_ones() as usize + others
+        let overflow = self.overflow.as_ref().map_or(0, |overflow| overflow.len());
+        self.slot_bits.count_ones() as usize + overflow
     }
 
     /// The number of rows that removing all these claims is charged as. It is at least the number that [`Self::sum`]
     /// visits, and the same at all members.
-    pub(super) fn rows_to_visit(&self) -> usize {
-        self.len().min(usize::from(PLACES))
+    pub(super) fn removal_cost(&self) -> usize {
+        self.len().min(usize::from(SLOT_COUNT))
     }
 
     /// Adds a channel that is not claimed. `hash` gives the hash of the claim's row.
-    pub(super) fn insert(&mut self, channel: Found<'_>, hash: impl FnOnce() -> u128) {
-        debug_assert!(!self.has(channel), "{} is claimed already", channel.name);
-        if let Some(place) = channel.place {
-            self.placed |= bit(place);
+    pub(super) fn insert(&mut self, channel: ChannelRef<'_>, hash: impl FnOnce() -> u128) {
+        debug_assert!(
+            !self.contains(channel),
+            "{} is claimed already",
+            channel.name
+        );
+        if let Some(slot) = channel.slot {
+            self.slot_bits |= bit(slot);
             return;
         }
-        let others = self.others.get_or_insert_default();
+        let overflow = self.overflow.get_or_insert_default();
         if is_ephemeral(channel.name) {
-            others.ephemeral.insert(channel.name.clone(), ());
+            overflow.ephemeral.insert(channel.name.clone(), ());
         } else {
-            others.sum = others.sum.wrapping_add(hash());
-            others.lasting.insert(channel.name.clone(), ());
+            overflow.hash_sum = overflow.hash_sum.wrapping_add(hash());
+            overflow.persistent.insert(channel.name.clone(), ());
         }
     }
 
     /// Removes a claimed channel. `hash` is that of the claim's row.
-    pub(super) fn remove(&mut self, channel: Found<'_>, hash: u128) {
-        debug_assert!(self.has(channel), "{} is not claimed", channel.name);
-        if let Some(place) = channel.place {
-            self.placed &= !bit(place);
+    pub(super) fn remove(&mut self, channel: ChannelRef<'_>, hash: u128) {
+        debug_assert!(self.contains(channel), "{} is not claimed", channel.name);
+        if let Some(slot) = channel.slot {
+            self.slot_bits &= !bit(slot);
             return;
         }
-        let Some(others) = &mut self.others else {
+        let Some(overflow) = &mut self.overflow else {
             return;
         };
-        if others.lasting.remove(channel.name).is_some() {
-            others.sum = others.sum.wrapping_sub(hash);
+        if overflow.persistent.remove(channel.name).is_some() {
+            overflow.hash_sum = overflow.hash_sum.wrapping_sub(hash);
         } else {
-            others.ephemeral.remove(channel.name);
+            overflow.ephemeral.remove(channel.name);
         }
-        if others.len() == 0 {
-            self.others = None;
+        if overflow.len() == 0 {
+            self.overflow = None;
         }
     }
 
     /// The claimed channels, in no particular order. `all` holds the topic's channels.
     pub(super) fn names<'a>(&'a self, all: &'a Channels) -> impl Iterator<Item = &'a Arc<str>> {
-        let others = self.others.iter().flat_map(|others| others.names());
-        self.placed_names(all).chain(others)
+        let overflow = self.overflow.iter().flat_map(|overflow| overflow.names());
+        self.slotted_names(all).chain(overflow)
     }
 
     /// The positions of the claimed channels, in order.
-    pub(super) fn positions(&self, of: &Positions<'_>) -> Vec<u32> {
-        let placed = of
-            .placed
+    pub(super) fn positions(&self, of: &ChannelPositions<'_>) -> Vec<u32> {
+        let slotted = of
+            .by_slot
             .iter()
             .zip(0..)
-            .filter(|(_, place)| self.placed & bit(*place) != 0);
-        let others = self
-            .others
+            .filter(|(_, slot)| self.slot_bits & bit(*slot) != 0);
+        let overflow = self
+            .overflow
             .iter()
-            .flat_map(|others| others.names())
+            .flat_map(|overflow| overflow.names())
             .map(|name| position(&of.names, name));
-        let mut all: Vec<u32> = placed
+        let mut all: Vec<u32> = slotted
             .map(|(position, _)| *position)
-            .chain(others)
+            .chain(overflow)
             .flatten()
             .collect();
         all.sort_unstable();
@@ -269,57 +293,65 @@ impl Claimed {
     }
 
     /// At most `limit` of the claimed channels after `name`, in order.
-    pub(super) fn after(&self, all: &Channels, name: Option<&str>, most: usize) -> Vec<Arc<str>> {
-        let placed = self
-            .placed_names(all)
+    pub(super) fn names_after(
+        &self,
+        all: &Channels,
+        name: Option<&str>,
+        limit: usize,
+    ) -> Vec<Arc<str>> {
+        let slotted = self
+            .slotted_names(all)
             .filter(|known| name.is_none_or(|name| &***known > name));
-        let others = self.others.iter().flat_map(|others| {
-            others
-                .lasting
-                .after(name)
-                .take(most)
-                .chain(others.ephemeral.after(name).take(most))
+        let overflow = self.overflow.iter().flat_map(|overflow| {
+            overflow
+                .persistent
+                .iter_after(name)
+                .take(limit)
+                .chain(overflow.ephemeral.iter_after(name).take(limit))
                 .map(|(name, ())| name)
         });
-        let mut names: Vec<Arc<str>> = placed.chain(others).cloned().collect();
+        let mut names: Vec<Arc<str>> = slotted.chain(overflow).cloned().collect();
         names.sort_unstable();
-        names.truncate(most);
+        names.truncate(limit);
         names
     }
 
     /// The first claimed ephemeral channel.
     pub(super) fn first_ephemeral<'a>(&'a self, all: &'a Channels) -> Option<&'a Arc<str>> {
-        let placed = self.placed_names(all).filter(|name| is_ephemeral(name));
-        let others = self
-            .others
+        let slotted = self.slotted_names(all).filter(|name| is_ephemeral(name));
+        let overflow = self
+            .overflow
             .iter()
-            .flat_map(|others| others.ephemeral.keys().next());
-        placed.chain(others).min()
+            .flat_map(|overflow| overflow.ephemeral.keys().next());
+        slotted.chain(overflow).min()
     }
 
     /// The sum of the hashes of the rows of all claimed channels, none of which is ephemeral.
-    pub(super) fn sum(&self, all: &Channels, mut hash: impl FnMut(&str) -> u128) -> u128 {
-        let others = self.others.as_ref().map_or(0, |others| others.sum);
-        let placed = self.placed_names(all);
-        placed.fold(others, |sum, name| sum.wrapping_add(hash(name)))
+    pub(super) fn hash_sum(&self, all: &Channels, mut hash: impl FnMut(&str) -> u128) -> u128 {
+        let overflow = self
+            .overflow
+            .as_ref()
+            .map_or(0, |overflow| overflow.hash_sum);
+        let slotted = self.slotted_names(all);
+        slotted.fold(overflow, |sum, name| sum.wrapping_add(hash(name)))
     }
 
     /// Whether freeing it takes noticeable time.
-    pub(super) fn is_large(&self) -> bool {
-        self.others.is_some()
+    pub(super) fn is_slow_to_free(&self) -> bool {
+        self.overflow.is_some()
     }
 
-    fn placed_names<'a>(&self, all: &'a Channels) -> impl Iterator<Item = &'a Arc<str>> + use<'a> {
-        let placed = self.placed;
+    fn slotted_names<'a>(&self, all: &'a Channels) -> impl Iterator<Item = &'a Arc<str>> + use<'a> {
+        let slotted = self.slot_bits;
         (0..)
-            .zip(&all.placed)
-            .filter(move |(place, _)| placed & bit(*place) != 0)
+            .zip(&all.slots)
+            .filter(move |(slot, _)| slotted & bit(*slot) != 0)
             .filter_map(|(_, name)| name.as_ref())
     }
 }
 
-fn bit(place: u8) -> u64 {
-    1 << place
+fn bit(slot: u8) -> u64 {
+    1 << slot
 }
 
 #[cfg(test)]
@@ -337,8 +369,8 @@ mod tests {
         row_hash(name.as_bytes(), &[])
     }
 
-    fn name(random: &mut SmallRng, names: u32) -> String {
-        match random.random_range(0..names) {
+    fn name(rng: &mut SmallRng, names: u32) -> String {
+        match rng.random_range(0..names) {
             number if number % 5 == 0 => format!("c{number}#ephemeral"),
             number => format!("c{number}"),
         }
@@ -347,23 +379,27 @@ mod tests {
     /// Two attachments claim channels of a topic that has more channels than slots, while channels are created and
     /// removed.
     #[test]
-    fn claims_are_the_same_with_and_without_a_place() {
+    fn claims_are_the_same_with_and_without_a_slot() {
         for seed in 0..50 {
-            let mut random = SmallRng::seed_from_u64(seed);
+            let mut rng = SmallRng::seed_from_u64(seed);
             let mut channels = Channels::default();
-            let mut claims = [Claimed::default(), Claimed::default()];
+            let mut claims = [ClaimedChannels::default(), ClaimedChannels::default()];
             let mut model: BTreeMap<String, [bool; 2]> = BTreeMap::new();
-            let names = random.random_range(1..200);
+            let names = rng.random_range(1..200);
             for _ in 0..500 {
-                let name = name(&mut random, names);
-                let one = random.random_range(0..2);
+                let name = name(&mut rng, names);
+                let one = rng.random_range(0..2);
                 match (channels.find(&name), model.get_mut(&name)) {
                     (None, None) => {
                         channels.insert(name.as_str().into());
                         model.insert(name, [false; 2]);
                     }
-                    (Some(found), Some(claimed)) if random.random_ratio(3, 4) => {
-                        assert_eq!(claims[one].has(found), claimed[one], "seed {seed}: {name}");
+                    (Some(found), Some(claimed)) if rng.random_ratio(3, 4) => {
+                        assert_eq!(
+                            claims[one].contains(found),
+                            claimed[one],
+                            "seed {seed}: {name}"
+                        );
                         if claimed[one] {
                             claims[one].remove(found, hash(&name));
                         } else {
@@ -390,12 +426,12 @@ mod tests {
                     .filter(|(_, claimed)| claimed[one])
                     .map(|(name, _)| name.as_str())
                     .collect();
-                agree(claim, &channels, &claimed);
+                assert_claims_match(claim, &channels, &claimed);
             }
         }
     }
 
-    fn agree(claim: &Claimed, channels: &Channels, expected: &[&str]) {
+    fn assert_claims_match(claim: &ClaimedChannels, channels: &Channels, expected: &[&str]) {
         assert_eq!(claim.len(), expected.len());
         let mut names: Vec<&str> = claim.names(channels).map(|name| &**name).collect();
         names.sort_unstable();
@@ -407,7 +443,7 @@ mod tests {
             .map(|at| positions.names[at as usize]);
         assert!(named.eq(expected.iter().copied()));
         let mut pages = Vec::new();
-        while let page = claim.after(channels, pages.last().map(|name: &Arc<str>| &**name), 7)
+        while let page = claim.names_after(channels, pages.last().map(|name: &Arc<str>| &**name), 7)
             && !page.is_empty()
         {
             pages.extend(page);
@@ -425,11 +461,11 @@ mod tests {
 
     /// The hashes of all persistent channels are known without visiting those that have no slot.
     #[test]
-    fn the_sum_of_hashes_covers_every_lasting_channel() {
+    fn the_hash_sum_covers_every_persistent_channel() {
         let channels: Channels = (0..100)
             .map(|number| Arc::from(format!("c{number:03}")))
             .collect();
-        let mut claim = Claimed::default();
+        let mut claim = ClaimedChannels::default();
         for channel in channels.iter() {
             claim.insert(channel, || hash(channel.name));
         }
@@ -437,7 +473,7 @@ mod tests {
             claim.remove(channels.find(gone).unwrap(), hash(gone));
         }
         let mut visited = 0;
-        let sum = claim.sum(&channels, |name| {
+        let sum = claim.hash_sum(&channels, |name| {
             visited += 1;
             hash(name)
         });

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::load::topic_hash;
-use super::{Attachment, RegistrationDb, found, present};
+use super::{Attachment, RegistrationDb, expect_entry, expect_found};
 use crate::encoding::encode;
 use crate::error::{Error, Result};
 use crate::registry::db::topic::Topic;
@@ -14,18 +14,18 @@ use crate::registry::rows::row_hash;
 use crate::registry::values::is_ephemeral;
 
 /// Only registries with at most this many rows are checked.
-const SMALL: usize = 64;
+const MAX_CHECKED_ROWS: usize = 64;
 
 /// One in this many states is checked: enough for tests, without slowing them down.
-const ONE_IN: u128 = 5;
+const CHECK_ONE_IN: u128 = 5;
 
 impl RegistrationDb {
     /// Checks this registry if it is small and part of the sample.
-    pub(super) fn check_sometimes(&self) -> Result<()> {
+    pub(super) fn check_sampled(&self) -> Result<()> {
         let of_topics = self.topics.len() + self.channel_count + self.claim_count;
-        let others = self.deleted.len() + self.history.len() + self.retention.len();
-        let facts = self.attachments.len() + of_topics + others;
-        if facts <= SMALL && self.state_hash.is_multiple_of(ONE_IN) {
+        let others = self.deleted_channels.len() + self.history.len() + self.retention.len();
+        let row_count = self.attachments.len() + of_topics + others;
+        if row_count <= MAX_CHECKED_ROWS && self.state_hash.is_multiple_of(CHECK_ONE_IN) {
             self.check()
         } else {
             Ok(())
@@ -44,7 +44,7 @@ impl RegistrationDb {
         for row in self.rows() {
             hash = hash.wrapping_add(row_hash(&row.key(), &row.value()?));
         }
-        agree(
+        ensure_equal(
             "the state hash and that of all facts",
             &self.state_hash,
             &hash,
@@ -58,19 +58,19 @@ impl RegistrationDb {
             .iter()
             .map(|(number, producer)| (&producer.row.id, number))
             .collect();
-        agree(
+        ensure_equal(
             "the index of producers and producers",
-            &self.numbers.iter().collect(),
+            &self.producers_by_id.iter().collect(),
             &numbers,
         )?;
         for (number, producer) in &self.producers {
-            let own = |attachment: &&Attachment| attachment.row.producer == *number;
-            let all = self.attachments.values().filter(own).count();
+            let is_own = |attachment: &&Attachment| attachment.row.producer == *number;
+            let all = self.attachments.values().filter(is_own).count();
             let counted = producer.attachments.len();
-            agree(
+            ensure_equal(
                 "a producer's attachments and their number",
                 &all,
-                &(counted + producer.leaving as usize),
+                &(counted + producer.leaving_count as usize),
             )?;
             if all == 0 {
                 return Err(Error::invariant(format!(
@@ -78,11 +78,11 @@ impl RegistrationDb {
                 )));
             }
             for (member, attachment) in &producer.attachments {
-                let row = &present(&self.attachments, attachment, "attachment")?.row;
-                agree(
+                let row = &expect_entry(&self.attachments, attachment, "attachment")?.row;
+                ensure_equal(
                     "a producer's attachment and its row",
                     &(*number, *member, false),
-                    &(row.producer, row.member, row.leaving),
+                    &(row.producer, row.member, row.is_leaving),
                 )?;
             }
         }
@@ -96,7 +96,7 @@ impl RegistrationDb {
         let mut of_members: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
         for (number, attachment) in &self.attachments {
             let row = &attachment.row;
-            if row.leaving {
+            if row.is_leaving {
                 leaving.insert(*number);
             } else {
                 let of_member = of_members.entry(row.member).or_default();
@@ -108,20 +108,20 @@ impl RegistrationDb {
                 .filter(|(_, topic)| topic.claims.contains_key(number))
                 .map(|(name, _)| name.clone())
                 .collect();
-            agree(
+            ensure_equal(
                 "an attachment's topics and its claims",
                 &attachment.topics,
                 &claimed,
             )?;
         }
-        agree(
+        ensure_equal(
             "the index of ended attachments and attachments",
             &self.leaving,
             &leaving,
         )?;
         for (id, member) in &self.members {
             let expected = of_members.remove(id).unwrap_or_default();
-            agree(
+            ensure_equal(
                 "a member's attachments and attachments",
                 &member.attachments,
                 &expected,
@@ -137,12 +137,12 @@ impl RegistrationDb {
 
     /// Checks each topic, and the indexes of topics.
     fn check_topics(&self) -> Result<()> {
-        let (mut releasing, mut given_up) = (BTreeSet::new(), BTreeSet::new());
+        let (mut releasing, mut topics_with_releases) = (BTreeSet::new(), BTreeSet::new());
         for (name, topic) in self.topics.iter() {
             topic.check(name)?;
             for (number, claim) in &topic.claims {
-                let attachment = present(&self.attachments, number, "attachment")?;
-                if claim.releasing && !attachment.row.leaving {
+                let attachment = expect_entry(&self.attachments, number, "attachment")?;
+                if claim.releasing && !attachment.row.is_leaving {
                     releasing.insert((name.clone(), *number));
                 }
             }
@@ -158,24 +158,24 @@ impl RegistrationDb {
                 }
             }
             if !topic.released.is_empty() {
-                given_up.insert(name.clone());
+                topics_with_releases.insert(name.clone());
             }
         }
-        agree(
+        ensure_equal(
             "the index of releasing claims and claims",
             &self.releasing,
             &releasing,
         )?;
-        agree(
+        ensure_equal(
             "the index of topics with releases and topics",
-            &self.given_up,
-            &given_up,
+            &self.topics_with_releases,
+            &topics_with_releases,
         )
     }
 
     fn check_counts(&self) -> Result<()> {
         let channels: usize = self.topics.values().map(|topic| topic.channels.len()).sum();
-        agree(
+        ensure_equal(
             "the count of channels and channels",
             &self.channel_count,
             &channels,
@@ -186,47 +186,51 @@ impl RegistrationDb {
             .flat_map(|topic| topic.claims.values())
             .map(|claim| 1 + claim.channels.len())
             .sum();
-        agree("the count of claims and claims", &self.claim_count, &claims)
+        ensure_equal("the count of claims and claims", &self.claim_count, &claims)
     }
 }
 
 impl Topic {
     fn check(&self, name: &str) -> Result<()> {
-        let packed = encode("a topic", &self.packed())?;
-        agree(
+        let packed = encode("a topic", &self.to_packed())?;
+        ensure_equal(
             "a topic's hash and that of its facts",
             &self.hash,
             &topic_hash(name, &packed)?,
         )?;
-        if !self.channels.are_placed() {
+        if !self.channels.slots_are_consistent() {
             let what = format!("the places of the channels of {name} are wrong");
             return Err(Error::invariant(what));
         }
         let mut counts: BTreeMap<&str, u32> = BTreeMap::new();
         for claim in self.claims.values() {
             for channel in claim.channels.names(&self.channels) {
-                found(self.channels.find(channel), channel, "claimed channel")?;
+                expect_found(self.channels.find(channel), channel, "claimed channel")?;
                 if is_ephemeral(channel) {
                     *counts.entry(channel).or_default() += 1;
                 }
             }
         }
         for channel in self.channels.names() {
-            let count = self.channels.claims(channel);
+            let count = self.channels.claim_count(channel);
             let claimed = counts.get(&**channel).copied().unwrap_or_default();
             let what = "a channel's count of claims and claims";
-            agree(what, &count, &Some(claimed))?;
+            ensure_equal(what, &count, &Some(claimed))?;
         }
         Ok(())
     }
 }
 
-fn agree<T: PartialEq + std::fmt::Debug>(what: &str, kept: &T, expected: &T) -> Result<()> {
-    if kept == expected {
+fn ensure_equal<T: PartialEq + std::fmt::Debug>(
+    what: &str,
+    actual: &T,
+    expected: &T,
+) -> Result<()> {
+    if actual == expected {
         Ok(())
     } else {
         Err(Error::invariant(format!(
-            "{what} differ: {kept:?} and {expected:?}"
+            "{what} differ: {actual:?} and {expected:?}"
         )))
     }
 }
@@ -283,11 +287,11 @@ mod tests {
 
     #[test]
     fn every_broken_index_is_detected() {
-        let breaks: [fn(&mut RegistrationDb); 12] = [
-            |db| db.numbers = Default::default(),
+        let corruptions: [fn(&mut RegistrationDb); 12] = [
+            |db| db.producers_by_id = Default::default(),
             |db| db.members.values_mut().for_each(|m| m.attachments.clear()),
             |db| db.members.clear(),
-            |db| db.producers.get_mut(&0).unwrap().leaving = 1,
+            |db| db.producers.get_mut(&0).unwrap().leaving_count = 1,
             |db| db.producers.get_mut(&0).unwrap().attachments.clear(),
             |db| db.attachments.get_mut(&0).unwrap().topics.clear(),
             |db| {
@@ -297,14 +301,14 @@ mod tests {
                 db.releasing.insert(("orders".into(), 0));
             },
             |db| {
-                db.given_up.insert("orders".into());
+                db.topics_with_releases.insert("orders".into());
             },
             |db| db.claim_count += 1,
             |db| db.channel_count -= 1,
             |db| db.state_hash += 1,
         ];
         registry().check().unwrap();
-        for (number, change) in breaks.iter().enumerate() {
+        for (number, change) in corruptions.iter().enumerate() {
             let mut db = registry();
             change(&mut db);
             let error = db.check().expect_err(&format!("break {number}"));
@@ -314,9 +318,9 @@ mod tests {
 
     #[test]
     fn every_broken_topic_is_detected() {
-        let breaks: [fn(&mut Topic); 4] = [
+        let corruptions: [fn(&mut Topic); 4] = [
             |topic| topic.hash += 1,
-            |topic| *topic.channels.claims_mut("tail#ephemeral").unwrap() += 1,
+            |topic| *topic.channels.claim_count_mut("tail#ephemeral").unwrap() += 1,
             |topic| {
                 topic.channels.remove("archive");
             },
@@ -324,7 +328,7 @@ mod tests {
                 topic.tombstones.insert(7, 0);
             },
         ];
-        for (number, change) in breaks.iter().enumerate() {
+        for (number, change) in corruptions.iter().enumerate() {
             let mut db = registry();
             change(db.topics.get_mut("orders").unwrap());
             let error = db.check().expect_err(&format!("break {number}"));
@@ -333,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_rule_stops_the_member_with_one_line() {
+    fn a_violated_invariant_is_a_one_line_error() {
         let mut db = registry();
         db.attachments.clear();
         let detach = Event::Detach {

@@ -3,14 +3,15 @@
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
-use crate::registry::db::row_log::RowLog;
-use crate::registry::db::topic::{Released, Topic, TopicClaim};
+use crate::registry::db::row_log::ChangeSet;
+use crate::registry::db::topic::{ReleaseKey, Topic, TopicClaim};
 use crate::registry::db::topics::{find_or_create, topic_mut};
 use crate::registry::db::{
-    Note, Origin, Outcome, RegistrationDb, Source, found, present, present_mut,
+    BatchOrigin, EventContext, EventResult, Notification, RegistrationDb, expect_entry,
+    expect_entry_mut, expect_found,
 };
 use crate::registry::event::Refusal;
-use crate::registry::rows::{AttachmentNumber, ProducerNumber, TopicFact};
+use crate::registry::rows::{AttachmentNumber, ProducerNumber, TopicRow};
 use crate::registry::values::{MemberId, ProducerId, UnixMillis, is_ephemeral};
 
 impl RegistrationDb {
@@ -20,33 +21,33 @@ impl RegistrationDb {
         number: AttachmentNumber,
         topic: &str,
         channel: Option<&str>,
-        log: &mut RowLog,
-    ) -> Result<Outcome> {
-        let (name, topic) = find_or_create(&mut self.topics, topic, log);
+        change_set: &mut ChangeSet,
+    ) -> Result<EventResult> {
+        let (name, topic) = find_or_create(&mut self.topics, topic, change_set);
         let claim = topic.claims.get(&number);
         if claim.is_some_and(|claim| claim.releasing) {
             return Ok(Err(Refusal::Releasing));
         }
-        let attachment = present(&self.attachments, &number, "attachment")?;
+        let attachment = expect_entry(&self.attachments, &number, "attachment")?;
         let producer = attachment.row.producer;
         let claimed_before = topic.claims.contains_key(&number)
-            || present(&self.producers, &producer, "producer")?.claims(topic, None);
+            || expect_entry(&self.producers, &producer, "producer")?.has_claim(topic, None);
         if !topic.released.is_empty() {
-            topic.clear_releases(&name, producer, channel, log);
+            topic.clear_releases(&name, producer, channel, change_set);
             if topic.released.is_empty() {
-                self.given_up.remove(&name);
+                self.topics_with_releases.remove(&name);
             }
         }
-        if topic.claim(&name, number, log) {
-            let attachment = present_mut(&mut self.attachments, &number, "attachment")?;
+        if topic.claim(&name, number, change_set) {
+            let attachment = expect_entry_mut(&mut self.attachments, &number, "attachment")?;
             attachment.topics.insert(name.clone());
             if !claimed_before {
                 // Claims that are still being removed do not keep the tombstone.
-                topic.set_tombstone(&name, producer, None, log);
+                topic.set_tombstone(&name, producer, None, change_set);
             }
         }
         if let Some(channel) = channel {
-            topic.claim_channel(&name, number, channel, log)?;
+            topic.claim_channel(&name, number, channel, change_set)?;
         }
         Ok(Ok(()))
     }
@@ -54,24 +55,24 @@ impl RegistrationDb {
     /// UNREGISTER: releases the member's own claim of the name, and those of absent attachments.
     pub(super) fn release(
         &mut self,
-        source: Source,
-        origin: Origin,
+        source: EventContext,
+        origin: BatchOrigin,
         producer: &ProducerId,
         topic: &str,
         channel: Option<&str>,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
         if let Some(number) = self.attachment_of(origin.member, producer) {
-            self.release_claim(number, topic, channel, log)?;
+            self.release_claim(number, topic, channel, change_set)?;
         }
-        for (member, number) in self.held_by_absent(producer, topic, channel) {
-            self.release_claim(number, topic, channel, log)?;
-            source.note(member, log, || Note::Taken {
+        for (member, number) in self.claims_of_absent_attachments(producer, topic, channel) {
+            self.release_claim(number, topic, channel, change_set)?;
+            source.notify_member(member, change_set, || Notification::Revoked {
                 producer: producer.clone(),
                 name: Some((topic.into(), channel.map(Into::into))),
             });
         }
-        self.remember_release(origin.at, producer, topic, channel, log)?;
+        self.record_release(origin.at, producer, topic, channel, change_set)?;
         // As in nsqlookupd, this succeeds even if the client never registered the name.
         let Some((name, found)) = self.topics.get_key_value(topic) else {
             return Ok(());
@@ -79,11 +80,13 @@ impl RegistrationDb {
         let name = name.clone();
         match channel {
             None if is_ephemeral(topic) && found.claims.is_empty() => {
-                self.remove_topic(&name, log)?;
+                self.remove_topic(&name, change_set)?;
             }
-            Some(channel) if is_ephemeral(channel) && found.channels.claims(channel) == Some(0) => {
+            Some(channel)
+                if is_ephemeral(channel) && found.channels.claim_count(channel) == Some(0) =>
+            {
                 let topic = topic_mut(&mut self.topics, &name)?;
-                topic.delete_channel(&name, channel, log);
+                topic.delete_channel(&name, channel, change_set);
             }
             _ => {}
         }
@@ -92,7 +95,7 @@ impl RegistrationDb {
 
     /// The claims of a name that a release at a present member also removes: those of absent
     /// attachments, unless a present attachment claims the name as well.
-    pub(super) fn held_by_absent(
+    pub(super) fn claims_of_absent_attachments(
         &self,
         producer: &ProducerId,
         topic: &str,
@@ -119,7 +122,7 @@ impl RegistrationDb {
         number: AttachmentNumber,
         topic: &str,
         channel: Option<&str>,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
         let Some((name, found)) = self.topics.get_key_value(topic) else {
             return Ok(());
@@ -129,12 +132,12 @@ impl RegistrationDb {
         }
         let name = name.clone();
         let Some(channel) = channel else {
-            return self.release_topic(number, &name, log);
+            return self.release_topic(number, &name, change_set);
         };
         if found.is_claimed_by(number, Some(channel)) {
             let topic = topic_mut(&mut self.topics, &name)?;
-            topic.release_channel(&name, number, channel, log)?;
-            self.forget_release(&name, number, channel, log)?;
+            topic.release_channel(&name, number, channel, change_set)?;
+            self.prune_channel_release(&name, number, channel, change_set)?;
         }
         Ok(())
     }
@@ -144,26 +147,26 @@ impl RegistrationDb {
         &mut self,
         number: AttachmentNumber,
         name: &Arc<str>,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
         let topic = topic_mut(&mut self.topics, name)?;
-        let done = topic.release(name, number, log)?;
+        let is_done = topic.release(name, number, change_set)?;
         let empty = topic.claims.is_empty();
-        let attachment = present_mut(&mut self.attachments, &number, "attachment")?;
-        let (producer, leaving) = (attachment.row.producer, attachment.row.leaving);
-        if done {
+        let attachment = expect_entry_mut(&mut self.attachments, &number, "attachment")?;
+        let (producer, is_leaving) = (attachment.row.producer, attachment.row.is_leaving);
+        if is_done {
             attachment.topics.remove(name);
             self.releasing.remove(&(name.clone(), number));
-        } else if !leaving {
+        } else if !is_leaving {
             self.releasing.insert((name.clone(), number));
         }
         if !self.is_name_claimed(name, producer, None) {
             let topic = topic_mut(&mut self.topics, name)?;
-            topic.set_tombstone(name, producer, None, log);
+            topic.set_tombstone(name, producer, None, change_set);
         }
-        self.forget_releases(name, producer, log)?;
+        self.prune_topic_releases(name, producer, change_set)?;
         if empty && is_ephemeral(name) {
-            self.remove_topic(name, log)?;
+            self.remove_topic(name, change_set)?;
         }
         Ok(())
     }
@@ -179,29 +182,34 @@ impl RegistrationDb {
         let producer = self.producers.get(&number);
         topic
             .zip(producer)
-            .is_some_and(|(topic, producer)| producer.claims(topic, channel))
+            .is_some_and(|(topic, producer)| producer.has_claim(topic, channel))
     }
 }
 
 /// Describes a missing entry of [`Topic::claims`] in error messages.
-const CLAIM: &str = "claim of a topic by attachment";
+const CLAIM_DESCRIPTION: &str = "claim of a topic by attachment";
 
 impl Topic {
-    pub(super) fn create(name: &Arc<str>, log: &mut RowLog) -> Topic {
+    pub(super) fn create(name: &Arc<str>, change_set: &mut ChangeSet) -> Topic {
         let mut topic = Topic::default();
-        topic.add(name, TopicFact::Topic, log);
-        log.topic(name, true);
+        topic.add_row(name, TopicRow::Topic, change_set);
+        change_set.mark_topic_dirty(name, true);
         topic
     }
 
-    pub(super) fn create_channel(&mut self, name: &Arc<str>, channel: &str, log: &mut RowLog) {
+    pub(super) fn create_channel(
+        &mut self,
+        name: &Arc<str>,
+        channel: &str,
+        change_set: &mut ChangeSet,
+    ) {
         if self.channels.find(channel).is_some() {
             return;
         }
-        self.add(name, TopicFact::Channel(channel), log);
+        self.add_row(name, TopicRow::Channel(channel), change_set);
         self.channels.insert(channel.into());
-        log.channels += 1;
-        log.topic(name, false);
+        change_set.channel_delta += 1;
+        change_set.mark_topic_dirty(name, false);
     }
 
     /// Claims the topic. Returns whether the claim is new.
@@ -209,15 +217,15 @@ impl Topic {
         &mut self,
         name: &Arc<str>,
         number: AttachmentNumber,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> bool {
         if self.claims.contains_key(&number) {
             return false;
         }
-        self.add(name, TopicFact::Claim(number, false), log);
+        self.add_row(name, TopicRow::Claim(number, false), change_set);
         self.claims.insert(number, TopicClaim::default());
-        log.claims += 1;
-        log.topic(name, false);
+        change_set.claim_delta += 1;
+        change_set.mark_topic_dirty(name, false);
         true
     }
 
@@ -227,22 +235,22 @@ impl Topic {
         name: &Arc<str>,
         number: AttachmentNumber,
         channel: &str,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
-        self.create_channel(name, channel, log);
-        let known = found(self.channels.find(channel), channel, "channel")?;
-        let claim = found(self.claims.get_mut(&number), &number, CLAIM)?;
-        if claim.channels.has(known) {
+        self.create_channel(name, channel, change_set);
+        let known = expect_found(self.channels.find(channel), channel, "channel")?;
+        let claim = expect_found(self.claims.get_mut(&number), &number, CLAIM_DESCRIPTION)?;
+        if claim.channels.contains(known) {
             return Ok(());
         }
-        let hash = log.fact(name, TopicFact::ChannelClaim(channel, number));
+        let hash = change_set.charge_topic_row(name, TopicRow::ChannelClaim(channel, number));
         claim.channels.insert(known, || hash);
-        self.add_hash(hash, log);
+        self.add_hash(hash, change_set);
         if is_ephemeral(channel) {
-            *found(self.channels.claims_mut(channel), channel, "channel")? += 1;
+            *expect_found(self.channels.claim_count_mut(channel), channel, "channel")? += 1;
         }
-        log.claims += 1;
-        log.topic(name, false);
+        change_set.claim_delta += 1;
+        change_set.mark_topic_dirty(name, false);
         Ok(())
     }
 
@@ -253,14 +261,14 @@ impl Topic {
         name: &Arc<str>,
         number: AttachmentNumber,
         channel: &str,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
-        let released = self.remove_claim(name, number, channel, log);
+        let released = self.remove_claim(name, number, channel, change_set);
         if released {
-            log.topic(name, false);
+            change_set.mark_topic_dirty(name, false);
         }
         if is_ephemeral(channel) {
-            self.release_ephemeral(name, channel, u32::from(released), log)?;
+            self.release_ephemeral(name, channel, u32::from(released), change_set)?;
         }
         Ok(())
     }
@@ -271,20 +279,20 @@ impl Topic {
         name: &str,
         number: AttachmentNumber,
         channel: &str,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> bool {
         let known = self.channels.find(channel);
         let claim = self.claims.get_mut(&number);
         let Some((known, claim)) = known.zip(claim) else {
             return false;
         };
-        if !claim.channels.has(known) {
+        if !claim.channels.contains(known) {
             return false;
         }
-        let hash = log.fact(name, TopicFact::ChannelClaim(channel, number));
+        let hash = change_set.charge_topic_row(name, TopicRow::ChannelClaim(channel, number));
         claim.channels.remove(known, hash);
-        self.subtract_hash(hash, log);
-        log.claims -= 1;
+        self.subtract_hash(hash, change_set);
+        change_set.claim_delta -= 1;
         true
     }
 
@@ -294,14 +302,14 @@ impl Topic {
         &mut self,
         name: &Arc<str>,
         number: AttachmentNumber,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<bool> {
         while let Some(channel) = self.first_ephemeral(number) {
-            if !log.has_room() {
-                self.mark_releasing(name, number, log)?;
+            if !change_set.has_budget() {
+                self.mark_releasing(name, number, change_set)?;
                 return Ok(false);
             }
-            self.release_channel(name, number, &channel, log)?;
+            self.release_channel(name, number, &channel, change_set)?;
         }
         let Some(claim) = self.claims.remove(&number) else {
             let what =
@@ -312,28 +320,33 @@ impl Topic {
             claim.channels.first_ephemeral(&self.channels).is_none(),
             "a claim is removed before its ephemeral channels"
         );
-        log.charge(claim.channels.rows_to_visit());
-        let channels = claim.channels.sum(&self.channels, |channel| {
-            log.hash_of(name, TopicFact::ChannelClaim(channel, number))
+        change_set.charge(claim.channels.removal_cost());
+        let channels = claim.channels.hash_sum(&self.channels, |channel| {
+            change_set.hash_of(name, TopicRow::ChannelClaim(channel, number))
         });
-        self.subtract_hash(channels, log);
-        self.subtract(name, TopicFact::Claim(number, claim.releasing), log);
-        log.claims -= 1 + isize::try_from(claim.channels.len()).unwrap_or(isize::MAX);
-        log.topic(name, false);
-        log.discard_claim(claim);
+        self.subtract_hash(channels, change_set);
+        self.remove_row(name, TopicRow::Claim(number, claim.releasing), change_set);
+        change_set.claim_delta -= 1 + isize::try_from(claim.channels.len()).unwrap_or(isize::MAX);
+        change_set.mark_topic_dirty(name, false);
+        change_set.discard_claim(claim);
         Ok(true)
     }
 
     /// Removes a channel and all claims of it.
-    pub(super) fn delete_channel(&mut self, name: &Arc<str>, channel: &str, log: &mut RowLog) {
+    pub(super) fn delete_channel(
+        &mut self,
+        name: &Arc<str>,
+        channel: &str,
+        change_set: &mut ChangeSet,
+    ) {
         let holders: Vec<AttachmentNumber> = self
             .claims_of(Some(channel))
             .map(|(number, _)| number)
             .collect();
         for number in holders {
-            self.remove_claim(name, number, channel, log);
+            self.remove_claim(name, number, channel, change_set);
         }
-        self.remove_channel(name, channel, log);
+        self.remove_channel(name, channel, change_set);
     }
 
     pub(super) fn set_tombstone(
@@ -341,20 +354,20 @@ impl Topic {
         name: &Arc<str>,
         number: ProducerNumber,
         at: Option<UnixMillis>,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) {
         let old = match at {
             Some(at) => self.tombstones.insert(number, at),
             None => self.tombstones.remove(&number),
         };
         if let Some(old) = old {
-            self.subtract(name, TopicFact::Tombstone(number, old), log);
+            self.remove_row(name, TopicRow::Tombstone(number, old), change_set);
         }
         if let Some(at) = at {
-            self.add(name, TopicFact::Tombstone(number, at), log);
+            self.add_row(name, TopicRow::Tombstone(number, at), change_set);
         }
         if old != at {
-            log.topic(name, false);
+            change_set.mark_topic_dirty(name, false);
         }
     }
 
@@ -362,9 +375,9 @@ impl Topic {
     pub(super) fn set_released(
         &mut self,
         name: &Arc<str>,
-        released: &Released,
+        released: &ReleaseKey,
         at: Option<UnixMillis>,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) {
         let (number, channel) = released;
         let (number, channel) = (*number, channel.as_deref());
@@ -373,13 +386,13 @@ impl Topic {
             None => self.released.remove(released),
         };
         if let Some(old) = old {
-            self.subtract(name, TopicFact::Released(number, channel, old), log);
+            self.remove_row(name, TopicRow::Released(number, channel, old), change_set);
         }
         if let Some(at) = at {
-            self.add(name, TopicFact::Released(number, channel, at), log);
+            self.add_row(name, TopicRow::Released(number, channel, at), change_set);
         }
         if old != at {
-            log.topic(name, false);
+            change_set.mark_topic_dirty(name, false);
         }
     }
 
@@ -387,13 +400,13 @@ impl Topic {
         &mut self,
         name: &Arc<str>,
         number: AttachmentNumber,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
-        let claim = found(self.claims.get_mut(&number), &number, CLAIM)?;
+        let claim = expect_found(self.claims.get_mut(&number), &number, CLAIM_DESCRIPTION)?;
         if !std::mem::replace(&mut claim.releasing, true) {
-            self.subtract(name, TopicFact::Claim(number, false), log);
-            self.add(name, TopicFact::Claim(number, true), log);
-            log.topic(name, false);
+            self.remove_row(name, TopicRow::Claim(number, false), change_set);
+            self.add_row(name, TopicRow::Claim(number, true), change_set);
+            change_set.mark_topic_dirty(name, false);
         }
         Ok(())
     }
@@ -408,9 +421,9 @@ impl Topic {
         name: &Arc<str>,
         channel: &str,
         released: u32,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
-        let Some(count) = self.channels.claims_mut(channel) else {
+        let Some(count) = self.channels.claim_count_mut(channel) else {
             return Ok(());
         };
         *count = count.checked_sub(released).ok_or_else(|| {
@@ -419,36 +432,36 @@ impl Topic {
             ))
         })?;
         if *count == 0 {
-            self.remove_channel(name, channel, log);
+            self.remove_channel(name, channel, change_set);
         }
         Ok(())
     }
 
-    fn remove_channel(&mut self, name: &Arc<str>, channel: &str, log: &mut RowLog) {
+    fn remove_channel(&mut self, name: &Arc<str>, channel: &str, change_set: &mut ChangeSet) {
         if self.channels.remove(channel) {
-            self.subtract(name, TopicFact::Channel(channel), log);
-            log.channels -= 1;
-            log.topic(name, false);
+            self.remove_row(name, TopicRow::Channel(channel), change_set);
+            change_set.channel_delta -= 1;
+            change_set.mark_topic_dirty(name, false);
         }
     }
 
-    fn add(&mut self, name: &str, fact: TopicFact<'_>, log: &mut RowLog) {
-        let hash = log.fact(name, fact);
-        self.add_hash(hash, log);
+    fn add_row(&mut self, name: &str, row: TopicRow<'_>, change_set: &mut ChangeSet) {
+        let hash = change_set.charge_topic_row(name, row);
+        self.add_hash(hash, change_set);
     }
 
-    fn subtract(&mut self, name: &str, fact: TopicFact<'_>, log: &mut RowLog) {
-        let hash = log.fact(name, fact);
-        self.subtract_hash(hash, log);
+    fn remove_row(&mut self, name: &str, row: TopicRow<'_>, change_set: &mut ChangeSet) {
+        let hash = change_set.charge_topic_row(name, row);
+        self.subtract_hash(hash, change_set);
     }
 
-    fn add_hash(&mut self, hash: u128, log: &mut RowLog) {
+    fn add_hash(&mut self, hash: u128, change_set: &mut ChangeSet) {
         self.hash = self.hash.wrapping_add(hash);
-        log.state_hash = log.state_hash.wrapping_add(hash);
+        change_set.state_hash = change_set.state_hash.wrapping_add(hash);
     }
 
-    fn subtract_hash(&mut self, hash: u128, log: &mut RowLog) {
+    fn subtract_hash(&mut self, hash: u128, change_set: &mut ChangeSet) {
         self.hash = self.hash.wrapping_sub(hash);
-        log.state_hash = log.state_hash.wrapping_sub(hash);
+        change_set.state_hash = change_set.state_hash.wrapping_sub(hash);
     }
 }

@@ -6,19 +6,19 @@
 
 use std::collections::BTreeMap;
 
-use crate::registry::db::retention::Keeping;
+use crate::registry::db::retention::RetentionStatus;
 use crate::registry::db::topic::Topic;
-use crate::registry::db::{Hidden, Lifetimes, Producer, RegistrationDb};
-use crate::registry::history::{Action, Cause, HistoryEntry, Kind};
+use crate::registry::db::{HiddenReason, Producer, QueryContext, RegistrationDb};
+use crate::registry::history::{Action, ActionKind, Cause, HistoryEntry};
 use crate::registry::rows::{AttachmentNumber, ProducerNumber};
 use crate::registry::values::{MemberId, ProducerId, UnixMillis};
 
 /// The maximum number of producers of one host that are searched for an HTTP port.
-const MOST_OF_A_HOST: usize = 256;
+const MAX_SEARCHED_PRODUCERS_PER_HOST: usize = 256;
 
 /// The reason why a topic lists a producer, or does not.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Explanation {
+pub struct ProducerExplanation {
     /// The producer.
     pub producer: ProducerId,
     /// Whether /lookup lists it.
@@ -26,24 +26,24 @@ pub struct Explanation {
     /// The port of its HTTP interface; `None` if it is connected to no member.
     pub http_port: Option<i64>,
     /// For how many more milliseconds a tombstone hides it, if one does.
-    pub tombstone_left: Option<u64>,
+    pub tombstone_remaining_ms: Option<u64>,
     /// When its last session at a present member ended, if it has not attached anywhere since.
     pub ended: Option<UnixMillis>,
     /// How it lost the topic, if it is not registered for it and the history knows.
-    pub loss: Option<Loss>,
+    pub loss: Option<TopicLoss>,
     /// Its live attachments, by member. Each one without a [`Hidden`] reason makes the topic list
     /// it, unless a tombstone hides it.
     pub attachments: Vec<ExplainedAttachment>,
 }
 
-impl Explanation {
+impl ProducerExplanation {
     /// The explanation for a producer of which the registry knows nothing.
-    pub fn unknown(producer: &ProducerId) -> Explanation {
-        Explanation {
+    pub fn unknown(producer: &ProducerId) -> ProducerExplanation {
+        ProducerExplanation {
             producer: producer.clone(),
             listed: false,
             http_port: None,
-            tombstone_left: None,
+            tombstone_remaining_ms: None,
             ended: None,
             loss: None,
             attachments: Vec::new(),
@@ -51,7 +51,7 @@ impl Explanation {
     }
 }
 
-/// The contribution of one attachment to an [`Explanation`].
+/// The contribution of one attachment to an [`ProducerExplanation`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExplainedAttachment {
     /// The member that has the sessions.
@@ -68,16 +68,16 @@ pub struct ExplainedAttachment {
     /// When the member was recorded as away, if it is.
     pub away_since: Option<UnixMillis>,
     /// The reason why it does not make the topic list the producer; `None` if it does.
-    pub hidden: Option<Hidden>,
+    pub hidden: Option<HiddenReason>,
 }
 
 /// The explanation of a topic, apart from its current producers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopicExplanation {
     /// The producers that had the topic, most recent first.
-    pub former_producers: Vec<(ProducerId, Loss)>,
+    pub former_producers: Vec<(ProducerId, TopicLoss)>,
     /// Whether the topic will be removed.
-    pub keeping: Keeping,
+    pub retention: RetentionStatus,
     /// Its deleted channels that are not listed again, in order.
     pub deleted_channels: Vec<ChannelDeletion>,
 }
@@ -99,20 +99,22 @@ impl RegistrationDb {
         &self,
         topic: &str,
         producer: &ProducerId,
-        lifetimes: Lifetimes,
-    ) -> Option<Explanation> {
+        context: QueryContext,
+    ) -> Option<ProducerExplanation> {
         let found = self.topics.get(topic)?;
         let explanation = self
-            .numbers
+            .producers_by_id
             .get(producer)
-            .and_then(|number| self.explain_known(found, *number, lifetimes))
-            .unwrap_or_else(|| Explanation::unknown(producer));
+            .and_then(|number| self.explain_producer(found, *number, context))
+            .unwrap_or_else(|| ProducerExplanation::unknown(producer));
         // A producer that has reconnected is not reported as disconnected.
-        let is_over = |loss: &Loss| {
-            matches!(loss, Loss::Disconnected(_)) && !explanation.attachments.is_empty()
+        let is_outdated = |loss: &TopicLoss| {
+            matches!(loss, TopicLoss::Disconnected(_)) && !explanation.attachments.is_empty()
         };
-        let loss = self.loss(topic, producer).filter(|loss| !is_over(loss));
-        Some(Explanation {
+        let loss = self
+            .topic_loss(topic, producer)
+            .filter(|loss| !is_outdated(loss));
+        Some(ProducerExplanation {
             loss,
             ..explanation
         })
@@ -122,7 +124,7 @@ impl RegistrationDb {
     pub fn explain_topic(&self, topic: &str) -> TopicExplanation {
         TopicExplanation {
             former_producers: self.former_producers(topic),
-            keeping: self.keeping(topic),
+            retention: self.retention_status(topic),
             deleted_channels: self.deleted_channels(topic),
         }
     }
@@ -133,15 +135,15 @@ impl RegistrationDb {
         &self,
         topic: &str,
         numbers: &[ProducerNumber],
-        lifetimes: Lifetimes,
-    ) -> Vec<Explanation> {
+        context: QueryContext,
+    ) -> Vec<ProducerExplanation> {
         let Some(found) = self.topics.get(topic) else {
             return Vec::new();
         };
         numbers
             .iter()
             .filter(|number| self.is_name_claimed(topic, **number, None))
-            .filter_map(|number| self.explain_known(found, *number, lifetimes))
+            .filter_map(|number| self.explain_producer(found, *number, context))
             .collect()
     }
 
@@ -152,12 +154,12 @@ impl RegistrationDb {
             broadcast_address: broadcast_address.into(),
             tcp_port,
         };
-        if let Some((id, _)) = self.numbers.get_key_value(&with_port(port)) {
+        if let Some((id, _)) = self.producers_by_id.get_key_value(&with_port(port)) {
             return Some(id);
         }
-        self.numbers
+        self.producers_by_id
             .range(with_port(i64::MIN)..=with_port(i64::MAX))
-            .take(MOST_OF_A_HOST)
+            .take(MAX_SEARCHED_PRODUCERS_PER_HOST)
             .find(|(_, number)| {
                 let view = self
                     .producers
@@ -171,7 +173,7 @@ impl RegistrationDb {
     /// The topic's deleted channels that are not listed again, in order, as far as they are
     /// remembered.
     fn deleted_channels(&self, topic: &str) -> Vec<ChannelDeletion> {
-        let recent = self.deleted.of_topic(topic);
+        let recent = self.deleted_channels.of_topic(topic);
         let mut deleted: BTreeMap<&str, (UnixMillis, Option<&Cause>)> =
             recent.map(|(name, at)| (name, (at, None))).collect();
         for entry in self.deletions_of(topic) {
@@ -193,7 +195,7 @@ impl RegistrationDb {
     }
 
     /// The last removal of a topic, if the history remembers one.
-    pub fn deletion(&self, topic: &str) -> Option<&HistoryEntry> {
+    pub fn last_deletion(&self, topic: &str) -> Option<&HistoryEntry> {
         self.deletions_of(topic)
             .into_iter()
             .rfind(|entry| entry.channel.is_none())
@@ -214,25 +216,25 @@ impl RegistrationDb {
         entries.into_iter().map(|(_, entry)| entry).collect()
     }
 
-    fn explain_known(
+    fn explain_producer(
         &self,
         topic: &Topic,
         number: ProducerNumber,
-        lifetimes: Lifetimes,
-    ) -> Option<Explanation> {
+        context: QueryContext,
+    ) -> Option<ProducerExplanation> {
         let producer: &Producer = self.producers.get(&number)?;
         let attachments: Vec<ExplainedAttachment> = producer
             .attachments
             .values()
-            .filter_map(|number| self.explain_attachment(topic, *number, lifetimes))
+            .filter_map(|number| self.explain_attachment(topic, *number, context))
             .collect();
-        let tombstone_left = topic.tombstone_left(number, lifetimes);
+        let tombstone_remaining_ms = topic.tombstone_remaining_ms(number, context);
         let mut listing = attachments.iter().filter(|one| one.hidden.is_none());
-        Some(Explanation {
+        Some(ProducerExplanation {
             producer: producer.row.id.clone(),
-            listed: tombstone_left.is_none() && listing.next().is_some(),
+            listed: tombstone_remaining_ms.is_none() && listing.next().is_some(),
             http_port: self.view(producer).map(|view| view.info.http_port),
-            tombstone_left,
+            tombstone_remaining_ms,
             ended: producer.row.ended,
             // A registered producer has not lost the topic.
             loss: None,
@@ -244,7 +246,7 @@ impl RegistrationDb {
         &self,
         topic: &Topic,
         number: AttachmentNumber,
-        lifetimes: Lifetimes,
+        context: QueryContext,
     ) -> Option<ExplainedAttachment> {
         let row = &self.attachments.get(&number)?.row;
         let member = &self.members.get(&row.member)?.row;
@@ -256,71 +258,72 @@ impl RegistrationDb {
             vacant_since: self.vacant.get(&number).copied(),
             away_since: member.away.map(|away| away.since),
             hidden: if topic.is_claimed_by(number, None) {
-                self.hidden(row, lifetimes)
+                self.hidden_reason(row, context)
             } else {
-                Some(Hidden::NotRegistered)
+                Some(HiddenReason::NotRegistered)
             },
         })
     }
 }
 
 /// The maximum number of former producers that are returned for a topic.
-const MOST: usize = 100;
+const MAX_FORMER_PRODUCERS: usize = 100;
 
 /// How a producer lost a topic, and when.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Loss {
+pub enum TopicLoss {
     /// It unregistered the topic.
     Unregistered(UnixMillis),
     /// Its connection to a member ended.
     Disconnected(UnixMillis),
 }
 
-impl Loss {
+impl TopicLoss {
     /// When it happened.
     pub fn at(self) -> UnixMillis {
-        let (Loss::Unregistered(at) | Loss::Disconnected(at)) = self;
+        let (TopicLoss::Unregistered(at) | TopicLoss::Disconnected(at)) = self;
         at
     }
 }
 
 impl RegistrationDb {
     /// The producers that had this topic and no longer do, most recent first.
-    pub fn former_producers(&self, topic: &str) -> Vec<(ProducerId, Loss)> {
-        let mut had: BTreeMap<&ProducerId, (UnixMillis, bool)> = BTreeMap::new();
-        for (_, entry) in self.history.of_kind(Kind::Name) {
+    pub fn former_producers(&self, topic: &str) -> Vec<(ProducerId, TopicLoss)> {
+        let mut candidates: BTreeMap<&ProducerId, (UnixMillis, bool)> = BTreeMap::new();
+        for (_, entry) in self.history.of_kind(ActionKind::Name) {
             if entry.topic.as_deref() == Some(topic)
                 && let Some(producer) = &entry.producer
             {
-                let gave_up = entry.action == Action::Unregistered && entry.channel.is_none();
-                had.insert(producer, (entry.at, gave_up));
+                let has_unregistered =
+                    entry.action == Action::Unregistered && entry.channel.is_none();
+                candidates.insert(producer, (entry.at, has_unregistered));
             }
         }
-        had.retain(|producer, _| !self.has_topic(producer, topic));
-        if had.is_empty() {
+        candidates.retain(|producer, _| !self.has_topic(producer, topic));
+        if candidates.is_empty() {
             return Vec::new();
         }
         let disconnected = self.disconnections();
-        let mut former: Vec<(ProducerId, Loss)> = had
+        let mut former: Vec<(ProducerId, TopicLoss)> = candidates
             .into_iter()
-            .filter_map(|(producer, (at, gave_up))| {
+            .filter_map(|(producer, (at, has_unregistered))| {
                 let ended = disconnected.get(producer).filter(|ended| **ended >= at);
-                let loss = if gave_up {
-                    Loss::Unregistered(at)
+                let loss = if has_unregistered {
+                    TopicLoss::Unregistered(at)
                 } else {
-                    Loss::Disconnected(*ended?)
+                    TopicLoss::Disconnected(*ended?)
                 };
                 Some((producer.clone(), loss))
             })
             .collect();
         former.sort_by_key(|(_, loss)| std::cmp::Reverse(loss.at()));
-        former.truncate(MOST);
+        former.truncate(MAX_FORMER_PRODUCERS);
         former
     }
 
     /// How this producer lost the topic. If it is not known to have had the topic, its last
     /// disconnection.
-    pub(super) fn loss(&self, topic: &str, producer: &ProducerId) -> Option<Loss> {
+    pub(super) fn topic_loss(&self, topic: &str, producer: &ProducerId) -> Option<TopicLoss> {
         if self.has_topic(producer, topic) {
             return None;
         }
@@ -332,18 +335,18 @@ impl RegistrationDb {
         of_topic
             .next()
             .map(|(_, loss)| loss)
-            .or_else(|| ended().map(Loss::Disconnected))
+            .or_else(|| ended().map(TopicLoss::Disconnected))
     }
 
     fn has_topic(&self, producer: &ProducerId, topic: &str) -> bool {
-        let number = self.numbers.get(producer);
+        let number = self.producers_by_id.get(producer);
         number.is_some_and(|number| self.is_name_claimed(topic, *number, None))
     }
 
     /// The time of each producer's last disconnection.
     fn disconnections(&self) -> BTreeMap<&ProducerId, UnixMillis> {
         self.history
-            .of_kind(Kind::Nsqd)
+            .of_kind(ActionKind::Nsqd)
             .map(|(_, entry)| entry)
             .filter(|entry| entry.action == Action::Disconnected)
             .filter_map(|entry| Some((entry.producer.as_ref()?, entry.at)))

@@ -5,23 +5,25 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{RegistrationDb, Source};
+use super::{EventContext, RegistrationDb};
 use crate::error::Result;
-use crate::registry::db::row_log::RowLog;
+use crate::registry::db::row_log::ChangeSet;
 use crate::registry::event::Event;
-use crate::registry::feature_level::{FIRST, HISTORY, Level, SETS};
-use crate::registry::history::{Action, Cause, HistoryEntry, Kind};
+use crate::registry::feature_level::{
+    BASE_LEVEL, DECLARED_SETS_LEVEL, FeatureLevel, HISTORY_LEVEL,
+};
+use crate::registry::history::{Action, ActionKind, Cause, HistoryEntry};
 use crate::registry::rows::Row;
 use crate::registry::values::{MemberId, ProducerId, UnixMillis, is_ephemeral};
 
 /// A second, in milliseconds.
-const SECOND: UnixMillis = 1_000;
+const MILLIS_PER_SECOND: UnixMillis = 1_000;
 
 /// The entries, each with its number. Numbers ascend over all kinds.
 #[derive(Debug, Default)]
 pub(super) struct History {
-    kinds: BTreeMap<Kind, VecDeque<(u64, HistoryEntry)>>,
-    last: u64,
+    by_kind: BTreeMap<ActionKind, VecDeque<(u64, HistoryEntry)>>,
+    last_number: u64,
 }
 
 /// Selects entries of the history. An absent condition accepts all.
@@ -38,7 +40,7 @@ pub struct HistoryFilter {
 }
 
 impl HistoryFilter {
-    fn accepts(&self, number: u64, entry: &HistoryEntry) -> bool {
+    fn matches(&self, number: u64, entry: &HistoryEntry) -> bool {
         self.after.is_none_or(|after| number > after)
             && self.since.is_none_or(|since| entry.at >= since)
             && (self.topic.is_none() || self.topic == entry.topic)
@@ -48,7 +50,7 @@ impl HistoryFilter {
 
 impl History {
     pub(super) fn len(&self) -> usize {
-        self.kinds.values().map(VecDeque::len).sum()
+        self.by_kind.values().map(VecDeque::len).sum()
     }
 
     pub(super) fn rows(&self) -> impl Iterator<Item = Row> {
@@ -57,79 +59,79 @@ impl History {
     }
 
     pub(super) fn load(&mut self, number: u64, entry: HistoryEntry) {
-        let entries = self.kinds.entry(entry.action.kind()).or_default();
-        let place = entries.partition_point(|(known, _)| *known < number);
-        entries.insert(place, (number, entry));
-        self.last = self.last.max(number);
+        let entries = self.by_kind.entry(entry.action.kind()).or_default();
+        let position = entries.partition_point(|(known, _)| *known < number);
+        entries.insert(position, (number, entry));
+        self.last_number = self.last_number.max(number);
     }
 
     /// Whether an entry of this kind would be omitted, because the same second already has too many.
-    pub(super) fn omits(&self, kind: Kind, at: UnixMillis) -> bool {
-        let most = kind.most_of_a_second();
-        most.is_some_and(|most| self.has_of_second(kind, at, most))
+    pub(super) fn is_rate_limited(&self, kind: ActionKind, at: UnixMillis) -> bool {
+        let limit = kind.max_entries_per_second();
+        limit.is_some_and(|limit| self.has_entries_in_second(kind, at, limit))
     }
 
     /// Adds an entry, and evicts the oldest one of its kind if the quota is full. The last entry of a busy second says
     /// that further ones are omitted.
-    pub(super) fn record(&mut self, entry: HistoryEntry, log: &mut RowLog) -> Result<()> {
+    pub(super) fn record(&mut self, entry: HistoryEntry, change_set: &mut ChangeSet) -> Result<()> {
         let (kind, at) = (entry.action.kind(), entry.at);
-        if self.omits(kind, at) {
+        if self.is_rate_limited(kind, at) {
             return Ok(());
         }
-        let last = kind.most_of_a_second().map(|most| most - 1);
-        let entry = if last.is_some_and(|last| self.has_of_second(kind, at, last)) {
+        let last = kind.max_entries_per_second().map(|limit| limit - 1);
+        let entry = if last.is_some_and(|last| self.has_entries_in_second(kind, at, last)) {
             HistoryEntry::new(at, Action::Omitted(kind), entry.cause)
         } else {
             entry
         };
-        self.last += 1;
-        log.insert(&Row::History(self.last, entry.clone()))?;
-        let entries = self.kinds.entry(kind).or_default();
-        entries.push_back((self.last, entry));
-        if entries.len() > kind.most()
+        self.last_number += 1;
+        change_set.insert(&Row::History(self.last_number, entry.clone()))?;
+        let entries = self.by_kind.entry(kind).or_default();
+        entries.push_back((self.last_number, entry));
+        if entries.len() > kind.max_entries()
             && let Some((number, oldest)) = entries.pop_front()
         {
-            log.remove(&Row::History(number, oldest))?;
+            change_set.remove(&Row::History(number, oldest))?;
         }
         Ok(())
     }
 
     /// Whether the last `count` entries of a kind are in the same second as `at`.
-    fn has_of_second(&self, kind: Kind, at: UnixMillis, many: usize) -> bool {
-        let entries = self.kinds.get(&kind);
-        let first = entries.and_then(|entries| entries.get(entries.len().checked_sub(many)?));
-        first.is_some_and(|(_, first)| first.at / SECOND == at / SECOND)
+    fn has_entries_in_second(&self, kind: ActionKind, at: UnixMillis, count: usize) -> bool {
+        let entries = self.by_kind.get(&kind);
+        let first = entries.and_then(|entries| entries.get(entries.len().checked_sub(count)?));
+        first.is_some_and(|(_, first)| first.at / MILLIS_PER_SECOND == at / MILLIS_PER_SECOND)
     }
 
     /// The entries of a kind, in order.
-    pub(super) fn of_kind(&self, kind: Kind) -> impl Iterator<Item = &(u64, HistoryEntry)> {
-        self.kinds.get(&kind).into_iter().flatten()
+    pub(super) fn of_kind(&self, kind: ActionKind) -> impl Iterator<Item = &(u64, HistoryEntry)> {
+        self.by_kind.get(&kind).into_iter().flatten()
     }
 
     fn entries(&self) -> impl Iterator<Item = &(u64, HistoryEntry)> {
-        self.kinds.values().flatten()
+        self.by_kind.values().flatten()
     }
 }
 
 impl RegistrationDb {
     /// The selected entries of the history with their numbers, in order: the first ones if the filter has a cursor in
     /// `after`, otherwise the last ones. Also returns the next cursor.
-    pub fn history(&self, filter: &HistoryFilter, most: usize) -> (Vec<(u64, HistoryEntry)>, u64) {
+    pub fn history(&self, filter: &HistoryFilter, limit: usize) -> (Vec<(u64, HistoryEntry)>, u64) {
         let entries = self.history.entries();
         let mut found: Vec<&(u64, HistoryEntry)> = entries
-            .filter(|(number, entry)| filter.accepts(*number, entry))
+            .filter(|(number, entry)| filter.matches(*number, entry))
             .collect();
         found.sort_unstable_by_key(|(number, _)| *number);
-        let needless = match filter.after {
+        let skipped = match filter.after {
             Some(_) => 0,
-            None => found.len().saturating_sub(most),
+            None => found.len().saturating_sub(limit),
         };
-        let more = found.len() - needless > most;
-        let found: Vec<_> = found.into_iter().skip(needless).take(most).collect();
-        let last = found.last().map(|(number, _)| *number).filter(|_| more);
+        let has_more = found.len() - skipped > limit;
+        let found: Vec<_> = found.into_iter().skip(skipped).take(limit).collect();
+        let last = found.last().map(|(number, _)| *number).filter(|_| has_more);
         (
             found.into_iter().cloned().collect(),
-            last.unwrap_or(self.history.last),
+            last.unwrap_or(self.history.last_number),
         )
     }
 
@@ -144,20 +146,20 @@ impl RegistrationDb {
     }
 
     /// The feature level of the events that the registry has applied.
-    pub fn used_level(&self) -> Level {
+    pub fn used_feature_level(&self) -> FeatureLevel {
         // A pin may precede the first clock tick.
         if !self.keeps_history() && self.retention.len() == 0 {
-            FIRST
+            BASE_LEVEL
         } else if self.retention.has_sets() {
-            SETS
+            DECLARED_SETS_LEVEL
         } else {
-            HISTORY
+            HISTORY_LEVEL
         }
     }
 }
 
 /// The state before an event, which is compared afterwards to find out what the event changed.
-pub(super) struct Before {
+pub(super) struct StateBefore {
     state_hash: u128,
     topics: usize,
     channels: isize,
@@ -169,11 +171,16 @@ pub(super) struct Before {
 
 impl RegistrationDb {
     /// Captures the state that [`record_event`](Self::record_event) compares.
-    pub(super) fn before(&self, source: Source, event: &Event, log: &RowLog) -> Before {
-        Before {
-            state_hash: log.state_hash,
+    pub(super) fn capture_state(
+        &self,
+        source: EventContext,
+        event: &Event,
+        change_set: &ChangeSet,
+    ) -> StateBefore {
+        StateBefore {
+            state_hash: change_set.state_hash,
             topics: self.topics.len(),
-            channels: log.channels,
+            channels: change_set.channel_delta,
             attachments: self.attachments.len(),
             vacant: self.vacant.len(),
             address: match event {
@@ -186,63 +193,70 @@ impl RegistrationDb {
     /// Records the effect of an event that was accepted.
     pub(super) fn record_event(
         &mut self,
-        source: Source,
+        source: EventContext,
         event: &Event,
-        before: Before,
-        log: &mut RowLog,
+        before: StateBefore,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
-        let is_recorded = matches!(event, Event::Administered { .. });
-        let has_effect = is_recorded || log.state_hash != before.state_hash;
+        let is_recorded = matches!(event, Event::AdminAction { .. });
+        let has_effect = is_recorded || change_set.state_hash != before.state_hash;
         if !self.keeps_history() || !has_effect {
             return Ok(());
         }
-        if let Some(action) = self.action_of(event, &before, log)
+        if let Some(action) = self.action_of(event, &before, change_set)
             && !self
                 .history
-                .omits(action.kind(), self.time_of(source, event))
+                .is_rate_limited(action.kind(), self.time_of(source, event))
         {
             let entry = self.entry_of(source, event, action, before.address);
-            self.history.record(entry, log)?;
+            self.history.record(entry, change_set)?;
         }
         Ok(())
     }
 
     /// Records that a member has joined, restarted or returned.
-    pub(super) fn record_member(
+    pub(super) fn record_member_action(
         &mut self,
         action: Action,
         member: MemberId,
         at: UnixMillis,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
         if !self.keeps_history() {
             return Ok(());
         }
         let mut entry = HistoryEntry::new(at, action, Cause::Member);
         entry.member = Some(member);
-        self.history.record(entry, log)
+        self.history.record(entry, change_set)
     }
 
     /// The action to record for an event that changed something; `None` if it is not worth an entry.
-    fn action_of(&self, event: &Event, before: &Before, log: &RowLog) -> Option<Action> {
-        let (topic, channel) = name_of(event);
-        let lasts = |name: Option<&str>| name.is_none_or(|name| !is_ephemeral(name));
-        let (topics, channels) = (self.topics.len(), log.channels);
-        let is_new = topics > before.topics || channels > before.channels && lasts(channel);
+    fn action_of(
+        &self,
+        event: &Event,
+        before: &StateBefore,
+        change_set: &ChangeSet,
+    ) -> Option<Action> {
+        let (topic, channel) = topic_and_channel_of(event);
+        let is_persistent = |name: Option<&str>| name.is_none_or(|name| !is_ephemeral(name));
+        let (topics, channels) = (self.topics.len(), change_set.channel_delta);
+        let is_new = topics > before.topics || channels > before.channels && is_persistent(channel);
         let is_gone = topics < before.topics || channels < before.channels;
         let is_connected =
             self.attachments.len() > before.attachments || self.vacant.len() < before.vacant;
         Some(match event {
             Event::CreateTopic { .. } | Event::CreateChannel { .. } | Event::Claim { .. } => {
-                (is_new && lasts(topic)).then_some(Action::Created)?
+                (is_new && is_persistent(topic)).then_some(Action::Created)?
             }
-            Event::Declare { declared: true, .. } if is_new && lasts(topic) => Action::Created,
+            Event::Declare { declared: true, .. } if is_new && is_persistent(topic) => {
+                Action::Created
+            }
             // Not if another member has just deleted it.
             Event::DeleteTopic { .. } | Event::DeleteChannel { .. } => {
                 is_gone.then_some(Action::Deleted)?
             }
             Event::Release { .. } => {
-                (lasts(topic) && lasts(channel)).then_some(Action::Unregistered)?
+                (is_persistent(topic) && is_persistent(channel)).then_some(Action::Unregistered)?
             }
             Event::Attach { .. } => is_connected.then_some(Action::Connected)?,
             // The end of the session was recorded when it happened.
@@ -259,23 +273,23 @@ impl RegistrationDb {
             Event::Declare { .. } => return None,
             Event::Away { .. } => Action::Away,
             Event::RemoveMember { .. } => Action::Removed,
-            Event::Administered { .. } => Action::Administered,
+            Event::AdminAction { .. } => Action::Administered,
             Event::ExpireName { .. }
             | Event::Sweep
             | Event::RequestedBy { .. }
-            | Event::Time { .. }
-            | Event::Idle { .. } => return None,
+            | Event::ClockTick { .. }
+            | Event::UpdateIdle { .. } => return None,
         })
     }
 
     fn entry_of(
         &self,
-        source: Source,
+        source: EventContext,
         event: &Event,
         action: Action,
         address: Option<String>,
     ) -> HistoryEntry {
-        let (topic, channel) = name_of(event);
+        let (topic, channel) = topic_and_channel_of(event);
         let channel = channel.filter(|name| action != Action::Created || !is_ephemeral(name));
         let producer = match event {
             Event::Attach { producer, .. }
@@ -285,7 +299,7 @@ impl RegistrationDb {
             | Event::Vacate { producer, .. }
             | Event::SetActive { producer, .. }
             | Event::Expire { producer, .. } => Some(producer.clone()),
-            Event::Tombstone { node, .. } => self.named(node),
+            Event::Tombstone { node, .. } => self.producer_of_node(node),
             _ => None,
         };
         let cause = match (event, &producer, source.origin) {
@@ -305,7 +319,7 @@ impl RegistrationDb {
             producer,
             member,
             change: match event {
-                Event::Administered { change } => Some(change.clone()),
+                Event::AdminAction { change } => Some(change.clone()),
                 _ => None,
             },
             ..HistoryEntry::new(self.time_of(source, event), action, cause)
@@ -313,7 +327,7 @@ impl RegistrationDb {
     }
 
     /// The time of an event, which is when its batch was made. For leader-only events, it is the last clock tick.
-    fn time_of(&self, source: Source, event: &Event) -> UnixMillis {
+    fn time_of(&self, source: EventContext, event: &Event) -> UnixMillis {
         match (event, source.origin) {
             (Event::Away { at, .. }, _) => *at,
             (_, Some(origin)) => origin.at,
@@ -322,21 +336,21 @@ impl RegistrationDb {
     }
 
     /// The producer's address on its connection to the member that proposed an event.
-    fn address_of(&self, source: Source, producer: &ProducerId) -> Option<String> {
+    fn address_of(&self, source: EventContext, producer: &ProducerId) -> Option<String> {
         let number = self.attachment_of(source.origin?.member, producer)?;
         let attachment = self.attachments.get(&number)?;
         Some(attachment.row.remote_address.clone())
     }
 
     /// The producer that a tombstone names by its HTTP port.
-    fn named(&self, node: &str) -> Option<ProducerId> {
+    fn producer_of_node(&self, node: &str) -> Option<ProducerId> {
         let (address, port) = node.rsplit_once(':')?;
         self.find_producer(address, port.parse().ok()?).cloned()
     }
 }
 
 /// The topic and channel that an event is about.
-fn name_of(event: &Event) -> (Option<&str>, Option<&str>) {
+fn topic_and_channel_of(event: &Event) -> (Option<&str>, Option<&str>) {
     match event {
         Event::CreateTopic { topic }
         | Event::DeleteTopic { topic }
@@ -363,30 +377,30 @@ mod tests {
     use crate::registry::values::{MemberId, PeerInfo, Requester};
 
     /// A registry that keeps a history, and the time.
-    struct Story {
+    struct Fixture {
         db: RegistrationDb,
         now: UnixMillis,
         sequence: u64,
     }
 
-    impl Story {
-        fn new() -> Story {
-            let mut story = Story {
+    impl Fixture {
+        fn new() -> Fixture {
+            let mut fixture = Fixture {
                 db: RegistrationDb::new(),
                 now: 100_000,
                 sequence: 0,
             };
-            story.own(Event::Time {
+            fixture.apply_leader_event(Event::ClockTick {
                 at: 100_000,
-                longest: 0,
-                retention: 0,
+                max_elapsed_ms: 0,
+                retention_ms: 0,
             });
-            story
+            fixture
         }
 
         /// Applies a batch of member 1, a second after the last one.
         fn batch(&mut self, events: Vec<Event>) {
-            self.now += SECOND;
+            self.now += MILLIS_PER_SECOND;
             self.sequence += 1;
             let batch = MemberBatch {
                 member: 1,
@@ -396,13 +410,23 @@ mod tests {
                 events,
             };
             let batches = vec![batch];
-            let own = Vec::new();
-            self.db.apply(&Proposal { batches, own }).unwrap();
+            let leader_events = Vec::new();
+            self.db
+                .apply(&Proposal {
+                    batches,
+                    leader_events,
+                })
+                .unwrap();
         }
 
-        fn own(&mut self, event: Event) {
-            let (batches, own) = (Vec::new(), vec![event]);
-            self.db.apply(&Proposal { batches, own }).unwrap();
+        fn apply_leader_event(&mut self, event: Event) {
+            let (batches, leader_events) = (Vec::new(), vec![event]);
+            self.db
+                .apply(&Proposal {
+                    batches,
+                    leader_events,
+                })
+                .unwrap();
         }
 
         fn entries(&self) -> Vec<HistoryEntry> {
@@ -454,14 +478,14 @@ mod tests {
 
     #[test]
     fn each_entry_names_what_changed_and_who_caused_it() {
-        let mut story = Story::new();
-        story.batch(vec![attach("h1"), claim("h1", "orders", "billing")]);
-        story.batch(vec![claim("h1", "orders", "billing"), attach("h1")]);
-        story.batch(requested(delete("orders")).into());
-        story.batch([delete("unknown"), delete("orders")].into());
+        let mut fixture = Fixture::new();
+        fixture.batch(vec![attach("h1"), claim("h1", "orders", "billing")]);
+        fixture.batch(vec![claim("h1", "orders", "billing"), attach("h1")]);
+        fixture.batch(requested(delete("orders")).into());
+        fixture.batch([delete("unknown"), delete("orders")].into());
         let at = 120_000;
         let (member, last_heard) = (1, at);
-        story.own(Event::Away {
+        fixture.apply_leader_event(Event::Away {
             member,
             last_heard,
             at,
@@ -492,19 +516,19 @@ mod tests {
             cause,
             change: None,
         });
-        assert_eq!(story.entries(), expected);
+        assert_eq!(fixture.entries(), expected);
     }
 
     #[test]
     fn a_client_is_named_only_for_its_own_request() {
-        let mut story = Story::new();
+        let mut fixture = Fixture::new();
         for topic in ["a", "b"] {
             let topic = topic.into();
-            story.batch(vec![Event::CreateTopic { topic }]);
+            fixture.batch(vec![Event::CreateTopic { topic }]);
         }
         let [named, first] = requested(delete("a"));
-        story.batch(vec![named, first, delete("b")]);
-        let causes: Vec<Cause> = story
+        fixture.batch(vec![named, first, delete("b")]);
+        let causes: Vec<Cause> = fixture
             .entries()
             .into_iter()
             .filter(|entry| entry.action == Action::Deleted)
@@ -517,50 +541,50 @@ mod tests {
     /// Many nsqds with many topics come and go; the one deletion is still remembered.
     #[test]
     fn floods_displace_only_their_own_kind() {
-        let mut story = Story::new();
-        story.batch(vec![Event::CreateTopic {
+        let mut fixture = Fixture::new();
+        fixture.batch(vec![Event::CreateTopic {
             topic: "orders".into(),
         }]);
-        story.batch(requested(delete("orders")).into());
+        fixture.batch(requested(delete("orders")).into());
         for round in 0..200 {
             let hosts: Vec<String> = (0..17).map(|host| format!("h{host}")).collect();
             let connect = hosts.iter().flat_map(|host| {
                 let topic = format!("topic-{round}-{host}");
                 [attach(host), claim(host, &topic, "a")]
             });
-            story.batch(connect.collect());
+            fixture.batch(connect.collect());
             let leave = hosts.iter().map(|host| Event::Detach {
                 producer: producer(host),
                 at: 0,
             });
-            story.batch(leave.collect());
+            fixture.batch(leave.collect());
         }
-        let entries = story.entries();
+        let entries = fixture.entries();
         assert!(entries.len() <= 10_000);
-        for kind in [Kind::Name, Kind::Nsqd] {
+        for kind in [ActionKind::Name, ActionKind::Nsqd] {
             let of_kind: Vec<&HistoryEntry> = entries
                 .iter()
                 .filter(|entry| entry.action.kind() == kind)
                 .collect();
-            assert_eq!(of_kind.len(), kind.most(), "{kind:?}");
+            assert_eq!(of_kind.len(), kind.max_entries(), "{kind:?}");
             // Each busy second ends with a hint.
             let omitted = Action::Omitted(kind);
             let hints = of_kind.iter().filter(|entry| entry.action == omitted);
-            assert!(hints.count() >= kind.most() / 16, "{kind:?}");
+            assert!(hints.count() >= kind.max_entries() / 16, "{kind:?}");
         }
         let deleted = entries.iter().find(|entry| entry.action == Action::Deleted);
         assert_eq!(deleted.unwrap().topic.as_deref(), Some("orders"));
     }
 
     #[test]
-    fn a_reader_continues_where_it_stopped() {
-        let mut story = Story::new();
+    fn a_reader_continues_at_its_cursor() {
+        let mut fixture = Fixture::new();
         for topic in ["a", "b", "c", "d"] {
             let topic = topic.into();
-            story.batch(vec![Event::CreateTopic { topic }]);
+            fixture.batch(vec![Event::CreateTopic { topic }]);
         }
-        let topics = |filter: &HistoryFilter, most| {
-            let (entries, next) = story.db.history(filter, most);
+        let topics = |filter: &HistoryFilter, limit| {
+            let (entries, next) = fixture.db.history(filter, limit);
             let topics = entries.into_iter().filter_map(|(_, entry)| entry.topic);
             (topics.collect::<Vec<_>>(), next)
         };
@@ -581,7 +605,7 @@ mod tests {
         };
         assert_eq!(topics(&of_b, 9), (vec!["b".into()], 5));
         let late = HistoryFilter {
-            since: Some(story.now),
+            since: Some(fixture.now),
             ..HistoryFilter::default()
         };
         assert_eq!(topics(&late, 9), (vec!["d".into()], 5));
@@ -589,10 +613,10 @@ mod tests {
 
     #[test]
     fn changes_of_operators_are_remembered_without_an_effect_on_the_registry() {
-        let mut story = Story::new();
+        let mut fixture = Fixture::new();
         let change = || "cluster remove c".to_string();
-        story.batch(requested(Event::Administered { change: change() }).into());
-        let entries = story.entries();
+        fixture.batch(requested(Event::AdminAction { change: change() }).into());
+        let entries = fixture.entries();
         let last = entries.last().unwrap();
         assert_eq!(last.action, Action::Administered);
         assert_eq!(last.change, Some(change()));
@@ -602,15 +626,15 @@ mod tests {
 
     #[test]
     fn an_nsqd_that_returns_to_its_claims_has_disconnected_and_connected() {
-        let mut story = Story::new();
-        story.batch(vec![attach("h1"), claim("h1", "orders", "billing")]);
+        let mut fixture = Fixture::new();
+        fixture.batch(vec![attach("h1"), claim("h1", "orders", "billing")]);
         let (producer, at) = (producer("h1"), 0);
-        story.batch(vec![Event::Vacate { producer, at }]);
-        story.batch(vec![attach("h1")]);
-        let actions: Vec<Action> = story
+        fixture.batch(vec![Event::Vacate { producer, at }]);
+        fixture.batch(vec![attach("h1")]);
+        let actions: Vec<Action> = fixture
             .entries()
             .into_iter()
-            .filter(|entry| entry.action.kind() == Kind::Nsqd)
+            .filter(|entry| entry.action.kind() == ActionKind::Nsqd)
             .map(|entry| entry.action)
             .collect();
         let expected = [Action::Connected, Action::Disconnected, Action::Connected];

@@ -10,16 +10,16 @@ use crate::compact_map::CompactMap;
 use crate::encoding::{decode, encode};
 use crate::error::{Error, Result};
 use crate::registry::db::attachments::NumberPool;
-use crate::registry::db::channels::{Channels, Found};
+use crate::registry::db::channels::{ChannelRef, Channels};
 use crate::registry::db::topic::{Topic, TopicClaim};
-use crate::registry::db::{Attachment, Producer, RegistrationDb, present_mut};
+use crate::registry::db::{Attachment, Producer, RegistrationDb, expect_entry_mut};
 use crate::registry::rows::{
-    AttachmentNumber, MemberRow, ProducerNumber, Row, Start, TopicFact, row_hash,
+    AttachmentNumber, IncarnationStart, MemberRow, ProducerNumber, Row, TopicRow, row_hash,
 };
 use crate::registry::values::{MemberId, UnixMillis, is_ephemeral};
 
 /// Numbers are assigned smallest first, so a valid one is never nearly this large.
-const LARGEST_NUMBER: u32 = 1 << 26;
+const MAX_ASSIGNED_NUMBER: u32 = 1 << 26;
 
 impl RegistrationDb {
     /// Encodes the registry and loads it again, as a restart and a snapshot do.
@@ -29,10 +29,10 @@ impl RegistrationDb {
     pub fn reloaded(&self) -> Result<RegistrationDb> {
         let mut loader = Loader::default();
         for row in self.rows() {
-            loader.row(&row.key(), &row.value()?)?;
+            loader.add_row(&row.key(), &row.value()?)?;
         }
         for (name, topic) in self.topics.iter() {
-            loader.topic(name.clone(), &encode("a topic", &topic.packed())?)?;
+            loader.add_topic(name.clone(), &encode("a topic", &topic.to_packed())?)?;
         }
         loader.finish()
     }
@@ -43,21 +43,21 @@ impl RegistrationDb {
 pub(crate) struct Loader {
     db: RegistrationDb,
     scratch: Vec<u8>,
-    starts: Vec<(MemberId, u64, Start)>,
+    starts: Vec<(MemberId, u64, IncarnationStart)>,
 }
 
 impl Loader {
     /// Adds a row that belongs to no topic.
-    pub(crate) fn row(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
+    pub(crate) fn add_row(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         let db = &mut self.db;
         db.state_hash = db.state_hash.wrapping_add(row_hash(key, value));
         match Row::decode(key, value)? {
             Row::Member(member, row) => db.members.entry(member).or_default().row = row,
-            Row::Start(member, incarnation, start) => {
+            Row::IncarnationStart(member, incarnation, start) => {
                 self.starts.push((member, incarnation, start));
             }
             Row::Producer(number, row) => {
-                db.numbers.insert(row.id.clone(), number);
+                db.producers_by_id.insert(row.id.clone(), number);
                 db.producers.insert(number, Producer::new(row));
             }
             Row::Attachment(number, row) => {
@@ -65,7 +65,9 @@ impl Loader {
                 db.attachments.insert(number, Attachment { row, topics });
             }
             Row::Vacant(number, since) => drop(db.vacant.insert(number, since)),
-            Row::Deleted(topic, channel, row) => db.deleted.load(topic, channel, row),
+            Row::DeletedChannel(topic, channel, row) => {
+                db.deleted_channels.load(topic, channel, row)
+            }
             Row::History(number, entry) => db.history.load(number, entry),
             Row::Clock(row) => db.clock = Some(row),
             Row::Idle(topic, channel, row) => db.retention.load_idle((topic, channel), row),
@@ -74,15 +76,15 @@ impl Loader {
         Ok(())
     }
 
-    /// Adds a topic encoded by [`RegistrationDb::pack`].
-    pub(crate) fn topic(&mut self, name: Arc<str>, packed: &[u8]) -> Result<()> {
+    /// Adds a topic encoded by [`RegistrationDb::encode_topic`].
+    pub(crate) fn add_topic(&mut self, name: Arc<str>, packed: &[u8]) -> Result<()> {
         let packed: PackedTopic = decode("a topic", packed)?;
         let hash = packed.hash(&name, &mut self.scratch)?;
-        if !packed.is_in_order() {
-            return Err(refuse("the parts of a topic are out of order".into()));
+        if !packed.is_sorted() {
+            return Err(invalid("the parts of a topic are out of order".into()));
         }
         let mut channels: Channels = packed.channels.into_iter().map(Arc::from).collect();
-        let claims = claims_of(&name, &mut channels, packed.claims, &mut self.scratch)?;
+        let claims = unpack_claims(&name, &mut channels, packed.claims, &mut self.scratch)?;
         let released = packed
             .released
             .into_iter()
@@ -97,7 +99,7 @@ impl Loader {
         };
         self.db.state_hash = self.db.state_hash.wrapping_add(topic.hash);
         if self.db.topics.contains_key(&name) {
-            return Err(refuse("a topic occurs twice".into()));
+            return Err(invalid("a topic occurs twice".into()));
         }
         self.db.topics.insert(name, topic);
         Ok(())
@@ -117,30 +119,33 @@ impl Loader {
 }
 
 impl TopicClaim {
-    fn add(
+    fn add_channel(
         &mut self,
         topic: &str,
         number: AttachmentNumber,
-        channel: Found<'_>,
+        channel: ChannelRef<'_>,
         scratch: &mut Vec<u8>,
     ) -> Result<()> {
-        if self.channels.has(channel) {
-            return Err(dangling("a claim of a channel", "channel of its own"));
+        if self.channels.contains(channel) {
+            return Err(dangling_reference(
+                "a claim of a channel",
+                "channel of its own",
+            ));
         }
-        let fact = TopicFact::ChannelClaim(channel.name, number);
-        self.channels.insert(channel, || fact.hash(topic, scratch));
+        let row = TopicRow::ChannelClaim(channel.name, number);
+        self.channels.insert(channel, || row.hash(topic, scratch));
         Ok(())
     }
 }
 
 /// The claims of a packed topic. Counts those of ephemeral channels.
-fn claims_of(
+fn unpack_claims(
     topic: &str,
     channels: &mut Channels,
     packed: Vec<PackedClaim>,
     scratch: &mut Vec<u8>,
 ) -> Result<CompactMap<AttachmentNumber, TopicClaim>> {
-    let known: Vec<Found<'_>> = channels.iter().collect();
+    let known: Vec<ChannelRef<'_>> = channels.iter().collect();
     let mut ephemeral = Vec::new();
     let mut claims = Vec::with_capacity(packed.len());
     for packed in packed {
@@ -150,7 +155,7 @@ fn claims_of(
         };
         for position in packed.channels {
             let channel = *channel_at(&known, position)?;
-            claim.add(topic, packed.number, channel, scratch)?;
+            claim.add_channel(topic, packed.number, channel, scratch)?;
             if is_ephemeral(channel.name) {
                 ephemeral.push(channel.name.clone());
             }
@@ -158,7 +163,7 @@ fn claims_of(
         claims.push((packed.number, claim));
     }
     for channel in ephemeral {
-        if let Some(count) = channels.claims_mut(&channel) {
+        if let Some(count) = channels.claim_count_mut(&channel) {
             *count += 1;
         }
     }
@@ -170,20 +175,20 @@ impl RegistrationDb {
         let numbers = self.producers.keys().chain(self.attachments.keys());
         if numbers
             .max()
-            .is_some_and(|largest| *largest > LARGEST_NUMBER)
+            .is_some_and(|largest| *largest > MAX_ASSIGNED_NUMBER)
         {
-            return Err(dangling("a number", "count of its kind"));
+            return Err(dangling_reference("a number", "count of its kind"));
         }
-        self.producer_numbers = NumberPool::with_taken(self.producers.keys().copied());
-        self.attachment_numbers = NumberPool::with_taken(self.attachments.keys().copied());
+        self.producer_numbers = NumberPool::with_allocated(self.producers.keys().copied());
+        self.attachment_numbers = NumberPool::with_allocated(self.attachments.keys().copied());
         for (number, attachment) in &self.attachments {
             let row = &attachment.row;
             let producer = self
                 .producers
                 .get_mut(&row.producer)
-                .ok_or_else(|| dangling("an attachment", "producer"))?;
-            if row.leaving {
-                producer.leaving += 1;
+                .ok_or_else(|| dangling_reference("an attachment", "producer"))?;
+            if row.is_leaving {
+                producer.leaving_count += 1;
                 self.leaving.insert(*number);
                 continue;
             }
@@ -193,12 +198,12 @@ impl RegistrationDb {
         }
         let is_live = |number| {
             let attachment = self.attachments.get(number);
-            attachment.is_some_and(|attachment| !attachment.row.leaving)
+            attachment.is_some_and(|attachment| !attachment.row.is_leaving)
         };
         if self.vacant.keys().all(is_live) {
             Ok(())
         } else {
-            Err(dangling("the end of a session", "attachment"))
+            Err(dangling_reference("the end of a session", "attachment"))
         }
     }
 
@@ -208,29 +213,29 @@ impl RegistrationDb {
         for (name, topic) in self.topics.iter() {
             self.channel_count += topic.channels.len();
             if !topic.released.is_empty() {
-                self.given_up.insert(name.clone());
+                self.topics_with_releases.insert(name.clone());
             }
             for (number, claim) in &topic.claims {
                 let attachment = self
                     .attachments
                     .get(number)
-                    .ok_or_else(|| dangling("a claim", "attachment"))?;
+                    .ok_or_else(|| dangling_reference("a claim", "attachment"))?;
                 claimed.entry(*number).or_default().push(name.clone());
                 self.claim_count += 1 + claim.channels.len();
-                if claim.releasing && !attachment.row.leaving {
+                if claim.releasing && !attachment.row.is_leaving {
                     self.releasing.insert((name.clone(), *number));
                 }
             }
         }
         for (number, topics) in claimed {
-            let attachment = present_mut(&mut self.attachments, &number, "attachment")?;
+            let attachment = expect_entry_mut(&mut self.attachments, &number, "attachment")?;
             attachment.topics = topics.into_iter().collect();
         }
         Ok(())
     }
 }
 
-/// The sum of the row hashes of a topic encoded by [`RegistrationDb::pack`].
+/// The sum of the row hashes of a topic encoded by [`RegistrationDb::encode_topic`].
 pub(crate) fn topic_hash(name: &str, packed: &[u8]) -> Result<u128> {
     let packed: PackedTopic = decode("a topic", packed)?;
     packed.hash(name, &mut Vec::new())
@@ -238,7 +243,7 @@ pub(crate) fn topic_hash(name: &str, packed: &[u8]) -> Result<u128> {
 
 impl PackedTopic {
     /// Whether all its parts are in order, without duplicates.
-    fn is_in_order(&self) -> bool {
+    fn is_sorted(&self) -> bool {
         let released = self
             .released
             .iter()
@@ -263,25 +268,25 @@ impl PackedTopic {
         let mut names = self.channels.iter().chain(released).map(String::as_str);
         if name.contains('\0') || names.any(|name| name.contains('\0')) {
             // Row keys would be ambiguous.
-            return Err(refuse("a name has a zero byte".into()));
+            return Err(invalid("a name has a zero byte".into()));
         }
-        let mut sum = TopicFact::Topic.hash(name, scratch);
-        let mut add = |fact: TopicFact<'_>| sum = sum.wrapping_add(fact.hash(name, scratch));
+        let mut sum = TopicRow::Topic.hash(name, scratch);
+        let mut add = |row: TopicRow<'_>| sum = sum.wrapping_add(row.hash(name, scratch));
         for channel in &self.channels {
-            add(TopicFact::Channel(channel));
+            add(TopicRow::Channel(channel));
         }
         for claim in &self.claims {
-            add(TopicFact::Claim(claim.number, claim.releasing));
+            add(TopicRow::Claim(claim.number, claim.releasing));
             for position in &claim.channels {
                 let channel = channel_at(&self.channels, *position)?;
-                add(TopicFact::ChannelClaim(channel, claim.number));
+                add(TopicRow::ChannelClaim(channel, claim.number));
             }
         }
         for (number, at) in &self.tombstones {
-            add(TopicFact::Tombstone(*number, *at));
+            add(TopicRow::Tombstone(*number, *at));
         }
         for (number, channel, at) in &self.released {
-            add(TopicFact::Released(*number, channel.as_deref(), *at));
+            add(TopicRow::Released(*number, channel.as_deref(), *at));
         }
         Ok(sum)
     }
@@ -291,14 +296,14 @@ fn channel_at<N>(channels: &[N], position: u32) -> Result<&N> {
     usize::try_from(position)
         .ok()
         .and_then(|position| channels.get(position))
-        .ok_or_else(|| dangling("a claim", "channel"))
+        .ok_or_else(|| dangling_reference("a claim", "channel"))
 }
 
-fn dangling(what: &str, missing: &str) -> Error {
-    refuse(format!("{what} refers to a {missing} that is missing"))
+fn dangling_reference(what: &str, missing: &str) -> Error {
+    invalid(format!("{what} refers to a {missing} that is missing"))
 }
 
-fn refuse(reason: String) -> Error {
+fn invalid(reason: String) -> Error {
     Error::Encoding {
         what: "a registry",
         reason,
@@ -330,7 +335,7 @@ impl RegistrationDb {
             let starts = member
                 .starts
                 .iter()
-                .map(|(incarnation, start)| Row::Start(*id, *incarnation, *start));
+                .map(|(incarnation, start)| Row::IncarnationStart(*id, *incarnation, *start));
             row.into_iter().chain(starts)
         });
         let producers = self
@@ -349,28 +354,28 @@ impl RegistrationDb {
             .chain(producers)
             .chain(attachments)
             .chain(vacant)
-            .chain(self.deleted.rows())
+            .chain(self.deleted_channels.rows())
             .chain(self.history.rows())
             .chain(self.clock.map(Row::Clock))
             .chain(self.retention.rows())
     }
 
     /// Encodes a topic and everything that belongs to it; `None` if it is not listed.
-    pub(crate) fn pack(&self, topic: &str) -> Result<Option<Vec<u8>>> {
+    pub(crate) fn encode_topic(&self, topic: &str) -> Result<Option<Vec<u8>>> {
         let topic = self.topics.get(topic);
         topic
-            .map(|topic| encode("a topic", &topic.packed()))
+            .map(|topic| encode("a topic", &topic.to_packed()))
             .transpose()
     }
 
     /// The number of rows that belong to a topic.
-    pub(crate) fn rows_of(&self, topic: &str) -> usize {
-        self.topics.get(topic).map_or(0, Topic::rows)
+    pub(crate) fn topic_row_count(&self, topic: &str) -> usize {
+        self.topics.get(topic).map_or(0, Topic::row_count)
     }
 }
 
 impl Topic {
-    pub(super) fn packed(&self) -> PackedTopic<&str> {
+    pub(super) fn to_packed(&self) -> PackedTopic<&str> {
         let positions = self.channels.positions();
         let claims = self.claims.iter().map(|(number, claim)| PackedClaim {
             number: *number,
@@ -400,7 +405,7 @@ mod tests {
 
     #[test]
     fn a_topic_with_a_duplicate_is_refused() {
-        let fine = || PackedTopic {
+        let valid = || PackedTopic {
             channels: vec!["a".into(), "b".into()],
             claims: Vec::new(),
             tombstones: vec![(1, 5), (2, 5)],
@@ -409,12 +414,12 @@ mod tests {
         let load = |topics: &[PackedTopic]| {
             let mut loader = Loader::default();
             for topic in topics {
-                loader.topic("t".into(), &encode("a topic", topic)?)?;
+                loader.add_topic("t".into(), &encode("a topic", topic)?)?;
             }
             loader.finish().map(drop)
         };
-        load(&[fine()]).unwrap();
-        load(&[fine(), fine()]).unwrap_err();
+        load(&[valid()]).unwrap();
+        load(&[valid(), valid()]).unwrap_err();
         let damages: [fn(&mut PackedTopic); 4] = [
             |topic| topic.channels[1] = "a".into(),
             |topic| topic.tombstones[1].0 = 1,
@@ -429,7 +434,7 @@ mod tests {
             },
         ];
         for damage in damages {
-            let mut damaged = fine();
+            let mut damaged = valid();
             damage(&mut damaged);
             let error = load(&[damaged]).unwrap_err().to_string();
             assert!(error.contains("out of order"), "{error}");

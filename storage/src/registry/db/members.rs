@@ -4,33 +4,33 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::RegistrationDb;
 use crate::error::Result;
-use crate::registry::db::present_mut;
-use crate::registry::db::row_log::RowLog;
+use crate::registry::db::expect_entry_mut;
+use crate::registry::db::row_log::ChangeSet;
 use crate::registry::event::{BatchResult, MemberBatch, Refusal};
 use crate::registry::history::Action;
-use crate::registry::rows::{AttachmentNumber, MemberRow, Row, Start};
+use crate::registry::rows::{AttachmentNumber, IncarnationStart, MemberRow, Row};
 use crate::registry::values::{MemberId, UnixMillis};
 
 /// A member that restarts within this time is not recorded as away, so the time when it was last alive must be
 /// estimated. Slightly longer than the leader's timeout.
-const UNNOTICED: UnixMillis = 4_000;
+const UNNOTICED_RESTART_WINDOW_MS: UnixMillis = 4_000;
 
 /// The maximum number of starts stored for one member. A member that keeps crashing, and gets attachments in each
 /// incarnation, accumulates one per incarnation until those attachments time out.
-const MOST_STARTS: usize = 256;
+const MAX_STARTS: usize = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct Member {
     pub(super) row: MemberRow,
     /// The starts of its incarnations.
-    pub(super) starts: BTreeMap<u64, Start>,
+    pub(super) starts: BTreeMap<u64, IncarnationStart>,
     /// Its live attachments, by the incarnation that recorded them.
     pub(super) attachments: BTreeSet<(u64, AttachmentNumber)>,
 }
 
 /// Whether a batch directly follows the last one applied: it is the next of the same incarnation,
 /// or the first of a newer one.
-fn is_next(last: &MemberRow, batch: &MemberBatch) -> bool {
+fn is_next_batch(last: &MemberRow, batch: &MemberBatch) -> bool {
     if batch.incarnation == last.incarnation {
         Some(batch.sequence) == last.sequence.checked_add(1)
     } else {
@@ -40,7 +40,7 @@ fn is_next(last: &MemberRow, batch: &MemberBatch) -> bool {
 
 impl Member {
     /// The first start after an incarnation.
-    pub(super) fn start_after(&self, incarnation: u64) -> Option<Start> {
+    pub(super) fn start_after(&self, incarnation: u64) -> Option<IncarnationStart> {
         self.starts
             .range(incarnation.checked_add(1)?..)
             .map(|(_, start)| *start)
@@ -55,7 +55,7 @@ impl RegistrationDb {
     }
 
     /// The members that have proposed and were not removed.
-    pub fn present_members(&self) -> impl Iterator<Item = MemberId> {
+    pub fn current_members(&self) -> impl Iterator<Item = MemberId> {
         self.members
             .iter()
             .filter(|(_, member)| !member.row.removed)
@@ -63,12 +63,12 @@ impl RegistrationDb {
     }
 
     /// The highest id of a member that has proposed or was removed.
-    pub fn last_member(&self) -> Option<MemberId> {
+    pub fn max_member_id(&self) -> Option<MemberId> {
         self.members.keys().next_back().copied()
     }
 
     /// The number of a member's live attachments.
-    pub fn attachments_at(&self, member: MemberId) -> usize {
+    pub fn attachment_count(&self, member: MemberId) -> usize {
         self.members
             .get(&member)
             .map_or(0, |member| member.attachments.len())
@@ -76,7 +76,7 @@ impl RegistrationDb {
 
     /// The known result of a batch that was already applied or superseded; `None` if it is to be
     /// applied.
-    pub(super) fn known_result(&self, batch: &MemberBatch) -> Option<BatchResult> {
+    pub(super) fn duplicate_result(&self, batch: &MemberBatch) -> Option<BatchResult> {
         let known = &self.members.get(&batch.member)?.row;
         let last = (known.incarnation, known.sequence);
         let this = (batch.incarnation, batch.sequence);
@@ -90,11 +90,15 @@ impl RegistrationDb {
 
     /// Records the start of a batch: its member is no longer away, and the first batch of an
     /// incarnation fences all earlier ones.
-    pub(super) fn begin_batch(&mut self, batch: &MemberBatch, log: &mut RowLog) -> Result<()> {
+    pub(super) fn begin_batch(
+        &mut self,
+        batch: &MemberBatch,
+        change_set: &mut ChangeSet,
+    ) -> Result<()> {
         let member = self.members.entry(batch.member).or_default();
         let before = member.row.clone();
         debug_assert!(
-            is_next(&before, batch) && !before.removed,
+            is_next_batch(&before, batch) && !before.removed,
             "batch {}.{} of member {} follows {}.{}",
             batch.incarnation,
             batch.sequence,
@@ -103,28 +107,33 @@ impl RegistrationDb {
             before.sequence
         );
         if before.incarnation < batch.incarnation && !member.attachments.is_empty() {
-            let last_heard = before
-                .away
-                .map_or(batch.at.saturating_sub(UNNOTICED), |away| away.last_heard);
-            let start = Start {
+            let last_heard = before.away.map_or(
+                batch.at.saturating_sub(UNNOTICED_RESTART_WINDOW_MS),
+                |away| away.last_heard,
+            );
+            let start = IncarnationStart {
                 at: batch.at,
                 last_heard,
             };
             member.starts.insert(batch.incarnation, start);
-            log.insert(&Row::Start(batch.member, batch.incarnation, start))?;
+            change_set.insert(&Row::IncarnationStart(
+                batch.member,
+                batch.incarnation,
+                start,
+            ))?;
         }
         if before.away.is_some() || before.incarnation != batch.incarnation {
-            self.change_member(batch.member, log, |row| {
+            self.change_member(batch.member, change_set, |row| {
                 row.away = None;
                 row.incarnation = batch.incarnation;
             })?;
-            self.forget_starts(batch.member, log)?;
+            self.prune_starts(batch.member, change_set)?;
             let action = match before.incarnation {
                 0 => Action::Joined,
                 known if known < batch.incarnation => Action::Restarted,
                 _ => Action::Returned,
             };
-            self.record_member(action, batch.member, batch.at, log)?;
+            self.record_member_action(action, batch.member, batch.at, change_set)?;
         }
         Ok(())
     }
@@ -133,9 +142,9 @@ impl RegistrationDb {
         &mut self,
         batch: &MemberBatch,
         refused: &[(u32, Refusal)],
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
-        self.change_member(batch.member, log, |row| {
+        self.change_member(batch.member, change_set, |row| {
             debug_assert!(
                 row.incarnation == batch.incarnation,
                 "a batch ends that did not begin"
@@ -147,18 +156,22 @@ impl RegistrationDb {
 
     /// Marks a member as removed. Its row stays, so that a late batch is not applied. Its
     /// attachments are hidden from now on, and removed by sweeps.
-    pub(super) fn remove_member(&mut self, member: MemberId, log: &mut RowLog) -> Result<()> {
-        self.change_member(member, log, |row| {
+    pub(super) fn remove_member(
+        &mut self,
+        member: MemberId,
+        change_set: &mut ChangeSet,
+    ) -> Result<()> {
+        self.change_member(member, change_set, |row| {
             *row = MemberRow {
                 removed: true,
                 ..MemberRow::default()
             };
         })?;
-        self.sweep(log)
+        self.sweep(change_set)
     }
 
     /// A live attachment of a removed member.
-    pub(super) fn removed_attachment(&self) -> Option<AttachmentNumber> {
+    pub(super) fn attachment_of_removed_member(&self) -> Option<AttachmentNumber> {
         self.members
             .values()
             .filter(|member| member.row.removed)
@@ -166,15 +179,15 @@ impl RegistrationDb {
     }
 
     /// Updates the index of a member's attachments by incarnation.
-    pub(super) fn index(
+    pub(super) fn update_attachment_index(
         &mut self,
         member: MemberId,
         incarnation: u64,
         number: AttachmentNumber,
-        added: bool,
+        is_added: bool,
     ) {
         let attachments = &mut self.members.entry(member).or_default().attachments;
-        let changed = if added {
+        let changed = if is_added {
             attachments.insert((incarnation, number))
         } else {
             attachments.remove(&(incarnation, number))
@@ -186,31 +199,33 @@ impl RegistrationDb {
     }
 
     /// Drops the starts that no attachment refers to, and one more if there are still too many.
-    fn forget_starts(&mut self, id: MemberId, log: &mut RowLog) -> Result<()> {
-        let member = present_mut(&mut self.members, &id, "member")?;
+    fn prune_starts(&mut self, id: MemberId, change_set: &mut ChangeSet) -> Result<()> {
+        let member = expect_entry_mut(&mut self.members, &id, "member")?;
         let mut from = 0;
-        let mut needless = Vec::new();
+        let mut obsolete = Vec::new();
         for incarnation in member.starts.keys() {
             let mut named = member.attachments.range((from, 0)..(*incarnation, 0));
             match named.next() {
                 Some(_) => from = *incarnation,
-                None => needless.push(*incarnation),
+                None => obsolete.push(*incarnation),
             }
         }
-        if needless.is_empty() && member.starts.len() > MOST_STARTS {
+        if obsolete.is_empty() && member.starts.len() > MAX_STARTS {
             // An attachment between two starts is dated by the later one, so merging the closest
             // pair loses the least precision.
             let pairs = member.starts.iter().zip(member.starts.values().skip(1));
-            let gap = |((_, start), next): &((&u64, &Start), &Start)| next.at.abs_diff(start.at);
-            needless.extend(
+            let gap = |((_, start), next): &((&u64, &IncarnationStart), &IncarnationStart)| {
+                next.at.abs_diff(start.at)
+            };
+            obsolete.extend(
                 pairs
                     .min_by_key(gap)
                     .map(|((incarnation, _), _)| *incarnation),
             );
         }
-        for incarnation in needless {
+        for incarnation in obsolete {
             if let Some(start) = member.starts.remove(&incarnation) {
-                log.remove(&Row::Start(id, incarnation, start))?;
+                change_set.remove(&Row::IncarnationStart(id, incarnation, start))?;
             }
         }
         Ok(())
@@ -219,22 +234,23 @@ impl RegistrationDb {
     pub(super) fn change_member(
         &mut self,
         id: MemberId,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
         change: impl FnOnce(&mut MemberRow),
     ) -> Result<()> {
         let row = &mut self.members.entry(id).or_default().row;
         let old = row.clone();
         change(row);
         let new = row.clone();
-        log.broad.members |= (old.away, old.removed) != (new.away, new.removed);
+        change_set.invalidations.members_changed |=
+            (old.away, old.removed) != (new.away, new.removed);
         // A member without any state has no row.
-        let nothing = MemberRow::default();
-        let stored = |row: MemberRow| Row::Member(id, row);
-        match (old == nothing, new == nothing) {
+        let empty = MemberRow::default();
+        let to_row = |row: MemberRow| Row::Member(id, row);
+        match (old == empty, new == empty) {
             _ if old == new => Ok(()),
-            (true, _) => log.insert(&stored(new)),
-            (_, true) => log.remove(&stored(old)),
-            (false, false) => log.replace(&stored(old), &stored(new)),
+            (true, _) => change_set.insert(&to_row(new)),
+            (_, true) => change_set.remove(&to_row(old)),
+            (false, false) => change_set.replace(&to_row(old), &to_row(new)),
         }
     }
 }

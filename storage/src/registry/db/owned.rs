@@ -8,11 +8,11 @@ use crate::registry::rows::AttachmentNumber;
 use crate::registry::values::{MemberId, ProducerId, UnixMillis, is_ephemeral};
 
 /// A topic, and optionally one of its channels, with strings that are shared with the registry.
-pub type Name = (Arc<str>, Option<Arc<str>>);
+pub type SharedRegistrationKey = (Arc<str>, Option<Arc<str>>);
 
 /// A producer's attachment at one member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Recorded {
+pub struct RecordedAttachment {
     /// The incarnation of the member that recorded it.
     pub incarnation: u64,
     /// When the nsqd sent IDENTIFY.
@@ -23,19 +23,23 @@ pub struct Recorded {
     pub vacant: bool,
 }
 
-/// The position of a scan of [`RegistrationDb::unattended`]: an incarnation, and an attachment that it recorded.
+/// The position of a scan of [`RegistrationDb::producers_without_session`]: an incarnation, and an attachment that it recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Inherited {
+pub struct InheritedCursor {
     incarnation: u64,
     attachment: AttachmentNumber,
 }
 
 impl RegistrationDb {
     /// The attachment of a producer at a member.
-    pub fn recorded(&self, member: MemberId, producer: &ProducerId) -> Option<Recorded> {
+    pub fn recorded_attachment(
+        &self,
+        member: MemberId,
+        producer: &ProducerId,
+    ) -> Option<RecordedAttachment> {
         let number = self.attachment_of(member, producer)?;
         let row = &self.attachments.get(&number)?.row;
-        Some(Recorded {
+        Some(RecordedAttachment {
             incarnation: row.incarnation,
             at: row.at,
             active: row.active,
@@ -44,7 +48,7 @@ impl RegistrationDb {
     }
 
     /// Whether a producer's claim at a member is recorded.
-    pub fn is_recorded(
+    pub fn is_claim_recorded(
         &self,
         member: MemberId,
         producer: &ProducerId,
@@ -58,7 +62,7 @@ impl RegistrationDb {
     }
 
     /// The registry's own copy of a name, which callers can share instead of allocating.
-    pub fn shared_name(&self, topic: &str, channel: Option<&str>) -> Option<Name> {
+    pub fn shared_key(&self, topic: &str, channel: Option<&str>) -> Option<SharedRegistrationKey> {
         let (name, topic) = self.topics.get_key_value(topic)?;
         let channel = match channel {
             Some(channel) => Some(topic.channels.find(channel)?.name.clone()),
@@ -69,13 +73,13 @@ impl RegistrationDb {
 
     /// A producer's recorded claims at a member that follow `after`, in order, a topic before its channels. Returns at
     /// most `limit`, and fewer only if there are no others.
-    pub fn recorded_after(
+    pub fn recorded_claims_after(
         &self,
         member: MemberId,
         producer: &ProducerId,
-        after: Option<&Name>,
-        most: usize,
-    ) -> Vec<Name> {
+        after: Option<&SharedRegistrationKey>,
+        limit: usize,
+    ) -> Vec<SharedRegistrationKey> {
         use std::ops::Bound::{Excluded, Unbounded};
         let mut names = Vec::new();
         let attachment = self.attachment_of(member, producer);
@@ -88,26 +92,26 @@ impl RegistrationDb {
         if let Some((topic, channel)) = after {
             from = Excluded(topic.clone());
             if attachment.topics.contains(topic) {
-                self.add_channels(topic, number, channel.as_deref(), most, &mut names);
+                self.add_channels(topic, number, channel.as_deref(), limit, &mut names);
             }
         }
         for topic in attachment.topics.range((from, Unbounded)) {
-            if names.len() >= most {
+            if names.len() >= limit {
                 break;
             }
-            if self.is_recorded_by(topic, number) {
+            if self.is_topic_claimed_by(topic, number) {
                 names.push((topic.clone(), None));
-                self.add_channels(topic, number, None, most, &mut names);
+                self.add_channels(topic, number, None, limit, &mut names);
             }
         }
         debug_assert!(
-            names.len() <= most && names.is_sorted(),
+            names.len() <= limit && names.is_sorted(),
             "recorded names are out of order, or too many"
         );
         names
     }
 
-    fn is_recorded_by(&self, topic: &str, number: AttachmentNumber) -> bool {
+    fn is_topic_claimed_by(&self, topic: &str, number: AttachmentNumber) -> bool {
         let topic = self.topics.get(topic);
         topic.is_some_and(|topic| topic.is_claimed_by(number, None))
     }
@@ -117,19 +121,19 @@ impl RegistrationDb {
         &self,
         name: &Arc<str>,
         number: AttachmentNumber,
-        behind: Option<&str>,
-        most: usize,
-        names: &mut Vec<Name>,
+        cursor: Option<&str>,
+        limit: usize,
+        names: &mut Vec<SharedRegistrationKey>,
     ) {
         let Some(topic) = self.topics.get(name) else {
             return;
         };
         let claim = topic.claims.get(&number);
         if let Some(claim) = claim.filter(|claim| !claim.releasing) {
-            let left = most.saturating_sub(names.len());
+            let remaining = limit.saturating_sub(names.len());
             let channels = claim
                 .channels
-                .after(&topic.channels, behind, left)
+                .names_after(&topic.channels, cursor, remaining)
                 .into_iter();
             names.extend(channels.map(|channel| (name.clone(), Some(channel))));
         }
@@ -137,14 +141,14 @@ impl RegistrationDb {
 
     /// Whether an UNREGISTER at a member has an effect although the name is not recorded there: an
     /// absent attachment claims it, or it is an ephemeral name without claims.
-    pub fn release_matters(
+    pub fn release_has_effect(
         &self,
         member: MemberId,
         producer: &ProducerId,
         topic: &str,
         channel: Option<&str>,
     ) -> bool {
-        let held = self.held_by_absent(producer, topic, channel);
+        let held = self.claims_of_absent_attachments(producer, topic, channel);
         if held.iter().any(|(holder, _)| *holder != member) {
             return true;
         }
@@ -153,18 +157,20 @@ impl RegistrationDb {
         };
         match channel {
             None => is_ephemeral(topic) && found.claims.is_empty(),
-            Some(channel) => is_ephemeral(channel) && found.channels.claims(channel) == Some(0),
+            Some(channel) => {
+                is_ephemeral(channel) && found.channels.claim_count(channel) == Some(0)
+            }
         }
     }
 
     /// Producers whose attachments at a member date from before this incarnation and have had time to reconnect: the
     /// first start after the attachment was at `started_until` or earlier. Returns at most `limit`.
-    pub fn abandoned(
+    pub fn abandoned_producers(
         &self,
         member: MemberId,
         incarnation: u64,
         started_until: UnixMillis,
-        most: usize,
+        limit: usize,
     ) -> Vec<ProducerId> {
         let Some(known) = self.members.get(&member) else {
             return Vec::new();
@@ -176,7 +182,7 @@ impl RegistrationDb {
                 let start = known.start_after(*recorded);
                 start.is_some_and(|start| start.at <= started_until)
             })
-            .take(most)
+            .take(limit)
             .filter_map(|(_, number)| self.attachments.get(number))
             .filter_map(|attachment| self.producers.get(&attachment.row.producer))
             .map(|producer| producer.row.id.clone())
@@ -186,28 +192,28 @@ impl RegistrationDb {
     /// Producers that have an inherited attachment at a member, but no session at any present member. A last session
     /// must have ended no later than `ended_until`. Examines up to `limit` attachments after `cursor`, and returns the
     /// next cursor if there are more.
-    pub fn unattended(
+    pub fn producers_without_session(
         &self,
         member: MemberId,
         incarnation: u64,
         ended_until: UnixMillis,
-        behind: Option<Inherited>,
-        most: usize,
-    ) -> (Vec<ProducerId>, Option<Inherited>) {
+        cursor: Option<InheritedCursor>,
+        limit: usize,
+    ) -> (Vec<ProducerId>, Option<InheritedCursor>) {
         use std::ops::Bound::{Excluded, Unbounded};
         let Some(known) = self.members.get(&member) else {
             return (Vec::new(), None);
         };
-        let from = behind.map_or(Unbounded, |behind| {
-            Excluded((behind.incarnation, behind.attachment))
+        let from = cursor.map_or(Unbounded, |cursor| {
+            Excluded((cursor.incarnation, cursor.attachment))
         });
         let inherited = known.attachments.range((from, Excluded((incarnation, 0))));
         let (mut found, mut last) = (Vec::new(), None);
         for (examined, (recorded, number)) in inherited.enumerate() {
-            if examined == most {
+            if examined == limit {
                 return (found, last);
             }
-            last = Some(Inherited {
+            last = Some(InheritedCursor {
                 incarnation: *recorded,
                 attachment: *number,
             });
@@ -226,7 +232,7 @@ impl RegistrationDb {
     }
 
     /// The number of a member's attachments that were recorded before this incarnation.
-    pub fn inherited(&self, member: MemberId, incarnation: u64) -> usize {
+    pub fn inherited_count(&self, member: MemberId, incarnation: u64) -> usize {
         let member = self.members.get(&member);
         member.map_or(0, |member| {
             member.attachments.range(..(incarnation, 0)).count()

@@ -9,13 +9,13 @@ use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
-use super::{Lifetimes, Producer, ProducerView, RegistrationDb};
+use super::{Producer, ProducerView, QueryContext, RegistrationDb};
 use crate::registry::rows::{AttachmentNumber, ProducerNumber};
 use crate::registry::values::{MemberId, PeerInfo, ProducerId, UnixMillis};
 
 /// A producer, copied out of the registry.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct ProducerCopy {
+pub struct OwnedProducer {
     /// The address that consumers dial.
     pub id: ProducerId,
     /// As [`ProducerView::remote_address`].
@@ -26,7 +26,7 @@ pub struct ProducerCopy {
     pub attached_at: UnixMillis,
 }
 
-impl ProducerCopy {
+impl OwnedProducer {
     /// The producer as queries return it.
     pub fn view(&self) -> ProducerView<'_> {
         ProducerView {
@@ -38,9 +38,9 @@ impl ProducerCopy {
     }
 }
 
-impl From<ProducerView<'_>> for ProducerCopy {
+impl From<ProducerView<'_>> for OwnedProducer {
     fn from(view: ProducerView<'_>) -> Self {
-        ProducerCopy {
+        OwnedProducer {
             id: view.id.clone(),
             remote_address: view.remote_address.to_string(),
             info: view.info.clone(),
@@ -55,19 +55,19 @@ pub struct NodePage {
     /// Its number, after which the next page starts.
     pub number: ProducerNumber,
     /// The producer.
-    pub producer: ProducerCopy,
+    pub producer: OwnedProducer,
     /// Its topics in order, each with whether the producer is tombstoned for it.
     pub topics: Vec<(Arc<str>, bool)>,
     /// Whether there are more topics.
-    pub more: bool,
+    pub has_more: bool,
 }
 
 impl RegistrationDb {
     /// Returns the topics after `topic`, in order.
-    pub fn topics_after(&self, topic: Option<&str>, most: usize) -> Vec<Arc<str>> {
+    pub fn topics_after(&self, topic: Option<&str>, limit: usize) -> Vec<Arc<str>> {
         let from = topic.map_or(Unbounded, Excluded);
         let topics = self.topics.range::<str, _>((from, Unbounded));
-        topics.take(most).map(|(name, _)| name.clone()).collect()
+        topics.take(limit).map(|(name, _)| name.clone()).collect()
     }
 
     /// Returns the topic's channels after `channel`, in order; `None` if the topic is not listed.
@@ -75,15 +75,15 @@ impl RegistrationDb {
         &self,
         topic: &str,
         channel: Option<&str>,
-        most: usize,
+        limit: usize,
     ) -> Option<Vec<Arc<str>>> {
         let channels = &self.topics.get(topic)?.channels;
-        Some(channels.after(channel).take(most).cloned().collect())
+        Some(channels.names_after(channel).take(limit).cloned().collect())
     }
 
     /// The number of a topic's channels and claims. The time of a query about the topic is
     /// proportional to it.
-    pub fn size_of(&self, topic: &str) -> usize {
+    pub fn topic_size(&self, topic: &str) -> usize {
         self.topics
             .get(topic)
             .map_or(0, |topic| topic.channels.len() + topic.claims.len())
@@ -93,25 +93,25 @@ impl RegistrationDb {
     /// producers. Only the last producer can have further topics.
     pub fn nodes_after(
         &self,
-        behind: Option<ProducerNumber>,
-        lifetimes: Lifetimes,
-        most: usize,
+        cursor: Option<ProducerNumber>,
+        context: QueryContext,
+        limit: usize,
     ) -> (Vec<NodePage>, Option<ProducerNumber>) {
-        let from = behind.map_or(Unbounded, Excluded);
+        let from = cursor.map_or(Unbounded, Excluded);
         let mut pages = Vec::new();
-        let mut left = most;
+        let mut remaining = limit;
         for number in self
             .producers
             .range((from, Unbounded))
             .map(|(number, _)| *number)
         {
-            left = left.saturating_sub(1);
-            if let Some(page) = self.node_topics_after(number, None, lifetimes, most) {
-                left = left.saturating_sub(page.topics.len());
+            remaining = remaining.saturating_sub(1);
+            if let Some(page) = self.node_topics_after(number, None, context, limit) {
+                remaining = remaining.saturating_sub(page.topics.len());
                 pages.push(page);
             }
-            let more = pages.last().is_some_and(|page| page.more);
-            if left == 0 || more {
+            let has_more = pages.last().is_some_and(|page| page.has_more);
+            if remaining == 0 || has_more {
                 return (pages, Some(number));
             }
         }
@@ -123,12 +123,12 @@ impl RegistrationDb {
         &self,
         number: ProducerNumber,
         topic: Option<&str>,
-        lifetimes: Lifetimes,
-        most: usize,
+        context: QueryContext,
+        limit: usize,
     ) -> Option<NodePage> {
         let producer = self.producers.get(&number)?;
         let from = topic.map_or(Unbounded, Excluded);
-        let mut listed = self.listed_attachments(producer, lifetimes).peekable();
+        let mut listed = self.listed_attachments(producer, context).peekable();
         listed.peek()?;
         let mut names = BTreeSet::new();
         for (attachment_number, attachment) in listed {
@@ -136,19 +136,19 @@ impl RegistrationDb {
                 .topics
                 .range::<str, _>((from, Unbounded))
                 .filter(|name| !self.is_releasing(name, attachment_number));
-            names.extend(topics.take(most + 1).cloned());
+            names.extend(topics.take(limit + 1).cloned());
         }
-        let more = names.len() > most;
-        let topics = names.into_iter().take(most).map(|name| {
+        let has_more = names.len() > limit;
+        let topics = names.into_iter().take(limit).map(|name| {
             let topic = self.topics.get(&name);
-            let tombstoned = topic.is_some_and(|topic| topic.is_tombstoned(number, lifetimes));
+            let tombstoned = topic.is_some_and(|topic| topic.is_tombstoned(number, context));
             (name, tombstoned)
         });
         Some(NodePage {
             number,
             topics: topics.collect(),
             producer: self.view(producer)?.into(),
-            more,
+            has_more,
         })
     }
 
@@ -156,28 +156,29 @@ impl RegistrationDb {
     /// set, inactive producers are skipped.
     pub fn producers_after(
         &self,
-        behind: Option<ProducerNumber>,
-        active: Option<Lifetimes>,
-        most: usize,
-    ) -> (Vec<ProducerCopy>, Option<ProducerNumber>) {
-        let from = behind.map_or(Unbounded, Excluded);
-        let page: Vec<_> = self.producers.range((from, Unbounded)).take(most).collect();
-        let next = page.last().filter(|_| page.len() == most);
+        cursor: Option<ProducerNumber>,
+        active: Option<QueryContext>,
+        limit: usize,
+    ) -> (Vec<OwnedProducer>, Option<ProducerNumber>) {
+        let from = cursor.map_or(Unbounded, Excluded);
+        let page: Vec<_> = self
+            .producers
+            .range((from, Unbounded))
+            .take(limit)
+            .collect();
+        let next = page.last().filter(|_| page.len() == limit);
         let is_wanted = |producer: &Producer| {
-            active.is_none_or(|lifetimes| {
-                self.listed_attachments(producer, lifetimes)
-                    .next()
-                    .is_some()
-            })
+            active.is_none_or(|context| self.listed_attachments(producer, context).next().is_some())
         };
         let wanted = page.iter().filter(|(_, producer)| is_wanted(producer));
-        let copies = wanted.filter_map(|(_, producer)| self.view(producer).map(ProducerCopy::from));
+        let copies =
+            wanted.filter_map(|(_, producer)| self.view(producer).map(OwnedProducer::from));
         (copies.collect(), next.map(|(number, _)| **number))
     }
 
     /// The members that have a session of a producer.
     pub fn members_of(&self, producer: &ProducerId) -> Vec<MemberId> {
-        self.numbers
+        self.producers_by_id
             .get(producer)
             .and_then(|number| self.producers.get(number))
             .into_iter()
@@ -194,34 +195,34 @@ impl RegistrationDb {
         &self,
         topic: &str,
         channel: Option<&str>,
-        behind: Option<AttachmentNumber>,
-        most: usize,
+        cursor: Option<AttachmentNumber>,
+        limit: usize,
     ) -> Option<(Vec<ProducerNumber>, Option<AttachmentNumber>)> {
         let topic = self.topics.get(topic)?;
-        let (claims, next) = topic.claims_after(behind.as_ref(), most);
-        let includes = topic.includes(channel);
+        let (claims, next) = topic.claims_after(cursor.as_ref(), limit);
+        let includes = topic.channel_filter(channel);
         let numbers = claims
             .filter(|(_, claim)| !claim.releasing && includes(claim))
             .filter_map(|(number, _)| self.attachments.get(number))
-            .filter(|attachment| !attachment.row.leaving)
+            .filter(|attachment| !attachment.row.is_leaving)
             .map(|attachment| attachment.row.producer);
         Some((numbers.collect(), next))
     }
 
     /// Returns those of the given producers that have registered a topic or one of its channels, including inactive
     /// producers, each with the time of its tombstone.
-    pub fn debug_copies(
+    pub fn claimants_with_tombstones(
         &self,
         topic: &str,
         channel: Option<&str>,
         numbers: &[ProducerNumber],
-    ) -> Vec<(ProducerCopy, Option<UnixMillis>)> {
+    ) -> Vec<(OwnedProducer, Option<UnixMillis>)> {
         // As in nsqlookupd, a tombstone applies to the topic only, not to its channels.
         let marked = self.topics.get(topic).filter(|_| channel.is_none());
         let copy = |number: &ProducerNumber| {
             let view = self.view(self.producers.get(number)?)?;
             let tombstoned_at = marked.and_then(|topic| topic.tombstones.get(number));
-            Some((ProducerCopy::from(view), tombstoned_at.copied()))
+            Some((OwnedProducer::from(view), tombstoned_at.copied()))
         };
         let claimants = numbers
             .iter()
@@ -231,34 +232,34 @@ impl RegistrationDb {
 
     /// Returns the producers that a topic lists, in the order of their attachments after the cursor, and the next
     /// cursor if there are more. Returns `None` if the topic is not listed.
-    pub fn listed_after(
+    pub fn listed_producers_after(
         &self,
         topic: &str,
-        behind: Option<AttachmentNumber>,
-        lifetimes: Lifetimes,
-        most: usize,
+        cursor: Option<AttachmentNumber>,
+        context: QueryContext,
+        limit: usize,
     ) -> Option<(Vec<ProducerNumber>, Option<AttachmentNumber>)> {
         let topic = self.topics.get(topic)?;
-        let (claims, next) = topic.claims_after(behind.as_ref(), most);
-        let mut numbers = self.listed_producers(claims, lifetimes);
-        numbers.retain(|number| !topic.is_tombstoned(*number, lifetimes));
+        let (claims, next) = topic.claims_after(cursor.as_ref(), limit);
+        let mut numbers = self.listed_producers(claims, context);
+        numbers.retain(|number| !topic.is_tombstoned(*number, context));
         Some((numbers, next))
     }
 
     /// Returns those of the given producers that a topic lists.
-    pub fn listed_among(
+    pub fn listed_producers_among(
         &self,
         topic: &str,
         numbers: &[ProducerNumber],
-        lifetimes: Lifetimes,
+        context: QueryContext,
     ) -> impl Iterator<Item = ProducerView<'_>> {
         let topic = self.topics.get(topic);
         numbers.iter().filter_map(move |number| {
             let topic = topic?;
             let producer = self.producers.get(number)?;
-            let mut listed = self.listed_attachments(producer, lifetimes);
+            let mut listed = self.listed_attachments(producer, context);
             let is_listed = listed.any(|(attachment, _)| topic.is_claimed_by(attachment, None));
-            (is_listed && !topic.is_tombstoned(*number, lifetimes)).then(|| self.view(producer))?
+            (is_listed && !topic.is_tombstoned(*number, context)).then(|| self.view(producer))?
         })
     }
 }

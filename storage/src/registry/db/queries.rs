@@ -9,19 +9,19 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
 use crate::registry::db::topic::{Topic, TopicClaim};
-use crate::registry::db::{Attachment, Broad, Change, Producer, RegistrationDb};
+use crate::registry::db::{Attachment, Change, Invalidations, Producer, RegistrationDb};
 use crate::registry::rows::{AttachmentNumber, AttachmentRow, ProducerNumber};
 use crate::registry::values::{MemberId, PeerInfo, ProducerId, UnixMillis};
 
 /// The clock and the timeouts that queries about producers depend on.
 #[derive(Debug, Clone, Copy)]
-pub struct Lifetimes {
+pub struct QueryContext {
     /// The cluster's time.
     pub now: UnixMillis,
     /// How long a tombstone hides a producer, in milliseconds.
-    pub tombstone: u64,
+    pub tombstone_lifetime_ms: u64,
     /// How long a member may be away before its attachments are hidden, in milliseconds.
-    pub away: u64,
+    pub away_timeout_ms: u64,
 }
 
 /// A producer as listed by /lookup.
@@ -68,45 +68,45 @@ impl RegistrationDb {
     pub fn producers(
         &self,
         topic: &str,
-        lifetimes: Lifetimes,
+        context: QueryContext,
     ) -> Option<impl Iterator<Item = ProducerView<'_>>> {
         let topic = self.topics.get(topic)?;
-        let numbers = self.listed_producers(topic.claims.iter(), lifetimes);
+        let numbers = self.listed_producers(topic.claims.iter(), context);
         let shown = numbers
             .into_iter()
-            .filter(move |number| !topic.is_tombstoned(*number, lifetimes));
+            .filter(move |number| !topic.is_tombstoned(*number, context));
         Some(shown.filter_map(|number| self.view(self.producers.get(&number)?)))
     }
 
     /// Whether /nodes lists the producer.
-    pub fn lists_producer(&self, id: &ProducerId, lifetimes: Lifetimes) -> bool {
-        self.listed_attachments_of(id, lifetimes).next().is_some()
+    pub fn lists_producer(&self, id: &ProducerId, context: QueryContext) -> bool {
+        self.listed_attachments_of(id, context).next().is_some()
     }
 
     /// Whether /nodes lists the topic for the producer. /lookup lists the producer then, unless it is tombstoned.
-    pub fn lists_topic(&self, id: &ProducerId, topic: &str, lifetimes: Lifetimes) -> bool {
+    pub fn lists_topic(&self, id: &ProducerId, topic: &str, context: QueryContext) -> bool {
         self.topics.get(topic).is_some_and(|topic| {
-            self.listed_attachments_of(id, lifetimes)
+            self.listed_attachments_of(id, context)
                 .any(|number| topic.is_claimed_by(number, None))
         })
     }
 
     /// Whether a tombstone hides the producer from lookups of the topic.
-    pub fn is_tombstoned(&self, id: &ProducerId, topic: &str, lifetimes: Lifetimes) -> bool {
-        let found = self.topics.get(topic).zip(self.numbers.get(id));
-        found.is_some_and(|(topic, number)| topic.is_tombstoned(*number, lifetimes))
+    pub fn is_tombstoned(&self, id: &ProducerId, topic: &str, context: QueryContext) -> bool {
+        let found = self.topics.get(topic).zip(self.producers_by_id.get(id));
+        found.is_some_and(|(topic, number)| topic.is_tombstoned(*number, context))
     }
 
     fn listed_attachments_of(
         &self,
         id: &ProducerId,
-        lifetimes: Lifetimes,
+        context: QueryContext,
     ) -> impl Iterator<Item = AttachmentNumber> {
-        self.numbers
+        self.producers_by_id
             .get(id)
             .and_then(|number| self.producers.get(number))
             .into_iter()
-            .flat_map(move |producer| self.listed_attachments(producer, lifetimes))
+            .flat_map(move |producer| self.listed_attachments(producer, context))
             .map(|(number, _)| number)
     }
 
@@ -125,12 +125,12 @@ impl RegistrationDb {
     pub(super) fn listed_producers<'a>(
         &self,
         claims: impl Iterator<Item = (&'a AttachmentNumber, &'a TopicClaim)>,
-        lifetimes: Lifetimes,
+        context: QueryContext,
     ) -> Vec<ProducerNumber> {
         let mut numbers: Vec<ProducerNumber> = claims
             .filter(|(_, claim)| !claim.releasing)
             .filter_map(|(number, _)| self.attachments.get(number))
-            .filter(|attachment| self.is_listed(attachment, lifetimes))
+            .filter(|attachment| self.is_listed(attachment, context))
             .map(|attachment| attachment.row.producer)
             .collect();
         numbers.sort_unstable();
@@ -142,13 +142,13 @@ impl RegistrationDb {
     pub(super) fn listed_attachments<'a>(
         &'a self,
         producer: &'a Producer,
-        lifetimes: Lifetimes,
+        context: QueryContext,
     ) -> impl Iterator<Item = (AttachmentNumber, &'a Attachment)> {
         producer
             .attachments
             .values()
             .filter_map(|number| Some((*number, self.attachments.get(number)?)))
-            .filter(move |(_, attachment)| self.is_listed(attachment, lifetimes))
+            .filter(move |(_, attachment)| self.is_listed(attachment, context))
     }
 
     /// Whether no member is away.
@@ -183,7 +183,7 @@ impl RegistrationDb {
 
 /// The reason why an attachment does not make a topic list its producer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Hidden {
+pub enum HiddenReason {
     /// It does not claim the topic.
     NotRegistered,
     /// The member receives no PINGs from the producer.
@@ -196,68 +196,80 @@ pub enum Hidden {
 
 impl RegistrationDb {
     /// Whether an attachment makes the topics that it claims list its producer.
-    pub(super) fn is_listed(&self, attachment: &Attachment, lifetimes: Lifetimes) -> bool {
-        !attachment.row.leaving && self.hidden(&attachment.row, lifetimes).is_none()
+    pub(super) fn is_listed(&self, attachment: &Attachment, context: QueryContext) -> bool {
+        !attachment.row.is_leaving && self.hidden_reason(&attachment.row, context).is_none()
     }
 
     /// The reason why a live attachment makes no topic list its producer, if there is one.
-    pub(super) fn hidden(&self, row: &AttachmentRow, lifetimes: Lifetimes) -> Option<Hidden> {
+    pub(super) fn hidden_reason(
+        &self,
+        row: &AttachmentRow,
+        context: QueryContext,
+    ) -> Option<HiddenReason> {
         if row.active {
-            self.hidden_with_member(row.member, lifetimes)
+            self.member_hidden_reason(row.member, context)
         } else {
-            Some(Hidden::Inactive)
+            Some(HiddenReason::Inactive)
         }
     }
 
     /// Whether a member's attachments are hidden: it was removed, or has been away for too long.
-    pub fn is_hidden(&self, member: MemberId, lifetimes: Lifetimes) -> bool {
-        self.hidden_with_member(member, lifetimes).is_some()
+    pub fn is_member_hidden(&self, member: MemberId, context: QueryContext) -> bool {
+        self.member_hidden_reason(member, context).is_some()
     }
 
-    fn hidden_with_member(&self, member: MemberId, lifetimes: Lifetimes) -> Option<Hidden> {
+    fn member_hidden_reason(
+        &self,
+        member: MemberId,
+        context: QueryContext,
+    ) -> Option<HiddenReason> {
         let row = &self.members.get(&member)?.row;
         if row.removed {
-            return Some(Hidden::MemberRemoved);
+            return Some(HiddenReason::MemberRemoved);
         }
         // A time in the future was recorded just now by a clock that is ahead.
-        let away = lifetimes.now.saturating_sub(row.away?.since);
-        (away > lifetimes.away).then_some(Hidden::MemberAway)
+        let away = context.now.saturating_sub(row.away?.since);
+        (away > context.away_timeout_ms).then_some(HiddenReason::MemberAway)
     }
 }
 
 impl Topic {
     /// Whether a tombstone hides the producer.
-    pub(super) fn is_tombstoned(&self, number: ProducerNumber, lifetimes: Lifetimes) -> bool {
-        self.tombstone_left(number, lifetimes).is_some()
+    pub(super) fn is_tombstoned(&self, number: ProducerNumber, context: QueryContext) -> bool {
+        self.tombstone_remaining_ms(number, context).is_some()
     }
 
     /// For how many more milliseconds a tombstone hides the producer.
-    pub(super) fn tombstone_left(
+    pub(super) fn tombstone_remaining_ms(
         &self,
         number: ProducerNumber,
-        lifetimes: Lifetimes,
+        context: QueryContext,
     ) -> Option<u64> {
-        let Lifetimes { now, tombstone, .. } = lifetimes;
+        let QueryContext {
+            now,
+            tombstone_lifetime_ms,
+            ..
+        } = context;
         let set_at = *self.tombstones.get(&number)?;
         // A time in the near future was set just now, by a clock that is slightly ahead. A time in
         // the far future was set by a clock that was wrong before the cluster was restarted; it
         // must not hide a producer indefinitely.
-        let ends = set_at.saturating_add(tombstone);
-        (now.abs_diff(set_at) < tombstone).then(|| ends.saturating_sub(now))
+        let ends = set_at.saturating_add(tombstone_lifetime_ms);
+        (now.abs_diff(set_at) < tombstone_lifetime_ms).then(|| ends.saturating_sub(now))
     }
 }
 
 impl RegistrationDb {
     /// Calls `wake` for each watched topic whose channels or producers a step may have changed, at
     /// least once. The work is proportional to the step, however many topics are watched.
-    pub fn affected<W>(
+    pub fn for_each_affected_watcher<W>(
         &self,
         changes: &[Change],
-        broad: &Broad,
+        invalidations: &Invalidations,
         watched: &HashMap<Arc<str>, W>,
         mut wake: impl FnMut(&W),
     ) {
-        if broad.members {
+        if invalidations.members_changed {
             return watched.values().for_each(wake);
         }
         let named = changes.iter().filter_map(|change| match change {
@@ -265,7 +277,7 @@ impl RegistrationDb {
             Change::Row(_) => None,
         });
         named.for_each(&mut wake);
-        for attachment in self.changed_attachments(broad) {
+        for attachment in self.changed_attachments(invalidations) {
             // An nsqd may have far more topics than are watched.
             if attachment.topics.len() <= watched.len() {
                 attachment
@@ -282,7 +294,7 @@ impl RegistrationDb {
     }
 
     /// Whether a step may have changed the list of topics.
-    pub fn changes_topics(&self, changes: &[Change]) -> bool {
+    pub fn changes_topic_list(&self, changes: &[Change]) -> bool {
         changes.iter().any(|change| match change {
             Change::Topic { name, created } => *created || !self.topics.contains_key(name),
             Change::Row(_) => false,
@@ -291,40 +303,49 @@ impl RegistrationDb {
 
     /// The next time at which the topic's producers may change without an event: a tombstone expires, or a member has
     /// been away for too long.
-    pub fn next_expiry(&self, topic: &str, lifetimes: Lifetimes) -> Option<UnixMillis> {
+    pub fn next_expiry(&self, topic: &str, context: QueryContext) -> Option<UnixMillis> {
         let topic = self.topics.get(topic)?;
         // A time in the far future, set by a wrong clock, has no effect until it comes close.
         let tombstones = topic.tombstones.values().flat_map(|at| {
-            let begins = at.saturating_sub(lifetimes.tombstone).saturating_add(1);
-            [begins, at.saturating_add(lifetimes.tombstone)]
+            let begins = at
+                .saturating_sub(context.tombstone_lifetime_ms)
+                .saturating_add(1);
+            [begins, at.saturating_add(context.tombstone_lifetime_ms)]
         });
         let hidden = self
             .members
             .values()
             .filter_map(|member| member.row.away)
-            .map(|away| away.since.saturating_add(lifetimes.away).saturating_add(1));
+            .map(|away| {
+                away.since
+                    .saturating_add(context.away_timeout_ms)
+                    .saturating_add(1)
+            });
         let later = tombstones.chain(hidden);
         later
-            .filter(|at| (lifetimes.now + 1..UnixMillis::MAX).contains(at))
+            .filter(|at| (context.now + 1..UnixMillis::MAX).contains(at))
             .min()
     }
 
     /// The attachments of the changed producers, including those that have just ended and still
     /// have claims.
-    pub(super) fn changed_attachments(&self, broad: &Broad) -> impl Iterator<Item = &Attachment> {
-        let live = broad
+    pub(super) fn changed_attachments(
+        &self,
+        invalidations: &Invalidations,
+    ) -> impl Iterator<Item = &Attachment> {
+        let live = invalidations
             .producers
             .iter()
             .filter_map(|number| self.producers.get(number))
             .flat_map(|producer| producer.attachments.values());
-        let ended = (!broad.producers.is_empty()).then_some(&self.leaving);
+        let ended = (!invalidations.producers.is_empty()).then_some(&self.leaving);
         let numbers = live.chain(ended.into_iter().flatten());
         numbers.filter_map(|number| self.attachments.get(number))
     }
 }
 
 /// The number of topics or producers that one step examines: far less than a millisecond of work.
-const STEP: usize = 512;
+const MAX_COUNTED_PER_STEP: usize = 512;
 
 /// The number of producers in each state. A producer has one state; those whose sessions have all
 /// ended have none.
@@ -343,61 +364,63 @@ pub struct ProducerStates {
 
 /// Counts the producers by state, in bounded steps.
 #[derive(Debug, Default)]
-pub struct ProducerCount {
+pub struct ProducerCounter {
     states: ProducerStates,
     tombstoned: BTreeSet<ProducerNumber>,
-    next: Next,
+    cursor: CountCursor,
 }
 
 /// Where a count continues.
 #[derive(Debug)]
-enum Next {
+enum CountCursor {
     /// At the tombstones of the topics after this one.
     Topic(Option<Arc<str>>),
     /// At the producers after this one.
     Producer(Option<ProducerNumber>),
 }
 
-impl Default for Next {
+impl Default for CountCursor {
     fn default() -> Self {
-        Next::Topic(None)
+        CountCursor::Topic(None)
     }
 }
 
-impl ProducerCount {
+impl ProducerCounter {
     /// Counts some more producers. Returns the result once all are counted.
-    pub fn step(&mut self, db: &RegistrationDb, lifetimes: Lifetimes) -> Option<ProducerStates> {
-        match &self.next {
-            Next::Topic(last) => {
-                let last = self.note_tombstones(db, last.clone(), lifetimes);
-                self.next = last.map_or(Next::Producer(None), |last| Next::Topic(Some(last)));
+    pub fn step(&mut self, db: &RegistrationDb, context: QueryContext) -> Option<ProducerStates> {
+        match &self.cursor {
+            CountCursor::Topic(last) => {
+                let last = self.collect_tombstones(db, last.clone(), context);
+                self.cursor = last.map_or(CountCursor::Producer(None), |last| {
+                    CountCursor::Topic(Some(last))
+                });
                 None
             }
-            Next::Producer(last) => {
-                let last = self.count_producers(db, *last, lifetimes);
-                self.next = Next::Producer(last);
+            CountCursor::Producer(last) => {
+                let last = self.count_producers(db, *last, context);
+                self.cursor = CountCursor::Producer(last);
                 last.is_none().then_some(self.states)
             }
         }
     }
 
     /// Returns the last topic examined, if there may be more.
-    fn note_tombstones(
+    fn collect_tombstones(
         &mut self,
         db: &RegistrationDb,
         last: Option<Arc<str>>,
-        lifetimes: Lifetimes,
+        context: QueryContext,
     ) -> Option<Arc<str>> {
         let from = last.map_or(Unbounded, Excluded);
-        let mut left = STEP;
+        let mut remaining = MAX_COUNTED_PER_STEP;
         for (name, topic) in db.topics.range((from, Unbounded)) {
             let hidden = topic
                 .tombstones
                 .keys()
-                .filter(|number| topic.is_tombstoned(**number, lifetimes));
+                .filter(|number| topic.is_tombstoned(**number, context));
             self.tombstoned.extend(hidden);
-            left = left.saturating_sub(1 + topic.tombstones.len());
-            if left == 0 {
+            remaining = remaining.saturating_sub(1 + topic.tombstones.len());
+            if remaining == 0 {
                 return Some(name.clone());
             }
         }
@@ -409,35 +432,39 @@ impl ProducerCount {
         &mut self,
         db: &RegistrationDb,
         last: Option<ProducerNumber>,
-        lifetimes: Lifetimes,
+        context: QueryContext,
     ) -> Option<ProducerNumber> {
         let from = last.map_or(Unbounded, Excluded);
         let mut last = None;
         let mut examined = 0;
-        for (number, producer) in db.producers.range((from, Unbounded)).take(STEP) {
+        for (number, producer) in db
+            .producers
+            .range((from, Unbounded))
+            .take(MAX_COUNTED_PER_STEP)
+        {
             let is_tombstoned = self.tombstoned.contains(number);
-            if let Some(count) = self.state_of(db, producer, is_tombstoned, lifetimes) {
+            if let Some(count) = self.counter_for(db, producer, is_tombstoned, context) {
                 *count += 1;
             }
             last = Some(*number);
             examined += 1;
         }
-        last.filter(|_| examined == STEP)
+        last.filter(|_| examined == MAX_COUNTED_PER_STEP)
     }
 
     /// Returns the counter for the state of a producer.
-    fn state_of(
+    fn counter_for(
         &mut self,
         db: &RegistrationDb,
         producer: &Producer,
         is_tombstoned: bool,
-        lifetimes: Lifetimes,
+        context: QueryContext,
     ) -> Option<&mut usize> {
         let states = &mut self.states;
         if producer.attachments.is_empty() {
             return None;
         }
-        let mut listed = db.listed_attachments(producer, lifetimes).peekable();
+        let mut listed = db.listed_attachments(producer, context).peekable();
         Some(if listed.peek().is_none() {
             &mut states.inactive
         } else if is_tombstoned {

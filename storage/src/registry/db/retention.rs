@@ -1,6 +1,6 @@
 //! Removes topics and channels that have had no producer for too long, and keeps the clock that measures this.
 //!
-//! The leader scans for [idle](RegistrationDb::idle_after) names and proposes to mark them. A mark is removed when the
+//! The leader scans for [idle](RegistrationDb::unmarked_idle_names_after) names and proposes to mark them. A mark is removed when the
 //! name is created or claimed again. The leader also proposes regular clock ticks. Marks age only by the time between
 //! two ticks, up to a limit. So the time during which a cluster was down or had no quorum does not count, and neither
 //! does a jump of the clock.
@@ -13,17 +13,17 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use super::RegistrationDb;
 use crate::error::Result;
-use crate::registry::db::row_log::RowLog;
+use crate::registry::db::row_log::ChangeSet;
 use crate::registry::db::topics::topic_mut;
 use crate::registry::history::{Action, Cause, HistoryEntry};
 use crate::registry::rows::{ClockRow, IdleRow, Pin, Row};
-use crate::registry::values::{Listed, UnixMillis};
+use crate::registry::values::{RegistrationKey, UnixMillis};
 
 /// The maximum number of names that one event removes.
-const REMOVED_AT_ONCE: usize = 64;
+const MAX_REMOVALS_PER_EVENT: usize = 64;
 
 /// The cluster's uptime when a name was marked, and the name.
-pub type IdleMark = (u64, Listed);
+pub type IdleMark = (u64, RegistrationKey);
 
 /// The idle names, and the pinned names, which are kept even without producers.
 #[derive(Debug, Default)]
@@ -35,33 +35,33 @@ pub(super) struct Retention {
     /// By topic and channel: the sets that declare the name, and `None` if an operator has pinned it.
     pinned: BTreeMap<String, BTreeMap<Option<String>, BTreeSet<Option<String>>>>,
     /// The number of pins that belong to a set.
-    declared: usize,
+    declared_count: usize,
 }
 
 /// A topic or channel without producers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Idle {
+pub struct IdleName {
     /// Its name.
-    pub name: Listed,
+    pub name: RegistrationKey,
     /// When the leader noticed that the name is idle.
     pub since: UnixMillis,
     /// How long the name has been idle, in milliseconds of the cluster's uptime.
-    pub counted: u64,
+    pub idle_ms: u64,
 }
 
 /// Whether retention will remove a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Keeping {
+pub enum RetentionStatus {
     /// A producer has registered it, or the leader has not noticed yet that none has.
-    Used,
+    InUse,
     /// The topic or one of its channels is pinned.
     Pinned,
     /// No producer has registered it.
     Idle {
         /// How long the topic has been idle, in milliseconds of the cluster's uptime.
-        counted: u64,
+        idle_ms: u64,
         /// After how many more milliseconds it is removed; `None` if it is kept indefinitely.
-        left: Option<u64>,
+        remaining_ms: Option<u64>,
     },
 }
 
@@ -83,14 +83,14 @@ impl Retention {
             .chain(self.pins_from(None).map(Row::Pinned))
     }
 
-    pub(super) fn load_idle(&mut self, (topic, channel): Listed, row: IdleRow) {
+    pub(super) fn load_idle(&mut self, (topic, channel): RegistrationKey, row: IdleRow) {
         let marks = self.idle.entry(topic.clone()).or_default();
         marks.insert(channel.clone(), row);
-        self.by_age.insert((row.clock, (topic, channel)));
+        self.by_age.insert((row.uptime_ms, (topic, channel)));
     }
 
     pub(super) fn load_pinned(&mut self, pin: Pin) {
-        self.declared += usize::from(pin.set.is_some());
+        self.declared_count += usize::from(pin.set.is_some());
         let channels = self.pinned.entry(pin.topic).or_default();
         channels.entry(pin.channel).or_default().insert(pin.set);
     }
@@ -108,7 +108,7 @@ impl Retention {
         let Some(sets) = channels.get_mut(&pin.channel) else {
             return;
         };
-        self.declared -= usize::from(sets.remove(&pin.set) && pin.set.is_some());
+        self.declared_count -= usize::from(sets.remove(&pin.set) && pin.set.is_some());
         if sets.is_empty() {
             channels.remove(&pin.channel);
         }
@@ -140,7 +140,7 @@ impl Retention {
 
     /// Whether any set declares a name.
     pub(super) fn has_sets(&self) -> bool {
-        self.declared > 0
+        self.declared_count > 0
     }
 
     fn is_marked(&self, topic: &str, channel: Option<&str>) -> bool {
@@ -149,7 +149,12 @@ impl Retention {
     }
 
     /// Removes a name's mark, if it has one.
-    fn unmark(&mut self, topic: &str, channel: Option<&str>, log: &mut RowLog) -> Result<()> {
+    fn unmark(
+        &mut self,
+        topic: &str,
+        channel: Option<&str>,
+        change_set: &mut ChangeSet,
+    ) -> Result<()> {
         let Some(marks) = self.idle.get_mut(topic) else {
             return Ok(());
         };
@@ -161,72 +166,76 @@ impl Retention {
             self.idle.remove(topic);
         }
         let name = (topic.to_string(), channel);
-        let indexed = self.by_age.remove(&(row.clock, name.clone()));
+        let indexed = self.by_age.remove(&(row.uptime_ms, name.clone()));
         debug_assert!(indexed, "the mark of {name:?} is not indexed by age");
         let (topic, channel) = name;
-        log.remove(&Row::Idle(topic, channel, row))
+        change_set.remove(&Row::Idle(topic, channel, row))
     }
 }
 
 impl RegistrationDb {
     /// The time of the last clock tick, which is at most a minute before the last change.
-    pub fn time(&self) -> Option<UnixMillis> {
+    pub fn last_tick_time(&self) -> Option<UnixMillis> {
         self.clock.map(|clock| clock.at)
     }
 
     /// Advances the clock by the time since the last tick, but at most by `max_elapsed_ms`, and removes the names that
     /// have expired. A retention of 0 keeps names indefinitely.
-    pub(super) fn pass_time(
+    pub(super) fn advance_clock(
         &mut self,
         at: UnixMillis,
-        longest: u64,
-        retention: u64,
-        log: &mut RowLog,
+        max_elapsed_ms: u64,
+        retention_ms: u64,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
         let before = self.clock;
-        let passed = before.map_or(0, |clock| at.saturating_sub(clock.at).min(longest));
-        let reading = before.map_or(0, |clock| clock.reading);
+        let elapsed = before.map_or(0, |clock| at.saturating_sub(clock.at).min(max_elapsed_ms));
+        let uptime_ms = before.map_or(0, |clock| clock.uptime_ms);
         let mut new = ClockRow {
             at,
-            reading: reading.saturating_add(passed),
-            retention,
+            uptime_ms: uptime_ms.saturating_add(elapsed),
+            retention_ms,
         };
-        let mut left = REMOVED_AT_ONCE;
-        while retention > 0
+        let mut remaining = MAX_REMOVALS_PER_EVENT;
+        while retention_ms > 0
             && let Some((marked, name)) = self.retention.by_age.first()
-            && marked.saturating_add(retention) <= new.reading
+            && marked.saturating_add(retention_ms) <= new.uptime_ms
         {
-            if left == 0 {
-                let next = marked.saturating_add(retention) - 1;
-                new.reading = next.max(reading);
+            if remaining == 0 {
+                let next = marked.saturating_add(retention_ms) - 1;
+                new.uptime_ms = next.max(uptime_ms);
                 break;
             }
-            left -= 1;
+            remaining -= 1;
             let name = name.clone();
-            self.expire_idle(&name, at, log)?;
+            self.expire_idle(&name, at, change_set)?;
         }
         match self.clock.replace(new) {
-            None => log.insert(&Row::Clock(new)),
+            None => change_set.insert(&Row::Clock(new)),
             Some(old) if old == new => Ok(()),
-            Some(old) => log.replace(&Row::Clock(old), &Row::Clock(new)),
+            Some(old) => change_set.replace(&Row::Clock(old), &Row::Clock(new)),
         }
     }
 
     /// Marks the names that are idle, and removes the marks of those that are not.
-    pub(super) fn mark_idle(&mut self, names: &[Listed], log: &mut RowLog) -> Result<()> {
+    pub(super) fn mark_idle(
+        &mut self,
+        names: &[RegistrationKey],
+        change_set: &mut ChangeSet,
+    ) -> Result<()> {
         let Some(clock) = self.clock else {
             return Ok(());
         };
         for (topic, channel) in names {
             let name = channel.as_deref();
             if !self.is_idle(topic, name) {
-                self.retention.unmark(topic, name, log)?;
+                self.retention.unmark(topic, name, change_set)?;
             } else if !self.retention.is_marked(topic, name) {
                 let row = IdleRow {
                     since: clock.at,
-                    clock: clock.reading,
+                    uptime_ms: clock.uptime_ms,
                 };
-                log.insert(&Row::Idle(topic.clone(), channel.clone(), row))?;
+                change_set.insert(&Row::Idle(topic.clone(), channel.clone(), row))?;
                 let name = (topic.clone(), channel.clone());
                 self.retention.load_idle(name, row);
             }
@@ -235,51 +244,56 @@ impl RegistrationDb {
     }
 
     /// Records that a name was created or claimed: it is no longer idle, nor is its topic.
-    pub(super) fn note_use(
+    pub(super) fn record_use(
         &mut self,
         topic: &str,
         channel: Option<&str>,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
-        self.retention.unmark(topic, None, log)?;
+        self.retention.unmark(topic, None, change_set)?;
         match channel {
-            Some(_) => self.retention.unmark(topic, channel, log),
+            Some(_) => self.retention.unmark(topic, channel, change_set),
             None => Ok(()),
         }
     }
 
     /// Pins or unpins a name. A pinned channel keeps its topic. A topic keeps its channels only if an operator has
     /// pinned it, because a set declares each channel that it wants.
-    pub(super) fn pin(&mut self, pin: Pin, pinned: bool, log: &mut RowLog) -> Result<()> {
+    pub(super) fn pin(&mut self, pin: Pin, pinned: bool, change_set: &mut ChangeSet) -> Result<()> {
         match (self.retention.has_pin(&pin), pinned) {
             (true, false) => {
                 self.retention.remove_pin(&pin);
-                log.remove(&Row::Pinned(pin))
+                change_set.remove(&Row::Pinned(pin))
             }
             (false, true) => {
                 self.retention.load_pinned(pin.clone());
-                log.insert(&Row::Pinned(pin))
+                change_set.insert(&Row::Pinned(pin))
             }
             _ => Ok(()),
         }
     }
 
     /// Removes a marked name, unless it is no longer idle.
-    fn expire_idle(&mut self, name: &Listed, at: UnixMillis, log: &mut RowLog) -> Result<()> {
+    fn expire_idle(
+        &mut self,
+        name: &RegistrationKey,
+        at: UnixMillis,
+        change_set: &mut ChangeSet,
+    ) -> Result<()> {
         let (topic, channel) = name;
         let (topic, channel) = (topic.as_str(), channel.as_deref());
-        self.retention.unmark(topic, channel, log)?;
+        self.retention.unmark(topic, channel, change_set)?;
         let found = self.topics.get_key_value(topic);
         let Some((shared, _)) = found.filter(|_| self.is_idle(topic, channel)) else {
             return Ok(());
         };
         let shared = shared.clone();
         match channel {
-            None => self.remove_topic(&shared, log)?,
+            None => self.remove_topic(&shared, change_set)?,
             Some(channel) => {
                 let topic = topic_mut(&mut self.topics, &shared)?;
-                topic.delete_channel(&shared, channel, log);
-                self.forget_channel(&shared, channel, log)?;
+                topic.delete_channel(&shared, channel, change_set);
+                self.remove_channel_releases(&shared, channel, change_set)?;
             }
         }
         let entry = HistoryEntry {
@@ -287,7 +301,7 @@ impl RegistrationDb {
             channel: channel.map(Into::into),
             ..HistoryEntry::new(at, Action::Expired, Cause::Leader)
         };
-        self.history.record(entry, log)
+        self.history.record(entry, change_set)
     }
 
     /// Whether a name is listed, no nsqd has registered it, and nothing pins it. The channels of an idle topic are
@@ -312,19 +326,19 @@ impl RegistrationDb {
 
     /// Finds idle names that are not marked yet. Examines a bounded number of names after `cursor`, and returns the
     /// next cursor if there are more.
-    pub fn idle_after(
+    pub fn unmarked_idle_names_after(
         &self,
-        behind: Option<&Listed>,
-        most: usize,
-    ) -> (Vec<Listed>, Option<Listed>) {
-        let from = match behind {
+        cursor: Option<&RegistrationKey>,
+        limit: usize,
+    ) -> (Vec<RegistrationKey>, Option<RegistrationKey>) {
+        let from = match cursor {
             None => Unbounded,
             // Without a channel, the whole topic was examined.
             Some((topic, None)) => Excluded(topic.as_str()),
             Some((topic, Some(_))) => Included(topic.as_str()),
         };
         let (mut found, mut work) = (Vec::new(), 0);
-        let mut last = behind.and_then(|(topic, channel)| Some((topic, channel.as_deref()?)));
+        let mut last = cursor.and_then(|(topic, channel)| Some((topic, channel.as_deref()?)));
         for (name, topic) in self.topics.range::<str, _>((from, Unbounded)) {
             let last = last.take().filter(|(topic, _)| **topic == **name);
             let mut examine = |channel: Option<&str>| {
@@ -336,15 +350,15 @@ impl RegistrationDb {
             };
             work += 1;
             if last.is_some() || !examine(None) {
-                for channel in topic.channels.after(last.map(|(_, channel)| channel)) {
+                for channel in topic.channels.names_after(last.map(|(_, channel)| channel)) {
                     examine(Some(channel));
                     work += 1 + topic.claims.len();
-                    if work >= most {
+                    if work >= limit {
                         return (found, Some((name.to_string(), Some(channel.to_string()))));
                     }
                 }
             }
-            if work >= most {
+            if work >= limit {
                 return (found, Some((name.to_string(), None)));
             }
         }
@@ -354,30 +368,30 @@ impl RegistrationDb {
     /// Finds the marks of names that have since been deleted or pinned. Nothing else removes such marks if names are
     /// kept indefinitely. Examines a bounded number of marks after `cursor`, and returns the next cursor if there are
     /// more.
-    pub fn outdated_after(
+    pub fn stale_idle_marks_after(
         &self,
-        behind: Option<&IdleMark>,
-        most: usize,
-    ) -> (Vec<Listed>, Option<IdleMark>) {
-        let from = behind.map_or(Unbounded, Excluded);
+        cursor: Option<&IdleMark>,
+        limit: usize,
+    ) -> (Vec<RegistrationKey>, Option<IdleMark>) {
+        let from = cursor.map_or(Unbounded, Excluded);
         let (mut found, mut work) = (Vec::new(), 0);
-        for mark in self.retention.by_age.range((from, Unbounded)) {
-            let (_, (topic, channel)) = mark;
+        for idle_mark in self.retention.by_age.range((from, Unbounded)) {
+            let (_, (topic, channel)) = idle_mark;
             if !self.is_idle(topic, channel.as_deref()) {
                 found.push((topic.clone(), channel.clone()));
             }
             let listed = self.topics.get(topic.as_str());
             work += 1 + listed.map_or(0, |topic| topic.claims.len());
-            if work >= most {
-                return (found, Some(mark.clone()));
+            if work >= limit {
+                return (found, Some(idle_mark.clone()));
             }
         }
         (found, None)
     }
 
     /// The names without producers, the oldest first, and whether there are more.
-    pub fn idle(&self, most: usize) -> (Vec<Idle>, bool) {
-        let reading = self.clock.map_or(0, |clock| clock.reading);
+    pub fn idle_names(&self, limit: usize) -> (Vec<IdleName>, bool) {
+        let uptime_ms = self.clock.map_or(0, |clock| clock.uptime_ms);
         let marked = self
             .retention
             .by_age
@@ -386,45 +400,47 @@ impl RegistrationDb {
         let mut idle = marked.filter_map(|(marked, name)| {
             let (topic, channel) = name;
             let row = self.retention.idle.get(topic)?.get(channel)?;
-            Some(Idle {
+            Some(IdleName {
                 name: name.clone(),
                 since: row.since,
-                counted: reading.saturating_sub(*marked),
+                idle_ms: uptime_ms.saturating_sub(*marked),
             })
         });
-        let found = idle.by_ref().take(most).collect();
+        let found = idle.by_ref().take(limit).collect();
         (found, idle.next().is_some())
     }
 
     /// Whether a topic will be removed, and when.
-    pub fn keeping(&self, topic: &str) -> Keeping {
+    pub fn retention_status(&self, topic: &str) -> RetentionStatus {
         if self.retention.pinned.contains_key(topic) {
-            return Keeping::Pinned;
+            return RetentionStatus::Pinned;
         }
-        let mark = self
+        let idle_mark = self
             .retention
             .idle
             .get(topic)
             .and_then(|marks| marks.get(&None))
             .filter(|_| self.is_idle(topic, None));
-        mark.zip(self.clock).map_or(Keeping::Used, |(mark, clock)| {
-            let counted = clock.reading.saturating_sub(mark.clock);
-            let left = clock.retention.saturating_sub(counted);
-            Keeping::Idle {
-                counted,
-                left: (clock.retention > 0).then_some(left),
-            }
-        })
+        idle_mark
+            .zip(self.clock)
+            .map_or(RetentionStatus::InUse, |(idle_mark, clock)| {
+                let idle_ms = clock.uptime_ms.saturating_sub(idle_mark.uptime_ms);
+                let remaining = clock.retention_ms.saturating_sub(idle_ms);
+                RetentionStatus::Idle {
+                    idle_ms,
+                    remaining_ms: (clock.retention_ms > 0).then_some(remaining),
+                }
+            })
     }
 
     /// Up to `limit` pins after `cursor`, in the order of their names, each with whether its name is listed. Pins
     /// outlive their names.
-    pub fn pinned_after(&self, behind: Option<&Pin>, most: usize) -> Vec<(Pin, bool)> {
-        let name = behind.map(|pin| (pin.topic.as_str(), &pin.channel));
+    pub fn pins_after(&self, cursor: Option<&Pin>, limit: usize) -> Vec<(Pin, bool)> {
+        let name = cursor.map(|pin| (pin.topic.as_str(), &pin.channel));
         let pins = self
             .retention
             .pins_from(name)
-            .filter(|pin| behind.is_none_or(|behind| pin > behind));
+            .filter(|pin| cursor.is_none_or(|cursor| pin > cursor));
         let is_listed = |pin: &Pin| {
             let topic = self.topics.get(pin.topic.as_str());
             topic.is_some_and(|topic| {
@@ -432,7 +448,7 @@ impl RegistrationDb {
                 channel.is_none_or(|channel| topic.channels.find(channel).is_some())
             })
         };
-        pins.take(most)
+        pins.take(limit)
             .map(|pin| {
                 let is_listed = is_listed(&pin);
                 (pin, is_listed)
@@ -441,21 +457,21 @@ impl RegistrationDb {
     }
 
     /// After how many more milliseconds the next name is removed; `None` if none will be.
-    pub fn next_removal(&self) -> Option<u64> {
-        let clock = self.clock.filter(|clock| clock.retention > 0)?;
+    pub fn next_removal_in_ms(&self) -> Option<u64> {
+        let clock = self.clock.filter(|clock| clock.retention_ms > 0)?;
         let (marked, _) = self.retention.by_age.first()?;
-        let expires = marked.saturating_add(clock.retention);
-        Some(expires.saturating_sub(clock.reading))
+        let expires = marked.saturating_add(clock.retention_ms);
+        Some(expires.saturating_sub(clock.uptime_ms))
     }
 
     /// How long names without producers are kept, in milliseconds, according to the last clock tick. 0 keeps them
     /// indefinitely.
-    pub fn retention(&self) -> u64 {
-        self.clock.map_or(0, |clock| clock.retention)
+    pub fn retention_ms(&self) -> u64 {
+        self.clock.map_or(0, |clock| clock.retention_ms)
     }
 
     /// The numbers of idle names and of pinned ones.
-    pub fn idle_totals(&self) -> (usize, usize) {
+    pub fn idle_and_pinned_counts(&self) -> (usize, usize) {
         let idle = self.retention.by_age.len();
         (idle, self.retention.len() - idle)
     }

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use super::{Broad, Change, RegistrationDb};
+use super::{Change, Invalidations, RegistrationDb};
 
 /// The number of steps that this process has applied.
 pub type Revision = u64;
@@ -47,16 +47,16 @@ impl RegistrationDb {
     }
 
     /// Assigns the next revision to the topics that a step may have changed.
-    pub(super) fn revise(&mut self, changes: &[Change], broad: &Broad) {
+    pub(super) fn revise(&mut self, changes: &[Change], invalidations: &Invalidations) {
         self.revisions.current += 1;
         let current = self.revisions.current;
         let of_producers: Vec<Arc<str>> = self
-            .changed_attachments(broad)
+            .changed_attachments(invalidations)
             .flat_map(|attachment| &attachment.topics)
             .take(MAX_REVISED_TOPICS + 1)
             .cloned()
             .collect();
-        if broad.members || of_producers.len() > MAX_REVISED_TOPICS {
+        if invalidations.members_changed || of_producers.len() > MAX_REVISED_TOPICS {
             self.revisions.all_topics = current;
             return;
         }

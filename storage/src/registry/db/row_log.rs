@@ -3,32 +3,32 @@
 
 use std::sync::Arc;
 
-use super::Note;
+use super::Notification;
 use super::topic::{Topic, TopicClaim};
 use crate::error::Result;
-use crate::registry::rows::{ProducerNumber, Row, RowChange, TopicFact, row_hash};
+use crate::registry::rows::{ProducerNumber, Row, RowChange, TopicRow, row_hash};
 
 /// The maximum number of rows that one event may add or remove individually, about a millisecond of work. The rest is
 /// left to [`Sweep`](crate::registry::event::Event::Sweep)s. Where an event stops is part of the replicated state, so
 /// every member must count rows in the same way.
-const LARGEST_STEP: usize = 2048;
+const MAX_ROWS_PER_EVENT: usize = 2048;
 
 /// The effects since the last call of [`ChangeSet::take`].
 #[derive(Debug, Default)]
-pub(super) struct RowLog {
+pub(super) struct ChangeSet {
     /// The registry's state hash, while it is being changed.
     pub(super) state_hash: u128,
     /// Claims added, minus those removed.
-    pub(super) claims: isize,
+    pub(super) claim_delta: isize,
     /// Channels added, minus those removed.
-    pub(super) channels: isize,
+    pub(super) channel_delta: isize,
     /// Changes that may affect many topics.
-    pub(super) broad: Broad,
+    pub(super) invalidations: Invalidations,
     changes: Vec<Change>,
-    notes: Vec<Note>,
-    discarded: Discarded,
-    work: usize,
-    room: usize,
+    notifications: Vec<Notification>,
+    garbage: Garbage,
+    rows_changed: usize,
+    event_budget: usize,
     scratch: Vec<u8>,
 }
 
@@ -48,53 +48,53 @@ pub enum Change {
 
 /// Changes that may affect the lookups of many topics at once.
 #[derive(Debug, Default)]
-pub struct Broad {
+pub struct Invalidations {
     /// Producers with a changed attachment. Lookups show a producer's newest session, even if another session has
     /// registered the topic.
     pub(super) producers: Vec<ProducerNumber>,
     /// Whether a member was found to be away, returned, or was removed.
-    pub(super) members: bool,
+    pub(super) members_changed: bool,
 }
 
 /// Memory that is no longer used. Freeing it may take long, so the caller does it outside of locks.
 #[derive(Debug, Default)]
-pub struct Discarded {
+pub struct Garbage {
     topics: Vec<Topic>,
     claims: Vec<TopicClaim>,
 }
 
-impl Discarded {
+impl Garbage {
     /// Whether there is nothing to free.
     pub fn is_empty(&self) -> bool {
         self.topics.is_empty() && self.claims.is_empty()
     }
 }
 
-impl RowLog {
+impl ChangeSet {
     /// Resets the budget of rows for the next event.
     pub(super) fn begin_event(&mut self) {
-        self.room = LARGEST_STEP;
+        self.event_budget = MAX_ROWS_PER_EVENT;
     }
 
     /// Whether the current event may do more work.
-    pub(super) fn has_room(&self) -> bool {
-        self.room > 0
+    pub(super) fn has_budget(&self) -> bool {
+        self.event_budget > 0
     }
 
     /// The number of rows changed since the last call of `take`.
-    pub(super) fn work(&self) -> usize {
-        self.work
+    pub(super) fn rows_changed(&self) -> usize {
+        self.rows_changed
     }
 
-    pub(super) fn note(&mut self, note: Note) {
-        self.notes.push(note);
+    pub(super) fn notify(&mut self, notification: Notification) {
+        self.notifications.push(notification);
     }
 
     /// Records a new row.
     pub(super) fn insert(&mut self, row: &Row) -> Result<()> {
         let (key, value) = (row.key(), row.value()?);
         self.state_hash = self.state_hash.wrapping_add(row_hash(&key, &value));
-        self.change(RowChange {
+        self.push_row_change(RowChange {
             key,
             value: Some(value),
         });
@@ -105,7 +105,7 @@ impl RowLog {
     pub(super) fn remove(&mut self, row: &Row) -> Result<()> {
         let (key, value) = (row.key(), row.value()?);
         self.state_hash = self.state_hash.wrapping_sub(row_hash(&key, &value));
-        self.change(RowChange { key, value: None });
+        self.push_row_change(RowChange { key, value: None });
         Ok(())
     }
 
@@ -121,24 +121,24 @@ impl RowLog {
     }
 
     /// Charges the budget for a row of a topic that is added or removed, and returns the row's hash.
-    pub(super) fn fact(&mut self, topic: &str, fact: TopicFact<'_>) -> u128 {
-        self.worked();
-        self.hash_of(topic, fact)
+    pub(super) fn charge_topic_row(&mut self, topic: &str, row: TopicRow<'_>) -> u128 {
+        self.charge_one();
+        self.hash_of(topic, row)
     }
 
     /// Charges the budget for rows that are removed together.
     pub(super) fn charge(&mut self, rows: usize) {
-        self.work += rows;
-        self.room = self.room.saturating_sub(rows);
+        self.rows_changed += rows;
+        self.event_budget = self.event_budget.saturating_sub(rows);
     }
 
     /// The hash of a row of a topic.
-    pub(super) fn hash_of(&mut self, topic: &str, fact: TopicFact<'_>) -> u128 {
-        fact.hash(topic, &mut self.scratch)
+    pub(super) fn hash_of(&mut self, topic: &str, row: TopicRow<'_>) -> u128 {
+        row.hash(topic, &mut self.scratch)
     }
 
     /// Records a change of a topic, or of anything that belongs to it.
-    pub(super) fn topic(&mut self, name: &Arc<str>, created: bool) {
+    pub(super) fn mark_topic_dirty(&mut self, name: &Arc<str>, created: bool) {
         let repeated =
             |last: &Change| matches!(last, Change::Topic { name: last, .. } if last == name);
         if created || !self.changes.last().is_some_and(repeated) {
@@ -148,31 +148,31 @@ impl RowLog {
     }
 
     pub(super) fn discard_topic(&mut self, topic: Topic) {
-        self.discarded.topics.push(topic);
+        self.garbage.topics.push(topic);
     }
 
     pub(super) fn discard_claim(&mut self, claim: TopicClaim) {
-        if claim.channels.is_large() {
-            self.discarded.claims.push(claim);
+        if claim.channels.is_slow_to_free() {
+            self.garbage.claims.push(claim);
         }
     }
 
     /// Returns everything collected so far, and starts over.
-    pub(super) fn take(&mut self) -> (Vec<Change>, Vec<Note>, Discarded) {
-        self.work = 0;
+    pub(super) fn take(&mut self) -> (Vec<Change>, Vec<Notification>, Garbage) {
+        self.rows_changed = 0;
         (
             std::mem::take(&mut self.changes),
-            std::mem::take(&mut self.notes),
-            std::mem::take(&mut self.discarded),
+            std::mem::take(&mut self.notifications),
+            std::mem::take(&mut self.garbage),
         )
     }
 
-    fn change(&mut self, change: RowChange) {
-        self.worked();
+    fn push_row_change(&mut self, change: RowChange) {
+        self.charge_one();
         self.changes.push(Change::Row(change));
     }
 
-    fn worked(&mut self) {
+    fn charge_one(&mut self) {
         self.charge(1);
     }
 }

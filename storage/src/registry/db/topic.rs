@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::channels::{Channels, Claimed};
+use super::channels::{Channels, ClaimedChannels};
 use super::revisions::Revision;
 use crate::compact_map::CompactMap;
 use crate::registry::rows::{AttachmentNumber, ProducerNumber};
@@ -20,7 +20,7 @@ pub(super) struct Topic {
     pub(super) tombstones: BTreeMap<ProducerNumber, UnixMillis>,
     /// Names that producers released at a present member while their other attachments still claim
     /// them, with the time of the release.
-    pub(super) released: BTreeMap<Released, UnixMillis>,
+    pub(super) released: BTreeMap<ReleaseKey, UnixMillis>,
     /// The sum of the hashes of all its rows.
     pub(super) hash: u128,
     /// The last step that changed it, or one of its producers.
@@ -28,22 +28,22 @@ pub(super) struct Topic {
 }
 
 /// A producer and the name that it released: the topic, or one of its channels.
-pub(super) type Released = (ProducerNumber, Option<Arc<str>>);
+pub(super) type ReleaseKey = (ProducerNumber, Option<Arc<str>>);
 
 /// One attachment's claim of a topic.
 #[derive(Debug, Default)]
 pub(super) struct TopicClaim {
-    pub(super) channels: Claimed,
+    pub(super) channels: ClaimedChannels,
     /// Queries ignore the claim while it is being removed step by step.
     pub(super) releasing: bool,
 }
 
 impl Topic {
     /// The number of its rows.
-    pub(super) fn rows(&self) -> usize {
+    pub(super) fn row_count(&self) -> usize {
         let claims = self.claims.values().map(|claim| 1 + claim.channels.len());
-        let marks = self.tombstones.len() + self.released.len();
-        1 + self.channels.len() + claims.sum::<usize>() + marks
+        let other_rows = self.tombstones.len() + self.released.len();
+        1 + self.channels.len() + claims.sum::<usize>() + other_rows
     }
 
     /// Whether an attachment claims the topic, or one of its channels, and is not releasing it.
@@ -51,7 +51,7 @@ impl Topic {
         self.claims
             .get(&number)
             .filter(|claim| !claim.releasing)
-            .is_some_and(self.includes(channel))
+            .is_some_and(self.channel_filter(channel))
     }
 
     /// The claims of the topic, or of one of its channels, in order of attachments. Includes those
@@ -60,7 +60,7 @@ impl Topic {
         &self,
         channel: Option<&str>,
     ) -> impl Iterator<Item = (AttachmentNumber, &TopicClaim)> {
-        let includes = self.includes(channel);
+        let includes = self.channel_filter(channel);
         self.claims
             .iter()
             .filter(move |(_, claim)| includes(claim))
@@ -70,29 +70,29 @@ impl Topic {
     /// At most `limit` claims after `cursor`, in order, and the next cursor if there are more.
     pub(super) fn claims_after(
         &self,
-        behind: Option<&AttachmentNumber>,
-        most: usize,
+        cursor: Option<&AttachmentNumber>,
+        limit: usize,
     ) -> (
         impl Iterator<Item = (&AttachmentNumber, &TopicClaim)>,
         Option<AttachmentNumber>,
     ) {
-        let claims = self.claims.after(behind).take(most);
+        let claims = self.claims.iter_after(cursor).take(limit);
         let last = claims.clone().last().map(|(number, _)| *number);
-        let next = last.filter(|last| self.claims.after(Some(last)).next().is_some());
+        let next = last.filter(|last| self.claims.iter_after(Some(last)).next().is_some());
         (claims, next)
     }
 
     /// Returns a predicate for claims that include this channel. Every claim includes `None`.
-    pub(super) fn includes(&self, channel: Option<&str>) -> impl Fn(&TopicClaim) -> bool {
+    pub(super) fn channel_filter(&self, channel: Option<&str>) -> impl Fn(&TopicClaim) -> bool {
         let found = channel.map(|channel| self.channels.find(channel));
         move |claim| match found {
             None => true,
-            Some(channel) => channel.is_some_and(|channel| claim.channels.has(channel)),
+            Some(channel) => channel.is_some_and(|channel| claim.channels.contains(channel)),
         }
     }
 
     /// The names that a producer released.
-    pub(super) fn released_by(&self, number: ProducerNumber) -> Vec<Released> {
+    pub(super) fn releases_of(&self, number: ProducerNumber) -> Vec<ReleaseKey> {
         self.released
             .range((number, None)..)
             .take_while(|((of, _), _)| *of == number)

@@ -9,67 +9,72 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
-use crate::hashed_map::HashedMap;
-use crate::registry::db::row_log::RowLog;
+use crate::hashed_map::SortedHashMap;
+use crate::registry::db::row_log::ChangeSet;
 use crate::registry::db::topic::Topic;
 use crate::registry::db::{
-    Note, Origin, Outcome, RegistrationDb, Source, found, present, present_mut,
+    BatchOrigin, EventContext, EventResult, Notification, RegistrationDb, expect_entry,
+    expect_entry_mut, expect_found,
 };
 use crate::registry::event::Refusal;
-use crate::registry::rows::{DeletedRow, ProducerNumber, Row};
+use crate::registry::rows::{DeletedChannelRow, ProducerNumber, Row};
 use crate::registry::values::{ProducerId, UnixMillis};
 
 /// The topic with this name and its shared name. Creates it if it is not listed.
 pub(super) fn find_or_create<'a>(
-    topics: &'a mut HashedMap<Arc<str>, Topic>,
+    topics: &'a mut SortedHashMap<Arc<str>, Topic>,
     name: &str,
-    log: &mut RowLog,
+    change_set: &mut ChangeSet,
 ) -> (Arc<str>, &'a mut Topic) {
     let known = topics.get_key_value(name);
     let name = known.map_or_else(|| name.into(), |(shared, _)| shared.clone());
-    let topic = topics.get_or_insert_with(name.clone(), || Topic::create(&name, log));
+    let topic = topics.get_or_insert_with(name.clone(), || Topic::create(&name, change_set));
     (name, topic)
 }
 
 /// A topic that is known to be listed.
 pub(super) fn topic_mut<'a>(
-    topics: &'a mut HashedMap<Arc<str>, Topic>,
+    topics: &'a mut SortedHashMap<Arc<str>, Topic>,
     name: &str,
 ) -> Result<&'a mut Topic> {
-    found(topics.get_mut(name), name, "topic")
+    expect_found(topics.get_mut(name), name, "topic")
 }
 
 impl RegistrationDb {
     pub(super) fn delete_topic(
         &mut self,
-        source: Source,
+        source: EventContext,
         name: &str,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
-        let holders = self.holders(source, name, None)?;
-        source.note_own(log, || Note::Deleted {
+        let holders = self.observed_claimants(source, name, None)?;
+        source.notify(change_set, || Notification::Deleted {
             topic: name.into(),
             channel: None,
             holders,
         });
         if let Some((name, _)) = self.topics.get_key_value(name) {
             let name = name.clone();
-            self.remove_topic(&name, log)?;
+            self.remove_topic(&name, change_set)?;
         }
         Ok(())
     }
 
     /// Removes a topic in time independent of its number of channels.
-    pub(super) fn remove_topic(&mut self, name: &Arc<str>, log: &mut RowLog) -> Result<()> {
+    pub(super) fn remove_topic(
+        &mut self,
+        name: &Arc<str>,
+        change_set: &mut ChangeSet,
+    ) -> Result<()> {
         let Some(topic) = self.topics.remove(name) else {
             return Err(Error::invariant(format!("topic {name} is removed twice")));
         };
-        log.state_hash = log.state_hash.wrapping_sub(topic.hash);
+        change_set.state_hash = change_set.state_hash.wrapping_sub(topic.hash);
         let signed = |count: usize| isize::try_from(count).unwrap_or(isize::MAX);
-        log.channels -= signed(topic.channels.len());
+        change_set.channel_delta -= signed(topic.channels.len());
         for (number, claim) in &topic.claims {
-            log.claims -= signed(1 + claim.channels.len());
-            let attachment = present_mut(&mut self.attachments, number, "attachment")?;
+            change_set.claim_delta -= signed(1 + claim.channels.len());
+            let attachment = expect_entry_mut(&mut self.attachments, number, "attachment")?;
             let indexed = attachment.topics.remove(name);
             debug_assert!(
                 indexed,
@@ -79,26 +84,26 @@ impl RegistrationDb {
                 self.releasing.remove(&(name.clone(), *number));
             }
         }
-        self.given_up.remove(name);
-        log.topic(name, false);
-        log.discard_topic(topic);
+        self.topics_with_releases.remove(name);
+        change_set.mark_topic_dirty(name, false);
+        change_set.discard_topic(topic);
         Ok(())
     }
 
     pub(super) fn delete_channel(
         &mut self,
-        source: Source,
+        source: EventContext,
         topic_name: &str,
         channel: &str,
-        log: &mut RowLog,
-    ) -> Result<Outcome> {
-        let holders = self.holders(source, topic_name, Some(channel))?;
+        change_set: &mut ChangeSet,
+    ) -> Result<EventResult> {
+        let holders = self.observed_claimants(source, topic_name, Some(channel))?;
         let found = self
             .topics
             .get_key_value(topic_name)
             .filter(|(_, topic)| topic.channels.find(channel).is_some());
         let Some((name, _)) = found else {
-            source.note_own(log, || Note::ChannelNotFound {
+            source.notify(change_set, || Notification::ChannelNotFound {
                 topic: topic_name.into(),
                 channel: channel.into(),
             });
@@ -106,8 +111,8 @@ impl RegistrationDb {
             // second.
             let just_deleted = match source.origin {
                 Some(origin) => self
-                    .deleted
-                    .deleted_elsewhere(origin, topic_name, channel, log)?,
+                    .deleted_channels
+                    .accept_repeated_deletion(origin, topic_name, channel, change_set)?,
                 None => false,
             };
             return Ok(if just_deleted {
@@ -118,34 +123,35 @@ impl RegistrationDb {
         };
         let name = name.clone();
         let topic = topic_mut(&mut self.topics, &name)?;
-        topic.delete_channel(&name, channel, log);
-        self.forget_channel(&name, channel, log)?;
-        source.note_own(log, || Note::Deleted {
+        topic.delete_channel(&name, channel, change_set);
+        self.remove_channel_releases(&name, channel, change_set)?;
+        source.notify(change_set, || Notification::Deleted {
             topic: topic_name.into(),
             channel: Some(channel.into()),
             holders,
         });
         if let Some(origin) = source.origin {
-            self.deleted.insert(origin, topic_name, channel, log)?;
+            self.deleted_channels
+                .insert(origin, topic_name, channel, change_set)?;
         }
         Ok(Ok(()))
     }
 
     /// The producers that claim a name at the observing member.
-    fn holders(
+    fn observed_claimants(
         &self,
-        source: Source,
+        source: EventContext,
         topic: &str,
         channel: Option<&str>,
     ) -> Result<Vec<ProducerId>> {
         let mut holders = Vec::new();
-        let (Some(member), Some(topic)) = (source.noted, self.topics.get(topic)) else {
+        let (Some(member), Some(topic)) = (source.observer, self.topics.get(topic)) else {
             return Ok(holders);
         };
         for (number, _) in topic.claims_of(channel) {
-            let row = &present(&self.attachments, &number, "attachment")?.row;
+            let row = &expect_entry(&self.attachments, &number, "attachment")?.row;
             if row.member == member {
-                let producer = present(&self.producers, &row.producer, "producer")?;
+                let producer = expect_entry(&self.producers, &row.producer, "producer")?;
                 holders.push(producer.row.id.clone());
             }
         }
@@ -157,7 +163,7 @@ impl RegistrationDb {
         topic: &str,
         node: &str,
         at: UnixMillis,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
         let Some((name, topic)) = self.topics.get_key_value(topic) else {
             return Ok(());
@@ -165,22 +171,22 @@ impl RegistrationDb {
         let name = name.clone();
         let mut producers = BTreeSet::new();
         for number in topic.claims.keys() {
-            let row = &present(&self.attachments, number, "attachment")?.row;
-            if !row.leaving && self.is_node(row.producer, node)? {
+            let row = &expect_entry(&self.attachments, number, "attachment")?.row;
+            if !row.is_leaving && self.matches_node(row.producer, node)? {
                 producers.insert(row.producer);
             }
         }
         let topic = topic_mut(&mut self.topics, &name)?;
         for number in producers {
-            topic.set_tombstone(&name, number, Some(at), log);
+            topic.set_tombstone(&name, number, Some(at), change_set);
         }
         Ok(())
     }
 
     /// Whether `node` identifies this producer. It is nsqlookupd's `broadcast_address:http_port` in
     /// tombstone requests.
-    fn is_node(&self, number: ProducerNumber, node: &str) -> Result<bool> {
-        let producer = present(&self.producers, &number, "producer")?;
+    fn matches_node(&self, number: ProducerNumber, node: &str) -> Result<bool> {
+        let producer = expect_entry(&self.producers, &number, "producer")?;
         let port = node
             .strip_prefix(producer.row.id.broadcast_address.as_str())
             .and_then(|rest| rest.strip_prefix(':'));
@@ -188,7 +194,7 @@ impl RegistrationDb {
             return Ok(false);
         };
         for number in producer.attachments.values() {
-            let attachment = present(&self.attachments, number, "attachment")?;
+            let attachment = expect_entry(&self.attachments, number, "attachment")?;
             if attachment.row.info.http_port.to_string() == port {
                 return Ok(true);
             }
@@ -199,20 +205,20 @@ impl RegistrationDb {
 
 /// How long a deletion is remembered, in milliseconds. nsqadmin gives each of its requests a few
 /// seconds.
-const REMEMBERED: UnixMillis = 15_000;
+const DELETION_TTL_MS: UnixMillis = 15_000;
 
 /// The maximum number of deleted channels that are remembered. The oldest are evicted first.
-const MOST: usize = 4096;
+const MAX_DELETED_CHANNELS: usize = 4096;
 
 /// The maximum number of expired entries that are evicted whenever one is added.
-const FORGOTTEN_AT_ONCE: usize = 16;
+const MAX_EVICTIONS_PER_INSERT: usize = 16;
 
-type Channel = (String, String);
+type ChannelKey = (String, String);
 
 #[derive(Debug, Default)]
 pub(super) struct DeletedChannels {
-    channels: BTreeMap<Channel, DeletedRow>,
-    by_age: BTreeSet<(UnixMillis, Channel)>,
+    channels: BTreeMap<ChannelKey, DeletedChannelRow>,
+    by_age: BTreeSet<(UnixMillis, ChannelKey)>,
 }
 
 impl DeletedChannels {
@@ -222,7 +228,7 @@ impl DeletedChannels {
 
     pub(super) fn rows(&self) -> impl Iterator<Item = Row> {
         self.channels.iter().map(|((topic, channel), row)| {
-            Row::Deleted(topic.clone(), channel.clone(), row.clone())
+            Row::DeletedChannel(topic.clone(), channel.clone(), row.clone())
         })
     }
 
@@ -238,7 +244,7 @@ impl DeletedChannels {
             .map(|((_, channel), row)| (channel.as_str(), row.at))
     }
 
-    pub(super) fn load(&mut self, topic: String, channel: String, row: DeletedRow) {
+    pub(super) fn load(&mut self, topic: String, channel: String, row: DeletedChannelRow) {
         let key = (topic, channel);
         self.by_age.insert((row.at, key.clone()));
         self.channels.insert(key, row);
@@ -247,19 +253,23 @@ impl DeletedChannels {
     /// Records that the batch's member has deleted this channel.
     pub(super) fn insert(
         &mut self,
-        origin: Origin,
+        origin: BatchOrigin,
         topic: &str,
         channel: &str,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<()> {
-        self.forget_old(origin.at, log)?;
+        self.evict_expired(origin.at, change_set)?;
         let key = (topic.to_string(), channel.to_string());
-        self.remove(&key, log)?;
-        let row = DeletedRow {
+        self.remove(&key, change_set)?;
+        let row = DeletedChannelRow {
             at: origin.at,
             members: vec![origin.member],
         };
-        log.insert(&Row::Deleted(topic.into(), channel.into(), row.clone()))?;
+        change_set.insert(&Row::DeletedChannel(
+            topic.into(),
+            channel.into(),
+            row.clone(),
+        ))?;
         self.load(topic.into(), channel.into(), row);
         debug_assert!(
             self.by_age.len() == self.channels.len(),
@@ -270,12 +280,12 @@ impl DeletedChannels {
 
     /// Accepts a deletion if another member has just deleted this channel, and this is the first request for it at the
     /// batch's member. Records that member, and returns whether the deletion was accepted.
-    fn deleted_elsewhere(
+    fn accept_repeated_deletion(
         &mut self,
-        origin: Origin,
+        origin: BatchOrigin,
         topic: &str,
         channel: &str,
-        log: &mut RowLog,
+        change_set: &mut ChangeSet,
     ) -> Result<bool> {
         let key = (topic.to_string(), channel.to_string());
         let Some(row) = self.channels.get_mut(&key) else {
@@ -288,36 +298,38 @@ impl DeletedChannels {
         let Err(position) = row.members.binary_search(&origin.member) else {
             return Ok(false);
         };
-        if origin.at.abs_diff(row.at) > REMEMBERED {
+        if origin.at.abs_diff(row.at) > DELETION_TTL_MS {
             return Ok(false);
         }
-        let of = |row: &DeletedRow| Row::Deleted(topic.into(), channel.into(), row.clone());
-        let old = of(row);
+        let to_row = |row: &DeletedChannelRow| {
+            Row::DeletedChannel(topic.into(), channel.into(), row.clone())
+        };
+        let old = to_row(row);
         row.members.insert(position, origin.member);
-        log.replace(&old, &of(row))?;
+        change_set.replace(&old, &to_row(row))?;
         Ok(true)
     }
 
-    fn forget_old(&mut self, now: UnixMillis, log: &mut RowLog) -> Result<()> {
-        for _ in 0..FORGOTTEN_AT_ONCE {
+    fn evict_expired(&mut self, now: UnixMillis, change_set: &mut ChangeSet) -> Result<()> {
+        for _ in 0..MAX_EVICTIONS_PER_INSERT {
             let Some((at, key)) = self.by_age.first() else {
                 break;
             };
-            if now.abs_diff(*at) <= REMEMBERED && self.channels.len() < MOST {
+            if now.abs_diff(*at) <= DELETION_TTL_MS && self.channels.len() < MAX_DELETED_CHANNELS {
                 break;
             }
             let key = key.clone();
-            self.remove(&key, log)?;
+            self.remove(&key, change_set)?;
         }
         Ok(())
     }
 
-    fn remove(&mut self, key: &Channel, log: &mut RowLog) -> Result<()> {
+    fn remove(&mut self, key: &ChannelKey, change_set: &mut ChangeSet) -> Result<()> {
         if let Some(row) = self.channels.remove(key) {
             let indexed = self.by_age.remove(&(row.at, key.clone()));
             debug_assert!(indexed, "a deleted channel is not indexed by age");
             let (topic, channel) = key.clone();
-            log.remove(&Row::Deleted(topic, channel, row))?;
+            change_set.remove(&Row::DeletedChannel(topic, channel, row))?;
         }
         Ok(())
     }

@@ -14,12 +14,12 @@
 //!   So [`Engine::sync`] adds `fdatasync` on sled's `db` file.
 //! - sled puts a page larger than a quarter of a segment (128 KiB) into a file of its own in
 //!   `blobs/`, never syncs that file, and silently skips it if it is missing later. A leaf holds
-//!   up to 17 values, so values of up to [`LARGEST_SMALL_VALUE`] bytes never get there: callers
+//!   up to 17 values, so values of up to [`MAX_INLINE_VALUE_BYTES`] bytes never get there: callers
 //!   keep to that limit. Once a larger value was written, [`Engine::sync`] looks for such files
 //!   and syncs them.
 //! - When a write fails, sled may never wake the thread that waits in `flush()`, but another call of `flush()` does. So
 //!   a watchdog thread makes that call when a flush takes long.
-//! - It panics on some damaged files: see [`guarded`].
+//! - It panics on some damaged files: see [`catch_corruption`].
 //! - Its recovery silently truncates whatever it cannot read. So the layer above detects damage, by comparing the state
 //!   hash.
 
@@ -35,19 +35,19 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::disk::fs::{parent_of, sync_folder};
+use crate::disk::fs::{parent_dir, sync_dir};
 use crate::disk::write_gate::WriteGate;
 use crate::error::{Error, Result};
-use crate::store::registration_store::expendable::{FOLDER, close_if_failed, remove_leftovers};
+use crate::store::registration_store::expendable::{DIR, close_if_failed, remove_leftovers};
 
 /// Values of up to this many bytes are never moved to a blob file, whatever their neighbours are.
-pub(super) const LARGEST_SMALL_VALUE: usize = 4096;
+pub(super) const MAX_INLINE_VALUE_BYTES: usize = 4096;
 
 /// sled's own default is 1 GB.
 const CACHE_BYTES: u64 = 64 << 20;
 
 /// How long the threads of a previous handle may take to release sled's lock.
-const REOPEN_PATIENCE: Duration = Duration::from_secs(5);
+const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// All tables of one data path. Clones share them.
 #[derive(Clone)]
@@ -65,20 +65,20 @@ impl Engine {
     /// Opens or creates the tables in a subdirectory of the gate's data path.
     pub(super) fn open(gate: &WriteGate) -> Result<Engine> {
         let data_path = gate.data_path();
-        let folder = data_path.join(FOLDER);
-        remove_leftovers(&folder)?;
-        let db = guarded(data_path, || open_db(data_path, &folder))?;
+        let dir = data_path.join(DIR);
+        remove_leftovers(&dir)?;
+        let db = catch_corruption(data_path, || open_db(data_path, &dir))?;
         let engine = Engine(Arc::new(Inner {
             db,
-            syncer: Syncer::new(folder)?,
+            syncer: Syncer::new(dir)?,
             gate: gate.clone(),
         }));
-        watch_flushes(&engine.0).map_err(Error::io("start a thread for", data_path))?;
+        spawn_flush_watchdog(&engine.0).map_err(Error::io("start a thread for", data_path))?;
         // Data written by a killed process is read from the page cache, whether it is durable or
         // not.
         engine.sync()?;
-        engine.0.syncer.sync_names()?;
-        engine.0.syncer.large_values_are_synced();
+        engine.0.syncer.sync_dir_and_config()?;
+        engine.0.syncer.mark_blobs_synced();
         Ok(engine)
     }
 
@@ -99,19 +99,19 @@ impl Engine {
 
     /// Performs a write. A failed one may have been written in part, and closes the gate.
     fn write(&self, write: impl FnOnce() -> sled::Result<()>) -> Result<()> {
-        self.0.gate.check()?;
-        let written = self.attempt("write", write);
+        self.0.gate.check_open()?;
+        let written = self.guarded_call("write", write);
         close_if_failed(&self.0.gate, written)
     }
 
     /// Performs a read or write, which may hit damaged pages.
-    fn attempt<T>(
+    fn guarded_call<T>(
         &self,
         action: &'static str,
-        attempt: impl FnOnce() -> sled::Result<T>,
+        call: impl FnOnce() -> sled::Result<T>,
     ) -> Result<T> {
-        guarded(self.0.gate.data_path(), || {
-            attempt().map_err(|error| self.error(action, error))
+        catch_corruption(self.0.gate.data_path(), || {
+            call().map_err(|error| self.error(action, error))
         })
     }
 
@@ -129,20 +129,20 @@ impl Engine {
 }
 
 /// Turns a panic into [`Error::Corrupt`]: sled has assertions that a damaged file violates.
-pub(super) fn guarded<T>(data_path: &Path, read: impl FnOnce() -> Result<T>) -> Result<T> {
+pub(super) fn catch_corruption<T>(data_path: &Path, read: impl FnOnce() -> Result<T>) -> Result<T> {
     crate::panics::catch(read).unwrap_or_else(|reason| {
         let what = format!("reading it failed unexpectedly ({reason})");
         Err(Error::corrupt(data_path, what))
     })
 }
 
-fn open_db(data_path: &Path, folder: &Path) -> Result<sled::Db> {
+fn open_db(data_path: &Path, dir: &Path) -> Result<sled::Db> {
     let config = sled::Config::new()
-        .path(folder)
+        .path(dir)
         .cache_capacity(CACHE_BYTES)
         // Only `Engine::sync` flushes.
         .flush_every_ms(None);
-    let deadline = Instant::now() + REOPEN_PATIENCE;
+    let deadline = Instant::now() + LOCK_RELEASE_TIMEOUT;
     loop {
         match config.open() {
             // We hold the data path's own lock, so sled's is held by threads of a handle in this
@@ -155,7 +155,7 @@ fn open_db(data_path: &Path, folder: &Path) -> Result<sled::Db> {
                 }
                 thread::sleep(Duration::from_millis(10));
             }
-            outcome => return outcome.map_err(|error| into_error("open", data_path, error)),
+            result => return result.map_err(|error| into_error("open", data_path, error)),
         }
     }
 }
@@ -184,142 +184,139 @@ fn into_error(action: &'static str, data_path: &Path, error: sled::Error) -> Err
 }
 
 /// Interval between checks for a slow flush.
-const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+const FLUSH_WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state needed to sync sled's files beyond its own `flush`.
 pub(super) struct Syncer {
-    folder: PathBuf,
-    syncing: Mutex<Syncing>,
+    dir: PathBuf,
+    state: Mutex<SyncState>,
     /// Counts starts and ends of flushes, so it is odd while one is running.
-    flushes: AtomicU64,
+    flush_sequence: AtomicU64,
     /// Whether values were written that may be in blob files.
-    large_values: AtomicBool,
+    may_have_unsynced_blobs: AtomicBool,
 }
 
-struct Syncing {
+struct SyncState {
     /// Our own descriptor: the kernel reports a write error once per descriptor, so sled cannot
     /// consume the report meant for us.
     file: File,
     /// Blob files that are already synced.
-    blobs: HashSet<OsString>,
+    synced_blobs: HashSet<OsString>,
 }
 
 impl Syncer {
     /// Creates the state for the files in sled's directory.
-    pub(super) fn new(folder: PathBuf) -> Result<Syncer> {
-        let file_path = folder.join("db");
+    pub(super) fn new(dir: PathBuf) -> Result<Syncer> {
+        let file_path = dir.join("db");
         let file = File::options()
             .read(true)
             .write(true)
             .open(&file_path)
             .map_err(Error::io("open", &file_path))?;
         Ok(Syncer {
-            folder,
-            syncing: Mutex::new(Syncing {
+            dir,
+            state: Mutex::new(SyncState {
                 file,
-                blobs: HashSet::new(),
+                synced_blobs: HashSet::new(),
             }),
-            flushes: AtomicU64::new(0),
+            flush_sequence: AtomicU64::new(0),
             // An earlier process may have written some.
-            large_values: AtomicBool::new(true),
+            may_have_unsynced_blobs: AtomicBool::new(true),
         })
     }
 
     /// Makes everything written so far survive a power failure. A failure closes the gate.
     pub(super) fn sync(&self, db: &sled::Db, gate: &WriteGate) -> Result<()> {
-        let mut syncing = self.syncing.lock();
+        let mut state = self.state.lock();
         // Checked under the lock: the sync before this one may have failed.
-        gate.check()?;
-        let outcome = self.flush_and_sync(db, gate, &mut syncing);
-        close_if_failed(gate, outcome)
+        gate.check_open()?;
+        let result = self.flush_and_sync(db, gate, &mut state);
+        close_if_failed(gate, result)
     }
 
-    fn flush_and_sync(&self, db: &sled::Db, gate: &WriteGate, syncing: &mut Syncing) -> Result<()> {
-        self.flushes.fetch_add(1, Ordering::Relaxed);
+    fn flush_and_sync(&self, db: &sled::Db, gate: &WriteGate, state: &mut SyncState) -> Result<()> {
+        self.flush_sequence.fetch_add(1, Ordering::Relaxed);
         let flushed = db.flush();
-        self.flushes.fetch_add(1, Ordering::Relaxed);
+        self.flush_sequence.fetch_add(1, Ordering::Relaxed);
         flushed.map_err(|error| into_error("sync", gate.data_path(), error))?;
-        if self.large_values.load(Ordering::Acquire) {
-            self.sync_blobs(&mut syncing.blobs)?;
+        if self.may_have_unsynced_blobs.load(Ordering::Acquire) {
+            self.sync_blobs(&mut state.synced_blobs)?;
         }
-        syncing
-            .file
-            .sync_data()
-            .map_err(Error::io("sync", &self.folder))
+        state.file.sync_data().map_err(Error::io("sync", &self.dir))
     }
 
     /// Records whether a value may end up in a blob file. Listing the blob directory takes as long as syncing a small
     /// write, so it is skipped until such a value was written.
-    fn note_value(&self, value: &[u8]) {
-        if value.len() > LARGEST_SMALL_VALUE {
-            self.large_values.store(true, Ordering::Release);
+    fn record_value_size(&self, value: &[u8]) {
+        if value.len() > MAX_INLINE_VALUE_BYTES {
+            self.may_have_unsynced_blobs.store(true, Ordering::Release);
         }
     }
 
     /// Records that all blob files are synced.
-    fn large_values_are_synced(&self) {
-        self.large_values.store(false, Ordering::Release);
+    fn mark_blobs_synced(&self) {
+        self.may_have_unsynced_blobs.store(false, Ordering::Release);
     }
 
     fn sync_blobs(&self, synced: &mut HashSet<OsString>) -> Result<()> {
-        let folder = self.folder.join("blobs");
+        let dir = self.dir.join("blobs");
         let mut present = HashSet::new();
-        let mut grown = false;
-        for entry in std::fs::read_dir(&folder).map_err(Error::io("read", &folder))? {
-            let entry = entry.map_err(Error::io("read", &folder))?;
+        let mut has_new_blobs = false;
+        for entry in std::fs::read_dir(&dir).map_err(Error::io("read", &dir))? {
+            let entry = entry.map_err(Error::io("read", &dir))?;
             let name = entry.file_name();
             if !synced.contains(&name) {
-                grown = true;
+                has_new_blobs = true;
                 match File::open(entry.path()).and_then(|file| file.sync_all()) {
                     Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
-                    outcome => outcome.map_err(Error::io("sync", &entry.path()))?,
+                    result => result.map_err(Error::io("sync", &entry.path()))?,
                 }
             }
             present.insert(name);
         }
-        if grown {
-            sync_folder(&folder)?;
+        if has_new_blobs {
+            sync_dir(&dir)?;
         }
         *synced = present;
         Ok(())
     }
 
     /// Syncs the directories, and the configuration file, which sled writes once but never syncs.
-    fn sync_names(&self) -> Result<()> {
-        let settings = self.folder.join("conf");
+    fn sync_dir_and_config(&self) -> Result<()> {
+        let settings = self.dir.join("conf");
         File::open(&settings)
             .and_then(|file| file.sync_all())
             .map_err(Error::io("sync", &settings))?;
-        sync_folder(&self.folder)?;
-        sync_folder(parent_of(&self.folder))
+        sync_dir(&self.dir)?;
+        sync_dir(parent_dir(&self.dir))
     }
 }
 
 /// Starts the watchdog thread, which exits when the engine is dropped.
-fn watch_flushes(engine: &Arc<Inner>) -> std::io::Result<()> {
+fn spawn_flush_watchdog(engine: &Arc<Inner>) -> std::io::Result<()> {
     let engine = Arc::downgrade(engine);
     let thread = thread::Builder::new().name("flush-watch".into());
-    thread.spawn(move || watch(&engine)).map(drop)
+    thread.spawn(move || run_flush_watchdog(&engine)).map(drop)
 }
 
 /// Unblocks a flush that waits for a failed write, by starting another flush. Backs off exponentially from one second,
 /// since a slow disk delays the additional flush as well.
-fn watch(engine: &Weak<Inner>) {
-    let (mut seen, mut looks, mut next) = (0, 0u64, 1);
+fn run_flush_watchdog(engine: &Weak<Inner>) {
+    let (mut seen, mut checks, mut next) = (0, 0u64, 1);
     loop {
-        thread::sleep(WATCH_INTERVAL);
+        thread::sleep(FLUSH_WATCHDOG_INTERVAL);
         let Some(engine) = engine.upgrade() else {
             return;
         };
-        let now = engine.syncer.flushes.load(Ordering::Relaxed);
+        let now = engine.syncer.flush_sequence.load(Ordering::Relaxed);
         if now != seen || now % 2 == 0 {
-            (seen, looks, next) = (now, 0, 1);
+            (seen, checks, next) = (now, 0, 1);
             continue;
         }
-        looks += 1;
-        if looks == next {
+        checks += 1;
+        if checks == next {
             next *= 2;
-            tracing::warn!("disk sync has not finished after {looks} s");
+            tracing::warn!("disk sync has not finished after {checks} s");
             let db = engine.db.clone();
             // Its outcome also reaches the waiting flush. If no thread can be started, a later
             // check retries.
@@ -332,18 +329,18 @@ fn watch(engine: &Weak<Inner>) {
 impl Syncer {
     /// Makes every later sync fail: /dev/null cannot be synced.
     pub(super) fn break_sync(&self) {
-        self.syncing.lock().file = File::open("/dev/null").unwrap();
+        self.state.lock().file = File::open("/dev/null").unwrap();
     }
 }
 
 /// One flush of crossbeam-epoch's collector frees the garbage of this many changes, with a margin.
-const FREED_AT_ONCE: usize = 64;
+const CHANGES_PER_EPOCH_FLUSH: usize = 64;
 
 /// A key and its value.
-pub(crate) type Pair = (Vec<u8>, Vec<u8>);
+pub(crate) type KeyValue = (Vec<u8>, Vec<u8>);
 
 /// A key and its new value; `None` removes it.
-pub(crate) type PairChange = (Vec<u8>, Option<Vec<u8>>);
+pub(crate) type KeyChange = (Vec<u8>, Option<Vec<u8>>);
 
 /// One ordered table. Clones share it.
 #[derive(Clone)]
@@ -359,19 +356,19 @@ impl Table {
 
     /// The value of a key.
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        let value = self.engine.attempt("read", || self.tree.get(key))?;
+        let value = self.engine.guarded_call("read", || self.tree.get(key))?;
         Ok(value.map(|value| value.to_vec()))
     }
 
     /// Sets one key.
     pub(crate) fn insert(&self, key: &[u8], value: Vec<u8>) -> Result<()> {
-        self.engine.0.syncer.note_value(&value);
+        self.engine.0.syncer.record_value_size(&value);
         self.engine.write(|| self.tree.insert(key, value).map(drop))
     }
 
     /// Applies all changes or, after a crash, none. They have no order: if a key occurs several
     /// times, its last change wins.
-    pub(crate) fn batch(&self, changes: impl IntoIterator<Item = PairChange>) -> Result<()> {
+    pub(crate) fn apply_batch(&self, changes: impl IntoIterator<Item = KeyChange>) -> Result<()> {
         let mut changes = changes.into_iter().peekable();
         let first = changes.next();
         if changes.peek().is_none()
@@ -387,7 +384,7 @@ impl Table {
             count += 1;
             match value {
                 Some(value) => {
-                    self.engine.0.syncer.note_value(&value);
+                    self.engine.0.syncer.record_value_size(&value);
                     batch.insert(key, value);
                 }
                 None => batch.remove(key),
@@ -403,7 +400,7 @@ impl Table {
         &self,
         from: &[u8],
         to: Option<&[u8]>,
-    ) -> impl Iterator<Item = Result<Pair>> + use<> {
+    ) -> impl Iterator<Item = Result<KeyValue>> + use<> {
         let engine = self.engine.clone();
         let pairs = match to {
             // sled rejects a range that ends before it starts.
@@ -422,7 +419,7 @@ impl Table {
 /// to crossbeam-epoch's collector, which does a little with each table access, and falls behind
 /// indefinitely if one access changes thousands of rows.
 fn free_replaced(changes: usize) {
-    for _ in 0..=changes / FREED_AT_ONCE {
+    for _ in 0..=changes / CHANGES_PER_EPOCH_FLUSH {
         crossbeam_epoch::pin().flush();
     }
 }
@@ -434,7 +431,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::store::registration_store::sled_engine::Pair;
+    use crate::store::registration_store::sled_engine::KeyValue;
 
     fn open(data_path: &Path) -> Engine {
         Engine::open(&WriteGate::for_tests(data_path)).unwrap()
@@ -442,12 +439,12 @@ mod tests {
 
     #[test]
     fn batches_change_a_table() {
-        let folder = tempfile::tempdir().unwrap();
-        let engine = open(folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open(dir.path());
         let table = engine.table("fruit").unwrap();
         table.insert(b"b", vec![2]).unwrap();
         table
-            .batch([
+            .apply_batch([
                 (b"a".to_vec(), Some(vec![1])),
                 (b"c".to_vec(), Some(vec![3])),
                 (b"b".to_vec(), None),
@@ -457,11 +454,11 @@ mod tests {
         engine.sync().unwrap();
         drop((table, engine));
 
-        let engine = open(folder.path());
+        let engine = open(dir.path());
         let table = engine.table("fruit").unwrap();
         assert_eq!(table.get(b"a").unwrap(), Some(vec![1]));
         assert_eq!(table.get(b"b").unwrap(), None);
-        let found: Vec<Pair> = table
+        let found: Vec<KeyValue> = table
             .range(b"a", Some(b"c"))
             .map(|pair| pair.unwrap())
             .collect();
@@ -472,18 +469,18 @@ mod tests {
 
     #[test]
     fn after_a_failed_sync_nothing_is_written() {
-        let folder = tempfile::tempdir().unwrap();
-        let engine = open(folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open(dir.path());
         let table = engine.table("fruit").unwrap();
         table.insert(b"a", vec![1]).unwrap();
         engine.0.syncer.break_sync();
         assert!(engine.sync().is_err());
-        for outcome in [
+        for result in [
             table.insert(b"b", vec![2]),
-            table.batch([(b"b".to_vec(), Some(vec![2]))]),
+            table.apply_batch([(b"b".to_vec(), Some(vec![2]))]),
             engine.sync(),
         ] {
-            let error = outcome.unwrap_err().to_string();
+            let error = result.unwrap_err().to_string();
             assert!(error.contains("until a restart"), "{error}");
         }
         assert_eq!(table.get(b"b").unwrap(), None);
@@ -491,27 +488,27 @@ mod tests {
 
     #[test]
     fn values_of_the_allowed_size_never_leave_the_synced_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let engine = open(folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open(dir.path());
         let table = engine.table("values").unwrap();
         let blobs = || {
-            std::fs::read_dir(folder.path().join(FOLDER).join("blobs"))
+            std::fs::read_dir(dir.path().join(DIR).join("blobs"))
                 .unwrap()
                 .count()
         };
         for round in 0..4u8 {
             for n in 0..500u32 {
                 table
-                    .insert(&n.to_be_bytes(), vec![round; LARGEST_SMALL_VALUE])
+                    .insert(&n.to_be_bytes(), vec![round; MAX_INLINE_VALUE_BYTES])
                     .unwrap();
             }
             let batch = (500..900u32).map(|n| {
                 (
                     n.to_be_bytes().to_vec(),
-                    Some(vec![round; LARGEST_SMALL_VALUE]),
+                    Some(vec![round; MAX_INLINE_VALUE_BYTES]),
                 )
             });
-            table.batch(batch).unwrap();
+            table.apply_batch(batch).unwrap();
             engine.sync().unwrap();
             assert_eq!(blobs(), 0);
         }
@@ -523,7 +520,7 @@ mod tests {
 
     #[test]
     fn a_panic_while_reading_is_damage() {
-        let error = guarded::<()>(Path::new("data"), || panic!("it broke")).unwrap_err();
+        let error = catch_corruption::<()>(Path::new("data"), || panic!("it broke")).unwrap_err();
         assert!(error.to_string().contains("(it broke)"), "{error}");
     }
 }

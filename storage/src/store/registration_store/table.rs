@@ -13,9 +13,9 @@ use crate::encoding::{decode, encode};
 use crate::error::{Error, Result};
 use crate::registry::db::{Change, RegistrationDb};
 use crate::registry::rows::RowChange;
-use crate::store::registration_store::parcels::StoredTopics;
-use crate::store::registration_store::sled_engine::{Engine, PairChange, Table};
-use crate::store::registration_store::{NUMBER_KEY, TABLE, parcels, read_sealed};
+use crate::store::registration_store::parcels::TopicIndex;
+use crate::store::registration_store::sled_engine::{Engine, KeyChange, Table};
+use crate::store::registration_store::{LEGACY_TABLE_NUMBER_KEY, TABLE_NAME, parcels, read_sealed};
 
 /// Key of the head row, which contains the log position and the state hash. No other row has
 /// this key.
@@ -23,27 +23,27 @@ pub(super) const HEAD_KEY: &[u8] = b"h";
 
 /// A batch blocks all other writers, so a whole registry is written in small batches: of this many values that belong
 /// to no topic, or of topics with this many rows.
-const BATCH_VALUES: usize = 256;
-const BATCH_ROWS: usize = 8 * 1024;
+const MAX_BATCH_VALUES: usize = 256;
+const MAX_BATCH_TOPIC_ROWS: usize = 8 * 1024;
 
 /// The end of the rows that belong to no topic. The topic blocks come after them.
-const ROWS_END: &[u8] = parcels::FIRST_KEY;
+const ROWS_END_KEY: &[u8] = parcels::FIRST_KEY;
 
 /// The table that holds the registry.
 pub(super) struct RegistryTable {
     pub(super) rows: Table,
     /// Shared with the snapshot that is being copied; `None` until it is first needed.
-    topics: Option<Arc<StoredTopics>>,
+    topic_index: Option<Arc<TopicIndex>>,
 }
 
 /// The row that says how far the registry has applied the log.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Head {
+pub(super) struct HeadRow {
     /// The log position.
-    pub(super) mark: Vec<u8>,
+    pub(super) applied_state: Vec<u8>,
     pub(super) state_hash: u128,
     /// The numbers of the blocks that hold the topics.
-    parcels: Range<u64>,
+    blocks: Range<u64>,
 }
 
 /// A record of a table, except its head.
@@ -57,17 +57,20 @@ pub(super) enum Record<'a> {
 impl RegistryTable {
     /// Opens the table, creating it if necessary.
     pub(super) fn open(engine: &Engine, data_path: &Path) -> Result<RegistryTable> {
-        let mut rows = engine.table(TABLE)?;
+        let mut rows = engine.table(TABLE_NAME)?;
         // Up to format 8, it was one of several tables, and this one only had its number.
-        if let Some(number) = read_sealed(data_path, &rows, NUMBER_KEY)? {
+        if let Some(number) = read_sealed(data_path, &rows, LEGACY_TABLE_NUMBER_KEY)? {
             let number: u64 = decode("a table's number", &number)?;
-            rows = engine.table(&format!("{TABLE}-{number}"))?;
+            rows = engine.table(&format!("{TABLE_NAME}-{number}"))?;
         }
-        Ok(RegistryTable { rows, topics: None })
+        Ok(RegistryTable {
+            rows,
+            topic_index: None,
+        })
     }
 
     /// Reads the head; `None` if nothing was ever written.
-    pub(super) fn head(&self, data_path: &Path) -> Result<Option<Head>> {
+    pub(super) fn read_head(&self, data_path: &Path) -> Result<Option<HeadRow>> {
         match read_sealed(data_path, &self.rows, HEAD_KEY)? {
             Some(head) => decode("the registry's head", &head).map(Some),
             None if self.rows.range(b"", None).next().is_none() => Ok(None),
@@ -78,77 +81,77 @@ impl RegistryTable {
     /// Reads all records.
     pub(super) fn load(
         &mut self,
-        head: &Head,
-        mut take: impl FnMut(Record<'_>) -> Result<()>,
+        head: &HeadRow,
+        mut visit: impl FnMut(Record<'_>) -> Result<()>,
     ) -> Result<()> {
-        for_each_row(&self.rows, &mut take)?;
-        let read = |number| read_parcel(&self.rows, number);
-        let take = |name: &_, packed: &_| take(Record::Topic(name, packed));
-        let topics = StoredTopics::load(head.parcels.clone(), read, take)?;
-        self.topics = Some(Arc::new(topics));
+        for_each_row(&self.rows, &mut visit)?;
+        let read = |number| read_block(&self.rows, number);
+        let visit = |name: &_, packed: &_| visit(Record::Topic(name, packed));
+        let topics = TopicIndex::load(head.blocks.clone(), read, visit)?;
+        self.topic_index = Some(Arc::new(topics));
         Ok(())
     }
 
     /// Builds the batch that writes these changes of the registry. Every batch must be applied, in the order of the
     /// calls.
-    pub(super) fn changes(
+    pub(super) fn build_batch(
         &mut self,
         data_path: &Path,
-        taken: Taken,
+        pending: DirtyBatch,
         db: &RegistrationDb,
-    ) -> Result<Vec<PairChange>> {
-        self.find_topics(data_path)?;
-        let mut batch: Vec<PairChange> = taken.rows.into_iter().collect();
-        batch.extend(self.write_topics(db, taken.topics)?);
-        batch.push(self.head_row(&taken.mark, db)?);
+    ) -> Result<Vec<KeyChange>> {
+        self.ensure_topic_index(data_path)?;
+        let mut batch: Vec<KeyChange> = pending.rows.into_iter().collect();
+        batch.extend(self.write_topics(db, pending.topics)?);
+        batch.push(self.head_row(&pending.applied_state, db)?);
         Ok(batch)
     }
 
     /// Writes a whole registry to an empty table, with its head last. Not synced.
-    pub(super) fn fill(&mut self, db: &RegistrationDb, mark: &[u8]) -> Result<()> {
-        self.topics = Some(Arc::default());
-        let mut batch: Vec<PairChange> = Vec::new();
+    pub(super) fn write_all(&mut self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
+        self.topic_index = Some(Arc::default());
+        let mut batch: Vec<KeyChange> = Vec::new();
         for row in db.rows() {
             batch.push((row.key(), Some(row.value()?)));
-            if batch.len() >= BATCH_VALUES {
-                self.rows.batch(batch.drain(..))?;
+            if batch.len() >= MAX_BATCH_VALUES {
+                self.rows.apply_batch(batch.drain(..))?;
             }
         }
-        self.rows.batch(batch)?;
+        self.rows.apply_batch(batch)?;
         let mut topics = Vec::new();
         let mut rows = 0;
         for topic in db.topics_after(None, usize::MAX) {
-            rows += db.rows_of(&topic);
+            rows += db.topic_row_count(&topic);
             topics.push(topic);
-            if rows >= BATCH_ROWS {
+            if rows >= MAX_BATCH_TOPIC_ROWS {
                 rows = 0;
                 let changes = self.write_topics(db, topics.drain(..))?;
-                self.rows.batch(changes)?;
+                self.rows.apply_batch(changes)?;
             }
         }
         let mut last = self.write_topics(db, topics)?;
-        last.push(self.head_row(mark, db)?);
-        self.rows.batch(last)
+        last.push(self.head_row(applied_state, db)?);
+        self.rows.apply_batch(last)
     }
 
     /// A view of the current contents. It must be read before anything else is written.
-    pub(super) fn contents(&mut self, data_path: &Path) -> Result<Contents> {
-        self.find_topics(data_path)?;
-        Ok(Contents {
+    pub(super) fn view(&mut self, data_path: &Path) -> Result<TableView> {
+        self.ensure_topic_index(data_path)?;
+        Ok(TableView {
             rows: self.rows.clone(),
-            topics: self.found_topics()?.clone(),
+            topic_index: self.topic_index_mut()?.clone(),
         })
     }
 
     /// Loads the topic index, unless it is loaded already.
-    fn find_topics(&mut self, data_path: &Path) -> Result<()> {
-        if self.topics.is_some() {
+    fn ensure_topic_index(&mut self, data_path: &Path) -> Result<()> {
+        if self.topic_index.is_some() {
             return Ok(());
         }
-        match self.head(data_path)? {
+        match self.read_head(data_path)? {
             Some(head) => self.load(&head, |_| Ok(())),
             None => {
-                self.topics = Some(Arc::default());
+                self.topic_index = Some(Arc::default());
                 Ok(())
             }
         }
@@ -158,29 +161,29 @@ impl RegistryTable {
         &mut self,
         db: &RegistrationDb,
         names: impl IntoIterator<Item = Arc<str>>,
-    ) -> Result<Vec<PairChange>> {
+    ) -> Result<Vec<KeyChange>> {
         let mut names: Vec<Arc<str>> = names.into_iter().collect();
         // A registry is loaded faster from sorted names.
         names.sort_unstable();
         let topics = names.into_iter().map(|name| {
-            let packed = db.pack(&name)?;
+            let packed = db.encode_topic(&name)?;
             Ok((name, packed))
         });
         let rows = self.rows.clone();
-        let stored = Arc::make_mut(self.found_topics()?);
-        stored.write(topics, |number| read_parcel(&rows, number))
+        let index = Arc::make_mut(self.topic_index_mut()?);
+        index.write(topics, |number| read_block(&rows, number))
     }
 
-    fn found_topics(&mut self) -> Result<&mut Arc<StoredTopics>> {
-        let topics = self.topics.as_mut();
+    fn topic_index_mut(&mut self) -> Result<&mut Arc<TopicIndex>> {
+        let topics = self.topic_index.as_mut();
         topics.ok_or_else(|| Error::invariant("it is not known where the topics are stored"))
     }
 
-    fn head_row(&mut self, mark: &[u8], db: &RegistrationDb) -> Result<PairChange> {
-        let head = Head {
-            mark: mark.to_vec(),
+    fn head_row(&mut self, applied_state: &[u8], db: &RegistrationDb) -> Result<KeyChange> {
+        let head = HeadRow {
+            applied_state: applied_state.to_vec(),
             state_hash: db.state_hash(),
-            parcels: self.found_topics()?.parcels(),
+            blocks: self.topic_index_mut()?.blocks(),
         };
         let head = encode("the registry's head", &head)?;
         Ok((HEAD_KEY.to_vec(), Some(seal(HEAD_KEY, &head))))
@@ -188,87 +191,87 @@ impl RegistryTable {
 }
 
 /// The contents of the table while nothing is written to it.
-pub(super) struct Contents {
+pub(super) struct TableView {
     rows: Table,
-    topics: Arc<StoredTopics>,
+    topic_index: Arc<TopicIndex>,
 }
 
-impl Contents {
+impl TableView {
     /// Drops the reference to the topic index, so that the next write need not clone it.
-    pub(super) fn release(&mut self) {
-        self.topics = Arc::default();
+    pub(super) fn release_index(&mut self) {
+        self.topic_index = Arc::default();
     }
 
     /// Reads all records.
-    pub(super) fn for_each(&self, mut take: impl FnMut(Record<'_>) -> Result<()>) -> Result<()> {
-        for_each_row(&self.rows, &mut take)?;
-        let read = |number| read_parcel(&self.rows, number);
-        let topics = &self.topics;
-        topics.for_each(read, |name, packed| take(Record::Topic(name, packed)))
+    pub(super) fn for_each(&self, mut visit: impl FnMut(Record<'_>) -> Result<()>) -> Result<()> {
+        for_each_row(&self.rows, &mut visit)?;
+        let read = |number| read_block(&self.rows, number);
+        let topics = &self.topic_index;
+        topics.for_each(read, |name, packed| visit(Record::Topic(name, packed)))
     }
 }
 
-fn for_each_row(rows: &Table, take: &mut impl FnMut(Record<'_>) -> Result<()>) -> Result<()> {
-    for pair in rows.range(b"", Some(ROWS_END)) {
+fn for_each_row(rows: &Table, visit: &mut impl FnMut(Record<'_>) -> Result<()>) -> Result<()> {
+    for pair in rows.range(b"", Some(ROWS_END_KEY)) {
         let (key, value) = pair?;
         if key != HEAD_KEY {
-            take(Record::Row(&key, &value))?;
+            visit(Record::Row(&key, &value))?;
         }
     }
     Ok(())
 }
 
-fn read_parcel(rows: &Table, number: u64) -> Result<Vec<u8>> {
-    let keys = parcels::keys(number);
-    let mut parcel = Vec::new();
-    for piece in rows.range(&keys.start, Some(&keys.end)) {
-        parcel.extend(piece?.1);
+fn read_block(rows: &Table, number: u64) -> Result<Vec<u8>> {
+    let keys = parcels::key_range(number);
+    let mut block = Vec::new();
+    for chunk in rows.range(&keys.start, Some(&keys.end)) {
+        block.extend(chunk?.1);
     }
-    Ok(parcel)
+    Ok(block)
 }
 
 /// The number of changes that are always collected before a write. A crash loses none of them,
 /// since the log replays them, and a topic that changes often is written only once.
-const ENOUGH: usize = 4 * 1024;
+const MIN_CHANGES_PER_WRITE: usize = 4 * 1024;
 
 /// A topic is always rewritten as a whole. To bound write amplification, a write is postponed until it rewrites at most
 /// this many rows per change.
-const ROWS_PER_CHANGE: usize = 8;
+const MAX_REWRITTEN_ROWS_PER_CHANGE: usize = 8;
 
 /// The maximum number of changes that are collected, however large the topics are.
-const MOST: usize = 256 * 1024;
+const MAX_CHANGES_PER_WRITE: usize = 256 * 1024;
 
 /// The topics and other rows that have changed.
 #[derive(Default)]
-pub(super) struct Unwritten {
+pub(super) struct DirtySet {
     /// The log position of the last change; `None` if nothing has changed.
-    mark: Option<Vec<u8>>,
+    applied_state: Option<Vec<u8>>,
     topics: HashSet<Arc<str>>,
     rows: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     /// The changed topics that existed before.
-    rewritten: Vec<Arc<str>>,
-    changes: usize,
+    rewritten_topics: Vec<Arc<str>>,
+    change_count: usize,
     /// The number of changes at which a write is due, as last computed.
-    due: Option<usize>,
+    write_threshold: Option<usize>,
 }
 
 /// The changes to write.
-pub(super) struct Taken {
-    pub(super) mark: Vec<u8>,
+pub(super) struct DirtyBatch {
+    pub(super) applied_state: Vec<u8>,
     pub(super) topics: HashSet<Arc<str>>,
     pub(super) rows: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
 }
 
-impl Unwritten {
+impl DirtySet {
     /// Collects changes, and the log position that they lead to.
-    pub(super) fn note(&mut self, changes: Vec<Change>, mark: &[u8]) {
-        self.mark = Some(mark.to_vec());
-        self.changes += changes.len();
+    pub(super) fn record(&mut self, changes: Vec<Change>, applied_state: &[u8]) {
+        self.applied_state = Some(applied_state.to_vec());
+        self.change_count += changes.len();
         for change in changes {
             match change {
                 Change::Topic { name, created } => {
                     if self.topics.insert(name.clone()) && !created {
-                        self.rewritten.push(name);
+                        self.rewritten_topics.push(name);
                     }
                 }
                 Change::Row(RowChange { key, value }) => drop(self.rows.insert(key, value)),
@@ -277,23 +280,31 @@ impl Unwritten {
     }
 
     /// Whether there are enough changes for a write.
-    pub(super) fn is_due(&mut self, db: &RegistrationDb) -> bool {
-        if self.changes < self.due.unwrap_or(ENOUGH) {
+    pub(super) fn is_write_due(&mut self, db: &RegistrationDb) -> bool {
+        if self.change_count < self.write_threshold.unwrap_or(MIN_CHANGES_PER_WRITE) {
             return false;
         }
-        let rows: usize = self.rewritten.iter().map(|topic| db.rows_of(topic)).sum();
-        let due = (rows / ROWS_PER_CHANGE).clamp(ENOUGH, MOST);
-        self.due = Some(due);
-        self.changes >= due
+        let rows: usize = self
+            .rewritten_topics
+            .iter()
+            .map(|topic| db.topic_row_count(topic))
+            .sum();
+        let due = (rows / MAX_REWRITTEN_ROWS_PER_CHANGE)
+            .clamp(MIN_CHANGES_PER_WRITE, MAX_CHANGES_PER_WRITE);
+        self.write_threshold = Some(due);
+        self.change_count >= due
     }
 
     /// Takes everything; `None` if nothing has changed.
-    pub(super) fn take(&mut self) -> Option<Taken> {
-        let Unwritten {
-            mark, topics, rows, ..
+    pub(super) fn take(&mut self) -> Option<DirtyBatch> {
+        let DirtySet {
+            applied_state,
+            topics,
+            rows,
+            ..
         } = std::mem::take(self);
-        Some(Taken {
-            mark: mark?,
+        Some(DirtyBatch {
+            applied_state: applied_state?,
             topics,
             rows,
         })
@@ -308,14 +319,14 @@ mod tests {
     /// Creates channels, one event at a time, until writing is due. Returns the number of changes.
     fn create_until_due(
         db: &mut RegistrationDb,
-        unwritten: &mut Unwritten,
+        dirty: &mut DirtySet,
         channels: impl Iterator<Item = (String, String)>,
     ) -> Option<usize> {
         let mut changes = 0;
         for (topic, channel) in channels {
             let sequence = db.member(1).map_or(0, |member| member.sequence) + 1;
-            changes += create(db, unwritten, sequence, vec![(topic, channel)]);
-            if unwritten.is_due(db) {
+            changes += create(db, dirty, sequence, vec![(topic, channel)]);
+            if dirty.is_write_due(db) {
                 return Some(changes);
             }
         }
@@ -324,7 +335,7 @@ mod tests {
 
     fn create(
         db: &mut RegistrationDb,
-        unwritten: &mut Unwritten,
+        dirty: &mut DirtySet,
         sequence: u64,
         channels: Vec<(String, String)>,
     ) -> usize {
@@ -344,32 +355,35 @@ mod tests {
         };
         let applied = db.apply(&proposal).unwrap();
         let changes = applied.changes.len();
-        unwritten.note(applied.changes, &sequence.to_be_bytes());
+        dirty.record(applied.changes, &sequence.to_be_bytes());
         changes
     }
 
     #[test]
     fn small_topics_are_written_often() {
-        let (mut db, mut unwritten) = (RegistrationDb::new(), Unwritten::default());
+        let (mut db, mut dirty) = (RegistrationDb::new(), DirtySet::default());
         let topics = (0..10_000).map(|number| (format!("topic-{number}"), "channel".into()));
-        let due = create_until_due(&mut db, &mut unwritten, topics).unwrap();
-        assert!((ENOUGH..ENOUGH + 10).contains(&due), "{due}");
-        let taken = unwritten.take().unwrap();
-        assert!(taken.topics.len() > 1000 && taken.rows.len() == 1);
-        assert!(unwritten.take().is_none());
+        let due = create_until_due(&mut db, &mut dirty, topics).unwrap();
+        assert!(
+            (MIN_CHANGES_PER_WRITE..MIN_CHANGES_PER_WRITE + 10).contains(&due),
+            "{due}"
+        );
+        let pending = dirty.take().unwrap();
+        assert!(pending.topics.len() > 1000 && pending.rows.len() == 1);
+        assert!(dirty.take().is_none());
     }
 
     #[test]
     fn large_topics_are_written_rarely() {
-        let (mut db, mut unwritten) = (RegistrationDb::new(), Unwritten::default());
+        let (mut db, mut dirty) = (RegistrationDb::new(), DirtySet::default());
         let channels = |numbers: std::ops::Range<u32>| {
             numbers.map(|number| ("large".to_string(), format!("channel-{number}")))
         };
         let large = channels(0..80_000).collect();
-        create(&mut db, &mut unwritten, 1, large);
-        unwritten.take();
+        create(&mut db, &mut dirty, 1, large);
+        dirty.take();
         let more = channels(80_000..100_000);
-        let due = create_until_due(&mut db, &mut unwritten, more).unwrap();
-        assert!(due > 2 * ENOUGH, "{due}");
+        let due = create_until_due(&mut db, &mut dirty, more).unwrap();
+        assert!(due > 2 * MIN_CHANGES_PER_WRITE, "{due}");
     }
 }

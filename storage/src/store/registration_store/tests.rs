@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::FileExt;
 
-use super::parcels::Parcel;
+use super::parcels::TopicBlock;
 use super::table::HEAD_KEY;
 use super::*;
 use crate::disk::record_file::seal;
@@ -21,49 +21,42 @@ fn registry(topics: u64) -> RegistrationDb {
     db
 }
 
-fn install(store: &RegistrationStore, topics: u64) {
+fn install(store: &CheckpointStore, topics: u64) {
     let db = registry(topics);
-    let mark = topics.to_be_bytes();
-    store.install(&db, &mark).unwrap();
+    let applied_state = topics.to_be_bytes();
+    store.install(&db, &applied_state).unwrap();
 }
 
-fn assert_holds(store: &RegistrationStore, topics: u64) {
+fn assert_topic_count(store: &CheckpointStore, topics: u64) {
     let loaded = store.load().unwrap().unwrap();
-    assert_eq!(loaded.mark, topics.to_be_bytes());
+    assert_eq!(loaded.applied_state, topics.to_be_bytes());
     assert_eq!(loaded.db.state_hash(), registry(topics).state_hash());
 }
 
 #[test]
 fn an_installation_replaces_everything() {
-    let folder = tempfile::tempdir().unwrap();
-    let opened = Store::open(folder.path()).unwrap();
-    let store = opened.registrations();
+    let dir = tempfile::tempdir().unwrap();
+    let data_dir = Store::open(dir.path()).unwrap();
+    let store = data_dir.checkpoint();
     for topics in [1000, 3] {
         install(&store, topics);
-        assert_holds(&store, topics);
+        assert_topic_count(&store, topics);
     }
-    drop((store, opened));
-    assert_holds(&Store::open(folder.path()).unwrap().registrations(), 3);
+    drop((store, data_dir));
+    assert_topic_count(&Store::open(dir.path()).unwrap().checkpoint(), 3);
 }
 
 #[test]
 fn an_unfinished_installation_is_damage() {
-    let folder = tempfile::tempdir().unwrap();
-    let opened = Store::open(folder.path()).unwrap();
-    let store = opened.registrations();
+    let dir = tempfile::tempdir().unwrap();
+    let data_dir = Store::open(dir.path()).unwrap();
+    let store = data_dir.checkpoint();
     install(&store, 3);
-    store.start_over(expendable::discard).unwrap();
+    store.reset(expendable::discard).unwrap();
     assert!(store.load().unwrap().is_none());
     for row in registry(1000).rows() {
         let (key, value) = (row.key(), row.value().unwrap());
-        store
-            .0
-            .current
-            .lock()
-            .table
-            .rows
-            .insert(&key, value)
-            .unwrap();
+        store.0.state.lock().table.rows.insert(&key, value).unwrap();
     }
     let error = store.load().unwrap_err();
     assert!(error.is_damage(), "{error}");
@@ -72,19 +65,22 @@ fn an_unfinished_installation_is_damage() {
 /// Format 8 gave each new table a number.
 #[test]
 fn a_table_with_a_number_is_found() {
-    let folder = tempfile::tempdir().unwrap();
-    let opened = Store::open(folder.path()).unwrap();
-    let store = opened.registrations();
-    let engine = store.0.current.lock().engine.clone();
-    let number = seal(NUMBER_KEY, &encode("a number", &7_u64).unwrap());
-    let numbers = engine.table(TABLE).unwrap();
-    numbers.insert(NUMBER_KEY, number).unwrap();
-    let mut table = RegistryTable::open(&engine, folder.path()).unwrap();
-    table.fill(&registry(5), &5_u64.to_be_bytes()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let data_dir = Store::open(dir.path()).unwrap();
+    let store = data_dir.checkpoint();
+    let engine = store.0.state.lock().engine.clone();
+    let number = seal(
+        LEGACY_TABLE_NUMBER_KEY,
+        &encode("a number", &7_u64).unwrap(),
+    );
+    let numbers = engine.table(TABLE_NAME).unwrap();
+    numbers.insert(LEGACY_TABLE_NUMBER_KEY, number).unwrap();
+    let mut table = RegistryTable::open(&engine, dir.path()).unwrap();
+    table.write_all(&registry(5), &5_u64.to_be_bytes()).unwrap();
     drop((engine, numbers, table, store));
-    opened.close().unwrap();
-    let opened = Store::open(folder.path()).unwrap();
-    assert_holds(&opened.registrations(), 5);
+    data_dir.close().unwrap();
+    let data_dir = Store::open(dir.path()).unwrap();
+    assert_topic_count(&data_dir.checkpoint(), 5);
 }
 
 fn proposal(sequence: u64, events: Vec<Event>) -> Proposal {
@@ -101,24 +97,24 @@ fn proposal(sequence: u64, events: Vec<Event>) -> Proposal {
     }
 }
 
-fn write(store: &RegistrationStore, db: &RegistrationDb) {
-    if let Some(begun) = store.begin_write(db).unwrap() {
-        begun.finish().unwrap();
+fn write(store: &CheckpointStore, db: &RegistrationDb) {
+    if let Some(pending) = store.begin_write(db).unwrap() {
+        pending.finish().unwrap();
     }
 }
 
 /// Deletes a topic and creates it again while its first creation is still being written.
 #[test]
-fn changes_are_noted_while_others_are_written() {
-    let folder = tempfile::tempdir().unwrap();
-    let opened = Store::open(folder.path()).unwrap();
-    let store = opened.registrations();
+fn changes_are_recorded_while_others_are_written() {
+    let dir = tempfile::tempdir().unwrap();
+    let data_dir = Store::open(dir.path()).unwrap();
+    let store = data_dir.checkpoint();
     let mut db = RegistrationDb::new();
     let mut sequence = 0u64;
     let mut apply = |db: &mut RegistrationDb, events: Vec<Event>| {
         sequence += 1;
         let applied = db.apply(&proposal(sequence, events)).unwrap();
-        let _is_due = store.note(db, applied.changes, &sequence.to_be_bytes());
+        let _is_due = store.record_changes(db, applied.changes, &sequence.to_be_bytes());
     };
     let topic = || "orders".to_string();
     let create = || Event::CreateTopic { topic: topic() };
@@ -130,31 +126,31 @@ fn changes_are_noted_while_others_are_written() {
     );
     write(&store, &db);
     apply(&mut db, vec![create()]);
-    let begun = store.begin_write(&db).unwrap().unwrap();
+    let pending = store.begin_write(&db).unwrap().unwrap();
     apply(&mut db, vec![Event::DeleteTopic { topic: topic() }]);
     apply(&mut db, vec![create()]);
     std::thread::scope(|threads| {
         // Waits until the first changes are written.
         let second = threads.spawn(|| write(&store, &db));
-        drop(begun);
+        drop(pending);
         second.join().unwrap();
     });
     let loaded = store.load().unwrap().unwrap();
     assert_eq!(loaded.db.state_hash(), db.state_hash());
-    assert_eq!(loaded.mark, sequence.to_be_bytes());
+    assert_eq!(loaded.applied_state, sequence.to_be_bytes());
 }
 
 #[test]
-fn a_topic_that_was_deleted_and_came_back_leaves_nothing_behind() {
-    let folder = tempfile::tempdir().unwrap();
-    let opened = Store::open(folder.path()).unwrap();
-    let store = opened.registrations();
+fn a_recreated_topic_leaves_no_stale_rows() {
+    let dir = tempfile::tempdir().unwrap();
+    let data_dir = Store::open(dir.path()).unwrap();
+    let store = data_dir.checkpoint();
     let (mut db, mut sequence) = (RegistrationDb::new(), 0u64);
     let mut apply = |events: Vec<Event>| {
         sequence += 1;
         let applied = db.apply(&proposal(sequence, events)).unwrap();
-        let mark = sequence.to_be_bytes();
-        if store.note(&db, applied.changes, &mark) {
+        let applied_state = sequence.to_be_bytes();
+        if store.record_changes(&db, applied.changes, &applied_state) {
             write(&store, &db);
         }
     };
@@ -186,14 +182,14 @@ fn a_topic_that_was_deleted_and_came_back_leaves_nothing_behind() {
 }
 
 #[test]
-fn missing_changed_and_added_rows_are_noticed() {
-    let folder = tempfile::tempdir().unwrap();
-    let opened = Store::open(folder.path()).unwrap();
-    let store = opened.registrations();
-    let topics = parcels::keys(0).start;
+fn missing_changed_and_added_rows_are_detected() {
+    let dir = tempfile::tempdir().unwrap();
+    let data_dir = Store::open(dir.path()).unwrap();
+    let store = data_dir.checkpoint();
+    let topics = parcels::key_range(0).start;
     let member = Row::Member(1, Default::default());
-    let mut more = Parcel::default();
-    let packed = registry(10).pack("topic-4").unwrap();
+    let mut more = TopicBlock::default();
+    let packed = registry(10).encode_topic("topic-4").unwrap();
     more.add("topic-x", packed.as_deref()).unwrap();
     let (_, unknown_topic) = more.rows(0).next().unwrap();
     let damages: [(Vec<u8>, Option<Vec<u8>>); 7] = [
@@ -207,53 +203,53 @@ fn missing_changed_and_added_rows_are_noticed() {
     ];
     for (key, value) in damages {
         install(&store, 10);
-        let rows = store.0.current.lock().table.rows.clone();
+        let rows = store.0.state.lock().table.rows.clone();
         let damage = format!("{} {value:?}", key.escape_ascii());
-        rows.batch([(key, value)]).unwrap();
+        rows.apply_batch([(key, value)]).unwrap();
         let error = store.load().expect_err(&damage);
         assert!(matches!(error, Error::Corrupt { .. }), "{error:?}");
     }
 }
 
 #[test]
-fn no_row_has_a_key_of_the_table() {
-    for key in [HEAD_KEY, NUMBER_KEY] {
+fn no_row_uses_a_reserved_key() {
+    for key in [HEAD_KEY, LEGACY_TABLE_NUMBER_KEY] {
         assert!(Row::decode(key, &[]).is_err());
     }
 }
 
 #[test]
-fn damaged_tables_are_found_by_a_snapshot_and_written_anew() {
-    let folder = tempfile::tempdir().unwrap();
-    let opened = Store::open(folder.path()).unwrap();
-    let (store, files) = (opened.registrations(), opened.snapshots());
+fn damaged_tables_are_detected_by_a_snapshot_and_rewritten() {
+    let dir = tempfile::tempdir().unwrap();
+    let data_dir = Store::open(dir.path()).unwrap();
+    let (store, files) = (data_dir.checkpoint(), data_dir.snapshots());
     install(&store, 1000);
-    let (db, mark) = (registry(1000), 1000_u64.to_be_bytes());
+    let (db, applied_state) = (registry(1000), 1000_u64.to_be_bytes());
     let snapshot = |index| {
-        let frozen = store.freeze(&db, &mark).unwrap().unwrap();
-        frozen.write_to(&files, index)
+        let frozen = store.freeze(&db, &applied_state).unwrap().unwrap();
+        frozen.write_snapshot(&files, index)
     };
     snapshot(1).unwrap();
     // A page lost by sled shows up as missing rows.
-    let rows = store.0.current.lock().table.rows.clone();
-    let lost = parcels::keys(0).start;
-    rows.batch([(lost, None)]).unwrap();
+    let rows = store.0.state.lock().table.rows.clone();
+    let lost = parcels::key_range(0).start;
+    rows.apply_batch([(lost, None)]).unwrap();
     let error = snapshot(2).unwrap_err();
     assert!(error.is_damage(), "{error}");
     assert_eq!(files.newest(), Some(1));
 
-    store.replace_damaged(&db, &mark).unwrap();
-    assert!(folder.path().join("sled.damaged").exists());
+    store.replace_damaged(&db, &applied_state).unwrap();
+    assert!(dir.path().join("sled.damaged").exists());
     snapshot(2).unwrap();
     assert_eq!(files.newest(), Some(2));
-    drop((store, rows, files, opened));
-    let opened = Store::open(folder.path()).unwrap();
-    assert_holds(&opened.registrations(), 1000);
+    drop((store, rows, files, data_dir));
+    let data_dir = Store::open(dir.path()).unwrap();
+    assert_topic_count(&data_dir.checkpoint(), 1000);
 }
 
 /// sled reads a page when a write first needs it, so damage may surface long after the start.
 #[test]
-fn damage_that_a_write_finds_costs_only_the_tables() {
+fn damage_detected_by_a_write_affects_only_the_tables() {
     type Damage = fn(&std::fs::File, u64) -> std::io::Result<()>;
     let damages: [(&str, Damage); 3] = [
         ("zeros", |file, length| {
@@ -265,16 +261,16 @@ fn damage_that_a_write_finds_costs_only_the_tables() {
         ("cut", |file, _| file.set_len(0)),
     ];
     for (name, damage) in damages {
-        let folder = tempfile::tempdir().unwrap();
-        let opened = Store::open(folder.path()).unwrap();
-        install(&opened.registrations(), 3000);
-        opened.close().unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let data_dir = Store::open(dir.path()).unwrap();
+        install(&data_dir.checkpoint(), 3000);
+        data_dir.close().unwrap();
 
-        let opened = Store::open(folder.path()).unwrap();
-        let store = opened.registrations();
+        let data_dir = Store::open(dir.path()).unwrap();
+        let store = data_dir.checkpoint();
         let file = std::fs::File::options()
             .write(true)
-            .open(folder.path().join("sled/db"))
+            .open(dir.path().join("sled/db"))
             .unwrap();
         damage(&file, file.metadata().unwrap().len()).unwrap();
         let mut db = registry(3000);
@@ -284,9 +280,9 @@ fn damage_that_a_write_finds_costs_only_the_tables() {
                 channel: format!("channel-{sequence}"),
             });
             let applied = db.apply(&proposal(sequence, events.collect())).unwrap();
-            let _is_due = store.note(&db, applied.changes, b"mark");
-            let begun = store.begin_write(&db);
-            let written = begun.and_then(|begun| begun.map_or(Ok(()), Writing::finish));
+            let _is_due = store.record_changes(&db, applied.changes, b"mark");
+            let pending = store.begin_write(&db);
+            let written = pending.and_then(|pending| pending.map_or(Ok(()), PendingWrite::finish));
             if let Err(error) = &written {
                 assert!(matches!(error, Error::Corrupt { .. }), "{name}: {error:?}");
                 store.replace_damaged(&db, b"mark").unwrap();
@@ -296,11 +292,11 @@ fn damage_that_a_write_finds_costs_only_the_tables() {
         assert!(!change(2).0, "{name}: the write needs no damaged page");
         let (written, state_hash) = change(3);
         assert!(written, "{name}: the new tables are damaged");
-        assert_eq!(opened.log().failure(), None, "{name}");
+        assert_eq!(data_dir.log().write_failure(), None, "{name}");
         drop(store);
-        opened.close().unwrap();
-        let opened = Store::open(folder.path()).unwrap();
-        let loaded = opened.registrations().load().unwrap().unwrap();
+        data_dir.close().unwrap();
+        let data_dir = Store::open(dir.path()).unwrap();
+        let loaded = data_dir.checkpoint().load().unwrap().unwrap();
         assert_eq!(loaded.db.state_hash(), state_hash, "{name}");
     }
 }

@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use raftlookupd_storage::feature_level::LEVEL;
+use raftlookupd_storage::feature_level::CURRENT_LEVEL;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::watch;
 
@@ -251,7 +251,7 @@ impl Me {
             start: self.lineage.current().unwrap_or_default(),
             place: self.place(),
             software: env!("CARGO_PKG_VERSION").to_string(),
-            level: LEVEL,
+            level: CURRENT_LEVEL,
         }
     }
 }

@@ -3,29 +3,29 @@
 
 use std::collections::BTreeMap;
 
-use super::super::RowLog;
+use super::super::ChangeSet;
 use super::*;
 use crate::registry::event::{Event, MemberBatch, Proposal};
 use crate::registry::rows::MemberRow;
 use crate::registry::values::PeerInfo;
 
 /// The topic `orders`, registered by h1 at member 1.
-struct Story {
+struct Fixture {
     db: RegistrationDb,
     batches: BTreeMap<MemberId, (u64, u64)>,
     now: UnixMillis,
 }
 
-impl Story {
-    fn new() -> Story {
-        let mut story = Story {
+impl Fixture {
+    fn new() -> Fixture {
+        let mut fixture = Fixture {
             db: RegistrationDb::new(),
             batches: BTreeMap::new(),
             now: 100_000,
         };
-        story.attach(1);
-        story.claim(1, "orders", None);
-        story
+        fixture.attach(1);
+        fixture.claim(1, "orders", None);
+        fixture
     }
 
     fn apply(&mut self, member: MemberId, events: Vec<Event>) {
@@ -41,12 +41,17 @@ impl Story {
         self.propose(vec![batch], Vec::new());
     }
 
-    fn own(&mut self, event: Event) {
+    fn apply_leader_event(&mut self, event: Event) {
         self.propose(Vec::new(), vec![event]);
     }
 
-    fn propose(&mut self, batches: Vec<MemberBatch>, own: Vec<Event>) {
-        self.db.apply(&Proposal { batches, own }).unwrap();
+    fn propose(&mut self, batches: Vec<MemberBatch>, leader_events: Vec<Event>) {
+        self.db
+            .apply(&Proposal {
+                batches,
+                leader_events,
+            })
+            .unwrap();
     }
 
     fn attach(&mut self, member: MemberId) {
@@ -72,7 +77,7 @@ impl Story {
     }
 
     fn away(&mut self, member: MemberId) {
-        self.own(Event::Away {
+        self.apply_leader_event(Event::Away {
             member,
             last_heard: self.now - 3_000,
             at: self.now,
@@ -88,21 +93,21 @@ impl Story {
         self.apply(1, vec![tombstone]);
     }
 
-    fn lifetimes(&self) -> Lifetimes {
-        Lifetimes {
+    fn context(&self) -> QueryContext {
+        QueryContext {
             now: self.now,
-            tombstone: 45_000,
-            away: 300_000,
+            tombstone_lifetime_ms: 45_000,
+            away_timeout_ms: 300_000,
         }
     }
 
-    fn explain(&self) -> Explanation {
-        self.db.explain("orders", &h1(), self.lifetimes()).unwrap()
+    fn explain(&self) -> ProducerExplanation {
+        self.db.explain("orders", &h1(), self.context()).unwrap()
     }
 
     /// Whether the producer is listed, and the reason why each member's attachment does not list
     /// it.
-    fn hidden(&self) -> (bool, Vec<(MemberId, Option<Hidden>)>) {
+    fn visibility(&self) -> (bool, Vec<(MemberId, Option<HiddenReason>)>) {
         let explained = self.explain();
         let hidden = explained
             .attachments
@@ -120,8 +125,8 @@ fn h1() -> ProducerId {
 }
 
 #[test]
-fn a_listed_producer() {
-    let story = Story::new();
+fn a_listed_producer_is_explained() {
+    let fixture = Fixture::new();
     let attachment = ExplainedAttachment {
         member: 1,
         since: 100_000,
@@ -131,123 +136,123 @@ fn a_listed_producer() {
         away_since: None,
         hidden: None,
     };
-    let expected = Explanation {
+    let expected = ProducerExplanation {
         producer: h1(),
         listed: true,
         http_port: Some(4151),
-        tombstone_left: None,
+        tombstone_remaining_ms: None,
         ended: None,
         loss: None,
         attachments: vec![attachment],
     };
-    assert_eq!(story.explain(), expected);
-    let claimants = story
+    assert_eq!(fixture.explain(), expected);
+    let claimants = fixture
         .db
-        .explain_claimants("orders", &[0, 7], story.lifetimes());
+        .explain_claimants("orders", &[0, 7], fixture.context());
     assert_eq!(claimants, [expected]);
 }
 
 #[test]
-fn an_unknown_topic_or_producer() {
-    let mut story = Story::new();
-    assert_eq!(story.db.explain("mails", &h1(), story.lifetimes()), None);
-    let (producer, at) = (h1(), story.now);
-    story.apply(1, vec![Event::Detach { producer, at }]);
-    assert_eq!(story.hidden(), (false, vec![]));
+fn an_unknown_topic_or_producer_is_not_listed() {
+    let mut fixture = Fixture::new();
+    assert_eq!(fixture.db.explain("mails", &h1(), fixture.context()), None);
+    let (producer, at) = (h1(), fixture.now);
+    fixture.apply(1, vec![Event::Detach { producer, at }]);
+    assert_eq!(fixture.visibility(), (false, vec![]));
 }
 
 #[test]
-fn a_producer_that_has_not_registered_the_topic() {
-    let mut story = Story::new();
+fn a_producer_that_has_not_registered_the_topic_is_hidden() {
+    let mut fixture = Fixture::new();
     let topic = "orders".into();
-    story.apply(1, vec![Event::DeleteTopic { topic }]);
+    fixture.apply(1, vec![Event::DeleteTopic { topic }]);
     let topic = "orders".into();
-    story.apply(1, vec![Event::CreateTopic { topic }]);
-    let expected = vec![(1, Some(Hidden::NotRegistered))];
-    assert_eq!(story.hidden(), (false, expected));
-    let claimants = story
+    fixture.apply(1, vec![Event::CreateTopic { topic }]);
+    let expected = vec![(1, Some(HiddenReason::NotRegistered))];
+    assert_eq!(fixture.visibility(), (false, expected));
+    let claimants = fixture
         .db
-        .explain_claimants("orders", &[0], story.lifetimes());
+        .explain_claimants("orders", &[0], fixture.context());
     assert!(claimants.is_empty(), "{claimants:?}");
 }
 
 #[test]
-fn a_silent_producer_is_listed_by_another_member() {
-    let mut story = Story::new();
+fn an_inactive_producer_is_listed_through_another_member() {
+    let mut fixture = Fixture::new();
     let silent = |producer| Event::SetActive {
         producer,
         active: false,
     };
-    story.apply(1, vec![silent(h1())]);
-    let expected = (1, Some(Hidden::Inactive));
-    assert_eq!(story.hidden(), (false, vec![expected]));
-    story.attach(2);
-    story.claim(2, "orders", None);
-    assert_eq!(story.hidden(), (true, vec![expected, (2, None)]));
+    fixture.apply(1, vec![silent(h1())]);
+    let expected = (1, Some(HiddenReason::Inactive));
+    assert_eq!(fixture.visibility(), (false, vec![expected]));
+    fixture.attach(2);
+    fixture.claim(2, "orders", None);
+    assert_eq!(fixture.visibility(), (true, vec![expected, (2, None)]));
 }
 
 #[test]
 fn a_member_that_is_away_for_too_long_hides_its_producers() {
-    let mut story = Story::new();
-    story.away(1);
-    story.now += 300_000;
-    assert_eq!(story.hidden(), (true, vec![(1, None)]));
-    assert_eq!(story.explain().attachments[0].away_since, Some(100_000));
-    story.now += 1;
-    let expected = vec![(1, Some(Hidden::MemberAway))];
-    assert_eq!(story.hidden(), (false, expected));
+    let mut fixture = Fixture::new();
+    fixture.away(1);
+    fixture.now += 300_000;
+    assert_eq!(fixture.visibility(), (true, vec![(1, None)]));
+    assert_eq!(fixture.explain().attachments[0].away_since, Some(100_000));
+    fixture.now += 1;
+    let expected = vec![(1, Some(HiddenReason::MemberAway))];
+    assert_eq!(fixture.visibility(), (false, expected));
 }
 
 /// Its attachments are removed step by step.
 #[test]
 fn a_removed_member_hides_at_once() {
-    let mut story = Story::new();
+    let mut fixture = Fixture::new();
     let removed = |row: &mut MemberRow| row.removed = true;
-    story
+    fixture
         .db
-        .change_member(1, &mut RowLog::default(), removed)
+        .change_member(1, &mut ChangeSet::default(), removed)
         .unwrap();
-    let expected = vec![(1, Some(Hidden::MemberRemoved))];
-    assert_eq!(story.hidden(), (false, expected));
+    let expected = vec![(1, Some(HiddenReason::MemberRemoved))];
+    assert_eq!(fixture.visibility(), (false, expected));
 }
 
 #[test]
 fn a_tombstone_hides_for_a_while() {
-    let mut story = Story::new();
-    story.tombstone();
-    story.now += 44_999;
-    assert_eq!(story.hidden(), (false, vec![(1, None)]));
-    assert_eq!(story.explain().tombstone_left, Some(1));
-    story.now += 1;
-    assert_eq!(story.hidden(), (true, vec![(1, None)]));
-    assert_eq!(story.explain().tombstone_left, None);
+    let mut fixture = Fixture::new();
+    fixture.tombstone();
+    fixture.now += 44_999;
+    assert_eq!(fixture.visibility(), (false, vec![(1, None)]));
+    assert_eq!(fixture.explain().tombstone_remaining_ms, Some(1));
+    fixture.now += 1;
+    assert_eq!(fixture.visibility(), (true, vec![(1, None)]));
+    assert_eq!(fixture.explain().tombstone_remaining_ms, None);
 }
 
 #[test]
 fn a_restarted_members_attachments_are_inherited() {
-    let mut story = Story::new();
-    story.batches.insert(1, (2, 0));
-    story.apply(1, Vec::new());
-    assert!(story.explain().attachments[0].inherited);
-    assert!(story.explain().listed);
-    story.attach(1);
-    assert!(!story.explain().attachments[0].inherited);
+    let mut fixture = Fixture::new();
+    fixture.batches.insert(1, (2, 0));
+    fixture.apply(1, Vec::new());
+    assert!(fixture.explain().attachments[0].inherited);
+    assert!(fixture.explain().listed);
+    fixture.attach(1);
+    assert!(!fixture.explain().attachments[0].inherited);
 }
 
 #[test]
 fn the_end_of_a_session_elsewhere_is_shown() {
-    let mut story = Story::new();
-    story.attach(2);
-    story.away(1);
-    let (producer, at) = (h1(), story.now);
-    story.apply(2, vec![Event::Detach { producer, at }]);
-    assert_eq!(story.explain().ended, Some(at));
-    assert!(story.explain().listed);
+    let mut fixture = Fixture::new();
+    fixture.attach(2);
+    fixture.away(1);
+    let (producer, at) = (h1(), fixture.now);
+    fixture.apply(2, vec![Event::Detach { producer, at }]);
+    assert_eq!(fixture.explain().ended, Some(at));
+    assert!(fixture.explain().listed);
 }
 
 #[test]
 fn producers_are_found_by_either_port() {
-    let story = Story::new();
+    let fixture = Fixture::new();
     for (host, port, found) in [
         ("h1", 4150, true),
         ("h1", 4151, true),
@@ -258,7 +263,7 @@ fn producers_are_found_by_either_port() {
         let expected = h1();
         let expected = found.then_some(&expected);
         assert_eq!(
-            story.db.find_producer(host, port),
+            fixture.db.find_producer(host, port),
             expected,
             "{host}:{port}"
         );
@@ -267,56 +272,60 @@ fn producers_are_found_by_either_port() {
 
 #[test]
 fn former_producers_are_those_that_the_history_shows() {
-    let mut story = Story::new();
+    let mut fixture = Fixture::new();
     // The history begins once the cluster's time is known.
-    story.own(Event::Time {
-        at: story.now,
-        longest: 0,
-        retention: 0,
+    fixture.apply_leader_event(Event::ClockTick {
+        at: fixture.now,
+        max_elapsed_ms: 0,
+        retention_ms: 0,
     });
-    let of = |story: &Story, topic| story.db.former_producers(topic);
-    story.claim(1, "mails", None);
-    assert_eq!(of(&story, "mails"), []);
+    let of = |fixture: &Fixture, topic| fixture.db.former_producers(topic);
+    fixture.claim(1, "mails", None);
+    assert_eq!(of(&fixture, "mails"), []);
     let (producer, topic) = (h1(), "mails".into());
     let release = |channel| Event::Release {
         producer,
         topic,
         channel,
     };
-    story.now += 5;
-    story.apply(1, vec![release(None)]);
-    let lost = Loss::Unregistered(story.now);
-    assert_eq!(of(&story, "mails"), [(h1(), lost)]);
-    assert_eq!(story.db.loss("mails", &h1()), Some(lost));
-    story.claim(1, "invoices", Some("print"));
-    story.now += 5;
-    let (producer, at) = (h1(), story.now);
-    story.apply(1, vec![Event::Detach { producer, at }]);
-    let ended = Loss::Disconnected(story.now);
-    assert_eq!(of(&story, "invoices"), [(h1(), ended)]);
-    assert_eq!(of(&story, "mails"), [(h1(), lost)], "it had lost it before");
+    fixture.now += 5;
+    fixture.apply(1, vec![release(None)]);
+    let lost = TopicLoss::Unregistered(fixture.now);
+    assert_eq!(of(&fixture, "mails"), [(h1(), lost)]);
+    assert_eq!(fixture.db.topic_loss("mails", &h1()), Some(lost));
+    fixture.claim(1, "invoices", Some("print"));
+    fixture.now += 5;
+    let (producer, at) = (h1(), fixture.now);
+    fixture.apply(1, vec![Event::Detach { producer, at }]);
+    let ended = TopicLoss::Disconnected(fixture.now);
+    assert_eq!(of(&fixture, "invoices"), [(h1(), ended)]);
+    assert_eq!(
+        of(&fixture, "mails"),
+        [(h1(), lost)],
+        "it had lost it before"
+    );
     // It had `orders` before there was a history.
-    assert_eq!(of(&story, "orders"), []);
-    assert_eq!(story.explain().loss, Some(ended));
-    story.attach(1);
-    assert_eq!(story.explain().loss, None, "it has reconnected");
-    story.claim(1, "invoices", None);
-    assert_eq!(of(&story, "invoices"), []);
+    assert_eq!(of(&fixture, "orders"), []);
+    assert_eq!(fixture.explain().loss, Some(ended));
+    fixture.attach(1);
+    assert_eq!(fixture.explain().loss, None, "it has reconnected");
+    fixture.claim(1, "invoices", None);
+    assert_eq!(of(&fixture, "invoices"), []);
 }
 
 #[test]
 fn deleted_channels_are_shown_until_listed_again() {
-    let mut story = Story::new();
+    let mut fixture = Fixture::new();
     for (topic, channel) in [
         ("order", "a"),
         ("orders", "a"),
         ("orders", "b"),
         ("orders2", "a"),
     ] {
-        story.claim(1, topic, Some(channel));
-        story.now += 1;
+        fixture.claim(1, topic, Some(channel));
+        fixture.now += 1;
         let (topic, channel) = (topic.into(), channel.into());
-        story.apply(1, vec![Event::DeleteChannel { topic, channel }]);
+        fixture.apply(1, vec![Event::DeleteChannel { topic, channel }]);
     }
     let deleted = |at: &[(&str, UnixMillis)]| -> Vec<ChannelDeletion> {
         let deleted = |(name, at): &(&str, UnixMillis)| ChannelDeletion {
@@ -327,7 +336,7 @@ fn deleted_channels_are_shown_until_listed_again() {
         at.iter().map(deleted).collect()
     };
     let both = deleted(&[("a", 100_002), ("b", 100_003)]);
-    assert_eq!(story.db.deleted_channels("orders"), both);
-    story.claim(1, "orders", Some("a"));
-    assert_eq!(story.db.deleted_channels("orders"), both[1..]);
+    assert_eq!(fixture.db.deleted_channels("orders"), both);
+    fixture.claim(1, "orders", Some("a"));
+    assert_eq!(fixture.db.deleted_channels("orders"), both[1..]);
 }

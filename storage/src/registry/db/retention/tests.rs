@@ -6,33 +6,33 @@ use super::*;
 use crate::registry::event::{Event, MemberBatch, Proposal};
 use crate::registry::values::{MemberId, PeerInfo, ProducerId, is_ephemeral};
 
-const RETENTION: u64 = 10_000;
+const RETENTION_MS: u64 = 10_000;
 
 /// The maximum time between two clock ticks that counts.
-const LONGEST: u64 = 2_000;
+const MAX_TICK_MS: u64 = 2_000;
 
 const MEMBERS: [MemberId; 2] = [1, 2];
 
 /// A registry with one nsqd that is connected to two members, and the time.
-struct Story {
+struct Fixture {
     db: RegistrationDb,
     now: UnixMillis,
     /// The last batch of each member.
     sequences: BTreeMap<MemberId, u64>,
 }
 
-impl Story {
-    fn new() -> Story {
-        let mut story = Story {
+impl Fixture {
+    fn new() -> Fixture {
+        let mut fixture = Fixture {
             db: RegistrationDb::new(),
             now: 100_000,
             sequences: BTreeMap::new(),
         };
-        story.pass(0);
+        fixture.advance(0);
         for member in MEMBERS {
-            story.event_of(member, attach());
+            fixture.event_of(member, attach());
         }
-        story
+        fixture
     }
 
     fn event(&mut self, event: Event) {
@@ -40,8 +40,13 @@ impl Story {
     }
 
     fn event_of(&mut self, member: MemberId, event: Event) {
-        let (batches, own) = (vec![self.batch(member, event)], Vec::new());
-        self.db.apply(&Proposal { batches, own }).unwrap();
+        let (batches, leader_events) = (vec![self.batch(member, event)], Vec::new());
+        self.db
+            .apply(&Proposal {
+                batches,
+                leader_events,
+            })
+            .unwrap();
     }
 
     fn batch(&mut self, member: MemberId, event: Event) -> MemberBatch {
@@ -57,30 +62,30 @@ impl Story {
     }
 
     /// Advances the time as the leader does: proposes a clock tick, and marks the idle names.
-    fn pass(&mut self, time: u64) {
+    fn advance(&mut self, time: u64) {
         self.now += time;
-        self.own(Event::Time {
+        self.apply_leader_event(Event::ClockTick {
             at: self.now,
-            longest: LONGEST,
-            retention: RETENTION,
+            max_elapsed_ms: MAX_TICK_MS,
+            retention_ms: RETENTION_MS,
         });
-        let mut behind = None;
+        let mut cursor = None;
         loop {
-            let (names, next) = self.db.idle_after(behind.as_ref(), 3);
-            self.own(Event::Idle { names });
+            let (names, next) = self.db.unmarked_idle_names_after(cursor.as_ref(), 3);
+            self.apply_leader_event(Event::UpdateIdle { names });
             if next.is_none() {
                 break;
             }
-            behind = next;
+            cursor = next;
         }
-        let mut behind = None;
+        let mut cursor = None;
         loop {
-            let (names, next) = self.db.outdated_after(behind.as_ref(), 3);
-            self.own(Event::Idle { names });
+            let (names, next) = self.db.stale_idle_marks_after(cursor.as_ref(), 3);
+            self.apply_leader_event(Event::UpdateIdle { names });
             if next.is_none() {
                 return;
             }
-            behind = next;
+            cursor = next;
         }
     }
 
@@ -88,17 +93,25 @@ impl Story {
     fn restart(&mut self) {
         let loaded = self.db.reloaded().unwrap();
         assert_eq!(loaded.state_hash(), self.db.state_hash());
-        assert_eq!(loaded.idle(99), self.db.idle(99));
-        assert_eq!(loaded.idle_totals(), self.db.idle_totals());
+        assert_eq!(loaded.idle_names(99), self.db.idle_names(99));
+        assert_eq!(
+            loaded.idle_and_pinned_counts(),
+            self.db.idle_and_pinned_counts()
+        );
         self.db = loaded;
     }
 
-    fn own(&mut self, event: Event) {
-        let (batches, own) = (Vec::new(), vec![event]);
-        self.db.apply(&Proposal { batches, own }).unwrap();
+    fn apply_leader_event(&mut self, event: Event) {
+        let (batches, leader_events) = (Vec::new(), vec![event]);
+        self.db
+            .apply(&Proposal {
+                batches,
+                leader_events,
+            })
+            .unwrap();
     }
 
-    fn names(&self) -> BTreeSet<Listed> {
+    fn names(&self) -> BTreeSet<RegistrationKey> {
         self.db
             .topics()
             .flat_map(|topic| {
@@ -106,14 +119,14 @@ impl Story {
                     .channels(topic)
                     .into_iter()
                     .flatten()
-                    .map(move |channel| listed(topic, Some(channel)))
-                    .chain([listed(topic, None)])
+                    .map(move |channel| key(topic, Some(channel)))
+                    .chain([key(topic, None)])
             })
             .collect()
     }
 
     fn has(&self, topic: &str, channel: Option<&str>) -> bool {
-        self.names().contains(&listed(topic, channel))
+        self.names().contains(&key(topic, channel))
     }
 }
 
@@ -133,18 +146,18 @@ fn attach() -> Event {
     }
 }
 
-fn listed(topic: &str, channel: Option<&str>) -> Listed {
+fn key(topic: &str, channel: Option<&str>) -> RegistrationKey {
     (topic.into(), channel.map(Into::into))
 }
 
-fn create((topic, channel): Listed) -> Event {
+fn create((topic, channel): RegistrationKey) -> Event {
     match channel {
         None => Event::CreateTopic { topic },
         Some(channel) => Event::CreateChannel { topic, channel },
     }
 }
 
-fn claim((topic, channel): Listed) -> Event {
+fn claim((topic, channel): RegistrationKey) -> Event {
     let producer = h1();
     Event::Claim {
         producer,
@@ -153,7 +166,7 @@ fn claim((topic, channel): Listed) -> Event {
     }
 }
 
-fn release((topic, channel): Listed) -> Event {
+fn release((topic, channel): RegistrationKey) -> Event {
     let producer = h1();
     Event::Release {
         producer,
@@ -162,7 +175,7 @@ fn release((topic, channel): Listed) -> Event {
     }
 }
 
-fn pin((topic, channel): Listed, pinned: bool) -> Event {
+fn pin((topic, channel): RegistrationKey, pinned: bool) -> Event {
     Event::Pin {
         topic,
         channel,
@@ -170,7 +183,7 @@ fn pin((topic, channel): Listed, pinned: bool) -> Event {
     }
 }
 
-fn declare(set: &str, (topic, channel): Listed, declared: bool) -> Event {
+fn declare(set: &str, (topic, channel): RegistrationKey, declared: bool) -> Event {
     Event::Declare {
         set: set.into(),
         topic,
@@ -181,130 +194,139 @@ fn declare(set: &str, (topic, channel): Listed, declared: bool) -> Event {
 
 #[test]
 fn a_name_is_removed_when_it_was_idle_for_long_enough() {
-    let mut story = Story::new();
+    let mut fixture = Fixture::new();
     for channel in ["old", "used"] {
-        story.event(claim(listed("orders", Some(channel))));
+        fixture.event(claim(key("orders", Some(channel))));
     }
-    story.event(create(listed("mails", Some("archive"))));
-    story.event(release(listed("orders", Some("old"))));
-    story.pass(1_000);
+    fixture.event(create(key("mails", Some("archive"))));
+    fixture.event(release(key("orders", Some("old"))));
+    fixture.advance(1_000);
     for _ in 0..9 {
-        story.pass(1_000);
-        assert_eq!(story.names().len(), 5, "at {}", story.now);
+        fixture.advance(1_000);
+        assert_eq!(fixture.names().len(), 5, "at {}", fixture.now);
     }
-    story.pass(1_000);
-    let left = [listed("orders", None), listed("orders", Some("used"))];
-    assert_eq!(story.names(), left.into());
-    let deletion = story.db.deletion("mails").unwrap();
-    assert_eq!((deletion.action, deletion.at), (Action::Expired, story.now));
+    fixture.advance(1_000);
+    let left = [key("orders", None), key("orders", Some("used"))];
+    assert_eq!(fixture.names(), left.into());
+    let deletion = fixture.db.last_deletion("mails").unwrap();
+    assert_eq!(
+        (deletion.action, deletion.at),
+        (Action::Expired, fixture.now)
+    );
 }
 
 #[test]
 fn declarations_do_not_displace_deletions_from_the_history() {
-    let mut story = Story::new();
-    story.event(create(listed("mails", None)));
-    story.event(Event::DeleteTopic {
+    let mut fixture = Fixture::new();
+    fixture.event(create(key("mails", None)));
+    fixture.event(Event::DeleteTopic {
         topic: "mails".into(),
     });
     for number in 0..3_100 {
-        story.event(declare("shop", listed("orders", None), number % 2 == 0));
+        fixture.event(declare("shop", key("orders", None), number % 2 == 0));
     }
-    assert!(story.db.deletion("mails").is_some());
+    assert!(fixture.db.last_deletion("mails").is_some());
 }
 
 #[test]
 fn time_without_a_leader_does_not_count() {
-    let mut story = Story::new();
-    story.event(create(listed("orders", None)));
-    story.pass(1_000);
+    let mut fixture = Fixture::new();
+    fixture.event(create(key("orders", None)));
+    fixture.advance(1_000);
     // The cluster is off for years; then a clock is wrong, and is set right.
-    story.pass(100_000_000_000);
-    story.now -= 50_000_000_000;
-    story.pass(0);
-    story.pass(1_000);
-    assert!(story.has("orders", None));
-    let (idle, _) = story.db.idle(1);
-    assert_eq!(idle[0].counted, LONGEST + 1_000);
+    fixture.advance(100_000_000_000);
+    fixture.now -= 50_000_000_000;
+    fixture.advance(0);
+    fixture.advance(1_000);
+    assert!(fixture.has("orders", None));
+    let (idle, _) = fixture.db.idle_names(1);
+    assert_eq!(idle[0].idle_ms, MAX_TICK_MS + 1_000);
 }
 
 #[test]
 fn many_names_expire_step_by_step_and_none_is_listed_too_long() {
-    let mut story = Story::new();
+    let mut fixture = Fixture::new();
     for number in 0..500 {
-        story.event(create(listed(&format!("topic-{number}"), Some("a"))));
+        fixture.event(create(key(&format!("topic-{number}"), Some("a"))));
     }
-    story.pass(1_000);
+    fixture.advance(1_000);
     let mut before = 500;
     while before > 0 {
-        story.pass(1_000);
-        let (idle, _) = story.db.idle(1);
-        assert!(idle.iter().all(|idle| idle.counted < RETENTION));
-        let left = story.db.topics().count();
-        assert!(before - left <= REMOVED_AT_ONCE);
+        fixture.advance(1_000);
+        let (idle, _) = fixture.db.idle_names(1);
+        assert!(idle.iter().all(|idle| idle.idle_ms < RETENTION_MS));
+        let left = fixture.db.topics().count();
+        assert!(before - left <= MAX_REMOVALS_PER_EVENT);
         before = left;
     }
-    assert!(story.now < 100_000 + RETENTION + 12_000);
+    assert!(fixture.now < 100_000 + RETENTION_MS + 12_000);
     // The marks of the channels, if any, are gone as well.
-    (0..12).for_each(|_| story.pass(1_000));
-    assert_eq!(story.db.idle_totals(), (0, 0));
+    (0..12).for_each(|_| fixture.advance(1_000));
+    assert_eq!(fixture.db.idle_and_pinned_counts(), (0, 0));
 }
 
 #[test]
-fn marks_of_deleted_names_go_at_the_next_search() {
-    let mut story = Story::new();
+fn idle_marks_of_deleted_names_are_removed_by_the_next_scan() {
+    let mut fixture = Fixture::new();
     for number in 0..20 {
-        story.event(claim(listed("orders", None)));
-        story.event(create(listed("orders", Some(&format!("channel-{number}")))));
-        story.pass(10);
-        assert_eq!(story.db.idle_totals(), (1, 0));
+        fixture.event(claim(key("orders", None)));
+        fixture.event(create(key("orders", Some(&format!("channel-{number}")))));
+        fixture.advance(10);
+        assert_eq!(fixture.db.idle_and_pinned_counts(), (1, 0));
         let topic = "orders".into();
-        story.event(Event::DeleteTopic { topic });
+        fixture.event(Event::DeleteTopic { topic });
     }
-    story.pass(10);
-    assert_eq!(story.db.idle_totals(), (0, 0));
+    fixture.advance(10);
+    assert_eq!(fixture.db.idle_and_pinned_counts(), (0, 0));
 }
 
 #[test]
 fn a_claim_in_the_entry_that_would_remove_the_name_keeps_it() {
-    let mut story = Story::new();
-    story.event(create(listed("orders", Some("billing"))));
-    (0..10).for_each(|_| story.pass(1_000));
-    assert_eq!(story.db.next_removal(), Some(1_000));
-    let batch = story.batch(1, claim(listed("orders", Some("billing"))));
-    let time = Event::Time {
-        at: story.now + LONGEST,
-        longest: LONGEST,
-        retention: RETENTION,
+    let mut fixture = Fixture::new();
+    fixture.event(create(key("orders", Some("billing"))));
+    (0..10).for_each(|_| fixture.advance(1_000));
+    assert_eq!(fixture.db.next_removal_in_ms(), Some(1_000));
+    let batch = fixture.batch(1, claim(key("orders", Some("billing"))));
+    let time = Event::ClockTick {
+        at: fixture.now + MAX_TICK_MS,
+        max_elapsed_ms: MAX_TICK_MS,
+        retention_ms: RETENTION_MS,
     };
-    let (batches, own) = (vec![batch], vec![time]);
-    story.db.apply(&Proposal { batches, own }).unwrap();
-    assert!(story.has("orders", Some("billing")));
+    let (batches, leader_events) = (vec![batch], vec![time]);
+    fixture
+        .db
+        .apply(&Proposal {
+            batches,
+            leader_events,
+        })
+        .unwrap();
+    assert!(fixture.has("orders", Some("billing")));
 }
 
 #[derive(Debug, Clone)]
 enum Step {
-    Create(Listed),
-    Claim(MemberId, Listed),
-    Release(MemberId, Listed),
-    Delete(Listed),
-    Pin(Listed, bool),
-    Declare(&'static str, Listed, bool),
+    Create(RegistrationKey),
+    Claim(MemberId, RegistrationKey),
+    Release(MemberId, RegistrationKey),
+    Delete(RegistrationKey),
+    Pin(RegistrationKey, bool),
+    Declare(&'static str, RegistrationKey, bool),
     Tombstone(String),
     /// The nsqd disconnects from a member, and connects again without registering anything.
     Reconnect(MemberId),
     /// A member stops responding, until its next event.
     Away(MemberId),
     /// The leader's scan was slow, so its result may be outdated.
-    Late(Listed),
+    StaleIdleReport(RegistrationKey),
     Restart,
-    Pass(u64),
+    Advance(u64),
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let topic = proptest::sample::select(vec!["a", "b"]);
     let channels = vec![None, Some("x"), Some("y"), Some("z#ephemeral")];
     let channel = proptest::sample::select(channels);
-    let name = (topic.clone(), channel).prop_map(|(topic, channel)| listed(topic, channel));
+    let name = (topic.clone(), channel).prop_map(|(topic, channel)| key(topic, channel));
     let member = proptest::sample::select(MEMBERS.to_vec());
     let of_member = (member.clone(), name.clone());
     let set = proptest::sample::select(vec!["s", "t"]);
@@ -313,16 +335,16 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         2 => of_member.clone().prop_map(|(member, name)| Step::Claim(member, name)),
         2 => of_member.prop_map(|(member, name)| Step::Release(member, name)),
         1 => name.clone().prop_map(Step::Delete),
-        1 => name.clone().prop_map(Step::Late),
+        1 => name.clone().prop_map(Step::StaleIdleReport),
         1 => (name.clone(), any::<bool>()).prop_map(|(name, pinned)| Step::Pin(name, pinned)),
         1 => (set, name, any::<bool>()).prop_map(|(set, name, declared)| Step::Declare(set, name, declared)),
         1 => topic.prop_map(|topic| Step::Tombstone(topic.into())),
         1 => member.clone().prop_map(Step::Reconnect),
         1 => member.prop_map(Step::Away),
         1 => Just(Step::Restart),
-        9 => (0..4_000u64).prop_map(Step::Pass),
+        9 => (0..4_000u64).prop_map(Step::Advance),
         // The cluster is off for longer than the retention.
-        1 => Just(Step::Pass(RETENTION * 5)),
+        1 => Just(Step::Advance(RETENTION_MS * 5)),
     ];
     proptest::collection::vec(step, 1..120)
 }
@@ -331,24 +353,24 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 #[derive(Default)]
 struct Model {
     /// Each name with the clock's reading when it was found idle.
-    names: BTreeMap<Listed, Option<u64>>,
-    claims: BTreeSet<(MemberId, Listed)>,
+    names: BTreeMap<RegistrationKey, Option<u64>>,
+    claims: BTreeSet<(MemberId, RegistrationKey)>,
     away: BTreeSet<MemberId>,
     /// Each name with the set that declares it; with no set for an operator.
-    pinned: BTreeSet<(&'static str, Listed)>,
-    reading: u64,
+    pinned: BTreeSet<(&'static str, RegistrationKey)>,
+    uptime_ms: u64,
 }
 
 /// Whether a name is this one, or a channel of it.
-fn is_within((topic, channel): &Listed, outer: &Listed) -> bool {
+fn is_within((topic, channel): &RegistrationKey, outer: &RegistrationKey) -> bool {
     *topic == outer.0 && (outer.1.is_none() || *channel == outer.1)
 }
 
 impl Model {
-    fn is_idle(&self, name: &Listed) -> bool {
+    fn is_idle(&self, name: &RegistrationKey) -> bool {
         let claimed = self.claims.iter().any(|(_, claimed)| claimed == name);
         // Sets keep only the channels that they declare.
-        let pinned = |(set, pin): &(&str, Listed)| {
+        let pinned = |(set, pin): &(&str, RegistrationKey)| {
             if set.is_empty() {
                 is_within(name, pin) || is_within(pin, name)
             } else {
@@ -358,23 +380,23 @@ impl Model {
         !claimed && !self.pinned.iter().any(pinned)
     }
 
-    fn remove(&mut self, outer: &Listed) {
+    fn remove(&mut self, outer: &RegistrationKey) {
         self.names.retain(|name, _| !is_within(name, outer));
         self.claims.retain(|(_, name)| !is_within(name, outer));
     }
 
     /// Removes claims, and ephemeral channels with their last one.
-    fn unclaim(&mut self, goes: impl Fn(MemberId, &Listed) -> bool) {
+    fn unclaim(&mut self, is_removed: impl Fn(MemberId, &RegistrationKey) -> bool) {
         let all = std::mem::take(&mut self.claims);
-        let goes = |(member, name): &(MemberId, Listed)| goes(*member, name);
-        let (gone, left): (BTreeSet<_>, BTreeSet<_>) = all.into_iter().partition(goes);
+        let is_removed = |(member, name): &(MemberId, RegistrationKey)| is_removed(*member, name);
+        let (gone, left): (BTreeSet<_>, BTreeSet<_>) = all.into_iter().partition(is_removed);
         self.claims = left;
         for (_, name) in gone {
             self.drop_ephemeral(&name);
         }
     }
 
-    fn drop_ephemeral(&mut self, name: &Listed) {
+    fn drop_ephemeral(&mut self, name: &RegistrationKey) {
         let claimed = self.claims.iter().any(|(_, claimed)| claimed == name);
         if !claimed && name.1.as_deref().is_some_and(is_ephemeral) {
             self.names.remove(name);
@@ -420,9 +442,9 @@ impl Model {
                 self.unclaim(|of, _| of == *member);
             }
             Step::Away(member) => drop(self.away.insert(*member)),
-            Step::Late(name) => self.examine(name),
+            Step::StaleIdleReport(name) => self.examine(name),
             Step::Tombstone(_) | Step::Restart => {}
-            Step::Pass(time) => self.pass(*time),
+            Step::Advance(time) => self.advance(*time),
         }
         if matches!(
             step,
@@ -432,23 +454,24 @@ impl Model {
         }
     }
 
-    fn create(&mut self, name: &Listed) {
+    fn create(&mut self, name: &RegistrationKey) {
         self.names.insert((name.0.clone(), None), None);
         self.names.insert(name.clone(), None);
     }
 
-    fn examine(&mut self, name: &Listed) {
-        let (is_idle, reading) = (self.is_idle(name), self.reading);
+    fn examine(&mut self, name: &RegistrationKey) {
+        let (is_idle, uptime_ms) = (self.is_idle(name), self.uptime_ms);
         if let Some(marked) = self.names.get_mut(name) {
-            *marked = is_idle.then(|| marked.unwrap_or(reading));
+            *marked = is_idle.then(|| marked.unwrap_or(uptime_ms));
         }
     }
 
-    fn pass(&mut self, time: u64) {
-        self.reading += time.min(LONGEST);
-        let too_old =
-            |marked: &Option<u64>| marked.is_some_and(|marked| marked + RETENTION <= self.reading);
-        let expired: Vec<Listed> = self
+    fn advance(&mut self, time: u64) {
+        self.uptime_ms += time.min(MAX_TICK_MS);
+        let too_old = |marked: &Option<u64>| {
+            marked.is_some_and(|marked| marked + RETENTION_MS <= self.uptime_ms)
+        };
+        let expired: Vec<RegistrationKey> = self
             .names
             .iter()
             .filter(|(_, marked)| too_old(marked))
@@ -461,7 +484,7 @@ impl Model {
                 self.names.insert(name, None);
             }
         }
-        let names: Vec<Listed> = self.names.keys().cloned().collect();
+        let names: Vec<RegistrationKey> = self.names.keys().cloned().collect();
         for name in names {
             // The channels of an idle topic are removed with it.
             let covered = name.1.is_some() && self.is_idle(&(name.0.clone(), None));
@@ -472,7 +495,7 @@ impl Model {
     }
 }
 
-impl Story {
+impl Fixture {
     fn step(&mut self, step: Step) {
         match step {
             Step::Create(name) => self.event(create(name)),
@@ -495,15 +518,17 @@ impl Story {
             }
             Step::Away(member) => {
                 let (last_heard, at) = (self.now, self.now);
-                self.own(Event::Away {
+                self.apply_leader_event(Event::Away {
                     member,
                     last_heard,
                     at,
                 });
             }
-            Step::Late(name) => self.own(Event::Idle { names: vec![name] }),
+            Step::StaleIdleReport(name) => {
+                self.apply_leader_event(Event::UpdateIdle { names: vec![name] })
+            }
             Step::Restart => self.restart(),
-            Step::Pass(time) => self.pass(time),
+            Step::Advance(time) => self.advance(time),
         }
     }
 }
@@ -511,13 +536,13 @@ impl Story {
 proptest! {
     #[test]
     fn the_registry_keeps_what_the_model_keeps(steps in steps()) {
-        let (mut model, mut story) = (Model::default(), Story::new());
+        let (mut model, mut fixture) = (Model::default(), Fixture::new());
         for step in &steps {
             model.step(step);
-            story.step(step.clone());
-            let names: BTreeSet<Listed> = model.names.keys().cloned().collect();
-            prop_assert_eq!(story.names(), names, "{:?} at {}", step, model.reading);
+            fixture.step(step.clone());
+            let names: BTreeSet<RegistrationKey> = model.names.keys().cloned().collect();
+            prop_assert_eq!(fixture.names(), names, "{:?} at {}", step, model.uptime_ms);
         }
-        story.restart();
+        fixture.restart();
     }
 }
