@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use raftlookupd_raft::{Networks, RateLimit};
+use raftlookupd_raft::{LogRateLimiter, Networks};
 use rustix::io::Errno;
 pub(crate) use sharing::client_key;
 use sharing::{AdmitDecision, ClientUsage, FairShare};
@@ -190,7 +190,7 @@ struct LimiterState {
     evicted: AtomicU64,
     refused: AtomicU64,
     not_allowed: AtomicU64,
-    log_limiter: RateLimit,
+    log_limiter: LogRateLimiter,
 }
 
 /// A connection's slot, which becomes free when this is dropped.
@@ -225,7 +225,7 @@ impl ConnectionLimiter {
             evicted: AtomicU64::default(),
             refused: AtomicU64::default(),
             not_allowed: AtomicU64::default(),
-            log_limiter: RateLimit::default(),
+            log_limiter: LogRateLimiter::default(),
         }))
     }
 

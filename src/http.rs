@@ -42,9 +42,9 @@ use axum::body::{Bytes, HttpBody};
 use axum::http::Request;
 use axum::http::header::ACCEPT;
 use axum::response::{IntoResponse, Response};
-use raftlookupd_raft::health::for_people;
+use raftlookupd_raft::health::human_duration;
 use raftlookupd_raft::storage::registry::db::QueryContext;
-use raftlookupd_raft::{Registry, Startup};
+use raftlookupd_raft::{NodeHandle, StartupStatus};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
@@ -249,14 +249,14 @@ pub(crate) struct AppState {
     /// The sessions of nsqds.
     pub(crate) owner: OwnerHandle,
     /// The registry, once it has loaded.
-    pub(crate) registry: watch::Receiver<Option<Registry>>,
+    pub(crate) registry: watch::Receiver<Option<NodeHandle>>,
     /// Reports what the member is waiting for while the registry loads.
-    pub(crate) startup: Startup,
+    pub(crate) startup: StartupStatus,
 }
 
 impl AppState {
     /// Returns the registry, after waiting briefly for it to load.
-    pub(crate) async fn registry(&self) -> Result<Registry, HttpError> {
+    pub(crate) async fn registry(&self) -> Result<NodeHandle, HttpError> {
         if let Some(registry) = &*self.registry.borrow() {
             return Ok(registry.clone());
         }
@@ -271,14 +271,14 @@ impl AppState {
 
     /// The error while the registry is loading.
     pub(crate) fn loading_error(&self) -> HttpError {
-        HttpError::Loading(self.startup.reason().map(|(reason, since)| {
-            let since = for_people(since);
+        HttpError::Loading(self.startup.wait_reason().map(|(reason, since)| {
+            let since = human_duration(since);
             format!("waiting for {since}: {reason}")
         }))
     }
 
     /// Returns the current time and the timeouts that queries about producers need.
-    pub(crate) fn query_context(&self, registry: &Registry) -> QueryContext {
+    pub(crate) fn query_context(&self, registry: &NodeHandle) -> QueryContext {
         QueryContext {
             now: registry.now(),
             tombstone_lifetime_ms: to_millis(self.tombstone_lifetime),

@@ -63,7 +63,8 @@ fn member_main(args: Vec<OsString>) -> ExitCode {
                 tracing::warn!("{warning}");
             }
             let result = block_on(run_member(*config, log));
-            if let Err(error @ Error::Fatal(raftlookupd_raft::Error::Outdated(_))) = &result {
+            if let Err(error @ Error::Fatal(raftlookupd_raft::Error::DataPathOutdated(_))) = &result
+            {
                 tracing::warn!(%error, "starting again");
                 drop(log_guard);
                 settings.fatal(&format!("cannot start again: {}", restart()));

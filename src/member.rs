@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 use raftlookupd_raft::health::CommonSetting;
 use raftlookupd_raft::storage::store::is_in_use;
 use raftlookupd_raft::{
-    Forming, MemberConfig, Networks, Registry, Startup, Tasks, UnusableFiles, registration_patience,
+    BootstrapMode, MemberConfig, Networks, NodeHandle, StartupStatus, Tasks, UnusableFiles,
+    registration_timeout,
 };
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
@@ -75,12 +76,12 @@ async fn run_with(
     let timeout = config.inactive_producer_timeout;
     let (_, election_timeout) = config.raft_timing();
     let owner_settings = OwnerSettings {
-        commit_timeout: registration_patience(election_timeout.start),
+        commit_timeout: registration_timeout(election_timeout.start),
         ..OwnerSettings::with_timeout(timeout)
     };
     let owner = OwnerHandle::new(owner_settings, registry.clone(), metrics.clone());
     tasks.spawn(owner.clone().run(timeout));
-    let startup = Startup::default();
+    let startup = StartupStatus::default();
     let deps = ServerDeps {
         metrics: metrics.clone(),
         owner: owner.clone(),
@@ -132,8 +133,8 @@ async fn run_with(
         security_settings.publish(&registry);
         started = Some(registry.clone());
         tokio::select! {
-            () = registry.caught_up() => {}
-            error = registry.failed() => return Err(Error::Fatal(error)),
+            () = registry.wait_until_caught_up() => {}
+            error = registry.wait_for_fatal_error() => return Err(Error::Fatal(error)),
         }
         loaded.send_replace(Some(registry.clone()));
         Ok(registry)
@@ -157,7 +158,7 @@ async fn run_with(
             supervisor.tasks.spawn(backups.run());
         }
         supervisor
-            .supervise(async { Err(Error::Fatal(registry.failed().await)) })
+            .supervise(async { Err(Error::Fatal(registry.wait_for_fatal_error().await)) })
             .await
     };
     let ended = tokio::select! {
@@ -186,7 +187,7 @@ struct ServerDeps {
     owner: OwnerHandle,
     tcp_limiter: ConnectionLimiter,
     http_limiter: ConnectionLimiter,
-    startup: Startup,
+    startup: StartupStatus,
 }
 
 impl ServerDeps {
@@ -196,7 +197,7 @@ impl ServerDeps {
         identity: &IdentifyResponse,
         log: Log,
         security: &InterfaceSecurity,
-        registry: watch::Receiver<Option<Registry>>,
+        registry: watch::Receiver<Option<NodeHandle>>,
     ) -> AppState {
         let (_, election_timeout) = config.raft_timing();
         AppState {
@@ -244,7 +245,7 @@ fn connection_limiter(
 fn spawn_systemd_notifier(
     tasks: &mut Tasks,
     owner: OwnerHandle,
-    mut registry: watch::Receiver<Option<Registry>>,
+    mut registry: watch::Receiver<Option<NodeHandle>>,
 ) -> Arc<SystemdNotifier> {
     let notifier = Arc::new(SystemdNotifier::from_environment());
     let reporting = notifier.clone();
@@ -291,14 +292,14 @@ impl Supervisor {
             biased;
             panic = self.panics.wait_for_fatal() => panic,
             done = work => return done,
-            failure = self.tasks.failed() => failure,
+            failure = self.tasks.wait_for_failure() => failure,
             server = self.servers.wait_for_exit() => format!("{server} ended"),
         };
         Err(Error::Bug(reason))
     }
 }
 
-async fn shut_down_node(registry: Registry) {
+async fn shut_down_node(registry: NodeHandle) {
     let closed = tokio::time::timeout(SHUTDOWN_TIMEOUT, registry.shutdown()).await;
     if closed.is_err() {
         tracing::warn!("the registry did not close in time; no acknowledged data is lost");
@@ -312,7 +313,7 @@ struct PeerInterface {
     max_connections: usize,
     security: raftlookupd_raft::Security,
     unusable_files: UnusableFiles,
-    startup: Startup,
+    startup: StartupStatus,
     /// Where nsqds reach this member. It is shared with the other members.
     tcp_address: String,
 }
@@ -340,9 +341,9 @@ async fn start_node(
     data_path: DataPathCandidates,
     config: impl Fn(PathBuf) -> Result<MemberConfig>,
     owner: &OwnerHandle,
-) -> Result<(Registry, Option<ServiceLock>)> {
+) -> Result<(NodeHandle, Option<ServiceLock>)> {
     let start = async |dir: &Path| {
-        let started = Registry::start(config(dir.into())?, owner.shared_owner());
+        let started = NodeHandle::start(config(dir.into())?, owner.shared_owner());
         started.await.map_err(Error::Start)
     };
     let mut dir = &data_path.preferred;
@@ -415,16 +416,16 @@ fn node_config(
         })?;
     let (heartbeat_interval, election_timeout) = config.raft_timing();
     Ok(MemberConfig {
-        most_peer_connections: peers.max_connections,
+        max_peer_connections: peers.max_connections,
         security: peers.security.clone(),
         peer_broadcast_address: config.peer_broadcast_address(peer_port),
         peer_listener: listener,
         peer_allow: config.peer_allow.clone(),
         name: config.name().into(),
         data_path,
-        forming: match &config.initial_cluster {
-            Some(members) => Forming::Initial(members.clone()),
-            None => Forming::Alone,
+        bootstrap_mode: match &config.initial_cluster {
+            Some(members) => BootstrapMode::InitialCluster(members.clone()),
+            None => BootstrapMode::SingleMember,
         },
         heartbeat_interval,
         election_timeout,
@@ -437,8 +438,8 @@ fn node_config(
         scrub_interval: config.scrub_interval,
         registration_retention: config.registration_retention,
         startup: peers.startup.clone(),
-        files: peers.unusable_files.clone(),
-        common: common_settings(config),
+        unusable_files: peers.unusable_files.clone(),
+        common_settings: common_settings(config),
         tcp_address: peers.tcp_address.clone(),
     })
 }
@@ -560,7 +561,7 @@ impl Listeners {
         };
         let data_path = DataPathCandidates::choose(config, local_address(&tcp)?.port());
         let is_alone = || {
-            let alone = raftlookupd_raft::is_alone(&data_path.preferred);
+            let alone = raftlookupd_raft::is_single_member(&data_path.preferred);
             alone.map_err(|error| {
                 explain_permission_error(Error::Start(error), &data_path.preferred)
             })

@@ -18,7 +18,7 @@ use std::time::Duration;
 use crate::accept::ConnectionLimiter;
 use raftlookupd_raft::storage::error::IoErrorCounts;
 use raftlookupd_raft::storage::registry::db::{ProducerStates, QueryContext};
-use raftlookupd_raft::{Measures, Registry};
+use raftlookupd_raft::{NodeHandle, NodeMetrics};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use http::HttpMetrics;
@@ -49,7 +49,7 @@ pub(crate) struct Metrics {
 /// Everything that is read at a scrape.
 pub(crate) struct ScrapeInput<'a> {
     /// `None` until the registry has loaded.
-    pub(crate) registry: Option<(&'a Registry, QueryContext)>,
+    pub(crate) registry: Option<(&'a NodeHandle, QueryContext)>,
     /// Counted in advance, since that takes several steps.
     pub(crate) producers: ProducerStates,
     pub(crate) sessions: SessionCounts,
@@ -135,7 +135,7 @@ impl Metrics {
     pub(crate) fn encode(&self, format: MetricsFormat, input: &ScrapeInput<'_>) -> String {
         let mut encoder = Encoder::new(format);
         self.process.encode(&mut encoder);
-        let node_metrics = input.registry.map(|(registry, _)| registry.measures());
+        let node_metrics = input.registry.map(|(registry, _)| registry.metrics());
         encode_connections(&mut encoder, input, node_metrics.as_ref());
         let status = input.registry.map(|(registry, _)| registry.status());
         cluster::encode_leader(&mut encoder, status.as_ref());
@@ -165,7 +165,7 @@ impl Metrics {
 fn encode_connections(
     encoder: &mut Encoder,
     input: &ScrapeInput<'_>,
-    node_metrics: Option<&Measures>,
+    node_metrics: Option<&NodeMetrics>,
 ) {
     let limiter = || input.connections.into_iter();
     encoder
@@ -194,7 +194,7 @@ fn encode_connections(
     }
     for (reason, count) in node_metrics
         .into_iter()
-        .flat_map(|node_metrics| node_metrics.denied_peers)
+        .flat_map(|node_metrics| node_metrics.denied_connections)
     {
         denied.sample(&[("interface", "peer"), ("how", reason)], count);
     }

@@ -9,22 +9,22 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, join, sink};
 
-use crate::consensus::applied_state::AppliedMark;
+use crate::consensus::applied_state::AppliedState;
 use crate::consensus::plausibility::{check_entries, check_snapshot, check_vote};
-use crate::peer::frames::Frames;
-use crate::peer::identity::handshake::{Introduction, Welcome, receive, send};
-use crate::peer::message::{Class, Request, Response};
+use crate::peer::frames::FramedStream;
+use crate::peer::identity::handshake::{HandshakeRequest, HandshakeResponse, receive, send};
+use crate::peer::message::{ConnectionClass, Request, Response};
 use crate::types::{Entry, LeaderId, LogId};
 
 /// Reads the bytes as a client's, and as a server's.
 pub fn peer_connection(mut input: &[u8]) {
     now(async {
         let mut client = input;
-        if let Some(introduction) = greeting::<Introduction>(&mut client).await {
+        if let Some(introduction) = greeting::<HandshakeRequest>(&mut client).await {
             messages(client, introduction.class, judge).await;
         }
-        if greeting::<Welcome>(&mut input).await.is_some() {
-            messages::<Response>(input, Class::Bulk, |_| {}).await;
+        if greeting::<HandshakeResponse>(&mut input).await.is_some() {
+            messages::<Response>(input, ConnectionClass::Bulk, |_| {}).await;
         }
     });
 }
@@ -34,7 +34,7 @@ pub fn log_entry(input: &[u8]) {
     if let Ok(entry) = decode::<Entry>("a log entry", input) {
         check_round_trip(&entry);
     }
-    if let Ok(mark) = AppliedMark::decode(input) {
+    if let Ok(mark) = AppliedState::decode(input) {
         check_round_trip(&mark);
     }
 }
@@ -52,8 +52,12 @@ where
 }
 
 /// Reads the messages after the handshake.
-async fn messages<T: Serialize + DeserializeOwned>(input: &[u8], class: Class, check: fn(&T)) {
-    let mut frames = Frames::new(join(input, sink()), class.longest_frame());
+async fn messages<T: Serialize + DeserializeOwned>(
+    input: &[u8],
+    class: ConnectionClass,
+    check: fn(&T),
+) {
+    let mut frames = FramedStream::new(join(input, sink()), class.max_frame_bytes());
     while let Ok((_, message)) = frames.receive::<T>().await {
         check_round_trip(&message);
         check(&message);
@@ -100,25 +104,33 @@ mod tests {
     use raftlookupd_storage::event::{BatchResult, MemberBatch, Proposal, Refusal};
 
     use super::*;
-    use crate::peer::frames::to_frame;
-    use crate::peer::identity::handshake::{FORMAT, OLDEST_FORMAT, Recipient};
-    use crate::peer::identity::lineage::{Known, Promises};
+    use crate::peer::frames::encode_frame;
+    use crate::peer::identity::handshake::{MIN_PROTOCOL_VERSION, PROTOCOL_VERSION, Recipient};
+    use crate::peer::identity::lineage::{AckWatermark, PeerRecord};
     use crate::peer::message::{
         Hello, HelloResponse, JoinRequest, KeepAliveResponse, ReadIndexRequest, ReadIndexResponse,
         RemoteError, SubmitBatchRequest,
     };
-    use crate::testing::{create, me, node};
+    use crate::testing::{create_topic, local_identity, node};
     use crate::types::{SnapshotMeta, StoredMembership, Vote};
 
     #[test]
     fn seeds() {
         let connections = [
-            connection(FORMAT, introduction(Class::Bulk), &bulk_requests()),
-            connection(FORMAT, introduction(Class::Small), &small_requests()),
-            connection(OLDEST_FORMAT, welcome(), &responses()),
+            connection(
+                PROTOCOL_VERSION,
+                introduction(ConnectionClass::Bulk),
+                &bulk_requests(),
+            ),
+            connection(
+                PROTOCOL_VERSION,
+                introduction(ConnectionClass::Small),
+                &small_requests(),
+            ),
+            connection(MIN_PROTOCOL_VERSION, welcome(), &responses()),
         ];
         seeds::run("peer_connection", peer_connection, &connections);
-        let mark = AppliedMark {
+        let mark = AppliedState {
             last_applied: Some(id(7)),
             membership: membership(),
         };
@@ -132,37 +144,37 @@ mod tests {
         let mut sent = Vec::new();
         now(async { send(&mut sent, format, &greeting).await.unwrap() });
         for message in messages {
-            sent.extend(to_frame(message, usize::MAX).unwrap());
+            sent.extend(encode_frame(message, usize::MAX).unwrap());
         }
         sent
     }
 
-    fn introduction(class: Class) -> Introduction {
-        Introduction {
-            from: me(1).party(),
+    fn introduction(class: ConnectionClass) -> HandshakeRequest {
+        HandshakeRequest {
+            from: local_identity(1).identity(),
             to: Some(Recipient {
                 id: 2,
                 instance: 20,
             }),
             class,
-            known: Some(Known {
+            peer_record: Some(PeerRecord {
                 id: 2,
                 start: 5,
-                promised: Promises {
+                promised: AckWatermark {
                     term: 3,
                     candidate: 1,
-                    next: 8,
+                    next_index: 8,
                 },
                 incarnation: 1,
             }),
         }
     }
 
-    fn welcome() -> Welcome {
-        Welcome {
-            from: me(2).party(),
-            refused: None,
-            known: None,
+    fn welcome() -> HandshakeResponse {
+        HandshakeResponse {
+            from: local_identity(2).identity(),
+            refusal: None,
+            peer_record: None,
         }
     }
 
@@ -182,14 +194,14 @@ mod tests {
             incarnation: 1,
             sequence: 1,
             at: 1,
-            events: vec![create("t")],
+            events: vec![create_topic("t")],
         }
     }
 
     fn entries() -> [Entry; 3] {
         let proposal = Proposal {
             batches: vec![batch()],
-            own: vec![create("u")],
+            leader_events: vec![create_topic("u")],
         };
         [
             (8, EntryPayload::Blank),
@@ -237,7 +249,7 @@ mod tests {
         Hello {
             name: "m1".into(),
             instance: 10,
-            initial: vec![("m1".into(), "h1:4162".into())],
+            initial_cluster: vec![("m1".into(), "h1:4162".into())],
         }
     }
 
@@ -261,15 +273,15 @@ mod tests {
             Response::KeepAlive(KeepAliveResponse {
                 time: 1,
                 index: 7,
-                without_quorum: Duration::from_millis(5),
+                quorum_age: Duration::from_millis(5),
             }),
             Response::Hello(HelloResponse {
-                me: hello(),
-                belongs_to: Some(7),
-                votes: true,
-                formed: None,
+                identity: hello(),
+                cluster_id: Some(7),
+                is_loaded: true,
+                cluster: None,
             }),
-            Response::Error(RemoteError::Refused("no".into())),
+            Response::Error(RemoteError::Rejected("no".into())),
         ]
     }
 }

@@ -15,15 +15,15 @@ use raftlookupd_storage::disk::fs::AtomicFile;
 use raftlookupd_storage::registry::values::UnixMillis;
 use raftlookupd_storage::snapshots::SnapshotFiles;
 
-use crate::consensus::applied_state::AppliedMark;
+use crate::consensus::applied_state::AppliedState;
 use crate::error::{Error, Result};
-use crate::node::runtime::blocking;
+use crate::node::runtime::run_blocking;
 use crate::types::{LogId, Raft};
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Interval between requests for the snapshot: openraft ignores one while it takes another.
-const AGAIN: Duration = Duration::from_millis(500);
+const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A backup that is ready to be copied: the header, then the file.
 #[derive(Debug)]
@@ -40,7 +40,7 @@ pub struct ReadyBackup {
 
 /// The origin of a backup, as far as the caller knows it.
 #[derive(Debug, Clone)]
-pub(crate) struct Source {
+pub(crate) struct BackupSource {
     pub(crate) cluster: u128,
     pub(crate) member: String,
     pub(crate) software: &'static str,
@@ -52,21 +52,21 @@ pub(crate) struct Source {
 pub(crate) async fn take(
     raft: &Raft,
     snapshots: &SnapshotFiles,
-    wanted: LogId,
-    source: Source,
+    min_log_id: LogId,
+    source: BackupSource,
 ) -> Result<ReadyBackup> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     loop {
-        snapshot_that_has(raft, wanted, begun).await?;
+        wait_for_snapshot(raft, min_log_id, started_at).await?;
         let (snapshots, source) = (snapshots.clone(), source.clone());
-        let opened = blocking(move || open(&snapshots, wanted, source)).await;
+        let opened = run_blocking(move || open_newest(&snapshots, min_log_id, source)).await;
         match opened {
             Ok(Some(taken)) => return Ok(taken),
             Ok(None) => {}
             Err(Error::Storage(error)) if error.is_shortage() => {
-                check_time(begun)?;
+                check_timeout(started_at)?;
                 tracing::warn!(%error, "the snapshot for a backup cannot be opened; retrying");
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(SNAPSHOT_RETRY_INTERVAL).await;
                 continue;
             }
             // The file was removed meanwhile, or is damaged.
@@ -75,20 +75,20 @@ pub(crate) async fn take(
         // Makes the state machine replace the newest file if it is damaged.
         let replaced = raft.get_snapshot().await;
         replaced.map_err(|error| Error::Fatal(error.to_string()))?;
-        check_time(begun)?;
+        check_timeout(started_at)?;
     }
 }
 
 /// Waits for a snapshot that includes this entry, and requests one if there is none.
-async fn snapshot_that_has(raft: &Raft, wanted: LogId, begun: Instant) -> Result<()> {
+async fn wait_for_snapshot(raft: &Raft, min_log_id: LogId, started_at: Instant) -> Result<()> {
     let fatal = |error: &dyn std::fmt::Display| Error::Fatal(error.to_string());
-    while raft.metrics().borrow().snapshot < Some(wanted) {
-        check_time(begun)?;
+    while raft.metrics().borrow().snapshot < Some(min_log_id) {
+        check_timeout(started_at)?;
         let requested = raft.trigger().snapshot().await;
         requested.map_err(|error| fatal(&error))?;
-        let waiting = raft.wait(Some(AGAIN));
+        let waiting = raft.wait(Some(SNAPSHOT_RETRY_INTERVAL));
         let taken = waiting.metrics(
-            |metrics| metrics.snapshot >= Some(wanted),
+            |metrics| metrics.snapshot >= Some(min_log_id),
             "the snapshot for a backup",
         );
         match taken.await {
@@ -99,8 +99,8 @@ async fn snapshot_that_has(raft: &Raft, wanted: LogId, begun: Instant) -> Result
     Ok(())
 }
 
-fn check_time(begun: Instant) -> Result<()> {
-    if begun.elapsed() > PATIENCE {
+fn check_timeout(started_at: Instant) -> Result<()> {
+    if started_at.elapsed() > SNAPSHOT_TIMEOUT {
         Err(Error::StorageFailed(
             "no snapshot could be taken for a backup".into(),
         ))
@@ -110,13 +110,20 @@ fn check_time(begun: Instant) -> Result<()> {
 }
 
 /// Opens the newest snapshot; `None` if it does not include the entry.
-fn open(snapshots: &SnapshotFiles, wanted: LogId, source: Source) -> Result<Option<ReadyBackup>> {
-    let Some(newest) = snapshots.newest().filter(|newest| *newest >= wanted.index) else {
+fn open_newest(
+    snapshots: &SnapshotFiles,
+    min_log_id: LogId,
+    source: BackupSource,
+) -> Result<Option<ReadyBackup>> {
+    let Some(newest) = snapshots
+        .newest()
+        .filter(|newest| *newest >= min_log_id.index)
+    else {
         return Ok(None);
     };
-    let (snapshot, head) = snapshots.open_verified(newest)?;
-    let mark = AppliedMark::decode(&head.applied_state)?;
-    let Some(last) = mark.last_applied else {
+    let (snapshot, snapshot_header) = snapshots.open_verified(newest)?;
+    let applied_state = AppliedState::decode(&snapshot_header.applied_state)?;
+    let Some(last) = applied_state.last_applied else {
         return Ok(None);
     };
     let snapshot_bytes = snapshots.file_size(newest)?;
@@ -125,7 +132,7 @@ fn open(snapshots: &SnapshotFiles, wanted: LogId, source: Source) -> Result<Opti
         member: source.member,
         index: last.index,
         term: last.leader_id.term,
-        state_hash: head.state_hash,
+        state_hash: snapshot_header.state_hash,
         taken_at: source.now,
         stale: source.stale,
     };
@@ -139,7 +146,7 @@ fn open(snapshots: &SnapshotFiles, wanted: LogId, source: Source) -> Result<Opti
 
 impl ReadyBackup {
     /// The length of the whole backup.
-    pub fn bytes(&self) -> u64 {
+    pub fn total_bytes(&self) -> u64 {
         self.header.len() as u64 + self.snapshot_bytes
     }
 
@@ -149,10 +156,10 @@ impl ReadyBackup {
     /// [`Error::Storage`] if it cannot be written.
     pub async fn write(self, path: &Path) -> Result<()> {
         let path = path.to_path_buf();
-        blocking(move || {
+        run_blocking(move || {
             let mut file = AtomicFile::create(&path)?;
-            let mut whole = self.header.chain(self.snapshot.take(self.snapshot_bytes));
-            let copied = std::io::copy(&mut whole, &mut file);
+            let mut contents = self.header.chain(self.snapshot.take(self.snapshot_bytes));
+            let copied = std::io::copy(&mut contents, &mut file);
             copied.map_err(raftlookupd_storage::Error::io("write", file.temp_path()))?;
             Ok(file.commit()?)
         })

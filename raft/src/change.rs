@@ -55,7 +55,7 @@ impl fmt::Display for MembershipChange {
 
 /// The member that a change has affected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Changed {
+pub struct AffectedMember {
     /// The node id of the member that was announced or removed, or that leads now.
     pub id: MemberId,
     /// Its name.
@@ -64,11 +64,11 @@ pub struct Changed {
 
 /// The replication progress of a member, as seen by the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Progress {
+pub struct ReplicationProgress {
     /// The member.
     pub id: MemberId,
     /// The number of log entries that the member lacks; `None` if the leader has never reached it.
     pub lag: Option<u64>,
     /// The time since the leader sent the last message that the member has acknowledged.
-    pub heard: Option<Duration>,
+    pub since_last_ack: Option<Duration>,
 }

@@ -15,31 +15,31 @@ use crate::networks::Networks;
 use crate::peer::connection::Security;
 
 /// A snapshot is taken when the log has grown by this many bytes, however few entries that is.
-pub(crate) const LONGEST_LOG: u64 = 32 * 1024 * 1024;
+pub(crate) const MAX_LOG_GROWTH_BYTES: u64 = 32 * 1024 * 1024;
 
-const SNAPSHOT_CHUNK: u64 = 1024 * 1024;
+const SNAPSHOT_CHUNK_BYTES: u64 = 1024 * 1024;
 
 /// Timeout for sending one chunk of a snapshot. For the last chunk, it includes the installation.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
+const SNAPSHOT_CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Limits the entries in one AppendEntries request. The size in bytes is limited as well.
-const APPEND_ENTRIES: u64 = 64;
+const MAX_APPEND_ENTRIES: u64 = 64;
 
 /// How a member with an empty data path becomes part of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Forming {
+pub enum BootstrapMode {
     /// A cluster of one.
-    Alone,
+    SingleMember,
     /// The initial members, including this one: their names and the `host:port` of their peer interfaces.
-    Initial(BTreeMap<String, String>),
+    InitialCluster(BTreeMap<String, String>),
 }
 
-impl Forming {
+impl BootstrapMode {
     /// (name, address), sorted by name; empty for a cluster of one.
-    pub(crate) fn initial(&self) -> Vec<(String, String)> {
+    pub(crate) fn initial_cluster(&self) -> Vec<(String, String)> {
         match self {
-            Forming::Alone => Vec::new(),
-            Forming::Initial(members) => members.clone().into_iter().collect(),
+            BootstrapMode::SingleMember => Vec::new(),
+            BootstrapMode::InitialCluster(members) => members.clone().into_iter().collect(),
         }
     }
 }
@@ -53,7 +53,7 @@ pub struct MemberConfig {
     pub data_path: PathBuf,
     /// The peer interface's listener. The caller binds it, so that a port conflict is reported
     /// before anything is written to disk. `None` for a cluster of one: see
-    /// [`is_alone`](crate::is_alone).
+    /// [`is_single_member`](crate::is_single_member).
     pub peer_listener: Option<std::net::TcpListener>,
     /// `host:port` at which the other members reach this one.
     pub peer_broadcast_address: String,
@@ -63,10 +63,10 @@ pub struct MemberConfig {
     /// How the connections between members are protected.
     pub security: Security,
     /// How to become part of a cluster if the data path is empty.
-    pub forming: Forming,
+    pub bootstrap_mode: BootstrapMode,
     /// Limits the concurrent connections to the peer interface. Clients that are not known to be members share a
     /// quarter of the connections, and another quarter once they have authenticated with the secret or a certificate.
-    pub most_peer_connections: usize,
+    pub max_peer_connections: usize,
     /// The networks that may connect to the peer interface; `None` for all.
     pub peer_allow: Option<Networks>,
     /// Interval between leader heartbeats.
@@ -93,11 +93,11 @@ pub struct MemberConfig {
     /// How long topics and channels without producers are kept; zero keeps them indefinitely.
     pub registration_retention: Duration,
     /// Settings that the members compare with each other.
-    pub common: Vec<CommonSetting>,
+    pub common_settings: Vec<CommonSetting>,
     /// Reports what the member is waiting for while it starts.
-    pub startup: Startup,
+    pub startup: StartupStatus,
     /// The files that were changed and can no longer be loaded.
-    pub files: UnusableFiles,
+    pub unusable_files: UnusableFiles,
 }
 
 /// Files that were changed and can no longer be loaded, by flag. Clones share the state.
@@ -106,7 +106,7 @@ pub struct UnusableFiles(Arc<Mutex<BTreeMap<String, String>>>);
 
 impl UnusableFiles {
     /// Records why the file of a flag cannot be loaded; `None` clears the error.
-    pub fn note(&self, flag: &str, reason: Option<String>) {
+    pub fn set(&self, flag: &str, reason: Option<String>) {
         let mut reasons = self.0.lock();
         match reason {
             Some(reason) => drop(reasons.insert(flag.into(), reason)),
@@ -125,7 +125,7 @@ impl UnusableFiles {
 }
 
 impl MemberConfig {
-    pub(crate) fn openraft(&self) -> Result<Arc<openraft::Config>> {
+    pub(crate) fn openraft_config(&self) -> Result<Arc<openraft::Config>> {
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let lease = millis(self.election_timeout.end);
         let config = openraft::Config {
@@ -136,12 +136,12 @@ impl MemberConfig {
             enable_elect: false,
             election_timeout_min: lease.saturating_sub(1),
             election_timeout_max: lease,
-            install_snapshot_timeout: millis(SNAPSHOT_TIMEOUT),
-            max_payload_entries: APPEND_ENTRIES,
+            install_snapshot_timeout: millis(SNAPSHOT_CHUNK_TIMEOUT),
+            max_payload_entries: MAX_APPEND_ENTRIES,
             // `Compaction` takes snapshots and purges the log.
             snapshot_policy: openraft::SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
-            snapshot_max_chunk_size: SNAPSHOT_CHUNK,
+            snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES,
             replication_lag_threshold: self.snapshot_count.saturating_mul(2),
             ..openraft::Config::default()
         };
@@ -154,32 +154,32 @@ impl MemberConfig {
 
 /// What a starting member is waiting for. Clones share the state.
 #[derive(Debug, Clone, Default)]
-pub struct Startup(Arc<Mutex<Option<Wait>>>);
+pub struct StartupStatus(Arc<Mutex<Option<StartupWait>>>);
 
 #[derive(Debug)]
-struct Wait {
+struct StartupWait {
     reason: String,
     since: Instant,
 }
 
-impl Startup {
+impl StartupStatus {
     /// Records why the member is waiting, in one sentence that includes what the operator can do.
-    pub(crate) fn waits(&self, reason: &str) {
+    pub(crate) fn set_waiting(&self, reason: &str) {
         let mut wait = self.0.lock();
         let since = wait.as_ref().map_or_else(Instant::now, |wait| wait.since);
         let reason = reason.into();
-        *wait = Some(Wait { reason, since });
+        *wait = Some(StartupWait { reason, since });
     }
 
     /// Returns why the member is waiting and for how long; `None` if it is not waiting.
-    pub fn reason(&self) -> Option<(String, Duration)> {
+    pub fn wait_reason(&self) -> Option<(String, Duration)> {
         let wait = self.0.lock();
         let wait = wait.as_ref()?;
         Some((wait.reason.clone(), wait.since.elapsed()))
     }
 
     /// Records that the member is no longer waiting.
-    pub(crate) fn proceeds(&self) {
+    pub(crate) fn clear(&self) {
         *self.0.lock() = None;
     }
 }

@@ -16,7 +16,7 @@ pub enum Error {
     Storage(#[from] raftlookupd_storage::Error),
     /// The event was committed, but the registry rejected it.
     #[error("refused: {0:?}")]
-    Refused(Refusal),
+    EventRejected(Refusal),
     /// No leader with a quorum is known. Nothing was proposed.
     #[error("no quorum")]
     NoQuorum,
@@ -31,7 +31,7 @@ pub enum Error {
     DiskFull,
     /// A member runs a version that cannot read the event. Nothing was proposed.
     #[error(transparent)]
-    TooNew(LevelTooLow),
+    LevelTooLow(LevelTooLow),
     /// The member has not loaded its state yet, or does not belong to a cluster yet.
     #[error("this member is still loading")]
     Loading,
@@ -44,7 +44,7 @@ pub enum Error {
     Membership(String),
     /// The data path of the running member was rolled back to an older copy. The next start recovers from the rollback.
     #[error("{0}")]
-    Outdated(String),
+    DataPathOutdated(String),
     /// This member was removed from the cluster. Restarting it does not help.
     #[error("{0}")]
     Removed(String),
@@ -53,7 +53,7 @@ pub enum Error {
     UnknownMember(String),
     /// An operator's change is impossible or would do harm. The text says what to do instead.
     #[error("{0}")]
-    ChangeRefused(String),
+    ChangeRejected(String),
     /// The disk failed while Raft was using it. The member must stop.
     #[error("the store failed: {0}")]
     StorageFailed(String),
@@ -67,7 +67,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 
 /// Returns the innermost cause, which names the actual problem. The outer errors only name the libraries that passed it
 /// on.
-pub(crate) fn innermost<'a>(
+pub(crate) fn root_cause<'a>(
     error: &'a (dyn std::error::Error + 'static),
 ) -> &'a (dyn std::error::Error + 'static) {
     let mut cause = error;
@@ -78,27 +78,27 @@ pub(crate) fn innermost<'a>(
 }
 
 /// Publishes the error that stops the member. The value is `None` while the member is healthy.
-pub(crate) type Failure = watch::Sender<Option<Ending>>;
+pub(crate) type FatalSender = watch::Sender<Option<FatalError>>;
 
 /// The reason why the member must stop.
 #[derive(Debug, Clone)]
-pub(crate) enum Ending {
+pub(crate) enum FatalError {
     /// The disk failed, or its contents are damaged.
     Storage(String),
     /// The member no longer belongs to the cluster.
-    Member(String),
+    Membership(String),
     /// The data path was rolled back to an older copy. A restart recovers from the rollback.
-    Outdated(String),
+    DataPathOutdated(String),
     /// The member was removed from the cluster.
     Removed(String),
     /// Anything else. Not expected while the member runs.
     Other(String),
 }
 
-impl Ending {
+impl FatalError {
     /// The error of a removed member, with instructions for the operator.
-    pub(crate) fn removed(name: &str) -> Ending {
-        Ending::Removed(format!(
+    pub(crate) fn removed(name: &str) -> FatalError {
+        FatalError::Removed(format!(
             "this member was removed from the cluster, or replaced by another member with the same name; to \
              admit it again, give it an empty data path and run `raftlookupd cluster add {name} ADDRESS`"
         ))
@@ -106,15 +106,15 @@ impl Ending {
 }
 
 /// Waits for a fatal error, and converts it to an [`Error`].
-pub(crate) async fn failed(failure: &Failure) -> Error {
-    let mut failures = failure.subscribe();
-    let ending = failures.wait_for(Option::is_some).await;
-    match ending.ok().and_then(|ending| ending.clone()) {
-        Some(Ending::Storage(reason)) => Error::StorageFailed(reason),
-        Some(Ending::Member(reason)) => Error::Membership(reason),
-        Some(Ending::Outdated(reason)) => Error::Outdated(reason),
-        Some(Ending::Removed(reason)) => Error::Removed(reason),
-        Some(Ending::Other(reason)) => Error::Fatal(reason),
+pub(crate) async fn wait_for_fatal_error(fatal_sender: &FatalSender) -> Error {
+    let mut receiver = fatal_sender.subscribe();
+    let fatal_error = receiver.wait_for(Option::is_some).await;
+    match fatal_error.ok().and_then(|fatal_error| fatal_error.clone()) {
+        Some(FatalError::Storage(reason)) => Error::StorageFailed(reason),
+        Some(FatalError::Membership(reason)) => Error::Membership(reason),
+        Some(FatalError::DataPathOutdated(reason)) => Error::DataPathOutdated(reason),
+        Some(FatalError::Removed(reason)) => Error::Removed(reason),
+        Some(FatalError::Other(reason)) => Error::Fatal(reason),
         None => Error::Stopping,
     }
 }

@@ -17,17 +17,17 @@ use raftlookupd_storage::encoding::{decode, encode};
 use raftlookupd_storage::registry::values::ProducerId;
 use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
 
-use crate::change::{Changed, MembershipChange, Progress};
+use crate::change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::cluster::identity::{Identity, OwnMembership};
 use crate::health::{CommonSetting, RaisedAlarm};
-use crate::consensus::applied_state::AppliedMark;
+use crate::consensus::applied_state::AppliedState;
 use crate::node::departures;
-use crate::peer::identity::acquaintances::{Acquaintances, Stored};
-use crate::peer::identity::handshake::{ConnectionRefusal, Introduction, Party, Place, Recipient, Welcome, send};
-use crate::peer::identity::lineage::{Known, Lineage, Promises};
-use crate::peer::message::{DiskStateRequest, LeaseRequest, LogInfoRequest, HoldVoteRequest, ProgressRequest, ReportRequest, StateHashRequest, Class, RemoteError, DiskState, EarlyVoteRequest, ConfirmLeaderRequest, ClusterInfo, Hello, HelloResponse, JoinRequest, JoinResponse, KeepAliveRequest, StepDownRequest, KeepAliveResponse, LeaseResponse, LogInfo, MemberReport, PreVoteRequest, PreVoteResponse, PromoteRequest, ReadIndexRequest, ReadIndexResponse, RemovalNotice, Request, Response, RetiredAlarms, RetiredSubmit, StateHashResponse, SubmitBatchRequest, TimedChangeRequest, ProbeEntryRequest, CommitProbeRequest};
+use crate::peer::identity::acquaintances::{KnownPeers, StoredPeers};
+use crate::peer::identity::handshake::{ConnectionRefusal, HandshakeRequest, PeerIdentity, ClusterNodeId, Recipient, HandshakeResponse, send};
+use crate::peer::identity::lineage::{PeerRecord, BootHistory, AckWatermark};
+use crate::peer::message::{DiskStateRequest, LeaseRequest, LogInfoRequest, HoldVoteRequest, ProgressRequest, ReportRequest, StateHashRequest, ConnectionClass, RemoteError, DiskState, EarlyVoteRequest, ConfirmLeaderRequest, ClusterInfo, Hello, HelloResponse, JoinRequest, JoinResponse, KeepAliveRequest, StepDownRequest, KeepAliveResponse, LeaseResponse, LogInfo, MemberReport, PreVoteRequest, PreVoteResponse, PromoteRequest, ReadIndexRequest, ReadIndexResponse, RemovalNotice, Request, Response, RetiredAlarms, RetiredSubmit, StateHashResponse, SubmitBatchRequest, TimedChangeRequest, ProbeEntryRequest, CommitProbeRequest};
 use crate::types::{Entry, LeaderId, LogId, PeerNode, SnapshotMeta, StoredMembership, TypeConfig, Vote};
-use lines::{Line, check, check_all, line};
+use lines::{GoldenCase, check, check_all_variants, line};
 
 fn node() -> PeerNode {
     PeerNode { name: "a".into(), address: "h1:4162".into(), instance: 7 }
@@ -41,7 +41,7 @@ fn membership() -> Membership<u64, PeerNode> {
     Membership::new(vec![[1].into()], BTreeMap::from([(1, node()), (2, node())]))
 }
 
-fn stored() -> StoredMembership {
+fn stored_membership() -> StoredMembership {
     StoredMembership::new(Some(log_id()), membership())
 }
 
@@ -53,93 +53,93 @@ fn batch() -> MemberBatch {
     MemberBatch { member: 1, incarnation: 2, sequence: 3, at: 1000, events: vec![Event::Sweep] }
 }
 
-fn promises() -> Promises {
-    Promises { term: 2, candidate: 1, next: 10 }
+fn watermark() -> AckWatermark {
+    AckWatermark { term: 2, candidate: 1, next_index: 10 }
 }
 
-fn known() -> Known {
-    Known { id: 1, start: 5, promised: promises(), incarnation: 3 }
+fn peer_record() -> PeerRecord {
+    PeerRecord { id: 1, boot_id: 5, watermark: watermark(), incarnation: 3 }
 }
 
 #[test]
-fn stored_values() {
+fn stored_values_are_unchanged() {
     let proposal = Arc::new(Proposal { batches: vec![batch()], leader_events: vec![] });
-    let own = OwnMembership { cluster: 8, id: 1, founding: Some([(1, node())].into()) };
+    let own = OwnMembership { cluster: 8, id: 1, initial_members: Some([(1, node())].into()) };
     let identity = Identity { instance: 7, name: "a".into(), incarnation: 3, membership: Some(own) };
-    let mut lineage = Lineage::default();
-    lineage.begin(5, promises());
-    let mut met = Acquaintances::default();
-    met.note(2, 5, "b", "h2:4162");
+    let mut boot_history = BootHistory::default();
+    boot_history.record_boot(5, watermark());
+    let mut known_peers = KnownPeers::default();
+    known_peers.record_process(2, 5, "b", "h2:4162");
     let nsqd = ProducerId { broadcast_address: "h1".into(), tcp_port: 4150 };
-    let departed: departures::EndedNsqds = vec![(nsqd, 1000)];
+    let departed: departures::StoredDisconnects = vec![(nsqd, 1000)];
     check(&[
         line(entry(EntryPayload::Blank), b"\x02\x02\x01\t\x00"),
         line(entry(EntryPayload::Normal(proposal)), b"\x02\x02\x01\t\x01\x01\x01\x02\x03\xfb\xe8\x03\x01\x0e\x00"),
         line(entry(EntryPayload::Membership(membership())), b"\x02\x02\x01\t\x02\x01\x01\x01\x02\x01\x01a\x07h1:4162\x07\x02\x01a\x07h1:4162\x07"),
-        line(AppliedMark { last_applied: Some(log_id()), membership: stored() }, b"\x02\x01\x02\x01\t\x01\x02\x01\t\x01\x01\x01\x02\x01\x01a\x07h1:4162\x07\x02\x01a\x07h1:4162\x07"),
+        line(AppliedState { last_applied: Some(log_id()), membership: stored_membership() }, b"\x02\x01\x02\x01\t\x01\x02\x01\t\x01\x01\x01\x02\x01\x01a\x07h1:4162\x07\x02\x01a\x07h1:4162\x07"),
         line(log_id(), b"\x02\x02\x01\t"),
         line(Some(log_id()), b"\x02\x01\x02\x01\t"),
         line(identity, b"\x02\x07\x01a\x03\x01\x08\x01\x01\x01\x01\x01a\x07h1:4162\x07"),
-        line(lineage, b"\x02\x01\x05\x02\x01\n\x00"),
+        line(boot_history, b"\x02\x01\x05\x02\x01\n\x00"),
         line(departed, b"\x02\x01\x02h1\xfbl \xfb\xe8\x03"),
-        line(met.to_stored(), b"\x02\x01\x02\x01b\x07h2:4162\x05\x00\x00\x00"),
+        line(known_peers.to_stored(), b"\x02\x01\x02\x01b\x07h2:4162\x05\x00\x00\x00"),
     ]);
 }
 
 /// Up to format 8 of the data path, watermarks had no candidate.
 #[test]
-fn earlier_promises() {
+fn watermarks_of_format_8_are_read() {
     let stored = b"\x02\x01\x05\x02\n";
-    assert!(decode::<Lineage>("starts", stored).is_err());
-    let lineage = Lineage::of_format_8(decode("starts", stored).unwrap());
-    assert_eq!(lineage.current(), Some(5));
-    let mut met = Acquaintances::default();
-    met.note(2, 5, "b", "h2:4162");
-    let stored = Stored::decode(b"\x02\x01\x02\x01b\x07h2:4162\x05\x00\x00");
-    assert_eq!(stored.unwrap(), met.to_stored());
+    assert!(decode::<BootHistory>("starts", stored).is_err());
+    let boot_history = BootHistory::from_format_8(decode("starts", stored).unwrap());
+    assert_eq!(boot_history.current_boot_id(), Some(5));
+    let mut known_peers = KnownPeers::default();
+    known_peers.record_process(2, 5, "b", "h2:4162");
+    let stored = StoredPeers::decode(b"\x02\x01\x02\x01b\x07h2:4162\x05\x00\x00");
+    assert_eq!(stored.unwrap(), known_peers.to_stored());
 }
 
 #[tokio::test]
-async fn handshakes() {
-    let from = || Party {
+async fn handshakes_are_unchanged() {
+    let from = || PeerIdentity {
         name: "a".into(),
         instance: 7,
-        start: 5,
-        place: Some(Place { cluster: 8, id: 1 }),
-        software: "0.2.0".into(),
-        level: 3,
+        boot_id: 5,
+        cluster_node_id: Some(ClusterNodeId { cluster: 8, id: 1 }),
+        software_version: "0.2.0".into(),
+        feature_level: 3,
     };
     let to = Some(Recipient { id: 2, instance: 6 });
-    let introduction = Introduction { from: from(), to, class: Class::Bulk, known: Some(known()) };
-    let welcome = Welcome { from: from(), refused: Some(ConnectionRefusal::NoCluster), known: Some(known()) };
+    let handshake_request = HandshakeRequest { from: from(), to, class: ConnectionClass::Bulk, peer_record: Some(peer_record()) };
+    let handshake_response = HandshakeResponse { from: from(), refusal: Some(ConnectionRefusal::NoCluster), peer_record: Some(peer_record()) };
     let mut framed = Vec::new();
-    send(&mut framed, 9, &introduction).await.unwrap();
+    send(&mut framed, 9, &handshake_request).await.unwrap();
     check(&[
-        Line("an introduction of version 9".into(), framed, b"RLKP\x09\x00\x1a\x02\x03\x01a\x07\x05\x01\x08\x01\x050.2.0\x01\x02\x06\x00\x01\x01\x05\x02\x01\n\x03"),
-        line(welcome, b"\x02\x03\x01a\x07\x05\x01\x08\x01\x050.2.0\x01\x01\x01\x01\x05\x02\x01\n\x03"),
+        GoldenCase("an introduction of version 9".into(), framed, b"RLKP\x09\x00\x1a\x02\x03\x01a\x07\x05\x01\x08\x01\x050.2.0\x01\x02\x06\x00\x01\x01\x05\x02\x01\n\x03"),
+        line(handshake_response, b"\x02\x03\x01a\x07\x05\x01\x08\x01\x050.2.0\x01\x01\x01\x01\x05\x02\x01\n\x03"),
     ]);
-    check_all::<ConnectionRefusal>(&[
-        line(ConnectionRefusal::OtherFormat { found: 9 }, b"\x02\x00\t"),
+    check_all_variants::<ConnectionRefusal>(&[
+        line(ConnectionRefusal::UnsupportedVersion { found: 9 }, b"\x02\x00\t"),
         line(ConnectionRefusal::NoCluster, b"\x02\x01"),
         line(ConnectionRefusal::ForeignCluster, b"\x02\x02"),
-        line(ConnectionRefusal::OtherMember { id: 2 }, b"\x02\x03\x02"),
-        line(ConnectionRefusal::OtherInstance, b"\x02\x04"),
+        line(ConnectionRefusal::WrongMember { id: 2 }, b"\x02\x03\x02"),
+        line(ConnectionRefusal::WrongInstance, b"\x02\x04"),
         line(ConnectionRefusal::UnknownInstance { id: 2 }, b"\x02\x05\x02"),
-        line(ConnectionRefusal::SenderForgot, b"\x02\x06"),
-        line(ConnectionRefusal::ReceiverForgot, b"\x02\x07"),
-        line(ConnectionRefusal::Copy { id: 2, address: "h2:4162".into() }, b"\x02\x08\x02\x07h2:4162"),
-        line(ConnectionRefusal::NotAtItsAddress { id: 2, address: "h2:4162".into(), reason: "r".into() }, b"\x02\t\x02\x07h2:4162\x01r"),
-        line(ConnectionRefusal::OneSecret, b"\x02\n"),
+        line(ConnectionRefusal::SenderRolledBack, b"\x02\x06"),
+        line(ConnectionRefusal::ReceiverRolledBack, b"\x02\x07"),
+        line(ConnectionRefusal::DuplicateNode { id: 2, address: "h2:4162".into() }, b"\x02\x08\x02\x07h2:4162"),
+        line(ConnectionRefusal::DialBackFailed { id: 2, address: "h2:4162".into(), reason: "r".into() }, b"\x02\t\x02\x07h2:4162\x01r"),
+        line(ConnectionRefusal::SecretOnOneSide, b"\x02\n"),
         line(ConnectionRefusal::Forked, b"\x02\x0b"),
     ]);
 }
 
 fn hello() -> Hello {
-    Hello { name: "a".into(), instance: 7, initial: vec![("a".into(), "h1:4162".into())] }
+    Hello { name: "a".into(), instance: 7, initial_cluster: vec![("a".into(), "h1:4162".into())] }
 }
 
 #[test]
-fn requests() {
+fn requests_are_unchanged() {
     let vote = Vote::new_committed(2, 1);
     let append = AppendEntriesRequest {
         vote,
@@ -147,11 +147,11 @@ fn requests() {
         entries: vec![entry(EntryPayload::Blank)],
         leader_commit: Some(log_id()),
     };
-    let meta = SnapshotMeta { last_log_id: Some(log_id()), last_membership: stored(), snapshot_id: "s".into() };
+    let meta = SnapshotMeta { last_log_id: Some(log_id()), last_membership: stored_membership(), snapshot_id: "s".into() };
     let snapshot = InstallSnapshotRequest { vote, meta, offset: 5, data: b"data".into(), done: true };
     let leader = LeaderId::new(2, 1);
-    let timed = TimedChangeRequest { change: MembershipChange::TransferLeader { to: None }, sent: 1000 };
-    check_all::<Request>(&[
+    let timed = TimedChangeRequest { change: MembershipChange::TransferLeader { to: None }, sent_at: 1000 };
+    check_all_variants::<Request>(&[
         line(Request::AppendEntries(append), b"\x02\x00\x02\x01\x01\x01\x02\x01\t\x01\x02\x01\t\x00\x01\x02\x01\t"),
         line(Request::RetiredSubmit(RetiredSubmit), b"\x02\x01"),
         line(Request::InstallSnapshot(snapshot), b"\x02\x02\x02\x01\x01\x01\x02\x01\t\x01\x02\x01\t\x01\x01\x01\x02\x01\x01a\x07h1:4162\x07\x02\x01a\x07h1:4162\x07\x01s\x05\x04data\x01"),
@@ -159,7 +159,7 @@ fn requests() {
         line(Request::ReadIndex(ReadIndexRequest { leader }), b"\x02\x04\x02\x01"),
         line(Request::ConfirmLeader(ConfirmLeaderRequest { leader }), b"\x02\x05\x02\x01"),
         line(Request::KeepAlive(KeepAliveRequest), b"\x02\x06"),
-        line(Request::StepDown(StepDownRequest { heir: Some(2) }), b"\x02\x07\x01\x02"),
+        line(Request::StepDown(StepDownRequest { transferee: Some(2) }), b"\x02\x07\x01\x02"),
         line(Request::Hello(hello()), b"\x02\x08\x01a\x07\x01\x01a\x07h1:4162"),
         line(Request::Join(JoinRequest { node: node() }), b"\x02\t\x01a\x07h1:4162\x07"),
         line(Request::Promote(PromoteRequest { id: 2, address: "h2:4162".into() }), b"\x02\n\x02\x07h2:4162"),
@@ -172,7 +172,7 @@ fn requests() {
         line(Request::Report(ReportRequest), b"\x02\x11"),
         line(Request::TimedChange(timed), b"\x02\x12\x02\x00\xfb\xe8\x03"),
         line(Request::LogInfo(LogInfoRequest), b"\x02\x13"),
-        line(Request::PreVote(PreVoteRequest { last_log: Some(log_id()) }), b"\x02\x14\x01\x02\x01\t"),
+        line(Request::PreVote(PreVoteRequest { last_log_id: Some(log_id()) }), b"\x02\x14\x01\x02\x01\t"),
         line(Request::EarlyVote(EarlyVoteRequest(VoteRequest { vote: Vote::new(2, 1), last_log_id: None })), b"\x02\x15\x02\x01\x00\x00"),
         line(Request::CommitProbe(CommitProbeRequest { duration: Duration::from_millis(5) }), b"\x02\x16\x00\xfc@KL\x00"),
         line(Request::ProbeEntry(ProbeEntryRequest(vec![0; 2])), b"\x02\x17\x02\x00\x00"),
@@ -180,7 +180,7 @@ fn requests() {
         line(Request::Lease(LeaseRequest { leader: log_id().leader_id }), b"\x02\x19\x02\x01"),
         line(Request::HoldVote(HoldVoteRequest { leader: log_id().leader_id }), b"\x02\x1a\x02\x01"),
     ]);
-    check_all::<MembershipChange>(&[
+    check_all_variants::<MembershipChange>(&[
         line(MembershipChange::Add { name: "b".into(), address: "h2:4162".into() }, b"\x02\x00\x01b\x07h2:4162"),
         line(MembershipChange::Remove { member: "b".into(), force: true }, b"\x02\x01\x01b\x01"),
         line(MembershipChange::TransferLeader { to: Some("b".into()) }, b"\x02\x02\x01\x01b"),
@@ -189,18 +189,18 @@ fn requests() {
 }
 
 #[test]
-fn responses() {
+fn responses_are_unchanged() {
     let vote = Vote::new(2, 1);
     let voted = VoteResponse { vote, vote_granted: true, last_log_id: Some(log_id()) };
-    let status = KeepAliveResponse { time: 1000, index: 9, without_quorum: Duration::from_millis(5) };
-    let formed = ClusterInfo { cluster: 8, members: vec![(1, node())], leader: Some(1) };
-    let answer = HelloResponse { me: hello(), belongs_to: Some(8), votes: true, formed: Some(formed) };
-    let progress = Progress { id: 2, lag: Some(3), heard: Some(Duration::from_millis(5)) };
+    let status = KeepAliveResponse { time: 1000, index: 9, quorum_age: Duration::from_millis(5) };
+    let formed = ClusterInfo { id: 8, members: vec![(1, node())], leader: Some(1) };
+    let response = HelloResponse { identity: hello(), cluster_id: Some(8), is_loaded: true, cluster: Some(formed) };
+    let progress = ReplicationProgress { id: 2, lag: Some(3), since_last_ack: Some(Duration::from_millis(5)) };
     let alarm = RaisedAlarm { member: "a".into(), kind: "no_space".into(), summary: "s".into() };
     let setting = CommonSetting { flag: "--f".into(), value: "v".into() };
-    let report = MemberReport { alarms: vec![alarm], settings: vec![setting], returned_by: None, tcp_address: "h:1".into(), state: Some(StateHashResponse { index: 9, state_hash: 6 }), progress: None };
-    let log = LogInfo { term: 2, last: Some(log_id()), voters: vec![(1, "h1:4162".into())] };
-    check_all::<Response>(&[
+    let report = MemberReport { alarms: vec![alarm], settings: vec![setting], grace_cutoff: None, tcp_address: "h:1".into(), state: Some(StateHashResponse { index: 9, state_hash: 6 }), progress: None };
+    let log = LogInfo { term: 2, last_log_id: Some(log_id()), voters: vec![(1, "h1:4162".into())] };
+    check_all_variants::<Response>(&[
         line(Response::Error(RemoteError::Loading), b"\x02\x00\x00"),
         line(Response::AppendEntries(Ok(AppendEntriesResponse::Success)), b"\x02\x01\x00\x00"),
         line(Response::RetiredSubmit(()), b"\x02\x02"),
@@ -210,31 +210,31 @@ fn responses() {
         line(Response::ConfirmLeader(true), b"\x02\x06\x01"),
         line(Response::KeepAlive(status), b"\x02\x07\xfb\xe8\x03\t\x00\xfc@KL\x00"),
         line(Response::StepDown(()), b"\x02\x08"),
-        line(Response::Hello(answer), b"\x02\t\x01a\x07\x01\x01a\x07h1:4162\x01\x08\x01\x01\x08\x01\x01\x01a\x07h1:4162\x07\x01\x01"),
+        line(Response::Hello(response), b"\x02\t\x01a\x07\x01\x01a\x07h1:4162\x01\x08\x01\x01\x08\x01\x01\x01a\x07h1:4162\x07\x01\x01"),
         line(Response::Join(JoinResponse { cluster: 8, id: 2 }), b"\x02\n\x08\x02"),
         line(Response::Promote(()), b"\x02\x0b"),
-        line(Response::Change(Changed { id: 2, name: "b".into() }), b"\x02\x0c\x02\x01b"),
+        line(Response::Change(AffectedMember { id: 2, name: "b".into() }), b"\x02\x0c\x02\x01b"),
         line(Response::Progress(vec![progress]), b"\x02\r\x01\x02\x01\x03\x01\x00\xfc@KL\x00"),
         line(Response::Removed(()), b"\x02\x0e"),
-        line(Response::DiskState(DiskState { has_space: true, hangs: false }), b"\x02\x0f\x01\x00"),
+        line(Response::DiskState(DiskState { has_space: true, is_hanging: false }), b"\x02\x0f\x01\x00"),
         line(Response::StateHash(StateHashResponse { index: 9, state_hash: 6 }), b"\x02\x10\t\x06"),
         line(Response::RetiredAlarms(()), b"\x02\x11"),
         line(Response::Report(report), b"\x02\x12\x01\x01a\x08no_space\x01s\x01\x03--f\x01v\x00\x03h:1\x01\t\x06\x00"),
-        line(Response::TimedChange(Changed { id: 2, name: "b".into() }), b"\x02\x13\x02\x01b"),
+        line(Response::TimedChange(AffectedMember { id: 2, name: "b".into() }), b"\x02\x13\x02\x01b"),
         line(Response::LogInfo(log), b"\x02\x14\x02\x01\x02\x01\t\x01\x01\x07h1:4162"),
-        line(Response::PreVote(PreVoteResponse { agrees: true, vote }), b"\x02\x15\x01\x02\x01\x00"),
+        line(Response::PreVote(PreVoteResponse { granted: true, vote }), b"\x02\x15\x01\x02\x01\x00"),
         line(Response::EarlyVote(VoteResponse { vote, vote_granted: true, last_log_id: None }), b"\x02\x16\x02\x01\x00\x01\x00"),
         line(Response::CommitProbe(7), b"\x02\x17\x07"),
         line(Response::ProbeEntry(()), b"\x02\x18"),
         line(Response::SubmitBatch(BatchResult::Superseded), b"\x02\x19\x01"),
-        line(Response::Lease(Some(LeaseResponse { point: ReadIndexResponse { index: 9, time: 7 }, is_leased: true })), b"\x02\x1a\x01\t\x07\x01"),
+        line(Response::Lease(Some(LeaseResponse { read_index: ReadIndexResponse { index: 9, time: 7 }, is_lease_granted: true })), b"\x02\x1a\x01\t\x07\x01"),
         line(Response::HoldVote(true), b"\x02\x1b\x01"),
     ]);
-    check_all::<RemoteError>(&[
+    check_all_variants::<RemoteError>(&[
         line(RemoteError::Loading, b"\x02\x00"),
         line(RemoteError::NotLeader, b"\x02\x01"),
         line(RemoteError::NameTaken { name: "a".into(), address: "h1:4162".into() }, b"\x02\x02\x01a\x07h1:4162"),
-        line(RemoteError::Refused("r".into()), b"\x02\x03\x01r"),
+        line(RemoteError::Rejected("r".into()), b"\x02\x03\x01r"),
         line(RemoteError::DiskFull, b"\x02\x04"),
         line(RemoteError::UnknownMember("r".into()), b"\x02\x05\x01r"),
     ]);

@@ -12,14 +12,14 @@ use serde::{Deserialize, Serialize};
 /// A peer that was not heard from for longer than this counts as unreachable, is recorded as away, and is not part of a
 /// quorum. Followers send their leader a keep-alive every second, and all members request each other's reports every
 /// two seconds.
-pub const SILENT: Duration = Duration::from_secs(3);
+pub const PEER_SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A member that lacks more entries than this counts as behind. A burst of registrations stays far
 /// below it, since one entry carries the events of many sessions.
-pub const FAR_BEHIND: u64 = 10_000;
+pub const MAX_HEALTHY_LAG_ENTRIES: u64 = 10_000;
 
 /// Formats a duration for humans, in its largest unit and without needless digits.
-pub fn for_people(duration: Duration) -> String {
+pub fn human_duration(duration: Duration) -> String {
     const UNITS: [(u64, u64, &str); 4] = [
         (2 * 86_400, 86_400, "days"),
         (2 * 3_600, 3_600, "hours"),
@@ -36,7 +36,7 @@ pub fn for_people(duration: Duration) -> String {
 }
 
 /// Formats a number of bytes for humans.
-fn size(bytes: u64) -> String {
+fn human_size(bytes: u64) -> String {
     match bytes {
         0..0x400 => format!("{bytes} bytes"),
         0x400..0x10_0000 => format!("{} KiB", bytes >> 10),
@@ -58,7 +58,7 @@ pub enum Role {
 
 impl Role {
     /// Derives the role of a member from whether it has joined and whether it votes.
-    pub fn of(joined: bool, voter: bool) -> Role {
+    pub fn from_flags(joined: bool, voter: bool) -> Role {
         match (joined, voter) {
             (false, _) => Role::Announced,
             (true, false) => Role::Learner,
@@ -87,22 +87,22 @@ pub struct CommonSetting {
 
 /// A setting that has a different value at another member.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct OtherSetting {
+pub struct SettingMismatch {
     /// The flag, with dashes.
     pub flag: String,
     /// The value at this member.
-    pub own: String,
+    pub own_value: String,
     /// The name of the other member.
     pub peer: String,
     /// The value at the other member.
-    pub its: String,
+    pub peer_value: String,
 }
 
 /// The kind of [`Alarm::NoSpace`].
-const NO_SPACE: &str = "no_space";
+const NO_SPACE_KIND: &str = "no_space";
 
 /// The kind of [`Alarm::NoMemory`].
-const NO_MEMORY: &str = "no_memory";
+const NO_MEMORY_KIND: &str = "no_memory";
 
 /// A problem at a member that an operator has to fix.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -125,7 +125,7 @@ pub enum Alarm {
     /// These members have a different registry at the same log index.
     StateDiffers(Vec<String>),
     /// Settings that must be the same at all members have different values.
-    SettingsDiffer(Vec<OtherSetting>),
+    SettingsDiffer(Vec<SettingMismatch>),
     /// This member's writes are not committed in time, although there is a leader.
     WritesSlow {
         /// How long the slowest recent write took, or has been waiting.
@@ -148,8 +148,8 @@ pub enum Alarm {
 impl Alarm {
     /// The labels of all alarms.
     pub const KINDS: [&str; 9] = [
-        NO_SPACE,
-        NO_MEMORY,
+        NO_SPACE_KIND,
+        NO_MEMORY_KIND,
         "leader_no_space",
         "disk_hangs",
         "state_differs",
@@ -162,8 +162,8 @@ impl Alarm {
     /// Its label value in metrics.
     pub fn kind(&self) -> &'static str {
         match self {
-            Alarm::NoSpace { .. } => NO_SPACE,
-            Alarm::NoMemory => NO_MEMORY,
+            Alarm::NoSpace { .. } => NO_SPACE_KIND,
+            Alarm::NoMemory => NO_MEMORY_KIND,
             Alarm::LeaderNoSpace => "leader_no_space",
             Alarm::DiskHangs => "disk_hangs",
             Alarm::StateDiffers(_) => "state_differs",
@@ -180,8 +180,8 @@ impl Alarm {
             Alarm::NoSpace { path, free, needed } => format!(
                 "the disk of {member} is almost full: {path} has {} free, and needs {}. Registrations are \
                  refused there until there is space",
-                size(*free),
-                size(*needed)
+                human_size(*free),
+                human_size(*needed)
             ),
             Alarm::NoMemory => format!("the memory of {member} is almost full"),
             Alarm::LeaderNoSpace => "the leader's disk or memory is almost full".into(),
@@ -193,20 +193,20 @@ impl Alarm {
             Alarm::SettingsDiffer(others) => {
                 let mut peers: BTreeMap<_, Vec<&str>> = BTreeMap::new();
                 for other in others {
-                    let difference = (&other.flag, &other.own, &other.its);
+                    let difference = (&other.flag, &other.own_value, &other.peer_value);
                     peers.entry(difference).or_default().push(&other.peer);
                 }
                 peers
                     .iter()
-                    .map(|((flag, own, its), peers)| {
+                    .map(|((flag, own_value, peer_value), peers)| {
                         let peers = peers.join(", ");
-                        format!("{flag} is {own} at {member}, but {its} at {peers}")
+                        format!("{flag} is {own_value} at {member}, but {peer_value} at {peers}")
                     })
                     .collect::<Vec<_>>()
                     .join("; ")
             }
             Alarm::WritesSlow { slowest, leader } => {
-                let took = for_people(*slowest);
+                let took = human_duration(*slowest);
                 let suspects = if leader == member {
                     format!("the disk of {leader}, the leader, and its links to the others")
                 } else {
@@ -245,7 +245,7 @@ pub struct RaisedAlarm {
 impl RaisedAlarm {
     /// Whether the member refuses registrations, because its own disk or memory is almost full.
     pub(crate) fn is_read_only(&self) -> bool {
-        self.kind == NO_SPACE || self.kind == NO_MEMORY
+        self.kind == NO_SPACE_KIND || self.kind == NO_MEMORY_KIND
     }
 }
 
@@ -259,17 +259,17 @@ pub struct MemberHealth {
     /// The address of its peer interface.
     pub address: String,
     /// Whether it responds to the local member.
-    pub answers: bool,
+    pub is_reachable: bool,
     /// Why the process at its address rejects the local member, and what to do. `None` if it does not, or if no process
     /// runs there.
-    pub refuses: Option<String>,
+    pub refusal: Option<String>,
     /// Its role.
     pub role: Role,
     /// The number of log entries it lacks; `None` if it was never reached, or the leader did not
     /// report it.
     pub lag: Option<u64>,
     /// Time since the leader last heard from it; `None` as above.
-    pub heard: Option<Duration>,
+    pub since_last_ack: Option<Duration>,
     /// The version of its software; `None` if this member has not talked to it since it started.
     pub version: Option<String>,
     /// Its feature level; 0 if unknown.
@@ -278,8 +278,9 @@ pub struct MemberHealth {
 
 impl MemberHealth {
     /// Whether the leader has heard from it recently.
-    pub fn is_heard(&self) -> bool {
-        self.heard.is_some_and(|ago| ago <= SILENT)
+    pub fn has_recent_ack(&self) -> bool {
+        self.since_last_ack
+            .is_some_and(|ago| ago <= PEER_SILENCE_TIMEOUT)
     }
 }
 
@@ -304,7 +305,7 @@ pub struct VoterChange {
 impl VoterChange {
     /// Describes the change as a problem. Until it is complete, a quorum needs a majority of both the old and the new
     /// voters.
-    fn complaint(&self) -> String {
+    fn problem(&self) -> String {
         let list = |what: &str, names: &[String]| {
             (!names.is_empty()).then(|| format!("{what}: {}", names.join(", ")))
         };
@@ -328,7 +329,7 @@ pub struct Health {
     /// The leader, if one is known and has a quorum.
     pub leader: Option<MemberId>,
     /// Whether the leader has reported the members' progress.
-    pub surveyed: bool,
+    pub has_progress: bool,
     /// How many more voters may fail before the quorum is lost; 0 without a quorum, `None` if the
     /// leader did not report it.
     pub failure_tolerance: Option<usize>,
@@ -339,58 +340,60 @@ pub struct Health {
     /// The problems that members have reported about themselves.
     pub alarms: Vec<RaisedAlarm>,
     /// How long the last writes of this member took; `None` if there was none since it started.
-    pub writes: Option<WriteTimes>,
+    pub write_times: Option<WriteTimes>,
     /// For how long this member may have missed changes.
-    pub stale: Duration,
+    pub staleness: Duration,
 }
 
 impl Health {
     /// Whether there are no problems.
     pub fn is_healthy(&self) -> bool {
-        self.complaints().is_empty()
+        self.problems().is_empty()
     }
 
     /// The problems, one sentence each, with the next step where there is one.
-    pub fn complaints(&self) -> Vec<String> {
-        let mut complaints = Vec::new();
-        match (self.leader, self.surveyed) {
-            (None, _) => complaints.push(self.no_leader()),
+    pub fn problems(&self) -> Vec<String> {
+        let mut problems = Vec::new();
+        match (self.leader, self.has_progress) {
+            (None, _) => problems.push(self.describe_no_leader()),
             (Some(_), false) => {
-                complaints.push("the leader did not report the members' progress in time".into());
+                problems.push("the leader did not report the members' progress in time".into());
             }
             (Some(_), true) => {
                 // A member whose disk is full responds, but accepts no entries. Its own alarm explains that.
-                let says_why = |member: &MemberHealth| {
+                let has_own_alarm = |member: &MemberHealth| {
                     let mut alarms = self.alarms.iter();
-                    member.answers && alarms.any(|alarm| alarm.member == member.name)
+                    member.is_reachable && alarms.any(|alarm| alarm.member == member.name)
                 };
-                let members = self.members.iter().filter(|member| !says_why(member));
-                complaints.extend(members.filter_map(MemberHealth::complaint));
+                let members = self.members.iter().filter(|member| !has_own_alarm(member));
+                problems.extend(members.filter_map(MemberHealth::problem));
             }
         }
-        complaints.extend(self.voter_change.iter().map(VoterChange::complaint));
-        complaints.extend(self.alarms.iter().map(|alarm| alarm.summary.clone()));
-        complaints
+        problems.extend(self.voter_change.iter().map(VoterChange::problem));
+        problems.extend(self.alarms.iter().map(|alarm| alarm.summary.clone()));
+        problems
     }
 
     /// Why there is no leader with a quorum; `None` if there is one.
-    pub fn lost_quorum(&self) -> Option<String> {
-        self.leader.is_none().then(|| self.no_leader())
+    pub fn quorum_problem(&self) -> Option<String> {
+        self.leader.is_none().then(|| self.describe_no_leader())
     }
 
-    fn no_leader(&self) -> String {
-        let mut complaint = String::from("there is no leader with a quorum");
-        if self.stale >= Duration::from_secs(1) {
-            let stale = for_people(self.stale);
-            complaint += &format!(", and changes of the last {stale} may be missing");
+    fn describe_no_leader(&self) -> String {
+        let mut problem = String::from("there is no leader with a quorum");
+        if self.staleness >= Duration::from_secs(1) {
+            let stale = human_duration(self.staleness);
+            problem += &format!(", and changes of the last {stale} may be missing");
         }
-        let others = self
-            .members
-            .iter()
-            .filter(|member| member.role == Role::Voter && !member.answers && member.id != self.id);
+        let others = self.members.iter().filter(|member| {
+            member.role == Role::Voter && !member.is_reachable && member.id != self.id
+        });
         let (refusing, silent): (Vec<_>, Vec<_>) =
-            others.partition(|member| member.refuses.is_some());
-        let silent: Vec<String> = silent.into_iter().map(MemberHealth::place).collect();
+            others.partition(|member| member.refusal.is_some());
+        let silent: Vec<String> = silent
+            .into_iter()
+            .map(MemberHealth::name_and_address)
+            .collect();
         let mut reasons = Vec::new();
         if !silent.is_empty() {
             reasons.push(format!(
@@ -399,52 +402,55 @@ impl Health {
             ));
         }
         reasons.extend(refusing.into_iter().map(|member| {
-            let reason = member.refuses.as_deref().unwrap_or_default();
-            format!("{} refuses this member: {reason}", member.place())
+            let reason = member.refusal.as_deref().unwrap_or_default();
+            format!(
+                "{} refuses this member: {reason}",
+                member.name_and_address()
+            )
         }));
         if !reasons.is_empty() {
-            complaint += &format!(
+            problem += &format!(
                 ": {}. If the data of too many members is lost, see `raftlookupd recover --help`",
                 reasons.join(". ")
             );
         }
-        complaint
+        problem
     }
 }
 
 impl MemberHealth {
-    fn place(&self) -> String {
+    fn name_and_address(&self) -> String {
         format!("{} at {}", self.name, self.address)
     }
 
     /// The problem of a member, as seen by the leader.
-    pub fn complaint(&self) -> Option<String> {
-        let (name, place) = (&self.name, self.place());
-        match (self.role, self.heard, self.lag) {
+    pub fn problem(&self) -> Option<String> {
+        let (name, name_and_address) = (&self.name, self.name_and_address());
+        match (self.role, self.since_last_ack, self.lag) {
             (Role::Announced, ..) => Some(format!(
-                "{name} has not joined yet: start {place} with an empty data path"
+                "{name} has not joined yet: start {name_and_address} with an empty data path"
             )),
-            (_, heard, _) if self.answers && !self.is_heard() => Some(format!(
+            (_, since_last_ack, _) if self.is_reachable && !self.has_recent_ack() => Some(format!(
                 "{name} responds, but has not accepted log entries{}: check its log, and its link to the leader",
-                heard.map_or(String::new(), |ago| format!(" for {}", for_people(ago)))
+                since_last_ack.map_or(String::new(), |ago| format!(" for {}", human_duration(ago)))
             )),
-            _ if !self.is_heard() && self.refuses.is_some() => Some(format!(
-                "{place} refuses the other members: {}",
-                self.refuses.as_deref().unwrap_or_default()
+            _ if !self.has_recent_ack() && self.refusal.is_some() => Some(format!(
+                "{name_and_address} refuses the other members: {}",
+                self.refusal.as_deref().unwrap_or_default()
             )),
             (_, None, _) => Some(format!(
-                "{name} does not respond to the leader: start {place}"
+                "{name} does not respond to the leader: start {name_and_address}"
             )),
-            (_, Some(ago), _) if ago > SILENT => Some(format!(
-                "{name} has not responded for {}: start {place} again. If its disk is lost, start it with an \
+            (_, Some(ago), _) if ago > PEER_SILENCE_TIMEOUT => Some(format!(
+                "{name} has not responded for {}: start {name_and_address} again. If its disk is lost, start it with an \
                  empty data path",
-                for_people(ago)
+                human_duration(ago)
             )),
             (Role::Learner, _, lag) => Some(format!(
                 "{name} does not vote yet: it lacks {} entries",
                 lag.unwrap_or_default()
             )),
-            (Role::Voter, _, Some(lag)) if lag > FAR_BEHIND => {
+            (Role::Voter, _, Some(lag)) if lag > MAX_HEALTHY_LAG_ENTRIES => {
                 Some(format!("{name} is {lag} entries behind"))
             }
             (Role::Voter, ..) => None,
@@ -461,11 +467,11 @@ mod tests {
             id,
             name: format!("m{id}"),
             address: format!("host{id}:4162"),
-            answers: heard_secs.is_some_and(|secs| secs < 4),
-            refuses: None,
+            is_reachable: heard_secs.is_some_and(|secs| secs < 4),
+            refusal: None,
             role,
             lag: heard_secs.map(|_| lag),
-            heard: heard_secs.map(Duration::from_secs),
+            since_last_ack: heard_secs.map(Duration::from_secs),
             version: None,
             feature_level: 0,
         }
@@ -475,18 +481,18 @@ mod tests {
         Health {
             id: 1,
             leader: Some(1),
-            surveyed: true,
+            has_progress: true,
             failure_tolerance: Some(1),
             voter_change: None,
             members,
             alarms: Vec::new(),
-            writes: None,
-            stale: Duration::ZERO,
+            write_times: None,
+            staleness: Duration::ZERO,
         }
     }
 
     #[test]
-    fn durations_for_people() {
+    fn durations_are_formatted_for_humans() {
         for (millis, text) in [
             (0, "0 ms"),
             (999, "999 ms"),
@@ -498,29 +504,29 @@ mod tests {
             (7_200_000, "2 hours"),
             (2_591_000_000, "29 days"),
         ] {
-            assert_eq!(for_people(Duration::from_millis(millis)), text);
+            assert_eq!(human_duration(Duration::from_millis(millis)), text);
         }
     }
 
     #[test]
-    fn a_healthy_cluster_has_no_complaints() {
+    fn a_healthy_cluster_has_no_problems() {
         let voters = (1..=3).map(|id| member(id, Role::Voter, Some(0), 7));
         let health = health(voters.collect());
-        assert!(health.is_healthy(), "{:?}", health.complaints());
+        assert!(health.is_healthy(), "{:?}", health.problems());
     }
 
     #[test]
     fn each_kind_of_problem_is_reported() {
         let members = vec![
-            member(1, Role::Voter, Some(3), FAR_BEHIND),
+            member(1, Role::Voter, Some(3), MAX_HEALTHY_LAG_ENTRIES),
             member(2, Role::Voter, Some(12), 0),
             member(3, Role::Announced, None, 0),
             member(4, Role::Learner, Some(0), 0),
             member(5, Role::Learner, None, 0),
-            member(6, Role::Voter, Some(0), FAR_BEHIND + 1),
+            member(6, Role::Voter, Some(0), MAX_HEALTHY_LAG_ENTRIES + 1),
         ];
         assert_eq!(
-            health(members).complaints(),
+            health(members).problems(),
             [
                 "m2 has not responded for 12 s: start m2 at host2:4162 again. If its disk is lost, start it \
                  with an empty data path",
@@ -533,53 +539,53 @@ mod tests {
     }
 
     #[test]
-    fn without_a_quorum_members_are_not_judged() {
+    fn without_a_quorum_no_problems_of_members_are_listed() {
         let silent = member(2, Role::Voter, Some(60), 0);
         let mut health = health(vec![silent]);
-        health.surveyed = false;
+        health.has_progress = false;
         let unsaid = ["the leader did not report the members' progress in time"];
-        assert_eq!(health.complaints(), unsaid);
+        assert_eq!(health.problems(), unsaid);
         health.leader = None;
-        health.stale = Duration::from_secs(40);
+        health.staleness = Duration::from_secs(40);
         assert_eq!(
-            health.complaints(),
+            health.problems(),
             [
                 "there is no leader with a quorum, and changes of the last 40 s may be missing: no response from \
                  m2 at host2:4162: start them again, or check the network. If the data of too many members is \
                  lost, see `raftlookupd recover --help`"
             ]
         );
-        health.members[0].answers = true;
-        health.stale = Duration::ZERO;
-        assert_eq!(health.complaints(), ["there is no leader with a quorum"]);
+        health.members[0].is_reachable = true;
+        health.staleness = Duration::ZERO;
+        assert_eq!(health.problems(), ["there is no leader with a quorum"]);
     }
 
     #[test]
-    fn a_member_that_answers_is_not_called_silent() {
+    fn a_reachable_member_is_not_reported_as_down() {
         let mut full = member(2, Role::Voter, Some(12), 0);
-        full.answers = true;
+        full.is_reachable = true;
         let mut health = health(vec![full]);
         assert_eq!(
-            health.complaints(),
+            health.problems(),
             [
                 "m2 responds, but has not accepted log entries for 12 s: check its log, and its link to the leader"
             ]
         );
         health.alarms = vec![Alarm::DiskHangs.raised_by("m2")];
-        assert_eq!(health.complaints(), ["a disk sync of m2 does not finish"]);
+        assert_eq!(health.problems(), ["a disk sync of m2 does not finish"]);
     }
 
     #[test]
-    fn a_member_that_runs_is_not_to_be_started() {
+    fn the_operator_is_not_told_to_start_a_running_member() {
         let mut foreign = member(2, Role::Voter, Some(12), 0);
-        foreign.answers = false;
-        foreign.refuses = Some("they differ. Mend it".into());
+        foreign.is_reachable = false;
+        foreign.refusal = Some("they differ. Mend it".into());
         let mut health = health(vec![foreign, member(3, Role::Voter, Some(12), 0)]);
-        health.members[1].answers = false;
+        health.members[1].is_reachable = false;
         let start =
             "start m3 at host3:4162 again. If its disk is lost, start it with an empty data path";
         assert_eq!(
-            health.complaints(),
+            health.problems(),
             [
                 "m2 at host2:4162 refuses the other members: they differ. Mend it".into(),
                 format!("m3 has not responded for 12 s: {start}")
@@ -587,7 +593,7 @@ mod tests {
         );
         health.leader = None;
         assert_eq!(
-            health.complaints(),
+            health.problems(),
             [
                 "there is no leader with a quorum: no response from m3 at host3:4162: start them again, or check \
                  the network. m2 at host2:4162 refuses this member: they differ. Mend it. If the data of too many \
@@ -605,7 +611,7 @@ mod tests {
             leaving: names(&["a", "b"]),
         });
         assert_eq!(
-            health.complaints(),
+            health.problems(),
             [
                 "a change of the voters is not complete (joining: c; leaving: a, b): the leader completes \
               it once enough members respond"
@@ -626,11 +632,11 @@ mod tests {
             leader: leader.into(),
         };
         let differs = Alarm::StateDiffers(vec!["b".into(), "c".into()]);
-        let others = ["b", "c"].map(|peer| OtherSetting {
+        let others = ["b", "c"].map(|peer| SettingMismatch {
             flag: "--tombstone-lifetime".into(),
-            own: "45s".into(),
+            own_value: "45s".into(),
             peer: peer.into(),
-            its: "1m0s".into(),
+            peer_value: "1m0s".into(),
         });
         let setting = Alarm::SettingsDiffer(others.into());
         let unusable = Alarm::FileUnusable {
@@ -652,7 +658,7 @@ mod tests {
         let mut kinds = health.alarms.iter().map(|alarm| &*alarm.kind);
         assert!(kinds.all(|kind| Alarm::KINDS.contains(&kind)));
         assert_eq!(
-            health.complaints(),
+            health.problems(),
             [
                 "--tombstone-lifetime is 45s at a, but 1m0s at b, c",
                 "the disk of a is almost full: /data has 2 KiB free, and needs 64 MiB. Registrations are refused \

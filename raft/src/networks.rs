@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses() {
+    fn addresses_are_matched_against_networks() {
         for (networks, address, expected) in [
             ("10.0.0.0/8", "10.1.2.3", true),
             ("10.0.0.0/8", "::ffff:10.1.2.3", true),
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_lists() {
+    fn invalid_lists_are_rejected() {
         for text in [
             "",
             "10.0.0.0/33",
@@ -85,8 +85,11 @@ mod tests {
             "10.0.0",
             "10.0.0.0/8 fd00::/8",
         ] {
-            let said = Networks::parse(text).unwrap_err();
-            assert!(said.contains("must be a network like"), "{text}: {said}");
+            let message = Networks::parse(text).unwrap_err();
+            assert!(
+                message.contains("must be a network like"),
+                "{text}: {message}"
+            );
         }
     }
 }

@@ -17,17 +17,17 @@ use tokio::sync::Notify;
 pub use grace_period::GracePeriod;
 
 /// The nsqds that have no session, each with the time at which its last session ended.
-pub type Departed = BTreeMap<Arc<ProducerId>, UnixMillis>;
+pub type DisconnectTimes = BTreeMap<Arc<ProducerId>, UnixMillis>;
 
 /// The space left in a batch.
 #[derive(Debug, Clone, Copy)]
-pub struct Room {
+pub struct BatchBudget {
     /// The position in the batch of the next event.
-    pub first: usize,
+    pub first_position: usize,
     /// The number of events that still fit.
-    pub events: usize,
+    pub max_events: usize,
     /// The approximate total size that the names in these events may have.
-    pub bytes: usize,
+    pub max_bytes: usize,
     /// Whether the member is read-only, and accepts only events that unlist an nsqd or one of its names.
     pub removals_only: bool,
 }
@@ -39,19 +39,19 @@ pub struct Room {
 pub trait SessionOwner: Send {
     /// Restores the disconnects that an earlier process of this member could not commit. Called before
     /// [`on_loaded`](Self::on_loaded).
-    fn remember(&mut self, _departed: Departed) {}
+    fn restore_disconnects(&mut self, _disconnects: DisconnectTimes) {}
 
     /// Returns the nsqds whose last session has ended, but whose disconnect is not committed yet.
-    fn departed(&self) -> Departed {
-        Departed::new()
+    fn pending_disconnects(&self) -> DisconnectTimes {
+        DisconnectTimes::new()
     }
 
     /// The registry has loaded. Sessions that are already open stay open.
-    fn loaded(&mut self, member: MemberId, incarnation: u64, db: &RegistrationDb);
+    fn on_loaded(&mut self, member: MemberId, incarnation: u64, db: &RegistrationDb);
 
     /// A snapshot has replaced the registry. The skipped events are unknown, so this is like a restart: sessions end,
     /// and everything recorded belongs to earlier incarnations.
-    fn replaced(&mut self, member: MemberId, incarnation: u64, db: &RegistrationDb);
+    fn on_replaced(&mut self, member: MemberId, incarnation: u64, db: &RegistrationDb);
 
     /// Returns the events for the batch with this sequence number. The result is empty if there is nothing to propose.
     fn propose(
@@ -59,7 +59,7 @@ pub trait SessionOwner: Send {
         incarnation: u64,
         sequence: u64,
         now: UnixMillis,
-        room: Room,
+        budget: BatchBudget,
         db: &RegistrationDb,
     ) -> Vec<Event>;
 
@@ -68,11 +68,11 @@ pub trait SessionOwner: Send {
 
     /// The batch is committed, and the registry has refused the listed events. The batch may not be applied locally
     /// yet.
-    fn committed(&mut self, incarnation: u64, sequence: u64, refused: &[(u32, Refusal)]);
+    fn on_committed(&mut self, incarnation: u64, sequence: u64, refused: &[(u32, Refusal)]);
 
     /// Entries were applied locally, with these effects on this member. Returns whether there is something to propose
     /// now.
-    fn applied(&mut self, notes: Vec<Notification>, db: &RegistrationDb) -> bool;
+    fn on_applied(&mut self, notifications: Vec<Notification>, db: &RegistrationDb) -> bool;
 }
 
 /// An owner shared between threads. Always lock it before the registry, never after.
@@ -115,8 +115,8 @@ impl std::fmt::Debug for SharedOwner {
 struct NoSessions;
 
 impl SessionOwner for NoSessions {
-    fn loaded(&mut self, _: MemberId, _: u64, _: &RegistrationDb) {}
-    fn replaced(&mut self, _: MemberId, _: u64, _: &RegistrationDb) {}
+    fn on_loaded(&mut self, _: MemberId, _: u64, _: &RegistrationDb) {}
+    fn on_replaced(&mut self, _: MemberId, _: u64, _: &RegistrationDb) {}
     fn has_more(&self) -> bool {
         false
     }
@@ -125,13 +125,13 @@ impl SessionOwner for NoSessions {
         _: u64,
         _: u64,
         _: UnixMillis,
-        _: Room,
+        _: BatchBudget,
         _: &RegistrationDb,
     ) -> Vec<Event> {
         Vec::new()
     }
-    fn committed(&mut self, _: u64, _: u64, _: &[(u32, Refusal)]) {}
-    fn applied(&mut self, _: Vec<Notification>, _: &RegistrationDb) -> bool {
+    fn on_committed(&mut self, _: u64, _: u64, _: &[(u32, Refusal)]) {}
+    fn on_applied(&mut self, _: Vec<Notification>, _: &RegistrationDb) -> bool {
         false
     }
 }

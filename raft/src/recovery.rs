@@ -27,24 +27,24 @@ use crate::consensus::state_machine::StateMachine;
 use crate::error::{Error, Result};
 use crate::peer::speakers;
 use crate::types::{Entry, LeaderId, LogId, PeerNode, StoredMembership};
-use format_3::Member3;
+use format_3::LegacyMember;
 
 /// The contents of a data path.
 #[derive(Debug, Clone)]
-pub struct Contents {
+pub struct DataPathInfo {
     /// The data path.
     pub data_path: PathBuf,
     /// The member's name.
     pub name: String,
     /// The cluster's id (32 hexadecimal digits) and the member's node id in it; `None` if it
     /// belongs to no cluster.
-    pub place: Option<(String, MemberId)>,
+    pub cluster_node_id: Option<(String, MemberId)>,
     /// The members as far as this one knew, by node id: name, address, and whether it votes.
     pub members: BTreeMap<MemberId, (String, String, bool)>,
     /// Term and index of the last log entry.
-    pub last: (u64, u64),
+    pub last_entry: (u64, u64),
     /// The last term in which the member has voted.
-    pub voted_in: u64,
+    pub vote_term: u64,
     /// The size of the registry once the whole log is applied.
     pub totals: Totals,
     /// The time of the last batch in the log, by the cluster's clock. File times are less reliable, because a copy is
@@ -53,23 +53,23 @@ pub struct Contents {
 }
 
 /// A member as its data path describes it.
-struct Found {
+struct StoredMember {
     identity: Identity,
     /// The newest membership in the log.
     membership: StoredMembership,
-    last: Option<LogId>,
-    voted_in: u64,
+    last_log_id: Option<LogId>,
+    vote_term: u64,
     /// A new node id for the member if the registry has recorded its removal, and so refuses its batches.
-    usable_id: Option<MemberId>,
+    replacement_id: Option<MemberId>,
     totals: Totals,
     last_change: Option<UnixMillis>,
 }
 
 /// A data path that this process has opened exclusively.
-struct Offline {
+struct OfflineStore {
     store: Store,
     file: IdentityFile,
-    found: Found,
+    stored_member: StoredMember,
 }
 
 /// Reads the contents of a data path.
@@ -77,47 +77,47 @@ struct Offline {
 /// # Errors
 /// [`Error::Membership`] if there is no member in it, [`Error::Storage`] if it is in use or
 /// damaged.
-pub fn inspect(data_path: &Path) -> Result<Contents> {
-    if let Some(member) = Member3::open(data_path)? {
-        return Ok(member.found.contents(data_path));
+pub fn inspect(data_path: &Path) -> Result<DataPathInfo> {
+    if let Some(member) = LegacyMember::open(data_path)? {
+        return Ok(member.stored_member.info(data_path));
     }
     // The version that wrote the data may still be needed.
-    let offline = Offline::open(data_path, StateMachine::read)?;
+    let offline = OfflineStore::open(data_path, StateMachine::load_read_only)?;
     offline.store.close()?;
-    Ok(offline.found.contents(data_path))
+    Ok(offline.stored_member.info(data_path))
 }
 
 /// Makes the member the only one of a new cluster. If interrupted, the call can be repeated.
 ///
 /// # Errors
 /// The errors of [`inspect`], and [`Error::Membership`] if the member never belonged to a cluster.
-pub async fn force_new_cluster(data_path: &Path) -> Result<Contents> {
-    if let Some(mut member) = Member3::open(data_path)? {
-        member.found.leave_cluster(data_path)?;
+pub async fn force_new_cluster(data_path: &Path) -> Result<DataPathInfo> {
+    if let Some(mut member) = LegacyMember::open(data_path)? {
+        member.stored_member.reset_to_single_member(data_path)?;
         member.convert()?;
         return inspect(data_path);
     }
-    let Offline {
+    let OfflineStore {
         store,
         file,
-        mut found,
-    } = Offline::open(data_path, StateMachine::load)?;
-    check_space(data_path, SPACE)?;
-    let id = found.leave_cluster(data_path)?;
+        mut stored_member,
+    } = OfflineStore::open(data_path, StateMachine::load)?;
+    check_space(data_path, REQUIRED_FREE_BYTES)?;
+    let id = stored_member.reset_to_single_member(data_path)?;
     // The old cluster's id is replaced first: from here on, this member cannot vote there.
-    file.save(&found.identity)?;
-    speakers::forget_all(data_path)?;
+    file.save(&stored_member.identity)?;
+    speakers::clear_known_peers(data_path)?;
     let log = store.log();
-    let (last_term, next) = found.last.map_or((0, 0), |last| {
+    let (last_term, next) = stored_member.last_log_id.map_or((0, 0), |last| {
         (last.leader_id.term, last.index.saturating_add(1))
     });
-    let term = last_term.max(found.voted_in).saturating_add(1);
+    let term = last_term.max(stored_member.vote_term).saturating_add(1);
     log.save_vote(StoredVote {
         term,
         node_id: id,
         committed: false,
     })?;
-    let alone = found.membership.membership().clone();
+    let alone = stored_member.membership.membership().clone();
     let entry = Entry {
         log_id: LogId::new(LeaderId::new(term, id), next),
         payload: EntryPayload::Membership(alone),
@@ -138,42 +138,47 @@ pub async fn force_new_cluster(data_path: &Path) -> Result<Contents> {
     inspect(data_path)
 }
 
-impl Found {
-    fn contents(&self, data_path: &Path) -> Contents {
+impl StoredMember {
+    fn info(&self, data_path: &Path) -> DataPathInfo {
         let voters: Vec<MemberId> = self.membership.voter_ids().collect();
         let members = self.membership.nodes().map(|(id, node)| {
             let votes = voters.contains(id);
             (*id, (node.name.clone(), node.address.clone(), votes))
         });
-        let place = self.identity.membership.as_ref();
-        let last = self.last.map(|last| (last.leader_id.term, last.index));
-        Contents {
+        let cluster_node_id = self.identity.membership.as_ref();
+        let last = self
+            .last_log_id
+            .map(|last| (last.leader_id.term, last.index));
+        DataPathInfo {
             data_path: data_path.to_path_buf(),
             name: self.identity.name.clone(),
-            place: place.map(|own| (format!("{:032x}", own.cluster), own.id)),
+            cluster_node_id: cluster_node_id.map(|own| (format!("{:032x}", own.cluster), own.id)),
             members: members.collect(),
-            last: last.unwrap_or_default(),
-            voted_in: self.voted_in,
+            last_entry: last.unwrap_or_default(),
+            vote_term: self.vote_term,
             totals: self.totals,
             last_change: self.last_change,
         }
     }
 
     /// Records the state of the registry after the whole log is applied.
-    fn note_registry(&mut self, db: &RegistrationDb) {
+    fn record_registry(&mut self, db: &RegistrationDb) {
         self.totals = db.totals();
         let own = self.identity.membership.as_ref();
         let removed = own.filter(|own| db.member(own.id).is_some_and(|row| row.removed));
-        self.usable_id = removed.map(|own| {
+        self.replacement_id = removed.map(|own| {
             let known = self.membership.nodes().map(|(id, _)| *id);
             known.chain(db.max_member_id()).max().unwrap_or(own.id) + 1
         });
     }
 
     /// Makes the member the only one of a cluster of its own. Returns its node id.
-    fn leave_cluster(&mut self, data_path: &Path) -> Result<MemberId> {
+    fn reset_to_single_member(&mut self, data_path: &Path) -> Result<MemberId> {
         let Some(own) = &mut self.identity.membership else {
-            return Err(nothing(data_path, "its member never belonged to a cluster"));
+            return Err(unrecoverable_error(
+                data_path,
+                "its member never belonged to a cluster",
+            ));
         };
         let known = self.membership.membership().get_node(&own.id);
         let node = known.cloned().unwrap_or_else(|| PeerNode {
@@ -181,70 +186,77 @@ impl Found {
             address: String::new(),
             instance: self.identity.instance,
         });
-        own.id = self.usable_id.unwrap_or(own.id);
+        own.id = self.replacement_id.unwrap_or(own.id);
         own.cluster = rand::random();
-        own.founding = None;
+        own.initial_members = None;
         let alone = Membership::new(vec![[own.id].into()], BTreeMap::from([(own.id, node)]));
         self.membership = Stored::new(None, alone);
         Ok(own.id)
     }
 }
 
-impl Offline {
+impl OfflineStore {
     fn open(
         data_path: &Path,
         load: fn(&Store, &LogStore) -> raftlookupd_storage::Result<StateMachine>,
-    ) -> Result<Offline> {
-        let there = |name: &str| data_path.join(name).exists();
-        if !there(identity::FILE) || !there(FORMAT_FILE) {
-            return Err(nothing(data_path, "it does not contain a complete member"));
+    ) -> Result<OfflineStore> {
+        let exists = |name: &str| data_path.join(name).exists();
+        if !exists(identity::FILE_NAME) || !exists(FORMAT_FILE) {
+            return Err(unrecoverable_error(
+                data_path,
+                "it does not contain a complete member",
+            ));
         }
         let store = data_path::open(data_path)?;
         let (file, identity) = IdentityFile::read(data_path)?;
         let log = LogStore::new(store.log())?;
         let machine = load(&store, &log)?;
-        let mut found = Found {
+        let mut stored_member = StoredMember {
             identity,
             membership: machine.membership(),
-            last: machine.state().applied_log_id(),
-            voted_in: store.log().vote()?.map_or(0, |vote| vote.term),
-            usable_id: None,
+            last_log_id: machine.state().applied_log_id(),
+            vote_term: store.log().vote()?.map_or(0, |vote| vote.term),
+            replacement_id: None,
             totals: Totals::default(),
             last_change: None,
         };
-        replay(&store, &machine, &mut found)?;
-        machine.state().read(|db| found.note_registry(db));
-        Ok(Offline { store, file, found })
+        replay(&store, &machine, &mut stored_member)?;
+        machine.state().read(|db| stored_member.record_registry(db));
+        Ok(OfflineStore {
+            store,
+            file,
+            stored_member,
+        })
     }
 }
 
 /// Applies the rest of the log to the registry in memory, since the tables lag behind it.
-fn replay(store: &Store, machine: &StateMachine, found: &mut Found) -> Result<()> {
-    const AT_ONCE: usize = 8 << 20;
+fn replay(store: &Store, machine: &StateMachine, stored_member: &mut StoredMember) -> Result<()> {
+    const MAX_READ_BYTES: usize = 8 << 20;
     let log = store.log();
     let purged: Option<LogId> = match log.purge_point()? {
         Some((_, point)) => Some(decode("a purge point", &point)?),
         None => None,
     };
-    let applied = found.last;
-    found.last = applied.max(purged);
+    let applied = stored_member.last_log_id;
+    stored_member.last_log_id = applied.max(purged);
     let mut next = purged.map_or(0, |purged| purged.index.saturating_add(1));
     loop {
-        let entries = log.read(next, u64::MAX, AT_ONCE)?;
+        let entries = log.read(next, u64::MAX, MAX_READ_BYTES)?;
         if entries.is_empty() {
             return Ok(());
         }
         for (index, bytes) in entries {
             let entry: Entry = decode("a log entry", &bytes)?;
-            found.last = found.last.max(Some(entry.log_id));
+            stored_member.last_log_id = stored_member.last_log_id.max(Some(entry.log_id));
             next = index.saturating_add(1);
             match entry.payload {
                 EntryPayload::Membership(changed) => {
-                    found.membership = Stored::new(Some(entry.log_id), changed);
+                    stored_member.membership = Stored::new(Some(entry.log_id), changed);
                 }
                 EntryPayload::Normal(proposal) => {
                     let times = proposal.batches.iter().map(|batch| batch.at);
-                    found.last_change = found.last_change.max(times.max());
+                    stored_member.last_change = stored_member.last_change.max(times.max());
                     if Some(entry.log_id) > applied {
                         machine.state().write(|db| db.apply(&proposal))?;
                     }
@@ -256,7 +268,7 @@ fn replay(store: &Store, machine: &StateMachine, found: &mut Found) -> Result<()
 }
 
 /// Free bytes that the records of a new cluster may need: the log grows in steps of a megabyte.
-const SPACE: u64 = 4 << 20;
+const REQUIRED_FREE_BYTES: u64 = 4 << 20;
 
 /// Refuses a full disk before anything is changed. A member that has left its old cluster but not created the new one
 /// cannot start.
@@ -272,7 +284,7 @@ fn check_space(data_path: &Path, needed: u64) -> Result<()> {
     )))
 }
 
-fn nothing(data_path: &Path, why: &str) -> Error {
+fn unrecoverable_error(data_path: &Path, why: &str) -> Error {
     Error::Membership(format!(
         "{} cannot be recovered: {why}. Give the --data-path of a stopped member",
         data_path.display()
@@ -327,21 +339,21 @@ mod tests {
             membership: Some(OwnMembership {
                 cluster: 7,
                 id,
-                founding: None,
+                initial_members: None,
             }),
         };
-        IdentityFile::at(data_path).save(&identity).unwrap();
+        IdentityFile::new(data_path).save(&identity).unwrap();
     }
 
     /// The registry refuses the batches of a removed member, so it could never register anything again.
     #[tokio::test]
     async fn a_member_that_was_being_removed_gets_another_id() {
         for (removed, expected) in [(2, 3), (3, 4)] {
-            let folder = tempfile::tempdir().unwrap();
+            let dir = tempfile::tempdir().unwrap();
             let event = Event::RemoveMember { member: removed };
-            write(folder.path(), 3, event).await;
-            let contents = force_new_cluster(folder.path()).await.unwrap();
-            let (cluster, id) = contents.place.unwrap();
+            write(dir.path(), 3, event).await;
+            let contents = force_new_cluster(dir.path()).await.unwrap();
+            let (cluster, id) = contents.cluster_node_id.unwrap();
             assert_ne!(cluster, format!("{:032x}", 7));
             assert_eq!(id, expected);
             let members: Vec<_> = contents.members.into_keys().collect();
@@ -351,11 +363,9 @@ mod tests {
 
     #[test]
     fn a_full_disk_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        check_space(folder.path(), 1).unwrap();
-        let error = check_space(folder.path(), u64::MAX)
-            .unwrap_err()
-            .to_string();
+        let dir = tempfile::tempdir().unwrap();
+        check_space(dir.path(), 1).unwrap();
+        let error = check_space(dir.path(), u64::MAX).unwrap_err().to_string();
         assert!(error.ends_with("Nothing was changed"), "{error}");
     }
 }

@@ -12,22 +12,22 @@ use raftlookupd_storage::registry::values::{MemberId, Requester, UnixMillis};
 use raftlookupd_storage::store::Store;
 use tokio::runtime::Handle;
 
-use crate::backup::{self, ReadyBackup, Source};
-use crate::change::{Changed, MembershipChange, Progress};
+use crate::backup::{self, BackupSource, ReadyBackup};
+use crate::change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::config::MemberConfig;
-use crate::consensus::registry_state::Watch;
+use crate::consensus::registry_state::TopicWatch;
 use crate::error::{self, Error, Result};
 use crate::health::{Alarm, CommonSetting, Health, MemberHealth, Role, VoterChange, WriteTimes};
 use crate::node::Node;
 use crate::node::runtime::RaftRuntime;
 use crate::owner::SharedOwner;
-use crate::status::{Measures, MemberStatus, Status};
-use crate::write::requests::Pending;
+use crate::status::{MemberStatus, NodeMetrics, Status};
+use crate::write::requests::PendingEvent;
 use crate::write::space::SpaceLevel;
 
 /// A handle to the Raft node of a running member. Cheap to clone.
 #[derive(Clone)]
-pub struct Registry {
+pub struct NodeHandle {
     node: Arc<Node>,
     /// Owned by the handles, so that the store is closed with the last handle even if peer connections still hold the
     /// node.
@@ -35,16 +35,16 @@ pub struct Registry {
     runtime: Arc<RaftRuntime>,
 }
 
-impl std::fmt::Debug for Registry {
+impl std::fmt::Debug for NodeHandle {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter
             .debug_struct("Registry")
-            .field("own", &self.node.own)
+            .field("own", &self.node.own_membership)
             .finish_non_exhaustive()
     }
 }
 
-impl Registry {
+impl NodeHandle {
     /// Opens the data path, bootstraps or rejoins the cluster, and loads the stored state. Waits indefinitely for the
     /// other members; dropping the future cancels the start. `owner` provides the events of this member's sessions.
     /// Call [`wait_until_caught_up`](Self::wait_until_caught_up) before reading.
@@ -52,12 +52,12 @@ impl Registry {
     /// # Errors
     /// [`Error::Storage`] if the data path cannot be used, [`Error::Membership`] if the cluster cannot be bootstrapped
     /// as configured, [`Error::Fatal`] if Raft does not start.
-    pub async fn start(config: MemberConfig, owner: SharedOwner) -> Result<Registry> {
+    pub async fn start(config: MemberConfig, owner: SharedOwner) -> Result<NodeHandle> {
         let runtime = RaftRuntime::start()?;
         let handle = runtime.handle()?;
         let (node, store) =
             RaftRuntime::run(&handle, Node::start(config, owner, Handle::current())).await??;
-        Ok(Registry {
+        Ok(NodeHandle {
             node,
             store: Arc::new(Mutex::new(Some(store))),
             runtime: Arc::new(runtime),
@@ -66,22 +66,22 @@ impl Registry {
 
     /// Waits until this member has applied what its cluster had committed when the member started. A voter with older
     /// data stops waiting if there is no leader. A new member may wait indefinitely.
-    pub async fn caught_up(&self) {
-        self.node.caught_up().await;
+    pub async fn wait_until_caught_up(&self) {
+        self.node.wait_until_caught_up().await;
     }
 
     /// This member's Raft node id.
     pub fn member_id(&self) -> MemberId {
-        self.node.own.id
+        self.node.own_membership.id
     }
 
     /// Queues a single event from an HTTP request, without waiting. The event is retried until it is committed or the
     /// returned future is dropped. `client` is recorded in the history.
     ///
     /// # Errors
-    /// [`Error::TooNew`], [`Error::QueueFull`] or [`Error::Stopping`]. The event was not queued.
-    pub fn submit(&self, event: Event, client: Option<Requester>) -> Result<Pending> {
-        self.node.levels.check(&event)?;
+    /// [`Error::LevelTooLow`], [`Error::QueueFull`] or [`Error::Stopping`]. The event was not queued.
+    pub fn submit(&self, event: Event, client: Option<Requester>) -> Result<PendingEvent> {
+        self.node.feature_levels.check_supported(&event)?;
         self.node.batcher.submit(event, client)
     }
 
@@ -90,9 +90,9 @@ impl Registry {
     ///
     /// # Errors
     /// As [`submit`](Self::submit).
-    pub fn record(&self, event: Event, client: Option<Requester>) -> Result<()> {
-        self.node.levels.check(&event)?;
-        self.node.batcher.record(event, client)
+    pub fn submit_detached(&self, event: Event, client: Option<Requester>) -> Result<()> {
+        self.node.feature_levels.check_supported(&event)?;
+        self.node.batcher.submit_detached(event, client)
     }
 
     /// Submits an event and waits for its outcome. `client` is as for [`submit`](Self::submit).
@@ -104,18 +104,18 @@ impl Registry {
         &self,
         event: Event,
         client: Option<Requester>,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<()> {
         let started = Instant::now();
-        if !self.node.space.admits([&event]) {
+        if !self.node.resource_limits.admits([&event]) {
             return Err(Error::DiskFull);
         }
         // Fails early if there is no quorum.
-        self.barrier(deadline).await?;
+        self.barrier(timeout).await?;
         let mut pending = self.submit(event, client)?;
-        let left = deadline.saturating_sub(started.elapsed());
-        match tokio::time::timeout(left, &mut pending).await {
-            Ok(fate) => fate,
+        let remaining = timeout.saturating_sub(started.elapsed());
+        match tokio::time::timeout(remaining, &mut pending).await {
+            Ok(result) => result,
             Err(_) if pending.withdraw() => Err(Error::NoQuorum),
             Err(_) => Err(Error::OutcomeUnknown),
         }
@@ -126,8 +126,8 @@ impl Registry {
     ///
     /// # Errors
     /// [`Error::NoQuorum`] after the timeout, or immediately if there has been no quorum for seconds.
-    pub async fn barrier(&self, deadline: Duration) -> Result<()> {
-        self.node.barrier.wait(deadline).await
+    pub async fn barrier(&self, timeout: Duration) -> Result<()> {
+        self.node.barrier.wait(timeout).await
     }
 
     /// Runs a query on this member's registry. The query must be short: it blocks the state
@@ -138,7 +138,7 @@ impl Registry {
 
     /// Subscribes to changes of a topic's lookup result or, with `None`, of the list of topics. To miss no change, read
     /// the registry after this call, and again whenever [`TopicWatch::changed`] resolves.
-    pub fn watch(&self, topic: Option<&str>) -> Watch {
+    pub fn watch(&self, topic: Option<&str>) -> TopicWatch {
         self.node.state.watch(topic)
     }
 
@@ -151,12 +151,12 @@ impl Registry {
     /// Whether this member refuses writes other than deletes, because its disk or the leader's is
     /// almost full.
     pub fn is_read_only(&self) -> bool {
-        self.node.space.is_read_only()
+        self.node.resource_limits.is_read_only()
     }
 
     /// Whether this member's disk has enough space left to append deletes and other removals to the log.
     pub fn accepts_removals(&self) -> bool {
-        self.node.space.level() < SpaceLevel::Exhausted
+        self.node.resource_limits.level() < SpaceLevel::Exhausted
     }
 
     /// Whether this member knows of a leader.
@@ -170,12 +170,12 @@ impl Registry {
     /// committed. On the leader, it is the time since a quorum last acknowledged a message. If neither has happened
     /// since the start, it is the age of the last time recorded in the registry.
     pub fn staleness(&self) -> Duration {
-        let confirmed = self.node.barrier.confirmed();
-        let since = confirmed.max(self.node.leader_contact.current());
+        let confirmed = self.node.barrier.last_confirmed();
+        let since = confirmed.max(self.node.leader_contact.up_to_date_at());
         // This also holds for a former leader, since nothing was committed without it while it had a quorum.
         let quorum_age = self.node.view.quorum_age();
         let age = since.map(|since| since.elapsed());
-        let known = if self.node.view.leads() {
+        let known = if self.node.view.is_leader() {
             quorum_age.or(age)
         } else {
             age.into_iter().chain(quorum_age).min()
@@ -185,7 +185,7 @@ impl Registry {
                 .state
                 .read(RegistrationDb::last_tick_time)
                 .map(|at| self.now().saturating_sub(at))
-                .map_or_else(|| self.node.barrier.age(), Duration::from_millis)
+                .map_or_else(|| self.node.barrier.uptime(), Duration::from_millis)
         })
     }
 
@@ -197,14 +197,14 @@ impl Registry {
     pub async fn change_membership(
         &self,
         change: MembershipChange,
-        deadline: Duration,
-    ) -> Result<Changed> {
-        self.node.changes().change(change, deadline).await
+        timeout: Duration,
+    ) -> Result<AffectedMember> {
+        self.node.change_forwarder().forward(change, timeout).await
     }
 
     /// The progress of all members, as seen by the leader; `None` if no leader responds.
-    pub async fn progress(&self) -> Option<Vec<Progress>> {
-        self.node.changes().progress().await
+    pub async fn progress(&self) -> Option<Vec<ReplicationProgress>> {
+        self.node.change_forwarder().progress().await
     }
 
     /// Takes a backup of everything that this member has applied. After a [`barrier`](Self::barrier), the backup
@@ -216,17 +216,17 @@ impl Registry {
     /// the backup could not be taken.
     pub async fn backup(&self, software: &'static str, stale: bool) -> Result<ReadyBackup> {
         let node = &self.node;
-        let wanted = node.state.applied_log_id().ok_or(Error::Loading)?;
-        let source = Source {
-            cluster: node.own.cluster,
+        let last_applied = node.state.applied_log_id().ok_or(Error::Loading)?;
+        let source = BackupSource {
+            cluster: node.own_membership.cluster,
             member: node.hello.name.clone(),
             software,
             now: self.now(),
             stale,
         };
-        match backup::take(&node.raft, &node.snapshots, wanted, source).await {
+        match backup::take(&node.raft, &node.snapshots, last_applied, source).await {
             Err(Error::StorageFailed(_)) if self.is_read_only() => Err(Error::DiskFull),
-            taken => taken,
+            result => result,
         }
     }
 
@@ -238,8 +238,8 @@ impl Registry {
     /// The status shown to operators.
     pub fn status(&self) -> Status {
         let metrics = self.node.raft.metrics().borrow().clone();
-        let (voters, contacts) = (self.node.view.settled_voters(), self.node.peers.contacts());
-        let software = self.node.levels.software();
+        let (voters, contacts) = (self.node.view.stable_voters(), self.node.peers.contacts());
+        let software = self.node.feature_levels.software_versions();
         let members = self
             .node
             .view
@@ -247,25 +247,29 @@ impl Registry {
             .into_iter()
             .map(|(id, node)| MemberStatus {
                 id,
-                joined: !node.is_announced(),
+                has_joined: !node.is_announced(),
                 name: node.name,
                 peer_address: node.address,
                 tcp_address: self.node.reports.tcp_address(id),
-                voter: voters.contains(&id),
-                version: software.get(&id).map(|its| its.version.clone()),
-                feature_level: software.get(&id).map_or(UNKNOWN_LEVEL, |its| its.level),
-                last_contact: contacts.last(id).responded.map(|at| at.elapsed()),
+                is_voter: voters.contains(&id),
+                version: software
+                    .get(&id)
+                    .map(|software_info| software_info.version.clone()),
+                feature_level: software
+                    .get(&id)
+                    .map_or(UNKNOWN_LEVEL, |software_info| software_info.level),
+                last_contact: contacts.last(id).last_response.map(|at| at.elapsed()),
             });
-        let (pending_events, committed_events) = self.node.batcher.counts();
-        let applied = self.node.state.point();
+        let (pending_events, committed_events) = self.node.batcher.event_counts();
+        let applied = self.node.state.applied_point();
         let contact = &self.node.leader_contact;
         let leader = self.node.view.confirmed_leader();
         Status {
-            cluster_id: format!("{:032x}", self.node.own.cluster),
-            id: self.node.own.id,
+            cluster_id: format!("{:032x}", self.node.own_membership.cluster),
+            id: self.node.own_membership.id,
             name: self.node.hello.name.clone(),
-            initial: self.node.hello.initial.clone(),
-            leader: leader.filter(|leader| contact.isolated() != Some(*leader)),
+            initial_cluster: self.node.hello.initial_cluster.clone(),
+            leader: leader.filter(|leader| contact.isolated_leader() != Some(*leader)),
             term: metrics.current_term,
             last_log_index: metrics.last_log_index.unwrap_or(0),
             applied_index: applied.log_id.map_or(0, |id| id.index),
@@ -274,47 +278,47 @@ impl Registry {
             state_hash: format!("{:032x}", applied.state_hash),
             pending_events,
             committed_events,
-            log_bytes: self.node.log.live_bytes(),
-            registry_rebuilt: self.node.rebuilt,
-            syncs: self.node.log.sync_histogram(),
-            scrubbed: self.node.scrubbed.counts(),
-            read_only: self.node.space.level() > SpaceLevel::Enough,
-            disk_free_bytes: self.node.space.free(),
-            feature_level: self.node.levels.of_cluster(),
+            log_bytes: self.node.wal.live_bytes(),
+            registry_rebuilt: self.node.was_rebuilt,
+            sync_durations: self.node.wal.sync_histogram(),
+            scrub_counts: self.node.scrub_report.counts(),
+            read_only: self.node.resource_limits.level() > SpaceLevel::Enough,
+            disk_free_bytes: self.node.resource_limits.free_bytes(),
+            feature_level: self.node.feature_levels.cluster_level(),
             members: members.collect(),
         }
     }
 
     /// Returns the counters and timings of this member.
-    pub fn measures(&self) -> Measures {
-        Measures::of(&self.node)
+    pub fn metrics(&self) -> NodeMetrics {
+        NodeMetrics::collect(&self.node)
     }
 
     /// The health of the cluster, as far as this member can tell. `timeout` limits the wait for the leader's report of
     /// the members' progress.
-    pub async fn health(&self, deadline: Duration) -> Health {
+    pub async fn health(&self, timeout: Duration) -> Health {
         // Without a leader that has a quorum, there is nobody to ask.
-        let asked = async {
+        let request = async {
             self.status().leader?;
             self.progress().await
         };
-        let progress = tokio::time::timeout(deadline, asked).await.ok().flatten();
+        let progress = tokio::time::timeout(timeout, request).await.ok().flatten();
         // A distant leader may not respond in time, so fall back to its last periodic report.
         let progress = progress.or_else(|| self.node.reports.progress());
         let status = self.status();
         let progress = progress.filter(|_| status.leader.is_some());
-        let surveyed = progress.is_some();
-        let progress: BTreeMap<MemberId, Progress> = progress
+        let has_progress = progress.is_some();
+        let progress: BTreeMap<MemberId, ReplicationProgress> = progress
             .into_iter()
             .flatten()
-            .map(|one| (one.id, one))
+            .map(|progress_entry| (progress_entry.id, progress_entry))
             .collect();
         let contacts = self.node.peers.contacts();
-        let answers = |id| {
+        let is_reachable = |id| {
             let contact = contacts.get(id);
             id == status.id
                 || contact.is_some_and(|contact| {
-                    contact.last.responded.is_some() && contact.failures == 0
+                    contact.last.last_response.is_some() && contact.consecutive_failures == 0
                 })
         };
         let members: Vec<MemberHealth> = status
@@ -326,53 +330,53 @@ impl Registry {
                     id: member.id,
                     name: member.name,
                     address: member.peer_address,
-                    answers: answers(member.id),
-                    refuses: contacts.get(member.id).and_then(|contact| contact.refuses),
-                    role: Role::of(member.joined, member.voter),
+                    is_reachable: is_reachable(member.id),
+                    refusal: contacts.get(member.id).and_then(|contact| contact.refusal),
+                    role: Role::from_flags(member.has_joined, member.is_voter),
                     lag: known.and_then(|known| known.lag),
-                    heard: known.and_then(|known| known.heard),
+                    since_last_ack: known.and_then(|known| known.since_last_ack),
                     version: member.version,
                     feature_level: member.feature_level,
                 }
             })
             .collect();
-        let heard: BTreeSet<MemberId> = members
+        let acked: BTreeSet<MemberId> = members
             .iter()
-            .filter(|member| member.is_heard())
+            .filter(|member| member.has_recent_ack())
             .map(|member| member.id)
             .collect();
         Health {
             id: status.id,
             leader: status.leader,
-            surveyed,
-            failure_tolerance: match (status.leader, surveyed) {
+            has_progress,
+            failure_tolerance: match (status.leader, has_progress) {
                 (None, _) => Some(0),
-                (Some(_), true) => Some(self.node.view.failure_tolerance(&heard)),
+                (Some(_), true) => Some(self.node.view.failure_tolerance(&acked)),
                 (Some(_), false) => None,
             },
             voter_change: self.voter_change(),
             members,
             alarms: self.node.reports.all_alarms(),
-            writes: self.write_times(),
-            stale: self.staleness(),
+            write_times: self.write_times(),
+            staleness: self.staleness(),
         }
     }
 
     /// How long the last writes of this member took; `None` if there was none since it started.
     pub fn write_times(&self) -> Option<WriteTimes> {
-        self.node.link.times()
+        self.node.leader_client.write_times()
     }
 
     fn voter_change(&self) -> Option<VoterChange> {
-        let (change, nodes) = (self.node.view.voter_change()?, self.node.view.nodes());
+        let (change, nodes) = (self.node.view.joint_voters()?, self.node.view.nodes());
         let names = |ids: &BTreeSet<MemberId>, without: &BTreeSet<MemberId>| {
             ids.difference(without)
                 .filter_map(|id| Some(nodes.get(id)?.name.clone()))
                 .collect()
         };
         Some(VoterChange {
-            joining: names(&change.after, &change.before),
-            leaving: names(&change.before, &change.after),
+            joining: names(&change.new, &change.old),
+            leaving: names(&change.old, &change.new),
         })
     }
 
@@ -395,19 +399,19 @@ impl Registry {
     }
 
     /// Sets the reason why scheduled backups fail; `None` clears the alarm.
-    pub fn report_backups(&self, problem: Option<String>) {
-        *self.node.reports.backups() = problem;
+    pub fn report_backup_error(&self, problem: Option<String>) {
+        *self.node.reports.backup_error() = problem;
     }
 
     /// Waits until the member cannot continue: [`Error::StorageFailed`], [`Error::Membership`] or
     /// [`Error::Fatal`].
-    pub async fn failed(&self) -> Error {
-        error::failed(&self.node.failure).await
+    pub async fn wait_for_fatal_error(&self) -> Error {
+        error::wait_for_fatal_error(&self.node.fatal_sender).await
     }
 
     /// Marks this member as shutting down, so that no leader transfers its leadership to it.
     pub fn announce_shutdown(&self) {
-        self.node.peers.leaving.cancel();
+        self.node.peers.shutting_down.cancel();
     }
 
     /// Transfers leadership if this member leads, stops, and closes the store. Queued events are

@@ -28,13 +28,13 @@ use raftlookupd_storage::rows::row_hash;
 use raftlookupd_storage::store::{Store, own_files};
 
 use crate::cluster::identity::{Identity, IdentityFile, OwnMembership};
-use crate::consensus::applied_state::AppliedMark;
+use crate::consensus::applied_state::AppliedState;
 use crate::error::{Error, Result};
 use crate::types::{LogId, PeerNode, StoredMembership};
 
 /// The data path to be created.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Plan {
+pub struct RestorePlan {
     /// The member's data path; must not have the data of a member.
     pub data_path: PathBuf,
     /// The member's name, one of `members`.
@@ -47,7 +47,7 @@ pub struct Plan {
 
 /// The created data path.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Restored {
+pub struct RestoreSummary {
     /// The new cluster's id, 32 hexadecimal digits.
     pub cluster: String,
     /// The member's node id.
@@ -59,17 +59,17 @@ pub struct Restored {
 }
 
 /// The members of the backed-up cluster.
-struct Known<'a> {
+struct OldMembers<'a> {
     membership: &'a StoredMembership,
     /// The highest node id in the registry, which includes removed members.
-    last: Option<MemberId>,
+    max_member_id: Option<MemberId>,
     /// Whether the registry has recorded the removal of a member. The membership may still contain it.
-    removed: &'a dyn Fn(MemberId) -> bool,
+    is_removed: &'a dyn Fn(MemberId) -> bool,
 }
 
 /// Everything that all members must agree on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Agreed {
+struct NewCluster {
     cluster: u128,
     members: BTreeMap<MemberId, PeerNode>,
 }
@@ -79,7 +79,7 @@ struct Agreed {
 /// # Errors
 /// [`Error::Storage`] if the backup cannot be used or the data path cannot be written,
 /// [`Error::Membership`] if the data path has a member's data or the plan is inconsistent.
-pub fn restore<R: Read>(backup: BackupReader<R>, plan: &Plan) -> Result<Restored> {
+pub fn restore<R: Read>(backup: BackupReader<R>, plan: &RestorePlan) -> Result<RestoreSummary> {
     if !plan.members.contains_key(&plan.name) {
         let reason = format!("no member of the new cluster is called {:?}", plan.name);
         return Err(Error::Membership(reason));
@@ -87,40 +87,40 @@ pub fn restore<R: Read>(backup: BackupReader<R>, plan: &Plan) -> Result<Restored
     check_unused(&plan.data_path)?;
     let origin = backup.origin().clone();
     let decoded = backup.load()?;
-    let mark = AppliedMark::decode(&decoded.applied_state)?;
-    let last = mark
+    let applied_state = AppliedState::decode(&decoded.applied_state)?;
+    let last = applied_state
         .last_applied
         .filter(|last| last.index == origin.index)
         .ok_or_else(|| {
             Error::Membership("the backup's header names a different log entry".into())
         })?;
-    let known = Known {
-        membership: &mark.membership,
-        last: decoded.db.max_member_id(),
-        removed: &|id| decoded.db.member(id).is_some_and(|row| row.removed),
+    let old_members = OldMembers {
+        membership: &applied_state.membership,
+        max_member_id: decoded.db.max_member_id(),
+        is_removed: &|id| decoded.db.member(id).is_some_and(|row| row.removed),
     };
-    let agreed = Agreed::of(&origin, &known, plan)?;
-    let id = agreed.id_of(&plan.name)?;
+    let new_cluster = NewCluster::derive(&origin, &old_members, plan)?;
+    let id = new_cluster.id_of(&plan.name)?;
     // The first start will raise it.
     let incarnation = decoded.db.member(id).map_or(0, |row| row.incarnation);
     let store = Store::open(&plan.data_path)?;
-    let voters = agreed.members.keys().copied().collect();
-    let membership = Membership::new(vec![voters], agreed.members.clone());
-    write_new(&store, &decoded.db, last, membership, id)?;
+    let voters = new_cluster.members.keys().copied().collect();
+    let membership = Membership::new(vec![voters], new_cluster.members.clone());
+    initialize_data_path(&store, &decoded.db, last, membership, id)?;
     store.close()?;
-    let instance = agreed.members.get(&id).map_or(0, |node| node.instance);
-    IdentityFile::at(&plan.data_path).save(&Identity {
+    let instance = new_cluster.members.get(&id).map_or(0, |node| node.instance);
+    IdentityFile::new(&plan.data_path).save(&Identity {
         instance,
         name: plan.name.clone(),
         incarnation,
         membership: Some(OwnMembership {
-            cluster: agreed.cluster,
+            cluster: new_cluster.cluster,
             id,
-            founding: None,
+            initial_members: None,
         }),
     })?;
-    Ok(Restored {
-        cluster: format!("{:032x}", agreed.cluster),
+    Ok(RestoreSummary {
+        cluster: format!("{:032x}", new_cluster.cluster),
         id,
         index: last.index,
         totals: decoded.db.totals(),
@@ -129,7 +129,7 @@ pub fn restore<R: Read>(backup: BackupReader<R>, plan: &Plan) -> Result<Restored
 
 /// Fills a new data path: writes a vote, the tables, a snapshot file, and a log that begins after it, in this
 /// order.
-pub(crate) fn write_new(
+pub(crate) fn initialize_data_path(
     store: &Store,
     db: &RegistrationDb,
     last: LogId,
@@ -144,34 +144,41 @@ pub(crate) fn write_new(
         node_id: id,
         committed: false,
     })?;
-    let mark = AppliedMark {
+    let applied_state = AppliedState {
         last_applied: Some(last),
         membership: StoredMembership::new(Some(last), membership),
     };
-    let mark = mark.encode()?;
-    let registrations = store.checkpoint();
-    registrations.install(db, &mark)?;
-    if let Some(frozen) = registrations.freeze(db, &mark)? {
+    let applied_state = applied_state.encode()?;
+    let checkpoint = store.checkpoint();
+    checkpoint.install(db, &applied_state)?;
+    if let Some(frozen) = checkpoint.freeze(db, &applied_state)? {
         frozen.write_snapshot(&store.snapshots(), last.index)?;
     }
     Ok(log.purge(last.index, &encode("a purge point", &last)?)?)
 }
 
-impl Agreed {
-    fn of(origin: &BackupOrigin, known: &Known<'_>, plan: &Plan) -> Result<Agreed> {
-        let old: BTreeMap<MemberId, &PeerNode> = known
+impl NewCluster {
+    fn derive(
+        origin: &BackupOrigin,
+        old_members: &OldMembers<'_>,
+        plan: &RestorePlan,
+    ) -> Result<NewCluster> {
+        let old: BTreeMap<MemberId, &PeerNode> = old_members
             .membership
             .nodes()
             .map(|(id, node)| (*id, node))
             .collect();
         let last_old = old.last_key_value().map(|(id, _)| *id);
-        let mut next = last_old.max(known.last).map_or(1, |last| last + 1);
+        let mut next = last_old
+            .max(old_members.max_member_id)
+            .map_or(1, |last| last + 1);
         let mut members = BTreeMap::new();
         for (name, address) in &plan.members {
             // If a member was being replaced, both nodes are recorded; the newer one has the
             // sessions.
             let mut newest_first = old.iter().rev();
-            let kept = newest_first.find(|(id, node)| node.name == *name && !(known.removed)(**id));
+            let kept = newest_first
+                .find(|(id, node)| node.name == *name && !(old_members.is_removed)(**id));
             let id = kept.map_or(next, |(id, _)| *id);
             if kept.is_none() {
                 next += 1;
@@ -192,7 +199,7 @@ impl Agreed {
             };
             (id, node)
         });
-        Ok(Agreed {
+        Ok(NewCluster {
             cluster,
             members: members.collect(),
         })
@@ -212,10 +219,10 @@ fn check_unused(data_path: &Path) -> Result<()> {
     if found.is_empty() {
         return Ok(());
     }
-    let (shown, found) = (data_path.display(), found.join(", "));
+    let (display_path, found) = (data_path.display(), found.join(", "));
     Err(Error::Membership(format!(
-        "{shown} is not empty, but has the data of a member ({found}): use another --data-path, or set that \
-         data aside with `raftlookupd recover --data-path={shown} --set-aside`"
+        "{display_path} is not empty, but has the data of a member ({found}): use another --data-path, or set that \
+         data aside with `raftlookupd recover --data-path={display_path} --set-aside`"
     )))
 }
 
@@ -235,19 +242,19 @@ mod tests {
     const NAMES: [&str; 7] = ["a", "b", "c", "d", "e", "f", "g"];
 
     /// The backed-up cluster. Some of its members were replaced or removed earlier.
-    struct Before {
+    struct OldCluster {
         origin: BackupOrigin,
         membership: StoredMembership,
-        ever: BTreeSet<MemberId>,
+        used_ids: BTreeSet<MemberId>,
         last_known: Option<MemberId>,
         /// Members whose removal was interrupted: they are in the membership.
         removed: BTreeSet<MemberId>,
     }
 
-    fn before(random: &mut StdRng) -> Before {
-        let (mut members, mut ever) = (BTreeMap::new(), BTreeSet::new());
+    fn random_old_cluster(random: &mut StdRng) -> OldCluster {
+        let (mut members, mut used_ids) = (BTreeMap::new(), BTreeSet::new());
         for id in 1..=random.random_range(1..9) {
-            ever.insert(id);
+            used_ids.insert(id);
             if random.random_bool(0.6) {
                 let name = NAMES.choose(random).unwrap();
                 let node = PeerNode {
@@ -260,20 +267,20 @@ mod tests {
         }
         let voters = members.keys().copied().collect();
         let last = LogId::new(LeaderId::new(random.random_range(1..9), 1), 50);
-        let last_known = ever
+        let last_known = used_ids
             .iter()
             .copied()
             .filter(|_| random.random_bool(0.8))
             .max();
         // An id that is neither in the membership nor in the registry was never used.
         let known = last_known.max(members.last_key_value().map(|(id, _)| *id));
-        ever.retain(|id| Some(*id) <= known);
+        used_ids.retain(|id| Some(*id) <= known);
         let removed = members
             .keys()
             .copied()
             .filter(|_| random.random_bool(0.2))
             .collect();
-        Before {
+        OldCluster {
             origin: BackupOrigin {
                 cluster: random.random(),
                 member: "a".into(),
@@ -284,19 +291,19 @@ mod tests {
                 stale: false,
             },
             membership: StoredMembership::new(Some(last), Membership::new(vec![voters], members)),
-            ever,
+            used_ids,
             last_known,
             removed,
         }
     }
 
-    fn plan(random: &mut StdRng) -> Plan {
+    fn plan(random: &mut StdRng) -> RestorePlan {
         let mut members = BTreeMap::new();
         for _ in 0..random.random_range(1..6) {
             let name = NAMES.choose(random).unwrap();
             members.insert(name.to_string(), format!("new-{name}:4162"));
         }
-        Plan {
+        RestorePlan {
             data_path: PathBuf::new(),
             name: members.first_key_value().unwrap().0.clone(),
             members,
@@ -304,49 +311,52 @@ mod tests {
         }
     }
 
-    fn agreed(before: &Before, plan: &Plan) -> Agreed {
-        let known = Known {
-            membership: &before.membership,
-            last: before.last_known,
-            removed: &|id| before.removed.contains(&id),
+    fn derive_cluster(old_cluster: &OldCluster, plan: &RestorePlan) -> NewCluster {
+        let known = OldMembers {
+            membership: &old_cluster.membership,
+            max_member_id: old_cluster.last_known,
+            is_removed: &|id| old_cluster.removed.contains(&id),
         };
-        Agreed::of(&before.origin, &known, plan).unwrap()
+        NewCluster::derive(&old_cluster.origin, &known, plan).unwrap()
     }
 
     #[test]
     fn all_members_agree_and_no_node_id_is_used_twice() {
         for seed in 0..2_000 {
             let random = &mut StdRng::seed_from_u64(seed);
-            let (before, plan) = (before(random), plan(random));
-            let made = agreed(&before, &plan);
-            assert_ne!(made.cluster, before.origin.cluster);
-            let named: BTreeMap<&str, (&MemberId, &PeerNode)> = made
+            let (old_cluster, plan) = (random_old_cluster(random), plan(random));
+            let derived = derive_cluster(&old_cluster, &plan);
+            assert_ne!(derived.cluster, old_cluster.origin.cluster);
+            let named: BTreeMap<&str, (&MemberId, &PeerNode)> = derived
                 .members
                 .iter()
                 .map(|(id, node)| (node.name.as_str(), (id, node)))
                 .collect();
             assert!(named.keys().eq(plan.members.keys()), "seed {seed}");
-            assert_eq!(named.len(), made.members.len(), "seed {seed}");
+            assert_eq!(named.len(), derived.members.len(), "seed {seed}");
             let mut instances = BTreeSet::new();
             for (name, (id, node)) in named {
                 // Each member derives the same.
-                let here = Plan {
+                let here = RestorePlan {
                     name: name.into(),
                     data_path: format!("/data/{name}").into(),
                     ..plan.clone()
                 };
-                assert_eq!(agreed(&before, &here), made, "seed {seed}");
-                assert_eq!(made.id_of(name).unwrap(), *id);
+                assert_eq!(derive_cluster(&old_cluster, &here), derived, "seed {seed}");
+                assert_eq!(derived.id_of(name).unwrap(), *id);
                 assert_eq!(node.address, plan.members[name]);
                 assert!(instances.insert(node.instance), "seed {seed}");
-                let old: Vec<MemberId> = before
+                let old: Vec<MemberId> = old_cluster
                     .membership
                     .nodes()
-                    .filter(|(id, node)| node.name == name && !before.removed.contains(id))
+                    .filter(|(id, node)| node.name == name && !old_cluster.removed.contains(id))
                     .map(|(id, _)| *id)
                     .collect();
                 if old.is_empty() {
-                    assert!(!before.ever.contains(id), "seed {seed}: {name} is {id}")
+                    assert!(
+                        !old_cluster.used_ids.contains(id),
+                        "seed {seed}: {name} is {id}"
+                    )
                 } else {
                     assert!(old.contains(id), "seed {seed}: {name} is {id}")
                 }
@@ -358,44 +368,44 @@ mod tests {
     fn any_difference_makes_another_cluster() {
         for seed in 0..200 {
             let random = &mut StdRng::seed_from_u64(seed);
-            let (before, plan) = (before(random), plan(random));
-            let made = agreed(&before, &plan);
+            let (old_cluster, plan) = (random_old_cluster(random), plan(random));
+            let derived = derive_cluster(&old_cluster, &plan);
             let (mut token, mut moved, mut fewer) = (plan.clone(), plan.clone(), plan.clone());
             token.token = "again".into();
             moved
                 .members
                 .insert(plan.name.clone(), "elsewhere:1".into());
             fewer.members.insert("z".into(), "z:1".into());
-            let mut later = Before {
-                membership: before.membership.clone(),
-                ever: before.ever.clone(),
-                removed: before.removed.clone(),
-                origin: before.origin.clone(),
-                ..before
+            let mut later = OldCluster {
+                membership: old_cluster.membership.clone(),
+                used_ids: old_cluster.used_ids.clone(),
+                removed: old_cluster.removed.clone(),
+                origin: old_cluster.origin.clone(),
+                ..old_cluster
             };
             later.origin.taken_at = later.origin.taken_at.wrapping_add(1);
             let others = [
-                agreed(&before, &token),
-                agreed(&before, &moved),
-                agreed(&before, &fewer),
-                agreed(&later, &plan),
+                derive_cluster(&old_cluster, &token),
+                derive_cluster(&old_cluster, &moved),
+                derive_cluster(&old_cluster, &fewer),
+                derive_cluster(&later, &plan),
             ];
             for other in others {
-                assert_ne!(other.cluster, made.cluster, "seed {seed}");
+                assert_ne!(other.cluster, derived.cluster, "seed {seed}");
             }
         }
     }
 
     #[test]
     fn nothing_is_overwritten() {
-        let folder = tempfile::tempdir().unwrap();
-        assert!(check_unused(&folder.path().join("missing")).is_ok());
+        let dir = tempfile::tempdir().unwrap();
+        assert!(check_unused(&dir.path().join("missing")).is_ok());
         // A new disk has this directory, and nsqd its files.
-        std::fs::create_dir(folder.path().join("lost+found")).unwrap();
-        std::fs::write(folder.path().join("nsqd.dat"), "").unwrap();
-        assert!(check_unused(folder.path()).is_ok());
-        std::fs::write(folder.path().join("identity"), "").unwrap();
-        let error = check_unused(folder.path()).unwrap_err().to_string();
+        std::fs::create_dir(dir.path().join("lost+found")).unwrap();
+        std::fs::write(dir.path().join("nsqd.dat"), "").unwrap();
+        assert!(check_unused(dir.path()).is_ok());
+        std::fs::write(dir.path().join("identity"), "").unwrap();
+        let error = check_unused(dir.path()).unwrap_err().to_string();
         assert!(error.contains("the data of a member (identity)"), "{error}");
     }
 }

@@ -10,7 +10,7 @@ use raftlookupd_storage::snapshots::SnapshotCounts;
 use raftlookupd_storage::store::DiskUsage;
 
 use crate::consensus::upkeep::scrub::ScrubCounts;
-use crate::health::SILENT;
+use crate::health::PEER_SILENCE_TIMEOUT;
 use crate::node::Node;
 use crate::watch::reports::StateComparisons;
 use crate::write::proposer::ProposalCounts;
@@ -25,7 +25,7 @@ pub struct Status {
     /// This member's name.
     pub name: String,
     /// The names and peer addresses in this member's `--initial-cluster`.
-    pub initial: Vec<(String, String)>,
+    pub initial_cluster: Vec<(String, String)>,
     /// The leader, if one is known and has a quorum.
     pub leader: Option<MemberId>,
     /// The current Raft term.
@@ -49,9 +49,9 @@ pub struct Status {
     /// Whether the registry's tables were damaged when this member started, and were rebuilt.
     pub registry_rebuilt: bool,
     /// The durations of the log's disk syncs, in microseconds.
-    pub syncs: HistogramSnapshot,
+    pub sync_durations: HistogramSnapshot,
     /// Results of the background checks of the data on disk.
-    pub scrubbed: ScrubCounts,
+    pub scrub_counts: ScrubCounts,
     /// Whether this member refuses writes other than deletes, because a disk is almost full.
     pub read_only: bool,
     /// Free bytes on the disk.
@@ -74,9 +74,9 @@ pub struct MemberStatus {
     /// `host:port` at which nsqds reach the member; `None` if it has not reported the address yet.
     pub tcp_address: Option<String>,
     /// Whether it votes; a learner does not.
-    pub voter: bool,
+    pub is_voter: bool,
     /// Whether it has joined. Until then it is only announced.
-    pub joined: bool,
+    pub has_joined: bool,
     /// The version of its software; `None` if this member has not talked to it since it started.
     pub version: Option<String>,
     /// Its feature level, which determines the events it can read; 0 if it has not reported one.
@@ -87,7 +87,7 @@ pub struct MemberStatus {
 
 /// The counters and timings of a member since it started.
 #[derive(Debug, Clone)]
-pub struct Measures {
+pub struct NodeMetrics {
     /// How often this member saw a new leader.
     pub leader_changes: u64,
     /// The number of reads that skipped the ReadIndex round because of a read lease.
@@ -95,71 +95,71 @@ pub struct Measures {
     /// The outcomes of this member's proposals.
     pub proposals: ProposalCounts,
     /// Time to apply each entry, in microseconds.
-    pub applied: HistogramSnapshot,
+    pub apply_durations: HistogramSnapshot,
     /// Snapshot statistics.
     pub snapshots: SnapshotCounts,
     /// The size of the member's files; `None` if it cannot be measured.
-    pub disk: Option<DiskUsage>,
+    pub disk_usage: Option<DiskUsage>,
     /// How many more voters may fail; `None` if this member does not lead.
     pub failure_tolerance: Option<usize>,
     /// The results of comparing the local registry with those of other members.
-    pub comparisons: StateComparisons,
+    pub state_comparisons: StateComparisons,
     /// The connections to the peer port that were evicted by newer ones or not allowed, by reason.
-    pub denied_peers: [(&'static str, u64); 2],
+    pub denied_connections: [(&'static str, u64); 2],
     /// The other members.
-    pub peers: Vec<PeerMeasures>,
+    pub peers: Vec<PeerMetrics>,
 }
 
 /// The counters and timings of a member for one of its peers.
 #[derive(Debug, Clone)]
-pub struct PeerMeasures {
+pub struct PeerMetrics {
     /// Its name.
     pub name: String,
     /// How many entries the peer is behind; `None` if this member does not lead, or never reached it.
     pub lag: Option<u64>,
     /// The number of calls that got no response.
-    pub lost: u64,
+    pub failed_calls: u64,
     /// Round trips of heartbeats and keep-alives, in microseconds.
     pub round_trips: Option<HistogramSnapshot>,
 }
 
-impl Measures {
-    pub(crate) fn of(node: &Node) -> Measures {
-        let progress = node.changes().local_progress();
-        let heard = |ago: Option<Duration>| ago.is_some_and(|ago| ago <= SILENT);
+impl NodeMetrics {
+    pub(crate) fn collect(node: &Node) -> NodeMetrics {
+        let progress = node.change_forwarder().local_progress();
+        let reachable = |ago: Option<Duration>| ago.is_some_and(|ago| ago <= PEER_SILENCE_TIMEOUT);
         let failure_tolerance = progress.as_ref().map(|progress| {
-            let heard: BTreeSet<MemberId> = progress
+            let reachable: BTreeSet<MemberId> = progress
                 .iter()
-                .filter(|member| heard(member.heard))
+                .filter(|member| reachable(member.since_last_ack))
                 .map(|member| member.id)
                 .collect();
-            node.view.failure_tolerance(&heard)
+            node.view.failure_tolerance(&reachable)
         });
         let lag = |id| {
             let mut progress = progress.iter().flatten();
             progress.find(|member| member.id == id)?.lag
         };
         let (contacts, mut others) = (node.peers.contacts(), node.view.nodes());
-        others.remove(&node.own.id);
+        others.remove(&node.own_membership.id);
         let peers = others.into_iter().map(|(id, node)| {
             let contact = contacts.get(id);
-            PeerMeasures {
+            PeerMetrics {
                 name: node.name,
                 lag: lag(id),
-                lost: contact.as_ref().map_or(0, |contact| contact.lost),
+                failed_calls: contact.as_ref().map_or(0, |contact| contact.total_failures),
                 round_trips: contact.map(|contact| contact.round_trips.counts()),
             }
         });
-        Measures {
+        NodeMetrics {
             leader_changes: node.view.leader_changes(),
-            leased_reads: node.barrier.leased(),
-            proposals: node.proposer.outcomes(),
-            applied: node.state.applications().counts(),
+            leased_reads: node.barrier.leased_reads(),
+            proposals: node.proposer.counts(),
+            apply_durations: node.state.apply_durations().counts(),
             snapshots: node.snapshots.counts(),
-            disk: node.space.used(),
+            disk_usage: node.resource_limits.disk_usage(),
             failure_tolerance,
-            comparisons: node.reports.compared.comparisons(),
-            denied_peers: node.denied_peers.counts(),
+            state_comparisons: node.reports.comparisons.snapshot(),
+            denied_connections: node.denied_connections.counts(),
             peers: peers.collect(),
         }
     }

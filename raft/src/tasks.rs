@@ -49,7 +49,7 @@ impl Tasks {
     }
 
     /// Waits until a task panics or ends unexpectedly, and returns a description of the failure. Cancel safe.
-    pub async fn failed(&mut self) -> String {
+    pub async fn wait_for_failure(&mut self) -> String {
         let (id, outcome) = match self.running.join_next_with_id().await {
             Some(Ok((id, ()))) => (id, "ended"),
             Some(Err(error)) if error.is_panic() => (error.id(), "panicked"),
@@ -83,7 +83,7 @@ mod tests {
         let mut tasks = Tasks::default();
         let mut failure = async |spawn: fn(&mut Tasks)| {
             spawn(&mut tasks);
-            timeout(Duration::from_secs(60), tasks.failed())
+            timeout(Duration::from_secs(60), tasks.wait_for_failure())
                 .await
                 .unwrap_or_default()
                 .replace(module_path!(), "")

@@ -16,28 +16,30 @@ use tokio::io::duplex;
 use tokio::runtime::Builder;
 use tokio::sync::watch;
 
-use crate::cluster::levels::Levels;
-use crate::cluster::view::View;
+use crate::cluster::levels::FeatureLevels;
+use crate::cluster::view::ClusterView;
 use crate::consensus::registry_state::{AppliedPoint, RegistryState};
 use crate::peer::client::PeerClient;
-use crate::peer::connection::{Connecting, Segments, Stream};
-use crate::peer::identity::handshake::{ConnectionRefusal, Introduction, Me, Party, Place, Sender};
-use crate::peer::identity::lineage::Known;
+use crate::peer::connection::{ConnectFuture, Stream, TcpMss};
+use crate::peer::identity::handshake::{
+    ClusterNodeId, ConnectionRefusal, HandshakeRequest, LocalIdentity, PeerIdentity, RemoteCaller,
+};
+use crate::peer::identity::lineage::PeerRecord;
 use crate::peer::message::{Request, Response};
-use crate::peer::server::{Seats, Server, Service};
-use crate::peer::speakers::Speakers;
+use crate::peer::server::{ConnectionLimiter, RpcService, Server};
+use crate::peer::speakers::PeerVerifier;
 use crate::types::{LeaderId, LogId, PeerNode, ServerMetrics, StoredMembership};
 
 /// No test takes this long, unless it is in an endless loop.
-const WATCHDOG: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// No test waits this long in virtual time, which advances at once when all tasks are idle.
-const NEVER: Duration = Duration::from_secs(24 * 3600);
+const VIRTUAL_TIME_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Runs a test in virtual time, on a thread of its own. Fails if it waits forever or does not end.
 pub(crate) fn run(test: impl Future<Output = ()> + Send + 'static) {
     run_on(|builder| builder.start_paused(true), async {
-        let ended = tokio::time::timeout(NEVER, test).await;
+        let ended = tokio::time::timeout(VIRTUAL_TIME_TIMEOUT, test).await;
         ended.expect("the test waits for something that never happens");
     });
 }
@@ -48,18 +50,18 @@ pub(crate) fn run_in_real_time(test: impl Future<Output = ()> + Send + 'static) 
 }
 
 fn run_on(
-    set: impl FnOnce(&mut Builder) -> &mut Builder + Send + 'static,
+    configure: impl FnOnce(&mut Builder) -> &mut Builder + Send + 'static,
     test: impl Future<Output = ()> + Send + 'static,
 ) {
     let (done, ended) = mpsc::channel();
     let running = thread::spawn(move || {
         let mut builder = Builder::new_current_thread();
-        let runtime = set(builder.enable_all()).build().unwrap();
+        let runtime = configure(builder.enable_all()).build().unwrap();
         runtime.block_on(test);
         done.send(()).unwrap();
         runtime.shutdown_background();
     });
-    match ended.recv_timeout(WATCHDOG) {
+    match ended.recv_timeout(TEST_TIMEOUT) {
         Err(RecvTimeoutError::Timeout) => panic!("the test does not end"),
         Ok(()) | Err(RecvTimeoutError::Disconnected) => {
             if let Err(panic) = running.join() {
@@ -94,26 +96,26 @@ impl FakeMetrics {
     }
 
     /// The view of member 1.
-    pub(crate) fn view(&self) -> View {
+    pub(crate) fn view(&self) -> ClusterView {
         let election_timeout = Duration::from_millis(300);
-        View::new(1, self.0.subscribe(), Arc::default(), election_timeout)
+        ClusterView::new(1, self.0.subscribe(), Arc::default(), election_timeout)
     }
 
-    pub(crate) fn lead(&self, leader: Option<MemberId>) {
+    pub(crate) fn set_leader(&self, leader: Option<MemberId>) {
         self.0
             .send_modify(|metrics| metrics.current_leader = leader);
     }
 }
 
 /// An empty registry, and the sender that reports what it has applied.
-pub(crate) fn registry() -> (Arc<RegistryState>, watch::Sender<AppliedPoint>) {
-    let (applied, its_end) = watch::channel(AppliedPoint::default());
-    let state = RegistryState::new(RegistrationDb::new(), its_end);
+pub(crate) fn empty_registry() -> (Arc<RegistryState>, watch::Sender<AppliedPoint>) {
+    let (applied, applied_receiver) = watch::channel(AppliedPoint::default());
+    let state = RegistryState::new(RegistrationDb::new(), applied_receiver);
     (Arc::new(state), applied)
 }
 
 /// The applied point of this entry, written by the first leader.
-pub(crate) fn applied(index: u64) -> AppliedPoint {
+pub(crate) fn applied_point(index: u64) -> AppliedPoint {
     AppliedPoint {
         log_id: Some(LogId::new(LeaderId::new(1, 1), index)),
         state_hash: 0,
@@ -121,7 +123,7 @@ pub(crate) fn applied(index: u64) -> AppliedPoint {
 }
 
 /// An arbitrary event.
-pub(crate) fn create(topic: &str) -> Event {
+pub(crate) fn create_topic(topic: &str) -> Event {
     Event::CreateTopic {
         topic: topic.into(),
     }
@@ -141,82 +143,88 @@ fn instance(id: MemberId) -> u128 {
 }
 
 /// The identity that a member presents in the handshake.
-pub(crate) fn me(id: MemberId) -> Me {
-    let me = Me::new(&node(id).name, instance(id)).unwrap();
-    me.take_place(Place { cluster: 7, id });
+pub(crate) fn local_identity(id: MemberId) -> LocalIdentity {
+    let me = LocalIdentity::new(&node(id).name, instance(id)).unwrap();
+    me.set_cluster_node_id(ClusterNodeId { cluster: 7, id });
     me
 }
 
 /// A client of member 1, whose calls to the other members are handled by this function.
-pub(crate) fn peers<A>(
-    answer: impl Fn(MemberId, Request) -> A + Send + Sync + 'static,
+pub(crate) fn fake_peers<A>(
+    handler: impl Fn(MemberId, Request) -> A + Send + Sync + 'static,
 ) -> PeerClient
 where
     A: Future<Output = Response> + Send + 'static,
 {
-    let answer = Arc::new(answer);
+    let handler = Arc::new(handler);
     let server = |id| {
-        let (me, answer) = (me(id), answer.clone());
-        (id.to_string(), Server::new(Peer { me, id, answer }))
+        let (me, handler) = (local_identity(id), handler.clone());
+        (id.to_string(), Server::new(FakePeer { me, id, handler }))
     };
     let servers: BTreeMap<String, _> = (2..=9).map(server).collect();
-    let connector = move |address: String, _: Segments| {
+    let connector = move |address: String, _: TcpMss| {
         let (ours, theirs) = duplex(4096);
         let server = servers[&address].clone();
         tokio::spawn(async move {
             let remote = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
-            let seat = Seats::new(1).enter(remote.ip());
-            server.serve_connection(theirs, seat, remote).await
+            let slot = ConnectionLimiter::new(1).acquire(remote.ip());
+            server.serve_connection(theirs, slot, remote).await
         });
-        Box::pin(std::future::ready(Ok(Box::new(ours) as Box<dyn Stream>))) as Connecting
+        Box::pin(std::future::ready(Ok(Box::new(ours) as Box<dyn Stream>))) as ConnectFuture
     };
-    PeerClient::over(Arc::new(me(1)), Arc::new(connector))
+    PeerClient::without_storage(Arc::new(local_identity(1)), Arc::new(connector))
 }
 
 /// Another member.
-struct Peer<F> {
-    me: Me,
+struct FakePeer<F> {
+    me: LocalIdentity,
     id: MemberId,
-    answer: Arc<F>,
+    handler: Arc<F>,
 }
 
-impl<F, A> Service for Peer<F>
+impl<F, A> RpcService for FakePeer<F>
 where
     F: Fn(MemberId, Request) -> A + Send + Sync + 'static,
     A: Future<Output = Response> + Send + 'static,
 {
-    fn introduce(&self) -> Party {
-        self.me.party()
+    fn identity(&self) -> PeerIdentity {
+        self.me.identity()
     }
 
-    async fn admit(&self, introduction: &Introduction) -> Result<Sender, ConnectionRefusal> {
-        self.me.admit(introduction, |id| Some(instance(id)))
+    async fn admit(
+        &self,
+        handshake_request: &HandshakeRequest,
+    ) -> Result<RemoteCaller, ConnectionRefusal> {
+        self.me.admit(handshake_request, |id| Some(instance(id)))
     }
 
-    fn known(&self, _: &Introduction) -> Option<Known> {
+    fn peer_record(&self, _: &HandshakeRequest) -> Option<PeerRecord> {
         None
     }
 
-    fn is_current(&self, _: Sender) -> bool {
+    fn is_still_verified(&self, _: RemoteCaller) -> bool {
         true
     }
 
-    async fn answer(&self, _: Sender, request: Request) -> Response {
-        (self.answer)(self.id, request).await
+    async fn handle(&self, _: RemoteCaller, request: Request) -> Response {
+        (self.handler)(self.id, request).await
     }
 }
 
 /// A verifier for member 1 that knows no peers and reaches none.
-pub(crate) fn speakers() -> Arc<Speakers> {
-    let unreachable = |_, _| -> Connecting { Box::pin(std::future::pending()) };
-    Arc::new(Speakers::forgetful(Arc::new(me(1)), Arc::new(unreachable)))
+pub(crate) fn empty_verifier() -> Arc<PeerVerifier> {
+    let unreachable = |_, _| -> ConnectFuture { Box::pin(std::future::pending()) };
+    Arc::new(PeerVerifier::without_storage(
+        Arc::new(local_identity(1)),
+        Arc::new(unreachable),
+    ))
 }
 
 /// A cluster in which all members run this version.
-pub(crate) fn levels() -> Levels {
-    Levels {
+pub(crate) fn current_levels() -> FeatureLevels {
+    FeatureLevels {
         view: FakeMetrics::new(&[&[1]], Some(1)).view(),
-        speakers: speakers(),
-        used: Arc::new(|| BASE_LEVEL),
+        verifier: empty_verifier(),
+        used_level: Arc::new(|| BASE_LEVEL),
     }
 }

@@ -37,19 +37,19 @@ impl PeerNode {
         PeerNode {
             name,
             address,
-            instance: NOT_JOINED,
+            instance: NOT_JOINED_INSTANCE,
         }
     }
 
     /// Whether the member has yet to join.
     pub(crate) fn is_announced(&self) -> bool {
-        self.instance == NOT_JOINED
+        self.instance == NOT_JOINED_INSTANCE
     }
 }
 
 /// The instance of a member that has not joined. A real instance is random, and has this value with a probability of
 /// 2^-128.
-const NOT_JOINED: u128 = 0;
+const NOT_JOINED_INSTANCE: u128 = 0;
 
 /// The result of applying one log entry: one result per batch, none for Raft's own entries.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,10 +1,10 @@
 //! Tests members that are away, that restart, or whose registry is replaced by a snapshot.
 
 use crate::support::{
-    MEMBER_TIMEOUT, NOON, barrier, create, parted, run, settled, start_all, start_three,
-    three_places, topics, wait_until, write,
+    MEMBER_TIMEOUT, NOON, barrier, create_topic, leader_and_followers, run, start_all, start_three,
+    three_specs, topics, wait_until, wait_until_settled, write,
 };
-use raftlookupd_raft::Registry;
+use raftlookupd_raft::NodeHandle;
 use raftlookupd_raft::storage::event::Event;
 use raftlookupd_raft::storage::registry::db::QueryContext;
 use raftlookupd_raft::storage::registry::values::{MemberId, PeerInfo, ProducerId};
@@ -18,7 +18,7 @@ fn nsqd() -> ProducerId {
 }
 
 /// The events that a member proposes for an nsqd with one topic.
-fn registered() -> Vec<Event> {
+fn registration_events() -> Vec<Event> {
     let attach = Event::Attach {
         producer: nsqd(),
         remote_address: "10.0.0.1:50000".into(),
@@ -33,19 +33,19 @@ fn registered() -> Vec<Event> {
     vec![attach, claim]
 }
 
-fn row(at: &Registry, member: MemberId) -> Option<MemberRow> {
+fn row(at: &NodeHandle, member: MemberId) -> Option<MemberRow> {
     at.read(|db| db.member(member).cloned())
 }
 
 /// Whether a lookup shows the nsqd.
-fn is_listed(at: &Registry) -> bool {
-    let lifetimes = QueryContext {
+fn is_listed(at: &NodeHandle) -> bool {
+    let context = QueryContext {
         now: at.now(),
         tombstone_lifetime_ms: 45_000,
         away_timeout_ms: u64::try_from(MEMBER_TIMEOUT.as_millis()).unwrap(),
     };
     at.read(|db| {
-        db.producers("orders", lifetimes)
+        db.producers("orders", context)
             .is_some_and(|mut found| found.any(|producer| *producer.id == nsqd()))
     })
 }
@@ -54,19 +54,19 @@ fn is_listed(at: &Registry) -> bool {
 fn a_member_that_is_down_is_recorded_as_away_until_its_first_batch() {
     run(async {
         let mut members = start_three().await;
-        write(&members[0].1, create("before")).await.unwrap();
-        settled(&members).await;
-        let (leader, followers) = parted(&members);
+        write(&members[0].1, create_topic("before")).await.unwrap();
+        wait_until_settled(&members).await;
+        let (leader, followers) = leader_and_followers(&members);
         let away = followers[0].member_id();
         let position = members
             .iter()
             .position(|(_, member)| member.member_id() == away);
-        let (place, stopped) = members.remove(position.unwrap());
+        let (spec, stopped) = members.remove(position.unwrap());
         drop(followers);
 
         // Its next batch registers an nsqd.
-        place.sessions.lock().unwrap().events = registered();
-        write(&stopped, create("after")).await.unwrap();
+        spec.sessions.lock().unwrap().events = registration_events();
+        write(&stopped, create_topic("after")).await.unwrap();
         barrier(&leader).await;
         assert!(is_listed(&leader));
         let began = row(&leader, away).unwrap();
@@ -85,7 +85,7 @@ fn a_member_that_is_down_is_recorded_as_away_until_its_first_batch() {
             assert!(is_listed(member), "being away hides nothing");
         }
 
-        let back = place.start().await;
+        let back = spec.start().await;
         wait_until("its first batch ends it", || {
             row(&leader, away).unwrap().away.is_none()
         })
@@ -100,43 +100,45 @@ fn a_member_that_is_down_is_recorded_as_away_until_its_first_batch() {
 #[test]
 fn a_snapshot_starts_an_incarnation() {
     run(async {
-        let mut places = three_places();
-        for (place, _) in &mut places {
-            place.snapshot_count = 20;
+        let mut specs = three_specs();
+        for (spec, _) in &mut specs {
+            spec.snapshot_count = 20;
         }
-        let mut members = start_all(places).await;
-        write(&members[0].1, create("before")).await.unwrap();
-        settled(&members).await;
-        let (leader, followers) = parted(&members);
+        let mut members = start_all(specs).await;
+        write(&members[0].1, create_topic("before")).await.unwrap();
+        wait_until_settled(&members).await;
+        let (leader, followers) = leader_and_followers(&members);
         let id = followers[0].member_id();
         let position = members
             .iter()
             .position(|(_, member)| member.member_id() == id);
-        let (place, stopped) = members.remove(position.unwrap());
+        let (spec, stopped) = members.remove(position.unwrap());
         drop(followers);
         let applied = stopped.status().applied_index;
         stopped.shutdown().await;
         drop(stopped);
         for number in 0..100 {
-            write(&leader, create(&format!("t{number}"))).await.unwrap();
+            write(&leader, create_topic(&format!("t{number}")))
+                .await
+                .unwrap();
         }
         wait_until("the log that it lacks is gone", || {
             leader.status().purged_index > applied
         })
         .await;
 
-        let back = place.start().await;
+        let back = spec.start().await;
         // Its start was the second incarnation. It may need more than one snapshot.
         let id_row = || row(&leader, id).unwrap();
-        let begun = || place.sessions.lock().unwrap().begun.clone();
+        let started_at = || spec.sessions.lock().unwrap().incarnations.clone();
         wait_until("it proposes under the new incarnation", || {
-            id_row().incarnation > 2 && begun().last() == Some(&(id_row().incarnation, true))
+            id_row().incarnation > 2 && started_at().last() == Some(&(id_row().incarnation, true))
         })
         .await;
-        assert_eq!(begun()[..2], [(1, false), (2, false)]);
+        assert_eq!(started_at()[..2], [(1, false), (2, false)]);
         barrier(&back).await;
         assert_eq!(topics(&back).len(), 101);
-        write(&back, create("after")).await.unwrap();
+        write(&back, create_topic("after")).await.unwrap();
         assert_eq!(id_row().away, None);
     });
 }

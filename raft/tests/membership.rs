@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use crate::support::{
-    DEADLINE, barrier, change, create, newcomer, parted, run, settled, start_all, start_three,
-    topics, wait_until, write,
+    WAIT_TIMEOUT, barrier, change, create_topic, leader_and_followers, new_member_spec, run,
+    start_all, start_three, topics, wait_until, wait_until_settled, write,
 };
-use raftlookupd_raft::{Error, MembershipChange, Registry};
+use raftlookupd_raft::{Error, MembershipChange, NodeHandle};
 
 fn add(name: &str, address: &str) -> MembershipChange {
     let (name, address) = (name.into(), address.into());
@@ -18,11 +18,11 @@ fn remove(member: &str, force: bool) -> MembershipChange {
     MembershipChange::Remove { member, force }
 }
 
-fn voters(at: &Registry) -> Vec<String> {
+fn voters(at: &NodeHandle) -> Vec<String> {
     at.status()
         .members
         .into_iter()
-        .filter(|member| member.voter)
+        .filter(|member| member.is_voter)
         .map(|member| member.name)
         .collect()
 }
@@ -31,10 +31,10 @@ fn voters(at: &Registry) -> Vec<String> {
 fn a_member_joins_only_once_it_is_announced() {
     run(async {
         let members = start_three().await;
-        let places: Vec<_> = members.iter().map(|(place, _)| place).collect();
-        let (place, listener) = newcomer("d", &places);
-        let address = place.address.clone();
-        let joining = tokio::spawn(start_all(vec![(place, listener)]));
+        let specs: Vec<_> = members.iter().map(|(spec, _)| spec).collect();
+        let (spec, listener) = new_member_spec("d", &specs);
+        let address = spec.address.clone();
+        let joining = tokio::spawn(start_all(vec![(spec, listener)]));
         tokio::time::sleep(Duration::from_millis(500)).await;
         let a = &members[0].1;
         assert_eq!(a.status().members.len(), 3, "it was not announced");
@@ -43,26 +43,29 @@ fn a_member_joins_only_once_it_is_announced() {
         assert_eq!((wrong.id, wrong.name.as_str()), (4, "d"));
         tokio::time::sleep(Duration::from_millis(300)).await;
         let announced = a.status().members.pop().unwrap();
-        assert!(!announced.voter && !announced.joined, "{announced:?}");
+        assert!(
+            !announced.is_voter && !announced.has_joined,
+            "{announced:?}"
+        );
 
         let taken = change(a, add("e", &members[1].0.address))
             .await
             .unwrap_err();
-        assert!(matches!(&taken, Error::ChangeRefused(_)), "{taken}");
+        assert!(matches!(&taken, Error::ChangeRejected(_)), "{taken}");
         let again = change(a, add("d", &address)).await.unwrap();
         assert_eq!(again.id, 4, "it keeps its id");
-        let joined = tokio::time::timeout(DEADLINE, joining)
+        let joined = tokio::time::timeout(WAIT_TIMEOUT, joining)
             .await
             .unwrap()
             .unwrap();
         wait_until("it votes", || voters(a) == ["a", "b", "c", "d"]).await;
         let progress = a.progress().await.unwrap();
         assert!(progress.last().unwrap().lag.is_some());
-        write(&joined[0].1, create("orders")).await.unwrap();
+        write(&joined[0].1, create_topic("orders")).await.unwrap();
         barrier(a).await;
         assert_eq!(topics(a), ["orders"]);
         let twice = change(a, add("d", "127.0.0.1:2")).await.unwrap_err();
-        assert!(matches!(&twice, Error::ChangeRefused(_)), "{twice}");
+        assert!(matches!(&twice, Error::ChangeRejected(_)), "{twice}");
     });
 }
 
@@ -70,8 +73,8 @@ fn a_member_joins_only_once_it_is_announced() {
 fn a_change_that_is_in_the_log_but_undecided_has_an_unknown_outcome() {
     run(async {
         let members = start_three().await;
-        settled(&members).await;
-        let (leader, followers) = parted(&members);
+        wait_until_settled(&members).await;
+        let (leader, followers) = leader_and_followers(&members);
         let [old, new] = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
         let [old_address, address] =
             [&old, &new].map(|listener| listener.local_addr().unwrap().to_string());
@@ -109,9 +112,9 @@ fn a_change_that_is_in_the_log_but_undecided_has_an_unknown_outcome() {
 fn any_member_can_be_removed_and_its_id_is_not_reused() {
     run(async {
         let members = start_three().await;
-        settled(&members).await;
-        let (leader, followers) = parted(&members);
-        let name = |member: &Registry| member.status().name;
+        wait_until_settled(&members).await;
+        let (leader, followers) = leader_and_followers(&members);
+        let name = |member: &NodeHandle| member.status().name;
         let (first, second) = (name(&followers[0]), name(&leader));
         let refused = change(&followers[1], remove(&first, false))
             .await
@@ -122,7 +125,7 @@ fn any_member_can_be_removed_and_its_id_is_not_reused() {
             "{refused}"
         );
         change(&followers[1], remove(&first, true)).await.unwrap();
-        let failed = tokio::time::timeout(DEADLINE, followers[0].failed())
+        let failed = tokio::time::timeout(WAIT_TIMEOUT, followers[0].wait_for_fatal_error())
             .await
             .unwrap();
         assert!(matches!(&failed, Error::Removed(_)), "{failed}");
@@ -130,15 +133,15 @@ fn any_member_can_be_removed_and_its_id_is_not_reused() {
         // The leader itself.
         let rest = &followers[1];
         change(rest, remove(&second, false)).await.unwrap();
-        let failed = tokio::time::timeout(DEADLINE, leader.failed()).await;
+        let failed = tokio::time::timeout(WAIT_TIMEOUT, leader.wait_for_fatal_error()).await;
         assert!(matches!(failed.unwrap(), Error::Removed(_)));
         assert_eq!(voters(rest), [name(rest)]);
-        write(rest, create("orders")).await.unwrap();
+        write(rest, create_topic("orders")).await.unwrap();
 
         let gone = change(rest, remove(&second, false)).await.unwrap_err();
         assert!(matches!(&gone, Error::UnknownMember(_)), "{gone}");
         let last = change(rest, remove(&name(rest), true)).await.unwrap_err();
-        assert!(matches!(&last, Error::ChangeRefused(_)), "{last}");
+        assert!(matches!(&last, Error::ChangeRejected(_)), "{last}");
 
         let announced = change(rest, add("x", "127.0.0.1:1")).await.unwrap();
         assert_eq!(announced.id, 4);
@@ -152,28 +155,28 @@ fn any_member_can_be_removed_and_its_id_is_not_reused() {
 fn leadership_is_transferred_to_the_named_member() {
     run(async {
         let members = start_three().await;
-        settled(&members).await;
-        let term = parted(&members).0.status().term;
+        wait_until_settled(&members).await;
+        let term = leader_and_followers(&members).0.status().term;
         for _ in 0..6 {
-            let (leader, followers) = parted(&members);
-            let heir = &followers[1];
-            let before = heir.status();
+            let (leader, followers) = leader_and_followers(&members);
+            let transferee = &followers[1];
+            let before = transferee.status();
             let transfer = MembershipChange::TransferLeader {
                 to: Some(before.name.clone()),
             };
             let done = change(&followers[0], transfer).await.unwrap();
             assert_eq!(done.id, before.id);
-            let heir_leads = || {
+            let transferee_leads = || {
                 members
                     .iter()
                     .map(|(_, member)| member.status().leader)
                     .into_iter()
                     .all(|leads| leads == Some(before.id))
             };
-            wait_until("all follow the heir", heir_leads).await;
+            wait_until("all follow the heir", transferee_leads).await;
             barrier(&leader).await;
         }
-        let (leader, _) = parted(&members);
+        let (leader, _) = leader_and_followers(&members);
         let elections = leader.status().term - term;
         assert!(elections <= 6 + 2, "6 handovers took {elections} elections");
     });
@@ -183,13 +186,13 @@ fn leadership_is_transferred_to_the_named_member() {
 fn a_member_that_stops_as_well_does_not_become_the_leader() {
     run(async {
         let members = start_three().await;
-        settled(&members).await;
-        let (leader, followers) = parted(&members);
+        wait_until_settled(&members).await;
+        let (leader, followers) = leader_and_followers(&members);
         // Of two that are up to date, the first would be chosen.
         followers[0].announce_shutdown();
         leader.shutdown().await;
-        let heir = followers[1].member_id();
-        let takes_over = || followers[1].status().leader == Some(heir);
+        let transferee = followers[1].member_id();
+        let takes_over = || followers[1].status().leader == Some(transferee);
         wait_until("the member that stays takes over", takes_over).await;
     });
 }
@@ -198,13 +201,13 @@ fn a_member_that_stops_as_well_does_not_become_the_leader() {
 fn a_leader_transfers_leadership_before_it_stops() {
     run(async {
         let mut members = start_three().await;
-        settled(&members).await;
-        let (leader, _) = parted(&members);
+        wait_until_settled(&members).await;
+        let (leader, _) = leader_and_followers(&members);
         let term = leader.status().term;
-        let place = members
+        let spec = members
             .iter()
             .position(|(_, member)| member.member_id() == leader.member_id());
-        let (_place, _) = members.remove(place.unwrap());
+        let (_place, _) = members.remove(spec.unwrap());
         leader.shutdown().await;
         for (_, member) in &members {
             // The transferee's first message may reach the third member a little later.

@@ -15,11 +15,11 @@ type Guard = (Store, TempDir);
 
 impl StoreBuilder<TypeConfig, LogStore, StateMachine, Guard> for RealStore {
     async fn build(&self) -> Result<(Guard, LogStore, StateMachine), StorageError> {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::open(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path()).unwrap();
         let log = LogStore::new(store.log()).unwrap();
         let state_machine = StateMachine::load(&store, &log).unwrap();
-        Ok(((store, folder), log, state_machine))
+        Ok(((store, dir), log, state_machine))
     }
 }
 
@@ -32,8 +32,8 @@ fn openrafts_suite_passes() {
 /// term.
 #[tokio::test]
 async fn a_restarted_leader_must_be_elected_again() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = Store::open(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
     let mut log = LogStore::new(store.log()).unwrap();
     log.save_vote(&Vote::new_committed(3, 1)).await.unwrap();
     assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(3, 1)));

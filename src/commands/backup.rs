@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use raftlookupd_raft::restore::{Plan, Restored, restore};
+use raftlookupd_raft::restore::{RestorePlan, RestoreSummary, restore};
 use raftlookupd_raft::storage::Error as StorageError;
 use raftlookupd_raft::storage::backup::BackupReader;
 use raftlookupd_raft::storage::disk::fs::AtomicFile;
@@ -62,7 +62,7 @@ pub(super) async fn run_restore(command: RestoreCommand) -> Result<(), CliError>
         .unwrap_or_else(|| gethostname::gethostname().to_string_lossy().into_owned());
     // A single member records its address at its first start.
     let single_member = || [(name.clone(), String::new())].into();
-    let plan = Plan {
+    let plan = RestorePlan {
         data_path: command.data_path.clone(),
         members: command
             .initial_cluster
@@ -77,8 +77,8 @@ pub(super) async fn run_restore(command: RestoreCommand) -> Result<(), CliError>
     print_text(&describe_restore(&plan, &restored?))
 }
 
-fn describe_restore(plan: &Plan, restored: &Restored) -> String {
-    let Restored {
+fn describe_restore(plan: &RestorePlan, restored: &RestoreSummary) -> String {
+    let RestoreSummary {
         cluster,
         id,
         index,

@@ -12,7 +12,7 @@ mod status;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use raftlookupd_raft::health::SILENT;
+use raftlookupd_raft::health::PEER_SILENCE_TIMEOUT;
 use serde_json::{Value, json};
 
 use crate::api::{Member, Members, Nsqds, RegisteredNsqd};
@@ -348,7 +348,7 @@ async fn stops_responding(client: &ClusterClient, id: u64) -> Result<bool, CliEr
         if !member.is_some_and(Member::has_recent_contact) {
             return Ok(true);
         }
-        if started.elapsed() > SILENT + POLL_INTERVAL {
+        if started.elapsed() > PEER_SILENCE_TIMEOUT + POLL_INTERVAL {
             return Ok(false);
         }
         tokio::time::sleep(POLL_INTERVAL).await;

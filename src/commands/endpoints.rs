@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use axum::body::Bytes;
 use hyper::Method;
 use hyper::header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderValue};
-use raftlookupd_raft::health::for_people;
+use raftlookupd_raft::health::human_duration;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::task::JoinSet;
@@ -266,7 +266,7 @@ impl ClusterClient {
             return;
         }
         let health = self.fetch_health(endpoint).await;
-        let (time, reason) = (for_people(time), problems_suffix(&health));
+        let (time, reason) = (human_duration(time), problems_suffix(&health));
         if health.quorum || reason.is_empty() {
             print_note(&format!(
                 "stale: changes of the last {time} may be missing{reason}"

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
-use raftlookupd_raft::recovery::{Contents, force_new_cluster, inspect};
+use raftlookupd_raft::recovery::{DataPathInfo, force_new_cluster, inspect};
 use raftlookupd_raft::storage::store::{own_files, set_aside};
 use serde::Serialize;
 use serde_json::json;
@@ -159,16 +159,16 @@ struct RecordedMember {
 }
 
 impl Report {
-    fn new(all: &[Contents]) -> Report {
+    fn new(all: &[DataPathInfo]) -> Report {
         let clusters: BTreeSet<_> = all
             .iter()
-            .filter_map(|contents| contents.place.as_ref())
+            .filter_map(|contents| contents.cluster_node_id.as_ref())
             .map(|(cluster, _)| cluster)
             .collect();
         let newest = all
             .iter()
-            .filter(|contents| contents.place.is_some())
-            .max_by_key(|contents| contents.last)
+            .filter(|contents| contents.cluster_node_id.is_some())
+            .max_by_key(|contents| contents.last_entry)
             .filter(|_| clusters.len() <= 1);
         Report {
             data_paths: all.iter().map(DataPathReport::new).collect(),
@@ -223,9 +223,9 @@ impl Report {
 }
 
 impl DataPathReport {
-    fn new(contents: &Contents) -> DataPathReport {
-        let membership = contents.place.as_ref();
-        let (last_term, last_index) = contents.last;
+    fn new(contents: &DataPathInfo) -> DataPathReport {
+        let membership = contents.cluster_node_id.as_ref();
+        let (last_term, last_index) = contents.last_entry;
         let members = contents
             .members
             .iter()
@@ -243,7 +243,7 @@ impl DataPathReport {
             members: members.collect(),
             last_index,
             last_term,
-            vote_term: contents.voted_in,
+            vote_term: contents.vote_term,
             topics: contents.totals.topics,
             channels: contents.totals.channels,
             producers: contents.totals.producers,
@@ -332,15 +332,15 @@ mod tests {
         assert_eq!(error.unwrap_err().exit_code(), 2);
     }
 
-    fn contents(path: &str, cluster: &str, last: (u64, u64)) -> Contents {
+    fn contents(path: &str, cluster: &str, last: (u64, u64)) -> DataPathInfo {
         let members = [(1, ("a".into(), "h1:4162".into(), true))];
-        Contents {
+        DataPathInfo {
             data_path: path.into(),
             name: "a".into(),
-            place: Some((cluster.into(), 1)),
+            cluster_node_id: Some((cluster.into(), 1)),
             members: members.into(),
-            last,
-            voted_in: 3,
+            last_entry: last,
+            vote_term: 3,
             totals: Totals::default(),
             last_change: Some(0),
         }
@@ -357,7 +357,7 @@ mod tests {
         assert!(different.advice().contains("different clusters"));
         assert_eq!(different.newest, None);
         let mut waiting = contents("/d", "", (0, 0));
-        waiting.place = None;
+        waiting.cluster_node_id = None;
         let advice = Report::new(&[waiting]).advice();
         assert!(
             advice.starts_with("There is nothing to recover"),

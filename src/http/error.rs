@@ -182,19 +182,19 @@ impl From<AuthError> for HttpError {
 impl From<Error> for HttpError {
     fn from(error: Error) -> Self {
         match error {
-            Error::Refused(Refusal::ChannelNotFound) => HttpError::ChannelNotFound,
+            Error::EventRejected(Refusal::ChannelNotFound) => HttpError::ChannelNotFound,
             Error::Loading | Error::Stopping => HttpError::Loading(None),
             Error::NoQuorum | Error::QueueFull => HttpError::NoQuorum,
             Error::DiskFull => HttpError::DiskFull,
             Error::OutcomeUnknown => HttpError::OutcomeUnknown,
             Error::UnknownMember(reason) => HttpError::UnknownMember(reason),
-            Error::ChangeRefused(reason) => HttpError::ChangeRefused(reason),
-            Error::TooNew(reason) => HttpError::ChangeRefused(reason.to_string()),
-            Error::Refused(Refusal::NotAttached | Refusal::Releasing)
+            Error::ChangeRejected(reason) => HttpError::ChangeRefused(reason),
+            Error::LevelTooLow(reason) => HttpError::ChangeRefused(reason.to_string()),
+            Error::EventRejected(Refusal::NotAttached | Refusal::Releasing)
             | Error::Storage(_)
             | Error::StorageFailed(_)
             | Error::Membership(_)
-            | Error::Outdated(_)
+            | Error::DataPathOutdated(_)
             | Error::Removed(_)
             | Error::Fatal(_) => HttpError::Internal,
         }

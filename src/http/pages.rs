@@ -13,7 +13,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd_raft::Registry;
+use raftlookupd_raft::NodeHandle;
 use raftlookupd_raft::storage::registry::db::{
     NodePage, OwnedProducer, ProducerView, QueryContext, RegistrationDb, Revision,
 };
@@ -171,9 +171,9 @@ pub(super) trait RegistrySource {
     fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T;
 }
 
-impl RegistrySource for Registry {
+impl RegistrySource for NodeHandle {
     fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T {
-        Registry::read(self, query)
+        NodeHandle::read(self, query)
     }
 }
 

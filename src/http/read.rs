@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use raftlookupd_raft::storage::registry::db::QueryContext;
-use raftlookupd_raft::{Registry, Watch};
+use raftlookupd_raft::{NodeHandle, TopicWatch};
 
 use crate::http::AppState;
 use crate::http::answer::{ApiResponse, StaleReason};
@@ -64,7 +64,7 @@ impl<S: Sync> FromRequestParts<S> for Consistency {
 
 /// The registry, with its staleness for one read.
 pub(super) struct RegistryRead {
-    registry: Registry,
+    registry: NodeHandle,
     query_context: QueryContext,
     consistency: Consistency,
     /// Set if the registry may miss changes from up to this long ago.
@@ -194,7 +194,7 @@ impl RegistryRead {
         search: PendingSearch,
         query: Option<CacheQuery<'_>>,
         build: impl FnOnce(
-            &Registry,
+            &NodeHandle,
             &mut PendingRegistrations,
             &mut PooledWriter,
             QueryContext,
@@ -249,7 +249,7 @@ impl RegistryRead {
     /// Builds a small response from several reads of the registry.
     pub(super) fn respond_small(
         &self,
-        query: impl FnOnce(&Registry, QueryContext) -> Result<ApiResponse, HttpError>,
+        query: impl FnOnce(&NodeHandle, QueryContext) -> Result<ApiResponse, HttpError>,
     ) -> ApiResponse {
         self.mark_if_stale(query(&self.registry, self.query_context), false)
     }
@@ -265,7 +265,7 @@ impl RegistryRead {
     }
 
     /// Starts to watch a topic, or the list of topics.
-    pub(super) fn watch(&self, topic: Option<&str>) -> Watch {
+    pub(super) fn watch(&self, topic: Option<&str>) -> TopicWatch {
         self.registry.watch(topic)
     }
 
@@ -309,7 +309,7 @@ impl RegistryRead {
         state: &AppState,
         client: &ClientSocket,
         pool: PoolKind,
-        build: impl FnOnce(&Registry, &mut PooledWriter, QueryContext) -> Result<(), HttpError>
+        build: impl FnOnce(&NodeHandle, &mut PooledWriter, QueryContext) -> Result<(), HttpError>
         + Send
         + 'static,
     ) -> ApiResponse {
@@ -332,7 +332,7 @@ impl RegistryRead {
         pool: PoolKind,
         scope: Option<PendingScope>,
         build: impl FnOnce(
-            &Registry,
+            &NodeHandle,
             &mut PendingRegistrations,
             &mut PooledWriter,
             QueryContext,
@@ -380,7 +380,7 @@ enum PendingSearch {
 
 impl PendingSearch {
     /// Does one step, which is enough unless many nsqds or names are overdue. Returns the result once it is complete.
-    fn step(&mut self, registry: &Registry) -> Option<&PendingRegistrations> {
+    fn step(&mut self, registry: &NodeHandle) -> Option<&PendingRegistrations> {
         if let PendingSearch::Running(running) = self {
             let (owner, scan) = &mut **running;
             *self = PendingSearch::Done(owner.scan_pending(scan, registry)?);
@@ -394,7 +394,7 @@ impl PendingSearch {
     /// Runs the remaining steps, on the thread that builds a large response.
     fn finish(
         mut self,
-        registry: &Registry,
+        registry: &NodeHandle,
         writer: &mut PooledWriter,
     ) -> Result<PendingRegistrations, BuildError> {
         loop {

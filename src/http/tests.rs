@@ -10,7 +10,7 @@ use axum::http::HeaderMap;
 use flate2::read::GzDecoder;
 use http_body_util::BodyExt;
 use hyper::body::Frame;
-use raftlookupd_raft::{Registry, Startup};
+use raftlookupd_raft::{NodeHandle, StartupStatus};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 
@@ -29,7 +29,7 @@ pub(super) struct TestMember {
     interface: HttpInterface,
     client: ClientSocket,
     _connection: (Arc<TcpStream>, TcpStream),
-    _registry: watch::Sender<Option<Registry>>,
+    _registry: watch::Sender<Option<NodeHandle>>,
 }
 
 impl TestMember {
@@ -67,7 +67,7 @@ impl TestMember {
                 metrics,
             ),
             registry,
-            startup: Startup::default(),
+            startup: StartupStatus::default(),
         };
         let (client, server, peer) = ClientSocket::connected_pair().await;
         TestMember {

@@ -17,7 +17,7 @@ use axum::body::Bytes;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use hyper::body::{Body, Frame};
-use raftlookupd_raft::Watch;
+use raftlookupd_raft::TopicWatch;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -127,7 +127,7 @@ enum WakeReason {
 pub(super) struct Watcher {
     client: ClientSocket,
     listing: Listing,
-    watch: Watch,
+    watch: TopicWatch,
     pending_changes: watch::Receiver<()>,
     base_read: RegistryRead,
     /// When the last response may change without an event.

@@ -52,7 +52,7 @@ impl DataPathCandidates {
         }
         let own = absolute(Path::new(&format!("{DEFAULT_DATA_PATH}-{port}")));
         // A directory in use by a member of a larger cluster cannot be that of this single member's former process.
-        let belongs_to_cluster = || raft::is_alone(&shared).is_ok_and(|alone| !alone);
+        let belongs_to_cluster = || raft::is_single_member(&shared).is_ok_and(|alone| !alone);
         if own.exists() || is_in_use(&shared) && belongs_to_cluster() {
             return only(own);
         }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use chrono::{DateTime, NaiveDateTime};
 use raftlookupd_raft::storage::backup::BackupOrigin;
 use raftlookupd_raft::storage::disk::fs::TEMP_SUFFIX;
-use raftlookupd_raft::{Error, Registry};
+use raftlookupd_raft::{Error, NodeHandle};
 
 use crate::config::BackupSchedule;
 use crate::durations::to_millis;
@@ -37,7 +37,7 @@ const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 /// The scheduled backups of one member.
 pub(super) struct ScheduledBackups {
     pub(super) schedule: BackupSchedule,
-    pub(super) registry: Registry,
+    pub(super) registry: NodeHandle,
     pub(super) metrics: Arc<Metrics>,
 }
 
@@ -77,7 +77,7 @@ impl ScheduledBackups {
                     );
                 }
             }
-            self.registry.report_backups(done.err());
+            self.registry.report_backup_error(done.err());
         }
     }
 
@@ -145,7 +145,7 @@ impl ScheduledBackups {
             .backup(version::RAFTLOOKUPD_VERSION, false)
             .await?;
         let path = self.schedule.dir.join(file_name(prefix, &taken.origin));
-        let bytes = taken.bytes();
+        let bytes = taken.total_bytes();
         taken.write(&path).await?;
         Ok((path, bytes))
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use raftlookupd_raft::health::Alarm;
 use raftlookupd_raft::storage::registry::db::{ProducerStates, QueryContext};
-use raftlookupd_raft::{Measures, ProposalCounts, Registry, Status};
+use raftlookupd_raft::{NodeHandle, NodeMetrics, ProposalCounts, Status};
 
 use crate::metrics::page::Encoder;
 use crate::security_settings::compare;
@@ -28,7 +28,7 @@ pub(super) fn encode_leader(encoder: &mut Encoder, status: Option<&Status>) {
         .value(u8::from(leader.is_some()));
 }
 
-pub(super) fn encode_raft(encoder: &mut Encoder, status: &Status, node_metrics: &Measures) {
+pub(super) fn encode_raft(encoder: &mut Encoder, status: &Status, node_metrics: &NodeMetrics) {
     encoder
         .gauge(
             "nsqlookup_raft_term",
@@ -66,7 +66,7 @@ pub(super) fn encode_raft(encoder: &mut Encoder, status: &Status, node_metrics: 
             "nsqlookup_raft_apply_duration_seconds",
             "Time to apply a committed log entry to the registry",
         )
-        .duration_histogram(&[], &node_metrics.applied);
+        .duration_histogram(&[], &node_metrics.apply_durations);
     encode_proposals(encoder, &node_metrics.proposals);
 }
 
@@ -94,17 +94,17 @@ fn encode_proposals(encoder: &mut Encoder, proposals: &ProposalCounts) {
             "nsqlookup_raft_entry_events",
             "Number of events batched into a proposed log entry",
         )
-        .count_histogram(&[], &proposals.events);
+        .count_histogram(&[], &proposals.events_per_entry);
 }
 
 pub(super) fn encode_members(
     encoder: &mut Encoder,
-    registry: &Registry,
+    registry: &NodeHandle,
     context: QueryContext,
     status: &Status,
 ) {
     let members = &status.members;
-    let voters = members.iter().filter(|member| member.voter).count();
+    let voters = members.iter().filter(|member| member.is_voter).count();
     encoder
         .gauge("nsqlookup_members", "Members by role")
         .by_label(
@@ -139,7 +139,7 @@ pub(super) fn encode_members(
 }
 
 /// Writes lag, failures and round trips of the other members.
-pub(super) fn encode_peers(encoder: &mut Encoder, node_metrics: &Measures) {
+pub(super) fn encode_peers(encoder: &mut Encoder, node_metrics: &NodeMetrics) {
     let peers = by_name(node_metrics.peers.iter().map(|peer| (&peer.name, peer)));
     let peers = || peers.values();
     if let Some(tolerance) = node_metrics.failure_tolerance {
@@ -163,15 +163,15 @@ pub(super) fn encode_peers(encoder: &mut Encoder, node_metrics: &Measures) {
             "nsqlookup_peer_failures_total",
             "Calls to a peer that received no response",
         )
-        .by_label("peer", peers().map(|peer| (&peer.name, peer.lost)));
-    let comparisons = &node_metrics.comparisons;
+        .by_label("peer", peers().map(|peer| (&peer.name, peer.failed_calls)));
+    let comparisons = &node_metrics.state_comparisons;
     encoder.counter(
         "nsqlookup_state_comparisons_total",
         "Comparisons of this member's registry with another member's at the same log index, by result",
     )
     .by_label(
         "result",
-        [("same", comparisons.same), ("different", comparisons.different)],
+        [("same", comparisons.matches), ("different", comparisons.mismatches)],
     );
     let mut round_trips = encoder.histogram(
         "nsqlookup_peer_round_trip_seconds",
@@ -184,7 +184,7 @@ pub(super) fn encode_peers(encoder: &mut Encoder, node_metrics: &Measures) {
     }
 }
 
-pub(super) fn encode_alarms(encoder: &mut Encoder, registry: &Registry) {
+pub(super) fn encode_alarms(encoder: &mut Encoder, registry: &NodeHandle) {
     let raised = registry.alarms();
     let is_raised = |kind| raised.iter().any(|alarm| alarm.kind() == kind);
     encoder
@@ -221,7 +221,7 @@ pub(super) fn encode_alarms(encoder: &mut Encoder, registry: &Registry) {
     }
 }
 
-pub(super) fn encode_registry(encoder: &mut Encoder, registry: &Registry, status: &Status) {
+pub(super) fn encode_registry(encoder: &mut Encoder, registry: &NodeHandle, status: &Status) {
     let totals = registry.read(|db| db.totals());
     encoder
         .gauge(

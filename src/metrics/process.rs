@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use raftlookupd_raft::storage::error::IoErrorCounts;
 use raftlookupd_raft::storage::memory::parse_proc_size;
 use raftlookupd_raft::storage::snapshots::SnapshotCounts;
-use raftlookupd_raft::{Measures, Status};
+use raftlookupd_raft::{NodeMetrics, Status};
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -102,7 +102,7 @@ fn encode_memory(encoder: &mut Encoder) {
     }
 }
 
-pub(super) fn encode_disk(encoder: &mut Encoder, status: &Status, node_metrics: &Measures) {
+pub(super) fn encode_disk(encoder: &mut Encoder, status: &Status, node_metrics: &NodeMetrics) {
     encoder
         .gauge(
             "nsqlookup_raft_log_bytes",
@@ -114,8 +114,8 @@ pub(super) fn encode_disk(encoder: &mut Encoder, status: &Status, node_metrics: 
             "nsqlookup_raft_log_sync_duration_seconds",
             "Duration of log syncs, which delay every acknowledgement",
         )
-        .duration_histogram(&[], &status.syncs);
-    if let Some(bytes) = node_metrics.disk {
+        .duration_histogram(&[], &status.sync_durations);
+    if let Some(bytes) = node_metrics.disk_usage {
         encoder
             .gauge(
                 "nsqlookup_storage_size_bytes",
@@ -192,19 +192,19 @@ fn encode_snapshots(encoder: &mut Encoder, snapshots: &SnapshotCounts) {
 }
 
 fn encode_scrub(encoder: &mut Encoder, status: &Status) {
-    let scrubbed = status.scrubbed;
+    let scrubbed = status.scrub_counts;
     encoder
         .gauge(
             "nsqlookup_scrub_finished_timestamp_seconds",
             "Unix time of the last complete check of log and snapshot files; 0 if none",
         )
-        .value(scrubbed.finished);
+        .value(scrubbed.last_finished_at);
     encoder
         .counter(
             "nsqlookup_scrub_read_bytes_total",
             "Bytes checked for damage",
         )
-        .value(scrubbed.bytes);
+        .value(scrubbed.bytes_read);
     encoder
         .counter(
             "nsqlookup_scrub_damage_total",
@@ -213,9 +213,9 @@ fn encode_scrub(encoder: &mut Encoder, status: &Status) {
         .by_label(
             "part",
             [
-                ("snapshot", scrubbed.snapshots),
-                ("log", scrubbed.log),
-                ("tables", scrubbed.tables),
+                ("snapshot", scrubbed.damaged_snapshots),
+                ("log", scrubbed.log_damage),
+                ("tables", scrubbed.table_damage),
             ],
         );
 }

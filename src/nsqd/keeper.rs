@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use raftlookupd_raft::Registry;
-use raftlookupd_raft::owner::{Departed, Room, SessionOwner, SharedOwner};
+use raftlookupd_raft::NodeHandle;
+use raftlookupd_raft::owner::{BatchBudget, DisconnectTimes, SessionOwner, SharedOwner};
 use raftlookupd_raft::storage::event::{Event, Refusal};
 use raftlookupd_raft::storage::registry::db::{Notification, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{MemberId, PeerInfo, ProducerId, UnixMillis};
@@ -39,7 +39,7 @@ pub(crate) struct OwnerHandle {
     state: Arc<Mutex<OwnerState>>,
     batcher_waker: Arc<Notify>,
     pending: Arc<PendingSignals>,
-    registry: watch::Receiver<Option<Registry>>,
+    registry: watch::Receiver<Option<NodeHandle>>,
 }
 
 /// What readers can learn about pending registrations without locking the owner.
@@ -68,7 +68,7 @@ impl OwnerHandle {
     /// Creates an owner without sessions. The registry loads later.
     pub(crate) fn new(
         settings: OwnerSettings,
-        registry: watch::Receiver<Option<Registry>>,
+        registry: watch::Receiver<Option<NodeHandle>>,
         metrics: Arc<Metrics>,
     ) -> Self {
         let state = OwnerState::new(settings, metrics);
@@ -210,7 +210,7 @@ impl OwnerHandle {
     pub(crate) fn scan_pending(
         &self,
         scan: &mut PendingScan,
-        registry: &Registry,
+        registry: &NodeHandle,
     ) -> Option<PendingRegistrations> {
         let state = self.lock();
         registry.read(|db| scan.step(&state.owner, db))
@@ -368,7 +368,7 @@ impl OwnerHandle {
         }
     }
 
-    fn registry(&self) -> Option<Registry> {
+    fn registry(&self) -> Option<NodeHandle> {
         self.registry.borrow().clone()
     }
 
@@ -422,7 +422,7 @@ enum ChangeKind {
 }
 
 /// Whether a command may be committed in time. A member that is loading may be about to finish.
-fn can_commit(registry: Option<&Registry>, change: ChangeKind) -> bool {
+fn can_commit(registry: Option<&NodeHandle>, change: ChangeKind) -> bool {
     registry.is_none_or(|registry| {
         let has_space = match change {
             ChangeKind::Addition => !registry.is_read_only(),
@@ -477,7 +477,7 @@ impl OwnerState {
     }
 
     /// Reads the cluster's clock, if the registry has loaded.
-    fn sync_clock(&mut self, registry: Option<&Registry>) {
+    fn sync_clock(&mut self, registry: Option<&NodeHandle>) {
         if let Some(registry) = registry {
             self.set_clock(registry.now());
         }
@@ -568,22 +568,22 @@ fn producer_address(producer: &ProducerId) -> String {
 }
 
 impl SessionOwner for OwnerState {
-    fn remember(&mut self, disconnects: Departed) {
+    fn restore_disconnects(&mut self, disconnects: DisconnectTimes) {
         self.owner.restore_disconnects(disconnects);
     }
 
-    fn departed(&self) -> Departed {
+    fn pending_disconnects(&self) -> DisconnectTimes {
         self.owner.pending_disconnects()
     }
 
-    fn loaded(&mut self, member: MemberId, incarnation: u64, _: &RegistrationDb) {
+    fn on_loaded(&mut self, member: MemberId, incarnation: u64, _: &RegistrationDb) {
         let now = self.now();
         self.owner
             .begin_incarnation(now, member, incarnation, false);
         self.apply_effects();
     }
 
-    fn replaced(&mut self, member: MemberId, incarnation: u64, _: &RegistrationDb) {
+    fn on_replaced(&mut self, member: MemberId, incarnation: u64, _: &RegistrationDb) {
         let now = self.now();
         self.owner.begin_incarnation(now, member, incarnation, true);
         self.apply_effects();
@@ -594,7 +594,7 @@ impl SessionOwner for OwnerState {
         incarnation: u64,
         sequence: u64,
         clock: UnixMillis,
-        budget: Room,
+        budget: BatchBudget,
         db: &RegistrationDb,
     ) -> Vec<Event> {
         self.set_clock(clock);
@@ -612,14 +612,14 @@ impl SessionOwner for OwnerState {
         self.owner.has_work()
     }
 
-    fn committed(&mut self, incarnation: u64, sequence: u64, rejected: &[(u32, Refusal)]) {
+    fn on_committed(&mut self, incarnation: u64, sequence: u64, rejected: &[(u32, Refusal)]) {
         if self.owner.is_incarnation(incarnation) {
             self.owner.committed(self.now(), sequence, rejected);
             self.apply_effects();
         }
     }
 
-    fn applied(&mut self, notifications: Vec<Notification>, db: &RegistrationDb) -> bool {
+    fn on_applied(&mut self, notifications: Vec<Notification>, db: &RegistrationDb) -> bool {
         let now = self.now();
         self.owner.applied(now, notifications, db);
         self.apply_effects();

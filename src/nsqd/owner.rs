@@ -82,7 +82,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd_raft::owner::{Departed, GracePeriod};
+use raftlookupd_raft::owner::{DisconnectTimes, GracePeriod};
 use raftlookupd_raft::storage::hashed_map::SortedHashMap;
 use raftlookupd_raft::storage::registry::db::{
     InheritedCursor, RegistrationDb, SharedRegistrationKey,
@@ -109,7 +109,7 @@ pub struct Owner {
     producers: SortedHashMap<Arc<ProducerId>, ProducerState>,
     /// Disconnects that an earlier incarnation could not commit. If they were forgotten, these nsqds would get a new
     /// grace period.
-    pending_disconnects: Departed,
+    pending_disconnects: DisconnectTimes,
     /// Queue of producers with names to compare.
     producer_queue: VecDeque<Arc<ProducerId>>,
     in_flight: VecDeque<InFlightBatch>,
@@ -191,7 +191,7 @@ impl Owner {
             },
             sessions: BTreeMap::new(),
             producers: SortedHashMap::default(),
-            pending_disconnects: Departed::new(),
+            pending_disconnects: DisconnectTimes::new(),
             producer_queue: VecDeque::new(),
             in_flight: VecDeque::new(),
             was_removals_only: false,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd_raft::Registry;
+use raftlookupd_raft::NodeHandle;
 use raftlookupd_raft::health::CommonSetting;
 
 use crate::access::AuthFile;
@@ -29,7 +29,7 @@ impl LocalSecuritySettings {
     }
 
     /// Passes the current settings to the Raft node, from which the other members collect them.
-    pub(crate) fn publish(&self, registry: &Registry) {
+    pub(crate) fn publish(&self, registry: &NodeHandle) {
         let rules = self
             .auth
             .iter()
@@ -38,7 +38,7 @@ impl LocalSecuritySettings {
     }
 
     /// Runs for as long as the member does.
-    pub(crate) async fn run(self, registry: Registry) {
+    pub(crate) async fn run(self, registry: NodeHandle) {
         let mut logged = Vec::new();
         loop {
             tokio::time::sleep(COMPARE_INTERVAL).await;

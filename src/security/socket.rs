@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use raftlookupd_raft::{Connecting, Stream, Transport};
+use raftlookupd_raft::{ConnectFuture, Stream, Transport};
 use rustls::ServerConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -121,7 +121,7 @@ impl PeerTlsTransport {
 }
 
 impl Transport for PeerTlsTransport {
-    fn dialled(&self, stream: Box<dyn Stream>, address: &str) -> Connecting {
+    fn connect(&self, stream: Box<dyn Stream>, address: &str) -> ConnectFuture {
         let connector = TlsConnector::from(self.0.borrow().client.clone());
         let name = server_name(address);
         Box::pin(async move {
@@ -132,7 +132,7 @@ impl Transport for PeerTlsTransport {
         })
     }
 
-    fn accepted(&self, stream: Box<dyn Stream>) -> Connecting {
+    fn accept(&self, stream: Box<dyn Stream>) -> ConnectFuture {
         let current = self.0.borrow().server.clone();
         Box::pin(async move { Ok(Box::new(accept(current, stream).await?) as Box<dyn Stream>) })
     }

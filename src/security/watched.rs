@@ -140,7 +140,7 @@ impl<T: Send + Sync> Reload for Reloadable<T> {
         let (flag, file) = self.files.first().cloned().unwrap_or_default();
         let file = file.display();
         self.unusable_files
-            .note(flag, loaded.as_ref().err().cloned());
+            .set(flag, loaded.as_ref().err().cloned());
         match loaded {
             Ok(loaded) => {
                 tracing::info!(flag, %file, "using the changed files");

@@ -6,17 +6,17 @@ use std::time::Duration;
 use raftlookupd::nsqd::owner::{
     CloseReason, Effect, Now, Owner, OwnerSettings, PendingScan, PendingScope, SessionId,
 };
-use raftlookupd_raft::owner::Room;
+use raftlookupd_raft::owner::BatchBudget;
 use raftlookupd_raft::storage::event::{BatchResult, Event, Proposal};
 use raftlookupd_raft::storage::registry::db::{QueryContext, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 
 use crate::member::{Member, RequestId};
 
-const BATCH_BUDGET: Room = Room {
-    first: 0,
-    events: 4096,
-    bytes: 128 * 1024,
+const BATCH_BUDGET: BatchBudget = BatchBudget {
+    first_position: 0,
+    max_events: 4096,
+    max_bytes: 128 * 1024,
     removals_only: false,
 };
 

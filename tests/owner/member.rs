@@ -4,7 +4,7 @@
 use raftlookupd::nsqd::owner::{
     Now, Owner, OwnerSettings, PendingRegistrations, PendingScan, PendingScope,
 };
-use raftlookupd_raft::owner::Room;
+use raftlookupd_raft::owner::BatchBudget;
 use raftlookupd_raft::storage::event::{BatchResult, Event, MemberBatch, Proposal, Refusal};
 use raftlookupd_raft::storage::registry::db::{ProposalApplier, QueryContext, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::MemberId;
@@ -131,7 +131,7 @@ impl Member {
     }
 
     /// Creates the next batch, if none is in flight and there is something to propose.
-    pub fn propose(&mut self, now: Now, budget: Room) -> Option<&MemberBatch> {
+    pub fn propose(&mut self, now: Now, budget: BatchBudget) -> Option<&MemberBatch> {
         let db = self.db.as_ref().filter(|_| self.in_flight.is_none())?;
         let mut batch = MemberBatch {
             member: self.id,
@@ -150,8 +150,8 @@ impl Member {
                     requests.push(request);
                     batch.events.push(event);
                 }
-                let budget = Room {
-                    first: batch.events.len(),
+                let budget = BatchBudget {
+                    first_position: batch.events.len(),
                     ..budget
                 };
                 loop {

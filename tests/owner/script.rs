@@ -38,7 +38,7 @@ use std::time::Duration;
 use raftlookupd::nsqd::owner::{
     CloseReason, CommandReply, Effect, Now, OwnerSettings, PendingScope, SessionId, Ticket, Verdict,
 };
-use raftlookupd_raft::owner::{GracePeriod, Room};
+use raftlookupd_raft::owner::{BatchBudget, GracePeriod};
 use raftlookupd_raft::storage::event::{Event, MemberBatch, Proposal};
 use raftlookupd_raft::storage::registry::db::{
     QueryContext, RegistrationDb, SharedRegistrationKey,
@@ -52,10 +52,10 @@ use crate::text;
 
 const INACTIVE_PRODUCER_TIMEOUT: Duration = Duration::from_secs(60);
 
-const BATCH_BUDGET: Room = Room {
-    first: 0,
-    events: 4096,
-    bytes: 128 * 1024,
+const BATCH_BUDGET: BatchBudget = BatchBudget {
+    first_position: 0,
+    max_events: 4096,
+    max_bytes: 128 * 1024,
     removals_only: false,
 };
 
@@ -421,7 +421,7 @@ impl Scenario {
     fn propose(&mut self, id: MemberId) -> String {
         let now = self.now();
         let member = self.members.get_mut(&id).unwrap();
-        let budget = Room {
+        let budget = BatchBudget {
             removals_only: self.read_only.contains(&id),
             ..BATCH_BUDGET
         };

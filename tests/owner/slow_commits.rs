@@ -5,17 +5,17 @@ use std::time::Duration;
 use raftlookupd::nsqd::owner::{
     CommandReply, Effect, Now, OwnerSettings, SessionId, Ticket, Verdict,
 };
-use raftlookupd_raft::owner::Room;
+use raftlookupd_raft::owner::BatchBudget;
 use raftlookupd_raft::storage::event::{BatchResult, Proposal};
 use raftlookupd_raft::storage::registry::db::RegistrationDb;
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 
 use crate::member::Member;
 
-const BATCH_BUDGET: Room = Room {
-    first: 0,
-    events: 4096,
-    bytes: 128 * 1024,
+const BATCH_BUDGET: BatchBudget = BatchBudget {
+    first_position: 0,
+    max_events: 4096,
+    max_bytes: 128 * 1024,
     removals_only: false,
 };
 

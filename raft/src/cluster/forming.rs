@@ -11,113 +11,131 @@ mod rules;
 use std::time::{Duration, Instant};
 
 use crate::cluster::identity::OwnMembership;
-use crate::config::Startup;
+use crate::config::StartupStatus;
 use crate::error::{Error, Result};
-use crate::peer::client::{CallError, FIRST_ANSWER, PeerClient};
+use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, CallError, PeerClient};
 use crate::peer::message::{
     ClusterInfo, Hello, HelloResponse, JoinRequest, JoinResponse, RemoteError,
 };
 use crate::types::PeerNode;
 use rules::{
-    Answers, all_fresh, check_addresses, check_name, has_port, if_alone, missing, next_step,
-    place_in,
+    HelloResponses, check_addresses, check_name, describe_missing, describe_next_step, has_port,
+    membership_in, responses_if_all_fresh, single_member_hint,
 };
 
 /// Interval between attempts to reach the other members.
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The shorter interval once all members are present, and only wait for the first one to bootstrap the cluster.
-const SOON: Duration = Duration::from_millis(10);
+const FAST_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Interval between log lines that name the missing members.
-const REMIND: Duration = Duration::from_secs(5);
+const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Timeout for a join request, which includes a membership change.
-const CHANGE: Duration = Duration::from_secs(15);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Creates the membership of a new cluster of one.
-pub(crate) fn alone(me: PeerNode) -> OwnMembership {
+pub(crate) fn bootstrap_single_member(me: PeerNode) -> OwnMembership {
     OwnMembership {
         cluster: rand::random(),
         id: 1,
-        founding: Some([(1, me)].into()),
+        initial_members: Some([(1, me)].into()),
     }
 }
 
 /// Waits for the other members and bootstraps a cluster with them, or joins the cluster that they belong to. Waits
 /// indefinitely, and reports the reason in `startup`.
-pub(crate) async fn with_others(
+pub(crate) async fn bootstrap_or_join(
     me: &Hello,
     address: &str,
     peers: &PeerClient,
-    startup: &Startup,
+    startup: &StartupStatus,
 ) -> Result<OwnMembership> {
-    let mut reminded = Instant::now();
-    let mut logged = None;
+    let mut last_logged = Instant::now();
+    let mut logged_rejection = None;
     loop {
-        let answers = ask_all(me, peers).await;
-        let mut refused = None;
-        for (name, answer) in &answers {
-            let Ok(answer) = answer else { continue };
-            check_name(name, me, answer)?;
-            let Some(formed) = &answer.formed else {
+        let responses = send_hellos(me, peers).await;
+        let mut rejection = None;
+        for (name, response) in &responses {
+            let Ok(response) = response else { continue };
+            check_name(name, me, response)?;
+            let Some(formed) = &response.cluster else {
                 continue;
             };
-            if let Some(own) = place_in(formed, me) {
+            if let Some(own) = membership_in(formed, me) {
                 return Ok(own);
             }
             check_addresses(me, formed)?;
             match join(formed, me, address, peers).await? {
-                Admission::Joined(own) => return Ok(own),
-                Admission::Refused(reason) => refused = Some(reason + &if_alone(formed)),
-                Admission::NoLeader => {}
+                JoinOutcome::Joined(own) => return Ok(own),
+                JoinOutcome::Rejected(reason) => {
+                    rejection = Some(reason + &single_member_hint(formed))
+                }
+                JoinOutcome::NoLeader => {}
             }
         }
-        let first = me.initial.first().is_some_and(|(name, _)| *name == me.name);
-        if let Some(fresh) = all_fresh(me, &answers)?
+        let first = me
+            .initial_cluster
+            .first()
+            .is_some_and(|(name, _)| *name == me.name);
+        if let Some(fresh) = responses_if_all_fresh(me, &responses)?
             && first
         {
-            return Ok(found(me, &fresh));
+            return Ok(new_cluster_membership(me, &fresh));
         }
         // A rejection says what to do, so it is logged immediately, and then periodically.
-        if reminded.elapsed() > REMIND || refused.is_some() && refused != logged {
-            reminded = Instant::now();
-            match &refused {
+        if last_logged.elapsed() > WAITING_LOG_INTERVAL
+            || rejection.is_some() && rejection != logged_rejection
+        {
+            last_logged = Instant::now();
+            match &rejection {
                 Some(reason) => tracing::info!(reason, "waiting to be admitted"),
                 None => tracing::info!(
-                    missing = missing(me, &answers),
+                    missing = describe_missing(me, &responses),
                     "waiting for the other members to form the cluster"
                 ),
             }
-            logged.clone_from(&refused);
+            logged_rejection.clone_from(&rejection);
         }
-        startup.waits(&refused.unwrap_or_else(|| missing(me, &answers) + &next_step(&answers)));
-        let all_there = answers.values().all(|answer| answer.is_ok());
-        tokio::time::sleep(if all_there { SOON } else { RETRY }).await;
+        startup.set_waiting(
+            &rejection.unwrap_or_else(|| {
+                describe_missing(me, &responses) + &describe_next_step(&responses)
+            }),
+        );
+        let all_responded = responses.values().all(|response| response.is_ok());
+        tokio::time::sleep(if all_responded {
+            FAST_RETRY_INTERVAL
+        } else {
+            RETRY_INTERVAL
+        })
+        .await;
     }
 }
 
-async fn ask_all(me: &Hello, peers: &PeerClient) -> Answers {
-    let mut questions = tokio::task::JoinSet::new();
-    for (name, address) in &me.initial {
+async fn send_hellos(me: &Hello, peers: &PeerClient) -> HelloResponses {
+    let mut requests = tokio::task::JoinSet::new();
+    for (name, address) in &me.initial_cluster {
         if *name == me.name {
             continue;
         }
         let (name, address) = (name.clone(), address.clone());
         let (me, peers) = (me.clone(), peers.clone());
-        questions.spawn(async move {
-            let answer = peers.ask(&address, me, FIRST_ANSWER).await;
-            (name, answer)
+        requests.spawn(async move {
+            let response = peers
+                .call_address(&address, me, CONNECT_AND_RPC_TIMEOUT)
+                .await;
+            (name, response)
         });
     }
-    questions.join_all().await.into_iter().collect()
+    requests.join_all().await.into_iter().collect()
 }
 
 /// The outcome of a request to join a cluster.
-enum Admission {
+enum JoinOutcome {
     Joined(OwnMembership),
     /// Not admitted yet, for this reason.
-    Refused(String),
+    Rejected(String),
     NoLeader,
 }
 
@@ -126,11 +144,11 @@ async fn join(
     me: &Hello,
     address: &str,
     peers: &PeerClient,
-) -> Result<Admission> {
+) -> Result<JoinOutcome> {
     let members = formed.members.iter();
     let leader = members.clone().find(|(id, _)| Some(*id) == formed.leader);
     let Some((_, leader)) = leader.filter(|(_, node)| has_port(node)) else {
-        return Ok(Admission::NoLeader);
+        return Ok(JoinOutcome::NoLeader);
     };
     let node = PeerNode {
         name: me.name.clone(),
@@ -138,7 +156,7 @@ async fn join(
         instance: me.instance,
     };
     match peers
-        .ask(&leader.address, JoinRequest { node }, CHANGE)
+        .call_address(&leader.address, JoinRequest { node }, JOIN_TIMEOUT)
         .await
     {
         Ok(JoinResponse { cluster, id }) => {
@@ -148,34 +166,36 @@ async fn join(
                 id,
                 "the cluster already exists and this data path is empty: joined as a new member"
             );
-            let founding = None;
-            Ok(Admission::Joined(OwnMembership {
+            let initial_members = None;
+            Ok(JoinOutcome::Joined(OwnMembership {
                 cluster,
                 id,
-                founding,
+                initial_members,
             }))
         }
-        Err(CallError::Declined(taken @ RemoteError::NameTaken { .. })) => {
+        Err(CallError::Remote(taken @ RemoteError::NameTaken { .. })) => {
             Err(Error::Membership(taken.to_string()))
         }
-        Err(CallError::Declined(declined)) => Ok(Admission::Refused(declined.to_string())),
+        Err(CallError::Remote(remote_error)) => Ok(JoinOutcome::Rejected(remote_error.to_string())),
         Err(error) => {
             let leader = &leader.name;
-            Ok(Admission::Refused(format!("{leader}, the leader: {error}")))
+            Ok(JoinOutcome::Rejected(format!(
+                "{leader}, the leader: {error}"
+            )))
         }
     }
 }
 
 /// Creates the membership of a new cluster. Node ids follow the order of the names, so every member would assign the
 /// same ids.
-fn found(me: &Hello, others: &[&HelloResponse]) -> OwnMembership {
+fn new_cluster_membership(me: &Hello, others: &[&HelloResponse]) -> OwnMembership {
     let instance = |name: &str| {
         others
             .iter()
-            .find(|answer| answer.me.name == name)
-            .map_or(me.instance, |answer| answer.me.instance)
+            .find(|response| response.identity.name == name)
+            .map_or(me.instance, |response| response.identity.instance)
     };
-    let members = (1..).zip(&me.initial).map(|(id, (name, address))| {
+    let members = (1..).zip(&me.initial_cluster).map(|(id, (name, address))| {
         let node = PeerNode {
             name: name.clone(),
             address: address.clone(),
@@ -186,7 +206,7 @@ fn found(me: &Hello, others: &[&HelloResponse]) -> OwnMembership {
     OwnMembership {
         cluster: rand::random(),
         id: 1,
-        founding: Some(members.collect()),
+        initial_members: Some(members.collect()),
     }
 }
 

@@ -13,18 +13,18 @@ use raftlookupd_storage::store::{Store, conversion, own_files};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::config::Forming;
+use crate::config::BootstrapMode;
 use crate::error::{Error, Result};
-use crate::peer::identity::handshake::{Me, Place};
-use crate::peer::identity::lineage::{Known, Lineage, Promises, start_id};
+use crate::peer::identity::handshake::{ClusterNodeId, LocalIdentity};
+use crate::peer::identity::lineage::{AckWatermark, BootHistory, PeerRecord, new_boot_id};
 use crate::peer::message::LogInfo;
 use crate::types::{LeaderId, PeerNode};
 
 /// Name of the identity's file.
-pub(crate) const FILE: &str = own_files::IDENTITY_FILE;
+pub(crate) const FILE_NAME: &str = own_files::IDENTITY_FILE;
 
 /// Names the boot history in error messages.
-const LINEAGE: &str = "the boot history";
+const BOOT_HISTORY_DESCRIPTION: &str = "the boot history";
 
 /// The identity of the member that owns a data path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,13 +49,13 @@ pub(crate) struct OwnMembership {
     pub(crate) id: MemberId,
     /// The initial members, only at the member that bootstraps the cluster. They are stored because the process may die
     /// before it writes the first log entry.
-    pub(crate) founding: Option<BTreeMap<MemberId, PeerNode>>,
+    pub(crate) initial_members: Option<BTreeMap<MemberId, PeerNode>>,
 }
 
 impl OwnMembership {
     /// The cluster and node id, as sent in the handshake.
-    pub(crate) fn place(&self) -> Place {
-        Place {
+    pub(crate) fn cluster_node_id(&self) -> ClusterNodeId {
+        ClusterNodeId {
             cluster: self.cluster,
             id: self.id,
         }
@@ -72,23 +72,27 @@ pub(crate) struct IdentityFile {
 pub(crate) struct Incarnation {
     file: IdentityFile,
     identity: Identity,
-    me: Arc<Me>,
+    local_identity: Arc<LocalIdentity>,
     current: watch::Sender<u64>,
 }
 
 impl Incarnation {
     /// The incarnation begun by this start.
-    pub(crate) fn of(file: IdentityFile, identity: Identity, me: Arc<Me>) -> Self {
+    pub(crate) fn new(
+        file: IdentityFile,
+        identity: Identity,
+        local_identity: Arc<LocalIdentity>,
+    ) -> Self {
         let current = watch::Sender::new(identity.incarnation);
         Incarnation {
             file,
             identity,
-            me,
+            local_identity,
             current,
         }
     }
 
-    pub(crate) fn watch(&self) -> watch::Receiver<u64> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
         self.current.subscribe()
     }
 
@@ -98,52 +102,54 @@ impl Incarnation {
     }
 
     /// Begins the next incarnation, durably. It is later than the one that the registry has recorded.
-    pub(crate) fn next(&mut self, recorded: u64) -> raftlookupd_storage::Result<u64> {
+    pub(crate) fn advance(&mut self, recorded: u64) -> raftlookupd_storage::Result<u64> {
         self.identity.incarnation = self.identity.incarnation.max(recorded) + 1;
         self.file.save(&self.identity)?;
-        self.me.raise_incarnation(self.identity.incarnation);
+        self.local_identity
+            .raise_incarnation(self.identity.incarnation);
         Ok(self.identity.incarnation)
     }
 
     /// Publishes the current incarnation: batches are proposed under it from now on.
-    pub(crate) fn announce(&self) {
+    pub(crate) fn publish(&self) {
         self.current.send_replace(self.identity.incarnation);
     }
 }
 
 /// Records this boot, with the watermark that earlier boots have left on disk. The record is durable when this returns,
 /// before any peer learns the boot id.
-pub(crate) fn begin_start(store: &Store) -> raftlookupd_storage::Result<Lineage> {
+pub(crate) fn record_boot(store: &Store) -> raftlookupd_storage::Result<BootHistory> {
     let log = store.log();
-    let (file, mut lineage) = lineage_in(store.data_path())?;
+    let (file, mut boot_history) = load_boot_history(store.data_path())?;
     let purged = log.purge_point()?.map(|(index, _)| index);
     // A snapshot is acknowledged before the purge of the log up to it is durable.
     let last = log.last_index().max(purged).max(store.snapshots().newest());
     let vote = log.vote()?;
-    let found = Promises {
+    let on_disk = AckWatermark {
         term: vote.map_or(0, |vote| vote.term),
         candidate: vote.map_or(0, |vote| vote.node_id),
-        next: last.map_or(0, |last| last.saturating_add(1)),
+        next_index: last.map_or(0, |last| last.saturating_add(1)),
     };
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
     let now = u64::try_from(now.as_millis()).unwrap_or_default();
-    lineage.begin(start_id(now, rand::random()), found);
-    file.save(&encode(LINEAGE, &lineage)?)?;
-    Ok(lineage)
+    boot_history.record_boot(new_boot_id(now, rand::random()), on_disk);
+    file.save(&encode(BOOT_HISTORY_DESCRIPTION, &boot_history)?)?;
+    Ok(boot_history)
 }
 
-fn lineage_in(data_path: &Path) -> raftlookupd_storage::Result<(RecordFile, Lineage)> {
+fn load_boot_history(data_path: &Path) -> raftlookupd_storage::Result<(RecordFile, BootHistory)> {
     let file = RecordFile::new(data_path.join(own_files::BOOT_HISTORY_FILE));
     let Some(bytes) = file.load()? else {
-        return Ok((file, Lineage::default()));
+        return Ok((file, BootHistory::default()));
     };
     // The values of format 8 have fewer fields, so none of them can be mistaken for a current value.
-    let lineage = decode(LINEAGE, &bytes).or_else(|error| {
-        decode(LINEAGE, &bytes).map_or(Err(error), |starts| Ok(Lineage::of_format_8(starts)))
+    let boot_history = decode(BOOT_HISTORY_DESCRIPTION, &bytes).or_else(|error| {
+        decode(BOOT_HISTORY_DESCRIPTION, &bytes)
+            .map_or(Err(error), |boots| Ok(BootHistory::from_format_8(boots)))
     });
-    Ok((file, lineage?))
+    Ok((file, boot_history?))
 }
 
 /// Repairs a rolled-back data path, so that the next boot covers the records of its peers: see
@@ -151,7 +157,7 @@ fn lineage_in(data_path: &Path) -> raftlookupd_storage::Result<(RecordFile, Line
 pub(crate) fn relearn(
     store: &Store,
     own: MemberId,
-    known: &[Known],
+    known: &[PeerRecord],
     logs: &[LogInfo],
 ) -> Result<()> {
     let vote = StoredVote {
@@ -168,24 +174,28 @@ pub(crate) fn relearn(
         .unwrap_or(0);
     file.save(&identity)?;
     // The boot history is written last, since the peers accept this member from then on.
-    let (file, mut lineage) = lineage_in(store.data_path())?;
-    let vote = Promises::to(LeaderId::new(vote.term, own), 0);
-    let newest = logs.iter().filter_map(|log| log.last).max();
-    lineage.relearn(known.iter().map(|known| known.start), vote, newest);
-    file.save(&encode(LINEAGE, &lineage)?)?;
+    let (file, mut boot_history) = load_boot_history(store.data_path())?;
+    let vote = AckWatermark::new(LeaderId::new(vote.term, own), 0);
+    let newest = logs.iter().filter_map(|log| log.last_log_id).max();
+    boot_history.relearn(known.iter().map(|known| known.boot_id), vote, newest);
+    file.save(&encode(BOOT_HISTORY_DESCRIPTION, &boot_history)?)?;
     Ok(())
 }
 
 /// Checks that a member of this name can use the data path, without changing anything. A cluster of one keeps its
 /// stored name whatever is configured, because the default name is the host name, which may change.
-pub(crate) fn check(data_path: &Path, name: &str, forming: &Forming) -> Result<()> {
-    stored_or_new(data_path, name, forming)?;
-    lineage_in(data_path)?;
+pub(crate) fn check(data_path: &Path, name: &str, bootstrap_mode: &BootstrapMode) -> Result<()> {
+    load_or_create(data_path, name, bootstrap_mode)?;
+    load_boot_history(data_path)?;
     Ok(())
 }
 
-fn stored_or_new(data_path: &Path, name: &str, forming: &Forming) -> Result<Identity> {
-    let identity = match RecordFile::new(data_path.join(FILE)).load()? {
+fn load_or_create(
+    data_path: &Path,
+    name: &str,
+    bootstrap_mode: &BootstrapMode,
+) -> Result<Identity> {
+    let identity = match RecordFile::new(data_path.join(FILE_NAME)).load()? {
         Some(bytes) => match decode("an identity", &bytes)? {
             // The first start waited for the others, perhaps because its name was wrong.
             stored @ Identity {
@@ -203,7 +213,7 @@ fn stored_or_new(data_path: &Path, name: &str, forming: &Forming) -> Result<Iden
             membership: None,
         },
     };
-    if identity.name != name && *forming != Forming::Alone {
+    if identity.name != name && *bootstrap_mode != BootstrapMode::SingleMember {
         return Err(Error::Membership(format!(
             "{} holds the data of member {:?}, but this member is called {name:?}: \
              give --name {} or another --data-path",
@@ -220,16 +230,16 @@ fn stored_or_new(data_path: &Path, name: &str, forming: &Forming) -> Result<Iden
 ///
 /// # Errors
 /// [`Error::Storage`] if it cannot be read.
-pub fn is_alone(data_path: &Path) -> Result<bool> {
+pub fn is_single_member(data_path: &Path) -> Result<bool> {
     if conversion::is_needed(data_path)? {
         return Ok(true);
     }
-    let Some(bytes) = RecordFile::new(data_path.join(FILE)).load()? else {
+    let Some(bytes) = RecordFile::new(data_path.join(FILE_NAME)).load()? else {
         return Ok(true);
     };
     let identity: Identity = decode("an identity", &bytes)?;
     let membership = identity.membership;
-    Ok(membership.is_none_or(|own| own.founding.is_some_and(|first| first.len() == 1)))
+    Ok(membership.is_none_or(|own| own.initial_members.is_some_and(|first| first.len() == 1)))
 }
 
 impl IdentityFile {
@@ -237,26 +247,26 @@ impl IdentityFile {
     pub(crate) fn open(
         data_path: &Path,
         name: &str,
-        forming: &Forming,
+        bootstrap_mode: &BootstrapMode,
     ) -> Result<(Self, Identity)> {
-        let mut identity = stored_or_new(data_path, name, forming)?;
+        let mut identity = load_or_create(data_path, name, bootstrap_mode)?;
         identity.incarnation += 1;
-        let opened = IdentityFile::at(data_path);
+        let opened = IdentityFile::new(data_path);
         opened.save(&identity)?;
         Ok((opened, identity))
     }
 
     /// Reads the identity of a stopped member.
     pub(crate) fn read(data_path: &Path) -> Result<(Self, Identity)> {
-        let file = RecordFile::new(data_path.join(FILE));
+        let file = RecordFile::new(data_path.join(FILE_NAME));
         let bytes = file.load()?.unwrap_or_default();
         let identity = decode("an identity", &bytes)?;
         Ok((IdentityFile { file }, identity))
     }
 
     /// The identity file of a data path that has none yet.
-    pub(crate) fn at(data_path: &Path) -> Self {
-        let file = RecordFile::new(data_path.join(FILE));
+    pub(crate) fn new(data_path: &Path) -> Self {
+        let file = RecordFile::new(data_path.join(FILE_NAME));
         IdentityFile { file }
     }
 
@@ -272,9 +282,9 @@ mod tests {
 
     #[test]
     fn the_name_can_be_corrected_until_the_member_belongs_to_a_cluster() {
-        let folder = tempfile::tempdir().unwrap();
-        let forming = Forming::Initial(BTreeMap::new());
-        let open = |name| IdentityFile::open(folder.path(), name, &forming);
+        let dir = tempfile::tempdir().unwrap();
+        let bootstrap_mode = BootstrapMode::InitialCluster(BTreeMap::new());
+        let open = |name| IdentityFile::open(dir.path(), name, &bootstrap_mode);
         let (_, first) = open("a").unwrap();
         let (file, mut corrected) = open("b").unwrap();
         assert_eq!(corrected.name, "b");
@@ -282,7 +292,7 @@ mod tests {
         corrected.membership = Some(OwnMembership {
             cluster: 7,
             id: 2,
-            founding: None,
+            initial_members: None,
         });
         file.save(&corrected).unwrap();
         let refused = open("a").err().unwrap().to_string();

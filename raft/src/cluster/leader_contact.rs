@@ -10,121 +10,121 @@ use tokio::sync::Notify;
 
 /// The announcement of a leader that is about to step down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Goodbye {
+pub(crate) struct StepDown {
     /// The departing leader.
     pub(crate) leader: MemberId,
     /// The member that should campaign first.
-    pub(crate) heir: Option<MemberId>,
+    pub(crate) transferee: Option<MemberId>,
 }
 
 /// What the leader has told this member.
 #[derive(Default)]
 pub(crate) struct LeaderContact {
-    current: Mutex<Option<Instant>>,
-    isolated: Mutex<Option<MemberId>>,
-    leaving: Mutex<Option<Goodbye>>,
-    goodbye: Notify,
-    removed: Notify,
+    up_to_date_at: Mutex<Option<Instant>>,
+    isolated_leader: Mutex<Option<MemberId>>,
+    pending_step_down: Mutex<Option<StepDown>>,
+    step_down_received: Notify,
+    removal_received: Notify,
 }
 
 impl LeaderContact {
     /// When the local registry last included everything that a leader with a quorum had committed.
-    pub(crate) fn current(&self) -> Option<Instant> {
-        *self.current.lock()
+    pub(crate) fn up_to_date_at(&self) -> Option<Instant> {
+        *self.up_to_date_at.lock()
     }
 
     /// Records that the local registry included everything committed at that moment.
-    pub(crate) fn record_current(&self, at: Instant) {
-        let mut current = self.current.lock();
-        *current = current.max(Some(at));
+    pub(crate) fn record_up_to_date(&self, at: Instant) {
+        let mut up_to_date_at = self.up_to_date_at.lock();
+        *up_to_date_at = up_to_date_at.max(Some(at));
     }
 
     /// The leader, if its last status said that it has lost its quorum.
-    pub(crate) fn isolated(&self) -> Option<MemberId> {
-        *self.isolated.lock()
+    pub(crate) fn isolated_leader(&self) -> Option<MemberId> {
+        *self.isolated_leader.lock()
     }
 
     /// Records whether a leader says that it has lost its quorum.
     pub(crate) fn record_isolation(&self, leader: MemberId, is_isolated: bool) {
-        let mut isolated = self.isolated.lock();
-        *isolated = is_isolated.then_some(leader);
+        let mut isolated_leader = self.isolated_leader.lock();
+        *isolated_leader = is_isolated.then_some(leader);
     }
 
     /// Waits until a leader announces that it is stepping down.
-    pub(crate) async fn goodbye(&self) -> Goodbye {
+    pub(crate) async fn wait_for_step_down(&self) -> StepDown {
         loop {
-            let leaving = self.leaving.lock().take();
-            if let Some(goodbye) = leaving {
-                return goodbye;
+            let pending_step_down = self.pending_step_down.lock().take();
+            if let Some(step_down) = pending_step_down {
+                return step_down;
             }
-            self.goodbye.notified().await;
+            self.step_down_received.notified().await;
         }
     }
 
     /// Records a leader's announcement that it is about to step down.
-    pub(crate) fn record_goodbye(&self, goodbye: Goodbye) {
-        *self.leaving.lock() = Some(goodbye);
-        self.goodbye.notify_one();
+    pub(crate) fn record_step_down(&self, step_down: StepDown) {
+        *self.pending_step_down.lock() = Some(step_down);
+        self.step_down_received.notify_one();
     }
 
     /// Waits until a leader reports that it has removed this member.
-    pub(crate) async fn removal(&self) {
-        self.removed.notified().await;
+    pub(crate) async fn wait_for_removal(&self) {
+        self.removal_received.notified().await;
     }
 
     /// Records a leader's report that it has removed this member.
     pub(crate) fn record_removal(&self) {
-        self.removed.notify_one();
+        self.removal_received.notify_one();
     }
 }
 
 /// Whether this member is stepping down as the leader.
 #[derive(Debug, Default)]
-pub(crate) struct Resignation {
-    is_silent: AtomicBool,
-    stands_last: Period,
+pub(crate) struct StepDownState {
+    is_stepping_down: AtomicBool,
+    low_priority: Timer,
 }
 
 /// A timer that runs for a given duration.
 #[derive(Debug, Default)]
-struct Period(Mutex<Option<Instant>>);
+struct Timer(Mutex<Option<Instant>>);
 
-impl Period {
-    fn begin(&self, duration: Duration) {
+impl Timer {
+    fn start(&self, duration: Duration) {
         let end = Instant::now().checked_add(duration);
         *self.0.lock() = end;
     }
 
-    fn lasts(&self) -> bool {
+    fn is_running(&self) -> bool {
         let end = *self.0.lock();
         end.is_some_and(|end| Instant::now() < end)
     }
 }
 
-impl Resignation {
+impl StepDownState {
     /// Stops all AppendEntries requests and snapshots. Stopping only the heartbeats would not be enough, because
     /// openraft retries unacknowledged entries, and each retry counts as a heartbeat.
     pub(crate) fn begin(&self) {
-        self.is_silent.store(true, Ordering::Release);
+        self.is_stepping_down.store(true, Ordering::Release);
     }
 
     /// Allows requests again, because another member leads or none has taken over.
     pub(crate) fn end(&self) {
-        self.is_silent.store(false, Ordering::Release);
+        self.is_stepping_down.store(false, Ordering::Release);
     }
 
     /// Whether this leader is stepping down, and sends no AppendEntries requests.
-    pub(crate) fn is_silent(&self) -> bool {
-        self.is_silent.load(Ordering::Acquire)
+    pub(crate) fn is_stepping_down(&self) -> bool {
+        self.is_stepping_down.load(Ordering::Acquire)
     }
 
     /// Lets all other voters campaign before this member, for this duration.
-    pub(crate) fn stand_last_for(&self, duration: Duration) {
-        self.stands_last.begin(duration);
+    pub(crate) fn lower_priority_for(&self, duration: Duration) {
+        self.low_priority.start(duration);
     }
 
     /// Whether all other voters campaign before this member.
-    pub(crate) fn stands_last(&self) -> bool {
-        self.stands_last.lasts()
+    pub(crate) fn has_low_priority(&self) -> bool {
+        self.low_priority.is_running()
     }
 }

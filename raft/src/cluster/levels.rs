@@ -13,9 +13,9 @@ use raftlookupd_storage::event::Event;
 use raftlookupd_storage::feature_level::{self, FeatureLevel, UNKNOWN_LEVEL};
 use raftlookupd_storage::registry::values::MemberId;
 
-use crate::cluster::view::View;
+use crate::cluster::view::ClusterView;
 use crate::error::{Error, Result};
-use crate::peer::speakers::{Software, Speakers};
+use crate::peer::speakers::{PeerVerifier, SoftwareVersion};
 
 /// The level of the oldest release that this release communicates with: see
 /// [`MIN_PROTOCOL_VERSION`](crate::peer::identity::handshake::MIN_PROTOCOL_VERSION).
@@ -23,43 +23,43 @@ const MIN_PEER_LEVEL: FeatureLevel = feature_level::DECLARED_SETS_LEVEL;
 
 /// The software versions of the cluster, as far as this member knows them.
 #[derive(Clone)]
-pub(crate) struct Levels {
-    pub(crate) view: View,
-    pub(crate) speakers: Arc<Speakers>,
+pub(crate) struct FeatureLevels {
+    pub(crate) view: ClusterView,
+    pub(crate) verifier: Arc<PeerVerifier>,
     /// The level that the registry already uses.
-    pub(crate) used: Arc<dyn Fn() -> FeatureLevel + Send + Sync>,
+    pub(crate) used_level: Arc<dyn Fn() -> FeatureLevel + Send + Sync>,
 }
 
-impl Levels {
+impl FeatureLevels {
     /// The software of each member; those that were never reached are missing.
-    pub(crate) fn software(&self) -> BTreeMap<MemberId, Software> {
-        let mut software = self.speakers.software();
-        software.insert(self.view.me(), Software::own());
+    pub(crate) fn software_versions(&self) -> BTreeMap<MemberId, SoftwareVersion> {
+        let mut software = self.verifier.software_versions();
+        software.insert(self.view.own_id(), SoftwareVersion::own());
         software
     }
 
     /// The feature level of the cluster, as far as it is known here.
-    pub(crate) fn of_cluster(&self) -> FeatureLevel {
-        let members = self.of_members().into_iter();
+    pub(crate) fn cluster_level(&self) -> FeatureLevel {
+        let members = self.member_levels().into_iter();
         feature_level::cluster_level(members.map(|(_, level)| level.unwrap_or(UNKNOWN_LEVEL)))
     }
 
     /// Checks that all members can read an event.
-    pub(crate) fn check(&self, event: &Event) -> Result<()> {
+    pub(crate) fn check_supported(&self, event: &Event) -> Result<()> {
         let needed = feature_level::required_level(event);
-        if needed <= feature_level::BASE_LEVEL || needed <= (self.used)() {
+        if needed <= feature_level::BASE_LEVEL || needed <= (self.used_level)() {
             return Ok(());
         }
-        let known = self.of_members();
+        let known = self.member_levels();
         let members = known
             .iter()
             .map(|(name, level)| (name.as_str(), level.unwrap_or(MIN_PEER_LEVEL)));
-        feature_level::check_supported(needed, members).map_err(Error::TooNew)
+        feature_level::check_supported(needed, members).map_err(Error::LevelTooLow)
     }
 
     /// The name of each member, and its level if it has reported one.
-    fn of_members(&self) -> Vec<(String, Option<FeatureLevel>)> {
-        let software = self.software();
+    fn member_levels(&self) -> Vec<(String, Option<FeatureLevel>)> {
+        let software = self.software_versions();
         let level = |id| software.get(&id).map(|software| software.level);
         self.view
             .nodes()
@@ -69,8 +69,8 @@ impl Levels {
     }
 
     /// Whether the version of every member that has joined is known.
-    pub(crate) fn are_known(&self) -> bool {
-        let software = self.software();
+    pub(crate) fn are_all_known(&self) -> bool {
+        let software = self.software_versions();
         self.view
             .nodes()
             .into_iter()
@@ -81,14 +81,14 @@ impl Levels {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{FakeMetrics, levels, me, run};
+    use crate::testing::{FakeMetrics, current_levels, local_identity, run};
 
     #[test]
     fn only_a_member_that_has_reported_a_lower_level_holds_an_event_back() {
         run(async {
-            let levels = Levels {
+            let feature_levels = FeatureLevels {
                 view: FakeMetrics::new(&[&[1, 2, 3]], Some(1)).view(),
-                ..levels()
+                ..current_levels()
             };
             let declare = Event::Declare {
                 set: "s".into(),
@@ -96,11 +96,18 @@ mod tests {
                 channel: None,
                 declared: true,
             };
-            levels.check(&declare).unwrap();
-            let mut older = me(2).party();
-            older.level = feature_level::HISTORY_LEVEL;
-            levels.speakers.met(2, &older, "").await.unwrap();
-            assert!(matches!(levels.check(&declare), Err(Error::TooNew(_))));
+            feature_levels.check_supported(&declare).unwrap();
+            let mut older = local_identity(2).identity();
+            older.feature_level = feature_level::HISTORY_LEVEL;
+            feature_levels
+                .verifier
+                .record_verified(2, &older, "")
+                .await
+                .unwrap();
+            assert!(matches!(
+                feature_levels.check_supported(&declare),
+                Err(Error::LevelTooLow(_))
+            ));
         });
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Everything that depends on the leader or on a majority uses this view. It follows openraft's metrics, which are
 //! published slightly after the fact. State that must be exact is in
-//! [`ReadState`](crate::consensus::log_facts::LogFacts).
+//! [`ReadState`](crate::consensus::log_facts::ReadState).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,19 +16,19 @@ use crate::peer::contacts::Contacts;
 use crate::types::{PeerNode, ServerMetrics, StoredMembership};
 
 /// A leader counts as lost after this many minimum election timeouts without contact.
-const LOST_AFTER: u32 = 3;
+const LEADER_LOSS_TIMEOUT_FACTOR: u32 = 3;
 
 /// The lower bound of [`ClusterView::rpc_timeout`].
-const ROUND: Duration = Duration::from_millis(250);
+const MIN_RPC_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// One member's view. Clones share it.
 #[derive(Clone)]
-pub(crate) struct View {
-    me: MemberId,
+pub(crate) struct ClusterView {
+    own_id: MemberId,
     metrics: watch::Receiver<ServerMetrics>,
     contacts: Arc<Contacts>,
-    lost_after: Duration,
-    round: Duration,
+    leader_loss_timeout: Duration,
+    rpc_timeout: Duration,
     /// How often a new leader was seen.
     leader_changes: Arc<AtomicU64>,
 }
@@ -36,21 +36,21 @@ pub(crate) struct View {
 /// A joint configuration (thesis, 4.3). Until the change is complete, a quorum needs a majority of both sets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct JointVoters {
-    pub(crate) before: BTreeSet<MemberId>,
-    pub(crate) after: BTreeSet<MemberId>,
+    pub(crate) old: BTreeSet<MemberId>,
+    pub(crate) new: BTreeSet<MemberId>,
 }
 
 /// The smallest majority of this many members.
-pub(crate) fn majority(of: usize) -> usize {
-    of / 2 + 1
+pub(crate) fn majority(total: usize) -> usize {
+    total / 2 + 1
 }
 
 /// Whether this many members are a majority.
-pub(crate) fn is_majority(count: usize, of: usize) -> bool {
-    count >= majority(of)
+pub(crate) fn is_majority(count: usize, total: usize) -> bool {
+    count >= majority(total)
 }
 
-impl View {
+impl ClusterView {
     /// Creates the view of this member. `election_timeout` is the lower bound.
     pub(crate) fn new(
         me: MemberId,
@@ -58,19 +58,19 @@ impl View {
         contacts: Arc<Contacts>,
         election_timeout: Duration,
     ) -> Self {
-        View {
-            me,
+        ClusterView {
+            own_id: me,
             metrics,
             contacts,
-            lost_after: election_timeout.saturating_mul(LOST_AFTER),
-            round: election_timeout.max(ROUND),
+            leader_loss_timeout: election_timeout.saturating_mul(LEADER_LOSS_TIMEOUT_FACTOR),
+            rpc_timeout: election_timeout.max(MIN_RPC_TIMEOUT),
             leader_changes: Arc::default(),
         }
     }
 
     /// This member's id.
-    pub(crate) fn me(&self) -> MemberId {
-        self.me
+    pub(crate) fn own_id(&self) -> MemberId {
+        self.own_id
     }
 
     /// The leader, if one is known.
@@ -81,42 +81,43 @@ impl View {
     /// The leader as shown to operators: one that has a quorum, as far as this member can know.
     /// (openraft keeps naming a leader until it learns of another.)
     pub(crate) fn confirmed_leader(&self) -> Option<MemberId> {
-        let heard = self.contacts.leader_heard();
-        let confirmed = if self.leads() {
-            self.leads_with_quorum(self.lost_after)
+        let last_contact = self.contacts.last_leader_contact();
+        let confirmed = if self.is_leader() {
+            self.leads_with_quorum(self.leader_loss_timeout)
         } else {
-            heard.is_some_and(|heard| heard.elapsed() < self.lost_after)
+            last_contact
+                .is_some_and(|last_contact| last_contact.elapsed() < self.leader_loss_timeout)
         };
         self.leader().filter(|_| confirmed)
     }
 
     /// Timeout for a request to which a member responds immediately. Such a request normally takes one round trip,
     /// which operators allow for in `--election-timeout`. A slower request is better retried.
-    pub(crate) fn round(&self) -> Duration {
-        self.round
+    pub(crate) fn rpc_timeout(&self) -> Duration {
+        self.rpc_timeout
     }
 
     /// How long a leader may lack a quorum before it counts as lost.
-    pub(crate) fn lost_after(&self) -> Duration {
-        self.lost_after
+    pub(crate) fn leader_loss_timeout(&self) -> Duration {
+        self.leader_loss_timeout
     }
 
     /// Whether this member believes that it leads.
-    pub(crate) fn leads(&self) -> bool {
-        self.leader() == Some(self.me)
+    pub(crate) fn is_leader(&self) -> bool {
+        self.leader() == Some(self.own_id)
     }
 
     /// The leader, if one is known and it is another member.
-    pub(crate) fn other_leader(&self) -> Option<(MemberId, PeerNode)> {
-        let leader = self.leader().filter(|leader| *leader != self.me)?;
+    pub(crate) fn remote_leader(&self) -> Option<(MemberId, PeerNode)> {
+        let leader = self.leader().filter(|leader| *leader != self.own_id)?;
         Some((leader, self.node(leader)?))
     }
 
     /// Whether this member leads, and a majority has acknowledged it within this time. The time is at least the leader
     /// loss timeout, to allow for long heartbeat intervals.
     pub(crate) fn leads_with_quorum(&self, within: Duration) -> bool {
-        let within = within.max(self.lost_after);
-        self.leads() && self.quorum_age().is_some_and(|age| age < within)
+        let within = within.max(self.leader_loss_timeout);
+        self.is_leader() && self.quorum_age().is_some_and(|age| age < within)
     }
 
     /// The time since a quorum last acknowledged a message of this leader; `None` if no quorum ever has.
@@ -124,7 +125,7 @@ impl View {
         let metrics = self.metrics.borrow();
         let membership = metrics.membership_config.membership();
         self.contacts
-            .quorum_age(self.me, membership.get_joint_config())
+            .quorum_age(self.own_id, membership.get_joint_config())
     }
 
     /// The last contact with each member.
@@ -133,7 +134,7 @@ impl View {
     }
 
     /// Counts a new leader.
-    pub(crate) fn note_leader_change(&self) {
+    pub(crate) fn record_leader_change(&self) {
         self.leader_changes.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -153,7 +154,7 @@ impl View {
     }
 
     /// Whether this id belongs to a member.
-    pub(crate) fn knows(&self, id: MemberId) -> bool {
+    pub(crate) fn is_member(&self, id: MemberId) -> bool {
         self.with_membership(|membership| membership.membership().get_node(&id).is_some())
     }
 
@@ -178,18 +179,18 @@ impl View {
     }
 
     /// The voters as of the last complete change.
-    pub(crate) fn settled_voters(&self) -> BTreeSet<MemberId> {
-        let change = self.voter_change();
-        change.map_or_else(|| self.voters(), |change| change.before)
+    pub(crate) fn stable_voters(&self) -> BTreeSet<MemberId> {
+        let change = self.joint_voters();
+        change.map_or_else(|| self.voters(), |change| change.old)
     }
 
     /// The joint configuration, if a change of the voters is in progress.
-    pub(crate) fn voter_change(&self) -> Option<JointVoters> {
+    pub(crate) fn joint_voters(&self) -> Option<JointVoters> {
         self.with_membership(
             |membership| match &membership.membership().get_joint_config()[..] {
                 [before, .., after] => Some(JointVoters {
-                    before: before.clone(),
-                    after: after.clone(),
+                    old: before.clone(),
+                    new: after.clone(),
                 }),
                 _ => None,
             },
@@ -199,7 +200,7 @@ impl View {
     /// The voters other than this member.
     pub(crate) fn other_voters(&self) -> Vec<(MemberId, PeerNode)> {
         self.with_membership(|membership| {
-            let others = membership.voter_ids().filter(|id| *id != self.me);
+            let others = membership.voter_ids().filter(|id| *id != self.own_id);
             let membership = membership.membership();
             others
                 .filter_map(|id| Some((id, membership.get_node(&id)?.clone())))
@@ -244,7 +245,7 @@ impl View {
     }
 
     /// Waits until the leader changes, but at most this long.
-    pub(crate) async fn leader_changed(&self, at_most: Duration) {
+    pub(crate) async fn wait_for_leader_change(&self, timeout: Duration) {
         let leader = self.leader();
         let mut metrics = self.metrics.clone();
         let changed = async {
@@ -255,13 +256,13 @@ impl View {
             }
         };
         // A change and a timeout both end the wait.
-        let _ = tokio::time::timeout(at_most, changed).await;
+        let _ = tokio::time::timeout(timeout, changed).await;
     }
 
     /// Waits until a leader other than `previous` is known.
-    pub(crate) async fn another_leader(&self, than: Option<MemberId>) {
+    pub(crate) async fn wait_for_other_leader(&self, previous: Option<MemberId>) {
         let mut metrics = self.metrics.clone();
-        let another = |leader: Option<MemberId>| leader.is_some() && leader != than;
+        let another = |leader: Option<MemberId>| leader.is_some() && leader != previous;
         let found = metrics.wait_for(|metrics| another(metrics.current_leader));
         if found.await.is_err() {
             // Raft has stopped, and the callers are about to be dropped.
@@ -281,17 +282,17 @@ mod tests {
     use super::*;
     use crate::testing::{FakeMetrics, run, settle};
 
-    fn view(configs: &[&[MemberId]], leader: Option<MemberId>) -> View {
+    fn view(configs: &[&[MemberId]], leader: Option<MemberId>) -> ClusterView {
         FakeMetrics::new(configs, leader).view()
     }
 
     #[test]
-    fn majorities() {
+    fn a_quorum_is_a_majority_of_each_voter_set() {
         let sizes = [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3)];
-        for (of, least) in sizes {
+        for (total, least) in sizes {
             assert!(
-                is_majority(least, of) && !is_majority(least - 1, of),
-                "{of}"
+                is_majority(least, total) && !is_majority(least - 1, total),
+                "{total}"
             );
         }
         let quorum = |configs: &[&[MemberId]], members: &[MemberId]| {
@@ -305,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_that_are_survived() {
+    fn failure_tolerance_counts_spare_voters() {
         let tolerance = |configs: &[&[MemberId]], members: &[MemberId]| {
             view(configs, None).failure_tolerance(&members.iter().copied().collect())
         };
@@ -324,48 +325,48 @@ mod tests {
     fn a_change_of_voters_counts_once_it_is_complete() {
         let joint = view(&[&[1, 2], &[1, 2, 3]], None);
         assert!(joint.voters().contains(&3));
-        assert_eq!(joint.settled_voters(), [1, 2].into());
-        assert_eq!(joint.voter_change().unwrap().after, [1, 2, 3].into());
+        assert_eq!(joint.stable_voters(), [1, 2].into());
+        assert_eq!(joint.joint_voters().unwrap().new, [1, 2, 3].into());
         let complete = view(&[&[1, 2, 3]], None);
-        assert_eq!(complete.settled_voters(), [1, 2, 3].into());
-        assert_eq!(complete.voter_change(), None);
-        assert_eq!(view(&[], None).voter_change(), None);
+        assert_eq!(complete.stable_voters(), [1, 2, 3].into());
+        assert_eq!(complete.joint_voters(), None);
+        assert_eq!(view(&[], None).joint_voters(), None);
     }
 
     #[test]
-    fn the_leader() {
+    fn a_leader_has_a_quorum_only_after_acknowledgements() {
         let led = view(&[&[1, 2, 3]], Some(2));
-        assert!(!led.leads() && !led.leads_with_quorum(Duration::MAX));
-        assert_eq!(led.other_leader().map(|(id, _)| id), Some(2));
+        assert!(!led.is_leader() && !led.leads_with_quorum(Duration::MAX));
+        assert_eq!(led.remote_leader().map(|(id, _)| id), Some(2));
         let alone = view(&[&[1]], Some(1));
         assert!(alone.leads_with_quorum(Duration::from_secs(1)));
-        assert_eq!(alone.other_leader(), None);
+        assert_eq!(alone.remote_leader(), None);
         let unfollowed = view(&[&[1, 2, 3]], Some(1));
-        assert!(unfollowed.leads() && !unfollowed.leads_with_quorum(Duration::MAX));
+        assert!(unfollowed.is_leader() && !unfollowed.leads_with_quorum(Duration::MAX));
         unfollowed
             .contacts()
-            .record_accepted(3, std::time::Instant::now());
+            .record_ack(3, std::time::Instant::now());
         assert!(unfollowed.leads_with_quorum(Duration::from_secs(60)));
         // Between two heartbeats.
         let rarely = FakeMetrics::new(&[&[1, 2, 3]], Some(1)).view();
         let last = Instant::now().checked_sub(Duration::from_millis(500));
-        rarely.contacts().record_accepted(3, last.unwrap());
+        rarely.contacts().record_ack(3, last.unwrap());
         assert!(rarely.leads_with_quorum(Duration::from_millis(100)));
-        assert_eq!(view(&[&[1, 2, 3]], None).other_leader(), None);
+        assert_eq!(view(&[&[1, 2, 3]], None).remote_leader(), None);
     }
 
     #[test]
     fn only_a_leader_with_a_quorum_is_shown_to_operators() {
         let mut led = view(&[&[1, 2, 3]], Some(2));
         assert_eq!(led.confirmed_leader(), None);
-        led.contacts().record_leader_heard();
+        led.contacts().record_leader_contact();
         assert_eq!(led.confirmed_leader(), Some(2));
-        led.lost_after = Duration::ZERO;
+        led.leader_loss_timeout = Duration::ZERO;
         assert_eq!(led.confirmed_leader(), None, "it was heard too long ago");
         let leads = view(&[&[1, 2, 3]], Some(1));
-        leads.contacts().record_leader_heard();
+        leads.contacts().record_leader_contact();
         assert_eq!(leads.confirmed_leader(), None);
-        leads.contacts().record_accepted(3, Instant::now());
+        leads.contacts().record_ack(3, Instant::now());
         assert_eq!(leads.confirmed_leader(), Some(1));
         assert_eq!(view(&[&[1]], Some(1)).confirmed_leader(), Some(1));
         assert_eq!(view(&[&[1]], None).confirmed_leader(), None);
@@ -375,18 +376,20 @@ mod tests {
     fn waiting_for_another_leader_does_not_return_when_raft_stops() {
         run(async {
             let pause = Duration::from_millis(20);
-            let begun = tokio::time::Instant::now();
-            view(&[&[1, 2, 3]], Some(2)).leader_changed(pause).await;
-            assert!(begun.elapsed() >= pause);
+            let started_at = tokio::time::Instant::now();
+            view(&[&[1, 2, 3]], Some(2))
+                .wait_for_leader_change(pause)
+                .await;
+            assert!(started_at.elapsed() >= pause);
             let metrics = FakeMetrics::new(&[&[1, 2, 3]], Some(2));
             let view = metrics.view();
             let changes = async {
                 settle().await;
-                metrics.lead(None);
+                metrics.set_leader(None);
             };
-            let begun = tokio::time::Instant::now();
-            tokio::join!(view.leader_changed(pause), changes);
-            assert_eq!(begun.elapsed(), Duration::ZERO);
+            let started_at = tokio::time::Instant::now();
+            tokio::join!(view.wait_for_leader_change(pause), changes);
+            assert_eq!(started_at.elapsed(), Duration::ZERO);
         });
     }
 }

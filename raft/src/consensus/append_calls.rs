@@ -26,11 +26,11 @@ use tokio::time::Instant;
 use crate::types::{LogId, TypeConfig, Vote};
 
 /// The AppendEntries calls to one follower. Dropping the stream cancels them.
-pub(crate) struct AppendCalls<E> {
-    caller: Arc<Caller<E>>,
+pub(crate) struct ReplicationStream<E> {
+    send_append: Arc<SendAppend<E>>,
     read_signal: Arc<Notify>,
     /// The call with entries. It only makes progress while a caller awaits it.
-    pending: Option<Pending<E>>,
+    in_flight: Option<InFlightAppend<E>>,
     /// The last entry that the follower has acknowledged.
     acknowledged: Option<LogId>,
     /// Created with the first entries. Before that, openraft may be using the connection to confirm its leadership,
@@ -38,24 +38,24 @@ pub(crate) struct AppendCalls<E> {
     heartbeats: Option<Heartbeats>,
 }
 
-struct Pending<E> {
-    range: Range,
-    answer: Calling<E>,
+struct InFlightAppend<E> {
+    range: EntryRange,
+    response: AppendFuture<E>,
 }
 
 /// The entries that an AppendEntries request asks the follower to store.
 #[derive(Clone, Copy)]
-struct Range {
+struct EntryRange {
     vote: Vote,
     /// The entry before the first one.
     previous: Option<LogId>,
     last: Option<LogId>,
 }
 
-impl Range {
-    fn of(request: &Append) -> Self {
+impl EntryRange {
+    fn from_request(request: &AppendRequest) -> Self {
         let last = request.entries.last().map(|entry| entry.log_id);
-        Range {
+        EntryRange {
             vote: request.vote,
             previous: request.prev_log_id,
             last: last.or(request.prev_log_id),
@@ -63,18 +63,18 @@ impl Range {
     }
 
     /// Whether this range is a prefix of `other`, so that a response to this range also applies to `other`.
-    fn begins(&self, other: &Range) -> bool {
+    fn is_prefix_of(&self, other: &EntryRange) -> bool {
         self.vote == other.vote && self.previous == other.previous && self.last <= other.last
     }
 }
 
-impl<E: Send + 'static> AppendCalls<E> {
+impl<E: Send + 'static> ReplicationStream<E> {
     /// `read_signal` is notified when the follower's reads wait for the commit index.
-    pub(crate) fn new(caller: Arc<Caller<E>>, read_signal: Arc<Notify>) -> Self {
-        AppendCalls {
-            caller,
+    pub(crate) fn new(send_append: Arc<SendAppend<E>>, read_signal: Arc<Notify>) -> Self {
+        ReplicationStream {
+            send_append,
             read_signal,
-            pending: None,
+            in_flight: None,
             acknowledged: None,
             heartbeats: None,
         }
@@ -82,63 +82,63 @@ impl<E: Send + 'static> AppendCalls<E> {
 
     /// Returns the response to this request. If a call for the same entries or a prefix of them is still in flight, its
     /// response is used; otherwise a new call is made. Dropping the future leaves the call in flight.
-    pub(crate) async fn append(&mut self, request: Append) -> Result<Appended, E> {
+    pub(crate) async fn append(&mut self, request: AppendRequest) -> Result<AppendResponse, E> {
         if request.entries.is_empty() {
             return match &self.heartbeats {
                 Some(heartbeats) if request.prev_log_id <= self.acknowledged => {
-                    Ok(self.beat(heartbeats, request))
+                    Ok(self.send_heartbeat(heartbeats, request))
                 }
-                _ => (self.caller)(request).await,
+                _ => (self.send_append)(request).await,
             };
         }
-        let range = Range::of(&request);
-        let joins = |pending: &Pending<E>| pending.range.begins(&range);
-        if self.pending.as_ref().is_some_and(joins) {
+        let range = EntryRange::from_request(&request);
+        let can_reuse = |in_flight: &InFlightAppend<E>| in_flight.range.is_prefix_of(&range);
+        if self.in_flight.as_ref().is_some_and(can_reuse) {
             if let Some(heartbeats) = &self.heartbeats {
-                self.beat(heartbeats, heartbeat_before(&request));
+                self.send_heartbeat(heartbeats, to_heartbeat(&request));
             }
         } else {
             if let Some(heartbeats) = &self.heartbeats {
-                heartbeats.supersede();
+                heartbeats.cancel_scheduled();
             }
-            let answer = (self.caller)(request);
-            self.pending = Some(Pending { range, answer });
+            let response = (self.send_append)(request);
+            self.in_flight = Some(InFlightAppend { range, response });
         }
         let heartbeats = self
             .heartbeats
             .get_or_insert_with(|| Heartbeats::new(self.read_signal.clone()));
-        let (pending, acknowledged) = (&mut self.pending, &mut self.acknowledged);
+        let (in_flight, acknowledged) = (&mut self.in_flight, &mut self.acknowledged);
         tokio::select! {
             biased;
-            (asked, answer) = poll_fn(|context| poll(pending, context)) => {
-                let answer = answer.map(|answer| answer_to(&range, &asked, answer))?;
-                match &answer {
-                    Appended::Success => *acknowledged = range.last.max(*acknowledged),
-                    Appended::PartialSuccess(last) => *acknowledged = (*last).max(*acknowledged),
-                    Appended::Conflict | Appended::HigherVote(_) => {}
+            (sent_range, response) = poll_fn(|context| poll_in_flight(in_flight, context)) => {
+                let response = response.map(|response| adapt_response(&range, &sent_range, response))?;
+                match &response {
+                    AppendResponse::Success => *acknowledged = range.last.max(*acknowledged),
+                    AppendResponse::PartialSuccess(last) => *acknowledged = (*last).max(*acknowledged),
+                    AppendResponse::Conflict | AppendResponse::HigherVote(_) => {}
                 }
-                Ok(answer)
+                Ok(response)
             }
-            vote = heartbeats.refused() => Ok(Appended::HigherVote(vote)),
+            vote = heartbeats.wait_for_higher_vote() => Ok(AppendResponse::HigherVote(vote)),
         }
     }
 
     /// Schedules a heartbeat and reports success immediately, since the follower has already acknowledged everything
     /// that the heartbeat claims. Only a follower of another leader would respond differently.
-    fn beat(&self, heartbeats: &Heartbeats, request: Append) -> Appended {
+    fn send_heartbeat(&self, heartbeats: &Heartbeats, request: AppendRequest) -> AppendResponse {
         match heartbeats.higher_vote() {
-            Some(vote) => Appended::HigherVote(vote),
+            Some(vote) => AppendResponse::HigherVote(vote),
             None => {
-                heartbeats.beat(request, &self.caller);
-                Appended::Success
+                heartbeats.schedule(request, &self.send_append);
+                AppendResponse::Success
             }
         }
     }
 }
 
 /// The heartbeat that openraft would send if it had no entries.
-fn heartbeat_before(request: &Append) -> Append {
-    Append {
+fn to_heartbeat(request: &AppendRequest) -> AppendRequest {
+    AppendRequest {
         vote: request.vote,
         prev_log_id: request.prev_log_id,
         entries: Vec::new(),
@@ -147,64 +147,70 @@ fn heartbeat_before(request: &Append) -> Append {
 }
 
 /// Derives the response for `wanted_range` from the response to `sent_range`, which is a prefix of it.
-fn answer_to(wanted: &Range, asked: &Range, answer: Appended) -> Appended {
-    match answer {
-        Appended::Success if asked.last < wanted.last => Appended::PartialSuccess(asked.last),
+fn adapt_response(
+    wanted_range: &EntryRange,
+    sent_range: &EntryRange,
+    response: AppendResponse,
+) -> AppendResponse {
+    match response {
+        AppendResponse::Success if sent_range.last < wanted_range.last => {
+            AppendResponse::PartialSuccess(sent_range.last)
+        }
         other => other,
     }
 }
 
 /// Polls the call in flight, and clears it when it is complete. Pending if there is no call.
-fn poll<E>(
-    pending: &mut Option<Pending<E>>,
+fn poll_in_flight<E>(
+    in_flight: &mut Option<InFlightAppend<E>>,
     context: &mut Context<'_>,
-) -> Poll<(Range, Result<Appended, E>)> {
-    let Some(calling) = pending else {
+) -> Poll<(EntryRange, Result<AppendResponse, E>)> {
+    let Some(call) = in_flight else {
         return Poll::Pending;
     };
-    let Poll::Ready(answer) = calling.answer.as_mut().poll(context) else {
+    let Poll::Ready(response) = call.response.as_mut().poll(context) else {
         return Poll::Pending;
     };
-    let range = calling.range;
-    *pending = None;
-    Poll::Ready((range, answer))
+    let range = call.range;
+    *in_flight = None;
+    Poll::Ready((range, response))
 }
 
 /// A call in progress.
-pub(crate) type Calling<E> = Pin<Box<dyn Future<Output = Result<Appended, E>> + Send>>;
+pub(crate) type AppendFuture<E> = Pin<Box<dyn Future<Output = Result<AppendResponse, E>> + Send>>;
 
 /// Makes a call to the follower.
-pub(crate) type Caller<E> = dyn Fn(Append) -> Calling<E> + Send + Sync;
+pub(crate) type SendAppend<E> = dyn Fn(AppendRequest) -> AppendFuture<E> + Send + Sync;
 
 /// The response to an AppendEntries request.
-pub(crate) type Appended = AppendEntriesResponse<MemberId>;
+pub(crate) type AppendResponse = AppendEntriesResponse<MemberId>;
 /// An AppendEntries request.
-pub(crate) type Append = AppendEntriesRequest<TypeConfig>;
+pub(crate) type AppendRequest = AppendEntriesRequest<TypeConfig>;
 
 /// If this many heartbeats are in flight, the follower or the link is slow or down.
-const MOST: usize = 4;
+const MAX_CONCURRENT_HEARTBEATS: usize = 4;
 
 /// How long a heartbeat waits for entries that would replace it, unless the follower's reads wait for the commit index.
-const PAUSE: Duration = Duration::from_millis(2);
+const HEARTBEAT_DELAY: Duration = Duration::from_millis(2);
 
 /// At least one heartbeat is sent in this time, even under constant writes, because only heartbeats measure the round
 /// trip without the disk.
-const MEASURED: Duration = Duration::from_millis(100);
+const MAX_HEARTBEAT_GAP: Duration = Duration::from_millis(100);
 
 /// The next heartbeat.
 #[derive(Default)]
-struct Next {
-    request: Option<Append>,
+struct NextHeartbeat {
+    request: Option<AppendRequest>,
     /// Whether a task is waiting to send it.
-    awaited: bool,
+    is_scheduled: bool,
     /// When the last heartbeat was sent.
-    sent: Option<Instant>,
+    last_sent: Option<Instant>,
 }
 
-impl Next {
-    fn take(&mut self) -> Option<Append> {
+impl NextHeartbeat {
+    fn take(&mut self) -> Option<AppendRequest> {
         let request = self.request.take()?;
-        self.sent = Some(Instant::now());
+        self.last_sent = Some(Instant::now());
         Some(request)
     }
 }
@@ -212,10 +218,10 @@ impl Next {
 /// The heartbeats to one follower. Dropping this cancels them.
 pub(crate) struct Heartbeats {
     calls: Mutex<JoinSet<()>>,
-    next: Arc<Mutex<Next>>,
+    next: Arc<Mutex<NextHeartbeat>>,
     read_signal: Arc<Notify>,
     /// The follower's vote, if it is higher than its leader's.
-    higher: watch::Sender<Option<Vote>>,
+    higher_vote: watch::Sender<Option<Vote>>,
 }
 
 impl Heartbeats {
@@ -225,28 +231,36 @@ impl Heartbeats {
             calls: Mutex::default(),
             next: Arc::default(),
             read_signal,
-            higher: watch::Sender::new(None),
+            higher_vote: watch::Sender::new(None),
         }
     }
 
     /// Sends a heartbeat soon, or when an earlier one completes. Of the waiting heartbeats, only the latest is sent.
-    pub(crate) fn beat<E: Send + 'static>(&self, request: Append, caller: &Arc<Caller<E>>) {
+    pub(crate) fn schedule<E: Send + 'static>(
+        &self,
+        request: AppendRequest,
+        send_append: &Arc<SendAppend<E>>,
+    ) {
         let mut calls = self.calls.lock();
         while calls.try_join_next().is_some() {}
         let mut next = self.next.lock();
         next.request = Some(request);
-        if next.awaited || calls.len() == MOST {
+        if next.is_scheduled || calls.len() == MAX_CONCURRENT_HEARTBEATS {
             return;
         }
-        next.awaited = true;
+        next.is_scheduled = true;
         drop(next);
-        let (next, higher, caller) = (self.next.clone(), self.higher.clone(), caller.clone());
+        let (next, higher, send_append) = (
+            self.next.clone(),
+            self.higher_vote.clone(),
+            send_append.clone(),
+        );
         let read_signal = self.read_signal.clone();
         calls.spawn(async move {
-            let signalled = tokio::time::timeout(PAUSE, read_signal.notified()).await;
+            let signalled = tokio::time::timeout(HEARTBEAT_DELAY, read_signal.notified()).await;
             let mut request = {
                 let mut next = next.lock();
-                next.awaited = false;
+                next.is_scheduled = false;
                 next.take()
             };
             if signalled.is_ok() && request.is_none() {
@@ -254,7 +268,7 @@ impl Heartbeats {
                 read_signal.notify_one();
             }
             while let Some(heartbeat) = request {
-                if let Ok(Appended::HigherVote(vote)) = caller(heartbeat).await {
+                if let Ok(AppendResponse::HigherVote(vote)) = send_append(heartbeat).await {
                     higher.send_replace(Some(vote));
                 }
                 request = next.lock().take();
@@ -263,21 +277,24 @@ impl Heartbeats {
     }
 
     /// Drops the waiting heartbeat, because entries that carry the same information are about to be sent.
-    fn supersede(&self) {
+    fn cancel_scheduled(&self) {
         let mut next = self.next.lock();
-        if next.sent.is_some_and(|sent| sent.elapsed() < MEASURED) {
+        if next
+            .last_sent
+            .is_some_and(|last_sent| last_sent.elapsed() < MAX_HEARTBEAT_GAP)
+        {
             next.request = None;
         }
     }
 
     /// The higher vote because of which the follower rejects its leader, if any.
     fn higher_vote(&self) -> Option<Vote> {
-        *self.higher.borrow()
+        *self.higher_vote.borrow()
     }
 
     /// Waits until the follower reports a higher vote.
-    pub(crate) async fn refused(&self) -> Vote {
-        let mut higher = self.higher.subscribe();
+    pub(crate) async fn wait_for_higher_vote(&self) -> Vote {
+        let mut higher = self.higher_vote.subscribe();
         loop {
             if let Some(vote) = *higher.borrow_and_update() {
                 return vote;
@@ -297,7 +314,7 @@ pub(crate) struct ReadSignals(Arc<Mutex<BTreeMap<MemberId, Arc<Notify>>>>);
 
 impl ReadSignals {
     /// The signal of one follower. A notification is kept until a task waits for it.
-    pub(crate) fn of(&self, follower: MemberId) -> Arc<Notify> {
+    pub(crate) fn for_follower(&self, follower: MemberId) -> Arc<Notify> {
         let mut signals = self.0.lock();
         signals.entry(follower).or_default().clone()
     }
@@ -316,55 +333,55 @@ mod tests {
     use crate::testing::settle;
     use crate::types::{Entry, LeaderId};
 
-    type Outcome = Result<Appended, String>;
+    type Outcome = Result<AppendResponse, String>;
 
     /// A follower whose responses the test controls, and its caller.
-    struct Scene {
-        asked: Arc<Mutex<Vec<Asked>>>,
-        calls: AppendCalls<String>,
+    struct Fixture {
+        received: Arc<Mutex<Vec<ReceivedCall>>>,
+        calls: ReplicationStream<String>,
         read_signal: Arc<Notify>,
     }
 
-    struct Asked {
+    struct ReceivedCall {
         entries: usize,
         committed: Option<LogId>,
-        answer: Option<oneshot::Sender<Outcome>>,
+        response: Option<oneshot::Sender<Outcome>>,
     }
 
-    impl Scene {
+    impl Fixture {
         fn new() -> Self {
-            let asked = Arc::new(Mutex::new(Vec::new()));
-            let follower = asked.clone();
-            let caller = move |request: Append| -> Calling<String> {
-                let (answer, answered) = oneshot::channel();
-                follower.lock().push(Asked {
+            let received = Arc::new(Mutex::new(Vec::new()));
+            let follower = received.clone();
+            let send_append = move |request: AppendRequest| -> AppendFuture<String> {
+                let (response, responded) = oneshot::channel();
+                follower.lock().push(ReceivedCall {
                     entries: request.entries.len(),
                     committed: request.leader_commit,
-                    answer: Some(answer),
+                    response: Some(response),
                 });
-                Box::pin(async move { answered.await.unwrap() })
+                Box::pin(async move { responded.await.unwrap() })
             };
             let read_signal = Arc::<Notify>::default();
-            Scene {
-                asked,
-                calls: AppendCalls::new(Arc::new(caller), read_signal.clone()),
+            Fixture {
+                received,
+                calls: ReplicationStream::new(Arc::new(send_append), read_signal.clone()),
                 read_signal,
             }
         }
 
         /// Drops the request unless it completes immediately.
-        fn ask(&mut self, request: Append) -> Option<Outcome> {
-            let mut asked = std::pin::pin!(self.calls.append(request));
+        fn poll_append(&mut self, request: AppendRequest) -> Option<Outcome> {
+            let mut received = std::pin::pin!(self.calls.append(request));
             let mut context = Context::from_waker(Waker::noop());
-            match asked.as_mut().poll(&mut context) {
+            match received.as_mut().poll(&mut context) {
                 Poll::Ready(outcome) => Some(outcome),
                 Poll::Pending => None,
             }
         }
 
         /// Like `poll_append`, and then lets time pass, so that heartbeats are sent.
-        async fn attempt(&mut self, request: Append) -> Option<Outcome> {
-            let outcome = self.ask(request);
+        async fn attempt(&mut self, request: AppendRequest) -> Option<Outcome> {
+            let outcome = self.poll_append(request);
             self.pass_time().await;
             outcome
         }
@@ -375,23 +392,23 @@ mod tests {
 
         /// The number of entries in each call.
         fn calls(&self) -> Vec<usize> {
-            let asked = self.asked.lock();
-            asked.iter().map(|asked| asked.entries).collect()
+            let received = self.received.lock();
+            received.iter().map(|received| received.entries).collect()
         }
 
         fn committed(&self, call: usize) -> Option<LogId> {
-            self.asked.lock()[call].committed
+            self.received.lock()[call].committed
         }
 
-        async fn answers(&self, call: usize, outcome: Outcome) {
-            let answer = self.asked.lock()[call].answer.take();
-            answer.unwrap().send(outcome).unwrap();
+        async fn respond(&self, call: usize, outcome: Outcome) {
+            let response = self.received.lock()[call].response.take();
+            response.unwrap().send(outcome).unwrap();
             self.pass_time().await;
         }
 
         fn is_dropped(&self, call: usize) -> bool {
-            let asked = self.asked.lock();
-            asked[call].answer.as_ref().unwrap().is_closed()
+            let received = self.received.lock();
+            received[call].response.as_ref().unwrap().is_closed()
         }
     }
 
@@ -400,12 +417,12 @@ mod tests {
     }
 
     /// The entries after 5, up to this one.
-    fn upto(last: u64) -> Append {
+    fn entries_up_to(last: u64) -> AppendRequest {
         let entries = (6..=last).map(|index| Entry {
             log_id: id(index),
             payload: EntryPayload::Blank,
         });
-        Append {
+        AppendRequest {
             vote: Vote::new_committed(1, 1),
             prev_log_id: Some(id(5)),
             entries: entries.collect(),
@@ -414,150 +431,158 @@ mod tests {
     }
 
     /// A heartbeat that announces entries up to this one as committed.
-    fn heartbeat(committed: u64) -> Append {
-        Append {
+    fn heartbeat(committed: u64) -> AppendRequest {
+        AppendRequest {
             leader_commit: Some(id(committed)),
-            ..upto(5)
+            ..entries_up_to(5)
         }
     }
 
     fn success() -> Option<Outcome> {
-        Some(Ok(Appended::Success))
+        Some(Ok(AppendResponse::Success))
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_repeated_call_gets_the_answer_to_the_first() {
-        let mut scene = Scene::new();
+    async fn a_retried_call_gets_the_response_to_the_first() {
+        let mut fixture = Fixture::new();
         for _ in 0..2 {
-            assert_eq!(scene.attempt(upto(7)).await, None);
+            assert_eq!(fixture.attempt(entries_up_to(7)).await, None);
         }
-        assert_eq!(scene.calls(), [2, 0], "and one heartbeat");
-        scene.answers(0, Ok(Appended::Success)).await;
-        assert_eq!(scene.attempt(upto(7)).await, success());
+        assert_eq!(fixture.calls(), [2, 0], "and one heartbeat");
+        fixture.respond(0, Ok(AppendResponse::Success)).await;
+        assert_eq!(fixture.attempt(entries_up_to(7)).await, success());
         assert_eq!(
-            scene.attempt(upto(7)).await,
+            fixture.attempt(entries_up_to(7)).await,
             None,
             "the response is used once"
         );
-        assert_eq!(scene.calls(), [2, 0, 0, 2]);
+        assert_eq!(fixture.calls(), [2, 0, 0, 2]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_repeated_call_with_more_entries_gets_a_partial_answer() {
-        let mut scene = Scene::new();
-        assert_eq!(scene.attempt(upto(7)).await, None);
-        scene.answers(0, Ok(Appended::Success)).await;
-        let answer = scene.attempt(upto(9)).await;
-        assert_eq!(answer, Some(Ok(Appended::PartialSuccess(Some(id(7))))));
+    async fn a_retried_call_with_more_entries_gets_a_partial_success() {
+        let mut fixture = Fixture::new();
+        assert_eq!(fixture.attempt(entries_up_to(7)).await, None);
+        fixture.respond(0, Ok(AppendResponse::Success)).await;
+        let response = fixture.attempt(entries_up_to(9)).await;
+        assert_eq!(
+            response,
+            Some(Ok(AppendResponse::PartialSuccess(Some(id(7)))))
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_request_for_other_entries_is_a_new_call() {
-        let other_vote = Append {
+        let other_vote = AppendRequest {
             vote: Vote::new_committed(2, 1),
-            ..upto(7)
+            ..entries_up_to(7)
         };
-        let elsewhere = Append {
+        let elsewhere = AppendRequest {
             prev_log_id: Some(id(4)),
-            ..upto(7)
+            ..entries_up_to(7)
         };
-        for other in [other_vote, elsewhere, upto(6)] {
-            let mut scene = Scene::new();
-            assert_eq!(scene.attempt(upto(7)).await, None);
-            assert_eq!(scene.attempt(other).await, None);
-            assert!(scene.is_dropped(0) && !scene.is_dropped(1));
+        for other in [other_vote, elsewhere, entries_up_to(6)] {
+            let mut fixture = Fixture::new();
+            assert_eq!(fixture.attempt(entries_up_to(7)).await, None);
+            assert_eq!(fixture.attempt(other).await, None);
+            assert!(fixture.is_dropped(0) && !fixture.is_dropped(1));
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_connection_without_entries_waits_for_the_follower() {
-        let mut scene = Scene::new();
-        assert_eq!(scene.attempt(heartbeat(5)).await, None);
-        assert!(scene.is_dropped(0));
-        assert_eq!(scene.attempt(heartbeat(5)).await, None);
-        assert_eq!(scene.calls(), [0, 0]);
+        let mut fixture = Fixture::new();
+        assert_eq!(fixture.attempt(heartbeat(5)).await, None);
+        assert!(fixture.is_dropped(0));
+        assert_eq!(fixture.attempt(heartbeat(5)).await, None);
+        assert_eq!(fixture.calls(), [0, 0]);
     }
 
     /// A follower that has acknowledged entries, and is sent them again.
-    async fn acknowledged() -> Scene {
-        let mut scene = Scene::new();
-        assert_eq!(scene.attempt(upto(7)).await, None);
-        scene.answers(0, Ok(Appended::Success)).await;
-        assert_eq!(scene.attempt(upto(7)).await, success());
-        scene.asked.lock().clear();
-        assert_eq!(scene.attempt(upto(7)).await, None);
-        scene
+    async fn fixture_after_ack() -> Fixture {
+        let mut fixture = Fixture::new();
+        assert_eq!(fixture.attempt(entries_up_to(7)).await, None);
+        fixture.respond(0, Ok(AppendResponse::Success)).await;
+        assert_eq!(fixture.attempt(entries_up_to(7)).await, success());
+        fixture.received.lock().clear();
+        assert_eq!(fixture.attempt(entries_up_to(7)).await, None);
+        fixture
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_acknowledged_entries_are_claimed() {
-        let mut scene = acknowledged().await;
-        let ahead = Append {
+        let mut fixture = fixture_after_ack().await;
+        let ahead = AppendRequest {
             prev_log_id: Some(id(8)),
             ..heartbeat(8)
         };
-        assert_eq!(scene.attempt(ahead).await, None);
-        assert_eq!(scene.attempt(heartbeat(8)).await, success());
+        assert_eq!(fixture.attempt(ahead).await, None);
+        assert_eq!(fixture.attempt(heartbeat(8)).await, success());
     }
 
     #[tokio::test(start_paused = true)]
     async fn heartbeats_delay_nothing() {
-        let mut scene = acknowledged().await;
+        let mut fixture = fixture_after_ack().await;
         for committed in 10..20 {
-            assert_eq!(scene.attempt(heartbeat(committed)).await, success());
+            assert_eq!(fixture.attempt(heartbeat(committed)).await, success());
         }
-        assert_eq!(scene.calls(), [2, 0, 0, 0, 0], "the most calls at once");
-        scene.answers(3, Err("lost".into())).await;
-        assert_eq!(scene.calls().len(), 6);
-        assert_eq!(scene.committed(5), Some(id(19)), "the last one");
-        scene.answers(5, Ok(Appended::Success)).await;
-        assert_eq!(scene.calls().len(), 6);
-        drop(scene.calls);
+        assert_eq!(fixture.calls(), [2, 0, 0, 0, 0], "the most calls at once");
+        fixture.respond(3, Err("lost".into())).await;
+        assert_eq!(fixture.calls().len(), 6);
+        assert_eq!(fixture.committed(5), Some(id(19)), "the last one");
+        fixture.respond(5, Ok(AppendResponse::Success)).await;
+        assert_eq!(fixture.calls().len(), 6);
+        drop(fixture.calls);
         tokio::task::yield_now().await;
-        let asked = scene.asked.lock();
-        let mut waiting = asked.iter().filter_map(|asked| asked.answer.as_ref());
+        let received = fixture.received.lock();
+        let mut waiting = received
+            .iter()
+            .filter_map(|received| received.response.as_ref());
         assert!(waiting.all(oneshot::Sender::is_closed));
     }
 
     #[tokio::test(start_paused = true)]
     async fn heartbeats_wait_for_entries_but_not_when_the_follower_reads() {
-        let mut scene = acknowledged().await;
-        scene.answers(0, Ok(Appended::Success)).await;
-        assert_eq!(scene.attempt(upto(7)).await, success());
-        scene.asked.lock().clear();
-        assert_eq!(scene.ask(heartbeat(6)), success());
-        assert_eq!(scene.ask(heartbeat(7)), success());
+        let mut fixture = fixture_after_ack().await;
+        fixture.respond(0, Ok(AppendResponse::Success)).await;
+        assert_eq!(fixture.attempt(entries_up_to(7)).await, success());
+        fixture.received.lock().clear();
+        assert_eq!(fixture.poll_append(heartbeat(6)), success());
+        assert_eq!(fixture.poll_append(heartbeat(7)), success());
         settle().await;
-        assert!(scene.calls().is_empty());
-        scene.pass_time().await;
-        assert_eq!(scene.calls(), [0], "one for both");
-        assert_eq!(scene.committed(0), Some(id(7)));
+        assert!(fixture.calls().is_empty());
+        fixture.pass_time().await;
+        assert_eq!(fixture.calls(), [0], "one for both");
+        assert_eq!(fixture.committed(0), Some(id(7)));
 
-        scene.read_signal.notify_one();
-        assert_eq!(scene.ask(heartbeat(8)), success());
+        fixture.read_signal.notify_one();
+        assert_eq!(fixture.poll_append(heartbeat(8)), success());
         settle().await;
-        assert_eq!(scene.calls(), [0, 0], "at once");
+        assert_eq!(fixture.calls(), [0, 0], "at once");
 
-        assert_eq!(scene.ask(heartbeat(9)), success());
-        assert_eq!(scene.ask(upto(9)), None);
+        assert_eq!(fixture.poll_append(heartbeat(9)), success());
+        assert_eq!(fixture.poll_append(entries_up_to(9)), None);
         // The read waits for the commit of these entries, not for that heartbeat.
-        scene.read_signal.notify_one();
+        fixture.read_signal.notify_one();
         settle().await;
-        assert_eq!(scene.calls(), [0, 0, 4], "entries instead");
-        assert_eq!(scene.ask(heartbeat(10)), success());
+        assert_eq!(fixture.calls(), [0, 0, 4], "entries instead");
+        assert_eq!(fixture.poll_append(heartbeat(10)), success());
         settle().await;
-        assert_eq!(scene.calls(), [0, 0, 4, 0], "at once");
+        assert_eq!(fixture.calls(), [0, 0, 4, 0], "at once");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_higher_vote_and_a_failure_are_reported() {
-        let mut scene = Scene::new();
-        assert_eq!(scene.attempt(upto(7)).await, None);
-        scene.answers(0, Err("lost".into())).await;
-        assert_eq!(scene.attempt(upto(7)).await, Some(Err("lost".into())));
-        assert_eq!(scene.attempt(upto(7)).await, None);
-        let higher = || Ok(Appended::HigherVote(Vote::new(2, 3)));
-        scene.answers(1, higher()).await;
-        assert_eq!(scene.attempt(upto(7)).await, Some(higher()));
+        let mut fixture = Fixture::new();
+        assert_eq!(fixture.attempt(entries_up_to(7)).await, None);
+        fixture.respond(0, Err("lost".into())).await;
+        assert_eq!(
+            fixture.attempt(entries_up_to(7)).await,
+            Some(Err("lost".into()))
+        );
+        assert_eq!(fixture.attempt(entries_up_to(7)).await, None);
+        let higher = || Ok(AppendResponse::HigherVote(Vote::new(2, 3)));
+        fixture.respond(1, higher()).await;
+        assert_eq!(fixture.attempt(entries_up_to(7)).await, Some(higher()));
     }
 }

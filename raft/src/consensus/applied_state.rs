@@ -7,29 +7,29 @@ use crate::types::{LogId, StoredMembership};
 
 /// The last applied log entry, and the membership at that point. Written atomically with the rows.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct AppliedMark {
+pub(crate) struct AppliedState {
     pub(crate) last_applied: Option<LogId>,
     pub(crate) membership: StoredMembership,
 }
 
-impl AppliedMark {
+impl AppliedState {
     pub(crate) fn encode(&self) -> Result<Vec<u8>> {
         encoding::encode("the applied state", self)
     }
 
     /// The log's encoded purge point for an encoded state; `None` if nothing was applied.
-    pub(crate) fn purge_point(bytes: &[u8]) -> Result<Option<Vec<u8>>> {
-        let last = AppliedMark::decode(bytes)?.last_applied;
+    pub(crate) fn decode_purge_point(bytes: &[u8]) -> Result<Option<Vec<u8>>> {
+        let last = AppliedState::decode(bytes)?.last_applied;
         last.map(|last| encoding::encode("a purge point", &last))
             .transpose()
     }
 
     /// The index of the last applied entry in an encoded state.
-    pub(crate) fn index_in(bytes: &[u8]) -> Result<Option<u64>> {
-        Ok(AppliedMark::decode(bytes)?.last_applied.map(|id| id.index))
+    pub(crate) fn decode_index(bytes: &[u8]) -> Result<Option<u64>> {
+        Ok(AppliedState::decode(bytes)?.last_applied.map(|id| id.index))
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<AppliedMark> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<AppliedState> {
         encoding::decode("the applied state", bytes)
     }
 }

@@ -3,7 +3,7 @@
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// Runs blocking work without stalling the other tasks of this thread, if the runtime has more than one thread.
-pub(super) fn aside<T>(work: impl FnOnce() -> T) -> T {
+pub(super) fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
         _ => work(),

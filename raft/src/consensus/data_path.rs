@@ -7,22 +7,22 @@ use raftlookupd_storage::encoding::decode;
 use raftlookupd_storage::log::LogValue;
 use raftlookupd_storage::store::Store;
 
-use crate::consensus::applied_state::AppliedMark;
+use crate::consensus::applied_state::AppliedState;
 use crate::types::{Entry, LogId};
 
 /// Opens a data path. A data path whose log this version cannot read is refused, and left unchanged.
 pub(crate) fn open(data_path: &Path) -> Result<Store> {
-    Store::open_checked(data_path, AppliedMark::purge_point, check)
+    Store::open_checked(data_path, AppliedState::decode_purge_point, check_decodable)
 }
 
 /// Opens a data path for a running member, and converts it if it has an earlier format.
-pub(crate) fn open_to_run(data_path: &Path) -> Result<Store> {
+pub(crate) fn open_and_upgrade(data_path: &Path) -> Result<Store> {
     let store = open(data_path)?;
-    store.upgrade_format(AppliedMark::index_in)?;
+    store.upgrade_format(AppliedState::decode_index)?;
     Ok(store)
 }
 
-fn check(value: LogValue<'_>) -> Result<()> {
+fn check_decodable(value: LogValue<'_>) -> Result<()> {
     match value {
         LogValue::Entry(bytes) => decode::<Entry>("a log entry", bytes).map(drop),
         LogValue::PurgePoint(bytes) => decode::<LogId>("a purge point", bytes).map(drop),

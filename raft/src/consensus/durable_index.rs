@@ -30,40 +30,40 @@ pub(crate) struct SyncFailed(String);
 /// The durable index of one log, and the WAL that measures the syncs. Clones share the index.
 #[derive(Clone)]
 pub(crate) struct DurableIndex {
-    progress: Arc<watch::Sender<End>>,
+    progress: Arc<watch::Sender<SyncProgress>>,
     wal: Option<RaftLog>,
 }
 
 #[derive(Default)]
-struct End {
+struct SyncProgress {
     /// Entries before this index can be read.
-    written: u64,
+    written_end: u64,
     /// Entries before this index survive a crash.
-    durable: u64,
+    durable_end: u64,
     /// The pending syncs, by id. Each makes the entries before an index durable. A truncation lowers that index.
-    awaited: BTreeMap<u64, u64>,
-    next: u64,
-    failed: Option<String>,
+    pending_syncs: BTreeMap<u64, u64>,
+    next_sync_id: u64,
+    error: Option<String>,
     /// The time since which entries have been waiting for the disk.
-    waits_since: Option<Instant>,
+    waiting_since: Option<Instant>,
 }
 
 impl DurableIndex {
     /// Creates the index of a log whose entries before `next` are durable.
     pub(crate) fn new(next: u64) -> Self {
-        let end = End {
-            written: next,
-            durable: next,
-            ..End::default()
+        let progress = SyncProgress {
+            written_end: next,
+            durable_end: next,
+            ..SyncProgress::default()
         };
         DurableIndex {
-            progress: Arc::new(watch::Sender::new(end)),
+            progress: Arc::new(watch::Sender::new(progress)),
             wal: None,
         }
     }
 
     /// Makes [`sync_time`](Self::sync_time) include the usual sync time of this WAL.
-    pub(crate) fn timed_by(self, log: RaftLog) -> Self {
+    pub(crate) fn with_sync_times(self, log: RaftLog) -> Self {
         DurableIndex {
             wal: Some(log),
             ..self
@@ -71,15 +71,16 @@ impl DurableIndex {
     }
 
     /// Waits until the log is durable up to and including this index.
-    pub(crate) async fn reaches(&self, index: u64) -> Result<(), SyncFailed> {
-        let mut end = self.progress.subscribe();
-        let is_reached = |end: &End| {
-            end.failed.is_some() || end.durable >= end.written.min(index.saturating_add(1))
+    pub(crate) async fn wait_until_durable(&self, index: u64) -> Result<(), SyncFailed> {
+        let mut progress = self.progress.subscribe();
+        let is_reached = |progress: &SyncProgress| {
+            progress.error.is_some()
+                || progress.durable_end >= progress.written_end.min(index.saturating_add(1))
         };
-        let Ok(end) = end.wait_for(is_reached).await else {
+        let Ok(progress) = progress.wait_for(is_reached).await else {
             return Err(SyncFailed("the log is closed".into()));
         };
-        match &end.failed {
+        match &progress.error {
             None => Ok(()),
             Some(reason) => Err(SyncFailed(reason.clone())),
         }
@@ -87,35 +88,38 @@ impl DurableIndex {
 
     /// Records that entries up to `last` can be read. Call the returned function when they are
     /// durable.
-    pub(crate) fn written(&self, last: u64) -> impl FnOnce(IoResult<()>) + Send + 'static {
+    pub(crate) fn record_written(&self, last: u64) -> impl FnOnce(IoResult<()>) + Send + 'static {
         let written = last.saturating_add(1);
-        let mut number = 0;
-        self.progress.send_if_modified(|end| {
-            end.written = end.written.max(written);
-            end.waits_since.get_or_insert_with(Instant::now);
-            number = end.next;
-            end.next += 1;
-            end.awaited.insert(number, written);
+        let mut sync_id = 0;
+        self.progress.send_if_modified(|progress| {
+            progress.written_end = progress.written_end.max(written);
+            progress.waiting_since.get_or_insert_with(Instant::now);
+            sync_id = progress.next_sync_id;
+            progress.next_sync_id += 1;
+            progress.pending_syncs.insert(sync_id, written);
             false
         });
-        let end = self.progress.clone();
+        let progress = self.progress.clone();
         move |synced| {
-            end.send_modify(|end| {
-                let written = end.awaited.remove(&number).unwrap_or(0);
+            progress.send_modify(|progress| {
+                let written = progress.pending_syncs.remove(&sync_id).unwrap_or(0);
                 match synced {
-                    Ok(()) => end.durable = end.durable.max(written),
-                    Err(error) => end.failed = Some(error.to_string()),
+                    Ok(()) => progress.durable_end = progress.durable_end.max(written),
+                    Err(error) => progress.error = Some(error.to_string()),
                 }
-                end.waits_since = (end.durable < end.written).then(Instant::now);
+                progress.waiting_since =
+                    (progress.durable_end < progress.written_end).then(Instant::now);
             });
         }
     }
 
     /// How long a sync usually takes, or how long entries have been waiting for the current one if that is longer.
     pub(crate) fn sync_time(&self) -> Duration {
-        let end = self.progress.borrow();
-        let waits_since = end.waits_since.filter(|_| end.durable < end.written);
-        let waiting = waits_since.map(|since| since.elapsed());
+        let progress = self.progress.borrow();
+        let waiting_since = progress
+            .waiting_since
+            .filter(|_| progress.durable_end < progress.written_end);
+        let waiting = waiting_since.map(|since| since.elapsed());
         self.wal
             .as_ref()
             .map(RaftLog::estimated_sync_time)
@@ -124,22 +128,22 @@ impl DurableIndex {
     }
 
     /// Records that entries from this index on are removed.
-    pub(crate) fn truncated(&self, from: u64) {
-        self.progress.send_modify(|end| {
-            end.written = end.written.min(from);
-            end.durable = end.durable.min(from);
-            for awaited in end.awaited.values_mut() {
+    pub(crate) fn record_truncation(&self, from: u64) {
+        self.progress.send_modify(|progress| {
+            progress.written_end = progress.written_end.min(from);
+            progress.durable_end = progress.durable_end.min(from);
+            for awaited in progress.pending_syncs.values_mut() {
                 *awaited = (*awaited).min(from);
             }
         });
     }
 
     /// Records that entries up to this index are no longer needed, whether they existed or not.
-    pub(crate) fn purged(&self, upto: u64) {
-        let next = upto.saturating_add(1);
-        self.progress.send_modify(|end| {
-            end.written = end.written.max(next);
-            end.durable = end.durable.max(next);
+    pub(crate) fn record_purge(&self, up_to: u64) {
+        let next = up_to.saturating_add(1);
+        self.progress.send_modify(|progress| {
+            progress.written_end = progress.written_end.max(next);
+            progress.durable_end = progress.durable_end.max(next);
         });
     }
 }
@@ -151,9 +155,9 @@ mod tests {
     use std::pin::pin;
     use std::task::{Context, Poll, Waker};
 
-    fn reaches(end: &DurableIndex, index: u64) -> Option<bool> {
+    fn poll_durable(progress: &DurableIndex, index: u64) -> Option<bool> {
         let mut context = Context::from_waker(Waker::noop());
-        match pin!(end.reaches(index)).poll(&mut context) {
+        match pin!(progress.wait_until_durable(index)).poll(&mut context) {
             Poll::Ready(outcome) => Some(outcome.is_ok()),
             Poll::Pending => None,
         }
@@ -161,60 +165,69 @@ mod tests {
 
     #[test]
     fn only_written_entries_are_waited_for() {
-        let end = DurableIndex::new(5);
-        assert_eq!(reaches(&end, 9), Some(true));
-        let synced = end.written(6);
-        assert_eq!((reaches(&end, 4), reaches(&end, 5)), (Some(true), None));
-        assert_eq!(reaches(&end, 9), None);
+        let progress = DurableIndex::new(5);
+        assert_eq!(poll_durable(&progress, 9), Some(true));
+        let synced = progress.record_written(6);
+        assert_eq!(
+            (poll_durable(&progress, 4), poll_durable(&progress, 5)),
+            (Some(true), None)
+        );
+        assert_eq!(poll_durable(&progress, 9), None);
         synced(Ok(()));
-        assert_eq!(reaches(&end, 9), Some(true));
+        assert_eq!(poll_durable(&progress, 9), Some(true));
     }
 
     #[test]
     fn a_sync_from_before_a_truncation_covers_only_what_is_left() {
-        let end = DurableIndex::new(0);
-        let old = end.written(9);
-        end.truncated(4);
-        let new = end.written(5);
-        assert_eq!(reaches(&end, 3), None);
+        let progress = DurableIndex::new(0);
+        let old = progress.record_written(9);
+        progress.record_truncation(4);
+        let new = progress.record_written(5);
+        assert_eq!(poll_durable(&progress, 3), None);
         old(Ok(()));
-        assert_eq!((reaches(&end, 3), reaches(&end, 4)), (Some(true), None));
+        assert_eq!(
+            (poll_durable(&progress, 3), poll_durable(&progress, 4)),
+            (Some(true), None)
+        );
         new(Ok(()));
-        assert_eq!(reaches(&end, 5), Some(true));
+        assert_eq!(poll_durable(&progress, 5), Some(true));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_sync_is_noticed_while_it_runs() {
-        let (end, second) = (DurableIndex::new(0), Duration::from_secs(1));
-        let synced = end.written(0);
+        let (progress, second) = (DurableIndex::new(0), Duration::from_secs(1));
+        let synced = progress.record_written(0);
         tokio::time::advance(second).await;
-        assert_eq!(end.sync_time(), second);
+        assert_eq!(progress.sync_time(), second);
         synced(Ok(()));
-        assert_eq!(end.sync_time(), Duration::ZERO);
+        assert_eq!(progress.sync_time(), Duration::ZERO);
     }
 
     #[test]
     fn purged_entries_are_not_waited_for() {
-        let end = DurableIndex::new(0);
-        let late = end.written(3);
-        end.purged(7);
-        assert_eq!(reaches(&end, 7), Some(true));
-        let synced = end.written(8);
-        late(Ok(()));
-        assert_eq!((reaches(&end, 7), reaches(&end, 8)), (Some(true), None));
+        let progress = DurableIndex::new(0);
+        let elapsed = progress.record_written(3);
+        progress.record_purge(7);
+        assert_eq!(poll_durable(&progress, 7), Some(true));
+        let synced = progress.record_written(8);
+        elapsed(Ok(()));
+        assert_eq!(
+            (poll_durable(&progress, 7), poll_durable(&progress, 8)),
+            (Some(true), None)
+        );
         synced(Ok(()));
-        assert_eq!(reaches(&end, 8), Some(true));
+        assert_eq!(poll_durable(&progress, 8), Some(true));
     }
 
     #[test]
     fn a_failed_sync_ends_every_wait() {
-        let end = DurableIndex::new(0);
-        let first = end.written(0);
-        let second = end.written(1);
+        let progress = DurableIndex::new(0);
+        let first = progress.record_written(0);
+        let second = progress.record_written(1);
         first(Err(std::io::Error::other("broken")));
         second(Ok(()));
         assert_eq!(
-            (reaches(&end, 0), reaches(&end, 1)),
+            (poll_durable(&progress, 0), poll_durable(&progress, 1)),
             (Some(false), Some(false))
         );
     }

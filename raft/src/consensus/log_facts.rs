@@ -15,68 +15,68 @@ use crate::types::{LeaderId, Vote};
 
 /// Written by the log store and the network, and read by `ReadIndexSource`.
 #[derive(Debug, Default)]
-pub(crate) struct LogFacts {
+pub(crate) struct ReadState {
     vote: Mutex<Option<Vote>>,
-    voted: Mutex<Option<Instant>>,
-    membership: AtomicU64,
-    committed: AtomicU64,
+    vote_changed_at: Mutex<Option<Instant>>,
+    membership_index: AtomicU64,
+    commit_index: AtomicU64,
     /// Locked after `vote`.
     leases: Mutex<ReadLeases>,
     lease_ended: Notify,
 }
 
-impl LogFacts {
+impl ReadState {
     /// The vote on disk; `None` while it is being replaced.
     pub(crate) fn vote(&self) -> Option<Vote> {
         *self.vote.lock()
     }
 
     pub(crate) fn set_vote(&self, vote: Option<Vote>) {
-        *self.voted.lock() = Some(Instant::now());
+        *self.vote_changed_at.lock() = Some(Instant::now());
         *self.vote.lock() = vote;
     }
 
     /// When the vote was last set.
-    pub(crate) fn voted(&self) -> Option<Instant> {
-        *self.voted.lock()
+    pub(crate) fn vote_changed_at(&self) -> Option<Instant> {
+        *self.vote_changed_at.lock()
     }
 
     /// The index of the last membership entry in the log; 0 if there is none, or it was truncated.
     pub(crate) fn membership_index(&self) -> u64 {
-        self.membership.load(Ordering::Acquire)
+        self.membership_index.load(Ordering::Acquire)
     }
 
-    pub(crate) fn appended_membership(&self, index: u64) {
-        self.membership.fetch_max(index, Ordering::Release);
+    pub(crate) fn record_membership_entry(&self, index: u64) {
+        self.membership_index.fetch_max(index, Ordering::Release);
     }
 
     /// The highest index known to be committed; 0 if none is. Raised before any peer or session is
     /// notified, so it covers everything acknowledged.
-    pub(crate) fn committed_index(&self) -> u64 {
-        self.committed.load(Ordering::Acquire)
+    pub(crate) fn commit_index(&self) -> u64 {
+        self.commit_index.load(Ordering::Acquire)
     }
 
-    pub(crate) fn committed(&self, index: u64) {
-        self.committed.fetch_max(index, Ordering::Release);
+    pub(crate) fn raise_commit_index(&self, index: u64) {
+        self.commit_index.fetch_max(index, Ordering::Release);
     }
 
     /// Forgets a membership entry that a truncation at `from` removed. Only a follower truncates.
-    pub(crate) fn truncated(&self, from: u64) {
+    pub(crate) fn record_truncation(&self, from: u64) {
         // Fails if there is nothing to forget.
         let _ = self
-            .membership
+            .membership_index
             .fetch_update(Ordering::AcqRel, Ordering::Acquire, |index| {
                 (index >= from).then_some(0)
             });
     }
 
     /// Holds the vote for the duration of a read lease, if the vote is for this leader. Returns whether it is.
-    pub(crate) fn pledge(&self, leader: LeaderId) -> bool {
+    pub(crate) fn hold_vote(&self, leader: LeaderId) -> bool {
         // The vote stays locked, so that a change of the vote either comes first or sees the hold.
         let vote = self.vote.lock();
         let follows = vote.is_some_and(|vote| vote.leader_id == leader);
         if follows {
-            self.leases().pledge(Instant::now().into_std());
+            self.leases().hold_vote(Instant::now().into_std());
         }
         follows
     }
@@ -84,27 +84,30 @@ impl LogFacts {
     /// Withdraws the vote, and waits until it may be replaced.
     pub(crate) async fn withdraw_vote(&self) {
         self.set_vote(None);
-        let pledged = self.leases().vote_waits(Instant::now().into_std());
-        if let Some(until) = pledged {
+        let held_until = self.leases().vote_blocked_until(Instant::now().into_std());
+        if let Some(until) = held_until {
             tokio::time::sleep_until(until.into()).await;
         }
     }
 
     /// Records that a follower has this leader's entries before `next_index`. A late response from an earlier
     /// leadership ends no lease, because those entries may have been replaced.
-    pub(crate) fn acknowledged(&self, leader: LeaderId, follower: MemberId, next: u64) {
+    pub(crate) fn record_ack(&self, leader: LeaderId, follower: MemberId, next_index: u64) {
         let vote = self.vote.lock();
         let is_current = vote.is_some_and(|vote| vote.leader_id == leader);
-        if is_current && self.leases().acknowledged(follower, next) {
+        if is_current && self.leases().record_ack(follower, next_index) {
             self.lease_ended.notify_waiters();
         }
     }
 
     /// Waits until no member can miss this committed entry under a lease.
-    pub(crate) async fn leases_end_before(&self, index: u64) {
+    pub(crate) async fn wait_for_leases_before(&self, index: u64) {
         loop {
             let ended = self.lease_ended.notified();
-            let Some(until) = self.leases().entry_waits(index, Instant::now().into_std()) else {
+            let Some(until) = self
+                .leases()
+                .entry_blocked_until(index, Instant::now().into_std())
+            else {
                 return;
             };
             let _ = tokio::time::timeout_at(until.into(), ended).await;

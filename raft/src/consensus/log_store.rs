@@ -16,9 +16,9 @@ use raftlookupd_storage::log::{RaftLog, StoredVote};
 use raftlookupd_storage::registry::values::MemberId;
 use raftlookupd_storage::snapshots::SnapshotFiles;
 
-use crate::consensus::blocking::aside;
+use crate::consensus::blocking::block_in_place;
 use crate::consensus::durable_index::DurableIndex;
-use crate::consensus::log_facts::LogFacts;
+use crate::consensus::log_facts::ReadState;
 use crate::consensus::registry_state::RegistryState;
 use crate::error::Error;
 use crate::peer::message::LogInfo;
@@ -26,23 +26,23 @@ use crate::types::{Entry, LogId, PeerNode, StorageError, TypeConfig, Vote};
 
 /// Limits the size of one AppendEntries request, unless a single entry is larger. Even a slow link and a slow disk must
 /// handle that much in a fraction of `APPEND_TIMEOUT_INTERVALS`.
-const APPEND_BYTES: usize = 512 * 1024;
+const MAX_APPEND_BYTES: usize = 512 * 1024;
 
 /// The log of one member. Clones share it.
 #[derive(Clone)]
 pub struct LogStore {
-    table: RaftLog,
+    wal: RaftLog,
     recent: Arc<Mutex<RecentEntries>>,
-    facts: Arc<LogFacts>,
-    durable: DurableIndex,
+    read_state: Arc<ReadState>,
+    durable_index: DurableIndex,
     /// Limits what may be purged. `None` in openraft's test suite, which purges entries that were
     /// never applied.
-    behind: Option<Behind>,
+    purge_guard: Option<PurgeGuard>,
 }
 
 /// The registry and the snapshot files, both of which must include an entry before it is purged.
 #[derive(Clone)]
-struct Behind {
+struct PurgeGuard {
     registry: Arc<RegistryState>,
     snapshots: SnapshotFiles,
 }
@@ -52,34 +52,34 @@ impl LogStore {
     ///
     /// # Errors
     /// As [`RaftLog::purge_point`].
-    pub fn new(table: RaftLog) -> raftlookupd_storage::Result<Self> {
-        let purged = table.purge_point()?.map(|(index, _)| index);
+    pub fn new(wal: RaftLog) -> raftlookupd_storage::Result<Self> {
+        let purged = wal.purge_point()?.map(|(index, _)| index);
         // Opening the log has synced everything that can be read.
-        let end = table.last_index().max(purged);
-        let facts = LogFacts::default();
-        facts.leases().appended(end.unwrap_or(0));
+        let end = wal.last_index().max(purged);
+        let read_state = ReadState::default();
+        read_state.leases().set_last_index(end.unwrap_or(0));
         // An earlier process may have been holding its vote for a read lease.
-        facts
+        read_state
             .leases()
-            .pledge(tokio::time::Instant::now().into_std());
+            .hold_vote(tokio::time::Instant::now().into_std());
         let durable = DurableIndex::new(end.map_or(0, |end| end.saturating_add(1)));
         Ok(LogStore {
-            durable: durable.timed_by(table.clone()),
-            table,
+            durable_index: durable.with_sync_times(wal.clone()),
+            wal,
             recent: Arc::default(),
-            facts: Arc::new(facts),
-            behind: None,
+            read_state: Arc::new(read_state),
+            purge_guard: None,
         })
     }
 
     /// Limits purges on disk to the entries that this registry has applied and a snapshot file includes.
-    pub(crate) fn purged_behind(
+    pub(crate) fn with_purge_guard(
         self,
         registry: Arc<RegistryState>,
         snapshots: SnapshotFiles,
     ) -> Self {
         LogStore {
-            behind: Some(Behind {
+            purge_guard: Some(PurgeGuard {
                 registry,
                 snapshots,
             }),
@@ -87,22 +87,22 @@ impl LogStore {
         }
     }
 
-    pub(crate) fn facts(&self) -> Arc<LogFacts> {
-        self.facts.clone()
+    pub(crate) fn read_state(&self) -> Arc<ReadState> {
+        self.read_state.clone()
     }
 
     pub(crate) fn durable_index(&self) -> DurableIndex {
-        self.durable.clone()
+        self.durable_index.clone()
     }
 
     /// Writes the first entry of a new cluster, with its initial members, unless the log has entries. Returns whether
     /// the entry was written; if so, it is durable. The entry is always the same, so writing it again after a power
     /// loss is safe, whatever the other members have.
-    pub(crate) async fn found(
+    pub(crate) async fn bootstrap(
         &self,
         members: &BTreeMap<MemberId, PeerNode>,
     ) -> crate::error::Result<bool> {
-        if self.table.last_index().is_some() || self.table.purge_point()?.is_some() {
+        if self.wal.last_index().is_some() || self.wal.purge_point()?.is_some() {
             return Ok(false);
         }
         let voters = members.keys().copied().collect();
@@ -110,15 +110,15 @@ impl LogStore {
             log_id: LogId::default(),
             payload: EntryPayload::Membership(Membership::new(vec![voters], members.clone())),
         };
-        let durable = self.durable.written(0);
+        let durable = self.durable_index.record_written(0);
         let bytes = encode("a log entry", &entry)?;
-        self.table.append(vec![(0, bytes)], durable)?;
-        let synced = self.durable.reaches(0).await;
+        self.wal.append(vec![(0, bytes)], durable)?;
+        let synced = self.durable_index.wait_until_durable(0).await;
         synced.map_err(|error| Error::StorageFailed(error.to_string()))?;
         Ok(true)
     }
 
-    fn entries(
+    fn read_entries(
         &self,
         start: u64,
         end: u64,
@@ -128,22 +128,22 @@ impl LogStore {
             return Ok(entries);
         }
         // Heartbeats must not wait for the disk.
-        aside(|| self.table.read(start, end, bytes))?
+        block_in_place(|| self.wal.read(start, end, bytes))?
             .iter()
             .map(|(_, bytes)| decode("a log entry", bytes))
             .collect()
     }
 
     /// The last entry; `None` if there is none, or it cannot be read.
-    pub(crate) fn last(&self) -> Option<LogId> {
-        let last = self.table.last_index();
+    pub(crate) fn last_readable_log_id(&self) -> Option<LogId> {
+        let last = self.wal.last_index();
         last.and_then(|last| self.log_id_at(last))
             .or_else(|| self.purge_point().ok().flatten())
     }
 
     /// The log id at this index; `None` if there is no such entry, or it cannot be read.
     pub(crate) fn log_id_at(&self, index: u64) -> Option<LogId> {
-        self.entries(index, index.saturating_add(1), usize::MAX)
+        self.read_entries(index, index.saturating_add(1), usize::MAX)
             .ok()?
             .first()
             .map(|entry| entry.log_id)
@@ -151,14 +151,14 @@ impl LogStore {
 
     /// Skips entries that are purged, and truncates those that are replaced. openraft itself never
     /// requires this, but its test suite does.
-    fn make_room(
+    fn prepare_append(
         &self,
         mut entries: Vec<(u64, Vec<u8>)>,
     ) -> raftlookupd_storage::Result<Vec<(u64, Vec<u8>)>> {
-        let purged = self.table.purge_point()?.map(|(index, _)| index);
+        let purged = self.wal.purge_point()?.map(|(index, _)| index);
         entries.retain(|(index, _)| Some(*index) > purged);
         if let Some((first, _)) = entries.first()
-            && self.table.last_index() >= Some(*first)
+            && self.wal.last_index() >= Some(*first)
         {
             self.remove_from(*first)?;
         }
@@ -170,15 +170,15 @@ impl LogStore {
         entries: Vec<Entry>,
         encoded: Vec<(u64, Vec<u8>)>,
     ) -> raftlookupd_storage::Result<()> {
-        let encoded = self.make_room(encoded)?;
+        let encoded = self.prepare_append(encoded)?;
         let Some((last, _)) = encoded.last() else {
             return Ok(());
         };
         let purged = entries.len() - encoded.len();
         let lengths: Vec<usize> = encoded.iter().map(|(_, bytes)| bytes.len()).collect();
-        self.facts.leases().appended(*last);
-        let durable = self.durable.written(*last);
-        self.table.append(encoded, durable)?;
+        self.read_state.leases().set_last_index(*last);
+        let durable = self.durable_index.record_written(*last);
+        self.wal.append(encoded, durable)?;
         let mut recent = self.recent.lock();
         for (entry, length) in entries.into_iter().skip(purged).zip(lengths) {
             recent.push(entry, length);
@@ -187,14 +187,14 @@ impl LogStore {
     }
 
     fn remove_from(&self, index: u64) -> raftlookupd_storage::Result<()> {
-        self.facts.truncated(index);
-        self.durable.truncated(index);
+        self.read_state.record_truncation(index);
+        self.durable_index.record_truncation(index);
         self.recent.lock().truncate(index);
-        self.table.truncate(index)
+        self.wal.truncate(index)
     }
 
     fn purge_point(&self) -> Result<Option<LogId>, raftlookupd_storage::Error> {
-        let point = self.table.purge_point()?;
+        let point = self.wal.purge_point()?;
         point
             .map(|(_, point)| decode("a purge point", &point))
             .transpose()
@@ -202,7 +202,7 @@ impl LogStore {
 
     fn last_log_id(&self) -> Result<Option<LogId>, raftlookupd_storage::Error> {
         let last: Option<Entry> = self
-            .table
+            .wal
             .last_entry()?
             .map(|(_, bytes)| decode("a log entry", &bytes))
             .transpose()?;
@@ -210,10 +210,10 @@ impl LogStore {
     }
 }
 
-impl Behind {
+impl PurgeGuard {
     /// Whether the registry has applied this entry, and a snapshot file includes it.
-    fn has(&self, index: u64) -> bool {
-        self.registry.applied() >= index && self.snapshots.covers(index)
+    fn covers(&self, index: u64) -> bool {
+        self.registry.applied_index() >= index && self.snapshots.covers(index)
     }
 }
 
@@ -232,8 +232,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
             Bound::Excluded(end) => *end,
             Bound::Unbounded => u64::MAX,
         };
-        self.entries(start, end, usize::MAX)
-            .map_err(|error| failed(ErrorVerb::Read, error))
+        self.read_entries(start, end, usize::MAX)
+            .map_err(|error| storage_error(ErrorVerb::Read, error))
     }
 
     async fn limited_get_log_entries(
@@ -241,8 +241,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, StorageError> {
-        self.entries(start, end, APPEND_BYTES)
-            .map_err(|error| failed(ErrorVerb::Read, error))
+        self.read_entries(start, end, MAX_APPEND_BYTES)
+            .map_err(|error| storage_error(ErrorVerb::Read, error))
     }
 }
 
@@ -250,7 +250,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
-        let read = |error| failed(ErrorVerb::Read, error);
+        let read = |error| storage_error(ErrorVerb::Read, error);
         let last_purged_log_id = self.purge_point().map_err(read)?;
         let last_log_id = self.last_log_id().map_err(read)?;
         Ok(LogState {
@@ -264,11 +264,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        let stored = self.facts.vote();
+        let stored = self.read_state.vote();
         if stored.is_some_and(|stored| stored.leader_id == vote.leader_id) {
             // Only `committed` differs, which `read_vote` ignores. A new leader and its followers
             // save this before its first entry, so a sync would prolong every election.
-            self.facts.set_vote(Some(*vote));
+            self.read_state.set_vote(Some(*vote));
             return Ok(());
         }
         let stored = StoredVote {
@@ -276,12 +276,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             node_id: vote.leader_id.node_id,
             committed: vote.committed,
         };
-        self.facts.withdraw_vote().await;
-        let table = self.table.clone();
-        let saved = tokio::task::spawn_blocking(move || table.save_vote(stored)).await;
+        self.read_state.withdraw_vote().await;
+        let wal = self.wal.clone();
+        let saved = tokio::task::spawn_blocking(move || wal.save_vote(stored)).await;
         let error: openraft::AnyError = match saved {
             Ok(Ok(())) => {
-                self.facts.set_vote(Some(*vote));
+                self.read_state.set_vote(Some(*vote));
                 return Ok(());
             }
             Ok(Err(error)) => openraft::AnyError::error(&error),
@@ -294,14 +294,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     /// again. If it was the leader itself, it must be re-elected, since it may have lost entries that its followers
     /// have.
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        let vote = self.table.vote();
+        let vote = self.wal.vote();
         let vote =
             vote.map_err(|error| StorageIOError::read_vote(openraft::AnyError::error(&error)))?;
         let vote = vote.map(|vote| Vote {
             leader_id: LeaderId::new(vote.term, vote.node_id),
             committed: false,
         });
-        self.facts.set_vote(vote);
+        self.read_state.set_vote(vote);
         Ok(vote)
     }
 
@@ -309,13 +309,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         let bytes = encode("a commit point", &committed);
         bytes
-            .and_then(|bytes| self.table.save_committed(&bytes))
-            .map_err(|error| failed(ErrorVerb::Write, error))
+            .and_then(|bytes| self.wal.save_committed(&bytes))
+            .map_err(|error| storage_error(ErrorVerb::Write, error))
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
-        let read = |error| failed(ErrorVerb::Read, error);
-        let Some(bytes) = self.table.committed().map_err(read)? else {
+        let read = |error| storage_error(ErrorVerb::Read, error);
+        let Some(bytes) = self.wal.committed().map_err(read)? else {
             return Ok(None);
         };
         let committed: Option<LogId> = decode("a commit point", &bytes).map_err(read)?;
@@ -340,21 +340,21 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let entries: Vec<Entry> = entries.into_iter().collect();
         let encoded = entries.iter().map(|entry| {
             if matches!(entry.payload, EntryPayload::Membership(_)) {
-                self.facts.appended_membership(entry.log_id.index);
+                self.read_state.record_membership_entry(entry.log_id.index);
             }
             Ok((entry.log_id.index, encode("a log entry", entry)?))
         });
         encoded
             .collect::<Result<Vec<_>, _>>()
             .and_then(|encoded| self.append_encoded(entries, encoded))
-            .map_err(|error| failed(ErrorVerb::Write, error))?;
+            .map_err(|error| storage_error(ErrorVerb::Write, error))?;
         callback.log_io_completed(Ok(()));
         Ok(())
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
         self.remove_from(log_id.index)
-            .map_err(|error| failed(ErrorVerb::Delete, error))
+            .map_err(|error| storage_error(ErrorVerb::Delete, error))
     }
 
     /// openraft requests the purge while the snapshot that replaces the entries is still being installed. This call
@@ -363,28 +363,31 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     /// include the entries.
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
         let index = log_id.index;
-        let behind = self.behind.clone().filter(|behind| !behind.has(index));
-        let held = behind.map(|behind| {
+        let purge_guard = self
+            .purge_guard
+            .clone()
+            .filter(|purge_guard| !purge_guard.covers(index));
+        let held = purge_guard.map(|purge_guard| {
             (
-                behind,
-                self.table.hold_writes(),
-                self.durable.written(index),
+                purge_guard,
+                self.wal.hold_writes(),
+                self.durable_index.record_written(index),
             )
         });
         encode("a purge point", &log_id)
-            .and_then(|point| self.table.purge(index, &point))
-            .map_err(|error| failed(ErrorVerb::Delete, error))?;
+            .and_then(|point| self.wal.purge(index, &point))
+            .map_err(|error| storage_error(ErrorVerb::Delete, error))?;
         self.recent.lock().purge(index);
-        let Some((behind, hold, durable)) = held else {
-            self.durable.purged(index);
+        let Some((purge_guard, hold, durable)) = held else {
+            self.durable_index.record_purge(index);
             return Ok(());
         };
         tokio::spawn(async move {
-            if !behind.registry.wait_applied(index).await {
+            if !purge_guard.registry.wait_applied(index).await {
                 // The state machine has stopped. The next start finds the log as it was.
                 return;
             }
-            if behind.has(index) {
+            if purge_guard.covers(index) {
                 durable(Ok(()));
                 hold.release();
             } else {
@@ -398,21 +401,21 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 }
 
 /// Reports the end of a log that is not used yet.
-pub(crate) fn log_report(log: &RaftLog) -> raftlookupd_storage::Result<LogInfo> {
+pub(crate) fn log_info(log: &RaftLog) -> raftlookupd_storage::Result<LogInfo> {
     Ok(LogInfo {
         term: log.vote()?.map_or(0, |vote| vote.term),
-        last: LogStore::new(log.clone())?.last(),
+        last_log_id: LogStore::new(log.clone())?.last_readable_log_id(),
         voters: Vec::new(),
     })
 }
 
-fn failed(verb: ErrorVerb, error: raftlookupd_storage::Error) -> StorageError {
+fn storage_error(verb: ErrorVerb, error: raftlookupd_storage::Error) -> StorageError {
     StorageIOError::new(ErrorSubject::Logs, verb, openraft::AnyError::error(&error)).into()
 }
 
 /// Limits the cache, by the encoded size of its entries. Larger entries are not cached, because they take several times
 /// as much memory when decoded.
-const MOST_BYTES: usize = 1024 * 1024;
+const MAX_CACHED_BYTES: usize = 1024 * 1024;
 
 /// Caches the last entries, without gaps. Every entry is read several times right after it was appended: once for each
 /// follower, and once to apply it. Without the cache, each reader would read and decode the entry again.
@@ -431,7 +434,7 @@ impl RecentEntries {
         }
         self.bytes += length;
         self.entries.push_back((length, entry));
-        while self.bytes > MOST_BYTES
+        while self.bytes > MAX_CACHED_BYTES
             && let Some((length, _)) = self.entries.pop_front()
         {
             self.bytes -= length;
@@ -440,7 +443,7 @@ impl RecentEntries {
 
     /// The entries in `start..end` that fit into `max_bytes`, but at least one. `None` if the first entry is not
     /// cached.
-    pub(super) fn read(&self, start: u64, end: u64, most_bytes: usize) -> Option<Vec<Entry>> {
+    pub(super) fn read(&self, start: u64, end: u64, max_bytes: usize) -> Option<Vec<Entry>> {
         let (_, first) = self.entries.front()?;
         let skipped = usize::try_from(start.checked_sub(index(first))?).ok()?;
         let mut bytes = 0;
@@ -449,7 +452,7 @@ impl RecentEntries {
             .iter()
             .skip(skipped)
             .take_while(|(length, entry)| {
-                let fits = bytes == 0 || bytes + length <= most_bytes;
+                let fits = bytes == 0 || bytes + length <= max_bytes;
                 bytes += length;
                 fits && index(entry) < end
             })
@@ -464,8 +467,8 @@ impl RecentEntries {
     }
 
     /// Forgets the entries up to this index, which were purged.
-    pub(super) fn purge(&mut self, upto: u64) {
-        self.retain(|index| index > upto);
+    pub(super) fn purge(&mut self, up_to: u64) {
+        self.retain(|index| index > up_to);
     }
 
     fn retain(&mut self, keep: impl Fn(u64) -> bool) {
@@ -494,29 +497,29 @@ mod tests {
     use tokio::sync::watch;
 
     /// Fails if the test hangs.
-    async fn in_time(test: impl Future<Output = ()>) {
+    async fn with_timeout(test: impl Future<Output = ()>) {
         let ended = tokio::time::timeout(std::time::Duration::from_secs(60), test);
         ended.await.expect("the test hangs");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_vote_is_replaced_only_after_its_pledge() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::open(folder.path()).unwrap();
+    async fn a_held_vote_is_replaced_only_after_the_hold_expires() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path()).unwrap();
         let mut log = LogStore::new(store.log()).unwrap();
-        let facts = log.facts();
+        let read_state = log.read_state();
         let mut waits = async |vote| {
-            let begun = tokio::time::Instant::now();
+            let started_at = tokio::time::Instant::now();
             log.save_vote(&vote).await.unwrap();
-            !begun.elapsed().is_zero()
+            !started_at.elapsed().is_zero()
         };
         assert!(
             waits(Vote::new(1, 2)).await,
             "the last process may have pledged"
         );
-        assert!(!facts.pledge(LeaderId::new(1, 3)));
+        assert!(!read_state.hold_vote(LeaderId::new(1, 3)));
         assert!(!waits(Vote::new(2, 2)).await);
-        assert!(facts.pledge(LeaderId::new(2, 2)));
+        assert!(read_state.hold_vote(LeaderId::new(2, 2)));
         assert!(waits(Vote::new(3, 3)).await);
     }
 
@@ -538,20 +541,20 @@ mod tests {
         tokio::time::sleep(STALL).await;
         assert!(log.durable_index().sync_time() >= STALL);
         hold.release();
-        log.durable_index().reaches(2).await.unwrap();
+        log.durable_index().wait_until_durable(2).await.unwrap();
         assert!(log.durable_index().sync_time() < STALL);
     }
 
     #[tokio::test]
     async fn only_entries_in_registry_and_snapshot_are_purged() {
-        in_time(async {
-            let folder = tempfile::tempdir().unwrap();
-            let store = Store::open(folder.path()).unwrap();
-            let (applied, its_end) = watch::channel(AppliedPoint::default());
-            let registry = RegistryState::new(RegistrationDb::new(), its_end);
+        with_timeout(async {
+            let dir = tempfile::tempdir().unwrap();
+            let store = Store::open(dir.path()).unwrap();
+            let (applied, applied_receiver) = watch::channel(AppliedPoint::default());
+            let registry = RegistryState::new(RegistrationDb::new(), applied_receiver);
             let log = LogStore::new(store.log()).unwrap();
             let snapshots = store.snapshots();
-            let mut log = log.purged_behind(Arc::new(registry), snapshots.clone());
+            let mut log = log.with_purge_guard(Arc::new(registry), snapshots.clone());
             let take_snapshot = |index| {
                 let registrations = store.checkpoint();
                 let frozen = registrations
@@ -578,12 +581,12 @@ mod tests {
                 .unwrap();
             let durable = log.durable_index();
             for index in [100, 101] {
-                let early = durable.reaches(index);
+                let early = durable.wait_until_durable(index);
                 let early = tokio::time::timeout(Duration::from_millis(20), early);
                 early.await.unwrap_err();
             }
             applied.send_replace(reached(id(100)));
-            durable.reaches(101).await.unwrap();
+            durable.wait_until_durable(101).await.unwrap();
             // Entries that no snapshot includes are never purged.
             applied.send_replace(reached(id(200)));
             log.purge(id(200)).await.unwrap();
@@ -611,21 +614,21 @@ mod recent_entries_tests {
     }
 
     /// Entries 10 to 14, of 100 bytes each.
-    fn five() -> RecentEntries {
+    fn five_entries() -> RecentEntries {
         let mut recent = RecentEntries::default();
         (10..15).for_each(|index| recent.push(entry(index), 100));
         recent
     }
 
-    fn read(recent: &RecentEntries, start: u64, end: u64, most_bytes: usize) -> Option<Vec<u64>> {
-        let read = recent.read(start, end, most_bytes)?;
+    fn read(recent: &RecentEntries, start: u64, end: u64, max_bytes: usize) -> Option<Vec<u64>> {
+        let read = recent.read(start, end, max_bytes)?;
         Some(read.iter().map(index).collect())
     }
 
     #[test]
-    fn ranges() {
-        let recent = five();
-        for (start, end, most_bytes, expected) in [
+    fn reads_respect_the_range_and_the_byte_limit() {
+        let recent = five_entries();
+        for (start, end, max_bytes, expected) in [
             (10, 15, 1000, Some(vec![10, 11, 12, 13, 14])),
             (12, 14, 1000, Some(vec![12, 13])),
             (12, 99, 1000, Some(vec![12, 13, 14])),
@@ -635,15 +638,15 @@ mod recent_entries_tests {
             (15, 99, 1000, None),
             (12, 12, 1000, None),
         ] {
-            let found = read(&recent, start, end, most_bytes);
-            assert_eq!(found, expected, "{start} to {end}, {most_bytes} bytes");
+            let found = read(&recent, start, end, max_bytes);
+            assert_eq!(found, expected, "{start} to {end}, {max_bytes} bytes");
         }
         assert_eq!(read(&RecentEntries::default(), 0, 9, 1000), None);
     }
 
     #[test]
     fn entries_that_left_the_log_are_forgotten() {
-        let mut recent = five();
+        let mut recent = five_entries();
         recent.truncate(13);
         recent.purge(10);
         assert_eq!(read(&recent, 11, 99, 1000), Some(vec![11, 12]));
@@ -658,11 +661,11 @@ mod recent_entries_tests {
 
     #[test]
     fn memory_is_bounded() {
-        let mut recent = five();
-        recent.push(entry(15), MOST_BYTES - 250);
+        let mut recent = five_entries();
+        recent.push(entry(15), MAX_CACHED_BYTES - 250);
         assert_eq!(read(&recent, 13, 99, usize::MAX), Some(vec![13, 14, 15]));
         assert_eq!(read(&recent, 12, 99, usize::MAX), None);
-        recent.push(entry(16), MOST_BYTES + 1);
+        recent.push(entry(16), MAX_CACHED_BYTES + 1);
         assert_eq!((read(&recent, 16, 99, usize::MAX), recent.bytes), (None, 0));
         recent.push(entry(17), 100);
         assert_eq!(read(&recent, 17, 99, 1000), Some(vec![17]));

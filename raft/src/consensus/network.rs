@@ -17,112 +17,115 @@ use openraft::raft::{
 use parking_lot::Mutex;
 use raftlookupd_storage::registry::values::MemberId;
 
-use crate::cluster::leader_contact::Resignation;
-use crate::consensus::append_calls::{Append, AppendCalls, Caller, ReadSignals};
+use crate::cluster::leader_contact::StepDownState;
+use crate::consensus::append_calls::{AppendRequest, ReadSignals, ReplicationStream, SendAppend};
 use crate::consensus::durable_index::DurableIndex;
-use crate::consensus::log_facts::LogFacts;
-use crate::peer::client::{ANSWER, CallError, PeerClient};
-use crate::peer::identity::lineage::Promises;
+use crate::consensus::log_facts::ReadState;
+use crate::peer::client::{CallError, PeerClient, RPC_TIMEOUT};
+use crate::peer::identity::lineage::AckWatermark;
 use crate::peer::message::{RaftResponse, Rpc, StateHashRequest};
-use crate::peer::speakers::Speakers;
+use crate::peer::speakers::PeerVerifier;
 use crate::types::{Entry, LogId, PeerNode, Snapshot, TypeConfig, Vote};
 
 /// Pause in the replication to a peer that could not be reached.
-const BACKOFF: Duration = Duration::from_millis(100);
+const REPLICATION_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The shorter pause while the peer is probably restarting. The pause also delays the peer's first entries.
-const SHORT_BACKOFF: Duration = Duration::from_millis(20);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 
 /// The number of short pauses. Together they take ten seconds, which is longer than most restarts.
-const SHORT_BACKOFFS: usize = 500;
+const INITIAL_BACKOFF_COUNT: usize = 500;
 
 /// The pause for a member that is only announced. Each attempt reads entries from the disk, and openraft restarts the
 /// replication when the member joins. The pause is finite because it delays purges of the log.
-const ANNOUNCED_BACKOFF: Duration = Duration::from_secs(10);
+const ANNOUNCED_MEMBER_BACKOFF: Duration = Duration::from_secs(10);
 
 /// Timeout of an AppendEntries call, in heartbeat intervals. It allows for a slow disk, or a link across half the
 /// world. A follower that hangs for longer is dialled again.
-const APPEND_INTERVALS: u32 = 10;
+const APPEND_TIMEOUT_INTERVALS: u32 = 10;
 
 /// Timeout of a heartbeat, which does not wait for the disk, in heartbeat intervals.
-const HEARTBEAT_INTERVALS: u32 = 5;
+const HEARTBEAT_TIMEOUT_INTERVALS: u32 = 5;
 
 /// openraft drops a call at its deadline. Calls time out this much earlier, so that they are recorded as failed.
-const MARGIN: Duration = Duration::from_millis(2);
+const TIMEOUT_MARGIN: Duration = Duration::from_millis(2);
 
 /// How long an open snapshot is kept for a follower that does not respond. After that time, there may be a newer
 /// snapshot.
-const KEPT: Duration = Duration::from_secs(1);
+const OPEN_SNAPSHOT_TTL: Duration = Duration::from_secs(1);
 
 /// Interval between pings to such a follower.
-const CHECK: Duration = Duration::from_millis(200);
+const PING_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Interval between log lines about the progress of a snapshot.
-const PROGRESS: Duration = Duration::from_secs(2);
+const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Creates connections to peers. This is cheap, since openraft requests one per barrier and peer.
 pub(crate) struct Network {
     /// The client that makes the calls.
     pub(crate) peers: PeerClient,
     /// Tells which entries may be announced as committed.
-    pub(crate) durable: DurableIndex,
+    pub(crate) durable_index: DurableIndex,
     /// Records which entries were announced as committed.
-    pub(crate) facts: Arc<LogFacts>,
+    pub(crate) read_state: Arc<ReadState>,
     /// Interval between two heartbeats.
     pub(crate) heartbeat_interval: Duration,
     /// Records what the peers have acknowledged.
-    pub(crate) speakers: Arc<Speakers>,
+    pub(crate) verifier: Arc<PeerVerifier>,
     /// Notified when a follower's reads wait for the commit index.
     pub(crate) read_signals: ReadSignals,
     /// Whether this leader is stepping down, and must send nothing.
-    pub(crate) resignation: Arc<Resignation>,
+    pub(crate) step_down: Arc<StepDownState>,
 }
 
 /// openraft's connection to one peer.
 pub(crate) struct PeerConnection {
     client: PeerClient,
-    durable: DurableIndex,
-    facts: Arc<LogFacts>,
-    speakers: Arc<Speakers>,
-    resignation: Arc<Resignation>,
+    durable_index: DurableIndex,
+    read_state: Arc<ReadState>,
+    verifier: Arc<PeerVerifier>,
+    step_down: Arc<StepDownState>,
     heartbeat_interval: Duration,
     /// The last commit index that was sent to the peer.
-    announced: Option<LogId>,
+    sent_commit_index: Option<LogId>,
     target: MemberId,
     node: PeerNode,
     /// Never contended: openraft requires connections that threads can share, but shares none.
-    appends: Mutex<AppendCalls<AppendError>>,
-    sending: Option<Sending>,
+    replication: Mutex<ReplicationStream<AppendError>>,
+    snapshot_transfer: Option<SnapshotTransfer>,
 }
 
 type AppendError = RpcError<RaftError<MemberId>>;
 
 /// A snapshot that is being sent to the peer.
-struct Sending {
+struct SnapshotTransfer {
     bytes: u64,
-    begun: Instant,
+    started_at: Instant,
     /// `None` until the peer has accepted the first chunk. The peer may be down.
-    logged: Option<Instant>,
+    last_logged: Option<Instant>,
 }
 
-impl Sending {
-    fn begin(bytes: u64) -> Self {
-        Sending {
+impl SnapshotTransfer {
+    fn new(bytes: u64) -> Self {
+        SnapshotTransfer {
             bytes,
-            begun: Instant::now(),
-            logged: None,
+            started_at: Instant::now(),
+            last_logged: None,
         }
     }
 
     /// Records and logs the number of bytes that have arrived.
-    fn arrived(&mut self, arrived: u64, peer: &str) {
+    fn record_progress(&mut self, sent_bytes: u64, peer: &str) {
         let bytes = self.bytes;
-        if arrived >= bytes {
-            let took_ms = self.begun.elapsed().as_millis();
+        if sent_bytes >= bytes {
+            let took_ms = self.started_at.elapsed().as_millis();
             tracing::info!(peer, bytes, took_ms, "snapshot sent");
-        } else if self.logged.is_none_or(|logged| logged.elapsed() > PROGRESS) {
-            self.logged = Some(Instant::now());
-            let percent = arrived.saturating_mul(100) / bytes;
+        } else if self
+            .last_logged
+            .is_none_or(|last_logged| last_logged.elapsed() > PROGRESS_LOG_INTERVAL)
+        {
+            self.last_logged = Some(Instant::now());
+            let percent = sent_bytes.saturating_mul(100) / bytes;
             tracing::info!(peer, bytes, percent, "sending a snapshot");
         }
     }
@@ -134,19 +137,22 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = PeerConnection;
 
     async fn new_client(&mut self, target: MemberId, node: &PeerNode) -> PeerConnection {
-        let appends = self.appending(target, node);
+        let replication = self.append_sender(target, node);
         PeerConnection {
             client: self.peers.clone(),
-            durable: self.durable.clone(),
-            facts: self.facts.clone(),
-            speakers: self.speakers.clone(),
-            resignation: self.resignation.clone(),
+            durable_index: self.durable_index.clone(),
+            read_state: self.read_state.clone(),
+            verifier: self.verifier.clone(),
+            step_down: self.step_down.clone(),
             heartbeat_interval: self.heartbeat_interval,
-            announced: None,
+            sent_commit_index: None,
             target,
             node: node.clone(),
-            appends: Mutex::new(AppendCalls::new(appends, self.read_signals.of(target))),
-            sending: None,
+            replication: Mutex::new(ReplicationStream::new(
+                replication,
+                self.read_signals.for_follower(target),
+            )),
+            snapshot_transfer: None,
         }
     }
 }
@@ -157,34 +163,36 @@ impl PeerConnection {
         Q: Rpc<Response = RaftResponse<T>>,
         E: std::error::Error,
     {
-        let deadline = option.hard_ttl().saturating_sub(MARGIN);
-        call(&self.client, self.target, &self.node, request, deadline).await
+        let timeout = option.hard_ttl().saturating_sub(TIMEOUT_MARGIN);
+        call(&self.client, self.target, &self.node, request, timeout).await
     }
 
     /// Caps the request's commit index at what is durable on this leader and not held back by a read lease. A heartbeat
     /// waits for the cap to rise, since openraft sends it to announce a commit. It does not wait long, because
     /// followers must still hear from a leader whose disk is slow.
-    async fn limit_announcement(&mut self, request: &mut Append) -> Result<(), AppendError> {
+    async fn cap_commit_index(&mut self, request: &mut AppendRequest) -> Result<(), AppendError> {
         let Some(committed) = request.leader_commit else {
             return Ok(());
         };
-        let patience = if request.entries.is_empty() {
+        let timeout = if request.entries.is_empty() {
             self.heartbeat_interval / 2
         } else {
             Duration::ZERO
         };
         let ready = async {
-            self.facts.leases_end_before(committed.index).await;
-            self.durable.reaches(committed.index).await
+            self.read_state
+                .wait_for_leases_before(committed.index)
+                .await;
+            self.durable_index.wait_until_durable(committed.index).await
         };
-        match tokio::time::timeout(patience, ready).await {
-            Ok(Ok(())) => self.announced = Some(committed),
+        match tokio::time::timeout(timeout, ready).await {
+            Ok(Ok(())) => self.sent_commit_index = Some(committed),
             Ok(Err(error)) => return Err(RPCError::Unreachable(Unreachable::new(&error))),
-            Err(_) => request.leader_commit = self.announced,
+            Err(_) => request.leader_commit = self.sent_commit_index,
         }
         if let Some(committed) = request.leader_commit {
             // Recorded before any follower can act on it.
-            self.facts.committed(committed.index);
+            self.read_state.raise_commit_index(committed.index);
         }
         Ok(())
     }
@@ -196,67 +204,67 @@ impl PeerConnection {
                 return false;
             };
             let is_voter = membership.voter_ids().any(|id| id == self.target);
-            let latest = self.facts.membership_index();
+            let latest = self.read_state.membership_index();
             must_withhold(
                 entry.log_id.index,
                 is_voter,
-                self.facts.committed_index(),
+                self.read_state.commit_index(),
                 latest,
             )
         })
     }
 
     /// Pings the follower until it responds. openraft sends no heartbeats to a follower that needs a snapshot.
-    async fn answers(&self) {
-        let ask = || {
+    async fn wait_until_reachable(&self) {
+        let ping = || {
             self.client
-                .call(self.target, &self.node, StateHashRequest, ANSWER)
+                .call(self.target, &self.node, StateHashRequest, RPC_TIMEOUT)
         };
-        while ask().await.is_err() {
-            tokio::time::sleep(CHECK).await;
+        while ping().await.is_err() {
+            tokio::time::sleep(PING_INTERVAL).await;
         }
     }
 }
 
 impl Network {
     /// Creates a function that makes AppendEntries calls, which outlive openraft's own deadline.
-    fn appending(&self, target: MemberId, node: &PeerNode) -> Arc<Caller<AppendError>> {
+    fn append_sender(&self, target: MemberId, node: &PeerNode) -> Arc<SendAppend<AppendError>> {
         let client = self.peers.clone();
-        let (speakers, resignation) = (self.speakers.clone(), self.resignation.clone());
+        let (verifier, step_down) = (self.verifier.clone(), self.step_down.clone());
         let (node, interval) = (node.clone(), self.heartbeat_interval);
-        let facts = self.facts.clone();
+        let read_state = self.read_state.clone();
         Arc::new(move |request: AppendEntriesRequest<TypeConfig>| {
             let (client, node) = (client.clone(), node.clone());
-            let (speakers, is_silent) = (speakers.clone(), resignation.is_silent());
-            let facts = facts.clone();
+            let (verifier, is_stepping_down) = (verifier.clone(), step_down.is_stepping_down());
+            let read_state = read_state.clone();
             let intervals = if request.entries.is_empty() {
-                HEARTBEAT_INTERVALS
+                HEARTBEAT_TIMEOUT_INTERVALS
             } else {
-                APPEND_INTERVALS
+                APPEND_TIMEOUT_INTERVALS
             };
-            let deadline = interval.saturating_mul(intervals);
+            let timeout = interval.saturating_mul(intervals);
             let is_heartbeat = request.entries.is_empty();
             Box::pin(async move {
-                if is_silent {
-                    let resigned = CallError::Lost("this leader is stepping down".into());
-                    return Err(RPCError::Unreachable(Unreachable::new(&resigned)));
+                if is_stepping_down {
+                    let error = CallError::NoResponse("this leader is stepping down".into());
+                    return Err(RPCError::Unreachable(Unreachable::new(&error)));
                 }
                 let sent = Instant::now();
                 let leader = request.vote.leader_id;
                 let last = last_log_id(&request);
-                let answer = call(&client, target, &node, request, deadline).await;
+                let response = call(&client, target, &node, request, timeout).await;
                 let contacts = client.contacts();
-                let answer = answer.inspect_err(|_| contacts.record_missed(target))?;
+                let response = response.inspect_err(|_| contacts.record_missed_append(target))?;
                 if is_heartbeat {
                     contacts.record_round_trip(target, sent.elapsed());
                 }
-                if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
-                    contacts.record_accepted(target, sent);
-                    let next = acknowledged(&answer, last);
-                    speakers.promised(target, Promises::to(leader, next));
-                    facts.acknowledged(leader, target, next);
+                if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+                    contacts.record_ack(target, sent);
+                    let next_index = acknowledged_end(&response, last);
+                    verifier.raise_watermark(target, AckWatermark::new(leader, next_index));
+                    read_state.record_ack(leader, target, next_index);
                 }
-                Ok(answer)
+                Ok(response)
             })
         })
     }
@@ -287,8 +295,8 @@ fn adoptable_vote(higher: Vote, me: MemberId, peer: MemberId) -> Vote {
 }
 
 /// The index after the last entry that a follower has acknowledged; 0 if it acknowledged none.
-fn acknowledged(answer: &AppendEntriesResponse<MemberId>, sent: Option<LogId>) -> u64 {
-    let last = match answer {
+fn acknowledged_end(response: &AppendEntriesResponse<MemberId>, sent: Option<LogId>) -> u64 {
+    let last = match response {
         AppendEntriesResponse::Success => sent,
         AppendEntriesResponse::PartialSuccess(last) => *last,
         AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => None,
@@ -297,7 +305,7 @@ fn acknowledged(answer: &AppendEntriesResponse<MemberId>, sent: Option<LogId>) -
 }
 
 /// The entry up to which a follower has the leader's log after it has accepted this request.
-fn last_log_id(request: &Append) -> Option<LogId> {
+fn last_log_id(request: &AppendRequest) -> Option<LogId> {
     request
         .entries
         .last()
@@ -310,14 +318,14 @@ async fn call<Q, T, E>(
     target: MemberId,
     node: &PeerNode,
     request: Q,
-    deadline: Duration,
+    timeout: Duration,
 ) -> Result<T, RpcError<E>>
 where
     Q: Rpc<Response = RaftResponse<T>>,
     E: std::error::Error,
 {
-    match client.call(target, node, request, deadline).await {
-        Ok(Ok(answer)) => Ok(answer),
+    match client.call(target, node, request, timeout).await {
+        Ok(Ok(response)) => Ok(response),
         // openraft backs off only after this error. After any other error it retries immediately and indefinitely, so a
         // proxy that accepts and closes connections would keep a CPU busy.
         Err(error) => Err(RPCError::Unreachable(Unreachable::new(&error))),
@@ -339,9 +347,9 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
             tokio::time::sleep(self.heartbeat_interval / 4).await;
         }
         let (last, me) = (last_log_id(&rpc), rpc.vote.leader_id.node_id);
-        self.limit_announcement(&mut rpc).await?;
-        let appends = self.appends.get_mut();
-        Ok(match appends.append(rpc).await? {
+        self.cap_commit_index(&mut rpc).await?;
+        let replication = self.replication.get_mut();
+        Ok(match replication.append(rpc).await? {
             AppendEntriesResponse::Success if withheld.is_some() => {
                 AppendEntriesResponse::PartialSuccess(last)
             }
@@ -360,22 +368,22 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         InstallSnapshotResponse<MemberId>,
         RpcError<RaftError<MemberId, InstallSnapshotError>>,
     > {
-        let arrived = rpc.offset.saturating_add(rpc.data.len() as u64);
+        let sent_bytes = rpc.offset.saturating_add(rpc.data.len() as u64);
         // A chunk counts as a heartbeat at the follower. The transfer continues if this member stays the leader.
-        while self.resignation.is_silent() {
-            tokio::time::sleep(BACKOFF).await;
+        while self.step_down.is_stepping_down() {
+            tokio::time::sleep(REPLICATION_BACKOFF).await;
         }
         let (vote, sent) = (rpc.vote, Instant::now());
-        let mut answer: InstallSnapshotResponse<MemberId> = self.call(rpc, &option).await?;
-        if answer.vote == vote {
-            self.client.contacts().record_accepted(self.target, sent);
+        let mut response: InstallSnapshotResponse<MemberId> = self.call(rpc, &option).await?;
+        if response.vote == vote {
+            self.client.contacts().record_ack(self.target, sent);
         } else {
-            answer.vote = adoptable_vote(answer.vote, vote.leader_id.node_id, self.target);
+            response.vote = adoptable_vote(response.vote, vote.leader_id.node_id, self.target);
         }
-        if let Some(sending) = &mut self.sending {
-            sending.arrived(arrived, &self.node.name);
+        if let Some(snapshot_transfer) = &mut self.snapshot_transfer {
+            snapshot_transfer.record_progress(sent_bytes, &self.node.name);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Waits until the follower responds, then sends the snapshot in chunks with `install_snapshot`. openraft would
@@ -390,20 +398,20 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         let mut cancel = Box::pin(cancel);
         tokio::select! {
             closed = &mut cancel => return Err(closed.into()),
-            () = self.answers() => {}
-            () = tokio::time::sleep(KEPT) => {
+            () = self.wait_until_reachable() => {}
+            () = tokio::time::sleep(OPEN_SNAPSHOT_TTL) => {
                 drop(snapshot);
                 tokio::select! {
                     closed = &mut cancel => return Err(closed.into()),
-                    () = self.answers() => {}
+                    () = self.wait_until_reachable() => {}
                 }
-                let returned = CallError::Lost("the follower was unreachable until now".into());
+                let returned = CallError::NoResponse("the follower was unreachable until now".into());
                 return Err(Unreachable::new(&returned).into());
             }
         }
-        let measured = snapshot.snapshot.metadata().await;
-        let bytes = measured.map_or(0, |measured| measured.len());
-        self.sending = Some(Sending::begin(bytes));
+        let metadata = snapshot.snapshot.metadata().await;
+        let bytes = metadata.map_or(0, |metadata| metadata.len());
+        self.snapshot_transfer = Some(SnapshotTransfer::new(bytes));
         Chunked::send_snapshot(self, vote, snapshot, cancel, option).await
     }
 
@@ -413,29 +421,29 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         option: RPCOption,
     ) -> Result<VoteResponse<MemberId>, RpcError<RaftError<MemberId>>> {
         let candidate = rpc.vote.leader_id;
-        if !self.client.me().may_elect(rpc.last_log_id) {
-            let lacks =
+        if !self.client.local_identity().may_vote_for(rpc.last_log_id) {
+            let error =
                 std::io::Error::other("this member lacks entries that it may have acknowledged");
-            return Err(RPCError::Unreachable(Unreachable::new(&lacks)));
+            return Err(RPCError::Unreachable(Unreachable::new(&error)));
         }
-        let answer = self.call(rpc, &option).await?;
-        if answer.vote_granted {
-            let promised = Promises::to(candidate, 0);
-            self.speakers.promised(self.target, promised);
+        let response = self.call(rpc, &option).await?;
+        if response.vote_granted {
+            let watermark = AckWatermark::new(candidate, 0);
+            self.verifier.raise_watermark(self.target, watermark);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     fn backoff(&self) -> Backoff {
         if self.node.is_announced() {
-            return Backoff::new(std::iter::repeat(ANNOUNCED_BACKOFF));
+            return Backoff::new(std::iter::repeat(ANNOUNCED_MEMBER_BACKOFF));
         }
-        let pauses = std::iter::repeat(BACKOFF);
-        if self.sending.is_some() {
+        let pauses = std::iter::repeat(REPLICATION_BACKOFF);
+        if self.snapshot_transfer.is_some() {
             // Each attempt to send a snapshot reads all of it.
             return Backoff::new(pauses);
         }
-        Backoff::new(std::iter::repeat_n(SHORT_BACKOFF, SHORT_BACKOFFS).chain(pauses))
+        Backoff::new(std::iter::repeat_n(INITIAL_BACKOFF, INITIAL_BACKOFF_COUNT).chain(pauses))
     }
 }
 
@@ -450,45 +458,48 @@ mod tests {
 
     use super::*;
     use crate::peer::message::{RemoteError, Request, Response, StateHashResponse};
-    use crate::testing::{node, peers, run, speakers};
+    use crate::testing::{empty_verifier, fake_peers, node, run};
     use crate::types::LeaderId;
 
     /// The commit indexes that have reached member 2.
-    type Announced = Arc<Mutex<Vec<Option<u64>>>>;
+    type SentCommitIndexes = Arc<Mutex<Vec<Option<u64>>>>;
 
     /// The connection to member 2, and what it announces.
-    async fn connection(log: &DurableIndex) -> (PeerConnection, Announced) {
+    async fn connection(log: &DurableIndex) -> (PeerConnection, SentCommitIndexes) {
         connection_to_disk(log, Duration::ZERO).await
     }
 
     /// Like `connection`, but to a follower whose syncs take this long.
-    async fn connection_to_disk(log: &DurableIndex, sync: Duration) -> (PeerConnection, Announced) {
+    async fn connection_to_disk(
+        log: &DurableIndex,
+        sync: Duration,
+    ) -> (PeerConnection, SentCommitIndexes) {
         let (mut network, announced) = network(log, sync);
         (network.new_client(2, &node(2)).await, announced)
     }
 
     /// For how long member 2 fails pings. It accepts log entries all the time.
-    const AWAY: Duration = Duration::from_secs(3600);
+    const OUTAGE_DURATION: Duration = Duration::from_secs(3600);
 
-    fn network(log: &DurableIndex, sync: Duration) -> (Network, Announced) {
-        let announced = Announced::default();
-        let (notes, begun) = (announced.clone(), tokio::time::Instant::now());
+    fn network(log: &DurableIndex, sync: Duration) -> (Network, SentCommitIndexes) {
+        let announced = SentCommitIndexes::default();
+        let (recorded, started_at) = (announced.clone(), tokio::time::Instant::now());
         let network = Network {
-            peers: peers(move |_, request| {
-                let (answer, takes) = match request {
+            peers: fake_peers(move |_, request| {
+                let (reply, takes) = match request {
                     Request::AppendEntries(append) => {
                         let committed = append.leader_commit.map(|last| last.index);
-                        notes.lock().push(committed);
+                        recorded.lock().push(committed);
                         let writes = !append.entries.is_empty();
                         let takes = if writes { sync } else { Duration::ZERO };
-                        let answer = Response::AppendEntries(Ok(AppendEntriesResponse::Success));
-                        (answer, takes)
+                        let reply = Response::AppendEntries(Ok(AppendEntriesResponse::Success));
+                        (reply, takes)
                     }
-                    Request::InstallSnapshot(piece) => {
-                        let response = InstallSnapshotResponse { vote: piece.vote };
+                    Request::InstallSnapshot(chunk) => {
+                        let response = InstallSnapshotResponse { vote: chunk.vote };
                         (Response::InstallSnapshot(Ok(response)), Duration::ZERO)
                     }
-                    Request::StateHash(_) if begun.elapsed() < AWAY => {
+                    Request::StateHash(_) if started_at.elapsed() < OUTAGE_DURATION => {
                         (Response::Error(RemoteError::Loading), Duration::ZERO)
                     }
                     Request::StateHash(_) => (
@@ -502,21 +513,21 @@ mod tests {
                 };
                 async move {
                     tokio::time::sleep(takes).await;
-                    answer
+                    reply
                 }
             }),
-            durable: log.clone(),
-            facts: Arc::default(),
-            heartbeat_interval: PATIENCE,
-            speakers: speakers(),
+            durable_index: log.clone(),
+            read_state: Arc::default(),
+            heartbeat_interval: TEST_HEARTBEAT_INTERVAL,
+            verifier: empty_verifier(),
             read_signals: ReadSignals::default(),
-            resignation: Arc::default(),
+            step_down: Arc::default(),
         };
         (network, announced)
     }
 
     /// A message that announces everything up to this entry as committed.
-    fn committed(index: u64) -> AppendEntriesRequest<TypeConfig> {
+    fn heartbeat_with_commit(index: u64) -> AppendEntriesRequest<TypeConfig> {
         AppendEntriesRequest {
             vote: Vote::new_committed(1, 1),
             prev_log_id: None,
@@ -526,10 +537,10 @@ mod tests {
     }
 
     /// How long openraft waits for a response: a heartbeat interval.
-    const PATIENCE: Duration = Duration::from_millis(100);
+    const TEST_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 
     fn option() -> RPCOption {
-        RPCOption::new(PATIENCE)
+        RPCOption::new(TEST_HEARTBEAT_INTERVAL)
     }
 
     #[test]
@@ -537,14 +548,16 @@ mod tests {
         run(async {
             for (leader, expected) in [(1, Vote::new(5, 2)), (3, Vote::new_committed(5, 3))] {
                 let (mut network, _) = network(&DurableIndex::new(9), Duration::ZERO);
-                network.peers = peers(move |_, _| async move {
+                network.peers = fake_peers(move |_, _| async move {
                     let vote = Vote::new_committed(5, leader);
                     Response::AppendEntries(Ok(AppendEntriesResponse::HigherVote(vote)))
                 });
                 let mut connection = network.new_client(2, &node(2)).await;
-                let answer = connection.append_entries(committed(7), option()).await;
-                let Ok(AppendEntriesResponse::HigherVote(vote)) = answer else {
-                    panic!("{answer:?}");
+                let response = connection
+                    .append_entries(heartbeat_with_commit(7), option())
+                    .await;
+                let Ok(AppendEntriesResponse::HigherVote(vote)) = response else {
+                    panic!("{response:?}");
                 };
                 assert_eq!(vote, expected);
             }
@@ -555,23 +568,27 @@ mod tests {
     fn a_commit_is_announced_when_the_leases_before_it_have_ended() {
         run(async {
             let (mut network, announced) = network(&DurableIndex::new(9), Duration::ZERO);
-            let facts = network.facts.clone();
-            let mut with_entry = committed(7);
+            let read_state = network.read_state.clone();
+            let mut with_entry = heartbeat_with_commit(7);
             with_entry.entries.push(Entry {
                 log_id: LogId::new(LeaderId::new(1, 1), 8),
                 payload: openraft::EntryPayload::Blank,
             });
             // Member 2 ends its lease by acknowledging an entry of this term. The others expire.
             for (holder, term, waits) in [(2, 1, false), (3, 1, true), (2, 2, true)] {
-                let begun = tokio::time::Instant::now();
-                facts.set_vote(Some(Vote::new_committed(term, 1)));
-                assert!(facts.leases().grant(holder, 6, begun.into_std()));
+                let started_at = tokio::time::Instant::now();
+                read_state.set_vote(Some(Vote::new_committed(term, 1)));
+                assert!(read_state.leases().grant(holder, 6, started_at.into_std()));
                 let mut connection = network.new_client(2, &node(2)).await;
-                for request in [with_entry.clone(), committed(7)] {
+                for request in [with_entry.clone(), heartbeat_with_commit(7)] {
                     connection.append_entries(request, option()).await.unwrap();
                 }
-                assert_eq!(!begun.elapsed().is_zero(), waits, "{holder}, term {term}");
-                tokio::time::sleep(PATIENCE).await;
+                assert_eq!(
+                    !started_at.elapsed().is_zero(),
+                    waits,
+                    "{holder}, term {term}"
+                );
+                tokio::time::sleep(TEST_HEARTBEAT_INTERVAL).await;
                 let announced = std::mem::take(&mut *announced.lock());
                 assert_eq!(announced, [None, Some(7)]);
             }
@@ -583,39 +600,39 @@ mod tests {
         run(async {
             let log = DurableIndex::new(7);
             let (mut connection, announced) = connection(&log).await;
-            let facts = connection.facts.clone();
-            let told = || (announced.lock().clone(), facts.committed_index());
-            let announce = connection.append_entries(committed(6), option());
+            let read_state = connection.read_state.clone();
+            let observed = || (announced.lock().clone(), read_state.commit_index());
+            let announce = connection.append_entries(heartbeat_with_commit(6), option());
             announce.await.unwrap();
-            assert_eq!(told(), (vec![Some(6)], 6));
-            let synced = log.written(7);
-            let begun = tokio::time::Instant::now();
-            let announce = connection.append_entries(committed(7), option());
+            assert_eq!(observed(), (vec![Some(6)], 6));
+            let synced = log.record_written(7);
+            let started_at = tokio::time::Instant::now();
+            let announce = connection.append_entries(heartbeat_with_commit(7), option());
             announce.await.unwrap();
-            assert_eq!(told(), (vec![Some(6); 2], 6), "a heartbeat");
-            assert_eq!(begun.elapsed(), PATIENCE / 2);
+            assert_eq!(observed(), (vec![Some(6); 2], 6), "a heartbeat");
+            assert_eq!(started_at.elapsed(), TEST_HEARTBEAT_INTERVAL / 2);
             synced(Ok(()));
-            let announce = connection.append_entries(committed(7), option());
+            let announce = connection.append_entries(heartbeat_with_commit(7), option());
             announce.await.unwrap();
-            assert_eq!(told(), (vec![Some(6), Some(6), Some(7)], 7));
-            log.written(8)(Err(std::io::Error::other("broken")));
-            let announce = connection.append_entries(committed(7), option());
+            assert_eq!(observed(), (vec![Some(6), Some(6), Some(7)], 7));
+            log.record_written(8)(Err(std::io::Error::other("broken")));
+            let announce = connection.append_entries(heartbeat_with_commit(7), option());
             announce.await.unwrap_err();
-            assert_eq!(told().0.len(), 3, "log writes have stopped");
+            assert_eq!(observed().0.len(), 3, "log writes have stopped");
         });
     }
 
     #[test]
-    fn a_leader_that_has_resigned_sends_nothing() {
+    fn a_leader_that_is_stepping_down_sends_nothing() {
         run(async {
             let (mut network, announced) = network(&DurableIndex::new(7), Duration::ZERO);
             let mut connection = network.new_client(2, &node(2)).await;
-            network.resignation.begin();
-            let heartbeat = connection.append_entries(committed(6), option());
+            network.step_down.begin();
+            let heartbeat = connection.append_entries(heartbeat_with_commit(6), option());
             heartbeat.await.unwrap_err();
             assert!(announced.lock().is_empty());
-            network.resignation.end();
-            let heartbeat = connection.append_entries(committed(6), option());
+            network.step_down.end();
+            let heartbeat = connection.append_entries(heartbeat_with_commit(6), option());
             heartbeat.await.unwrap();
         });
     }
@@ -625,7 +642,7 @@ mod tests {
         run(async {
             let (mut network, _) = network(&DurableIndex::new(7), Duration::ZERO);
             let mut connection = network.new_client(2, &node(2)).await;
-            let piece = InstallSnapshotRequest {
+            let chunk = InstallSnapshotRequest {
                 vote: Vote::new_committed(1, 1),
                 meta: Default::default(),
                 offset: 0,
@@ -633,19 +650,19 @@ mod tests {
                 done: false,
             };
             let contacts = network.peers.contacts().clone();
-            network.resignation.begin();
-            let mut sent = std::pin::pin!(connection.install_snapshot(piece, option()));
+            network.step_down.begin();
+            let mut sent = std::pin::pin!(connection.install_snapshot(chunk, option()));
             let early = tokio::time::timeout(Duration::from_secs(3), &mut sent);
             early.await.unwrap_err();
-            assert_eq!(contacts.last(2).accepted, None);
-            network.resignation.end();
+            assert_eq!(contacts.last(2).last_ack, None);
+            network.step_down.end();
             sent.await.unwrap();
-            assert!(contacts.last(2).accepted.is_some());
+            assert!(contacts.last(2).last_ack.is_some());
         });
     }
 
     #[test]
-    fn a_member_gets_the_entry_that_takes_its_vote_only_after_the_commit() {
+    fn a_member_gets_the_entry_that_demotes_it_only_after_the_commit() {
         run(async {
             let (mut connection, announced) = connection(&DurableIndex::new(10)).await;
             let id = |index| LogId::new(LeaderId::new(1, 1), index);
@@ -666,7 +683,7 @@ mod tests {
                 (9, 8, AppendEntriesResponse::PartialSuccess(Some(id(8)))),
                 (9, 9, AppendEntriesResponse::Success),
             ] {
-                connection.facts.committed(commit);
+                connection.read_state.raise_commit_index(commit);
                 let request = AppendEntriesRequest {
                     prev_log_id: Some(id(first - 1)),
                     entries: removal
@@ -674,11 +691,11 @@ mod tests {
                         .filter(|entry| entry.log_id.index >= first)
                         .cloned()
                         .collect(),
-                    ..committed(commit)
+                    ..heartbeat_with_commit(commit)
                 };
                 let response = connection.append_entries(request, option()).await;
                 assert_eq!(response.unwrap(), expected);
-                tokio::time::sleep(PATIENCE).await;
+                tokio::time::sleep(TEST_HEARTBEAT_INTERVAL).await;
             }
             assert_eq!(announced.lock().len(), 3, "heartbeats continue");
         });
@@ -690,7 +707,7 @@ mod tests {
             let (mut network, _) = network(&DurableIndex::new(7), Duration::ZERO);
             let announced = PeerNode::announced("m2".into(), "2".into());
             let connection = network.new_client(2, &announced).await;
-            assert_eq!(connection.backoff().next(), Some(ANNOUNCED_BACKOFF));
+            assert_eq!(connection.backoff().next(), Some(ANNOUNCED_MEMBER_BACKOFF));
         });
     }
 
@@ -698,7 +715,7 @@ mod tests {
     fn a_snapshot_waits_until_the_follower_has_returned() {
         run(async {
             let (mut connection, _) = connection(&DurableIndex::new(7)).await;
-            let begun = tokio::time::Instant::now();
+            let started_at = tokio::time::Instant::now();
             let file = tokio::fs::File::from_std(tempfile::tempfile().unwrap());
             let snapshot = Snapshot {
                 meta: Default::default(),
@@ -708,7 +725,10 @@ mod tests {
             let sent = connection.full_snapshot(vote, snapshot, std::future::pending(), option());
             // openraft tries again at once, with the newest snapshot.
             assert!(matches!(sent.await, Err(StreamingError::Unreachable(_))));
-            assert!(begun.elapsed() >= AWAY && begun.elapsed() < AWAY + 2 * CHECK);
+            assert!(
+                started_at.elapsed() >= OUTAGE_DURATION
+                    && started_at.elapsed() < OUTAGE_DURATION + 2 * PING_INTERVAL
+            );
         });
     }
 
@@ -721,26 +741,26 @@ mod tests {
         };
         let request = AppendEntriesRequest {
             entries: vec![entry],
-            ..committed(7)
+            ..heartbeat_with_commit(7)
         };
         loop {
             let call = connection.append_entries(request.clone(), option());
-            match tokio::time::timeout(PATIENCE, call).await {
+            match tokio::time::timeout(TEST_HEARTBEAT_INTERVAL, call).await {
                 Ok(Ok(_)) => return,
-                Ok(Err(_)) => tokio::time::sleep(BACKOFF).await,
+                Ok(Err(_)) => tokio::time::sleep(REPLICATION_BACKOFF).await,
                 Err(_) => {}
             }
         }
     }
 
     #[test]
-    fn a_slow_disk_costs_its_own_time_and_no_pause() {
+    fn a_slow_follower_disk_causes_no_backoff() {
         run(async {
             for sync in [30, 150, 450].map(Duration::from_millis) {
                 let (mut connection, _) = connection_to_disk(&DurableIndex::new(8), sync).await;
-                let begun = tokio::time::Instant::now();
+                let started_at = tokio::time::Instant::now();
                 replicate(&mut connection).await;
-                assert_eq!(begun.elapsed(), sync);
+                assert_eq!(started_at.elapsed(), sync);
             }
         });
     }

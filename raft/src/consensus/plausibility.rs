@@ -12,22 +12,22 @@ use crate::types::{LogId, SnapshotMeta, TypeConfig, Vote};
 
 /// A term further ahead than this cannot result from elections: at one every 250 ms, it would take
 /// thirty years.
-const MOST_TERMS_AHEAD: u64 = 1 << 32;
+const MAX_TERMS_AHEAD: u64 = 1 << 32;
 
 /// The reason why a message is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Implausible {
+pub(crate) enum InvalidMessage {
     /// The term is impossibly high.
-    #[error("the message has term {term}, but the local term is {ours}")]
-    Term {
+    #[error("the message has term {term}, but the local term is {local_term}")]
+    TermTooHigh {
         /// The term of the message.
         term: u64,
         /// The local term.
-        ours: u64,
+        local_term: u64,
     },
     /// The message claims to come from another member than its sender.
     #[error("the message claims to come from member {id}, which did not send it")]
-    OtherSender {
+    WrongSender {
         /// The claimed member.
         id: MemberId,
     },
@@ -35,7 +35,7 @@ pub(crate) enum Implausible {
     #[error(
         "the message has entry {index} of term {term}, but a different entry is applied at that index"
     )]
-    Contradiction {
+    ConflictsWithApplied {
         /// The position in the log.
         index: u64,
         /// The term of the entry in the message.
@@ -49,22 +49,26 @@ pub(crate) enum Implausible {
     },
 }
 
-impl Implausible {
+impl InvalidMessage {
     /// Whether two different entries are committed at one index, given the sender's last committed entry. Later entries
     /// prove nothing, because a former leader may have entries that were replaced since.
     pub(crate) fn proves_fork(self, committed: LogId) -> bool {
-        matches!(self, Implausible::Contradiction { index, .. } if index <= committed.index)
+        matches!(self, InvalidMessage::ConflictsWithApplied { index, .. } if index <= committed.index)
     }
 }
 
 /// Checks the term and the sender of a message from a leader or candidate.
-pub(crate) fn check_vote(vote: &Vote, from: MemberId, ours: u64) -> Result<(), Implausible> {
+pub(crate) fn check_vote(
+    vote: &Vote,
+    from: MemberId,
+    local_term: u64,
+) -> Result<(), InvalidMessage> {
     let (term, id) = (vote.leader_id.term, vote.leader_id.node_id);
     if id != from {
-        return Err(Implausible::OtherSender { id });
+        return Err(InvalidMessage::WrongSender { id });
     }
-    if term.saturating_sub(ours) > MOST_TERMS_AHEAD {
-        Err(Implausible::Term { term, ours })
+    if term.saturating_sub(local_term) > MAX_TERMS_AHEAD {
+        Err(InvalidMessage::TermTooHigh { term, local_term })
     } else {
         Ok(())
     }
@@ -75,13 +79,13 @@ pub(crate) fn check_vote(vote: &Vote, from: MemberId, ours: u64) -> Result<(), I
 pub(crate) fn check_entries(
     request: &AppendEntriesRequest<TypeConfig>,
     applied: Option<LogId>,
-    at: impl Fn(u64) -> Option<LogId>,
-) -> Result<(), Implausible> {
+    log_id_at: impl Fn(u64) -> Option<LogId>,
+) -> Result<(), InvalidMessage> {
     let entries = request.entries.iter().map(|entry| entry.log_id);
     let mut before = request.prev_log_id.map(|id| id.index);
     for LogId { index, .. } in entries.clone() {
         if before.map_or(Some(0), |before| before.checked_add(1)) != Some(index) {
-            return Err(Implausible::Gap { index });
+            return Err(InvalidMessage::Gap { index });
         }
         before = Some(index);
     }
@@ -89,16 +93,16 @@ pub(crate) fn check_entries(
         return Ok(());
     };
     for id in request.prev_log_id.into_iter().chain(entries) {
-        let agrees = match id.index.cmp(&applied.index) {
+        let is_consistent = match id.index.cmp(&applied.index) {
             std::cmp::Ordering::Greater => id.leader_id.term >= applied.leader_id.term,
             std::cmp::Ordering::Equal => id == applied,
-            std::cmp::Ordering::Less => match at(id.index) {
+            std::cmp::Ordering::Less => match log_id_at(id.index) {
                 Some(ours) => ours == id,
                 // openraft asserts this order for the entries that it has purged.
                 None => id.leader_id <= applied.leader_id,
             },
         };
-        if !agrees {
+        if !is_consistent {
             return Err(contradiction(id));
         }
     }
@@ -109,7 +113,7 @@ pub(crate) fn check_entries(
 pub(crate) fn check_snapshot(
     meta: &SnapshotMeta,
     applied: Option<LogId>,
-) -> Result<(), Implausible> {
+) -> Result<(), InvalidMessage> {
     let (Some(last), Some(applied)) = (meta.last_log_id, applied) else {
         return Ok(());
     };
@@ -126,8 +130,8 @@ pub(crate) fn check_snapshot(
     }
 }
 
-fn contradiction(id: LogId) -> Implausible {
-    Implausible::Contradiction {
+fn contradiction(id: LogId) -> InvalidMessage {
+    InvalidMessage::ConflictsWithApplied {
         index: id.index,
         term: id.leader_id.term,
     }
@@ -157,25 +161,25 @@ mod tests {
     }
 
     #[test]
-    fn votes() {
+    fn votes_need_a_plausible_term_and_the_right_sender() {
         let ahead = |ahead: u64| check_vote(&Vote::new(7 + ahead, 2), 2, 7).is_ok();
         assert!(ahead(0) && ahead(1) && ahead(1_000_000_000));
-        assert!(!ahead(MOST_TERMS_AHEAD + 1) && !ahead(u64::MAX - 7));
+        assert!(!ahead(MAX_TERMS_AHEAD + 1) && !ahead(u64::MAX - 7));
         assert_eq!(check_vote(&Vote::new(1, 2), 2, u64::MAX), Ok(()));
-        let other = Err(Implausible::OtherSender { id: 2 });
+        let other = Err(InvalidMessage::WrongSender { id: 2 });
         assert_eq!(check_vote(&Vote::new(7, 2), 3, 7), other);
     }
 
     #[test]
-    fn entries() {
+    fn entries_must_match_the_applied_log() {
         // Entries 1 to 5 of term 1, 6 to 8 of term 3; applied up to 7; 1 to 3 are purged.
-        let at = |index| match index {
+        let log_id_at = |index| match index {
             4 | 5 => Some(id(1, index)),
             6..=8 => Some(id(3, index)),
             _ => None,
         };
         let check = |prev, entries: &[LogId]| {
-            check_entries(&request(prev, entries), Some(id(3, 7)), at).is_ok()
+            check_entries(&request(prev, entries), Some(id(3, 7)), log_id_at).is_ok()
         };
         assert!(
             check(Some(id(3, 8)), &[id(3, 9), id(4, 10)]),
@@ -196,18 +200,18 @@ mod tests {
         assert!(!check(Some(id(1, 5)), &[id(2, 6)]), "a different entry 6");
         assert!(!check(Some(id(3, 6)), &[id(4, 7)]), "a different entry 7");
         assert!(!check(Some(id(2, 9)), &[]), "an older term further on");
-        assert!(check_entries(&request(None, &[id(9, 0)]), None, at).is_ok());
+        assert!(check_entries(&request(None, &[id(9, 0)]), None, log_id_at).is_ok());
     }
 
     #[test]
     fn only_a_contradiction_of_committed_entries_proves_a_fork() {
         let contradiction = contradiction(id(2, 7));
         assert!(contradiction.proves_fork(id(2, 7)) && !contradiction.proves_fork(id(2, 6)));
-        assert!(!Implausible::Gap { index: 7 }.proves_fork(id(2, 9)));
+        assert!(!InvalidMessage::Gap { index: 7 }.proves_fork(id(2, 9)));
     }
 
     #[test]
-    fn gaps() {
+    fn entries_must_be_consecutive() {
         for (prev, entries, gap) in [
             (None, &[id(1, 0), id(1, 1), id(2, 2)][..], None),
             (Some(id(1, 4)), &[id(1, 5), id(1, 6)], None),
@@ -219,13 +223,13 @@ mod tests {
             (Some(id(1, u64::MAX)), &[id(1, 0)], Some(0)),
         ] {
             let checked = check_entries(&request(prev, entries), None, |_| None);
-            let expected = gap.map_or(Ok(()), |index| Err(Implausible::Gap { index }));
+            let expected = gap.map_or(Ok(()), |index| Err(InvalidMessage::Gap { index }));
             assert_eq!(checked, expected, "{prev:?} {entries:?}");
         }
     }
 
     #[test]
-    fn snapshots() {
+    fn snapshots_must_match_the_applied_log() {
         let check = |last| {
             let meta = SnapshotMeta {
                 last_log_id: Some(last),

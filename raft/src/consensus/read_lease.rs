@@ -23,18 +23,18 @@ use std::time::{Duration, Instant};
 use raftlookupd_storage::registry::values::MemberId;
 
 /// Long enough for many round trips in a data centre, and short enough for a write to wait for a holder that has died.
-const LEASE: Duration = Duration::from_millis(5);
+const LEASE_DURATION: Duration = Duration::from_millis(5);
 
 /// How long the other members respect a lease. It is longer than the lease, because their clocks may be faster.
-const RESPECTED: Duration = Duration::from_millis(7);
+const LEASE_GUARD_DURATION: Duration = Duration::from_millis(7);
 
 /// The lease that a member holds, the leases that it has granted, and the hold on its vote.
 #[derive(Debug, Default)]
 pub(crate) struct ReadLeases {
     /// The index of the last entry in this member's log.
-    last: u64,
-    pledged_until: Option<Instant>,
-    held: Option<Lease>,
+    last_index: u64,
+    vote_held_until: Option<Instant>,
+    own_lease: Option<Lease>,
     /// At most one per member.
     granted: BTreeMap<MemberId, Lease>,
 }
@@ -49,62 +49,65 @@ struct Lease {
 
 impl ReadLeases {
     /// Records the new end of the log. Must precede its acknowledgement and its commit.
-    pub(crate) fn appended(&mut self, last: u64) {
-        self.last = last;
+    pub(crate) fn set_last_index(&mut self, last_index: u64) {
+        self.last_index = last_index;
     }
 
     /// Keeps this member's vote from changing while a lease may depend on it.
-    pub(crate) fn pledge(&mut self, now: Instant) {
-        self.pledged_until = Some(now + RESPECTED);
+    pub(crate) fn hold_vote(&mut self, now: Instant) {
+        self.vote_held_until = Some(now + LEASE_GUARD_DURATION);
     }
 
     /// Until when the vote must not change; `None` if it may.
-    pub(crate) fn vote_waits(&self, now: Instant) -> Option<Instant> {
-        self.pledged_until.filter(|until| now < *until)
+    pub(crate) fn vote_blocked_until(&self, now: Instant) -> Option<Instant> {
+        self.vote_held_until.filter(|until| now < *until)
     }
 
     /// Grants a lease, unless an entry is in flight. A quorum must have held its votes since the holder's request.
     pub(crate) fn grant(&mut self, holder: MemberId, index: u64, now: Instant) -> bool {
-        let is_at_rest = self.last <= index;
-        if is_at_rest {
-            self.granted.retain(|_, old| now < old.since + RESPECTED);
+        let is_log_idle = self.last_index <= index;
+        if is_log_idle {
+            self.granted
+                .retain(|_, old| now < old.since + LEASE_GUARD_DURATION);
             self.granted.insert(holder, Lease { index, since: now });
         }
-        is_at_rest
+        is_log_idle
     }
 
     /// Records that a follower has the entries before `next_index`. Returns whether that has ended a lease.
-    pub(crate) fn acknowledged(&mut self, follower: MemberId, next: u64) -> bool {
-        let is_behind = |lease: &Lease| lease.index + 1 < next;
+    pub(crate) fn record_ack(&mut self, follower: MemberId, next_index: u64) -> bool {
+        let is_behind = |lease: &Lease| lease.index + 1 < next_index;
         self.granted.get(&follower).is_some_and(is_behind)
             && self.granted.remove(&follower).is_some()
     }
 
     /// Until when a committed entry must stay invisible, unless the holders acknowledge it; `None` if it need not wait.
-    pub(crate) fn entry_waits(&self, index: u64, now: Instant) -> Option<Instant> {
+    pub(crate) fn entry_blocked_until(&self, index: u64, now: Instant) -> Option<Instant> {
         let earlier = self.granted.values().filter(|lease| lease.index < index);
-        let until = earlier.map(|lease| lease.since + RESPECTED).max();
+        let until = earlier
+            .map(|lease| lease.since + LEASE_GUARD_DURATION)
+            .max();
         until.filter(|until| now < *until)
     }
 
     /// Records this member's own lease, which it requested at `requested_at`.
-    pub(crate) fn hold(&mut self, index: u64, asked: Instant) {
-        self.held = Some(Lease {
+    pub(crate) fn set_own_lease(&mut self, index: u64, requested_at: Instant) {
+        self.own_lease = Some(Lease {
             index,
-            since: asked,
+            since: requested_at,
         });
     }
 
     /// Whether this member's own lease was requested at or after `time`, so that a quorum has held its votes since
     /// then.
-    pub(crate) fn is_pledged_since(&self, time: Instant) -> bool {
-        self.held.is_some_and(|lease| lease.since >= time)
+    pub(crate) fn has_lease_since(&self, time: Instant) -> bool {
+        self.own_lease.is_some_and(|lease| lease.since >= time)
     }
 
     /// Whether a read needs no round.
     pub(crate) fn covers_read(&self, applied: u64, now: Instant) -> bool {
-        self.held.is_some_and(|lease| {
-            now < lease.since + LEASE && (self.last..=applied).contains(&lease.index)
+        self.own_lease.is_some_and(|lease| {
+            now < lease.since + LEASE_DURATION && (self.last_index..=applied).contains(&lease.index)
         })
     }
 }
@@ -133,9 +136,9 @@ mod tests {
     enum Flaw {
         VotesAtOnce,
         GrantsAtAnyTime,
-        ShowsAtOnce,
+        AppliesAtOnce,
         IgnoresNewEntries,
-        CountsFromTheAnswer,
+        CountsFromTheResponse,
         ClockStops,
     }
 
@@ -145,18 +148,18 @@ mod tests {
         Vote,
         Append { last: u64, committed: u64 },
         Appended { last: u64 },
-        AskLease { asked: Instant },
-        Leased { index: u64, asked: Instant },
-        AskPledge { round: Instant },
-        Pledged { round: Instant },
+        LeaseRequest { requested_at: Instant },
+        LeaseResponse { index: u64, requested_at: Instant },
+        HoldVoteRequest { round: Instant },
+        HoldVoteResponse { round: Instant },
     }
 
     /// A leader's confirmation round, for itself or for a follower that sent its request at the given time.
     struct Round {
-        begun: Instant,
+        started_at: Instant,
         index: u64,
         holder: Option<(usize, Instant)>,
-        pledged: BTreeSet<usize>,
+        vote_holders: BTreeSet<usize>,
     }
 
     struct Member {
@@ -183,7 +186,7 @@ mod tests {
         /// A member that is cut off, or paused, until a tick.
         isolated: (usize, u64),
         /// Arrival, sender, receiver, the sender's vote.
-        wire: Vec<(u64, usize, usize, Vote, Message)>,
+        in_transit: Vec<(u64, usize, usize, Vote, Message)>,
     }
 
     impl World {
@@ -208,7 +211,7 @@ mod tests {
                 random,
                 tick: 0,
                 isolated: (0, 0),
-                wire: Vec::new(),
+                in_transit: Vec::new(),
             }
         }
 
@@ -218,11 +221,11 @@ mod tests {
 
         fn send(&mut self, from: usize, to: impl IntoIterator<Item = usize>, message: Message) {
             for to in to.into_iter().filter(|to| *to != from) {
-                let longest = if self.random.random_bool(0.1) { 40 } else { 2 };
-                let arrival = self.tick + self.random.random_range(1..=longest);
+                let max_delay = if self.random.random_bool(0.1) { 40 } else { 2 };
+                let arrival = self.tick + self.random.random_range(1..=max_delay);
                 if !self.is_isolated(from) && !self.is_isolated(to) {
                     let vote = self.members[from].vote;
-                    self.wire.push((arrival, from, to, vote, message));
+                    self.in_transit.push((arrival, from, to, vote, message));
                 }
             }
         }
@@ -231,7 +234,7 @@ mod tests {
             let member = &mut self.members[id];
             member.last = last;
             if self.flaw != Some(Flaw::IgnoresNewEntries) || member.leads_from.is_some() {
-                member.leases.appended(last);
+                member.leases.set_last_index(last);
             }
         }
 
@@ -260,20 +263,25 @@ mod tests {
                 }
                 Message::Appended { last } => {
                     member.matched.insert(from, last);
-                    member.leases.acknowledged(from as u64, last + 1);
+                    member.leases.record_ack(from as u64, last + 1);
                 }
-                Message::AskLease { asked } => self.begin_round(id, Some((from, asked))),
-                Message::Leased { index, asked } => match self.flaw {
-                    Some(Flaw::CountsFromTheAnswer) => member.leases.hold(index, now),
-                    _ => member.leases.hold(index, asked),
+                Message::LeaseRequest { requested_at } => {
+                    self.begin_round(id, Some((from, requested_at)))
+                }
+                Message::LeaseResponse {
+                    index,
+                    requested_at,
+                } => match self.flaw {
+                    Some(Flaw::CountsFromTheResponse) => member.leases.set_own_lease(index, now),
+                    _ => member.leases.set_own_lease(index, requested_at),
                 },
-                Message::AskPledge { round } => {
-                    member.leases.pledge(now);
-                    self.send(id, [from], Message::Pledged { round });
+                Message::HoldVoteRequest { round } => {
+                    member.leases.hold_vote(now);
+                    self.send(id, [from], Message::HoldVoteResponse { round });
                 }
-                Message::Pledged { round } => {
-                    if let Some(own) = member.round.as_mut().filter(|own| own.begun == round) {
-                        own.pledged.insert(from);
+                Message::HoldVoteResponse { round } => {
+                    if let Some(own) = member.round.as_mut().filter(|own| own.started_at == round) {
+                        own.vote_holders.insert(from);
                     }
                 }
             }
@@ -284,20 +292,20 @@ mod tests {
             if member.leads_from.is_none_or(|from| member.applied < from) {
                 return;
             }
-            let begun = member.now;
-            member.leases.pledge(begun);
+            let started_at = member.now;
+            member.leases.hold_vote(started_at);
             member.round = Some(Round {
-                begun,
+                started_at,
                 index: member.applied,
                 holder,
-                pledged: [id].into_iter().chain(holder.map(|(id, _)| id)).collect(),
+                vote_holders: [id].into_iter().chain(holder.map(|(id, _)| id)).collect(),
             });
-            self.send(id, 0..all, Message::AskPledge { round: begun });
+            self.send(id, 0..all, Message::HoldVoteRequest { round: started_at });
         }
 
         fn change_vote(&mut self, id: usize) {
             let (all, member) = (self.members.len(), &mut self.members[id]);
-            let waits = member.leases.vote_waits(member.now).is_some();
+            let waits = member.leases.vote_blocked_until(member.now).is_some();
             let may_vote = !waits || self.flaw == Some(Flaw::VotesAtOnce);
             let Some(vote) = member.next_vote.take_if(|_| may_vote) else {
                 return;
@@ -318,24 +326,36 @@ mod tests {
             let is_new = member.leads_from.is_none();
             member.leads_from.get_or_insert(last + 1);
             let copies = member.matched.values().filter(|has| **has == last);
-            let waits = member.leases.entry_waits(last, now).is_some();
-            if copies.count() >= all / 2 && (!waits || self.flaw == Some(Flaw::ShowsAtOnce)) {
+            let waits = member.leases.entry_blocked_until(last, now).is_some();
+            if copies.count() >= all / 2 && (!waits || self.flaw == Some(Flaw::AppliesAtOnce)) {
                 member.applied = last;
             }
             let committed = member.applied;
-            if let Some(round) = member.round.take_if(|round| round.pledged.len() > all / 2) {
+            if let Some(round) = member
+                .round
+                .take_if(|round| round.vote_holders.len() > all / 2)
+            {
                 let index = round.index;
                 if self.flaw == Some(Flaw::GrantsAtAnyTime) && round.holder.is_some() {
-                    member.leases.appended(index);
+                    member.leases.set_last_index(index);
                 }
                 match round.holder {
-                    None => member.leases.hold(index, round.begun),
-                    Some((holder, asked)) if member.leases.grant(holder as u64, index, now) => {
-                        self.send(id, [holder], Message::Leased { index, asked });
+                    None => member.leases.set_own_lease(index, round.started_at),
+                    Some((holder, requested_at))
+                        if member.leases.grant(holder as u64, index, now) =>
+                    {
+                        self.send(
+                            id,
+                            [holder],
+                            Message::LeaseResponse {
+                                index,
+                                requested_at,
+                            },
+                        );
                     }
                     Some(_) => {}
                 }
-                self.members[id].leases.appended(last);
+                self.members[id].leases.set_last_index(last);
             }
             if is_new || (committed == last && self.random.random_bool(0.05)) {
                 self.append(id, last + 1);
@@ -352,7 +372,7 @@ mod tests {
             if member.next_vote.is_some() {
                 return;
             }
-            let (asked, (term, leader)) = (member.now, member.vote);
+            let (requested_at, (term, leader)) = (member.now, member.vote);
             if self.random.random_bool(0.002) {
                 member.next_vote = Some((term + 1, id));
                 return;
@@ -364,8 +384,8 @@ mod tests {
                     self.begin_round(id, None);
                 }
             } else if asks {
-                member.leases.pledge(asked);
-                self.send(id, [leader], Message::AskLease { asked });
+                member.leases.hold_vote(requested_at);
+                self.send(id, [leader], Message::LeaseRequest { requested_at });
             }
         }
 
@@ -385,16 +405,16 @@ mod tests {
                     let member = &mut self.members[*id];
                     member.now += TICK.mul_f64(member.rate);
                 }
-                let arrived = self.wire.extract_if(.., |message| message.0 <= tick);
+                let arrived = self.in_transit.extract_if(.., |message| message.0 <= tick);
                 for (_, from, to, vote, message) in arrived.collect::<Vec<_>>() {
                     self.receive(from, to, vote, message);
                 }
                 running.iter().for_each(|id| self.act(*id));
-                let shown = self.members.iter().map(|member| member.applied).max();
+                let max_applied = self.members.iter().map(|member| member.applied).max();
                 for member in running.iter().map(|id| &self.members[*id]) {
                     if member.leases.covers_read(member.applied, member.now) {
                         leased += 1;
-                        stale += usize::from(Some(member.applied) < shown);
+                        stale += usize::from(Some(member.applied) < max_applied);
                     }
                 }
             }
@@ -414,14 +434,14 @@ mod tests {
     }
 
     #[test]
-    fn shorter_rules_and_clocks_that_stop_make_reads_miss_entries() {
+    fn weaker_rules_and_stopped_clocks_cause_stale_reads() {
         use Flaw::*;
         for flaw in [
             VotesAtOnce,
             GrantsAtAnyTime,
-            ShowsAtOnce,
+            AppliesAtOnce,
             IgnoresNewEntries,
-            CountsFromTheAnswer,
+            CountsFromTheResponse,
             ClockStops,
         ] {
             let is_found = (0..SEEDS).any(|seed| World::new(seed, Some(flaw)).run().1 > 0);
@@ -432,15 +452,21 @@ mod tests {
     #[test]
     fn an_entry_waits_only_for_leases_granted_before_it() {
         let (mut leases, start) = (ReadLeases::default(), Instant::now());
-        leases.appended(7);
+        leases.set_last_index(7);
         assert!(leases.grant(2, 7, start));
-        leases.appended(8);
-        assert!(!leases.grant(2, 7, start + LEASE));
-        assert_eq!(leases.entry_waits(7, start), None);
-        assert_eq!(leases.entry_waits(8, start), Some(start + RESPECTED));
-        assert_eq!(leases.entry_waits(8, start + RESPECTED), None);
-        assert!(!leases.acknowledged(2, 8) && !leases.acknowledged(3, 9));
-        assert!(leases.acknowledged(2, 9));
-        assert_eq!(leases.entry_waits(8, start), None);
+        leases.set_last_index(8);
+        assert!(!leases.grant(2, 7, start + LEASE_DURATION));
+        assert_eq!(leases.entry_blocked_until(7, start), None);
+        assert_eq!(
+            leases.entry_blocked_until(8, start),
+            Some(start + LEASE_GUARD_DURATION)
+        );
+        assert_eq!(
+            leases.entry_blocked_until(8, start + LEASE_GUARD_DURATION),
+            None
+        );
+        assert!(!leases.record_ack(2, 8) && !leases.record_ack(3, 9));
+        assert!(leases.record_ack(2, 9));
+        assert_eq!(leases.entry_blocked_until(8, start), None);
     }
 }

@@ -25,11 +25,11 @@ pub(crate) struct RegistryState {
     db: RwLock<RegistrationDb>,
     applied: watch::Receiver<AppliedPoint>,
     /// Time to apply each entry, in microseconds.
-    applications: Histogram,
-    trail: Mutex<Trail>,
-    watched: Arc<Watched>,
+    apply_durations: Histogram,
+    hash_history: Mutex<HashHistory>,
+    watchers: Arc<Watchers>,
     /// The last incarnation under which this process has proposed anything.
-    proposed: AtomicU64,
+    proposed_incarnation: AtomicU64,
     diverged: AtomicBool,
 }
 
@@ -39,22 +39,23 @@ impl RegistryState {
         RegistryState {
             db: RwLock::new(db),
             applied,
-            applications: Histogram::new(LATENCY_BUCKETS_MICROS),
-            trail: Mutex::default(),
-            watched: Arc::default(),
-            proposed: AtomicU64::new(0),
+            apply_durations: Histogram::new(LATENCY_BUCKETS_MICROS),
+            hash_history: Mutex::default(),
+            watchers: Arc::default(),
+            proposed_incarnation: AtomicU64::new(0),
             diverged: AtomicBool::new(false),
         }
     }
 
     /// Records that this process proposes under an incarnation of its member from now on.
-    pub(crate) fn proposes_under(&self, incarnation: u64) {
-        self.proposed.store(incarnation, Ordering::Release);
+    pub(crate) fn set_proposing_incarnation(&self, incarnation: u64) {
+        self.proposed_incarnation
+            .store(incarnation, Ordering::Release);
     }
 
     /// Whether this process has proposed anything under this incarnation.
     pub(crate) fn has_proposed_under(&self, incarnation: u64) -> bool {
-        self.proposed.load(Ordering::Acquire) == incarnation
+        self.proposed_incarnation.load(Ordering::Acquire) == incarnation
     }
 
     /// Runs a query. It must be short: it blocks the state machine, and with it all other readers.
@@ -68,42 +69,44 @@ impl RegistryState {
     }
 
     /// Subscribes to changes of a topic, or of the list of topics.
-    pub(crate) fn watch(&self, topic: Option<&str>) -> Watch {
-        self.watched.watch(topic)
+    pub(crate) fn watch(&self, topic: Option<&str>) -> TopicWatch {
+        self.watchers.watch(topic)
     }
 
     /// Wakes the tasks that wait for something that an applied step may have changed.
-    pub(crate) fn wake(&self, step: &StepResult) {
-        if !self.watched.is_idle() {
-            self.read(|db| self.watched.applied(step, db));
+    pub(crate) fn wake_watchers(&self, step: &StepResult) {
+        if !self.watchers.is_idle() {
+            self.read(|db| self.watchers.notify_step(step, db));
         }
     }
 
     /// Wakes all tasks that wait for a change, after the registry was replaced.
-    pub(crate) fn wake_all(&self) {
-        self.watched.replaced();
+    pub(crate) fn wake_all_watchers(&self) {
+        self.watchers.notify_all();
     }
 
     /// Returns the histogram of the time to apply an entry.
-    pub(crate) fn applications(&self) -> &Histogram {
-        &self.applications
+    pub(crate) fn apply_durations(&self) -> &Histogram {
+        &self.apply_durations
     }
 
     /// The last entry that is applied completely. A query may already see parts of the next one.
-    pub(crate) fn point(&self) -> AppliedPoint {
+    pub(crate) fn applied_point(&self) -> AppliedPoint {
         *self.applied.borrow()
     }
 
     /// Records the state hash at this point, for comparisons with other members.
-    pub(crate) fn note(&self, point: AppliedPoint) {
+    pub(crate) fn record_hash(&self, point: AppliedPoint) {
         let index = point.log_id.map_or(0, |id| id.index);
-        self.trail.lock().note(index, point.state_hash);
+        self.hash_history
+            .lock()
+            .record_hash(index, point.state_hash);
     }
 
     /// Returns whether the local state hash after this entry equals `state_hash`; `None` if it is no longer in the
     /// history.
-    pub(crate) fn agrees(&self, index: u64, state_hash: u128) -> Option<bool> {
-        self.trail.lock().agrees(index, state_hash)
+    pub(crate) fn matches_hash(&self, index: u64, state_hash: u128) -> Option<bool> {
+        self.hash_history.lock().matches_hash(index, state_hash)
     }
 
     /// Whether the comparisons have shown that this registry has diverged from the cluster's.
@@ -117,12 +120,12 @@ impl RegistryState {
     }
 
     /// The index of the last applied entry; 0 if there is none.
-    pub(crate) fn applied(&self) -> u64 {
+    pub(crate) fn applied_index(&self) -> u64 {
         self.applied_log_id().map_or(0, |id| id.index)
     }
 
     pub(crate) fn applied_log_id(&self) -> Option<LogId> {
-        self.point().log_id
+        self.applied_point().log_id
     }
 
     /// Waits until the index is applied. Returns `false` if the state machine has stopped.
@@ -134,68 +137,72 @@ impl RegistryState {
 }
 
 /// One entry is in flight at a time, so members that keep up are only a few entries apart.
-const TRAIL_LENGTH: usize = 256;
+const MAX_HASH_HISTORY_LEN: usize = 256;
 
 /// Pairs of log index and state hash, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct Trail(VecDeque<(u64, u128)>);
+pub(crate) struct HashHistory(VecDeque<(u64, u128)>);
 
-impl Trail {
+impl HashHistory {
     /// Records the state hash after the entry at `index`.
-    pub(crate) fn note(&mut self, index: u64, state_hash: u128) {
-        if self.0.len() == TRAIL_LENGTH {
+    pub(crate) fn record_hash(&mut self, index: u64, state_hash: u128) {
+        if self.0.len() == MAX_HASH_HISTORY_LEN {
             self.0.pop_front();
         }
         self.0.push_back((index, state_hash));
     }
 
     /// Returns whether the state hash after this entry equals `state_hash`; `None` if it is not in the history.
-    pub(crate) fn agrees(&self, index: u64, state_hash: u128) -> Option<bool> {
+    pub(crate) fn matches_hash(&self, index: u64, state_hash: u128) -> Option<bool> {
         let mut newest_first = self.0.iter().rev();
-        let (_, ours) = newest_first.find(|(noted, _)| *noted == index)?;
+        let (_, ours) = newest_first.find(|(recorded_index, _)| *recorded_index == index)?;
         Some(*ours == state_hash)
     }
 }
 
 /// The subscriptions to topics and to the list of topics.
 #[derive(Debug, Default)]
-pub(crate) struct Watched {
+pub(crate) struct Watchers {
     /// The number of [`TopicWatch`]es. A task that is counted too late for a step reads the registry after that step,
     /// because the registry's lock orders the two.
-    watches: AtomicUsize,
-    names: Mutex<Names>,
+    watch_count: AtomicUsize,
+    channels: Mutex<WatchChannels>,
 }
 
 /// The channels carry no values, only versions.
 #[derive(Debug, Default)]
-struct Names {
+struct WatchChannels {
     /// Only topics that a task waits for.
     topics: HashMap<Arc<str>, watch::Sender<()>>,
     /// The list of topics.
-    list: watch::Sender<()>,
+    topic_list: watch::Sender<()>,
 }
 
 /// A subscription to changes of a topic, or of the list of topics.
 #[derive(Debug)]
-pub struct Watch {
-    watched: Arc<Watched>,
+pub struct TopicWatch {
+    watchers: Arc<Watchers>,
     topic: Option<Arc<str>>,
     changes: watch::Receiver<()>,
 }
 
-impl Watched {
+impl Watchers {
     /// Subscribes to changes of this topic, or of the list of topics.
-    pub(crate) fn watch(self: &Arc<Self>, topic: Option<&str>) -> Watch {
+    pub(crate) fn watch(self: &Arc<Self>, topic: Option<&str>) -> TopicWatch {
         let topic: Option<Arc<str>> = topic.map(Arc::from);
-        let mut names = self.names.lock();
-        self.watches.fetch_add(1, Ordering::Relaxed);
+        let mut channels = self.channels.lock();
+        self.watch_count.fetch_add(1, Ordering::Relaxed);
         let changes = match &topic {
-            Some(topic) => names.topics.entry(topic.clone()).or_default().subscribe(),
-            None => names.list.subscribe(),
+            Some(topic) => channels
+                .topics
+                .entry(topic.clone())
+                .or_default()
+                .subscribe(),
+            None => channels.topic_list.subscribe(),
         };
-        drop(names);
-        Watch {
-            watched: self.clone(),
+        drop(channels);
+        TopicWatch {
+            watchers: self.clone(),
             topic,
             changes,
         }
@@ -203,30 +210,35 @@ impl Watched {
 
     /// Whether no task waits.
     pub(crate) fn is_idle(&self) -> bool {
-        self.watches.load(Ordering::Relaxed) == 0
+        self.watch_count.load(Ordering::Relaxed) == 0
     }
 
     /// Wakes the tasks that wait for something that this step may have changed.
-    pub(crate) fn applied(&self, step: &StepResult, db: &RegistrationDb) {
-        let names = self.names.lock();
-        db.for_each_affected_watcher(&step.changes, &step.invalidations, &names.topics, |topic| {
-            topic.send_replace(());
-        });
+    pub(crate) fn notify_step(&self, step: &StepResult, db: &RegistrationDb) {
+        let channels = self.channels.lock();
+        db.for_each_affected_watcher(
+            &step.changes,
+            &step.invalidations,
+            &channels.topics,
+            |topic| {
+                topic.send_replace(());
+            },
+        );
         if db.changes_topic_list(&step.changes) {
-            names.list.send_replace(());
+            channels.topic_list.send_replace(());
         }
     }
 
     /// Wakes all tasks: the registry was replaced.
-    pub(crate) fn replaced(&self) {
-        let names = self.names.lock();
-        for one in names.topics.values().chain([&names.list]) {
-            one.send_replace(());
+    pub(crate) fn notify_all(&self) {
+        let channels = self.channels.lock();
+        for sender in channels.topics.values().chain([&channels.topic_list]) {
+            sender.send_replace(());
         }
     }
 }
 
-impl Watch {
+impl TopicWatch {
     /// Resolves when something may have changed since the last call, or since the start. Read the
     /// registry afterwards: several changes may be reported as one, but never too early.
     pub async fn changed(&mut self) {
@@ -237,17 +249,17 @@ impl Watch {
     }
 }
 
-impl Drop for Watch {
+impl Drop for TopicWatch {
     fn drop(&mut self) {
-        let mut names = self.watched.names.lock();
-        self.watched.watches.fetch_sub(1, Ordering::Relaxed);
+        let mut channels = self.watchers.channels.lock();
+        self.watchers.watch_count.fetch_sub(1, Ordering::Relaxed);
         if let Some(topic) = &self.topic {
-            let others = names
+            let others = channels
                 .topics
                 .get(topic)
                 .map_or(0, watch::Sender::receiver_count);
             if others <= 1 {
-                names.topics.remove(topic);
+                channels.topics.remove(topic);
             }
         }
     }
@@ -261,23 +273,23 @@ mod tests {
     use raftlookupd_storage::registry::db::ProposalApplier;
 
     use super::*;
-    use crate::testing::create;
+    use crate::testing::create_topic;
 
     #[test]
     fn the_last_entries_are_remembered() {
-        let mut trail = Trail::default();
-        assert_eq!(trail.agrees(1, 0), None);
+        let mut hash_history = HashHistory::default();
+        assert_eq!(hash_history.matches_hash(1, 0), None);
         for index in 1..=1_000 {
-            trail.note(index, u128::from(index) * 7);
+            hash_history.record_hash(index, u128::from(index) * 7);
         }
-        assert_eq!(trail.agrees(1_000, 7_000), Some(true));
-        assert_eq!(trail.agrees(999, 7_000), Some(false));
-        assert_eq!(trail.agrees(745, 5_215), Some(true));
-        assert_eq!(trail.agrees(744, 5_208), None);
-        assert_eq!(trail.agrees(1_001, 7_007), None);
+        assert_eq!(hash_history.matches_hash(1_000, 7_000), Some(true));
+        assert_eq!(hash_history.matches_hash(999, 7_000), Some(false));
+        assert_eq!(hash_history.matches_hash(745, 5_215), Some(true));
+        assert_eq!(hash_history.matches_hash(744, 5_208), None);
+        assert_eq!(hash_history.matches_hash(1_001, 7_007), None);
     }
 
-    fn apply(db: &mut RegistrationDb, watched: &Watched, sequence: u64, event: Event) {
+    fn apply(db: &mut RegistrationDb, watchers: &Watchers, sequence: u64, event: Event) {
         let batch = MemberBatch {
             member: 1,
             incarnation: 1,
@@ -291,23 +303,23 @@ mod tests {
         };
         let step = ProposalApplier::new(&proposal, None).step(db).unwrap();
         assert!(step.is_last);
-        watched.applied(&step, db);
+        watchers.notify_step(&step, db);
     }
 
-    fn is_woken(watch: &mut Watch) -> bool {
+    fn is_woken(watch: &mut TopicWatch) -> bool {
         let changed = std::pin::pin!(watch.changed());
         changed.poll(&mut Context::from_waker(Waker::noop())) == Poll::Ready(())
     }
 
     #[test]
     fn only_watchers_of_what_changed_are_woken() {
-        let (watched, mut db) = (Arc::new(Watched::default()), RegistrationDb::new());
-        assert!(watched.is_idle());
-        let mut orders = watched.watch(Some("orders"));
-        let mut again = watched.watch(Some("orders"));
-        let mut mails = watched.watch(Some("mails"));
-        let mut list = watched.watch(None);
-        apply(&mut db, &watched, 1, create("orders"));
+        let (watchers, mut db) = (Arc::new(Watchers::default()), RegistrationDb::new());
+        assert!(watchers.is_idle());
+        let mut orders = watchers.watch(Some("orders"));
+        let mut again = watchers.watch(Some("orders"));
+        let mut mails = watchers.watch(Some("mails"));
+        let mut list = watchers.watch(None);
+        apply(&mut db, &watchers, 1, create_topic("orders"));
         assert!(is_woken(&mut orders) && is_woken(&mut again) && is_woken(&mut list));
         assert!(!is_woken(&mut orders), "it is woken once");
         assert!(!is_woken(&mut mails));
@@ -315,9 +327,9 @@ mod tests {
             topic: "orders".into(),
             channel: "billing".into(),
         };
-        apply(&mut db, &watched, 2, channel);
+        apply(&mut db, &watchers, 2, channel);
         assert!(is_woken(&mut orders) && !is_woken(&mut list));
-        watched.replaced();
+        watchers.notify_all();
         for watch in [&mut orders, &mut again, &mut mails, &mut list] {
             assert!(is_woken(watch));
         }
@@ -325,12 +337,12 @@ mod tests {
 
     #[test]
     fn nothing_is_kept_for_topics_that_are_no_longer_watched() {
-        let watched = Arc::new(Watched::default());
-        let [first, mut second] = [(); 2].map(|()| watched.watch(Some("orders")));
+        let watchers = Arc::new(Watchers::default());
+        let [first, mut second] = [(); 2].map(|()| watchers.watch(Some("orders")));
         drop(first);
-        watched.replaced();
+        watchers.notify_all();
         assert!(is_woken(&mut second));
         drop(second);
-        assert!(watched.is_idle() && watched.names.lock().topics.is_empty());
+        assert!(watchers.is_idle() && watchers.channels.lock().topics.is_empty());
     }
 }

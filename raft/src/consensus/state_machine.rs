@@ -24,13 +24,13 @@ use tokio::fs::File;
 use tokio::sync::watch;
 
 use crate::cluster::identity::Incarnation;
-use crate::consensus::applied_state::AppliedMark;
-use crate::consensus::blocking::aside;
+use crate::consensus::applied_state::AppliedState;
+use crate::consensus::blocking::block_in_place;
 use crate::consensus::durable_index::DurableIndex;
-use crate::consensus::log_facts::LogFacts;
+use crate::consensus::log_facts::ReadState;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::registry_state::{AppliedPoint, RegistryState};
-use crate::consensus::tables::{FREEZE_INTERVAL, Tables, note_damage};
+use crate::consensus::tables::{CheckpointWriter, FREEZE_POLL_INTERVAL, record_table_damage};
 use crate::consensus::upkeep::scrub::ScrubReport;
 use crate::owner::SharedOwner;
 use crate::types::{
@@ -47,18 +47,18 @@ pub struct StateMachine {
     /// The position of `state` in the log. Closed when the state machine stops.
     applied: watch::Sender<AppliedPoint>,
     /// The sessions that must be notified of applied events.
-    served: Option<Served>,
-    tables: Tables,
+    sessions: Option<LocalSessions>,
+    tables: CheckpointWriter,
     snapshots: SnapshotFiles,
-    durable: DurableIndex,
-    facts: Arc<LogFacts>,
-    mark: AppliedMark,
-    rebuilt: bool,
-    scrubbed: Arc<ScrubReport>,
+    durable_index: DurableIndex,
+    read_state: Arc<ReadState>,
+    applied_state: AppliedState,
+    was_rebuilt: bool,
+    scrub_report: Arc<ScrubReport>,
 }
 
 /// The sessions of this member, and its incarnation, which advances when a snapshot is installed.
-struct Served {
+struct LocalSessions {
     member: MemberId,
     owner: SharedOwner,
     incarnation: Incarnation,
@@ -70,58 +70,58 @@ impl StateMachine {
     /// # Errors
     /// Those of [`Store::load_registry`].
     pub fn load(store: &Store, log: &LogStore) -> Result<Self> {
-        Self::over(store, log, store.load_registry(AppliedMark::index_in)?)
+        Self::from_registry(store, log, store.load_registry(AppliedState::decode_index)?)
     }
 
     /// Loads the registry without changing the data path. Only for reading.
-    pub(crate) fn read(store: &Store, log: &LogStore) -> Result<Self> {
-        Self::over(store, log, store.read_registry(AppliedMark::index_in)?)
+    pub(crate) fn load_read_only(store: &Store, log: &LogStore) -> Result<Self> {
+        Self::from_registry(store, log, store.read_registry(AppliedState::decode_index)?)
     }
 
-    fn over(store: &Store, log: &LogStore, loaded: LoadedRegistry) -> Result<Self> {
+    fn from_registry(store: &Store, log: &LogStore, loaded: LoadedRegistry) -> Result<Self> {
         let db = loaded.db;
-        let mark = match loaded.applied_state {
-            Some(mark) => AppliedMark::decode(&mark)?,
-            None => AppliedMark::default(),
+        let applied_state = match loaded.applied_state {
+            Some(applied_state) => AppliedState::decode(&applied_state)?,
+            None => AppliedState::default(),
         };
         let point = AppliedPoint {
-            log_id: mark.last_applied,
+            log_id: applied_state.last_applied,
             state_hash: db.state_hash(),
         };
-        let (applied, its_end) = watch::channel(point);
-        let state = Arc::new(RegistryState::new(db, its_end));
-        state.note(point);
-        let scrubbed: Arc<ScrubReport> = Arc::default();
+        let (applied, applied_receiver) = watch::channel(point);
+        let state = Arc::new(RegistryState::new(db, applied_receiver));
+        state.record_hash(point);
+        let scrub_report: Arc<ScrubReport> = Arc::default();
         if store.log_was_repaired() {
-            scrubbed.log_damaged();
+            scrub_report.record_log_damage();
         }
         Ok(StateMachine {
-            tables: Tables::new(store.checkpoint(), state.clone(), scrubbed.clone()),
+            tables: CheckpointWriter::new(store.checkpoint(), state.clone(), scrub_report.clone()),
             state,
             applied,
-            served: None,
+            sessions: None,
             snapshots: store.snapshots(),
-            durable: log.durable_index(),
-            facts: log.facts(),
-            mark,
-            rebuilt: loaded.rebuild_reason.is_some(),
-            scrubbed,
+            durable_index: log.durable_index(),
+            read_state: log.read_state(),
+            applied_state,
+            was_rebuilt: loaded.rebuild_reason.is_some(),
+            scrub_report,
         })
     }
 
     /// Whether the registry's tables were damaged and have been rebuilt.
-    pub(crate) fn rebuilt(&self) -> bool {
-        self.rebuilt
+    pub(crate) fn was_rebuilt(&self) -> bool {
+        self.was_rebuilt
     }
 
     /// The damage found since the start.
-    pub(crate) fn scrubbed(&self) -> Arc<ScrubReport> {
-        self.scrubbed.clone()
+    pub(crate) fn scrub_report(&self) -> Arc<ScrubReport> {
+        self.scrub_report.clone()
     }
 
     /// The membership at the last applied entry.
     pub(crate) fn membership(&self) -> StoredMembership {
-        self.mark.membership.clone()
+        self.applied_state.membership.clone()
     }
 
     pub(crate) fn state(&self) -> Arc<RegistryState> {
@@ -129,12 +129,17 @@ impl StateMachine {
     }
 
     /// Starts to notify this owner of applied events.
-    pub(crate) fn serve(&mut self, member: MemberId, owner: SharedOwner, incarnation: Incarnation) {
-        let now = *incarnation.watch().borrow();
+    pub(crate) fn attach_owner(
+        &mut self,
+        member: MemberId,
+        owner: SharedOwner,
+        incarnation: Incarnation,
+    ) {
+        let now = *incarnation.subscribe().borrow();
         let mut locked = owner.lock();
-        self.state.read(|db| locked.loaded(member, now, db));
+        self.state.read(|db| locked.on_loaded(member, now, db));
         drop(locked);
-        self.served = Some(Served {
+        self.sessions = Some(LocalSessions {
             member,
             owner,
             incarnation,
@@ -142,94 +147,108 @@ impl StateMachine {
     }
 
     async fn apply_entries(&mut self, entries: Vec<Entry>) -> Result<Vec<ProposalResult>> {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for entry in entries {
-            let begun = Instant::now();
-            let mut answer = ProposalResult::default();
+            let started_at = Instant::now();
+            let mut response = ProposalResult::default();
             let mut changes = Vec::new();
             match entry.payload {
                 EntryPayload::Blank => {}
                 EntryPayload::Normal(proposal) => {
-                    (answer.results, changes) = self.apply_proposal(&proposal).await?;
+                    (response.results, changes) = self.apply_proposal(&proposal).await?;
                 }
                 EntryPayload::Membership(membership) => {
-                    self.mark.membership = StoredMembership::new(Some(entry.log_id), membership);
+                    self.applied_state.membership =
+                        StoredMembership::new(Some(entry.log_id), membership);
                 }
             }
             debug_assert!(
-                self.mark.last_applied < Some(entry.log_id),
+                self.applied_state.last_applied < Some(entry.log_id),
                 "the applied index moves back to {}",
                 entry.log_id
             );
-            self.mark.last_applied = Some(entry.log_id);
-            answers.push(answer);
+            self.applied_state.last_applied = Some(entry.log_id);
+            responses.push(response);
             // Before anything is proposed that depends on this entry.
-            self.outgrow_recorded()?;
+            self.advance_incarnation_if_stale()?;
             // Reads need not wait for the disk: changes that are not written yet are replayed from
             // the log.
-            self.publish();
-            self.state.applications().observe_micros(begun.elapsed());
-            self.tables.note(changes, &self.mark.encode()?).await?;
+            self.publish_applied();
+            self.state
+                .apply_durations()
+                .observe_micros(started_at.elapsed());
+            self.tables
+                .record_changes(changes, &self.applied_state.encode()?)
+                .await?;
         }
-        Ok(answers)
+        Ok(responses)
     }
 
     /// Applies a proposal in steps, so that readers and sessions never wait long for one.
     async fn apply_proposal(&self, proposal: &Proposal) -> Result<(Vec<BatchResult>, Vec<Change>)> {
-        let noted = self.served.as_ref().map(|served| served.member);
-        let mut applying = ProposalApplier::new(proposal, noted);
+        let local_member = self.sessions.as_ref().map(|sessions| sessions.member);
+        let mut applier = ProposalApplier::new(proposal, local_member);
         let mut changes = Vec::new();
         loop {
-            let mut step = self.step(&mut applying)?;
+            let mut step = self.step(&mut applier)?;
             changes.append(&mut step.changes);
             if step.is_last {
-                return Ok((applying.results(), changes));
+                return Ok((applier.results(), changes));
             }
             tokio::task::yield_now().await;
         }
     }
 
     /// Locks the owner during the step, so that the owner never sees a change before its notifications.
-    fn step(&self, applying: &mut ProposalApplier<'_>) -> Result<StepResult> {
-        let mut owner = self.served.as_ref().map(|served| served.owner.lock());
-        let mut step = self.state.write(|db| applying.step(db))?;
-        let notes = std::mem::take(&mut step.notifications);
+    fn step(&self, applier: &mut ProposalApplier<'_>) -> Result<StepResult> {
+        let mut owner = self.sessions.as_ref().map(|sessions| sessions.owner.lock());
+        let mut step = self.state.write(|db| applier.step(db))?;
+        let notifications = std::mem::take(&mut step.notifications);
         if let Some(owner) = &mut owner
-            && !notes.is_empty()
+            && !notifications.is_empty()
         {
-            let proposes = self.state.read(|db| owner.applied(notes, db));
-            if let Some(served) = self.served.as_ref().filter(|_| proposes) {
-                served.owner.waker().notify_one();
+            let has_proposals = self.state.read(|db| owner.on_applied(notifications, db));
+            if let Some(sessions) = self.sessions.as_ref().filter(|_| has_proposals) {
+                sessions.owner.waker().notify_one();
             }
         }
         drop(owner);
-        self.state.wake(&step);
+        self.state.wake_watchers(&step);
         drop(std::mem::take(&mut step.garbage));
         Ok(step)
     }
 
-    fn publish(&self) {
+    fn publish_applied(&self) {
         let point = AppliedPoint {
-            log_id: self.mark.last_applied,
+            log_id: self.applied_state.last_applied,
             state_hash: self.state.read(RegistrationDb::state_hash),
         };
-        self.state.note(point);
+        self.state.record_hash(point);
         self.applied.send_replace(point);
     }
 
-    async fn install(&mut self, meta: &SnapshotMeta, mut file: std::fs::File) -> Result<()> {
-        self.tables.settle().await?;
-        let decoded = aside(|| self.snapshots.read_received(&mut file))?;
-        let mark = AppliedMark::decode(&decoded.applied_state)?;
-        let (Some(last), true) = (mark.last_applied, mark.last_applied == meta.last_log_id) else {
+    async fn install_snapshot_file(
+        &mut self,
+        meta: &SnapshotMeta,
+        mut file: std::fs::File,
+    ) -> Result<()> {
+        self.tables.wait_for_write().await?;
+        let decoded = block_in_place(|| self.snapshots.read_received(&mut file))?;
+        let applied_state = AppliedState::decode(&decoded.applied_state)?;
+        let (Some(last), true) = (
+            applied_state.last_applied,
+            applied_state.last_applied == meta.last_log_id,
+        ) else {
             return Err(Error::Encoding {
                 what: "a snapshot",
                 reason: "its position differs from the announced one".into(),
             });
         };
         // The file comes first. Once it exists, a restart rebuilds the tables if they are older or incomplete.
-        let mut shortage = Shortage::default();
-        while let Err(error) = aside(|| self.snapshots.install_received(&mut file, last.index)) {
+        let mut shortage = ShortageRetry::default();
+        while let Err(error) =
+            block_in_place(|| self.snapshots.install_received(&mut file, last.index))
+        {
             shortage.wait(error).await?;
         }
         while let Err(error) = self
@@ -239,11 +258,11 @@ impl StateMachine {
         {
             shortage.wait(error).await?;
         }
-        aside(|| {
-            self.mark = mark;
-            let replaced = self.replace(decoded.db)?;
-            self.publish();
-            self.state.wake_all();
+        block_in_place(|| {
+            self.applied_state = applied_state;
+            let replaced = self.replace_registry(decoded.db)?;
+            self.publish_applied();
+            self.state.wake_all_watchers();
             drop(replaced);
             Ok(())
         })
@@ -252,56 +271,56 @@ impl StateMachine {
     /// Begins a new incarnation if the registry has recorded a later incarnation of this member, or the same one from
     /// another process. That happens if the data path was restored from an older copy, and no peer with a newer record
     /// was there to detect the rollback.
-    fn outgrow_recorded(&mut self) -> Result<()> {
-        let Some(served) = &mut self.served else {
+    fn advance_incarnation_if_stale(&mut self) -> Result<()> {
+        let Some(sessions) = &mut self.sessions else {
             return Ok(());
         };
-        let member = served.member;
+        let member = sessions.member;
         let recorded = self.state.read(|db| incarnation_of(db, member));
-        let current = served.incarnation.current();
+        let current = sessions.incarnation.current();
         if recorded < current || (recorded == current && self.state.has_proposed_under(current)) {
             return Ok(());
         }
-        let next = aside(|| served.incarnation.next(recorded))?;
-        let mut owner = served.owner.lock();
-        self.state.read(|db| owner.replaced(member, next, db));
+        let next = block_in_place(|| sessions.incarnation.advance(recorded))?;
+        let mut owner = sessions.owner.lock();
+        self.state.read(|db| owner.on_replaced(member, next, db));
         drop(owner);
-        served.incarnation.announce();
+        sessions.incarnation.publish();
         Ok(())
     }
 
     /// Replaces the registry. Returns the old one, which takes a while to free.
-    fn replace(&mut self, db: RegistrationDb) -> Result<RegistrationDb> {
-        let show = |db| self.state.write(|shown| shown.replace(db));
-        let Some(served) = &mut self.served else {
-            return Ok(show(db));
+    fn replace_registry(&mut self, db: RegistrationDb) -> Result<RegistrationDb> {
+        let swap_in = |db| self.state.write(|current| current.replace(db));
+        let Some(sessions) = &mut self.sessions else {
+            return Ok(swap_in(db));
         };
-        let member = served.member;
-        let next = served.incarnation.next(incarnation_of(&db, member))?;
-        let mut owner = served.owner.lock();
-        let replaced = show(db);
-        self.state.read(|db| owner.replaced(member, next, db));
+        let member = sessions.member;
+        let next = sessions.incarnation.advance(incarnation_of(&db, member))?;
+        let mut owner = sessions.owner.lock();
+        let replaced = swap_in(db);
+        self.state.read(|db| owner.on_replaced(member, next, db));
         drop(owner);
-        served.incarnation.announce();
+        sessions.incarnation.publish();
         Ok(replaced)
     }
 
     /// Opens the newest snapshot after verifying it, since a damaged snapshot would stop the peer that installs it.
     /// Takes a new snapshot if the file cannot be used or all files were damaged, because openraft stops the member if
     /// a peer needs a snapshot and there is none.
-    fn export(&self) -> Result<Option<Snapshot>> {
+    fn open_current_snapshot(&self) -> Result<Option<Snapshot>> {
         let opened = match self.snapshots.newest() {
             Some(newest) => match self.snapshots.open_verified(newest) {
                 Ok(opened) => Ok(opened),
                 Err(error) => {
-                    self.give_up_file(newest, error)?;
-                    self.take_now()
+                    self.discard_snapshot_file(newest, error)?;
+                    self.take_snapshot_now()
                 }
             },
-            None if self.snapshots.all_damaged() => self.take_now(),
+            None if self.snapshots.all_damaged() => self.take_snapshot_now(),
             None => return Ok(None),
         };
-        let (file, head) = match opened {
+        let (file, header) = match opened {
             // A full disk may stay full, and a backup that waited here would keep deletions from being applied.
             Err(error) if error.is_shortage() => {
                 tracing::warn!(%error, "cannot replace a damaged snapshot file now");
@@ -310,19 +329,19 @@ impl StateMachine {
             opened => opened?,
         };
         Ok(Some(Snapshot {
-            meta: snapshot_meta(&AppliedMark::decode(&head.applied_state)?),
+            meta: snapshot_meta(&AppliedState::decode(&header.applied_state)?),
             snapshot: Box::new(File::from_std(file)),
         }))
     }
 
     /// Handles a snapshot file that cannot be opened. Fails if a new file would not help.
-    fn give_up_file(&self, index: u64, error: Error) -> Result<()> {
+    fn discard_snapshot_file(&self, index: u64, error: Error) -> Result<()> {
         match error.class() {
             ErrorClass::ResourceShortage => return Err(error),
             ErrorClass::Damage => {
                 tracing::warn!(index, %error, "a snapshot file is damaged: taking a new one");
                 self.snapshots.set_aside(index);
-                self.scrubbed.snapshot_damaged();
+                self.scrub_report.record_snapshot_damage();
             }
             ErrorClass::Fatal => {
                 tracing::warn!(index, %error, "a snapshot file cannot be used: taking a new one");
@@ -332,29 +351,33 @@ impl StateMachine {
     }
 
     /// Takes a snapshot of everything applied, and opens it.
-    fn take_now(&self) -> Result<(std::fs::File, SnapshotHeader)> {
-        let index = applied_index(&self.mark);
-        if let Err(error) = self.freeze_soon()?.write_snapshot(&self.snapshots, index) {
-            note_damage(&self.scrubbed, error)?;
-            self.freeze_soon()?.write_snapshot(&self.snapshots, index)?;
+    fn take_snapshot_now(&self) -> Result<(std::fs::File, SnapshotHeader)> {
+        let index = applied_index(&self.applied_state);
+        if let Err(error) = self
+            .freeze_blocking()?
+            .write_snapshot(&self.snapshots, index)
+        {
+            record_table_damage(&self.scrub_report, error)?;
+            self.freeze_blocking()?
+                .write_snapshot(&self.snapshots, index)?;
         }
         self.snapshots.open_verified(index)
     }
 
     /// Freezes the tables, waiting while another snapshot holds them frozen.
-    fn freeze_soon(&self) -> Result<FrozenCheckpoint> {
+    fn freeze_blocking(&self) -> Result<FrozenCheckpoint> {
         loop {
-            if let Some(frozen) = self.tables.freeze(&self.mark.encode()?)? {
+            if let Some(frozen) = self.tables.freeze(&self.applied_state.encode()?)? {
                 return Ok(frozen);
             }
-            std::thread::sleep(FREEZE_INTERVAL);
+            std::thread::sleep(FREEZE_POLL_INTERVAL);
         }
     }
 
     async fn freeze(&mut self) -> Result<Option<FrozenCheckpoint>> {
-        self.tables.settle().await?;
-        let mark = self.mark.encode()?;
-        aside(|| self.tables.freeze(&mark))
+        self.tables.wait_for_write().await?;
+        let applied_state = self.applied_state.encode()?;
+        block_in_place(|| self.tables.freeze(&applied_state))
     }
 }
 
@@ -364,7 +387,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn applied_state(
         &mut self,
     ) -> std::result::Result<(Option<LogId>, StoredMembership), StorageError> {
-        Ok((self.mark.last_applied, self.mark.membership.clone()))
+        Ok((
+            self.applied_state.last_applied,
+            self.applied_state.membership.clone(),
+        ))
     }
 
     async fn apply<I>(
@@ -377,30 +403,36 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
         if let Some(last) = entries.last() {
-            let durable = self.durable.reaches(last.log_id.index).await;
+            let durable = self
+                .durable_index
+                .wait_until_durable(last.log_id.index)
+                .await;
             durable.map_err(|error| StorageIOError::write_logs(AnyError::error(&error)))?;
-            self.facts.leases_end_before(last.log_id.index).await;
+            self.read_state
+                .wait_for_leases_before(last.log_id.index)
+                .await;
             // This must happen before any session gets a response because of these entries.
-            self.facts.committed(last.log_id.index);
+            self.read_state.raise_commit_index(last.log_id.index);
         }
         self.apply_entries(entries)
             .await
-            .map_err(|error| failed(ErrorSubject::StateMachine, ErrorVerb::Write, &error))
+            .map_err(|error| storage_error(ErrorSubject::StateMachine, ErrorVerb::Write, &error))
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         SnapshotBuilder {
             frozen: Some(self.freeze().await),
             snapshots: self.snapshots.clone(),
-            meta: snapshot_meta(&self.mark),
-            scrubbed: self.scrubbed.clone(),
+            meta: snapshot_meta(&self.applied_state),
+            scrub_report: self.scrub_report.clone(),
         }
     }
 
     async fn begin_receiving_snapshot(&mut self) -> std::result::Result<Box<File>, StorageError> {
-        let created = Shortage::retry(|| self.snapshots.create_receive_file()).await;
-        let file = created
-            .map_err(|error| failed(ErrorSubject::Snapshot(None), ErrorVerb::Write, &error))?;
+        let created = ShortageRetry::retry(|| self.snapshots.create_receive_file()).await;
+        let file = created.map_err(|error| {
+            storage_error(ErrorSubject::Snapshot(None), ErrorVerb::Write, &error)
+        })?;
         Ok(Box::new(File::from_std(file)))
     }
 
@@ -411,18 +443,21 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     ) -> std::result::Result<(), StorageError> {
         let subject = ErrorSubject::Snapshot(Some(meta.signature()));
         let file = snapshot.into_std().await;
-        let installed = self.install(meta, file).await;
-        installed.map_err(|error| failed(subject, ErrorVerb::Write, &error))?;
-        tracing::info!(index = applied_index(&self.mark), "snapshot installed");
+        let installed = self.install_snapshot_file(meta, file).await;
+        installed.map_err(|error| storage_error(subject, ErrorVerb::Write, &error))?;
+        tracing::info!(
+            index = applied_index(&self.applied_state),
+            "snapshot installed"
+        );
         Ok(())
     }
 
     async fn get_current_snapshot(
         &mut self,
     ) -> std::result::Result<Option<Snapshot>, StorageError> {
-        let failed = |error| failed(ErrorSubject::Snapshot(None), ErrorVerb::Read, &error);
-        self.tables.settle().await.map_err(failed)?;
-        Shortage::retry(|| aside(|| self.export()))
+        let failed = |error| storage_error(ErrorSubject::Snapshot(None), ErrorVerb::Read, &error);
+        self.tables.wait_for_write().await.map_err(failed)?;
+        ShortageRetry::retry(|| block_in_place(|| self.open_current_snapshot()))
             .await
             .map_err(failed)
     }
@@ -434,7 +469,7 @@ pub struct SnapshotBuilder {
     frozen: Option<Result<Option<FrozenCheckpoint>>>,
     snapshots: SnapshotFiles,
     meta: SnapshotMeta,
-    scrubbed: Arc<ScrubReport>,
+    scrub_report: Arc<ScrubReport>,
 }
 
 impl SnapshotBuilder {
@@ -444,7 +479,7 @@ impl SnapshotBuilder {
         frozen: Result<Option<FrozenCheckpoint>>,
         snapshots: &SnapshotFiles,
         meta: SnapshotMeta,
-        scrubbed: &ScrubReport,
+        scrub_report: &ScrubReport,
     ) -> Result<SnapshotMeta> {
         let index = meta.last_log_id.map_or(0, |id| id.index);
         let Some(frozen) = frozen? else {
@@ -464,7 +499,7 @@ impl SnapshotBuilder {
                 Ok(SnapshotMeta::default())
             }
             Err(error) => {
-                note_damage(scrubbed, error)?;
+                record_table_damage(scrub_report, error)?;
                 Ok(SnapshotMeta::default())
             }
         }
@@ -475,24 +510,26 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     /// openraft uses only the metadata that a build returns, so the file is not opened.
     async fn build_snapshot(&mut self) -> std::result::Result<Snapshot, StorageError> {
         let (snapshots, meta) = (self.snapshots.clone(), self.meta.clone());
-        let (frozen, scrubbed) = (
+        let (frozen, scrub_report) = (
             self.frozen.take().unwrap_or(Ok(None)),
-            self.scrubbed.clone(),
+            self.scrub_report.clone(),
         );
-        let built =
-            tokio::task::spawn_blocking(move || Self::write(frozen, &snapshots, meta, &scrubbed));
+        let built = tokio::task::spawn_blocking(move || {
+            Self::write(frozen, &snapshots, meta, &scrub_report)
+        });
         let subject = ErrorSubject::Snapshot(Some(self.meta.signature()));
         let built = built.await.map_err(|error| {
             StorageIOError::new(subject.clone(), ErrorVerb::Write, AnyError::new(&error))
         })?;
-        let failed = |error| failed(subject.clone(), ErrorVerb::Write, &error);
+        let failed = |error| storage_error(subject.clone(), ErrorVerb::Write, &error);
         let meta = built.map_err(failed)?;
         let null = Path::new("/dev/null");
-        let opened = Shortage::retry(|| std::fs::File::open(null).map_err(Error::io("open", null)));
-        let nothing = File::from_std(opened.await.map_err(failed)?);
+        let opened =
+            ShortageRetry::retry(|| std::fs::File::open(null).map_err(Error::io("open", null)));
+        let empty_file = File::from_std(opened.await.map_err(failed)?);
         Ok(Snapshot {
             meta,
-            snapshot: Box::new(nothing),
+            snapshot: Box::new(empty_file),
         })
     }
 }
@@ -500,14 +537,14 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 /// Waits for the end of a [resource shortage](ErrorClass::ResourceShortage). openraft stops the member at any error of the
 /// state machine, so a call that cannot report a temporary failure has to wait.
 #[derive(Default)]
-struct Shortage {
+struct ShortageRetry {
     is_logged: bool,
 }
 
-impl Shortage {
+impl ShortageRetry {
     /// Repeats an attempt for as long as a shortage makes it fail.
     async fn retry<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-        let mut shortage = Shortage::default();
+        let mut shortage = ShortageRetry::default();
         loop {
             match attempt() {
                 Ok(done) => return Ok(done),
@@ -533,25 +570,25 @@ fn incarnation_of(db: &RegistrationDb, member: MemberId) -> u64 {
     db.member(member).map_or(0, |row| row.incarnation)
 }
 
-fn applied_index(mark: &AppliedMark) -> u64 {
-    mark.last_applied.map_or(0, |id| id.index)
+fn applied_index(applied_state: &AppliedState) -> u64 {
+    applied_state.last_applied.map_or(0, |id| id.index)
 }
 
-fn snapshot_meta(mark: &AppliedMark) -> SnapshotMeta {
-    let snapshot_id = mark.last_applied.map_or_else(String::new, |id| {
+fn snapshot_meta(applied_state: &AppliedState) -> SnapshotMeta {
+    let snapshot_id = applied_state.last_applied.map_or_else(String::new, |id| {
         format!(
             "{}-{}-{}",
             id.leader_id.term, id.leader_id.node_id, id.index
         )
     });
     SnapshotMeta {
-        last_log_id: mark.last_applied,
-        last_membership: mark.membership.clone(),
+        last_log_id: applied_state.last_applied,
+        last_membership: applied_state.membership.clone(),
         snapshot_id,
     }
 }
 
-fn failed(subject: ErrorSubject<u64>, verb: ErrorVerb, error: &Error) -> StorageError {
+fn storage_error(subject: ErrorSubject<u64>, verb: ErrorVerb, error: &Error) -> StorageError {
     StorageIOError::new(subject, verb, AnyError::error(error)).into()
 }
 
@@ -567,21 +604,21 @@ mod tests {
 
     use super::*;
     use crate::cluster::identity::IdentityFile;
-    use crate::config::Forming;
-    use crate::owner::{Room, SessionOwner};
-    use crate::peer::identity::handshake::Me;
-    use crate::testing::{create, run};
+    use crate::config::BootstrapMode;
+    use crate::owner::{BatchBudget, SessionOwner};
+    use crate::peer::identity::handshake::LocalIdentity;
+    use crate::testing::{create_topic, run};
     use crate::types::LeaderId;
 
     /// Records up to which index the log is known to be committed when its batches are reported.
-    struct Watcher {
-        facts: Arc<LogFacts>,
+    struct RecordingOwner {
+        read_state: Arc<ReadState>,
         committed: Vec<u64>,
     }
 
-    impl SessionOwner for Watcher {
-        fn loaded(&mut self, _: MemberId, _: u64, _: &RegistrationDb) {}
-        fn replaced(&mut self, _: MemberId, _: u64, _: &RegistrationDb) {}
+    impl SessionOwner for RecordingOwner {
+        fn on_loaded(&mut self, _: MemberId, _: u64, _: &RegistrationDb) {}
+        fn on_replaced(&mut self, _: MemberId, _: u64, _: &RegistrationDb) {}
         fn has_more(&self) -> bool {
             false
         }
@@ -590,53 +627,54 @@ mod tests {
             _: u64,
             _: u64,
             _: UnixMillis,
-            _: Room,
+            _: BatchBudget,
             _: &RegistrationDb,
         ) -> Vec<Event> {
             Vec::new()
         }
-        fn committed(&mut self, _: u64, _: u64, _: &[(u32, Refusal)]) {}
-        fn applied(&mut self, _: Vec<Notification>, _: &RegistrationDb) -> bool {
-            self.committed.push(self.facts.committed_index());
+        fn on_committed(&mut self, _: u64, _: u64, _: &[(u32, Refusal)]) {}
+        fn on_applied(&mut self, _: Vec<Notification>, _: &RegistrationDb) -> bool {
+            self.committed.push(self.read_state.commit_index());
             false
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_entry_is_applied_when_the_leases_before_it_have_ended() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::open(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path()).unwrap();
         let log = LogStore::new(store.log()).unwrap();
         let mut state_machine = StateMachine::load(&store, &log).unwrap();
-        let begun = tokio::time::Instant::now();
-        assert!(log.facts().leases().grant(2, 6, begun.into_std()));
+        let started_at = tokio::time::Instant::now();
+        assert!(log.read_state().leases().grant(2, 6, started_at.into_std()));
         for (index, waits) in [(6, false), (7, true)] {
             let entry = Entry {
                 log_id: LogId::new(LeaderId::new(1, 1), index),
                 payload: EntryPayload::Blank,
             };
             state_machine.apply([entry]).await.unwrap();
-            assert_eq!(!begun.elapsed().is_zero(), waits, "entry {index}");
+            assert_eq!(!started_at.elapsed().is_zero(), waits, "entry {index}");
         }
     }
 
     /// A session gets its response while its entry is being applied. A read that begins then, at any member, must see
     /// the entry.
     #[tokio::test]
-    async fn an_entry_counts_as_committed_before_its_sessions_are_answered() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::open(folder.path()).unwrap();
+    async fn an_entry_counts_as_committed_before_its_sessions_get_a_response() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path()).unwrap();
         let log = LogStore::new(store.log()).unwrap();
         let mut state_machine = StateMachine::load(&store, &log).unwrap();
-        let (file, identity) = IdentityFile::open(folder.path(), "a", &Forming::Alone).unwrap();
+        let (file, identity) =
+            IdentityFile::open(dir.path(), "a", &BootstrapMode::SingleMember).unwrap();
         let incarnation = identity.incarnation;
-        let watcher = Arc::new(Mutex::new(Watcher {
-            facts: log.facts(),
+        let recorder = Arc::new(Mutex::new(RecordingOwner {
+            read_state: log.read_state(),
             committed: Vec::new(),
         }));
-        let owner = SharedOwner::new(watcher.clone(), Arc::default());
-        let me = Arc::new(Me::new("a", 1).unwrap());
-        state_machine.serve(1, owner, Incarnation::of(file, identity, me));
+        let owner = SharedOwner::new(recorder.clone(), Arc::default());
+        let me = Arc::new(LocalIdentity::new("a", 1).unwrap());
+        state_machine.attach_owner(1, owner, Incarnation::new(file, identity, me));
         let batch = MemberBatch {
             member: 1,
             incarnation,
@@ -661,7 +699,7 @@ mod tests {
             payload: EntryPayload::Normal(Arc::new(proposal)),
         };
         state_machine.apply([entry]).await.unwrap();
-        let committed = &watcher.lock().unwrap().committed;
+        let committed = &recorder.lock().unwrap().committed;
         assert!(
             !committed.is_empty() && committed.iter().all(|index| *index == 7),
             "{committed:?}"
@@ -670,33 +708,36 @@ mod tests {
 
     /// The data path was restored from an older copy, and the cluster has recorded later incarnations.
     #[tokio::test]
-    async fn an_incarnation_that_another_process_has_used_is_left() {
+    async fn an_incarnation_that_another_process_has_used_is_skipped() {
         for (later, proposed, expected) in [(0, true, 0), (0, false, 1), (3, false, 4)] {
-            let folder = tempfile::tempdir().unwrap();
-            let store = Store::open(folder.path()).unwrap();
+            let dir = tempfile::tempdir().unwrap();
+            let store = Store::open(dir.path()).unwrap();
             let log = LogStore::new(store.log()).unwrap();
             let mut state_machine = StateMachine::load(&store, &log).unwrap();
-            let (file, identity) = IdentityFile::open(folder.path(), "a", &Forming::Alone).unwrap();
-            let began = identity.incarnation;
-            let watcher = Arc::new(Mutex::new(Watcher {
-                facts: log.facts(),
+            let (file, identity) =
+                IdentityFile::open(dir.path(), "a", &BootstrapMode::SingleMember).unwrap();
+            let first_incarnation = identity.incarnation;
+            let recorder = Arc::new(Mutex::new(RecordingOwner {
+                read_state: log.read_state(),
                 committed: Vec::new(),
             }));
-            let me = Arc::new(Me::new("a", 1).unwrap());
-            let incarnation = Incarnation::of(file, identity, me);
-            let current = incarnation.watch();
-            let owner = SharedOwner::new(watcher, Arc::default());
-            state_machine.serve(1, owner, incarnation);
+            let me = Arc::new(LocalIdentity::new("a", 1).unwrap());
+            let incarnation = Incarnation::new(file, identity, me);
+            let current = incarnation.subscribe();
+            let owner = SharedOwner::new(recorder, Arc::default());
+            state_machine.attach_owner(1, owner, incarnation);
             if proposed {
-                state_machine.state().proposes_under(began);
+                state_machine
+                    .state()
+                    .set_proposing_incarnation(first_incarnation);
             }
             let proposal = Proposal {
                 batches: vec![MemberBatch {
                     member: 1,
-                    incarnation: began + later,
+                    incarnation: first_incarnation + later,
                     sequence: 1,
                     at: 1,
-                    events: vec![create("orders")],
+                    events: vec![create_topic("orders")],
                 }],
                 leader_events: Vec::new(),
             };
@@ -705,15 +746,19 @@ mod tests {
                 payload: EntryPayload::Normal(Arc::new(proposal)),
             };
             state_machine.apply([entry]).await.unwrap();
-            assert_eq!(*current.borrow(), began + expected, "{later} {proposed}");
+            assert_eq!(
+                *current.borrow(),
+                first_incarnation + expected,
+                "{later} {proposed}"
+            );
         }
     }
 
     /// A peer may need a snapshot immediately, even when nothing new can be applied.
     #[tokio::test]
     async fn a_snapshot_is_taken_if_all_files_were_damaged() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::open(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path()).unwrap();
         let log = LogStore::new(store.log()).unwrap();
         let mut state_machine = StateMachine::load(&store, &log).unwrap();
         let log_id = LogId::new(LeaderId::new(1, 1), 7);
@@ -740,11 +785,11 @@ mod tests {
     #[test]
     fn nothing_is_applied_or_counts_as_committed_before_the_log_is_durable() {
         run(async {
-            let folder = tempfile::tempdir().unwrap();
-            let store = Store::open(folder.path()).unwrap();
+            let dir = tempfile::tempdir().unwrap();
+            let store = Store::open(dir.path()).unwrap();
             let log = LogStore::new(store.log()).unwrap();
             let mut state_machine = StateMachine::load(&store, &log).unwrap();
-            let (state, facts) = (state_machine.state(), log.facts());
+            let (state, read_state) = (state_machine.state(), log.read_state());
             let create = |index, topic: &str| Entry {
                 log_id: LogId::new(LeaderId::new(1, 1), index),
                 payload: EntryPayload::Normal(Arc::new(Proposal {
@@ -753,26 +798,26 @@ mod tests {
                         incarnation: 1,
                         sequence: index - 6,
                         at: 1,
-                        events: vec![create(topic)],
+                        events: vec![create_topic(topic)],
                     }],
                     leader_events: Vec::new(),
                 })),
             };
             let topics = || state.read(|db| db.topics().count());
-            let synced = log.durable_index().written(7);
+            let synced = log.durable_index().record_written(7);
             {
                 let mut applied = pin!(state_machine.apply([create(7, "orders")]));
                 let early = tokio::time::timeout(Duration::from_secs(60), applied.as_mut());
                 assert!(early.await.is_err(), "applied before the sync");
-                assert_eq!((topics(), facts.committed_index()), (0, 0));
+                assert_eq!((topics(), read_state.commit_index()), (0, 0));
                 synced(Ok(()));
                 applied.await.unwrap();
             }
-            assert_eq!((topics(), facts.committed_index()), (1, 7));
-            log.durable_index().written(8)(Err(std::io::Error::other("broken")));
+            assert_eq!((topics(), read_state.commit_index()), (1, 7));
+            log.durable_index().record_written(8)(Err(std::io::Error::other("broken")));
             let failed = state_machine.apply([create(8, "clicks")]).await;
             assert!(failed.is_err());
-            assert_eq!((topics(), facts.committed_index()), (1, 7));
+            assert_eq!((topics(), read_state.commit_index()), (1, 7));
         });
     }
 
@@ -784,7 +829,7 @@ mod tests {
             (vec![OutOfMemory, PermissionDenied], false),
         ] {
             let mut errors = errors.into_iter();
-            let outcome = Shortage::retry(|| match errors.next() {
+            let outcome = ShortageRetry::retry(|| match errors.next() {
                 Some(kind) => Err(Error::io("open", Path::new("file"))(kind.into())),
                 None => Ok(()),
             });

@@ -11,113 +11,120 @@ use raftlookupd_storage::registry::db::{Change, RegistrationDb};
 use raftlookupd_storage::{Error, Result};
 use tokio::task::JoinHandle;
 
-use crate::consensus::blocking::aside;
+use crate::consensus::blocking::block_in_place;
 use crate::consensus::registry_state::RegistryState;
 use crate::consensus::upkeep::scrub::ScrubReport;
 
 /// Interval between checks whether a snapshot still holds the tables frozen.
-pub(super) const FREEZE_INTERVAL: Duration = Duration::from_millis(20);
+pub(super) const FREEZE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Writes the state machine's changes to the registry's tables.
-pub(super) struct Tables {
+pub(super) struct CheckpointWriter {
     store: CheckpointStore,
     state: Arc<RegistryState>,
     /// The write that is in progress while further entries are applied.
-    writing: Option<JoinHandle<Result<()>>>,
+    pending_write: Option<JoinHandle<Result<()>>>,
     report: Arc<ScrubReport>,
 }
 
-impl Tables {
+impl CheckpointWriter {
     pub(super) fn new(
         store: CheckpointStore,
         state: Arc<RegistryState>,
         report: Arc<ScrubReport>,
-    ) -> Tables {
-        Tables {
+    ) -> CheckpointWriter {
+        CheckpointWriter {
             store,
             state,
-            writing: None,
+            pending_write: None,
             report,
         }
     }
 
     /// Collects changes, and writes them in the background once there are enough. `applied_state` is the position in
     /// the log after the changes.
-    pub(super) async fn note(&mut self, changes: Vec<Change>, mark: &[u8]) -> Result<()> {
+    pub(super) async fn record_changes(
+        &mut self,
+        changes: Vec<Change>,
+        applied_state: &[u8],
+    ) -> Result<()> {
         if !self
             .state
-            .read(|db| self.store.record_changes(db, changes, mark))
+            .read(|db| self.store.record_changes(db, changes, applied_state))
         {
             return Ok(());
         }
-        self.settle().await?;
-        let begun = aside(|| self.with_intact(mark, |db| self.store.begin_write(db)))?;
-        self.writing = begun.map(|begun| tokio::task::spawn_blocking(move || begun.finish()));
+        self.wait_for_write().await?;
+        let pending = block_in_place(|| {
+            self.with_intact_tables(applied_state, |db| self.store.begin_write(db))
+        })?;
+        self.pending_write =
+            pending.map(|pending| tokio::task::spawn_blocking(move || pending.finish()));
         Ok(())
     }
 
     /// Waits for the write in progress.
-    pub(super) async fn settle(&mut self) -> Result<()> {
-        let Some(writing) = self.writing.take() else {
+    pub(super) async fn wait_for_write(&mut self) -> Result<()> {
+        let Some(writing) = self.pending_write.take() else {
             return Ok(());
         };
         let lost = |_| Error::invariant("the registry's changes were not written");
         writing
             .await
             .map_err(lost)?
-            .or_else(|error| note_damage(&self.report, error))
+            .or_else(|error| record_table_damage(&self.report, error))
     }
 
     /// Freezes the tables for a snapshot; `None` if they are frozen already. Call
     /// [`wait_for_write`](Self::wait_for_write) first.
-    pub(super) fn freeze(&self, mark: &[u8]) -> Result<Option<FrozenCheckpoint>> {
-        self.with_intact(mark, |db| self.store.freeze(db, mark))
+    pub(super) fn freeze(&self, applied_state: &[u8]) -> Result<Option<FrozenCheckpoint>> {
+        self.with_intact_tables(applied_state, |db| self.store.freeze(db, applied_state))
     }
 
     /// Durably replaces the registry in the tables, once no snapshot holds them frozen. Call
     /// [`wait_for_write`](Self::wait_for_write) first.
-    pub(super) async fn install(&self, db: &RegistrationDb, mark: &[u8]) -> Result<()> {
+    pub(super) async fn install(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
         while self.store.is_frozen() {
-            tokio::time::sleep(FREEZE_INTERVAL).await;
+            tokio::time::sleep(FREEZE_POLL_INTERVAL).await;
         }
-        aside(|| {
+        block_in_place(|| {
             if self.report.take_tables_damaged() {
-                self.replace(db, mark)
+                self.rewrite_damaged(db, applied_state)
             } else {
-                self.store.install(db, mark)
+                self.store.install(db, applied_state)
             }
         })
     }
 
     /// Runs `call` with the registry, on intact tables. If the tables are known to be damaged, or `call` finds damage,
     /// they are rewritten first. Frozen tables are left alone, and `call` does nothing to them.
-    fn with_intact<T>(
+    fn with_intact_tables<T>(
         &self,
-        mark: &[u8],
+        applied_state: &[u8],
         call: impl Fn(&RegistrationDb) -> Result<T>,
     ) -> Result<T> {
         self.state.read(|db| {
             if !self.store.is_frozen() && self.report.take_tables_damaged() {
-                self.replace(db, mark)?;
+                self.rewrite_damaged(db, applied_state)?;
             }
             call(db).or_else(|error| {
-                note_damage(&self.report, error)?;
-                self.replace(db, mark)?;
+                record_table_damage(&self.report, error)?;
+                self.rewrite_damaged(db, applied_state)?;
                 call(db)
             })
         })
     }
 
-    fn replace(&self, db: &RegistrationDb, mark: &[u8]) -> Result<()> {
-        self.store.replace_damaged(db, mark)?;
-        self.report.tables_replaced();
+    fn rewrite_damaged(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
+        self.store.replace_damaged(db, applied_state)?;
+        self.report.record_tables_rewritten();
         tracing::info!("rewrote the registry's tables");
         Ok(())
     }
 }
 
 /// Schedules damaged tables to be rewritten before they are next used.
-pub(super) fn note_damage(report: &ScrubReport, error: Error) -> Result<()> {
+pub(super) fn record_table_damage(report: &ScrubReport, error: Error) -> Result<()> {
     if !error.is_damage() {
         return Err(error);
     }
@@ -126,7 +133,7 @@ pub(super) fn note_damage(report: &ScrubReport, error: Error) -> Result<()> {
         "the registry's tables are damaged, but the registry in memory is not: rewriting them; check \
          the disk of this member"
     );
-    report.tables_damaged();
+    report.record_table_damage();
     Ok(())
 }
 
@@ -139,34 +146,34 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
-    use crate::testing::{create, run};
+    use crate::testing::{create_topic, run};
 
     /// The tables of an empty registry.
-    fn tables_in(store: &Store) -> Tables {
+    fn tables_in(store: &Store) -> CheckpointWriter {
         let (_applied, point) = watch::channel(Default::default());
         let state = Arc::new(RegistryState::new(RegistrationDb::new(), point));
-        Tables::new(store.checkpoint(), state, Arc::default())
+        CheckpointWriter::new(store.checkpoint(), state, Arc::default())
     }
 
     #[test]
     fn frozen_tables_are_not_replaced() {
         run(async {
-            let folder = tempfile::tempdir().unwrap();
-            let store = Store::open(folder.path()).unwrap();
+            let dir = tempfile::tempdir().unwrap();
+            let store = Store::open(dir.path()).unwrap();
             let tables = tables_in(&store);
             let frozen = tables.freeze(b"1").unwrap().unwrap();
-            tables.report.tables_damaged();
+            tables.report.record_table_damage();
             assert!(tables.freeze(b"1").unwrap().is_none());
-            let aside = folder.path().join("sled.damaged");
-            assert!(!aside.exists(), "replaced by a freeze");
+            let damaged_dir = dir.path().join("sled.damaged");
+            assert!(!damaged_dir.exists(), "replaced by a freeze");
 
             let db = RegistrationDb::new();
             let mut installed = pin!(tables.install(&db, b"2"));
             let early = tokio::time::timeout(Duration::from_secs(1), installed.as_mut());
-            assert!(early.await.is_err() && !aside.exists());
+            assert!(early.await.is_err() && !damaged_dir.exists());
             drop(frozen);
             installed.await.unwrap();
-            assert!(aside.exists());
+            assert!(damaged_dir.exists());
             let loaded = store.checkpoint().load().unwrap().unwrap();
             assert_eq!(loaded.applied_state, b"2");
         });
@@ -174,13 +181,13 @@ mod tests {
 
     #[tokio::test]
     async fn tables_that_a_write_finds_damaged_are_rewritten() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::open(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path()).unwrap();
         let mut tables = tables_in(&store);
         let (state, report) = (tables.state.clone(), tables.report.clone());
         let apply = |sequence: u64| {
             // Enough to be written.
-            let topics = (0..5000).map(|number| create(&format!("t{sequence}-{number}")));
+            let topics = (0..5000).map(|number| create_topic(&format!("t{sequence}-{number}")));
             let batch = MemberBatch {
                 member: 1,
                 incarnation: 1,
@@ -194,19 +201,19 @@ mod tests {
             };
             state.write(|db| db.apply(&proposal)).unwrap().changes
         };
-        tables.note(apply(1), b"1").await.unwrap();
-        tables.settle().await.unwrap();
+        tables.record_changes(apply(1), b"1").await.unwrap();
+        tables.wait_for_write().await.unwrap();
         let damage = Error::Corrupt {
-            path: folder.path().into(),
+            path: dir.path().into(),
             what: "a page cannot be read".into(),
         };
-        tables.writing = Some(tokio::spawn(async { Err(damage) }));
-        tables.note(apply(2), b"2").await.unwrap();
-        assert_eq!(report.counts().tables, 1);
-        assert!(folder.path().join("sled.damaged").exists());
-        tables.note(apply(3), b"3").await.unwrap();
-        tables.settle().await.unwrap();
-        assert_eq!(report.counts().tables, 1);
+        tables.pending_write = Some(tokio::spawn(async { Err(damage) }));
+        tables.record_changes(apply(2), b"2").await.unwrap();
+        assert_eq!(report.counts().table_damage, 1);
+        assert!(dir.path().join("sled.damaged").exists());
+        tables.record_changes(apply(3), b"3").await.unwrap();
+        tables.wait_for_write().await.unwrap();
+        assert_eq!(report.counts().table_damage, 1);
         let loaded = store.checkpoint().load().unwrap().unwrap();
         assert_eq!(loaded.applied_state, b"3");
         assert_eq!(
@@ -214,8 +221,8 @@ mod tests {
             state.read(RegistrationDb::state_hash)
         );
         // An I/O error, unlike damage, is fatal.
-        let failure = Error::io("write to", folder.path())(std::io::Error::from_raw_os_error(5));
-        tables.writing = Some(tokio::spawn(async { Err(failure) }));
-        assert!(tables.note(apply(4), b"4").await.is_err());
+        let failure = Error::io("write to", dir.path())(std::io::Error::from_raw_os_error(5));
+        tables.pending_write = Some(tokio::spawn(async { Err(failure) }));
+        assert!(tables.record_changes(apply(4), b"4").await.is_err());
     }
 }

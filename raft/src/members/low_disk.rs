@@ -11,58 +11,58 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::consensus::registry_state::RegistryState;
-use crate::members::handover::Stayed;
-use crate::members::membership::Membership;
-use crate::peer::client::ANSWER;
+use crate::members::handover::TransferError;
+use crate::members::membership::MembershipCoordinator;
+use crate::peer::client::RPC_TIMEOUT;
 use crate::peer::message::DiskStateRequest;
 use crate::write::batcher::Batcher;
-use crate::write::space::DiskSpace;
+use crate::write::space::ResourceLimits;
 
 /// Interval between checks.
-const INTERVAL: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Pause after a failed attempt to transfer leadership.
-const PAUSE: Duration = Duration::from_secs(10);
+const TRANSFER_BACKOFF: Duration = Duration::from_secs(10);
 
 /// Watches this member's disk and the leader's.
-pub(crate) struct LowDisk {
-    pub(crate) space: Arc<DiskSpace>,
+pub(crate) struct LowDiskMonitor {
+    pub(crate) resource_limits: Arc<ResourceLimits>,
     pub(crate) state: Arc<RegistryState>,
-    pub(crate) membership: Arc<Membership>,
+    pub(crate) membership: Arc<MembershipCoordinator>,
     pub(crate) batcher: Arc<Batcher>,
 }
 
-impl LowDisk {
+impl LowDiskMonitor {
     /// Runs until the member stops.
     pub(crate) async fn run(self) {
         let mut not_before = Instant::now();
         loop {
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             let view = &self.membership.view;
-            if let Some((leader, node)) = view.other_leader() {
+            if let Some((leader, node)) = view.remote_leader() {
                 if let Ok(disk) = self
                     .membership
                     .peers
-                    .call(leader, &node, DiskStateRequest, ANSWER)
+                    .call(leader, &node, DiskStateRequest, RPC_TIMEOUT)
                     .await
-                    && self.space.note_leader(!disk.has_space)
+                    && self.resource_limits.set_leader_low(!disk.has_space)
                 {
                     self.batcher.wake();
                 }
                 continue;
             }
-            self.space.note_leader(false);
+            self.resource_limits.set_leader_low(false);
             if let Some(reason) = self.reason_to_step_down()
-                && view.leads()
+                && view.is_leader()
                 && Instant::now() >= not_before
             {
-                not_before = Instant::now() + self.hand_on(reason).await;
+                not_before = Instant::now() + self.transfer_leadership(reason).await;
             }
         }
     }
 
     fn reason_to_step_down(&self) -> Option<&'static str> {
-        if !self.space.state().takes_writes() {
+        if !self.resource_limits.disk_state().accepts_writes() {
             Some("this member's disk or memory is almost full, or its disk hangs")
         } else if self.state.is_diverged() {
             Some("this member's registry has diverged from the cluster's")
@@ -72,22 +72,22 @@ impl LowDisk {
     }
 
     /// Transfers leadership to another voter. Returns the pause before the next attempt.
-    async fn hand_on(&self, reason: &str) -> Duration {
-        let _changing = self.membership.changing.lock().await;
-        match self.membership.handover.hand_over(None).await {
+    async fn transfer_leadership(&self, reason: &str) -> Duration {
+        let _changing = self.membership.change_lock.lock().await;
+        match self.membership.leadership_transfer.transfer(None).await {
             Ok(_) => {
                 tracing::info!("transferred leadership: {reason}");
                 Duration::ZERO
             }
             // The other voters reject the transfer until they have found that their registries match.
-            Err(Stayed::NoHeir) if self.state.is_diverged() => Duration::ZERO,
-            Err(Stayed::NoHeir) => {
+            Err(TransferError::NoTransferee) if self.state.is_diverged() => Duration::ZERO,
+            Err(TransferError::NoTransferee) => {
                 tracing::debug!("no other voter can accept writes");
-                PAUSE
+                TRANSFER_BACKOFF
             }
-            Err(stayed) => {
-                tracing::warn!(%stayed, "{reason}, and leadership could not be transferred");
-                PAUSE
+            Err(transfer_error) => {
+                tracing::warn!(stayed = %transfer_error, "{reason}, and leadership could not be transferred");
+                TRANSFER_BACKOFF
             }
         }
     }

@@ -16,96 +16,98 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::error::Elapsed;
 
-use crate::change::{Changed, MembershipChange, Progress};
-use crate::cluster::view::View;
+use crate::change::{AffectedMember, MembershipChange, ReplicationProgress};
+use crate::cluster::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
-use crate::members::handover::Handover;
-use crate::members::steps::{self, MembershipStep, Objection, ProbedMember};
-use crate::peer::client::{ANSWER, FIRST_ANSWER, PeerClient};
+use crate::members::handover::LeadershipTransfer;
+use crate::members::steps::{self, MembershipStep, ProbedMember, UnsafeChange};
+use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, PeerClient, RPC_TIMEOUT};
 use crate::peer::message::{
     Hello, JoinResponse, PromoteRequest, RemoteError, RemovalNotice, RpcResult,
 };
-use crate::read::barrier::ReadRound;
+use crate::read::barrier::ReadIndexClient;
 use crate::types::{PeerNode, Raft, TypeConfig};
 use crate::write::proposer::Proposer;
 
 /// A learner that lags by at most this many entries may become a voter.
-const READY_LAG: u64 = 100;
+const MAX_PROMOTION_LAG_ENTRIES: u64 = 100;
 
 /// Timeout for one membership change. The requester then retries.
-const DEADLINE: Duration = Duration::from_secs(10);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a change waits for the previous change. The requester then retries.
-const TURN: Duration = Duration::from_millis(500);
+const CHANGE_LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The leader's side of membership changes.
-pub(crate) struct Membership {
-    pub(super) me: Hello,
+pub(crate) struct MembershipCoordinator {
+    pub(super) hello: Hello,
     cluster: u128,
     pub(super) raft: Raft,
-    pub(super) view: View,
+    pub(super) view: ClusterView,
     pub(super) peers: PeerClient,
     pub(super) state: Arc<RegistryState>,
     pub(super) proposer: Arc<Proposer>,
-    pub(super) handover: Arc<Handover>,
-    pub(super) rounds: Arc<ReadRound>,
-    pub(super) changing: Mutex<()>,
+    pub(super) leadership_transfer: Arc<LeadershipTransfer>,
+    pub(super) read_index_client: Arc<ReadIndexClient>,
+    pub(super) change_lock: Mutex<()>,
     /// Whether this member listens for connections from other members.
-    reachable: bool,
+    is_listening: bool,
 }
 
-impl Membership {
+impl MembershipCoordinator {
     pub(crate) fn new(
-        me: Hello,
+        hello: Hello,
         cluster: u128,
         state: Arc<RegistryState>,
-        handover: Arc<Handover>,
-        rounds: Arc<ReadRound>,
-        reachable: bool,
+        leadership_transfer: Arc<LeadershipTransfer>,
+        read_index_client: Arc<ReadIndexClient>,
+        is_listening: bool,
     ) -> Self {
-        Membership {
-            me,
+        MembershipCoordinator {
+            hello,
             cluster,
-            raft: handover.raft.clone(),
-            view: handover.view.clone(),
-            peers: handover.peers.clone(),
-            proposer: handover.proposer.clone(),
+            raft: leadership_transfer.raft.clone(),
+            view: leadership_transfer.view.clone(),
+            peers: leadership_transfer.peers.clone(),
+            proposer: leadership_transfer.proposer.clone(),
             state,
-            handover,
-            rounds,
-            changing: Mutex::const_new(()),
-            reachable,
+            leadership_transfer,
+            read_index_client,
+            change_lock: Mutex::const_new(()),
+            is_listening,
         }
     }
 
     /// Admits a member with an empty data path as a learner. The member must have been announced, or replace a member
     /// of the same name that has lost its disk. A retried request returns the same id.
-    pub(crate) async fn admit(&self, node: PeerNode) -> RpcResult<JoinResponse> {
-        let _one_at_a_time = self.changing.lock().await;
+    pub(crate) async fn admit_learner(&self, node: PeerNode) -> RpcResult<JoinResponse> {
+        let _guard = self.change_lock.lock().await;
         let members = self.view.nodes();
         let cluster = self.cluster;
         if let Some((id, _)) = members
             .iter()
-            .find(|(_, known)| known.instance == node.instance)
+            .find(|(_, existing)| existing.instance == node.instance)
         {
             return Ok(JoinResponse { cluster, id: *id });
         }
-        if !self.rounds.leads().await {
+        if !self.read_index_client.confirm_leadership().await {
             return Err(RemoteError::NotLeader);
         }
-        let announced = members.iter().find(|(_, known)| known.name == node.name);
-        let Some((_, known)) = announced else {
-            return Err(RemoteError::Refused(not_expected(&node)));
+        let announced = members
+            .iter()
+            .find(|(_, existing)| existing.name == node.name);
+        let Some((_, existing)) = announced else {
+            return Err(RemoteError::Rejected(not_announced_message(&node)));
         };
         let (id, name, address) = (self.next_id(&members), &node.name, &node.address);
-        if let Some((id, known)) = announced.filter(|(_, known)| known.is_announced()) {
-            check_announced(known, &node)?;
+        if let Some((id, existing)) = announced.filter(|(_, existing)| existing.is_announced()) {
+            check_announced_address(existing, &node)?;
             tracing::info!(id, name, address, "an announced member joined as a learner");
             self.set_node(*id, node).await?;
             return Ok(JoinResponse { cluster, id: *id });
         }
         self.check_name_is_free(&node, &members).await?;
-        let old = known.address.as_str();
+        let old = existing.address.as_str();
         tracing::info!(
             id,
             name,
@@ -127,7 +129,7 @@ impl Membership {
 
     async fn add_learner(&self, id: MemberId, node: PeerNode) -> RpcResult<()> {
         let added = self.raft.add_learner(id, node, false);
-        settled(tokio::time::timeout(DEADLINE, added).await)
+        to_rpc_result(tokio::time::timeout(CHANGE_TIMEOUT, added).await)
     }
 
     async fn set_node(&self, id: MemberId, node: PeerNode) -> RpcResult<()> {
@@ -142,15 +144,22 @@ impl Membership {
         node: &PeerNode,
         members: &BTreeMap<MemberId, PeerNode>,
     ) -> RpcResult<()> {
-        for known in members.values().filter(|known| known.name == node.name) {
-            let answer = self
+        for existing in members
+            .values()
+            .filter(|existing| existing.name == node.name)
+        {
+            let response = self
                 .peers
-                .ask(&known.address, self.me.clone(), FIRST_ANSWER)
+                .call_address(
+                    &existing.address,
+                    self.hello.clone(),
+                    CONNECT_AND_RPC_TIMEOUT,
+                )
                 .await;
-            if answer.is_ok_and(|answer| answer.me.instance == known.instance) {
+            if response.is_ok_and(|response| response.identity.instance == existing.instance) {
                 return Err(RemoteError::NameTaken {
-                    name: known.name.clone(),
-                    address: known.address.clone(),
+                    name: existing.name.clone(),
+                    address: existing.address.clone(),
                 });
             }
         }
@@ -163,18 +172,18 @@ impl Membership {
         &self,
         PromoteRequest { id, address }: PromoteRequest,
     ) -> RpcResult<()> {
-        let _one_at_a_time = self.changing.lock().await;
-        self.complete_change().await?;
-        self.note_address(id, address).await?;
+        let _guard = self.change_lock.lock().await;
+        self.complete_interrupted_change().await?;
+        self.update_address(id, address).await?;
         let members = self.view.nodes();
         let Some(node) = members.get(&id) else {
-            return Err(RemoteError::Refused(format!(
+            return Err(RemoteError::Rejected(format!(
                 "member {id} is not a learner here"
             )));
         };
         let replaced: BTreeSet<MemberId> = members
             .iter()
-            .filter(|(other, known)| **other != id && known.name == node.name)
+            .filter(|(other, existing)| **other != id && existing.name == node.name)
             .map(|(other, _)| *other)
             .collect();
         if !self.view.voters().contains(&id) || !replaced.is_empty() {
@@ -189,44 +198,47 @@ impl Membership {
         if removals.is_empty() {
             Ok(())
         } else {
-            self.proposer.submit_own(removals).await
+            self.proposer.submit_leader_events(removals).await
         }
     }
 
     /// Makes a learner that has caught up a voter, replacing these members.
     async fn make_voter(&self, id: MemberId, replaced: &BTreeSet<MemberId>) -> RpcResult<()> {
-        let lag = self.handover.lag(id).filter(|lag| *lag <= READY_LAG);
+        let lag = self
+            .leadership_transfer
+            .lag(id)
+            .filter(|lag| *lag <= MAX_PROMOTION_LAG_ENTRIES);
         if lag.is_none() {
-            return Err(RemoteError::Refused("it has not caught up yet".into()));
+            return Err(RemoteError::Rejected("it has not caught up yet".into()));
         }
         let steps = match replaced.first() {
             None => vec![None],
             Some(_) => replaced.iter().copied().map(Some).collect(),
         };
-        let seen = self.probe_members(&self.view.nodes()).await;
+        let probed = self.probe_members(&self.view.nodes()).await;
         for replaces in steps {
             let step = MembershipStep::Promote {
                 learner: id,
                 replaces,
             };
-            steps::check(&seen, step, true)
-                .map_err(|objection| RemoteError::Refused(objection.to_string()))?;
+            steps::check(&probed, step, true)
+                .map_err(|unsafe_change| RemoteError::Rejected(unsafe_change.to_string()))?;
         }
         let mut voters = self.view.voters();
         voters.insert(id);
         voters.retain(|voter| !replaced.contains(voter));
         self.change(ChangeMembers::ReplaceAllVoters(voters)).await?;
-        let mut gone: BTreeSet<MemberId> = self.view.nodes().into_keys().collect();
-        gone.retain(|id| replaced.contains(id));
-        if gone.is_empty() {
+        let mut to_remove: BTreeSet<MemberId> = self.view.nodes().into_keys().collect();
+        to_remove.retain(|id| replaced.contains(id));
+        if to_remove.is_empty() {
             return Ok(());
         }
-        self.change(ChangeMembers::RemoveNodes(gone)).await
+        self.change(ChangeMembers::RemoveNodes(to_remove)).await
     }
 
     /// Replaces the node's address. This is safe because the handshake names the recipient, so
     /// another member at that address refuses the connection.
-    async fn note_address(&self, id: MemberId, address: String) -> RpcResult<()> {
+    async fn update_address(&self, id: MemberId, address: String) -> RpcResult<()> {
         let node = self.view.node(id);
         let Some(moved) = node.filter(|node| node.address != address) else {
             return Ok(());
@@ -243,56 +255,63 @@ impl Membership {
 
     pub(super) async fn change(&self, change: ChangeMembers<MemberId, PeerNode>) -> RpcResult<()> {
         let changed = self.raft.change_membership(change, false);
-        settled(tokio::time::timeout(DEADLINE, changed).await)
+        to_rpc_result(tokio::time::timeout(CHANGE_TIMEOUT, changed).await)
     }
 
     /// Like [`change`](Self::change), but removed voters stay as learners.
-    pub(super) async fn change_keeping(
+    pub(super) async fn change_retaining_learners(
         &self,
         change: ChangeMembers<MemberId, PeerNode>,
     ) -> RpcResult<()> {
         let changed = self.raft.change_membership(change, true);
-        settled(tokio::time::timeout(DEADLINE, changed).await)
+        to_rpc_result(tokio::time::timeout(CHANGE_TIMEOUT, changed).await)
     }
 
     /// Applies an operator's change. After [`RemoteError::NotLeader`], the outcome is unknown: either nothing was done,
     /// or the change is in the log and undecided. The caller retries it at the leader.
-    pub(crate) async fn change_for_operator(&self, change: MembershipChange) -> RpcResult<Changed> {
+    pub(crate) async fn apply_operator_change(
+        &self,
+        change: MembershipChange,
+    ) -> RpcResult<AffectedMember> {
         // Without a quorum, the change before this one may never end.
-        let turn = tokio::time::timeout(TURN, self.changing.lock()).await;
-        let Ok(_one_at_a_time) = turn else {
+        let lock_result = tokio::time::timeout(CHANGE_LOCK_TIMEOUT, self.change_lock.lock()).await;
+        let Ok(_guard) = lock_result else {
             return Err(RemoteError::NotLeader);
         };
-        if !self.rounds.leads().await {
+        if !self.read_index_client.confirm_leadership().await {
             return Err(RemoteError::NotLeader);
         }
         match change {
             MembershipChange::Add { name, address } => self.announce(name, address).await,
             MembershipChange::Remove { member, force } => self.remove(&member, force).await,
-            MembershipChange::TransferLeader { to } => self.transfer(to.as_deref()).await,
-            MembershipChange::Move { member, address } => self.relocate(&member, address).await,
+            MembershipChange::TransferLeader { to } => {
+                self.transfer_leadership(to.as_deref()).await
+            }
+            MembershipChange::Move { member, address } => {
+                self.change_address(&member, address).await
+            }
         }
     }
 
     /// The progress of all members.
-    pub(crate) fn progress(&self) -> RpcResult<Vec<Progress>> {
-        if !self.view.leads() {
+    pub(crate) fn progress(&self) -> RpcResult<Vec<ReplicationProgress>> {
+        if !self.view.is_leader() {
             return Err(RemoteError::NotLeader);
         }
-        let progress = self.view.nodes().into_keys().map(|id| Progress {
+        let progress = self.view.nodes().into_keys().map(|id| ReplicationProgress {
             id,
-            lag: if id == self.view.me() {
+            lag: if id == self.view.own_id() {
                 Some(0)
             } else {
-                self.handover.lag(id)
+                self.leadership_transfer.lag(id)
             },
-            heard: if id == self.view.me() {
+            since_last_ack: if id == self.view.own_id() {
                 Some(Duration::ZERO)
             } else {
                 self.view
                     .contacts()
                     .last(id)
-                    .accepted
+                    .last_ack
                     .map(|at| at.elapsed())
             },
         });
@@ -301,34 +320,34 @@ impl Membership {
 
     /// Announces a member as a learner without an instance. That way the announcement is
     /// replicated, survives a change of leader, is listed, and fixes the node id.
-    async fn announce(&self, name: String, address: String) -> RpcResult<Changed> {
-        if !self.reachable {
-            return Err(RemoteError::Refused(format!(
+    async fn announce(&self, name: String, address: String) -> RpcResult<AffectedMember> {
+        if !self.is_listening {
+            return Err(RemoteError::Rejected(format!(
                 "{} accepts no connections from other members: restart it with --peer-address=0.0.0.0:4162 and \
                  --peer-broadcast-address=HOST:4162, where the other members reach it; its data is kept",
-                self.me.name
+                self.hello.name
             )));
         }
         let members = self.view.nodes();
-        for (id, known) in &members {
-            if known.name == name && known.is_announced() {
-                if known.address != address {
+        for (id, existing) in &members {
+            if existing.name == name && existing.is_announced() {
+                if existing.address != address {
                     let node = PeerNode::announced(name.clone(), address);
                     self.set_node(*id, node).await?;
                 }
-                return Ok(Changed { id: *id, name });
+                return Ok(AffectedMember { id: *id, name });
             }
-            if known.name == name {
-                return Err(RemoteError::Refused(format!(
+            if existing.name == name {
+                return Err(RemoteError::Rejected(format!(
                     "{name} is already a member (id {id}, at {}); if its machine is gone, start it \
                      with the same name and an empty data path, or remove it first",
-                    known.address
+                    existing.address
                 )));
             }
-            if known.address == address {
-                return Err(RemoteError::Refused(format!(
+            if existing.address == address {
+                return Err(RemoteError::Rejected(format!(
                     "{address} is the address of member {} (id {id})",
-                    known.name
+                    existing.name
                 )));
             }
         }
@@ -336,35 +355,39 @@ impl Membership {
         tracing::info!(id, name, address, "announced a new member");
         let node = PeerNode::announced(name.clone(), address);
         self.add_learner(id, node).await?;
-        Ok(Changed { id, name })
+        Ok(AffectedMember { id, name })
     }
 
     /// Changes the address of a member that cannot report the address itself, because it is stopped or cannot reach the
     /// other members. A running member would immediately restore its old address.
-    async fn relocate(&self, member: &str, address: String) -> RpcResult<Changed> {
+    async fn change_address(&self, member: &str, address: String) -> RpcResult<AffectedMember> {
         let members = self.view.nodes();
-        let (id, node) = find(&members, member)?;
+        let (id, node) = find_member(&members, member)?;
         let name = node.name.clone();
         if node.address == address {
-            return Ok(Changed { id, name });
+            return Ok(AffectedMember { id, name });
         }
-        if let Some((other, known)) = members.iter().find(|(_, known)| known.address == address) {
-            return Err(RemoteError::Refused(format!(
+        if let Some((other, existing)) = members
+            .iter()
+            .find(|(_, existing)| existing.address == address)
+        {
+            return Err(RemoteError::Rejected(format!(
                 "{address} is the address of member {} (id {other})",
-                known.name
+                existing.name
             )));
         }
-        if id == self.view.me() || self.found_at(&node.address).await == Some(node.instance) {
-            return Err(RemoteError::Refused(format!(
+        if id == self.view.own_id() || self.instance_at(&node.address).await == Some(node.instance)
+        {
+            return Err(RemoteError::Rejected(format!(
                 "{name} responds at {}: stop it, and start it with --peer-broadcast-address={address}; it then \
                  records the new address itself",
                 node.address
             )));
         }
-        if let Some(found) = self.found_at(&address).await
+        if let Some(found) = self.instance_at(&address).await
             && found != node.instance
         {
-            return Err(RemoteError::Refused(format!(
+            return Err(RemoteError::Rejected(format!(
                 "the process at {address} is not {name} (id {id}): check which member runs there"
             )));
         }
@@ -376,72 +399,81 @@ impl Membership {
             "changed a member's address"
         );
         self.set_node(id, PeerNode { address, ..node }).await?;
-        Ok(Changed { id, name })
+        Ok(AffectedMember { id, name })
     }
 
     /// The instance of the process that responds at an address.
-    async fn found_at(&self, address: &str) -> Option<u128> {
-        let answer = self.peers.ask(address, self.me.clone(), FIRST_ANSWER).await;
-        answer.ok().map(|answer| answer.me.instance)
+    async fn instance_at(&self, address: &str) -> Option<u128> {
+        let response = self
+            .peers
+            .call_address(address, self.hello.clone(), CONNECT_AND_RPC_TIMEOUT)
+            .await;
+        response.ok().map(|response| response.identity.instance)
     }
 
-    async fn remove(&self, member: &str, force: bool) -> RpcResult<Changed> {
+    async fn remove(&self, member: &str, force: bool) -> RpcResult<AffectedMember> {
         let members = self.view.nodes();
-        let (id, node) = find(&members, member)?;
-        self.complete_change().await?;
+        let (id, node) = find_member(&members, member)?;
+        self.complete_interrupted_change().await?;
         let members = self.view.nodes();
         if !members.contains_key(&id) {
             let name = node.name;
-            return Ok(Changed { id, name });
+            return Ok(AffectedMember { id, name });
         }
-        let seen = self.probe_members(&members).await;
-        steps::check(&seen, MembershipStep::Remove(id), force).map_err(declined)?;
-        if id == self.view.me() {
-            let stayed = self.handover.hand_over(None).await.err();
+        let probed = self.probe_members(&members).await;
+        steps::check(&probed, MembershipStep::Remove(id), force).map_err(to_remote_error)?;
+        if id == self.view.own_id() {
+            let transfer_error = self.leadership_transfer.transfer(None).await.err();
             // The next leader will remove this member.
-            return Err(stayed.map_or(RemoteError::NotLeader, |stayed| {
-                RemoteError::Refused(format!(
-                    "{} is the leader, and cannot transfer leadership: {stayed}",
-                    node.name
-                ))
-            }));
+            return Err(
+                transfer_error.map_or(RemoteError::NotLeader, |transfer_error| {
+                    RemoteError::Rejected(format!(
+                        "{} is the leader, and cannot transfer leadership: {transfer_error}",
+                        node.name
+                    ))
+                }),
+            );
         }
-        self.take_out(id).await?;
+        self.demote_and_remove(id).await?;
         tracing::info!(id, name = node.name, force, "removed a member");
         // The member verifies the notification with its peers. If the notification is lost, the member finds out by
         // polling them.
-        if let Err(error) = self.peers.call(id, &node, RemovalNotice, ANSWER).await {
+        if let Err(error) = self.peers.call(id, &node, RemovalNotice, RPC_TIMEOUT).await {
             tracing::debug!(name = node.name, %error, "could not notify the removed member");
         }
         let name = node.name;
-        Ok(Changed { id, name })
+        Ok(AffectedMember { id, name })
     }
 
     /// Demotes a member to a learner, and then removes it.
-    async fn take_out(&self, id: MemberId) -> RpcResult<()> {
+    async fn demote_and_remove(&self, id: MemberId) -> RpcResult<()> {
         if self.view.voters().contains(&id) {
             let voter = ChangeMembers::RemoveVoters(BTreeSet::from([id]));
-            self.change_keeping(voter).await?;
+            self.change_retaining_learners(voter).await?;
         }
-        self.erase(id).await
+        self.remove_learner(id).await
     }
 
-    async fn transfer(&self, to: Option<&str>) -> RpcResult<Changed> {
+    async fn transfer_leadership(&self, to: Option<&str>) -> RpcResult<AffectedMember> {
         let members = self.view.nodes();
-        let to = to.map(|member| find(&members, member)).transpose()?;
+        let to = to.map(|member| find_member(&members, member)).transpose()?;
         if let Some((id, node)) = &to {
             let name = node.name.clone();
-            if *id == self.view.me() {
-                return Ok(Changed { id: *id, name });
+            if *id == self.view.own_id() {
+                return Ok(AffectedMember { id: *id, name });
             }
             if !self.view.voters().contains(id) {
-                return Err(RemoteError::Refused(format!("{name} does not vote yet")));
+                return Err(RemoteError::Rejected(format!("{name} does not vote yet")));
             }
         }
-        let handed = self.handover.hand_over(to.map(|(id, _)| id)).await;
-        let id = handed.map_err(|stayed| RemoteError::Refused(stayed.to_string()))?;
+        let result = self
+            .leadership_transfer
+            .transfer(to.map(|(id, _)| id))
+            .await;
+        let id =
+            result.map_err(|transfer_error| RemoteError::Rejected(transfer_error.to_string()))?;
         let name = members.get(&id).map(|node| node.name.clone());
-        Ok(Changed {
+        Ok(AffectedMember {
             id,
             name: name.unwrap_or_default(),
         })
@@ -450,34 +482,37 @@ impl Membership {
     /// Finds out which members respond with the instance that is recorded in the membership.
     async fn probe_members(&self, members: &Members) -> Vec<ProbedMember> {
         let voters = self.view.voters();
-        let mut asked = JoinSet::new();
+        let mut probes = JoinSet::new();
         for (id, node) in members.clone() {
-            let (peers, me) = (self.peers.clone(), self.me.clone());
-            let (myself, voter) = (id == self.view.me(), voters.contains(&id));
-            asked.spawn(async move {
-                let answer = peers.ask(&node.address, me, FIRST_ANSWER).await;
-                let is_it = answer.is_ok_and(|answer| answer.me.instance == node.instance);
-                let answers = myself || is_it;
+            let (peers, hello) = (self.peers.clone(), self.hello.clone());
+            let (is_self, voter) = (id == self.view.own_id(), voters.contains(&id));
+            probes.spawn(async move {
+                let response = peers
+                    .call_address(&node.address, hello, CONNECT_AND_RPC_TIMEOUT)
+                    .await;
+                let is_recorded_instance =
+                    response.is_ok_and(|response| response.identity.instance == node.instance);
+                let is_reachable = is_self || is_recorded_instance;
                 let name = node.name;
                 ProbedMember {
                     id,
                     name,
-                    voter,
-                    answers,
+                    is_voter: voter,
+                    is_reachable,
                 }
             });
         }
-        let mut seen = asked.join_all().await;
-        seen.sort_by_key(|member| member.id);
-        seen
+        let mut probed = probes.join_all().await;
+        probed.sort_by_key(|member| member.id);
+        probed
     }
 }
 
-type Written = Result<ClientWriteResponse<TypeConfig>, RaftError<MemberId, WriteError>>;
+type WriteResult = Result<ClientWriteResponse<TypeConfig>, RaftError<MemberId, WriteError>>;
 type WriteError = ClientWriteError<MemberId, PeerNode>;
 
 /// Translates openraft's result of a change. Only a change that is certainly not in the log is reported as rejected.
-fn settled(written: Result<Written, Elapsed>) -> RpcResult<()> {
+fn to_rpc_result(written: Result<WriteResult, Elapsed>) -> RpcResult<()> {
     match written {
         Ok(Ok(_)) => Ok(()),
         Err(_)
@@ -486,13 +521,13 @@ fn settled(written: Result<Written, Elapsed>) -> RpcResult<()> {
             // The change before this one is not committed, so there is no quorum for another.
             | ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_)),
         ))) => Err(RemoteError::NotLeader),
-        Ok(Err(error)) => Err(RemoteError::Refused(error.to_string())),
+        Ok(Err(error)) => Err(RemoteError::Rejected(error.to_string())),
     }
 }
 
 /// The error for a member that no operator has announced: one wrong line in a configuration must
 /// not create a voter.
-fn not_expected(node: &PeerNode) -> String {
+fn not_announced_message(node: &PeerNode) -> String {
     let PeerNode { name, address, .. } = node;
     format!(
         "no member called {name} was announced: to admit it, run `raftlookupd cluster add {name} \
@@ -500,12 +535,12 @@ fn not_expected(node: &PeerNode) -> String {
     )
 }
 
-fn check_announced(announced: &PeerNode, node: &PeerNode) -> RpcResult<()> {
+fn check_announced_address(announced: &PeerNode, node: &PeerNode) -> RpcResult<()> {
     let PeerNode { name, address, .. } = node;
     if announced.address == *address {
         return Ok(());
     }
-    Err(RemoteError::Refused(format!(
+    Err(RemoteError::Rejected(format!(
         "{name} was announced at {}, but reports the address {address}: correct its \
          --peer-broadcast-address, or run `raftlookupd cluster add {name} {address}`",
         announced.address
@@ -515,39 +550,39 @@ fn check_announced(announced: &PeerNode, node: &PeerNode) -> RpcResult<()> {
 type Members = BTreeMap<MemberId, PeerNode>;
 
 /// Finds a member by name or node id.
-pub(super) fn find(members: &Members, wanted: &str) -> RpcResult<(MemberId, PeerNode)> {
+pub(super) fn find_member(members: &Members, name_or_id: &str) -> RpcResult<(MemberId, PeerNode)> {
     let named: Vec<_> = members
         .iter()
-        .filter(|(_, node)| node.name == wanted)
+        .filter(|(_, node)| node.name == name_or_id)
         .collect();
     match named[..] {
         [(id, node)] => return Ok((*id, node.clone())),
         [] => {}
         _ => {
             let ids: Vec<String> = named.iter().map(|(id, _)| id.to_string()).collect();
-            return Err(RemoteError::Refused(format!(
-                "{wanted} is being replaced: specify one of the node ids, {}",
+            return Err(RemoteError::Rejected(format!(
+                "{name_or_id} is being replaced: specify one of the node ids, {}",
                 ids.join(" or ")
             )));
         }
     }
-    let by_id = wanted.parse().ok().and_then(|id| {
+    let by_id = name_or_id.parse().ok().and_then(|id| {
         let node: &PeerNode = members.get(&id)?;
         Some((id, node.clone()))
     });
     by_id.ok_or_else(|| {
-        let known: Vec<&str> = members.values().map(|node| node.name.as_str()).collect();
+        let existing: Vec<&str> = members.values().map(|node| node.name.as_str()).collect();
         RemoteError::UnknownMember(format!(
-            "no member is called {wanted:?}; there are {}",
-            known.join(", ")
+            "no member is called {name_or_id:?}; there are {}",
+            existing.join(", ")
         ))
     })
 }
 
-fn declined(objection: Objection) -> RemoteError {
-    match objection {
-        Objection::Unknown(_) => RemoteError::UnknownMember(objection.to_string()),
-        _ => RemoteError::Refused(objection.to_string()),
+fn to_remote_error(unsafe_change: UnsafeChange) -> RemoteError {
+    match unsafe_change {
+        UnsafeChange::UnknownMember(_) => RemoteError::UnknownMember(unsafe_change.to_string()),
+        _ => RemoteError::Rejected(unsafe_change.to_string()),
     }
 }
 
@@ -565,7 +600,7 @@ mod tests {
             (5, node("1")),
         ]
         .into();
-        let found = |wanted| find(&members, wanted).map(|(id, _)| id);
+        let found = |name_or_id| find_member(&members, name_or_id).map(|(id, _)| id);
         assert_eq!(found("a"), Ok(1));
         assert_eq!(found("4"), Ok(4));
         assert_eq!(found("1"), Ok(5), "names take precedence");

@@ -15,9 +15,9 @@ pub(crate) struct ProbedMember {
     /// The operator's name.
     pub(crate) name: String,
     /// Whether it votes.
-    pub(crate) voter: bool,
+    pub(crate) is_voter: bool,
     /// Whether it has just responded, with the instance that is recorded in the membership.
-    pub(crate) answers: bool,
+    pub(crate) is_reachable: bool,
 }
 
 /// A change of the membership.
@@ -34,69 +34,69 @@ pub(crate) enum MembershipStep {
 
 /// The reason why a change is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Objection {
+pub(crate) enum UnsafeChange {
     /// No member has this id.
     #[error("member {0} does not belong to this cluster")]
-    Unknown(MemberId),
+    UnknownMember(MemberId),
     /// No voter would be left.
     #[error("{0} is the only voter: to shut the cluster down, stop it")]
-    Last(String),
+    LastVoter(String),
     /// The learner is unreachable. It cannot become a voter even with `--force`.
     #[error(
         "{0} does not respond, and only a member that responds can become a voter: start it first"
     )]
-    Silent(String),
+    LearnerUnreachable(String),
     /// The remaining reachable voters would not be a majority.
     #[error(
-        "without {leaves}, {answering} of {voters} voters would respond, and {needed} are needed; not \
-         responding: {silent}. Bring them back or remove them first, or repeat the command with --force"
+        "without {leaving}, {reachable} of {voters} voters would respond, and {needed} are needed; not \
+         responding: {unreachable}. Bring them back or remove them first, or repeat the command with --force"
     )]
     LosesQuorum {
-        leaves: String,
-        answering: usize,
+        leaving: String,
+        reachable: usize,
         voters: usize,
         needed: usize,
-        silent: String,
+        unreachable: String,
     },
     /// The cluster would no longer tolerate a failure, although it does now.
     #[error(
-        "without {leaves}, the cluster has {voters} voters of which {answering} respond, and cannot lose \
-         another voter; with {leaves} it can. Add a member first, or repeat the command with --force"
+        "without {leaving}, the cluster has {voters} voters of which {reachable} respond, and cannot lose \
+         another voter; with {leaving} it can. Add a member first, or repeat the command with --force"
     )]
     LosesTolerance {
-        leaves: String,
-        answering: usize,
+        leaving: String,
+        reachable: usize,
         voters: usize,
     },
 }
 
 /// The number of all voters, and of the reachable ones.
 #[derive(Clone, Copy)]
-struct Voters {
-    all: usize,
-    answering: usize,
+struct VoterCounts {
+    total: usize,
+    reachable: usize,
 }
 
-impl Voters {
-    fn among<'a>(members: impl Iterator<Item = &'a ProbedMember>) -> Voters {
-        let mut voters = Voters {
-            all: 0,
-            answering: 0,
+impl VoterCounts {
+    fn count<'a>(members: impl Iterator<Item = &'a ProbedMember>) -> VoterCounts {
+        let mut voters = VoterCounts {
+            total: 0,
+            reachable: 0,
         };
         for member in members {
-            voters.all += 1;
-            voters.answering += usize::from(member.answers);
+            voters.total += 1;
+            voters.reachable += usize::from(member.is_reachable);
         }
         voters
     }
 
-    fn needed(self) -> usize {
-        majority(self.all)
+    fn quorum_size(self) -> usize {
+        majority(self.total)
     }
 
     /// The number of voters that may still fail; `None` if there is no quorum.
     fn tolerance(self) -> Option<usize> {
-        self.answering.checked_sub(self.needed())
+        self.reachable.checked_sub(self.quorum_size())
     }
 }
 
@@ -105,55 +105,57 @@ pub(crate) fn check(
     members: &[ProbedMember],
     step: MembershipStep,
     force: bool,
-) -> Result<(), Objection> {
+) -> Result<(), UnsafeChange> {
     let find = |id| {
         members
             .iter()
             .find(|member| member.id == id)
-            .ok_or(Objection::Unknown(id))
+            .ok_or(UnsafeChange::UnknownMember(id))
     };
-    let (comes, goes) = match step {
+    let (joining, leaving) = match step {
         MembershipStep::Promote { learner, replaces } => {
             (Some(find(learner)?), replaces.map(find).transpose()?)
         }
         MembershipStep::Remove(id) => (None, Some(find(id)?)),
     };
-    if let Some(silent) = comes.filter(|comes| !comes.answers) {
-        return Err(Objection::Silent(silent.name.clone()));
+    if let Some(unreachable) = joining.filter(|joining| !joining.is_reachable) {
+        return Err(UnsafeChange::LearnerUnreachable(unreachable.name.clone()));
     }
-    let Some(goes) = goes.filter(|goes| goes.voter) else {
+    let Some(leaving) = leaving.filter(|leaving| leaving.is_voter) else {
         return Ok(());
     };
-    let is = |member: &ProbedMember, other: Option<&ProbedMember>| {
+    let is_same = |member: &ProbedMember, other: Option<&ProbedMember>| {
         other.is_some_and(|other| other.id == member.id)
     };
-    let left = |member: &&ProbedMember| (member.voter && member.id != goes.id) || is(member, comes);
-    let before = Voters::among(members.iter().filter(|member| member.voter));
-    let after = Voters::among(members.iter().filter(left));
-    if after.all == 0 {
-        return Err(Objection::Last(goes.name.clone()));
+    let remains = |member: &&ProbedMember| {
+        (member.is_voter && member.id != leaving.id) || is_same(member, joining)
+    };
+    let before = VoterCounts::count(members.iter().filter(|member| member.is_voter));
+    let after = VoterCounts::count(members.iter().filter(remains));
+    if after.total == 0 {
+        return Err(UnsafeChange::LastVoter(leaving.name.clone()));
     }
     if force {
         return Ok(());
     }
-    let silent: Vec<&str> = members
+    let unreachable: Vec<&str> = members
         .iter()
-        .filter(left)
-        .filter(|left| !left.answers)
+        .filter(remains)
+        .filter(|remains| !remains.is_reachable)
         .map(|member| member.name.as_str())
         .collect();
     match after.tolerance() {
-        None => Err(Objection::LosesQuorum {
-            leaves: goes.name.clone(),
-            answering: after.answering,
-            voters: after.all,
-            needed: after.needed(),
-            silent: silent.join(", "),
+        None => Err(UnsafeChange::LosesQuorum {
+            leaving: leaving.name.clone(),
+            reachable: after.reachable,
+            voters: after.total,
+            needed: after.quorum_size(),
+            unreachable: unreachable.join(", "),
         }),
-        Some(0) if before.tolerance() > Some(0) => Err(Objection::LosesTolerance {
-            leaves: goes.name.clone(),
-            answering: after.answering,
-            voters: after.all,
+        Some(0) if before.tolerance() > Some(0) => Err(UnsafeChange::LosesTolerance {
+            leaving: leaving.name.clone(),
+            reachable: after.reachable,
+            voters: after.total,
         }),
         Some(_) => Ok(()),
     }
@@ -172,14 +174,14 @@ mod tests {
                 ProbedMember {
                     id,
                     name: bare.trim_start_matches('-').into(),
-                    voter: bare == word,
-                    answers: !bare.starts_with('-'),
+                    is_voter: bare == word,
+                    is_reachable: !bare.starts_with('-'),
                 }
             })
             .collect()
     }
 
-    fn outcome(text: &str, words: &str, force: bool) -> &'static str {
+    fn outcome(text: &str, command: &str, force: bool) -> &'static str {
         let members = members(text);
         let id = |name: &str| {
             members
@@ -187,7 +189,7 @@ mod tests {
                 .find(|member| member.name == name)
                 .map_or(99, |member| member.id)
         };
-        let step = match words.split(' ').collect::<Vec<_>>()[..] {
+        let step = match command.split(' ').collect::<Vec<_>>()[..] {
             ["remove", name] => MembershipStep::Remove(id(name)),
             ["promote", name] => MembershipStep::Promote {
                 learner: id(name),
@@ -197,21 +199,21 @@ mod tests {
                 learner: id(name),
                 replaces: Some(id(other)),
             },
-            _ => panic!("{words}"),
+            _ => panic!("{command}"),
         };
         match check(&members, step, force) {
             Ok(()) => "taken",
-            Err(Objection::Unknown(_)) => "unknown",
-            Err(Objection::Last(_)) => "last",
-            Err(Objection::Silent(_)) => "silent",
-            Err(Objection::LosesQuorum { .. }) => "quorum",
-            Err(Objection::LosesTolerance { .. }) => "tolerance",
+            Err(UnsafeChange::UnknownMember(_)) => "unknown",
+            Err(UnsafeChange::LastVoter(_)) => "last",
+            Err(UnsafeChange::LearnerUnreachable(_)) => "silent",
+            Err(UnsafeChange::LosesQuorum { .. }) => "quorum",
+            Err(UnsafeChange::LosesTolerance { .. }) => "tolerance",
         }
     }
 
     #[test]
-    fn steps() {
-        for (text, words, plain, forced) in [
+    fn changes_are_checked_against_reachable_voters() {
+        for (text, command, plain, forced) in [
             ("a b c d e", "remove e", "taken", "taken"),
             ("a b c d", "remove d", "taken", "taken"),
             ("a b c", "remove c", "tolerance", "taken"),
@@ -244,14 +246,14 @@ mod tests {
             ("a b c (d)", "d replaces z", "unknown", "unknown"),
             ("a (b)", "b replaces a", "taken", "taken"),
         ] {
-            assert_eq!(outcome(text, words, false), plain, "{text}: {words}");
-            let forced_outcome = outcome(text, words, true);
-            assert_eq!(forced_outcome, forced, "{text}: {words}, forced");
+            assert_eq!(outcome(text, command, false), plain, "{text}: {command}");
+            let forced_outcome = outcome(text, command, true);
+            assert_eq!(forced_outcome, forced, "{text}: {command}, forced");
         }
     }
 
     #[test]
-    fn objections_name_both_sides() {
+    fn rejections_explain_the_voter_counts() {
         let reason_of = |text: &str, id| {
             check(&members(text), MembershipStep::Remove(id), false)
                 .unwrap_err()
@@ -284,12 +286,12 @@ mod tests {
                 .map(|id| ProbedMember {
                     id,
                     name: id.to_string(),
-                    voter: next(4) > 0,
-                    answers: next(4) > 0,
+                    is_voter: next(4) > 0,
+                    is_reachable: next(4) > 0,
                 })
                 .collect();
             let tolerance = |members: &[ProbedMember]| {
-                Voters::among(members.iter().filter(|member| member.voter)).tolerance()
+                VoterCounts::count(members.iter().filter(|member| member.is_voter)).tolerance()
             };
             while !members.is_empty() {
                 let before = tolerance(&members);

@@ -15,64 +15,64 @@ use raftlookupd_storage::registry::values::{ProducerId, UnixMillis};
 use raftlookupd_storage::store::own_files;
 
 use crate::error::Result;
-use crate::node::runtime::blocking;
-use crate::owner::{Departed, SharedOwner};
+use crate::node::runtime::run_blocking;
+use crate::owner::{DisconnectTimes, SharedOwner};
 
 /// Names the file in error messages.
-const WHAT: &str = "the pending disconnects";
+const DESCRIPTION: &str = "the pending disconnects";
 
 /// How long a disconnect may stay uncommitted before it is stored. With a quorum, the commit takes milliseconds.
-const LATE: Duration = Duration::from_millis(250);
+const PERSIST_DELAY: Duration = Duration::from_millis(250);
 
 /// Pause after a failure. The disk is full, or about to stop the member.
-const RETRY: Duration = Duration::from_secs(10);
+const RETRY_BACKOFF: Duration = Duration::from_secs(10);
 
 /// The stored form.
-pub(crate) type EndedNsqds = Vec<(ProducerId, UnixMillis)>;
+pub(crate) type StoredDisconnects = Vec<(ProducerId, UnixMillis)>;
 
 /// Keeps the file in sync with the owner's uncommitted disconnects.
-pub(crate) struct Departures {
+pub(crate) struct PendingDisconnects {
     owner: SharedOwner,
     file: RecordFile,
-    seen: Mutex<Seen>,
+    state: Mutex<PersistState>,
 }
 
-struct Seen {
+struct PersistState {
     /// The contents of the file.
-    stored: Departed,
+    stored: DisconnectTimes,
     /// The disconnects that were uncommitted at the previous check.
-    before: Departed,
+    previous: DisconnectTimes,
 }
 
-impl Departures {
+impl PendingDisconnects {
     /// Restores the disconnects that an earlier process could not commit. Called before the registry has loaded.
-    pub(crate) fn load(data_path: &Path, owner: SharedOwner) -> Departures {
+    pub(crate) fn load(data_path: &Path, owner: SharedOwner) -> PendingDisconnects {
         let file = RecordFile::new(data_path.join(own_files::PENDING_DISCONNECTS_FILE));
-        let stored: Departed = file.load().and_then(|bytes| match bytes {
-            Some(bytes) => decode::<EndedNsqds>(WHAT, &bytes),
-            None => Ok(EndedNsqds::new()),
+        let stored: DisconnectTimes = file.load().and_then(|bytes| match bytes {
+            Some(bytes) => decode::<StoredDisconnects>(DESCRIPTION, &bytes),
+            None => Ok(StoredDisconnects::new()),
         }).unwrap_or_else(|error| {
             tracing::warn!(%error, "nsqds that disconnected before the restart may stay listed for a minute");
-            EndedNsqds::new()
+            StoredDisconnects::new()
         }).into_iter().map(|(id, ended)| (Arc::new(id), ended)).collect();
-        owner.lock().remember(stored.clone());
-        let seen = Mutex::new(Seen {
+        owner.lock().restore_disconnects(stored.clone());
+        let state = Mutex::new(PersistState {
             stored,
-            before: Departed::new(),
+            previous: DisconnectTimes::new(),
         });
-        Departures { owner, file, seen }
+        PendingDisconnects { owner, file, state }
     }
 
     /// Stores uncommitted disconnects for as long as the member runs.
-    pub(crate) async fn keep(self: Arc<Self>) {
+    pub(crate) async fn persist_periodically(self: Arc<Self>) {
         loop {
-            let departures = self.clone();
-            let stored = blocking(move || departures.store(true)).await;
+            let disconnects = self.clone();
+            let stored = run_blocking(move || disconnects.persist(true)).await;
             let pause = match stored {
-                Ok(()) => LATE,
+                Ok(()) => PERSIST_DELAY,
                 Err(error) => {
                     tracing::warn!(%error, "could not store which nsqds have disconnected");
-                    RETRY
+                    RETRY_BACKOFF
                 }
             };
             tokio::time::sleep(pause).await;
@@ -80,32 +80,32 @@ impl Departures {
     }
 
     /// Stores all uncommitted disconnects, when the member stops.
-    pub(crate) fn store_last(&self) -> Result<()> {
-        self.store(false)
+    pub(crate) fn persist_all(&self) -> Result<()> {
+        self.persist(false)
     }
 
-    fn store(&self, only_late: bool) -> Result<()> {
+    fn persist(&self, only_overdue: bool) -> Result<()> {
         // Held while writing, so that an older state never overwrites a newer one.
-        let mut seen = self.seen.lock();
-        let departed = self.owner.lock().departed();
-        let mut wanted = departed.clone();
-        wanted.retain(|id, _| !only_late || seen.before.contains_key(id));
-        seen.before = departed;
-        if seen.stored == wanted {
+        let mut state = self.state.lock();
+        let current = self.owner.lock().pending_disconnects();
+        let mut wanted = current.clone();
+        wanted.retain(|id, _| !only_overdue || state.previous.contains_key(id));
+        state.previous = current;
+        if state.stored == wanted {
             return Ok(());
         }
-        let ended: EndedNsqds = wanted
+        let ended: StoredDisconnects = wanted
             .iter()
             .map(|(id, ended)| ((**id).clone(), *ended))
             .collect();
-        let saved = encode(WHAT, &ended).and_then(|bytes| self.file.save(&bytes));
+        let saved = encode(DESCRIPTION, &ended).and_then(|bytes| self.file.save(&bytes));
         if let Err(error) = saved {
             // The old file may name an nsqd that has reconnected since. Removing it works even on a full disk.
-            seen.stored.clear();
+            state.stored.clear();
             self.file.remove()?;
             return Err(error.into());
         }
-        seen.stored = wanted;
+        state.stored = wanted;
         Ok(())
     }
 }

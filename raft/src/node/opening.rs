@@ -12,110 +12,110 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::identity::{Identity, IdentityFile, Incarnation, OwnMembership, begin_start};
-use crate::cluster::leader_contact::{LeaderContact, Resignation};
-use crate::cluster::levels::Levels;
-use crate::cluster::view::View;
+use crate::cluster::identity::{Identity, IdentityFile, Incarnation, OwnMembership, record_boot};
+use crate::cluster::leader_contact::{LeaderContact, StepDownState};
+use crate::cluster::levels::FeatureLevels;
+use crate::cluster::view::ClusterView;
 use crate::cluster::{forming, identity};
-use crate::config::{Forming, MemberConfig};
+use crate::config::{BootstrapMode, MemberConfig};
 use crate::consensus::append_calls::ReadSignals;
 use crate::consensus::data_path;
-use crate::consensus::log_store::{LogStore, log_report};
+use crate::consensus::log_store::{LogStore, log_info};
 use crate::consensus::network::Network;
 use crate::consensus::state_machine::StateMachine;
 use crate::error::{Error, Result};
 use crate::health::Alarm;
-use crate::members::handover::Handover;
-use crate::members::membership::Membership;
+use crate::members::handover::LeadershipTransfer;
+use crate::members::membership::MembershipCoordinator;
 use crate::node::Node;
-use crate::node::departures::Departures;
-use crate::node::peer_service::PeerService;
-use crate::node::runtime::blocking;
+use crate::node::departures::PendingDisconnects;
+use crate::node::peer_service::RpcHandler;
+use crate::node::runtime::run_blocking;
 use crate::owner::SharedOwner;
 use crate::peer::client::PeerClient;
-use crate::peer::connection::tcp;
-use crate::peer::identity::handshake::Me;
+use crate::peer::connection::tcp_connector;
+use crate::peer::identity::handshake::LocalIdentity;
 use crate::peer::message::Hello;
-use crate::peer::server::{Doors, Server};
+use crate::peer::server::{ListenerConfig, Server};
 use crate::peer::speakers;
-use crate::peer::speakers::Speakers;
-use crate::read::barrier::{Barrier, ReadAuthority, ReadRound};
+use crate::peer::speakers::PeerVerifier;
+use crate::read::barrier::{Barrier, ReadIndexClient, ReadIndexSource};
 use crate::read::clock::{ClusterClock, start_time};
-use crate::recovery::format_3::convert_if_alone;
+use crate::recovery::format_3::convert_if_single_member;
 use crate::tasks::Tasks;
 use crate::types::{PeerNode, Raft};
-use crate::watch::elections::{Collecting, Elections, RaftCore};
-use crate::watch::leadership::Rules;
-use crate::watch::reports::{OwnWrites, Reports, SettingsReport};
+use crate::watch::elections::{EarlyVoteRound, ElectionDriver, RaftCore};
+use crate::watch::leadership::ElectionPolicy;
+use crate::watch::reports::{Reports, SettingsComparison, SlowWritesCheck};
 use crate::write::batcher;
-use crate::write::batcher::{Batcher, LeaderLink};
-use crate::write::proposer::{Proposer, SharedLog};
-use crate::write::space::DiskSpace;
+use crate::write::batcher::{Batcher, LeaderClient};
+use crate::write::proposer::{Proposer, RaftEntryWriter};
+use crate::write::space::ResourceLimits;
 
 /// One in this many connections to the peer port is reserved for clients that are not known to be
-/// members, but at least [`FEWEST_GUESTS`].
-const GUESTS: usize = 4;
+/// members, but at least [`MIN_GUESTS`].
+const GUEST_SHARE_DIVISOR: usize = 4;
 
 /// Members also begin as guests, and query each other while a cluster bootstraps.
-const FEWEST_GUESTS: usize = 8;
+const MIN_GUESTS: usize = 8;
 
 /// A member that has read its data path, but may not belong to a cluster yet.
-pub(super) struct Opened {
+pub(super) struct OpenedMember {
     pub(super) config: Arc<MemberConfig>,
     /// Whether this member listens for connections from other members.
-    pub(super) reachable: bool,
-    file: IdentityFile,
+    pub(super) is_listening: bool,
+    identity_file: IdentityFile,
     pub(super) identity: Identity,
     pub(super) store: Store,
-    space: Arc<DiskSpace>,
+    resource_limits: Arc<ResourceLimits>,
     pub(super) hello: Hello,
-    pub(super) me: Arc<Me>,
+    pub(super) local_identity: Arc<LocalIdentity>,
     pub(super) peers: PeerClient,
-    pub(super) speakers: Arc<Speakers>,
-    pub(super) server: Arc<Server<PeerService>>,
+    pub(super) verifier: Arc<PeerVerifier>,
+    pub(super) server: Arc<Server<RpcHandler>>,
     pub(super) tasks: Tasks,
     /// Cancels the tasks and closes the connections of peers.
     pub(super) stop: CancellationToken,
 }
 
 /// Derives the limits and the access rules of the peer port.
-fn doors(config: &MemberConfig, listener: TcpListener) -> Doors {
-    let guests = (config.most_peer_connections / GUESTS).max(FEWEST_GUESTS);
-    Doors {
+fn listener_config(config: &MemberConfig, listener: TcpListener) -> ListenerConfig {
+    let max_guests = (config.max_peer_connections / GUEST_SHARE_DIVISOR).max(MIN_GUESTS);
+    ListenerConfig {
         listener,
-        most: config.most_peer_connections.max(2 * guests),
-        guests,
-        allowed: config.peer_allow.clone(),
+        max_connections: config.max_peer_connections.max(2 * max_guests),
+        max_guests,
+        allowed_networks: config.peer_allow.clone(),
         security: config.security.clone(),
     }
 }
 
-impl Opened {
+impl OpenedMember {
     /// Opens the data path. From here on, the member responds to `Hello` requests.
     pub(super) async fn open(
         config: Arc<MemberConfig>,
         listener: Option<&std::net::TcpListener>,
-    ) -> Result<Opened> {
+    ) -> Result<OpenedMember> {
         // Invalid settings are refused before the data path is touched.
-        config.openraft()?;
+        config.openraft_config()?;
         let data_path = config.data_path.clone();
         let old = data_path.clone();
-        blocking(move || convert_if_alone(&old)).await?;
+        run_blocking(move || convert_if_single_member(&old)).await?;
         check_complete(&data_path)?;
         // Before anything is written.
-        identity::check(&data_path, &config.name, &config.forming)?;
-        speakers::check(&data_path)?;
-        let store = blocking(move || Ok(data_path::open_to_run(&data_path)?)).await?;
-        if !config.data_path.join(identity::FILE).exists() {
+        identity::check(&data_path, &config.name, &config.bootstrap_mode)?;
+        speakers::check_readable(&data_path)?;
+        let store = run_blocking(move || Ok(data_path::open_and_upgrade(&data_path)?)).await?;
+        if !config.data_path.join(identity::FILE_NAME).exists() {
             check_unused(&store)?;
         }
-        let space = DiskSpace::new(
+        let space = ResourceLimits::new(
             config.data_path.clone(),
             config.min_free_bytes,
             config.max_memory_bytes,
         );
-        let (file, identity) =
-            IdentityFile::open(&config.data_path, &config.name, &config.forming)?;
+        let (identity_file, identity) =
+            IdentityFile::open(&config.data_path, &config.name, &config.bootstrap_mode)?;
         if identity.name != config.name {
             let (name, given) = (&identity.name, &config.name);
             tracing::info!(
@@ -124,47 +124,52 @@ impl Opened {
                 "the member keeps the name that is recorded in its data path"
             );
         }
-        let lineage = begin_start(&store)?;
-        let me = Arc::new(Me::remembering(&identity.name, identity.instance, lineage)?);
+        let boot_history = record_boot(&store)?;
+        let me = Arc::new(LocalIdentity::with_boot_history(
+            &identity.name,
+            identity.instance,
+            boot_history,
+        )?);
         me.raise_incarnation(identity.incarnation);
         if let Some(own) = &identity.membership {
-            me.take_place(own.place());
+            me.set_cluster_node_id(own.cluster_node_id());
         }
         let hello = Hello {
             name: identity.name.clone(),
             instance: identity.instance,
-            initial: config.forming.initial(),
+            initial_cluster: config.bootstrap_mode.initial_cluster(),
         };
-        let connector = tcp(config.security.clone());
+        let connector = tcp_connector(config.security.clone());
         let own = hello
-            .initial
+            .initial_cluster
             .iter()
             .filter(|(name, _)| *name == hello.name)
             .map(|(_, address)| address.clone());
-        me.belongs_at(own.chain([config.peer_broadcast_address.clone()]).collect());
-        let listed = hello.initial.iter().cloned().collect();
-        let speakers = Speakers::load(me.clone(), connector.clone(), listed, &config.data_path)?;
-        let speakers = Arc::new(speakers);
-        let found = log_report(&store.log())?;
-        let service = PeerService::new(me.clone(), hello.clone(), speakers.clone(), found);
+        me.set_addresses(own.chain([config.peer_broadcast_address.clone()]).collect());
+        let listed = hello.initial_cluster.iter().cloned().collect();
+        let verifier =
+            PeerVerifier::load(me.clone(), connector.clone(), listed, &config.data_path)?;
+        let verifier = Arc::new(verifier);
+        let initial_log = log_info(&store.log())?;
+        let service = RpcHandler::new(me.clone(), hello.clone(), verifier.clone(), initial_log);
         let server = Server::new(service);
         let (mut tasks, stop) = (Tasks::default(), CancellationToken::new());
-        let reachable = listener.is_some();
+        let is_listening = listener.is_some();
         if let Some(listener) = listener {
-            let doors = doors(&config, share(listener)?);
-            tasks.spawn(server.clone().serve(doors, stop.clone()));
+            let listener_settings = listener_config(&config, clone_listener(listener)?);
+            tasks.spawn(server.clone().serve(listener_settings, stop.clone()));
         }
-        Ok(Opened {
+        Ok(OpenedMember {
             config,
-            reachable,
-            file,
+            is_listening,
+            identity_file,
             identity,
             store,
-            space: Arc::new(space),
+            resource_limits: Arc::new(space),
             hello,
-            peers: PeerClient::new(me.clone(), connector, speakers.clone()),
-            me,
-            speakers,
+            peers: PeerClient::new(me.clone(), connector, verifier.clone()),
+            local_identity: me,
+            verifier,
             server,
             tasks,
             stop,
@@ -173,27 +178,28 @@ impl Opened {
 
     /// Returns this member's cluster and node id: the stored ones, or new ones in a cluster that it bootstraps or
     /// joins. Waits indefinitely for the other members.
-    pub(super) async fn join(&mut self) -> Result<OwnMembership> {
+    pub(super) async fn bootstrap_or_join(&mut self) -> Result<OwnMembership> {
         if let Some(own) = &self.identity.membership {
             return Ok(own.clone());
         }
         let (config, hello) = (&self.config, &self.hello);
         check_unused(&self.store)?;
         let address = &config.peer_broadcast_address;
-        let own = match &config.forming {
-            Forming::Alone => forming::alone(PeerNode {
+        let own = match &config.bootstrap_mode {
+            BootstrapMode::SingleMember => forming::bootstrap_single_member(PeerNode {
                 name: hello.name.clone(),
                 address: address.clone(),
                 instance: hello.instance,
             }),
-            Forming::Initial(_) => {
-                forming::with_others(hello, address, &self.peers, &config.startup).await?
+            BootstrapMode::InitialCluster(_) => {
+                forming::bootstrap_or_join(hello, address, &self.peers, &config.startup).await?
             }
         };
         self.identity.membership = Some(own.clone());
-        self.file.save(&self.identity)?;
-        self.me.take_place(own.place());
-        config.startup.proceeds();
+        self.identity_file.save(&self.identity)?;
+        self.local_identity
+            .set_cluster_node_id(own.cluster_node_id());
+        config.startup.clear();
         Ok(own)
     }
 
@@ -204,166 +210,179 @@ impl Opened {
         self,
         own: OwnMembership,
         owner: SharedOwner,
-        readers: &Handle,
+        reader_runtime: &Handle,
     ) -> Result<(Arc<Node>, Store, Tasks)> {
         let (config, peers, store, mut tasks) = (self.config, self.peers, self.store, self.tasks);
 
         // The log and the registry.
         let log = LogStore::new(store.log())?;
-        let its_log = log.clone();
-        let load = move || Ok((StateMachine::load(&store, &its_log)?, store));
-        let (mut state_machine, store) = blocking(load).await?;
-        let (state, rebuilt) = (state_machine.state(), state_machine.rebuilt());
-        let scrubbed = state_machine.scrubbed();
-        found(&log, &own).await?;
-        let log = log.purged_behind(state.clone(), store.snapshots());
-        let incarnation = Incarnation::of(self.file, self.identity, self.me.clone());
-        let incarnations = incarnation.watch();
-        let departures = Departures::load(store.data_path(), owner.clone());
-        state_machine.serve(own.id, owner.clone(), incarnation);
+        let log_for_loading = log.clone();
+        let load = move || Ok((StateMachine::load(&store, &log_for_loading)?, store));
+        let (mut state_machine, store) = run_blocking(load).await?;
+        let (state, was_rebuilt) = (state_machine.state(), state_machine.was_rebuilt());
+        let scrub_report = state_machine.scrub_report();
+        bootstrap_log(&log, &own).await?;
+        let log = log.with_purge_guard(state.clone(), store.snapshots());
+        let incarnation = Incarnation::new(
+            self.identity_file,
+            self.identity,
+            self.local_identity.clone(),
+        );
+        let incarnations = incarnation.subscribe();
+        let pending_disconnects = PendingDisconnects::load(store.data_path(), owner.clone());
+        state_machine.attach_owner(own.id, owner.clone(), incarnation);
 
         // Raft.
         let read_signals = ReadSignals::default();
-        let resignation = Arc::<Resignation>::default();
+        let step_down = Arc::<StepDownState>::default();
         let network = Network {
             peers: peers.clone(),
-            durable: log.durable_index(),
-            facts: log.facts(),
+            durable_index: log.durable_index(),
+            read_state: log.read_state(),
             heartbeat_interval: config.heartbeat_interval,
-            speakers: self.speakers.clone(),
+            verifier: self.verifier.clone(),
             read_signals: read_signals.clone(),
-            resignation: resignation.clone(),
+            step_down: step_down.clone(),
         };
-        let (settings, election) = (config.openraft()?, config.election_timeout.start);
+        let (settings, election) = (config.openraft_config()?, config.election_timeout.start);
         let raft = Raft::new(own.id, settings, network, log.clone(), state_machine)
             .await
             .map_err(|error| Error::Fatal(error.to_string()))?;
         let contacts = peers.contacts().clone();
-        let view = View::new(own.id, raft.server_metrics(), contacts, election);
+        let view = ClusterView::new(own.id, raft.server_metrics(), contacts, election);
         let leader_contact = Arc::<LeaderContact>::default();
-        let its_state = state.clone();
-        let levels = Levels {
+        let state_for_levels = state.clone();
+        let feature_levels = FeatureLevels {
             view: view.clone(),
-            speakers: self.speakers.clone(),
-            used: Arc::new(move || its_state.read(RegistrationDb::used_feature_level)),
+            verifier: self.verifier.clone(),
+            used_level: Arc::new(move || state_for_levels.read(RegistrationDb::used_feature_level)),
         };
 
         // Reads.
         let now = state.read(|db| start_time((config.wall_clock)(), db));
         let clock = Arc::new(ClusterClock::starting_at(now));
-        let read_authority = ReadAuthority {
+        let read_index_source = ReadIndexSource {
             view: view.clone(),
-            facts: log.facts(),
+            read_state: log.read_state(),
             state: state.clone(),
         };
-        let round = |peers| ReadRound::new(read_authority.clone(), clock.clone(), peers);
-        let rounds = Arc::new(round(peers.clone()));
-        let reads = round(peers.with_own_connections()).with_leases(config.read_lease);
-        let barrier = Barrier::start(reads, read_authority.clone(), &mut tasks, readers);
+        let new_client =
+            |peers| ReadIndexClient::new(read_index_source.clone(), clock.clone(), peers);
+        let read_index_client = Arc::new(new_client(peers.clone()));
+        let barrier_client =
+            new_client(peers.with_own_connections()).with_leases(config.read_lease);
+        let barrier = Barrier::start(
+            barrier_client,
+            read_index_source.clone(),
+            &mut tasks,
+            reader_runtime,
+        );
 
         // Writes.
-        let writer = SharedLog {
+        let writer = RaftEntryWriter {
             raft: raft.clone(),
-            rounds: rounds.clone(),
+            read_index_client: read_index_client.clone(),
         };
-        let proposer = Proposer::start(writer, levels.clone(), clock.clone(), &mut tasks);
-        let link = LeaderLink::new(view.clone(), proposer.clone(), peers.clone());
-        let failure = watch::Sender::new(None);
-        let batcher = batcher::Parts {
+        let proposer = Proposer::start(writer, feature_levels.clone(), clock.clone(), &mut tasks);
+        let leader_client = LeaderClient::new(view.clone(), proposer.clone(), peers.clone());
+        let fatal_sender = watch::Sender::new(None);
+        let batcher = batcher::BatcherDeps {
             member: own.id,
             incarnation: incarnations,
             owner,
             state: state.clone(),
             view: view.clone(),
-            link: link.clone(),
+            sink: leader_client.clone(),
             barrier: barrier.clone(),
             clock: clock.clone(),
-            failure: failure.clone(),
-            space: self.space.clone(),
+            fatal_sender: fatal_sender.clone(),
+            resource_limits: self.resource_limits.clone(),
         };
 
         // Leadership, membership and alarms.
         let lease = config.election_timeout.end;
-        let handover = Arc::new(Handover {
+        let leadership_transfer = Arc::new(LeadershipTransfer {
             raft: raft.clone(),
             view: view.clone(),
             peers: peers.clone(),
             proposer: proposer.clone(),
-            facts: log.facts(),
-            resignation: resignation.clone(),
-            lease,
-            attempts: AtomicUsize::default(),
+            read_state: log.read_state(),
+            step_down: step_down.clone(),
+            leader_lease: lease,
+            active_attempts: AtomicUsize::default(),
         });
         let reports = Reports::new(
             self.hello.name.clone(),
-            self.space.clone(),
-            SettingsReport::new(config.common.clone()),
-            slow_writes(link.clone(), view.clone()),
-            config.files.clone(),
+            self.resource_limits.clone(),
+            SettingsComparison::new(config.common_settings.clone()),
+            slow_writes_check(leader_client.clone(), view.clone()),
+            config.unusable_files.clone(),
         );
-        reports.note_tcp_address(own.id, config.tcp_address.clone());
-        let elections = Elections {
+        reports.record_tcp_address(own.id, config.tcp_address.clone());
+        let elections = ElectionDriver {
             core: RaftCore {
                 me: own.id,
                 raft: raft.clone(),
-                durable: log.durable_index(),
+                durable_index: log.durable_index(),
             },
-            rules: Rules { lease },
-            heartbeat: config.heartbeat_interval,
+            policy: ElectionPolicy {
+                leader_lease: lease,
+            },
+            heartbeat_interval: config.heartbeat_interval,
             hello: self.hello.clone(),
             view: view.clone(),
             peers: peers.clone(),
-            speakers: self.speakers.clone(),
-            contact: leader_contact.clone(),
-            resignation,
-            compared: reports.compared.clone(),
-            collecting: Collecting::default(),
+            verifier: self.verifier.clone(),
+            leader_contact: leader_contact.clone(),
+            step_down,
+            comparisons: reports.comparisons.clone(),
+            early_vote_round: EarlyVoteRound::default(),
         };
-        let membership = Membership::new(
+        let membership = MembershipCoordinator::new(
             self.hello.clone(),
             own.cluster,
             state.clone(),
-            handover.clone(),
-            rounds,
-            self.reachable,
+            leadership_transfer.clone(),
+            read_index_client,
+            self.is_listening,
         );
 
         let node = Arc::new(Node {
             config,
-            own,
+            own_membership: own,
             hello: self.hello,
-            me: self.me,
-            speakers: self.speakers,
+            local_identity: self.local_identity,
+            verifier: self.verifier,
             peers,
-            denied_peers: self.server.denied().clone(),
+            denied_connections: self.server.denied().clone(),
             raft,
             log_store: log,
-            log: store.log(),
+            wal: store.log(),
             snapshots: store.snapshots(),
             state,
-            space: self.space,
-            departures: Arc::new(departures),
-            rebuilt,
-            scrubbed,
+            resource_limits: self.resource_limits,
+            pending_disconnects: Arc::new(pending_disconnects),
+            was_rebuilt,
+            scrub_report,
             batcher: Batcher::start(batcher, &mut tasks),
-            link,
+            leader_client,
             proposer,
             barrier,
-            read_authority,
+            read_index_source,
             read_signals,
             clock,
             view,
-            levels,
+            feature_levels,
             membership: Arc::new(membership),
-            handover,
+            leadership_transfer,
             elections: Arc::new(elections),
             leader_contact,
             reports: Arc::new(reports),
-            has_data: watch::Sender::new(false),
-            failure,
+            is_caught_up: watch::Sender::new(false),
+            fatal_sender,
             stop: self.stop,
         });
-        self.server.service().run_as(node.clone());
+        self.server.service().set_node(node.clone());
         Ok((node, store, tasks))
     }
 }
@@ -382,8 +401,8 @@ fn check_unused(store: &Store) -> Result<()> {
 /// Refuses a data path that has an identity but has lost its log and its votes: the member would
 /// vote again in terms in which it has already voted.
 fn check_complete(data_path: &Path) -> Result<()> {
-    let there = |name: &str| data_path.join(name).exists();
-    if !there(identity::FILE) || there(FORMAT_FILE) {
+    let exists = |name: &str| data_path.join(name).exists();
+    if !exists(identity::FILE_NAME) || exists(FORMAT_FILE) {
         return Ok(());
     }
     Err(Error::Storage(raftlookupd_storage::Error::Corrupt {
@@ -393,7 +412,7 @@ fn check_complete(data_path: &Path) -> Result<()> {
 }
 
 /// Duplicates the listener, so that the port stays bound if the member starts over.
-fn share(listener: &std::net::TcpListener) -> Result<TcpListener> {
+fn clone_listener(listener: &std::net::TcpListener) -> Result<TcpListener> {
     let unusable = |error: std::io::Error| Error::Fatal(format!("peer listener: {error}"));
     let listener = listener.try_clone().map_err(unusable)?;
     listener.set_nonblocking(true).map_err(unusable)?;
@@ -402,12 +421,15 @@ fn share(listener: &std::net::TcpListener) -> Result<TcpListener> {
 
 /// Writes the first entry if this member bootstraps the cluster. This happens before Raft starts, because Raft would
 /// store a vote first, and a vote that survives a power loss without that entry belongs to no cluster.
-async fn found(log: &LogStore, own: &OwnMembership) -> Result<()> {
-    let Some(founding) = &own.founding else {
+async fn bootstrap_log(log: &LogStore, own: &OwnMembership) -> Result<()> {
+    let Some(initial_members) = &own.initial_members else {
         return Ok(());
     };
-    if log.found(founding).await? {
-        let names: Vec<_> = founding.values().map(|node| node.name.as_str()).collect();
+    if log.bootstrap(initial_members).await? {
+        let names: Vec<_> = initial_members
+            .values()
+            .map(|node| node.name.as_str())
+            .collect();
         tracing::info!(members = names.join(", "), "formed a new cluster");
     }
     Ok(())
@@ -415,10 +437,10 @@ async fn found(log: &LogStore, own: &OwnMembership) -> Result<()> {
 
 /// Returns a function that raises an alarm for slow writes. Writes also wait while there is no leader, but that is
 /// reported as a different problem.
-fn slow_writes(link: LeaderLink, view: View) -> OwnWrites {
+fn slow_writes_check(leader_client: LeaderClient, view: ClusterView) -> SlowWritesCheck {
     Box::new(move || {
         let leader = view.node(view.confirmed_leader()?)?;
-        let times = link.times()?;
+        let times = leader_client.write_times()?;
         times.slow_for?;
         Some(Alarm::WritesSlow {
             slowest: times.slowest,

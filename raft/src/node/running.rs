@@ -8,74 +8,82 @@ use raftlookupd_storage::store::Store;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{LONGEST_LOG, MemberConfig};
+use crate::config::{MAX_LOG_GROWTH_BYTES, MemberConfig};
 use crate::consensus::upkeep::compaction::Compaction;
-use crate::consensus::upkeep::scrub::Scrub;
-use crate::consensus::upkeep::watch_store;
-use crate::error::{Ending, Error, Failure, Result};
-use crate::members::handover::leave;
-use crate::members::low_disk::LowDisk;
-use crate::members::placement::{Placement, report_difference, watch_removal};
+use crate::consensus::upkeep::monitor_store;
+use crate::consensus::upkeep::scrub::Scrubber;
+use crate::error::{Error, FatalError, FatalSender, Result};
+use crate::members::handover::transfer_before_shutdown;
+use crate::members::low_disk::LowDiskMonitor;
+use crate::members::placement::{
+    VoterReconciler, monitor_removal, warn_if_initial_cluster_differs,
+};
 use crate::node::Node;
-use crate::node::runtime::blocking;
+use crate::node::runtime::run_blocking;
 use crate::node::standing;
-use crate::node::standing::forks::watch_forks;
-use crate::node::standing::{keep_speakers, report_moves, watch_standing};
+use crate::node::standing::forks::monitor_forks;
+use crate::node::standing::{
+    persist_known_peers_periodically, report_address_periodically, stop_when_fenced,
+};
 use crate::owner::SharedOwner;
 use crate::peer::message::PromoteRequest;
-use crate::read::barrier::ReadRound;
-use crate::read::catching_up::CatchingUp;
+use crate::read::barrier::ReadIndexClient;
+use crate::read::catching_up::CatchUp;
 use crate::tasks::Tasks;
-use crate::watch::cleanup::{Expiry, Timekeeping, approach_wall_clock, sweep};
-use crate::watch::elections::LeaderWatch;
-use crate::watch::liveness::Liveness;
-use crate::watch::reports::ReportCollection;
+use crate::watch::cleanup::{ExpiryTask, RetentionTask, slew_to_wall_clock, sweep_periodically};
+use crate::watch::elections::LeaderMonitor;
+use crate::watch::liveness::KeepAliveTask;
+use crate::watch::reports::ReportCollector;
 use crate::watch::transitions::log_transitions;
-use crate::watch::verification::Verification;
+use crate::watch::verification::StateVerification;
 
 /// How long a new Raft node may take to publish the membership that it has loaded.
-const MEMBERSHIP: Duration = Duration::from_secs(5);
+const MEMBERSHIP_LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the cause of a failed task may take to be reported. The store is checked once a second.
-const CAUSE_TIMEOUT: Duration = Duration::from_secs(2);
+const FAILURE_CAUSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Node {
     /// Opens the data path, bootstraps or joins a cluster, and starts to participate.
     pub(crate) async fn start(
         config: MemberConfig,
         owner: SharedOwner,
-        readers: Handle,
+        reader_runtime: Handle,
     ) -> Result<(Arc<Node>, Store)> {
-        let (opened, own) = standing::join(config).await?;
-        let reachable = opened.reachable;
-        let (node, store, mut tasks) = opened.load(own, owner, &readers).await?;
-        if !reachable {
-            node.check_alone().await?;
+        let (opened, own) = standing::open_and_join(config).await?;
+        let is_listening = opened.is_listening;
+        let (node, store, mut tasks) = opened.load(own, owner, &reader_runtime).await?;
+        if !is_listening {
+            node.check_single_member().await?;
         }
         node.record_loaded_membership().await;
-        node.watch(&mut tasks);
-        tasks.spawn(watch_forks(Arc::downgrade(&node)));
-        node.verify(&mut tasks);
-        node.catch_up(&mut tasks);
-        node.config.startup.waits(
+        node.spawn_background_tasks(&mut tasks);
+        tasks.spawn(monitor_forks(Arc::downgrade(&node)));
+        node.spawn_verification(&mut tasks);
+        node.spawn_catch_up(&mut tasks);
+        node.config.startup.set_waiting(
             "the leader has not sent all data of the cluster yet. The leader cannot send it without a quorum, \
              or while this member's disk is full",
         );
-        tokio::spawn(supervise(tasks, node.failure.clone(), node.stop.clone()));
+        tokio::spawn(supervise(
+            tasks,
+            node.fatal_sender.clone(),
+            node.stop.clone(),
+        ));
         Ok((node, store))
     }
 
     /// Waits until this member has the data of its cluster.
-    pub(crate) async fn caught_up(&self) {
+    pub(crate) async fn wait_until_caught_up(&self) {
         // Cannot fail: `self` has the sender.
-        let _ = self.has_data.subscribe().wait_for(|has| *has).await;
+        let _ = self.is_caught_up.subscribe().wait_for(|has| *has).await;
     }
 
     /// Stops the member and closes the store. A leader transfers its leadership first.
     pub(crate) async fn stop(&self, store: &Mutex<Option<Store>>) {
         self.batcher.close();
-        if self.view.leads() && !self.view.other_voters().is_empty() {
-            leave(&self.handover).await;
+        if self.view.is_leader() && !self.view.other_voters().is_empty() {
+            transfer_before_shutdown(&self.leadership_transfer).await;
         }
         self.stop.cancel();
         if let Err(error) = self.raft.shutdown().await {
@@ -83,10 +91,11 @@ impl Node {
         }
         let store = store.lock().take();
         let Some(store) = store else { return };
-        let (speakers, departures) = (self.speakers.clone(), self.departures.clone());
-        let closed = blocking(move || {
-            let peers_stored = speakers.store();
-            let disconnects_stored = departures.store_last();
+        let (verifier, pending_disconnects) =
+            (self.verifier.clone(), self.pending_disconnects.clone());
+        let closed = run_blocking(move || {
+            let peers_stored = verifier.persist();
+            let disconnects_stored = pending_disconnects.persist_all();
             store.close()?;
             peers_stored?;
             disconnects_stored
@@ -99,10 +108,10 @@ impl Node {
 
     /// Records the last membership entry that Raft has loaded. The log store only sees those that are appended.
     async fn record_loaded_membership(&self) {
-        let facts = self.log_store.facts();
+        let read_state = self.log_store.read_state();
         let recorded = self.raft.with_raft_state(move |state| {
             if let Some(id) = state.membership_state.effective().log_id() {
-                facts.appended_membership(id.index);
+                read_state.record_membership_entry(id.index);
             }
         });
         // If Raft has stopped, another task reports that.
@@ -110,11 +119,11 @@ impl Node {
     }
 
     /// Checks that a member that accepts no connections is the only one.
-    async fn check_alone(&self) -> Result<()> {
+    async fn check_single_member(&self) -> Result<()> {
         // Raft publishes the membership only once it runs. If it fails, another task reports that.
         let mut metrics = self.raft.metrics();
         let known = metrics.wait_for(|metrics| metrics.membership_config.nodes().next().is_some());
-        let _ = tokio::time::timeout(MEMBERSHIP, known).await;
+        let _ = tokio::time::timeout(MEMBERSHIP_LOAD_TIMEOUT, known).await;
         if self.view.nodes().len() > 1 {
             return Err(Error::Membership(
                 "its cluster has other members, but it does not listen for their connections: start it with \
@@ -126,12 +135,12 @@ impl Node {
     }
 
     /// Starts to compare the registry with those of the other members.
-    fn verify(&self, tasks: &mut Tasks) {
+    fn spawn_verification(&self, tasks: &mut Tasks) {
         let (log, barrier) = (self.log_store.clone(), self.barrier.clone());
-        let verification = Verification {
-            collection: self.report_collection(),
-            rounds: self.read_round(),
-            last_index: Box::new(move || log.last().map_or(0, |last| last.index)),
+        let verification = StateVerification {
+            collector: self.report_collector(),
+            read_index_client: self.read_index_client(),
+            last_index: Box::new(move || log.last_readable_log_id().map_or(0, |last| last.index)),
         };
         tasks.spawn_finite(async move {
             verification.run().await;
@@ -140,75 +149,79 @@ impl Node {
     }
 
     /// Starts to wait for the cluster's data.
-    fn catch_up(&self, tasks: &mut Tasks) {
-        let catching_up = CatchingUp {
-            rounds: self.read_round(),
+    fn spawn_catch_up(&self, tasks: &mut Tasks) {
+        let catch_up = CatchUp {
+            read_index_client: self.read_index_client(),
             view: self.view.clone(),
             state: self.state.clone(),
-            patience: 3 * self.config.election_timeout.end,
+            leader_timeout: 3 * self.config.election_timeout.end,
         };
-        let has_data = self.has_data.clone();
+        let is_caught_up = self.is_caught_up.clone();
         tasks.spawn_finite(async move {
-            catching_up.run().await;
-            has_data.send_replace(true);
+            catch_up.run().await;
+            is_caught_up.send_replace(true);
         });
     }
 
     /// Starts the tasks that monitor the cluster and this member.
-    fn watch(&self, tasks: &mut Tasks) {
-        self.watch_cluster(tasks);
-        self.watch_disk(tasks);
-        let placement = self.placement();
-        let reports = report_moves(
+    fn spawn_background_tasks(&self, tasks: &mut Tasks) {
+        self.spawn_cluster_tasks(tasks);
+        self.spawn_storage_tasks(tasks);
+        let reconciler = self.voter_reconciler();
+        let reports = report_address_periodically(
             self.view.clone(),
             self.peers.clone(),
-            placement.wanted.clone(),
+            reconciler.request.clone(),
         );
-        let failure = &self.failure;
+        let fatal_sender = &self.fatal_sender;
         let (view, state, proposer) = (&self.view, &self.state, &self.proposer);
-        tasks.spawn(placement.keep());
-        tasks.spawn(self.membership.clone().complete_interrupted_changes());
+        tasks.spawn(reconciler.run());
+        tasks.spawn(self.membership.clone().monitor_interrupted_changes());
         tasks.spawn(reports);
-        tasks.spawn(sweep(view.clone(), state.clone(), proposer.clone()));
+        tasks.spawn(sweep_periodically(
+            view.clone(),
+            state.clone(),
+            proposer.clone(),
+        ));
         let clock = self.clock.clone();
-        let expiry = Expiry {
+        let expiry = ExpiryTask {
             view: view.clone(),
             state: state.clone(),
             clock,
-            contact: self.leader_contact.clone(),
+            leader_contact: self.leader_contact.clone(),
             reports: self.reports.clone(),
             proposer: proposer.clone(),
         };
         tasks.spawn(expiry.run());
-        let timekeeping = Timekeeping {
+        let retention = RetentionTask {
             view: view.clone(),
-            levels: self.levels.clone(),
+            feature_levels: self.feature_levels.clone(),
             state: state.clone(),
             clock: self.clock.clone(),
             proposer: proposer.clone(),
             reports: self.reports.clone(),
             retention: self.config.registration_retention,
         };
-        tasks.spawn(timekeeping.run());
+        tasks.spawn(retention.run());
         let wall_clock = self.config.wall_clock;
-        tasks.spawn(approach_wall_clock(
+        tasks.spawn(slew_to_wall_clock(
             view.clone(),
             self.clock.clone(),
             wall_clock,
         ));
-        let (me, speakers) = (self.me.clone(), self.speakers.clone());
-        tasks.spawn(watch_standing(me, failure.clone()));
-        tasks.spawn(keep_speakers(speakers));
-        tasks.spawn(self.departures.clone().keep());
-        tasks.spawn(self.report_collection().run());
+        let (me, verifier) = (self.local_identity.clone(), self.verifier.clone());
+        tasks.spawn(stop_when_fenced(me, fatal_sender.clone()));
+        tasks.spawn(persist_known_peers_periodically(verifier));
+        tasks.spawn(self.pending_disconnects.clone().persist_periodically());
+        tasks.spawn(self.report_collector().run());
     }
 
-    fn watch_disk(&self, tasks: &mut Tasks) {
-        let (log, snapshots) = (self.log.clone(), self.snapshots.clone());
-        let scrub = Scrub {
+    fn spawn_storage_tasks(&self, tasks: &mut Tasks) {
+        let (log, snapshots) = (self.wal.clone(), self.snapshots.clone());
+        let scrub = Scrubber {
             log: log.clone(),
             snapshots: snapshots.clone(),
-            report: self.scrubbed.clone(),
+            report: self.scrub_report.clone(),
             interval: self.config.scrub_interval,
             stop: self.stop.clone(),
         };
@@ -218,98 +231,98 @@ impl Node {
             raft: self.raft.clone(),
             log: log.clone(),
             snapshots,
-            entries: self.config.snapshot_count,
-            bytes: LONGEST_LOG,
-            scrubbed: self.scrubbed.clone(),
+            snapshot_entries: self.config.snapshot_count,
+            snapshot_log_bytes: MAX_LOG_GROWTH_BYTES,
+            scrub_report: self.scrub_report.clone(),
         };
         tasks.spawn(compaction.run());
-        let space = self.space.clone();
-        let hangs = move |stuck| space.note_stuck(stuck);
-        tasks.spawn(watch_store(log, self.failure.clone(), hangs));
-        let low_disk = LowDisk {
-            space: self.space.clone(),
+        let space = self.resource_limits.clone();
+        let set_hanging = move |is_hanging| space.set_sync_hanging(is_hanging);
+        tasks.spawn(monitor_store(log, self.fatal_sender.clone(), set_hanging));
+        let low_disk = LowDiskMonitor {
+            resource_limits: self.resource_limits.clone(),
             state: self.state.clone(),
             membership: self.membership.clone(),
             batcher: self.batcher.clone(),
         };
         tasks.spawn(low_disk.run());
-        let (space, batcher) = (self.space.clone(), self.batcher.clone());
-        tasks.spawn(async move { space.watch(|| batcher.wake()).await });
+        let (space, batcher) = (self.resource_limits.clone(), self.batcher.clone());
+        tasks.spawn(async move { space.monitor(|| batcher.wake()).await });
     }
 
-    fn watch_cluster(&self, tasks: &mut Tasks) {
-        let liveness = self.liveness();
-        let (raft, view, own) = (&self.raft, &self.view, &self.own);
+    fn spawn_cluster_tasks(&self, tasks: &mut Tasks) {
+        let keep_alive = self.keep_alive_task();
+        let (raft, view, own) = (&self.raft, &self.view, &self.own_membership);
         let (hello, peers) = (&self.hello, &self.peers);
-        let (contact, failure) = (&self.leader_contact, &self.failure);
-        tasks.spawn(self.elections.clone().run(self.space.clone()));
-        let leader_watch = LeaderWatch {
-            rules: self.elections.rules,
-            trial: self.trial(),
+        let (contact, fatal_sender) = (&self.leader_contact, &self.fatal_sender);
+        tasks.spawn(self.elections.clone().run(self.resource_limits.clone()));
+        let leader_monitor = LeaderMonitor {
+            policy: self.elections.policy,
+            probe: self.commit_probe(),
             proposer: self.proposer.clone(),
-            handover: self.handover.clone(),
+            leadership_transfer: self.leadership_transfer.clone(),
         };
-        tasks.spawn(leader_watch.run());
-        let patience = self.config.election_timeout.start;
+        tasks.spawn(leader_monitor.run());
+        let timeout = self.config.election_timeout.start;
         tasks.spawn(log_transitions(
             view.clone(),
             raft.clone(),
-            patience,
-            failure.clone(),
+            timeout,
+            fatal_sender.clone(),
         ));
-        tasks.spawn_finite(report_difference(
+        tasks.spawn_finite(warn_if_initial_cluster_differs(
             hello.clone(),
             own.cluster,
             view.clone(),
             peers.clone(),
         ));
-        tasks.spawn(liveness.run());
-        tasks.spawn(watch_removal(
+        tasks.spawn(keep_alive.run());
+        tasks.spawn(monitor_removal(
             hello.clone(),
             own.cluster,
             view.clone(),
             contact.clone(),
             peers.clone(),
-            failure.clone(),
+            fatal_sender.clone(),
         ));
     }
 
-    fn read_round(&self) -> ReadRound {
-        ReadRound::new(
-            self.read_authority.clone(),
+    fn read_index_client(&self) -> ReadIndexClient {
+        ReadIndexClient::new(
+            self.read_index_source.clone(),
             self.clock.clone(),
             self.peers.clone(),
         )
     }
 
-    fn report_collection(&self) -> ReportCollection {
-        ReportCollection {
+    fn report_collector(&self) -> ReportCollector {
+        ReportCollector {
             state: self.state.clone(),
-            levels: self.levels.clone(),
+            feature_levels: self.feature_levels.clone(),
             peers: self.peers.clone(),
             reports: self.reports.clone(),
         }
     }
 
-    fn liveness(&self) -> Liveness {
+    fn keep_alive_task(&self) -> KeepAliveTask {
         let batcher = self.batcher.clone();
-        Liveness {
+        KeepAliveTask {
             view: self.view.clone(),
             peers: self.peers.clone(),
             state: self.state.clone(),
             proposer: self.proposer.clone(),
-            show_presence: Box::new(move || batcher.show_presence()),
+            force_next_batch: Box::new(move || batcher.force_next_batch()),
             leader_contact: self.leader_contact.clone(),
             clock: self.clock.clone(),
-            timeout: self.config.member_timeout,
+            member_timeout: self.config.member_timeout,
         }
     }
 
-    fn placement(&self) -> Placement {
-        Placement {
+    fn voter_reconciler(&self) -> VoterReconciler {
+        VoterReconciler {
             hello: self.hello.clone(),
-            wanted: PromoteRequest {
-                id: self.own.id,
+            request: PromoteRequest {
+                id: self.own_membership.id,
                 address: self.config.peer_broadcast_address.clone(),
             },
             view: self.view.clone(),
@@ -320,14 +333,17 @@ impl Node {
 }
 
 /// Runs the tasks until the member stops, and stops it if one of them fails.
-async fn supervise(mut tasks: Tasks, failure: Failure, stop: CancellationToken) {
+async fn supervise(mut tasks: Tasks, fatal_sender: FatalSender, stop: CancellationToken) {
     let supervision = async {
-        let reason = tasks.failed().await;
+        let reason = tasks.wait_for_failure().await;
         // Several tasks end when Raft or the store fails. The task that knows the cause comes first.
-        let mut endings = failure.subscribe();
-        let reported = endings.wait_for(Option::is_some);
-        if tokio::time::timeout(CAUSE_TIMEOUT, reported).await.is_err() {
-            failure.send_replace(Some(Ending::Other(reason)));
+        let mut fatal_errors = fatal_sender.subscribe();
+        let reported = fatal_errors.wait_for(Option::is_some);
+        if tokio::time::timeout(FAILURE_CAUSE_TIMEOUT, reported)
+            .await
+            .is_err()
+        {
+            fatal_sender.send_replace(Some(FatalError::Other(reason)));
         }
     };
     // The other tasks keep running until the member stops, because they are needed to transfer the leadership.
@@ -340,7 +356,7 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
-    use crate::error::failed;
+    use crate::error::wait_for_fatal_error;
 
     #[tokio::test(start_paused = true)]
     async fn a_failed_task_stops_the_member_unless_another_knows_the_cause() {
@@ -348,18 +364,22 @@ mod tests {
             (None, "panicked"),
             (Some("no disk"), "the store failed: no disk"),
         ] {
-            let (mut tasks, failure) = (Tasks::default(), watch::Sender::new(None));
+            let (mut tasks, fatal_sender) = (Tasks::default(), watch::Sender::new(None));
             tasks.spawn(async { panic!("injected") });
             if let Some(cause) = cause {
-                let failure = failure.clone();
+                let fatal_sender = fatal_sender.clone();
                 tasks.spawn(async move {
-                    tokio::time::sleep(CAUSE_TIMEOUT / 2).await;
-                    failure.send_replace(Some(Ending::Storage(cause.into())));
+                    tokio::time::sleep(FAILURE_CAUSE_TIMEOUT / 2).await;
+                    fatal_sender.send_replace(Some(FatalError::Storage(cause.into())));
                 });
             }
-            tokio::spawn(supervise(tasks, failure.clone(), CancellationToken::new()));
-            tokio::time::sleep(2 * CAUSE_TIMEOUT).await;
-            let error = failed(&failure).await.to_string();
+            tokio::spawn(supervise(
+                tasks,
+                fatal_sender.clone(),
+                CancellationToken::new(),
+            ));
+            tokio::time::sleep(2 * FAILURE_CAUSE_TIMEOUT).await;
+            let error = wait_for_fatal_error(&fatal_sender).await.to_string();
             assert!(error.ends_with(expected), "{error}");
         }
     }

@@ -9,7 +9,7 @@ use crate::error::{Error, Result};
 
 /// More threads than this are of no use: one drives Raft and its sockets while another applies
 /// entries.
-const MOST_THREADS: usize = 2;
+const MAX_THREADS: usize = 2;
 
 const THREAD_NAME: &str = "raft";
 
@@ -22,9 +22,9 @@ pub fn is_panic_fatal() -> bool {
 
 /// Half of the processors. If there are only two, a second thread would add context switches to the
 /// latency of each write. Applying yields every few hundred microseconds.
-fn threads() -> usize {
+fn worker_threads() -> usize {
     let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
-    (processors / 2).clamp(1, MOST_THREADS)
+    (processors / 2).clamp(1, MAX_THREADS)
 }
 
 /// A runtime that shuts down when it is dropped, without waiting for running tasks.
@@ -33,7 +33,7 @@ pub(crate) struct RaftRuntime(Option<Runtime>);
 impl RaftRuntime {
     pub(crate) fn start() -> Result<Self> {
         let runtime = Builder::new_multi_thread()
-            .worker_threads(threads())
+            .worker_threads(worker_threads())
             .thread_name(THREAD_NAME)
             .enable_all()
             .build()
@@ -79,7 +79,7 @@ impl<T> Drop for AbortOnDrop<T> {
 }
 
 /// Runs blocking work on a thread of its own.
-pub(crate) async fn blocking<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
     tokio::task::spawn_blocking(work)

@@ -21,60 +21,64 @@ use raftlookupd_storage::store::{Store, set_aside};
 use tokio::task::JoinSet;
 
 use crate::cluster::identity::{OwnMembership, relearn};
-use crate::cluster::view::View;
-use crate::config::{Forming, MemberConfig};
-use crate::consensus::log_store::log_report;
-use crate::error::{Ending, Error, Failure, Result};
-use crate::node::opening::Opened;
-use crate::node::runtime::blocking;
-use crate::peer::client::{FIRST_ANSWER, PeerClient};
-use crate::peer::identity::handshake::{Me, SpeakerBan};
-use crate::peer::identity::lineage::Known;
+use crate::cluster::view::ClusterView;
+use crate::config::{BootstrapMode, MemberConfig};
+use crate::consensus::log_store::log_info;
+use crate::error::{Error, FatalError, FatalSender, Result};
+use crate::node::opening::OpenedMember;
+use crate::node::runtime::run_blocking;
+use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, PeerClient};
+use crate::peer::identity::handshake::{FenceReason, LocalIdentity};
+use crate::peer::identity::lineage::PeerRecord;
 use crate::peer::message::{Hello, LogInfo, LogInfoRequest, PromoteRequest};
-use crate::peer::speakers::Speakers;
+use crate::peer::speakers::PeerVerifier;
 
 /// Interval between attempts to find a cluster with a leader.
-const RETRY: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Interval between log lines while there is no leader.
-const REMIND: Duration = Duration::from_secs(5);
+const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The other members may be about to elect a leader. They need this member's vote only if they cannot.
-const PATIENCE: Duration = Duration::from_secs(2);
+const RELEARN_DELAY: Duration = Duration::from_secs(2);
 
 /// Interval at which this member's address is reported to peers that do not know it.
-const REPORTS: Duration = Duration::from_secs(1);
+const ADDRESS_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Timeout for such a report. The peer dials the new and the old address before it responds.
-const REPORT: Duration = Duration::from_secs(4);
+const ADDRESS_REPORT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// If this member stops before it has stored the watermarks of its peers, it may fail to detect the rollback of a peer
 /// whose copy lacks nothing else.
-const STORE: Duration = Duration::from_secs(2);
+const KNOWN_PEERS_PERSIST_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Opens the data path, and bootstraps or joins a cluster. If the peers' records show that the data path was rolled
 /// back, the member relearns its history from them, or sets the data aside and starts over.
-pub(super) async fn join(mut config: MemberConfig) -> Result<(Opened, OwnMembership)> {
+pub(super) async fn open_and_join(
+    mut config: MemberConfig,
+) -> Result<(OpenedMember, OwnMembership)> {
     // Taken out, so that the port is closed with the server.
     let listener = config.peer_listener.take();
     let config = Arc::new(config);
     loop {
-        let mut opened = Opened::open(config.clone(), listener.as_ref()).await?;
-        match opened.verdict().await {
+        let mut opened = OpenedMember::open(config.clone(), listener.as_ref()).await?;
+        match opened.check_fencing().await {
             None => {
-                let own = opened.join().await?;
+                let own = opened.bootstrap_or_join().await?;
                 return Ok((opened, own));
             }
-            Some(verdict @ SpeakerBan::Copy { .. }) => {
-                return Err(Error::Membership(explain(&verdict)));
+            Some(fence_reason @ FenceReason::DuplicateNode { .. }) => {
+                return Err(Error::Membership(describe_fence_reason(&fence_reason)));
             }
-            Some(SpeakerBan::Forgotten { by }) => catch_up(opened, &by).await?,
-            Some(SpeakerBan::Forked { from }) => forks::rejoin(opened, &from).await?,
+            Some(FenceReason::RolledBack { reported_by }) => {
+                recover_from_rollback(opened, &reported_by).await?
+            }
+            Some(FenceReason::Forked { from }) => forks::rejoin(opened, &from).await?,
         }
     }
 }
 
-impl Opened {
+impl OpenedMember {
     /// Stops serving peers, and returns the store.
     async fn close(mut self) -> Store {
         self.stop.cancel();
@@ -86,7 +90,7 @@ impl Opened {
     async fn set_aside(self) -> Result<PathBuf> {
         let data_path = self.config.data_path.clone();
         let store = self.close().await;
-        blocking(move || {
+        run_blocking(move || {
             store.close()?;
             Ok(set_aside(&data_path)?)
         })
@@ -95,101 +99,106 @@ impl Opened {
 
     /// Performs a handshake with every known address, including this member's own, to find out whether this process is
     /// fenced. Slow peers are not waited for, because every later connection begins with the same check.
-    async fn verdict(&self) -> Option<SpeakerBan> {
+    async fn check_fencing(&self) -> Option<FenceReason> {
         self.identity.membership.as_ref()?;
         let mut addresses = vec![self.config.peer_broadcast_address.clone()];
-        let met = self.speakers.addresses();
-        addresses.extend(met.keys().cloned());
-        let listed = self.hello.initial.iter();
+        let known_addresses = self.verifier.known_addresses();
+        addresses.extend(known_addresses.keys().cloned());
+        let listed = self.hello.initial_cluster.iter();
         addresses.extend(listed.map(|(_, address)| address.clone()));
         addresses.sort();
         addresses.dedup();
-        let mut greetings = tokio::task::JoinSet::new();
+        let mut handshakes = tokio::task::JoinSet::new();
         for address in addresses {
-            let speakers = self.speakers.clone();
+            let verifier = self.verifier.clone();
             // A peer that does not cover this record reports whether a majority has continued after its rollback.
-            let known = met.get(&address).and_then(|id| speakers.known(*id));
-            greetings.spawn(async move {
+            let known = known_addresses
+                .get(&address)
+                .and_then(|id| verifier.peer_record(*id));
+            handshakes.spawn(async move {
                 // The handshake itself fences this process if the response calls for it.
-                if let Err(error) = speakers.greet(&address, known).await {
+                if let Err(error) = verifier.identify(&address, known).await {
                     tracing::debug!(address, %error, "could not ask a peer whether this member is fenced");
                 }
             });
         }
-        greetings.join_all().await;
-        forks::yield_to_leader(&self.hello, &self.peers).await;
-        self.me.verdict().borrow().clone()
+        handshakes.join_all().await;
+        forks::fence_if_forked_from_leader(&self.hello, &self.peers).await;
+        self.local_identity.fence_reason().borrow().clone()
     }
 }
 
 /// Recovers from a rollback. If there is a leader that can readmit this member, sets the data aside. If instead all
 /// other voters respond but have no leader, as when all data paths were restored, relearns the history from them.
-async fn catch_up(opened: Opened, by: &str) -> Result<()> {
-    let shown = opened.config.data_path.display().to_string();
-    if opened.config.forming == Forming::Alone {
+async fn recover_from_rollback(opened: OpenedMember, reported_by: &str) -> Result<()> {
+    let display_path = opened.config.data_path.display().to_string();
+    if opened.config.bootstrap_mode == BootstrapMode::SingleMember {
         return Err(Error::Membership(format!(
-            "{shown} was restored from an older copy: member {by} remembers votes or log entries that this data \
+            "{display_path} was restored from an older copy: member {reported_by} remembers votes or log entries that this data \
              path does not have. Start this member with an empty --data-path and the --initial-cluster of the \
              other members: it then rejoins as a new member"
         )));
     }
-    let begun = Instant::now();
-    let mut reminded: Option<Instant> = None;
-    let found = loop {
-        if has_leader(&opened.hello, &opened.peers).await {
+    let started_at = Instant::now();
+    let mut last_logged: Option<Instant> = None;
+    let evidence = loop {
+        if cluster_has_leader(&opened.hello, &opened.peers).await {
             break None;
         }
-        if begun.elapsed() > PATIENCE
-            && let Some(found) = ask_all_voters(&opened).await
+        if started_at.elapsed() > RELEARN_DELAY
+            && let Some(evidence) = collect_evidence(&opened).await
         {
-            break Some(found);
+            break Some(evidence);
         }
-        if reminded.is_none_or(|at| at.elapsed() > REMIND) {
-            reminded = Some(Instant::now());
+        if last_logged.is_none_or(|at| at.elapsed() > WAITING_LOG_INTERVAL) {
+            last_logged = Some(Instant::now());
             tracing::warn!(
-                data_path = shown,
-                remembered_by = by,
+                data_path = display_path,
+                remembered_by = reported_by,
                 "the data path was restored from an older copy: waiting for a leader, to rejoin as a new \
                  member, or for all other members. If the other members are lost, run raftlookupd recover \
-                 --data-path {shown}"
+                 --data-path {display_path}"
             );
-            opened.config.startup.waits(&format!(
+            opened.config.startup.set_waiting(&format!(
                 "the data path was restored from an older copy, so this member has to rejoin as a new one, but \
-                 there is no leader. If the other members are lost, run raftlookupd recover --data-path {shown}"
+                 there is no leader. If the other members are lost, run raftlookupd recover --data-path {display_path}"
             ));
         }
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     };
-    let own = opened.me.place().map_or(0, |place| place.id);
-    let Some(mut found) = found else {
-        let kept = opened.set_aside().await?;
+    let own = opened
+        .local_identity
+        .cluster_node_id()
+        .map_or(0, |place| place.id);
+    let Some(mut evidence) = evidence else {
+        let set_aside_dir = opened.set_aside().await?;
         tracing::warn!(
-            data_path = shown,
-            remembered_by = by,
-            kept = %kept.display(),
+            data_path = display_path,
+            remembered_by = reported_by,
+            kept = %set_aside_dir.display(),
             "the data path was restored from an older copy: it was set aside, and this member rejoins \
              as a new one"
         );
         return Ok(());
     };
     // Ignore members of a history from which this member has forked. They rejoin once this member has a leader.
-    found.retain(|_, other| {
+    evidence.retain(|_, other| {
         !other
-            .known
-            .is_some_and(|known| opened.me.has_forked(&known))
+            .record
+            .is_some_and(|known| opened.local_identity.has_forked(&known))
     });
     let store = opened.close().await;
-    blocking(move || {
-        let known: Vec<_> = found.values().filter_map(|other| other.known).collect();
-        let mut logs = vec![log_report(&store.log())?];
-        logs.extend(found.into_values().map(|other| other.log));
+    run_blocking(move || {
+        let known: Vec<_> = evidence.values().filter_map(|other| other.record).collect();
+        let mut logs = vec![log_info(&store.log())?];
+        logs.extend(evidence.into_values().map(|other| other.log));
         relearn(&store, own, &known, &logs)?;
         Ok(store.close()?)
     })
     .await?;
     tracing::warn!(
-        data_path = shown,
-        remembered_by = by,
+        data_path = display_path,
+        remembered_by = reported_by,
         "the data path was restored from an older copy, and no other member leads: continuing from the newest \
          data that there is"
     );
@@ -197,13 +206,19 @@ async fn catch_up(opened: Opened, by: &str) -> Result<()> {
 }
 
 /// Whether a member in `--initial-cluster` knows a leader.
-async fn has_leader(me: &Hello, peers: &PeerClient) -> bool {
-    for (name, address) in &me.initial {
+async fn cluster_has_leader(me: &Hello, peers: &PeerClient) -> bool {
+    for (name, address) in &me.initial_cluster {
         if *name == me.name {
             continue;
         }
-        let answer = peers.ask(address, me.clone(), FIRST_ANSWER).await.ok();
-        if answer.and_then(|answer| answer.formed?.leader).is_some() {
+        let response = peers
+            .call_address(address, me.clone(), CONNECT_AND_RPC_TIMEOUT)
+            .await
+            .ok();
+        if response
+            .and_then(|response| response.cluster?.leader)
+            .is_some()
+        {
             return true;
         }
     }
@@ -211,30 +226,48 @@ async fn has_leader(me: &Hello, peers: &PeerClient) -> bool {
 }
 
 /// Stops the member when this process is fenced.
-pub(crate) async fn watch_standing(me: Arc<Me>, failure: Failure) {
-    let mut receiver = me.verdict();
-    let verdict = receiver.wait_for(Option::is_some).await;
-    if let Some(verdict) = verdict.ok().and_then(|verdict| verdict.clone()) {
-        let reason = explain(&verdict);
-        failure.send_replace(Some(match verdict {
-            SpeakerBan::Forgotten { .. } | SpeakerBan::Forked { .. } => Ending::Outdated(reason),
-            SpeakerBan::Copy { .. } => Ending::Member(reason),
+pub(crate) async fn stop_when_fenced(me: Arc<LocalIdentity>, fatal_sender: FatalSender) {
+    let mut receiver = me.fence_reason();
+    let fence_reason = receiver.wait_for(Option::is_some).await;
+    if let Some(fence_reason) = fence_reason
+        .ok()
+        .and_then(|fence_reason| fence_reason.clone())
+    {
+        let reason = describe_fence_reason(&fence_reason);
+        fatal_sender.send_replace(Some(match fence_reason {
+            FenceReason::RolledBack { .. } | FenceReason::Forked { .. } => {
+                FatalError::DataPathOutdated(reason)
+            }
+            FenceReason::DuplicateNode { .. } => FatalError::Membership(reason),
         }));
     }
 }
 
 /// Reports this member's address to peers that cannot verify this process. After a move, even the leader has to do
 /// that, because a peer that does not know the new address rejects the connection that would replicate it.
-pub(crate) async fn report_moves(view: View, peers: PeerClient, own: PromoteRequest) {
+pub(crate) async fn report_address_periodically(
+    view: ClusterView,
+    peers: PeerClient,
+    own: PromoteRequest,
+) {
     loop {
-        tokio::time::sleep(REPORTS).await;
+        tokio::time::sleep(ADDRESS_REPORT_INTERVAL).await;
         let contacts = peers.contacts();
         let mut reports = JoinSet::new();
         for (id, node) in view.nodes() {
-            if contacts.get(id).is_some_and(|contact| contact.unknown_here) {
+            if contacts
+                .get(id)
+                .is_some_and(|contact| contact.rejects_our_address)
+            {
                 let (peers, own) = (peers.clone(), own.clone());
                 // The response does not matter: the peer accepts this process once it has verified the address.
-                reports.spawn(async move { drop(peers.ask_at(id, &node, own, REPORT).await) });
+                reports.spawn(async move {
+                    drop(
+                        peers
+                            .call_any_address(id, &node, own, ADDRESS_REPORT_TIMEOUT)
+                            .await,
+                    )
+                });
             }
         }
         reports.join_all().await;
@@ -242,30 +275,33 @@ pub(crate) async fn report_moves(view: View, peers: PeerClient, own: PromoteRequ
 }
 
 /// Stores the watermarks of the peers periodically, for as long as the member runs.
-pub(crate) async fn keep_speakers(speakers: Arc<Speakers>) {
+pub(crate) async fn persist_known_peers_periodically(verifier: Arc<PeerVerifier>) {
     loop {
-        tokio::time::sleep(STORE).await;
-        let speakers = speakers.clone();
-        let stored = blocking(move || Ok(speakers.store()?)).await;
+        tokio::time::sleep(KNOWN_PEERS_PERSIST_INTERVAL).await;
+        let verifier = verifier.clone();
+        let stored = run_blocking(move || Ok(verifier.persist()?)).await;
         if let Err(error) = stored {
             tracing::warn!(%error, "could not store the known peers");
         }
     }
 }
 
-fn explain(verdict: &SpeakerBan) -> String {
-    match verdict {
-        SpeakerBan::Forgotten { by } => format!(
-            "the data path was restored from an older copy: member {by} remembers votes or log entries that \
+fn describe_fence_reason(fence_reason: &FenceReason) -> String {
+    match fence_reason {
+        FenceReason::RolledBack { reported_by } => format!(
+            "the data path was restored from an older copy: member {reported_by} remembers votes or log entries that \
              this data path does not have. This member catches up when it starts again"
         ),
-        SpeakerBan::Forked { from } => format!(
+        FenceReason::Forked { from } => format!(
             "the history of this member has forked from that of member {from}, because data paths were restored \
              from older copies, and the cluster continues with the other history. This member rejoins as a new \
              one when it starts again"
         ),
-        SpeakerBan::Copy { by, address } => format!(
-            "{by} reports another process of this member at {address}: one of the two runs on a copy of the \
+        FenceReason::DuplicateNode {
+            reported_by,
+            address,
+        } => format!(
+            "{reported_by} reports another process of this member at {address}: one of the two runs on a copy of the \
              other's data path. Stop the process that should not run; a new member needs an empty --data-path \
              and a name of its own"
         ),
@@ -273,59 +309,64 @@ fn explain(verdict: &SpeakerBan) -> String {
 }
 
 /// What another member knows that helps to recover from a rollback.
-pub(crate) struct Testimony {
+pub(crate) struct PeerEvidence {
     /// Its record of this member, if they have met.
-    pub(crate) known: Option<Known>,
+    pub(crate) record: Option<PeerRecord>,
     /// The end of its log.
     pub(crate) log: LogInfo,
 }
 
 /// Queries the members at all known addresses. Returns the evidence of the other voters, by id; `None` if one of them
 /// is missing, or none has loaded.
-async fn ask_all_voters(opened: &Opened) -> Option<BTreeMap<MemberId, Testimony>> {
-    let listed = opened.hello.initial.iter();
+async fn collect_evidence(opened: &OpenedMember) -> Option<BTreeMap<MemberId, PeerEvidence>> {
+    let listed = opened.hello.initial_cluster.iter();
     let mut addresses: BTreeSet<String> = listed.map(|(_, address)| address.clone()).collect();
-    addresses.extend(opened.speakers.addresses().into_keys());
-    let mut found = ask_at(opened, &addresses).await;
-    let voters = |found: &BTreeMap<MemberId, Testimony>| {
-        let loaded = found.values().filter(|one| !one.log.voters.is_empty());
-        let newest = loaded.max_by_key(|one| one.log.last);
+    addresses.extend(opened.verifier.known_addresses().into_keys());
+    let mut evidence = collect_evidence_at(opened, &addresses).await;
+    let voters = |evidence: &BTreeMap<MemberId, PeerEvidence>| {
+        let loaded = evidence
+            .values()
+            .filter(|peer_evidence| !peer_evidence.log.voters.is_empty());
+        let newest = loaded.max_by_key(|peer_evidence| peer_evidence.log.last_log_id);
         newest.map(|newest| newest.log.voters.clone())
     };
     // Some voters may be known only to the other members.
-    let more: BTreeSet<String> = voters(&found)?
+    let more: BTreeSet<String> = voters(&evidence)?
         .into_iter()
         .map(|(_, address)| address)
-        .filter(|it| !addresses.contains(it))
+        .filter(|candidate| !addresses.contains(candidate))
         .collect();
-    found.extend(ask_at(opened, &more).await);
-    let own = opened.me.place()?.id;
-    let mut voters: BTreeSet<MemberId> = voters(&found)?.into_iter().map(|(id, _)| id).collect();
+    evidence.extend(collect_evidence_at(opened, &more).await);
+    let own = opened.local_identity.cluster_node_id()?.id;
+    let mut voters: BTreeSet<MemberId> = voters(&evidence)?.into_iter().map(|(id, _)| id).collect();
     // A member that was removed must not come back.
-    let belongs = voters.remove(&own);
-    found.retain(|id, _| voters.contains(id));
-    (belongs && found.len() == voters.len()).then_some(found)
+    let is_voter = voters.remove(&own);
+    evidence.retain(|id, _| voters.contains(id));
+    (is_voter && evidence.len() == voters.len()).then_some(evidence)
 }
 
-async fn ask_at(opened: &Opened, addresses: &BTreeSet<String>) -> BTreeMap<MemberId, Testimony> {
-    let mut asked = JoinSet::new();
+async fn collect_evidence_at(
+    opened: &OpenedMember,
+    addresses: &BTreeSet<String>,
+) -> BTreeMap<MemberId, PeerEvidence> {
+    let mut requests = JoinSet::new();
     for address in addresses.clone() {
-        let (peers, speakers) = (opened.peers.clone(), opened.speakers.clone());
-        let own = opened.me.place();
-        asked.spawn(async move {
-            let greeted = speakers.greet(&address, None).await.ok()?;
-            let place = greeted.party.place?;
+        let (peers, verifier) = (opened.peers.clone(), opened.verifier.clone());
+        let own = opened.local_identity.cluster_node_id();
+        requests.spawn(async move {
+            let peer = verifier.identify(&address, None).await.ok()?;
+            let place = peer.identity.cluster_node_id?;
             let other = own.is_some_and(|own| own.cluster == place.cluster && own.id != place.id);
             if !other {
                 return None;
             }
             let log = peers
-                .ask(&address, LogInfoRequest, FIRST_ANSWER)
+                .call_address(&address, LogInfoRequest, CONNECT_AND_RPC_TIMEOUT)
                 .await
                 .ok()?;
-            let known = greeted.known;
-            Some((place.id, Testimony { known, log }))
+            let known = peer.record;
+            Some((place.id, PeerEvidence { record: known, log }))
         });
     }
-    asked.join_all().await.into_iter().flatten().collect()
+    requests.join_all().await.into_iter().flatten().collect()
 }

@@ -7,10 +7,10 @@ use std::time::Duration;
 /// How long an nsqd has to reconnect after its last session has ended or its member has restarted. nsqd 1.3.0 notices a
 /// closed connection at its next PING and reconnects at the following PING. That took 29 s when measured, and takes
 /// longer if other lookupds are slow.
-const GRACE: Duration = Duration::from_secs(45);
+const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(45);
 
 /// A longer gap between two checks means that the process was suspended, and counts as time without a quorum.
-const SUSPENDED: Duration = Duration::from_millis(2_500);
+const SUSPENSION_THRESHOLD: Duration = Duration::from_millis(2_500);
 
 /// Computes the start of the reconnect grace period that ends now.
 ///
@@ -19,7 +19,7 @@ const SUSPENDED: Duration = Duration::from_millis(2_500);
 pub struct GracePeriod {
     /// The intervals without a quorum within the grace period, oldest first.
     outages: VecDeque<Range<Duration>>,
-    checked: Duration,
+    last_check: Duration,
 }
 
 impl GracePeriod {
@@ -27,26 +27,26 @@ impl GracePeriod {
     /// earlier has had enough time to reconnect. Returns `None` if this process has not had a quorum for long enough.
     /// `now` is the time since a fixed point in the life of the process.
     pub fn check(&mut self, now: Duration, has_quorum: bool) -> Option<Duration> {
-        let checked = std::mem::replace(&mut self.checked, now);
-        if !has_quorum || now.saturating_sub(checked) > SUSPENDED {
+        let last_check = std::mem::replace(&mut self.last_check, now);
+        if !has_quorum || now.saturating_sub(last_check) > SUSPENSION_THRESHOLD {
             match self.outages.back_mut() {
-                Some(last) if last.end == checked => last.end = now,
-                _ => self.outages.push_back(checked..now),
+                Some(last) if last.end == last_check => last.end = now,
+                _ => self.outages.push_back(last_check..now),
             }
         }
-        let (mut begun, mut left) = (now, GRACE);
+        let (mut period_start, mut remaining) = (now, RECONNECT_GRACE_PERIOD);
         for outage in self.outages.iter().rev() {
-            let counted = begun.saturating_sub(outage.end);
-            if counted >= left {
+            let counted = period_start.saturating_sub(outage.end);
+            if counted >= remaining {
                 break;
             }
-            left -= counted;
-            begun = outage.start;
+            remaining -= counted;
+            period_start = outage.start;
         }
-        let begun = begun.checked_sub(left)?;
+        let period_start = period_start.checked_sub(remaining)?;
         // This bounds the number of outages, because a check with a quorum lies between any two.
-        self.outages.retain(|outage| outage.end > begun);
-        Some(now.saturating_sub(begun))
+        self.outages.retain(|outage| outage.end > period_start);
+        Some(now.saturating_sub(period_start))
     }
 }
 
@@ -86,13 +86,13 @@ mod tests {
     }
 
     #[test]
-    fn a_suspended_process_gives_nobody_time() {
+    fn time_while_suspended_does_not_count() {
         let mut period = GracePeriod::default();
         assert_eq!(period.check(Duration::from_secs(3600), true), None);
         for second in 3601..3645 {
             assert_eq!(period.check(Duration::from_secs(second), true), None);
         }
         let length = period.check(Duration::from_secs(3645), true);
-        assert_eq!(length, Some(GRACE));
+        assert_eq!(length, Some(RECONNECT_GRACE_PERIOD));
     }
 }

@@ -18,27 +18,27 @@ use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::peer::connection::{Connector, DialError, Segments, dial};
+use crate::peer::connection::{Connector, DialError, TcpMss, dial};
 use crate::peer::contacts::{Contact, Contacts};
-use crate::peer::frames::to_frame;
-use crate::peer::identity::handshake::{ConnectionRefusal, Me};
-use crate::peer::message::{Class, RemoteError, Response, Rpc};
-use crate::peer::rate_limit::RateLimit;
-use crate::peer::speakers::Speakers;
+use crate::peer::frames::encode_frame;
+use crate::peer::identity::handshake::{ConnectionRefusal, LocalIdentity};
+use crate::peer::message::{ConnectionClass, RemoteError, Response, Rpc};
+use crate::peer::rate_limit::LogRateLimiter;
+use crate::peer::speakers::PeerVerifier;
 use crate::types::PeerNode;
 use pool::Pool;
 
 /// Timeout for a [call](PeerClient::call) to which the peer responds immediately. The connection is usually open, so
 /// the call takes one round trip. A cluster cannot work with round trips this long, because its members could not
 /// connect in time.
-pub(crate) const ANSWER: Duration = Duration::from_millis(500);
+pub(crate) const RPC_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Timeout for a [call on a new connection](PeerClient::call_address). Connecting, the handshake and the request take
 /// three round trips, which fit into this time in any supported network. A call to a machine that is down fails sooner.
-pub(crate) const FIRST_ANSWER: Duration = Duration::from_secs(2);
+pub(crate) const CONNECT_AND_RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A single failed call is normal; this many in a row are logged.
-const LOST_AFTER: u64 = 3;
+const FAILURES_BEFORE_WARNING: u64 = 3;
 
 /// The reason why a call failed.
 #[derive(Debug, thiserror::Error)]
@@ -46,17 +46,17 @@ pub(crate) enum CallError {
     /// The peer's process is not running. The call had no effect, unless it had already been sent
     /// on a connection that broke.
     #[error("connection refused")]
-    Refused,
+    ConnectionRefused,
     /// The call timed out, or the connection broke. The call may have had an effect.
     #[error("{0}")]
-    Lost(String),
+    NoResponse(String),
     /// The two ends are incompatible, for example because only one of them uses TLS or has the cluster secret. The call
     /// had no effect.
     #[error("{0}")]
-    Mismatch(String),
+    ProtocolMismatch(String),
     /// The peer rejected the handshake. The call had no effect.
     #[error("{peer} does not accept the connection: {refusal}")]
-    Unwelcome {
+    Rejected {
         /// The name of the peer that responded.
         peer: String,
         /// The reason.
@@ -67,23 +67,23 @@ pub(crate) enum CallError {
     NotJoined,
     /// The peer's version does not know the request. Nothing was sent.
     #[error("it runs an older version, which does not know this request")]
-    Older,
+    Unsupported,
     /// The peer responded with an error. The call had no effect.
     #[error("{0}")]
-    Declined(RemoteError),
+    Remote(RemoteError),
 }
 
 impl From<DialError> for CallError {
     fn from(error: DialError) -> Self {
         match error {
-            DialError::Failed(io::ErrorKind::ConnectionRefused, _) => CallError::Refused,
+            DialError::Failed(io::ErrorKind::ConnectionRefused, _) => CallError::ConnectionRefused,
             DialError::Failed(
                 io::ErrorKind::InvalidData | io::ErrorKind::PermissionDenied,
                 text,
-            ) => CallError::Mismatch(text),
-            DialError::Failed(_, text) => CallError::Lost(text),
-            DialError::Refused { peer, refusal } => CallError::Unwelcome { peer, refusal },
-            DialError::Older => CallError::Older,
+            ) => CallError::ProtocolMismatch(text),
+            DialError::Failed(_, text) => CallError::NoResponse(text),
+            DialError::Rejected { peer, refusal } => CallError::Rejected { peer, refusal },
+            DialError::Unsupported => CallError::Unsupported,
         }
     }
 }
@@ -91,47 +91,51 @@ impl From<DialError> for CallError {
 /// Calls peers. Clones share the connections.
 #[derive(Clone)]
 pub(crate) struct PeerClient {
-    me: Arc<Me>,
+    local: Arc<LocalIdentity>,
     connector: Arc<Connector>,
     pool: Pool,
     contacts: Arc<Contacts>,
-    refusals: Arc<RateLimit>,
+    refusal_log_limiter: Arc<LogRateLimiter>,
     /// Cancelled when this member is about to stop. Failed calls are then no longer logged, because the other members
     /// often stop too.
-    pub(crate) leaving: CancellationToken,
+    pub(crate) shutting_down: CancellationToken,
 }
 
 impl PeerClient {
     /// Creates a client that presents this identity in its handshakes.
-    pub(crate) fn new(me: Arc<Me>, connector: Arc<Connector>, speakers: Arc<Speakers>) -> Self {
+    pub(crate) fn new(
+        me: Arc<LocalIdentity>,
+        connector: Arc<Connector>,
+        verifier: Arc<PeerVerifier>,
+    ) -> Self {
         PeerClient {
-            pool: Pool::new(me.clone(), connector.clone(), speakers),
-            me,
+            pool: Pool::new(me.clone(), connector.clone(), verifier),
+            local: me,
             connector,
             contacts: Arc::default(),
-            refusals: Arc::default(),
-            leaving: CancellationToken::new(),
+            refusal_log_limiter: Arc::default(),
+            shutting_down: CancellationToken::new(),
         }
     }
 
     /// Returns a client with a separate pool. Its connections are driven by the runtime that dials them.
     pub(crate) fn with_own_connections(&self) -> Self {
         PeerClient {
-            pool: self.pool.emptied(),
+            pool: self.pool.without_connections(),
             ..self.clone()
         }
     }
 
     /// A client that stores nothing about the peers it reaches.
     #[cfg(test)]
-    pub(crate) fn over(me: Arc<Me>, connector: Arc<Connector>) -> Self {
-        let speakers = Arc::new(Speakers::forgetful(me.clone(), connector.clone()));
-        PeerClient::new(me, connector, speakers)
+    pub(crate) fn without_storage(me: Arc<LocalIdentity>, connector: Arc<Connector>) -> Self {
+        let verifier = Arc::new(PeerVerifier::without_storage(me.clone(), connector.clone()));
+        PeerClient::new(me, connector, verifier)
     }
 
     /// The identity of this process.
-    pub(crate) fn me(&self) -> &Me {
-        &self.me
+    pub(crate) fn local_identity(&self) -> &LocalIdentity {
+        &self.local
     }
 
     /// Calls a member of our cluster.
@@ -146,75 +150,82 @@ impl PeerClient {
             return Err(CallError::NotJoined);
         }
         let deadline = Instant::now() + deadline;
-        let answer = async {
-            let mut frame = to_frame(&request.into_request(), Q::CLASS.longest_frame())
-                .map_err(|error| CallError::Lost(error.to_string()))?;
-            let asked = self
+        let response = async {
+            let mut frame = encode_frame(&request.into_request(), Q::CLASS.max_frame_bytes())
+                .map_err(|error| CallError::NoResponse(error.to_string()))?;
+            let result = self
                 .pool
-                .ask(to, node, Q::CLASS, Q::MIN_VERSION, &mut frame, deadline);
-            answer::<Q>(asked.await?)
+                .send(to, node, Q::CLASS, Q::MIN_VERSION, &mut frame, deadline);
+            unwrap_response::<Q>(result.await?)
         };
-        let answer = answer.await;
-        self.note(to, node, answer.as_ref().err());
-        answer
+        let response = response.await;
+        self.record_outcome(to, node, response.as_ref().err());
+        response
     }
 
     /// Calls the process at an address over a new connection. The process need not be a member of our cluster.
-    pub(crate) async fn ask<Q: Rpc>(
+    pub(crate) async fn call_address<Q: Rpc>(
         &self,
         address: &str,
         request: Q,
         deadline: Duration,
     ) -> Result<Q::Response, CallError> {
-        let mut frame = to_frame(&request.into_request(), Class::Small.longest_frame())
-            .map_err(|error| CallError::Lost(error.to_string()))?;
-        let asked = async {
+        let mut frame = encode_frame(
+            &request.into_request(),
+            ConnectionClass::Small.max_frame_bytes(),
+        )
+        .map_err(|error| CallError::NoResponse(error.to_string()))?;
+        let result = async {
             let connector = &*self.connector;
-            let dialled = dial(
+            let dial_result = dial(
                 connector,
-                &self.me,
+                &self.local,
                 None,
                 None,
                 address,
-                Class::Small,
-                Segments::Long,
+                ConnectionClass::Small,
+                TcpMss::Default,
             )
             .await;
-            let (mut connection, greeted) = dialled?;
-            if let Some(refusal) = greeted.refused {
-                let peer = greeted.party.name;
-                return Err(DialError::Refused { peer, refusal });
+            let (mut connection, outcome) = dial_result?;
+            if let Some(refusal) = outcome.refusal {
+                let peer = outcome.identity.name;
+                return Err(DialError::Rejected { peer, refusal });
             }
-            Ok(connection.ask(&mut frame).await?)
+            Ok(connection.call(&mut frame).await?)
         };
-        let asked: Result<Response, DialError> = tokio::time::timeout(deadline, asked)
+        let result: Result<Response, DialError> = tokio::time::timeout(deadline, result)
             .await
-            .unwrap_or_else(|late| Err(io::Error::from(late).into()));
-        answer::<Q>(asked?)
+            .unwrap_or_else(|elapsed| Err(io::Error::from(elapsed).into()));
+        unwrap_response::<Q>(result?)
     }
 
     /// Calls a member over a new connection, trying each address at which it may be until one responds.
-    pub(crate) async fn ask_at<Q: Rpc + Clone>(
+    pub(crate) async fn call_any_address<Q: Rpc + Clone>(
         &self,
         id: MemberId,
         node: &PeerNode,
         request: Q,
         deadline: Duration,
     ) -> Result<Q::Response, CallError> {
-        let mut failed = CallError::Refused;
+        let mut last_error = CallError::ConnectionRefused;
         for address in self
             .pool
-            .speakers()
-            .addresses_of(id, &node.name, Some(&node.address))
+            .verifier()
+            .candidate_addresses(id, &node.name, Some(&node.address))
         {
-            match self.ask(&address, request.clone(), deadline).await {
-                Err(error @ (CallError::Refused | CallError::Lost(_) | CallError::Mismatch(_))) => {
-                    failed = error;
+            match self.call_address(&address, request.clone(), deadline).await {
+                Err(
+                    error @ (CallError::ConnectionRefused
+                    | CallError::NoResponse(_)
+                    | CallError::ProtocolMismatch(_)),
+                ) => {
+                    last_error = error;
                 }
-                answered => return answered,
+                responded => return responded,
             }
         }
-        Err(failed)
+        Err(last_error)
     }
 
     /// The last contact with each peer.
@@ -224,35 +235,38 @@ impl PeerClient {
 
     /// Records the outcome of a call. Logs one line when a peer stops responding, and one when it responds again. A
     /// rejected handshake is logged as an error, since the address may lead to another process.
-    fn note(&self, peer: MemberId, node: &PeerNode, error: Option<&CallError>) {
+    fn record_outcome(&self, peer: MemberId, node: &PeerNode, error: Option<&CallError>) {
         let name = node.name.as_str();
         let address = node.address.as_str();
         let failure =
-            error.filter(|error| !matches!(error, CallError::Declined(_) | CallError::Older));
+            error.filter(|error| !matches!(error, CallError::Remote(_) | CallError::Unsupported));
         let earlier_failures = self
             .contacts
             .update(peer, |contact| record_call(contact, failure));
         match failure {
-            None if earlier_failures >= LOST_AFTER => {
+            None if earlier_failures >= FAILURES_BEFORE_WARNING => {
                 tracing::info!(peer = name, address, "peer responds again");
             }
-            Some(error) if earlier_failures + 1 == LOST_AFTER && !self.leaving.is_cancelled() => {
+            Some(error)
+                if earlier_failures + 1 == FAILURES_BEFORE_WARNING
+                    && !self.shutting_down.is_cancelled() =>
+            {
                 tracing::warn!(peer = name, address, %error, "peer does not respond");
             }
             _ => {}
         }
-        if let Some(CallError::Unwelcome {
+        if let Some(CallError::Rejected {
             peer: found,
             refusal,
         }) = error
-            && !refusal.is_passing()
+            && !refusal.is_transient()
             // A member that lost its disk returns with a higher id, which is logged elsewhere.
-            && !(found == name && matches!(refusal, ConnectionRefusal::OtherMember { id } if *id > peer))
+            && !(found == name && matches!(refusal, ConnectionRefusal::WrongMember { id } if *id > peer))
             && self
-                .refusals
+                .refusal_log_limiter
                 .allows(&format!("{name} {address} {refusal}"), std::time::Instant::now())
         {
-            let me = self.me.party().name;
+            let me = self.local.identity().name;
             tracing::error!(
                 member = me,
                 wanted = name,
@@ -267,33 +281,33 @@ impl PeerClient {
 
 /// Records the outcome of a call. Returns how many calls in a row had failed before it.
 fn record_call(contact: &mut Contact, failure: Option<&CallError>) -> u64 {
-    contact.unknown_here = matches!(
+    contact.rejects_our_address = matches!(
         failure,
-        Some(CallError::Unwelcome {
-            refusal: ConnectionRefusal::NotAtItsAddress { .. },
+        Some(CallError::Rejected {
+            refusal: ConnectionRefusal::DialBackFailed { .. },
             ..
         })
     );
-    contact.refuses = match failure {
-        Some(CallError::Unwelcome { refusal, .. }) => Some(refusal.to_string()),
-        Some(CallError::Mismatch(reason)) => Some(reason.clone()),
+    contact.refusal = match failure {
+        Some(CallError::Rejected { refusal, .. }) => Some(refusal.to_string()),
+        Some(CallError::ProtocolMismatch(reason)) => Some(reason.clone()),
         _ => None,
     };
-    let earlier_failures = contact.failures;
+    let earlier_failures = contact.consecutive_failures;
     if failure.is_some() {
-        contact.failures += 1;
-        contact.lost += 1;
+        contact.consecutive_failures += 1;
+        contact.total_failures += 1;
     } else {
-        contact.failures = 0;
-        contact.last.responded = Some(Instant::now().into_std());
+        contact.consecutive_failures = 0;
+        contact.last.last_response = Some(Instant::now().into_std());
     }
     earlier_failures
 }
 
-fn answer<Q: Rpc>(response: Response) -> Result<Q::Response, CallError> {
-    if let Response::Error(declined) = response {
-        return Err(CallError::Declined(declined));
+fn unwrap_response<Q: Rpc>(response: Response) -> Result<Q::Response, CallError> {
+    if let Response::Error(remote_error) = response {
+        return Err(CallError::Remote(remote_error));
     }
-    let other = || CallError::Lost("the response does not match the request".into());
+    let other = || CallError::NoResponse("the response does not match the request".into());
     Q::from_response(response).ok_or_else(other)
 }

@@ -22,32 +22,32 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::peer::frames::{Frames, set_number};
+use crate::peer::frames::{FramedStream, set_request_id};
 use crate::peer::identity::handshake::{
-    self, ConnectionRefusal, FORMAT, ForkedPeer, HandshakeError, Introduction, Me, Party,
-    Recipient, SpeakerBan, Welcome,
+    self, ConnectionRefusal, FenceReason, ForkedPeer, HandshakeError, HandshakeRequest,
+    HandshakeResponse, LocalIdentity, PROTOCOL_VERSION, PeerIdentity, Recipient,
 };
-use crate::peer::identity::lineage::Known;
-use crate::peer::message::{Class, Response};
+use crate::peer::identity::lineage::PeerRecord;
+use crate::peer::message::{ConnectionClass, Response};
 use crate::peer::secret::{self, ClusterSecret};
-use resolver::Names;
+use resolver::Resolver;
 
 /// Limits the pipelined requests on one connection. The peer responds in order.
-const MOST_UNREAD: u32 = 64;
+const MAX_OUTSTANDING_REQUESTS: u32 = 64;
 
 /// A peer whose response is outstanding for longer than this may be hanging.
-const OWED: Duration = Duration::from_millis(100);
+const SLOW_RESPONSE_THRESHOLD: Duration = Duration::from_millis(100);
 
-const DIAL: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Timeout for authentication and the TLS handshake, which take up to four round trips.
-const SECURE: Duration = Duration::from_millis(1500);
+const SECURITY_HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Timeout for the handshake response. The peer may have to dial back before it responds.
-const WELCOME: Duration = Duration::from_secs(3);
+const HANDSHAKE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The TCP payload of a 576-byte packet, which every network carries.
-const SHORT_SEGMENT: u32 = 536;
+const REDUCED_MSS_BYTES: u32 = 536;
 
 /// How the connections between members are protected. All members must use the same settings.
 #[derive(Debug, Clone, Default)]
@@ -60,34 +60,34 @@ pub struct Security {
 
 impl Security {
     /// Whether clients must authenticate, with the secret or a certificate.
-    pub(crate) fn is_on(&self) -> bool {
+    pub(crate) fn is_enabled(&self) -> bool {
         self.transport.is_some() || self.secret.is_some()
     }
 
     /// Authenticates and encrypts an outgoing connection to this address.
-    pub(crate) async fn dialled(
+    pub(crate) async fn connect(
         &self,
         stream: TcpStream,
         address: &str,
     ) -> io::Result<Box<dyn Stream>> {
         let stream: Box<dyn Stream> = match self.secret() {
-            Some(secret) => Box::new(secret::dialled(stream, &secret).await?),
+            Some(secret) => Box::new(secret::authenticate_as_client(stream, &secret).await?),
             None => Box::new(stream),
         };
         match &self.transport {
-            Some(transport) => transport.dialled(stream, address).await,
+            Some(transport) => transport.connect(stream, address).await,
             None => Ok(stream),
         }
     }
 
     /// Authenticates and encrypts an incoming connection.
-    pub(crate) async fn accepted(&self, stream: TcpStream) -> io::Result<Box<dyn Stream>> {
+    pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<Box<dyn Stream>> {
         let stream: Box<dyn Stream> = match self.secret() {
-            Some(secret) => Box::new(secret::accepted(stream, &secret).await?),
+            Some(secret) => Box::new(secret::authenticate_as_server(stream, &secret).await?),
             None => Box::new(stream),
         };
         match &self.transport {
-            Some(transport) => transport.accepted(stream).await,
+            Some(transport) => transport.accept(stream).await,
             None => Ok(stream),
         }
     }
@@ -103,65 +103,70 @@ pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
 /// A connection that is being made or secured.
-pub type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn Stream>>> + Send + 'static>>;
+pub type ConnectFuture =
+    Pin<Box<dyn Future<Output = io::Result<Box<dyn Stream>>> + Send + 'static>>;
 
 /// Encrypts the connections between members.
 pub trait Transport: Debug + Send + Sync {
     /// Secures an outgoing connection to this `host:port`. Fails unless the server's certificate is valid for the
     /// address.
-    fn dialled(&self, stream: Box<dyn Stream>, address: &str) -> Connecting;
+    fn connect(&self, stream: Box<dyn Stream>, address: &str) -> ConnectFuture;
 
     /// Secures an incoming connection. Fails unless the client authenticates.
-    fn accepted(&self, stream: Box<dyn Stream>) -> Connecting;
+    fn accept(&self, stream: Box<dyn Stream>) -> ConnectFuture;
 }
 
 /// The maximum segment size of a TCP connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Segments {
+pub(crate) enum TcpMss {
     /// The size that the operating system negotiates.
-    Long,
+    Default,
     /// A size that passes every network. Some tunnels and VPNs silently drop larger packets, so that heartbeats still
     /// arrive but entries never do.
-    Short,
+    Reduced,
 }
 
 /// Connects to an address.
-pub(crate) type Connector = dyn Fn(String, Segments) -> Connecting + Send + Sync;
+pub(crate) type Connector = dyn Fn(String, TcpMss) -> ConnectFuture + Send + Sync;
 
 /// Returns a connector that uses TCP with these security settings.
-pub(crate) fn tcp(security: Security) -> Arc<Connector> {
-    let names = Names::of_the_system();
-    Arc::new(move |address, segments| {
-        let (names, security) = (names.clone(), security.clone());
+pub(crate) fn tcp_connector(security: Security) -> Arc<Connector> {
+    let resolver = Resolver::system();
+    Arc::new(move |address, mss| {
+        let (resolver, security) = (resolver.clone(), security.clone());
         Box::pin(async move {
             let connected = async {
-                let addresses = names.resolve(&address).await?;
-                connect(&addresses, segments).await
+                let addresses = resolver.resolve(&address).await?;
+                connect_tcp(&addresses, mss).await
             };
-            let stream = tokio::time::timeout(DIAL, connected).await??;
+            let stream = tokio::time::timeout(CONNECT_TIMEOUT, connected).await??;
             stream.set_nodelay(true)?;
-            tokio::time::timeout(SECURE, security.dialled(stream, &address)).await?
+            tokio::time::timeout(
+                SECURITY_HANDSHAKE_TIMEOUT,
+                security.connect(stream, &address),
+            )
+            .await?
         })
     })
 }
 
-async fn connect(addresses: &[SocketAddr], segments: Segments) -> io::Result<TcpStream> {
-    let mut failed = io::Error::from(io::ErrorKind::NotFound);
+async fn connect_tcp(addresses: &[SocketAddr], mss: TcpMss) -> io::Result<TcpStream> {
+    let mut last_error = io::Error::from(io::ErrorKind::NotFound);
     for address in addresses {
         let socket = match address {
             SocketAddr::V4(_) => TcpSocket::new_v4()?,
             SocketAddr::V6(_) => TcpSocket::new_v6()?,
         };
-        if segments == Segments::Short {
+        if mss == TcpMss::Reduced {
             // The MSS is also announced to the other end. If the system rejects the option, the default applies.
-            let _ = SockRef::from(&socket).set_tcp_mss(SHORT_SEGMENT);
+            let _ = SockRef::from(&socket).set_tcp_mss(REDUCED_MSS_BYTES);
         }
         match socket.connect(*address).await {
             Ok(stream) => return Ok(stream),
-            Err(error) => failed = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(failed)
+    Err(last_error)
 }
 
 /// The reason why no connection was made.
@@ -169,7 +174,7 @@ async fn connect(addresses: &[SocketAddr], segments: Segments) -> io::Result<Tcp
 pub(crate) enum DialError {
     /// The peer rejected the handshake.
     #[error("{} does not accept the connection: {refusal}", .peer)]
-    Refused {
+    Rejected {
         /// The name of the peer that responded.
         peer: String,
         /// The reason.
@@ -180,7 +185,7 @@ pub(crate) enum DialError {
     Failed(io::ErrorKind, String),
     /// The peer's version does not know the request.
     #[error("it runs an older version, which does not know this request")]
-    Older,
+    Unsupported,
 }
 
 impl From<io::Error> for DialError {
@@ -200,20 +205,20 @@ impl From<HandshakeError> for DialError {
 
 /// A connection that the peer has accepted.
 pub(crate) struct Connection {
-    pub(super) frames: Frames<Box<dyn Stream>>,
-    pub(super) class: Class,
+    pub(super) frames: FramedStream<Box<dyn Stream>>,
+    pub(super) class: ConnectionClass,
     pub(super) address: String,
     /// The boot id of the process at the other end.
-    pub(super) start: u64,
+    pub(super) boot_id: u64,
     /// The protocol version that both ends speak.
-    pub(super) format: u8,
-    next_number: u32,
+    pub(super) version: u8,
+    next_request_id: u32,
     /// The number of outstanding responses, including those that no caller waits for any more.
-    pub(super) unread: u32,
+    pub(super) outstanding: u32,
     /// Since when responses have been outstanding.
-    unread_since: Instant,
+    outstanding_since: Instant,
     /// A request may have been sent partially, or the peer has failed.
-    broken: bool,
+    is_broken: bool,
     pub(super) idle_since: Instant,
 }
 
@@ -221,145 +226,182 @@ impl Connection {
     /// Sends a request and receives its response. If the future is dropped, the connection may
     /// still be usable: see [`is_reusable`](Self::is_reusable).
     /// After an error, the request may have had an effect.
-    pub(crate) async fn ask(&mut self, frame: &mut [u8]) -> io::Result<Response> {
-        let number = self.next_number;
-        self.next_number = number.wrapping_add(1);
-        set_number(frame, number);
-        self.broken = true;
+    pub(crate) async fn call(&mut self, frame: &mut [u8]) -> io::Result<Response> {
+        let request_id = self.next_request_id;
+        self.next_request_id = request_id.wrapping_add(1);
+        set_request_id(frame, request_id);
+        self.is_broken = true;
         self.frames.send(frame).await?;
-        self.broken = false;
-        if self.unread == 0 {
-            self.unread_since = Instant::now();
+        self.is_broken = false;
+        if self.outstanding == 0 {
+            self.outstanding_since = Instant::now();
         }
-        self.unread += 1;
-        let response = self.frames.receive_numbered(number, &mut self.unread).await;
-        self.broken = response.is_err();
+        self.outstanding += 1;
+        let response = self
+            .frames
+            .receive_response(request_id, &mut self.outstanding)
+            .await;
+        self.is_broken = response.is_err();
         response
     }
 
     /// Whether the peer can be expected to respond soon, given its outstanding responses.
-    pub(super) fn is_prompt(&self) -> bool {
-        self.unread < MOST_UNREAD && self.unread_since.elapsed() < OWED
+    pub(super) fn is_responsive(&self) -> bool {
+        self.outstanding < MAX_OUTSTANDING_REQUESTS
+            && self.outstanding_since.elapsed() < SLOW_RESPONSE_THRESHOLD
     }
 
     /// Whether another request may use this connection. A bulk request is abandoned only because the peer hangs, so
     /// another connection is tried. The response to a small request may simply not have been needed.
     pub(super) fn is_reusable(&self) -> bool {
-        self.is_intact() && (self.unread == 0 || self.class == Class::Small)
+        self.is_intact() && (self.outstanding == 0 || self.class == ConnectionClass::Small)
     }
 
     /// Whether all requests were sent as a whole, and the peer has not failed.
     pub(super) fn is_intact(&self) -> bool {
-        !self.broken
+        !self.is_broken
     }
 }
 
 /// What a handshake reveals about the process at an address.
-pub(crate) struct Greeted {
+pub(crate) struct HandshakeOutcome {
     /// The identity that the process presented.
-    pub(crate) party: Party,
+    pub(crate) identity: PeerIdentity,
     /// The reason why it rejects this process, if it does.
-    pub(crate) refused: Option<ConnectionRefusal>,
+    pub(crate) refusal: Option<ConnectionRefusal>,
     /// Its record of this process's member.
-    pub(crate) known: Option<Known>,
+    pub(crate) record: Option<PeerRecord>,
 }
 
 /// Dials a peer and performs the handshake. `record` is what the peer's data path must cover.
 pub(crate) async fn dial(
     connector: &Connector,
-    me: &Me,
-    known: Option<Known>,
+    me: &LocalIdentity,
+    record: Option<PeerRecord>,
     to: Option<Recipient>,
     address: &str,
-    class: Class,
-    segments: Segments,
-) -> Result<(Connection, Greeted), DialError> {
-    let introduction = Introduction {
-        from: me.party(),
+    class: ConnectionClass,
+    mss: TcpMss,
+) -> Result<(Connection, HandshakeOutcome), DialError> {
+    let handshake_request = HandshakeRequest {
+        from: me.identity(),
         to,
         class,
-        known,
+        peer_record: record,
     };
-    let introduced = introduce(connector, address, segments, &introduction, FORMAT).await;
-    let (mut stream, format, mut welcome) = introduced?;
-    if format < FORMAT && matches!(welcome.refused, Some(ConnectionRefusal::OtherFormat { .. })) {
-        (stream, _, welcome) =
-            introduce(connector, address, segments, &introduction, format).await?;
+    let result = perform_handshake(
+        connector,
+        address,
+        mss,
+        &handshake_request,
+        PROTOCOL_VERSION,
+    )
+    .await;
+    let (mut stream, version, mut handshake_response) = result?;
+    if version < PROTOCOL_VERSION
+        && matches!(
+            handshake_response.refusal,
+            Some(ConnectionRefusal::UnsupportedVersion { .. })
+        )
+    {
+        (stream, _, handshake_response) =
+            perform_handshake(connector, address, mss, &handshake_request, version).await?;
     }
-    if me.is_judged_by(&welcome.from, address) {
-        judge(me, &welcome, address, to.is_some())?;
+    if me.can_be_fenced_by(&handshake_response.from, address) {
+        fence_if_rejected(me, &handshake_response, address, to.is_some())?;
     }
     let connection = Connection {
-        frames: Frames::new(stream, class.longest_frame()),
+        frames: FramedStream::new(stream, class.max_frame_bytes()),
         class,
         address: address.to_string(),
-        start: welcome.from.start,
-        format,
-        next_number: 0,
-        unread: 0,
-        unread_since: Instant::now(),
-        broken: false,
+        boot_id: handshake_response.from.boot_id,
+        version,
+        next_request_id: 0,
+        outstanding: 0,
+        outstanding_since: Instant::now(),
+        is_broken: false,
         idle_since: Instant::now(),
     };
-    let greeted = Greeted {
-        party: welcome.from,
-        refused: welcome.refused,
-        known: welcome.known,
+    let outcome = HandshakeOutcome {
+        identity: handshake_response.from,
+        refusal: handshake_response.refusal,
+        record: handshake_response.peer_record,
     };
-    Ok((connection, greeted))
+    Ok((connection, outcome))
 }
 
 /// Connects and sends a handshake request in this protocol version. Returns the response and its version.
-async fn introduce(
+async fn perform_handshake(
     connector: &Connector,
     address: &str,
-    segments: Segments,
-    introduction: &Introduction,
-    format: u8,
-) -> Result<(Box<dyn Stream>, u8, Welcome), DialError> {
-    let late = |late| DialError::from(io::Error::from(late));
-    let connecting = connector(address.to_string(), segments);
-    let connected = tokio::time::timeout(DIAL + SECURE, connecting).await;
-    let mut stream = connected.map_err(late)??;
-    let shaken = async {
-        handshake::send(&mut stream, format, introduction).await?;
+    mss: TcpMss,
+    handshake_request: &HandshakeRequest,
+    version: u8,
+) -> Result<(Box<dyn Stream>, u8, HandshakeResponse), DialError> {
+    let elapsed = |elapsed| DialError::from(io::Error::from(elapsed));
+    let connecting = connector(address.to_string(), mss);
+    let connected =
+        tokio::time::timeout(CONNECT_TIMEOUT + SECURITY_HANDSHAKE_TIMEOUT, connecting).await;
+    let mut stream = connected.map_err(elapsed)??;
+    let exchange = async {
+        handshake::send(&mut stream, version, handshake_request).await?;
         handshake::receive(&mut stream).await
     };
-    let shaken = tokio::time::timeout(WELCOME, shaken).await;
-    let (format, welcome) = shaken.map_err(late)??;
-    Ok((stream, format, welcome))
+    let exchange = tokio::time::timeout(HANDSHAKE_RESPONSE_TIMEOUT, exchange).await;
+    let (version, handshake_response) = exchange.map_err(elapsed)??;
+    Ok((stream, version, handshake_response))
 }
 
 /// Fences this process if the peer's response shows that it is rolled back, forked or a duplicate. A fenced process may
 /// still request the identity of a peer.
-fn judge(me: &Me, welcome: &Welcome, address: &str, as_member: bool) -> Result<(), DialError> {
-    let by = || welcome.from.name.clone();
-    let ours = me.place().map(|place| place.cluster);
-    let theirs = welcome.from.place.map(|place| place.cluster);
-    let forgotten = ours.is_some()
+fn fence_if_rejected(
+    me: &LocalIdentity,
+    handshake_response: &HandshakeResponse,
+    address: &str,
+    as_member: bool,
+) -> Result<(), DialError> {
+    let peer_name = || handshake_response.from.name.clone();
+    let ours = me.cluster_node_id().map(|place| place.cluster);
+    let theirs = handshake_response
+        .from
+        .cluster_node_id
+        .map(|place| place.cluster);
+    let is_rolled_back = ours.is_some()
         && ours == theirs
-        && welcome.known.is_some_and(|known| !me.remembers(&known));
-    match &welcome.refused {
-        Some(ConnectionRefusal::Forked) => me.condemn(SpeakerBan::Forked { from: by() }),
-        Some(ConnectionRefusal::Copy { address, .. }) => me.condemn(SpeakerBan::Copy {
-            by: by(),
-            address: address.clone(),
-        }),
+        && handshake_response
+            .peer_record
+            .is_some_and(|record| !me.covers(&record));
+    match &handshake_response.refusal {
+        Some(ConnectionRefusal::Forked) => me.fence(FenceReason::Forked { from: peer_name() }),
+        Some(ConnectionRefusal::DuplicateNode { address, .. }) => {
+            me.fence(FenceReason::DuplicateNode {
+                reported_by: peer_name(),
+                address: address.clone(),
+            })
+        }
         // One peer cannot decide which of the two histories continues.
-        _ if forgotten && welcome.known.is_some_and(|known| me.has_forked(&known)) => {
+        _ if is_rolled_back
+            && handshake_response
+                .peer_record
+                .is_some_and(|record| me.has_forked(&record)) =>
+        {
             me.record_forked_peer(ForkedPeer {
-                party: welcome.from.clone(),
+                identity: handshake_response.from.clone(),
                 address: address.into(),
             });
         }
-        Some(ConnectionRefusal::SenderForgot) => me.condemn(SpeakerBan::Forgotten { by: by() }),
-        _ if forgotten => me.condemn(SpeakerBan::Forgotten { by: by() }),
+        Some(ConnectionRefusal::SenderRolledBack) => me.fence(FenceReason::RolledBack {
+            reported_by: peer_name(),
+        }),
+        _ if is_rolled_back => me.fence(FenceReason::RolledBack {
+            reported_by: peer_name(),
+        }),
         _ => {}
     }
-    if forgotten && as_member {
-        Err(DialError::Refused {
-            peer: by(),
-            refusal: ConnectionRefusal::SenderForgot,
+    if is_rolled_back && as_member {
+        Err(DialError::Rejected {
+            peer: peer_name(),
+            refusal: ConnectionRefusal::SenderRolledBack,
         })
     } else {
         Ok(())
@@ -367,13 +409,13 @@ fn judge(me: &Me, welcome: &Welcome, address: &str, as_member: bool) -> Result<(
 }
 
 /// Requests the identity of the process at an address.
-pub(crate) async fn greet(
+pub(crate) async fn identify(
     connector: &Connector,
-    me: &Me,
-    known: Option<Known>,
+    me: &LocalIdentity,
+    record: Option<PeerRecord>,
     address: &str,
-    class: Class,
-) -> Result<Greeted, DialError> {
-    let (_, greeted) = dial(connector, me, known, None, address, class, Segments::Long).await?;
-    Ok(greeted)
+    class: ConnectionClass,
+) -> Result<HandshakeOutcome, DialError> {
+    let (_, outcome) = dial(connector, me, record, None, address, class, TcpMss::Default).await?;
+    Ok(outcome)
 }

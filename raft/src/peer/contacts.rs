@@ -13,17 +13,17 @@ use parking_lot::{Mutex, MutexGuard};
 use raftlookupd_storage::histogram::{Histogram, LATENCY_BUCKETS_MICROS};
 use raftlookupd_storage::registry::values::MemberId;
 
-use crate::health::SILENT;
+use crate::health::PEER_SILENCE_TIMEOUT;
 
 /// When a peer was last in contact with this member.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct LastContact {
     /// When this member, as the leader, sent the last message that the peer has acknowledged.
-    pub(crate) accepted: Option<Instant>,
+    pub(crate) last_ack: Option<Instant>,
     /// When the peer last responded to any request.
-    pub(crate) responded: Option<Instant>,
+    pub(crate) last_response: Option<Instant>,
     /// When the peer last sent any request.
-    pub(crate) requested: Option<Instant>,
+    pub(crate) last_request: Option<Instant>,
 }
 
 /// The last contact with each peer, as of one moment.
@@ -38,18 +38,18 @@ pub(crate) struct ContactSnapshot {
 pub(crate) struct Contact {
     pub(crate) last: LastContact,
     /// The last period longer than [`PEER_SILENCE_TIMEOUT`] in which the peer sent no request.
-    pub(crate) silence: Option<Range<Instant>>,
+    pub(crate) last_silence: Option<Range<Instant>>,
     /// Whether an AppendEntries call to the peer has failed since its last acknowledgement.
-    missed: bool,
+    missed_append: bool,
     /// The number of failed calls since its last response.
-    pub(crate) failures: u64,
+    pub(crate) consecutive_failures: u64,
     /// The number of failed calls since this process started.
-    pub(crate) lost: u64,
+    pub(crate) total_failures: u64,
     /// Whether the peer rejects this process because it cannot dial back to the member's recorded address.
-    pub(crate) unknown_here: bool,
+    pub(crate) rejects_our_address: bool,
     /// Why the process at the peer's address rejects this process, and what to do. `None` if it does not, or if no
     /// process runs there.
-    pub(crate) refuses: Option<String>,
+    pub(crate) refusal: Option<String>,
     /// Round trips of calls that do not wait for a disk, in microseconds.
     pub(crate) round_trips: Arc<Histogram>,
 }
@@ -58,12 +58,12 @@ impl Default for Contact {
     fn default() -> Self {
         Contact {
             last: LastContact::default(),
-            silence: None,
-            missed: false,
-            failures: 0,
-            lost: 0,
-            unknown_here: false,
-            refuses: None,
+            last_silence: None,
+            missed_append: false,
+            consecutive_failures: 0,
+            total_failures: 0,
+            rejects_our_address: false,
+            refusal: None,
             round_trips: Arc::new(Histogram::new(LATENCY_BUCKETS_MICROS)),
         }
     }
@@ -71,13 +71,13 @@ impl Default for Contact {
 
 /// The contacts of one member with all others.
 #[derive(Debug, Default)]
-pub(crate) struct Contacts(Mutex<Table>);
+pub(crate) struct Contacts(Mutex<ContactTable>);
 
 #[derive(Debug, Default)]
-struct Table {
+struct ContactTable {
     peers: BTreeMap<MemberId, Contact>,
     /// When this member last accepted a message from a leader, whichever peer that was.
-    leader_heard: Option<Instant>,
+    last_leader_contact: Option<Instant>,
 }
 
 impl Contacts {
@@ -90,45 +90,45 @@ impl Contacts {
     pub(crate) fn record_request(&self, peer: MemberId) {
         self.update(peer, |contact| {
             let now = now();
-            if let Some(last) = contact.last.requested.replace(now)
-                && now.duration_since(last) > SILENT
+            if let Some(last) = contact.last.last_request.replace(now)
+                && now.duration_since(last) > PEER_SILENCE_TIMEOUT
             {
-                contact.silence = Some(last..now);
+                contact.last_silence = Some(last..now);
             }
         });
     }
 
     /// Records that a peer has acknowledged a message that this leader sent at `sent`.
-    pub(crate) fn record_accepted(&self, peer: MemberId, sent: Instant) {
+    pub(crate) fn record_ack(&self, peer: MemberId, sent: Instant) {
         self.update(peer, |contact| {
-            contact.last.accepted = contact.last.accepted.max(Some(sent));
-            contact.missed = false;
+            contact.last.last_ack = contact.last.last_ack.max(Some(sent));
+            contact.missed_append = false;
         });
     }
 
     /// Records that an AppendEntries call to a peer has failed.
-    pub(crate) fn record_missed(&self, peer: MemberId) {
-        self.update(peer, |contact| contact.missed = true);
+    pub(crate) fn record_missed_append(&self, peer: MemberId) {
+        self.update(peer, |contact| contact.missed_append = true);
     }
 
     /// Returns whether the last AppendEntries call to a peer has failed, and clears that flag.
-    pub(crate) fn take_missed(&self, peer: MemberId) -> bool {
-        self.update(peer, |contact| std::mem::take(&mut contact.missed))
+    pub(crate) fn take_missed_append(&self, peer: MemberId) -> bool {
+        self.update(peer, |contact| std::mem::take(&mut contact.missed_append))
     }
 
     /// Records the round trip of a call that does not wait for a disk.
-    pub(crate) fn record_round_trip(&self, peer: MemberId, took: Duration) {
-        self.update(peer, |contact| contact.round_trips.observe_micros(took));
+    pub(crate) fn record_round_trip(&self, peer: MemberId, elapsed: Duration) {
+        self.update(peer, |contact| contact.round_trips.observe_micros(elapsed));
     }
 
     /// Records that this member has just accepted a message from the leader.
-    pub(crate) fn record_leader_heard(&self) {
-        self.table().leader_heard = Some(now());
+    pub(crate) fn record_leader_contact(&self) {
+        self.table().last_leader_contact = Some(now());
     }
 
     /// When this member last accepted a message from the leader.
-    pub(crate) fn leader_heard(&self) -> Option<Instant> {
-        self.table().leader_heard
+    pub(crate) fn last_leader_contact(&self) -> Option<Instant> {
+        self.table().last_leader_contact
     }
 
     /// Forgets the peers that have left the cluster.
@@ -167,17 +167,17 @@ impl Contacts {
         // A joint configuration needs a majority of each voter set.
         configs
             .iter()
-            .map(|voters| self.age_among(me, voters))
+            .map(|voters| self.quorum_age_of(me, voters))
             .max_by_key(|age| age.unwrap_or(Duration::MAX))?
     }
 
-    fn age_among(&self, me: MemberId, voters: &BTreeSet<MemberId>) -> Option<Duration> {
+    fn quorum_age_of(&self, me: MemberId, voters: &BTreeSet<MemberId>) -> Option<Duration> {
         let table = self.table();
         let age = |voter: &MemberId| {
             if *voter == me {
                 Some(Duration::ZERO)
             } else {
-                Some(table.peers.get(voter)?.last.accepted?.elapsed())
+                Some(table.peers.get(voter)?.last.last_ack?.elapsed())
             }
         };
         let mut ages: Vec<Duration> = voters.iter().filter_map(age).collect();
@@ -185,7 +185,7 @@ impl Contacts {
         ages.get(voters.len() / 2).copied()
     }
 
-    fn table(&self) -> MutexGuard<'_, Table> {
+    fn table(&self) -> MutexGuard<'_, ContactTable> {
         self.0.lock()
     }
 }
@@ -202,30 +202,33 @@ mod tests {
     #[test]
     fn a_missed_message_is_reported_once() {
         let contact = Contacts::default();
-        assert!(!contact.take_missed(2));
-        contact.record_missed(2);
-        assert!(!contact.take_missed(3));
-        assert_eq!([(); 2].map(|()| contact.take_missed(2)), [true, false]);
-        contact.record_missed(2);
-        contact.record_accepted(2, Instant::now());
-        assert!(!contact.take_missed(2), "it has answered since");
+        assert!(!contact.take_missed_append(2));
+        contact.record_missed_append(2);
+        assert!(!contact.take_missed_append(3));
+        assert_eq!(
+            [(); 2].map(|()| contact.take_missed_append(2)),
+            [true, false]
+        );
+        contact.record_missed_append(2);
+        contact.record_ack(2, Instant::now());
+        assert!(!contact.take_missed_append(2), "it has answered since");
     }
 
     #[test]
     fn the_slowest_member_of_the_best_majority_counts() {
         let contact = Contacts::default();
-        let age = |voters: &[MemberId]| contact.age_among(1, &voters.iter().copied().collect());
+        let age = |voters: &[MemberId]| contact.quorum_age_of(1, &voters.iter().copied().collect());
         assert_eq!(age(&[1]), Some(Duration::ZERO));
         assert_eq!(age(&[1, 2, 3]), None);
         let (hour, minute) = (Duration::from_secs(3600), Duration::from_secs(60));
         let now = Instant::now() + hour;
         let ago = |age: Duration| now.checked_sub(age + hour).unwrap();
-        contact.record_accepted(2, ago(hour));
+        contact.record_ack(2, ago(hour));
         assert!(age(&[1, 2, 3]).unwrap() >= hour);
         assert_eq!(age(&[1, 2, 3, 4, 5]), None);
-        contact.record_accepted(3, ago(minute));
+        contact.record_ack(3, ago(minute));
         // Responses may arrive out of order.
-        contact.record_accepted(3, ago(hour));
+        contact.record_ack(3, ago(hour));
         assert!((minute..hour).contains(&age(&[1, 2, 3]).unwrap()));
         assert!(age(&[1, 2, 3, 4, 5]).unwrap() >= hour);
         // A leader that is no longer a voter does not count.

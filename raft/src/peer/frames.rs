@@ -13,25 +13,25 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 
 /// Size of the length and the request id.
-const HEADER: usize = 8;
+const HEADER_BYTES: usize = 8;
 
 /// Limits the buffer that a connection keeps between two frames, however large they were.
-const KEPT: usize = 16 * 1024;
+const MAX_RETAINED_BUFFER_BYTES: usize = 16 * 1024;
 
 /// One end of a connection after the handshake.
-pub(crate) struct Frames<S> {
+pub(crate) struct FramedStream<S> {
     stream: S,
-    arrived: Vec<u8>,
-    longest: usize,
+    buffer: Vec<u8>,
+    max_frame_bytes: usize,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Frames<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
     /// Wraps a connection. Frames longer than `max_frame_bytes` are rejected.
-    pub(crate) fn new(stream: S, longest: usize) -> Self {
-        Frames {
+    pub(crate) fn new(stream: S, max_frame_bytes: usize) -> Self {
+        FramedStream {
             stream,
-            arrived: Vec::with_capacity(1024),
-            longest,
+            buffer: Vec::with_capacity(1024),
+            max_frame_bytes,
         }
     }
 
@@ -44,63 +44,65 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Frames<S> {
     /// Receives the next frame. Cancel safe. After an error, the connection is broken.
     pub(crate) async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<(u32, T)> {
         loop {
-            if let Some((number, end)) = self.first_frame()? {
-                let body = self.arrived.get(HEADER..end).unwrap_or_default();
+            if let Some((request_id, end)) = self.first_frame()? {
+                let body = self.buffer.get(HEADER_BYTES..end).unwrap_or_default();
                 let value = decode("a peer message", body).map_err(io::Error::other);
-                self.remove(end);
-                return Ok((number, value?));
+                self.consume(end);
+                return Ok((request_id, value?));
             }
-            self.fill().await?;
+            self.fill_buffer().await?;
         }
     }
 
     /// Receives the response to the last outstanding request, which has this id, and skips the responses before it.
     /// Cancel safe; `outstanding` is kept up to date.
-    pub(crate) async fn receive_numbered<T: DeserializeOwned>(
+    pub(crate) async fn receive_response<T: DeserializeOwned>(
         &mut self,
-        wanted: u32,
-        unread: &mut u32,
+        expected_id: u32,
+        outstanding: &mut u32,
     ) -> io::Result<T> {
         loop {
-            self.skip_arrived(unread, 1)?;
-            if *unread == 1 && self.first_frame()?.is_some() {
-                let (number, value) = self.receive().await?;
-                *unread = 0;
-                return if number == wanted {
+            self.skip_buffered(outstanding, 1)?;
+            if *outstanding == 1 && self.first_frame()?.is_some() {
+                let (request_id, value) = self.receive().await?;
+                *outstanding = 0;
+                return if request_id == expected_id {
                     Ok(value)
                 } else {
                     Err(io::ErrorKind::InvalidData.into())
                 };
             }
-            self.fill().await?;
+            self.fill_buffer().await?;
         }
     }
 
     /// Skips responses that have already arrived, until only `remaining` are outstanding.
-    fn skip_arrived(&mut self, unread: &mut u32, left: u32) -> io::Result<()> {
-        while *unread > left
+    fn skip_buffered(&mut self, outstanding: &mut u32, remaining: u32) -> io::Result<()> {
+        while *outstanding > remaining
             && let Some((_, end)) = self.first_frame()?
         {
-            self.remove(end);
-            *unread -= 1;
+            self.consume(end);
+            *outstanding -= 1;
         }
         Ok(())
     }
 
     /// Reads what has already arrived, without waiting, and skips the responses in it. Returns
     /// whether the connection is open and nothing unexpected arrived.
-    pub(crate) fn is_open(&mut self, unread: &mut u32) -> bool {
+    pub(crate) fn is_open(&mut self, outstanding: &mut u32) -> bool {
         loop {
-            if self.skip_arrived(unread, 0).is_err() || (*unread == 0 && !self.arrived.is_empty()) {
+            if self.skip_buffered(outstanding, 0).is_err()
+                || (*outstanding == 0 && !self.buffer.is_empty())
+            {
                 return false;
             }
-            let mut piece = [0; 1024];
-            let mut buffer = ReadBuf::new(&mut piece);
+            let mut chunk = [0; 1024];
+            let mut buffer = ReadBuf::new(&mut chunk);
             let mut context = Context::from_waker(Waker::noop());
             match Pin::new(&mut self.stream).poll_read(&mut context, &mut buffer) {
                 Poll::Pending => return true,
                 Poll::Ready(Ok(())) if !buffer.filled().is_empty() => {
-                    self.arrived.extend_from_slice(buffer.filled());
+                    self.buffer.extend_from_slice(buffer.filled());
                 }
                 Poll::Ready(_) => return false,
             }
@@ -108,9 +110,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Frames<S> {
     }
 
     /// Waits until the other end closes the connection, and buffers what it sends meanwhile. Cancel safe.
-    pub(crate) async fn closed(&mut self) -> io::Error {
-        while self.arrived.len() < KEPT {
-            if let Err(error) = self.fill().await {
+    pub(crate) async fn wait_for_close(&mut self) -> io::Error {
+        while self.buffer.len() < MAX_RETAINED_BUFFER_BYTES {
+            if let Err(error) = self.fill_buffer().await {
                 return error;
             }
         }
@@ -120,26 +122,26 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Frames<S> {
 
     /// The request id and the end offset of the first frame, if it has arrived completely.
     fn first_frame(&self) -> io::Result<Option<(u32, usize)>> {
-        let Some((&[l0, l1, l2, l3, n0, n1, n2, n3], _)) = self.arrived.split_first_chunk() else {
+        let Some((&[l0, l1, l2, l3, n0, n1, n2, n3], _)) = self.buffer.split_first_chunk() else {
             return Ok(None);
         };
         let length = usize::try_from(u32::from_be_bytes([l0, l1, l2, l3])).unwrap_or(usize::MAX);
-        if length > self.longest {
+        if length > self.max_frame_bytes {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        let end = HEADER + length;
-        let number = u32::from_be_bytes([n0, n1, n2, n3]);
-        Ok((self.arrived.len() >= end).then_some((number, end)))
+        let end = HEADER_BYTES + length;
+        let request_id = u32::from_be_bytes([n0, n1, n2, n3]);
+        Ok((self.buffer.len() >= end).then_some((request_id, end)))
     }
 
-    fn remove(&mut self, end: usize) {
-        self.arrived.drain(..end);
-        self.arrived.shrink_to(KEPT);
+    fn consume(&mut self, end: usize) {
+        self.buffer.drain(..end);
+        self.buffer.shrink_to(MAX_RETAINED_BUFFER_BYTES);
     }
 
     /// Waits for more bytes. Memory grows with the bytes received, not with the announced length.
-    async fn fill(&mut self) -> io::Result<()> {
-        match self.stream.read_buf(&mut self.arrived).await? {
+    async fn fill_buffer(&mut self) -> io::Result<()> {
+        match self.stream.read_buf(&mut self.buffer).await? {
             0 => Err(io::ErrorKind::UnexpectedEof.into()),
             _ => Ok(()),
         }
@@ -147,11 +149,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Frames<S> {
 }
 
 /// Encodes a value as a frame. The request id is set later.
-pub(crate) fn to_frame<T: Serialize>(value: &T, longest: usize) -> io::Result<Vec<u8>> {
-    let mut frame = vec![0; HEADER];
+pub(crate) fn encode_frame<T: Serialize>(value: &T, max_frame_bytes: usize) -> io::Result<Vec<u8>> {
+    let mut frame = vec![0; HEADER_BYTES];
     encode_into(&mut frame, "a peer message", value).map_err(io::Error::other)?;
-    let length = frame.len().saturating_sub(HEADER);
-    if length > longest {
+    let length = frame.len().saturating_sub(HEADER_BYTES);
+    if length > max_frame_bytes {
         return Err(io::ErrorKind::InvalidInput.into());
     }
     let length = u32::try_from(length).map_err(io::Error::other)?;
@@ -161,9 +163,9 @@ pub(crate) fn to_frame<T: Serialize>(value: &T, longest: usize) -> io::Result<Ve
     Ok(frame)
 }
 
-pub(crate) fn set_number(frame: &mut [u8], number: u32) {
-    if let Some(bytes) = frame.get_mut(4..HEADER) {
-        bytes.copy_from_slice(&number.to_be_bytes());
+pub(crate) fn set_request_id(frame: &mut [u8], request_id: u32) {
+    if let Some(bytes) = frame.get_mut(4..HEADER_BYTES) {
+        bytes.copy_from_slice(&request_id.to_be_bytes());
     }
 }
 
@@ -172,16 +174,16 @@ mod tests {
     use super::*;
     use tokio::io::{DuplexStream, duplex};
 
-    const LONGEST: usize = 1000;
+    const MAX_FRAME_BYTES: usize = 1000;
 
-    fn pair() -> (Frames<DuplexStream>, DuplexStream) {
+    fn pair() -> (FramedStream<DuplexStream>, DuplexStream) {
         let (ours, theirs) = duplex(64 * 1024);
-        (Frames::new(ours, LONGEST), theirs)
+        (FramedStream::new(ours, MAX_FRAME_BYTES), theirs)
     }
 
-    fn frame(number: u32, text: &str) -> Vec<u8> {
-        let mut frame = to_frame(&text, LONGEST).unwrap();
-        set_number(&mut frame, number);
+    fn frame(request_id: u32, text: &str) -> Vec<u8> {
+        let mut frame = encode_frame(&text, MAX_FRAME_BYTES).unwrap();
+        set_request_id(&mut frame, request_id);
         frame
     }
 
@@ -199,8 +201,8 @@ mod tests {
         assert!(is_pending(frames.receive::<String>()));
         peer.write_all(rest).await.unwrap();
         for expected in [(1, "one"), (2, "two"), (3, "three")] {
-            let (number, text) = frames.receive::<String>().await.unwrap();
-            assert_eq!((number, text.as_str()), expected);
+            let (request_id, text) = frames.receive::<String>().await.unwrap();
+            assert_eq!((request_id, text.as_str()), expected);
         }
     }
 
@@ -218,57 +220,60 @@ mod tests {
             let error = frames.receive::<String>().await.unwrap_err();
             assert_eq!(error.kind(), expected, "{bytes:?}");
         }
-        assert!(to_frame(&"x".repeat(LONGEST), LONGEST).is_err());
+        assert!(encode_frame(&"x".repeat(MAX_FRAME_BYTES), MAX_FRAME_BYTES).is_err());
     }
 
     #[tokio::test]
     async fn abandoned_responses_are_skipped() {
         let (mut frames, mut peer) = pair();
-        let mut unread = 3;
+        let mut outstanding = 3;
         peer.write_all(&frame(4, "first")).await.unwrap();
         assert!(is_pending(
-            frames.receive_numbered::<String>(6, &mut unread)
+            frames.receive_response::<String>(6, &mut outstanding)
         ));
-        assert_eq!(unread, 2);
+        assert_eq!(outstanding, 2);
         let rest = [frame(5, "second"), frame(6, "third")].concat();
         peer.write_all(&rest).await.unwrap();
-        let third: String = frames.receive_numbered(6, &mut unread).await.unwrap();
-        assert_eq!((third.as_str(), unread), ("third", 0));
+        let third: String = frames.receive_response(6, &mut outstanding).await.unwrap();
+        assert_eq!((third.as_str(), outstanding), ("third", 0));
         peer.write_all(&frame(8, "not due")).await.unwrap();
-        unread = 1;
-        let error = frames.receive_numbered::<String>(7, &mut unread).await;
+        outstanding = 1;
+        let error = frames.receive_response::<String>(7, &mut outstanding).await;
         assert_eq!(error.unwrap_err().kind(), io::ErrorKind::InvalidData);
     }
 
     #[tokio::test]
     async fn an_unexpected_response_ends_a_connection() {
         let (mut frames, mut peer) = pair();
-        let mut unread = 2;
-        assert!(frames.is_open(&mut unread));
+        let mut outstanding = 2;
+        assert!(frames.is_open(&mut outstanding));
         peer.write_all(&frame(0, "due")).await.unwrap();
-        assert!(frames.is_open(&mut unread));
-        assert_eq!(unread, 1);
+        assert!(frames.is_open(&mut outstanding));
+        assert_eq!(outstanding, 1);
         peer.write_all(&frame(1, "due")).await.unwrap();
-        assert!(frames.is_open(&mut unread));
-        assert_eq!(unread, 0);
+        assert!(frames.is_open(&mut outstanding));
+        assert_eq!(outstanding, 0);
         peer.write_all(b"x").await.unwrap();
-        assert!(!frames.is_open(&mut unread));
+        assert!(!frames.is_open(&mut outstanding));
         let (mut frames, peer) = pair();
         drop(peer);
-        assert!(!frames.is_open(&mut unread));
+        assert!(!frames.is_open(&mut outstanding));
     }
 
     #[tokio::test]
     async fn bytes_that_arrive_early_are_bounded() {
         let (mut frames, mut peer) = pair();
         peer.write_all(&frame(1, "next")).await.unwrap();
-        assert!(is_pending(frames.closed()));
+        assert!(is_pending(frames.wait_for_close()));
         assert_eq!(frames.receive::<String>().await.unwrap().1, "next");
         peer.write_all(&[7; 60 * 1024]).await.unwrap();
-        assert!(is_pending(frames.closed()));
-        assert!(frames.arrived.len() < 2 * KEPT + 1024);
+        assert!(is_pending(frames.wait_for_close()));
+        assert!(frames.buffer.len() < 2 * MAX_RETAINED_BUFFER_BYTES + 1024);
         let (mut frames, peer) = pair();
         drop(peer);
-        assert_eq!(frames.closed().await.kind(), io::ErrorKind::UnexpectedEof);
+        assert_eq!(
+            frames.wait_for_close().await.kind(),
+            io::ErrorKind::UnexpectedEof
+        );
     }
 }

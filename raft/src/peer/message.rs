@@ -14,29 +14,29 @@ use raftlookupd_storage::registry::values::{MemberId, UnixMillis};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-use crate::change::{Changed, MembershipChange, Progress};
+use crate::change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::health::{CommonSetting, RaisedAlarm};
 use crate::types::{LeaderId, LogId, PeerNode, TypeConfig, Vote};
 
 /// The two kinds of connections between members. Large messages have their own connections, so that a vote or a read
 /// never waits behind them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum Class {
+pub(crate) enum ConnectionClass {
     /// Log entries, batches and snapshot chunks.
     Bulk,
     /// Everything else.
     Small,
 }
 
-impl Class {
+impl ConnectionClass {
     /// The longest frame accepted on such a connection.
-    pub(crate) fn longest_frame(self) -> usize {
+    pub(crate) fn max_frame_bytes(self) -> usize {
         match self {
             // Several times the largest valid message, which is a snapshot chunk or an AppendEntries request with one
             // large entry.
-            Class::Bulk => 8 * 1024 * 1024,
+            ConnectionClass::Bulk => 8 * 1024 * 1024,
             // The largest valid message is a `HelloResponse`, with a few hundred bytes per member.
-            Class::Small => 64 * 1024,
+            ConnectionClass::Small => 64 * 1024,
         }
     }
 }
@@ -46,7 +46,7 @@ pub(crate) trait Rpc: Send {
     /// The type of the response.
     type Response: Send;
     /// The kind of connection it is sent on.
-    const CLASS: Class;
+    const CLASS: ConnectionClass;
     /// The first protocol version that has the request, or 0 if all have it. It is not sent to older members.
     const MIN_VERSION: u8 = 0;
     /// Wraps the request for sending.
@@ -73,7 +73,7 @@ macro_rules! calls {
 
         $(impl Rpc for $request {
             type Response = $response;
-            const CLASS: Class = Class::$class;
+            const CLASS: ConnectionClass = ConnectionClass::$class;
             $(const MIN_VERSION: u8 = $since;)?
 
             fn into_request(self) -> Request {
@@ -114,9 +114,9 @@ calls! {
     /// A member asks to become a voter, and reports its address.
     Promote(PromoteRequest) -> (), Small;
     /// An operator's change, forwarded to the leader. Only release 0.2.0 sends it, until it knows the leader's version.
-    Change(MembershipChange) -> Changed, Small;
+    Change(MembershipChange) -> AffectedMember, Small;
     /// Asks for the progress of all members.
-    Progress(ProgressRequest) -> Vec<Progress>, Small;
+    Progress(ProgressRequest) -> Vec<ReplicationProgress>, Small;
     /// The leader has removed the receiver.
     Removed(RemovalNotice) -> (), Small;
     /// Asks whether the receiver's disk accepts writes.
@@ -128,7 +128,7 @@ calls! {
     /// Asks for the receiver's problems and settings.
     Report(ReportRequest) -> MemberReport, Small;
     /// An operator's change, forwarded to the leader, which rejects it if it arrives too late.
-    TimedChange(TimedChangeRequest) -> Changed, Small;
+    TimedChange(TimedChangeRequest) -> AffectedMember, Small;
     /// Any process asks for the end of the receiver's log.
     LogInfo(LogInfoRequest) -> LogInfo, Small;
     /// A member without a leader asks a voter whether it would get its vote.
@@ -172,7 +172,7 @@ pub(crate) enum RemoteError {
     },
     /// The request cannot be fulfilled, for this reason.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     /// The member's disk or memory is almost full.
     #[error("its disk or memory is almost full")]
     DiskFull,
@@ -183,7 +183,7 @@ pub(crate) enum RemoteError {
 
 impl<E: std::error::Error> From<RaftError<MemberId, E>> for RemoteError {
     fn from(error: RaftError<MemberId, E>) -> Self {
-        RemoteError::Refused(error.to_string())
+        RemoteError::Rejected(error.to_string())
     }
 }
 
@@ -198,14 +198,14 @@ pub(crate) struct RetiredSubmit;
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct PreVoteRequest {
     /// The sender's last log entry.
-    pub(crate) last_log: Option<LogId>,
+    pub(crate) last_log_id: Option<LogId>,
 }
 
 /// The response to [`PreVoteRequest`].
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct PreVoteResponse {
     /// Whether the voter would vote for the sender.
-    pub(crate) agrees: bool,
+    pub(crate) granted: bool,
     /// The voter's current vote.
     pub(crate) vote: Vote,
 }
@@ -268,9 +268,9 @@ pub(crate) struct LeaseRequest {
 /// The response to [`LeaseRequest`].
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct LeaseResponse {
-    pub(crate) point: ReadIndexResponse,
+    pub(crate) read_index: ReadIndexResponse,
     /// Whether the lease is granted.
-    pub(crate) is_leased: bool,
+    pub(crate) is_lease_granted: bool,
 }
 
 /// Like [`ConfirmLeaderRequest`]. A receiver that confirms the leader also holds its vote for the duration of a read
@@ -293,7 +293,7 @@ pub(crate) struct KeepAliveResponse {
     /// The leader's read index.
     pub(crate) index: u64,
     /// The time since a quorum last acknowledged the leader. Another leader may have committed entries in that time.
-    pub(crate) without_quorum: Duration,
+    pub(crate) quorum_age: Duration,
 }
 
 /// Announces that the sender is about to step down, so that its followers campaign. It serves as the TimeoutNow request
@@ -301,7 +301,7 @@ pub(crate) struct KeepAliveResponse {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StepDownRequest {
     /// The follower that campaigns first. It has the leader's whole log.
-    pub(crate) heir: Option<MemberId>,
+    pub(crate) transferee: Option<MemberId>,
 }
 
 /// Asks for the receiver's name and cluster.
@@ -312,27 +312,27 @@ pub(crate) struct Hello {
     /// See [`PeerNode::instance`].
     pub(crate) instance: u128,
     /// The `--initial-cluster` that the sender was started with: (name, address), sorted.
-    pub(crate) initial: Vec<(String, String)>,
+    pub(crate) initial_cluster: Vec<(String, String)>,
 }
 
 /// The response to [`Hello`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HelloResponse {
     /// The same information about the receiver.
-    pub(crate) me: Hello,
+    pub(crate) identity: Hello,
     /// The cluster that the receiver's data path belongs to. Known before the member has loaded.
-    pub(crate) belongs_to: Option<u128>,
+    pub(crate) cluster_id: Option<u128>,
     /// Whether it has loaded, and can vote.
-    pub(crate) votes: bool,
+    pub(crate) is_loaded: bool,
     /// Its cluster; `None` until it has loaded and belongs to one.
-    pub(crate) formed: Option<ClusterInfo>,
+    pub(crate) cluster: Option<ClusterInfo>,
 }
 
 /// A cluster that has been bootstrapped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClusterInfo {
     /// The cluster id, chosen at random during the bootstrap.
-    pub(crate) cluster: u128,
+    pub(crate) id: u128,
     /// Its members, as far as the receiver knows them.
     pub(crate) members: Vec<(MemberId, PeerNode)>,
     /// The leader, if one is known.
@@ -385,7 +385,7 @@ pub(crate) struct RetiredAlarms;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct TimedChangeRequest {
     pub(crate) change: MembershipChange,
-    pub(crate) sent: UnixMillis,
+    pub(crate) sent_at: UnixMillis,
 }
 
 /// Requests the receiver's alarms, settings and state hash.
@@ -400,13 +400,13 @@ pub(crate) struct MemberReport {
     pub(crate) settings: Vec<CommonSetting>,
     /// The [grace period](crate::owner::GracePeriod) has expired for every nsqd whose last session ended up to this
     /// time. `None` if the member has not run for long enough to tell.
-    pub(crate) returned_by: Option<UnixMillis>,
+    pub(crate) grace_cutoff: Option<UnixMillis>,
     /// `host:port` at which nsqds reach the member.
     pub(crate) tcp_address: String,
     /// The state hash of the member's registry, for comparison.
     pub(crate) state: Option<StateHashResponse>,
     /// The progress of all members, if it leads.
-    pub(crate) progress: Option<Vec<Progress>>,
+    pub(crate) progress: Option<Vec<ReplicationProgress>>,
 }
 
 /// Asks for the end of the receiver's log.
@@ -419,7 +419,7 @@ pub(crate) struct LogInfo {
     /// The receiver's term.
     pub(crate) term: u64,
     /// Its last log entry.
-    pub(crate) last: Option<LogId>,
+    pub(crate) last_log_id: Option<LogId>,
     /// The voters with their addresses; none until it has loaded.
     pub(crate) voters: Vec<(MemberId, String)>,
 }
@@ -439,13 +439,13 @@ pub(crate) struct DiskState {
     /// Whether there is space for writes.
     pub(crate) has_space: bool,
     /// Whether a sync has been running for seconds.
-    pub(crate) hangs: bool,
+    pub(crate) is_hanging: bool,
 }
 
 impl DiskState {
     /// Whether this disk is good enough for a leader.
-    pub(crate) fn takes_writes(self) -> bool {
-        self.has_space && !self.hangs
+    pub(crate) fn accepts_writes(self) -> bool {
+        self.has_space && !self.is_hanging
     }
 }
 
@@ -466,7 +466,7 @@ mod tests {
         let (fatal, storage, io, store, read) = (1, 0, 1, 0, 0);
         let mut forged = vec![version, vote, error, fatal, storage, io, store, read];
         let (no_type, no_text, source) = (0, 0, 1);
-        while forged.len() < Class::Small.longest_frame() {
+        while forged.len() < ConnectionClass::Small.max_frame_bytes() {
             forged.extend([no_type, no_text, source]);
         }
         assert!(decode::<Response>("a response", &forged).is_err());

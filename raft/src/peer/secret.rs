@@ -28,21 +28,21 @@ use ring::{digest, hmac};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use crate::peer::identity::handshake::{
-    ConnectionRefusal, HandshakeError, OLDEST_FORMAT, PROOF, Party, Welcome, receive_prelude, send,
-    send_bytes, skip,
+    AUTH_MARKER, ConnectionRefusal, HandshakeError, HandshakeResponse, MIN_PROTOCOL_VERSION,
+    PeerIdentity, receive_prelude, send, send_bytes, skip_body,
 };
 
 /// Size of nonces, proofs and tags.
-pub(crate) const SIZE: usize = 32;
+pub(crate) const TOKEN_BYTES: usize = 32;
 
 /// Random bytes, chosen by one end for one connection.
-pub(crate) type Nonce = [u8; SIZE];
+pub(crate) type Nonce = [u8; TOKEN_BYTES];
 
 /// Proves the secret, or authenticates a record.
-pub(crate) type Tag = [u8; SIZE];
+pub(crate) type Tag = [u8; TOKEN_BYTES];
 
 /// An attacker who records a connection could guess a shorter secret offline.
-const SHORTEST: usize = 32;
+const MIN_SECRET_LEN: usize = 32;
 
 /// The secret that all members of a cluster share.
 #[derive(Clone)]
@@ -50,7 +50,7 @@ pub struct ClusterSecret {
     /// The secret with which this member authenticates.
     current: Key,
     /// A second secret that is accepted from peers during a rotation.
-    other: Option<Key>,
+    alternate: Option<Key>,
 }
 
 impl fmt::Debug for ClusterSecret {
@@ -74,9 +74,9 @@ impl ClusterSecret {
             ));
         }
         let lines: Vec<&str> = lines.filter(|line| !line.is_empty()).collect();
-        if let Some(short) = lines.iter().position(|line| line.len() < SHORTEST) {
+        if let Some(short) = lines.iter().position(|line| line.len() < MIN_SECRET_LEN) {
             return Err(format!(
-                "secret {} has fewer than {SHORTEST} characters: create one with \
+                "secret {} has fewer than {MIN_SECRET_LEN} characters: create one with \
                  `openssl rand -hex 32`",
                 short + 1
             ));
@@ -86,11 +86,11 @@ impl ClusterSecret {
             [] => Err("it is empty: create a secret with `openssl rand -hex 32`".into()),
             [current] => Ok(ClusterSecret {
                 current: key(current),
-                other: None,
+                alternate: None,
             }),
             [current, other] => Ok(ClusterSecret {
                 current: key(current),
-                other: Some(key(other)),
+                alternate: Some(key(other)),
             }),
             more => Err(format!(
                 "it has {} lines: it must have one, or two while the secret changes",
@@ -100,21 +100,21 @@ impl ClusterSecret {
     }
 
     /// The session key of a client that has received the server's nonce.
-    pub(crate) fn dialled(&self, client: &Nonce, server: &Nonce) -> BoundSecret {
-        BoundSecret::new(&self.current, client, server)
+    pub(crate) fn client_session(&self, client: &Nonce, server: &Nonce) -> SessionKey {
+        SessionKey::new(&self.current, client, server)
     }
 
-    /// The session key of a server that has received this proof; `None` if the client does not know the secret.
-    pub(crate) fn accepted(
+    /// The session key of a server that has received this proof; `NoSecret` if the client does not know the secret.
+    pub(crate) fn server_session(
         &self,
         client: &Nonce,
         server: &Nonce,
         proof: &Tag,
-    ) -> Option<BoundSecret> {
+    ) -> Option<SessionKey> {
         std::iter::once(&self.current)
-            .chain(&self.other)
-            .map(|key| BoundSecret::new(key, client, server))
-            .find(|session| session.is_proof(End::Client, proof))
+            .chain(&self.alternate)
+            .map(|key| SessionKey::new(key, client, server))
+            .find(|session| session.verify_proof(Side::Client, proof))
     }
 }
 
@@ -126,344 +126,353 @@ fn is_comment(line: &str) -> bool {
 
 /// One end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum Side {
     /// The end that has dialled.
     Client,
     /// The end that has accepted.
     Server,
 }
 
-impl End {
-    fn other(self) -> End {
+impl Side {
+    fn opposite(self) -> Side {
         match self {
-            End::Client => End::Server,
-            End::Server => End::Client,
+            Side::Client => Side::Server,
+            Side::Server => Side::Client,
         }
     }
 }
 
 /// A key derived from the secret and both nonces of a connection.
-pub(crate) struct BoundSecret(Key);
+pub(crate) struct SessionKey(Key);
 
-impl BoundSecret {
-    fn new(secret: &Key, client: &Nonce, server: &Nonce) -> BoundSecret {
-        BoundSecret(derive(secret, &[b"raftlookupd peers", client, server]))
+impl SessionKey {
+    fn new(secret: &Key, client: &Nonce, server: &Nonce) -> SessionKey {
+        SessionKey(derive_key(secret, &[b"raftlookupd peers", client, server]))
     }
 
     /// The proof that this side knows the secret.
-    pub(crate) fn proof(&self, end: End) -> Tag {
-        sign(&self.0, proof_of(end))
+    pub(crate) fn proof(&self, side: Side) -> Tag {
+        sign(&self.0, proof_label(side))
     }
 
     /// Verifies the proof of one side, in constant time.
-    pub(crate) fn is_proof(&self, end: End, proof: &Tag) -> bool {
-        hmac::verify(&self.0, proof_of(end), proof).is_ok()
+    pub(crate) fn verify_proof(&self, side: Side, proof: &Tag) -> bool {
+        hmac::verify(&self.0, proof_label(side), proof).is_ok()
     }
 
     /// Derives the keys that authenticate the records of this side from now on.
-    pub(crate) fn into_seal(self, end: End) -> Seal {
-        let records_of = |end| {
-            let what: &[u8] = match end {
-                End::Client => b"records of the client",
-                End::Server => b"records of the server",
+    pub(crate) fn into_authenticator(self, side: Side) -> RecordAuthenticator {
+        let sequence_for = |side| {
+            let what: &[u8] = match side {
+                Side::Client => b"records of the client",
+                Side::Server => b"records of the server",
             };
-            Records {
-                key: derive(&self.0, &[what]),
-                next: 0,
+            RecordSequence {
+                key: derive_key(&self.0, &[what]),
+                next_number: 0,
             }
         };
-        Seal {
-            sent: records_of(end),
-            received: records_of(end.other()),
+        RecordAuthenticator {
+            sent: sequence_for(side),
+            received: sequence_for(side.opposite()),
         }
     }
 }
 
-fn proof_of(end: End) -> &'static [u8] {
-    match end {
-        End::Client => b"proof of the client",
-        End::Server => b"proof of the server",
+fn proof_label(side: Side) -> &'static [u8] {
+    match side {
+        Side::Client => b"proof of the client",
+        Side::Server => b"proof of the server",
     }
 }
 
 /// Authenticates the records of one connection, in both directions.
-pub(crate) struct Seal {
-    sent: Records,
-    received: Records,
+pub(crate) struct RecordAuthenticator {
+    sent: RecordSequence,
+    received: RecordSequence,
 }
 
 /// The records of one direction. Each tag covers an implicit sequence number, so no record can be dropped, replayed or
 /// reordered.
-struct Records {
+struct RecordSequence {
     key: Key,
-    next: u64,
+    next_number: u64,
 }
 
-impl Records {
+impl RecordSequence {
     /// The digest of the next record.
     fn digest(&mut self, record: &[u8]) -> digest::Digest {
         let mut context = digest::Context::new(&SHA256);
-        context.update(&self.next.to_be_bytes());
+        context.update(&self.next_number.to_be_bytes());
         context.update(record);
-        self.next += 1;
+        self.next_number += 1;
         context.finish()
     }
 }
 
-impl Seal {
+impl RecordAuthenticator {
     /// The tag of the next record to send.
-    pub(crate) fn tag(&mut self, record: &[u8]) -> Tag {
+    pub(crate) fn sign_next(&mut self, record: &[u8]) -> Tag {
         let digest = self.sent.digest(record);
         sign(&self.sent.key, digest.as_ref())
     }
 
     /// Verifies the tag of the next record from the other side.
-    pub(crate) fn is_next(&mut self, record: &[u8], tag: &[u8]) -> bool {
+    pub(crate) fn verify_next(&mut self, record: &[u8], tag: &[u8]) -> bool {
         let digest = self.received.digest(record);
         hmac::verify(&self.received.key, digest.as_ref(), tag).is_ok()
     }
 }
 
 fn sign(key: &Key, message: &[u8]) -> Tag {
-    let mut tag = [0; SIZE];
+    let mut tag = [0; TOKEN_BYTES];
     tag.copy_from_slice(hmac::sign(key, message).as_ref());
     tag
 }
 
 /// Derives a key. All parts but the first have a fixed length, so the concatenation is unambiguous.
-fn derive(key: &Key, parts: &[&[u8]]) -> Key {
+fn derive_key(key: &Key, parts: &[&[u8]]) -> Key {
     Key::new(HMAC_SHA256, &sign(key, &parts.concat()))
 }
 
 /// The name that a client without a secret is told.
-const UNNAMED: &str = "a member with a cluster secret";
+const ANONYMOUS_NAME: &str = "a member with a cluster secret";
 
 /// The reason why authentication failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ProofError {
+pub(crate) enum AuthError {
     /// The connection broke.
     #[error(transparent)]
     Io(#[from] io::Error),
     /// The other end has no secret, or does not speak this protocol.
     #[error("{0}")]
-    None(HandshakeError),
+    NoSecret(HandshakeError),
     /// The other end has another secret.
     #[error(
         "the two members have different cluster secrets: start all members with the same --cluster-secret-file"
     )]
-    Different,
+    SecretMismatch,
 }
 
-impl From<HandshakeError> for ProofError {
+impl From<HandshakeError> for AuthError {
     fn from(error: HandshakeError) -> Self {
         match error {
-            HandshakeError::Io(error) => ProofError::Io(error),
+            HandshakeError::Io(error) => AuthError::Io(error),
             // A peer with a secret would authenticate before it begins TLS.
-            HandshakeError::Tls => ProofError::None(HandshakeError::Secret),
-            other => ProofError::None(other),
+            HandshakeError::TlsOnOneSide => AuthError::NoSecret(HandshakeError::SecretOnOneSide),
+            other => AuthError::NoSecret(other),
         }
     }
 }
 
-impl From<ProofError> for io::Error {
-    fn from(error: ProofError) -> Self {
+impl From<AuthError> for io::Error {
+    fn from(error: AuthError) -> Self {
         match error {
-            ProofError::Io(error) => error,
+            AuthError::Io(error) => error,
             other => io::Error::new(io::ErrorKind::PermissionDenied, other.to_string()),
         }
     }
 }
 
 /// Authenticates an outgoing connection. The client sends its proof first.
-pub(crate) async fn dialled<S: AsyncRead + AsyncWrite + Unpin>(
+pub(crate) async fn authenticate_as_client<S: AsyncRead + AsyncWrite + Unpin>(
     mut stream: S,
     secret: &ClusterSecret,
-) -> Result<Sealed<S>, ProofError> {
+) -> Result<AuthenticatedStream<S>, AuthError> {
     let ours: Nonce = rand::random();
-    send_bytes(&mut stream, PROOF, &ours).await?;
+    send_bytes(&mut stream, AUTH_MARKER, &ours).await?;
     let theirs = match receive_prelude(&mut stream).await? {
-        (PROOF, SIZE) => receive(&mut stream).await?,
-        _ => return Err(HandshakeError::Secret.into()),
+        (AUTH_MARKER, TOKEN_BYTES) => receive(&mut stream).await?,
+        _ => return Err(HandshakeError::SecretOnOneSide.into()),
     };
-    let session = secret.dialled(&ours, &theirs);
-    send_bytes(&mut stream, PROOF, &session.proof(End::Client)).await?;
+    let session = secret.client_session(&ours, &theirs);
+    send_bytes(&mut stream, AUTH_MARKER, &session.proof(Side::Client)).await?;
     let proof = match receive_prelude(&mut stream).await? {
-        (PROOF, SIZE) => receive(&mut stream).await?,
-        _ => return Err(ProofError::Different),
+        (AUTH_MARKER, TOKEN_BYTES) => receive(&mut stream).await?,
+        _ => return Err(AuthError::SecretMismatch),
     };
-    if session.is_proof(End::Server, &proof) {
-        Ok(Sealed::new(stream, session.into_seal(End::Client)))
+    if session.verify_proof(Side::Server, &proof) {
+        Ok(AuthenticatedStream::new(
+            stream,
+            session.into_authenticator(Side::Client),
+        ))
     } else {
-        Err(ProofError::Different)
+        Err(AuthError::SecretMismatch)
     }
 }
 
 /// Authenticates an incoming connection. The server sends its proof only after it has verified the client's.
-pub(crate) async fn accepted<S: AsyncRead + AsyncWrite + Unpin>(
+pub(crate) async fn authenticate_as_server<S: AsyncRead + AsyncWrite + Unpin>(
     mut stream: S,
     secret: &ClusterSecret,
-) -> Result<Sealed<S>, ProofError> {
+) -> Result<AuthenticatedStream<S>, AuthError> {
     let theirs = match receive_prelude(&mut stream).await? {
-        (PROOF, SIZE) => receive(&mut stream).await?,
+        (AUTH_MARKER, TOKEN_BYTES) => receive(&mut stream).await?,
         (_, length) => {
-            refuse(&mut stream, length).await?;
-            return Err(HandshakeError::Secret.into());
+            refuse_client_without_secret(&mut stream, length).await?;
+            return Err(HandshakeError::SecretOnOneSide.into());
         }
     };
     let ours: Nonce = rand::random();
-    send_bytes(&mut stream, PROOF, &ours).await?;
+    send_bytes(&mut stream, AUTH_MARKER, &ours).await?;
     let proof = match receive_prelude(&mut stream).await? {
-        (PROOF, SIZE) => receive(&mut stream).await?,
-        _ => return Err(ProofError::Different),
+        (AUTH_MARKER, TOKEN_BYTES) => receive(&mut stream).await?,
+        _ => return Err(AuthError::SecretMismatch),
     };
-    let Some(session) = secret.accepted(&theirs, &ours, &proof) else {
-        send_bytes(&mut stream, PROOF, &[]).await?;
-        return Err(ProofError::Different);
+    let Some(session) = secret.server_session(&theirs, &ours, &proof) else {
+        send_bytes(&mut stream, AUTH_MARKER, &[]).await?;
+        return Err(AuthError::SecretMismatch);
     };
-    send_bytes(&mut stream, PROOF, &session.proof(End::Server)).await?;
-    Ok(Sealed::new(stream, session.into_seal(End::Server)))
+    send_bytes(&mut stream, AUTH_MARKER, &session.proof(Side::Server)).await?;
+    Ok(AuthenticatedStream::new(
+        stream,
+        session.into_authenticator(Side::Server),
+    ))
 }
 
-async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<[u8; SIZE]> {
-    let mut bytes = [0; SIZE];
+async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<[u8; TOKEN_BYTES]> {
+    let mut bytes = [0; TOKEN_BYTES];
     stream.read_exact(&mut bytes).await?;
     Ok(bytes)
 }
 
 /// Responds to the handshake of a member without a secret, without revealing this member's name.
-async fn refuse(
+async fn refuse_client_without_secret(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     length: usize,
 ) -> io::Result<()> {
-    skip(stream, length).await?;
-    let welcome = Welcome {
-        from: Party {
-            name: UNNAMED.into(),
+    skip_body(stream, length).await?;
+    let handshake_response = HandshakeResponse {
+        from: PeerIdentity {
+            name: ANONYMOUS_NAME.into(),
             instance: 0,
-            start: 0,
-            place: None,
-            software: String::new(),
-            level: 0,
+            boot_id: 0,
+            cluster_node_id: None,
+            software_version: String::new(),
+            feature_level: 0,
         },
-        refused: Some(ConnectionRefusal::OneSecret),
-        known: None,
+        refusal: Some(ConnectionRefusal::SecretOnOneSide),
+        peer_record: None,
     };
     // Every supported release reads the oldest protocol version.
-    send(stream, OLDEST_FORMAT, &welcome).await
+    send(stream, MIN_PROTOCOL_VERSION, &handshake_response).await
 }
 
 /// Limits the content of a record, and with it the memory of a connection.
-const LONGEST: usize = 16 * 1024;
+const MAX_RECORD_BYTES: usize = 16 * 1024;
 
 /// Size of a record's length field.
-const HEADER: usize = 2;
+const RECORD_HEADER_BYTES: usize = 2;
 
 /// A byte stream between two authenticated ends.
-pub(crate) struct Sealed<S> {
+pub(crate) struct AuthenticatedStream<S> {
     stream: S,
-    seal: Seal,
+    authenticator: RecordAuthenticator,
     /// Received bytes of the next record.
-    arriving: Vec<u8>,
+    partial_record: Vec<u8>,
     /// The verified record.
-    arrived: Vec<u8>,
+    verified_record: Vec<u8>,
     /// How much of it was read.
-    read: usize,
+    read_offset: usize,
     /// The record that is being sent.
-    leaving: Vec<u8>,
+    outgoing_record: Vec<u8>,
     /// How much of it was written.
-    written: usize,
+    write_offset: usize,
 }
 
-impl<S> Sealed<S> {
-    pub(crate) fn new(stream: S, seal: Seal) -> Self {
-        Sealed {
+impl<S> AuthenticatedStream<S> {
+    pub(crate) fn new(stream: S, authenticator: RecordAuthenticator) -> Self {
+        AuthenticatedStream {
             stream,
-            seal,
-            arriving: Vec::new(),
-            arrived: Vec::new(),
-            read: 0,
-            leaving: Vec::new(),
-            written: 0,
+            authenticator,
+            partial_record: Vec::new(),
+            verified_record: Vec::new(),
+            read_offset: 0,
+            outgoing_record: Vec::new(),
+            write_offset: 0,
         }
     }
 
     /// The number of bytes that are missing from the next record; 0 if it is complete.
-    fn missing(&self) -> io::Result<usize> {
-        let Some((&[high, low], rest)) = self.arriving.split_first_chunk() else {
-            return Ok(HEADER - self.arriving.len());
+    fn missing_bytes(&self) -> io::Result<usize> {
+        let Some((&[high, low], rest)) = self.partial_record.split_first_chunk() else {
+            return Ok(RECORD_HEADER_BYTES - self.partial_record.len());
         };
         let length = usize::from(u16::from_be_bytes([high, low]));
-        if length > LONGEST {
-            return Err(forged());
+        if length > MAX_RECORD_BYTES {
+            return Err(forged_record_error());
         }
-        Ok((length + SIZE).saturating_sub(rest.len()))
+        Ok((length + TOKEN_BYTES).saturating_sub(rest.len()))
     }
 
-    /// Verifies the complete record in `arriving`, and makes it readable.
-    fn open(&mut self) -> io::Result<()> {
-        let end = self.arriving.len().saturating_sub(SIZE);
-        let (record, tag) = self.arriving.split_at(end);
-        if !self.seal.is_next(record, tag) {
-            return Err(forged());
+    /// Verifies the complete record in `partial_record`, and makes it readable.
+    fn verify_record(&mut self) -> io::Result<()> {
+        let end = self.partial_record.len().saturating_sub(TOKEN_BYTES);
+        let (record, tag) = self.partial_record.split_at(end);
+        if !self.authenticator.verify_next(record, tag) {
+            return Err(forged_record_error());
         }
-        self.arriving.truncate(end);
-        std::mem::swap(&mut self.arriving, &mut self.arrived);
-        self.arriving.clear();
-        self.read = HEADER;
+        self.partial_record.truncate(end);
+        std::mem::swap(&mut self.partial_record, &mut self.verified_record);
+        self.partial_record.clear();
+        self.read_offset = RECORD_HEADER_BYTES;
         Ok(())
     }
 }
 
-impl<S: AsyncWrite + Unpin> Sealed<S> {
+impl<S: AsyncWrite + Unpin> AuthenticatedStream<S> {
     /// Writes the rest of the current record.
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while let Some(rest) = self.leaving.get(self.written..)
+        while let Some(rest) = self.outgoing_record.get(self.write_offset..)
             && !rest.is_empty()
         {
             match ready!(Pin::new(&mut self.stream).poll_write(context, rest))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                count => self.written += count,
+                count => self.write_offset += count,
             }
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Sealed<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for AuthenticatedStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        while this.read >= this.arrived.len() {
-            let missing = this.missing()?;
+        while this.read_offset >= this.verified_record.len() {
+            let missing = this.missing_bytes()?;
             if missing == 0 {
-                this.open()?;
+                this.verify_record()?;
                 continue;
             }
-            let begun = this.arriving.len();
-            this.arriving.resize(begun + missing, 0);
-            let mut piece = ReadBuf::new(this.arriving.get_mut(begun..).unwrap_or_default());
-            let polled = Pin::new(&mut this.stream).poll_read(context, &mut piece);
-            let count = piece.filled().len();
-            this.arriving.truncate(begun + count);
+            let filled = this.partial_record.len();
+            this.partial_record.resize(filled + missing, 0);
+            let mut chunk = ReadBuf::new(this.partial_record.get_mut(filled..).unwrap_or_default());
+            let polled = Pin::new(&mut this.stream).poll_read(context, &mut chunk);
+            let count = chunk.filled().len();
+            this.partial_record.truncate(filled + count);
             ready!(polled)?;
             match count {
-                0 if begun == 0 => return Poll::Ready(Ok(())),
+                0 if filled == 0 => return Poll::Ready(Ok(())),
                 0 => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
                 _ => {}
             }
         }
-        let unread = this.arrived.get(this.read..).unwrap_or_default();
+        let unread = this
+            .verified_record
+            .get(this.read_offset..)
+            .unwrap_or_default();
         let count = unread.len().min(buffer.remaining());
         buffer.put_slice(unread.get(..count).unwrap_or_default());
-        this.read += count;
+        this.read_offset += count;
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Sealed<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for AuthenticatedStream<S> {
     /// Accepts one record at a time. The last one is only sent completely by a flush.
     fn poll_write(
         mut self: Pin<&mut Self>,
@@ -472,17 +481,18 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Sealed<S> {
     ) -> Poll<io::Result<usize>> {
         let this = &mut *self;
         ready!(this.poll_send(context))?;
-        let content = bytes.get(..LONGEST).unwrap_or(bytes);
+        let content = bytes.get(..MAX_RECORD_BYTES).unwrap_or(bytes);
         if content.is_empty() {
             return Poll::Ready(Ok(0));
         }
         let length = u16::try_from(content.len()).map_err(io::Error::other)?;
-        this.leaving.clear();
-        this.leaving.extend_from_slice(&length.to_be_bytes());
-        this.leaving.extend_from_slice(content);
-        let tag = this.seal.tag(&this.leaving);
-        this.leaving.extend_from_slice(&tag);
-        this.written = 0;
+        this.outgoing_record.clear();
+        this.outgoing_record
+            .extend_from_slice(&length.to_be_bytes());
+        this.outgoing_record.extend_from_slice(content);
+        let tag = this.authenticator.sign_next(&this.outgoing_record);
+        this.outgoing_record.extend_from_slice(&tag);
+        this.write_offset = 0;
         // Begins to send. What remains is sent before the next record, or by the flush.
         if let Poll::Ready(Err(error)) = this.poll_send(context) {
             return Poll::Ready(Err(error));
@@ -501,7 +511,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Sealed<S> {
     }
 }
 
-fn forged() -> io::Error {
+fn forged_record_error() -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
         "a message was modified in transit, or does not come from the member",
@@ -513,28 +523,43 @@ mod record_tests {
     use tokio::io::{AsyncWriteExt, DuplexStream, duplex};
 
     use super::*;
-    use crate::peer::secret::{ClusterSecret, End};
+    use crate::peer::secret::{ClusterSecret, Side};
 
-    fn seals() -> (Seal, Seal) {
+    fn authenticators() -> (RecordAuthenticator, RecordAuthenticator) {
         let secret = ClusterSecret::parse(&"s".repeat(64)).unwrap();
-        let session = || secret.dialled(&[1; SIZE], &[2; SIZE]);
+        let session = || secret.client_session(&[1; TOKEN_BYTES], &[2; TOKEN_BYTES]);
         (
-            session().into_seal(End::Client),
-            session().into_seal(End::Server),
+            session().into_authenticator(Side::Client),
+            session().into_authenticator(Side::Server),
         )
     }
 
-    fn pair(buffer: usize) -> (Sealed<DuplexStream>, Sealed<DuplexStream>) {
+    fn pair(
+        buffer: usize,
+    ) -> (
+        AuthenticatedStream<DuplexStream>,
+        AuthenticatedStream<DuplexStream>,
+    ) {
         let (client, server) = duplex(buffer);
-        let (ours, theirs) = seals();
-        (Sealed::new(client, ours), Sealed::new(server, theirs))
+        let (ours, theirs) = authenticators();
+        (
+            AuthenticatedStream::new(client, ours),
+            AuthenticatedStream::new(server, theirs),
+        )
     }
 
     #[tokio::test]
     async fn messages_of_any_size_arrive_through_buffers_of_any_size() {
         for buffer in [1, 7, 1000, 1 << 20] {
             let (mut client, mut server) = pair(buffer);
-            let lengths = [1, 100, LONGEST - 1, LONGEST, LONGEST + 1, 3 * LONGEST];
+            let lengths = [
+                1,
+                100,
+                MAX_RECORD_BYTES - 1,
+                MAX_RECORD_BYTES,
+                MAX_RECORD_BYTES + 1,
+                3 * MAX_RECORD_BYTES,
+            ];
             for length in lengths
                 .into_iter()
                 .filter(|length| length / buffer < 10_000)
@@ -555,11 +580,11 @@ mod record_tests {
     #[tokio::test]
     async fn a_changed_or_cut_record_ends_the_connection() {
         let (client, mut wire) = duplex(1000);
-        let (ours, _) = seals();
-        let mut client = Sealed::new(client, ours);
+        let (ours, _) = authenticators();
+        let mut client = AuthenticatedStream::new(client, ours);
         client.write_all(b"vote").await.unwrap();
         client.flush().await.unwrap();
-        let mut sent = vec![0; HEADER + 4 + SIZE];
+        let mut sent = vec![0; RECORD_HEADER_BYTES + 4 + TOKEN_BYTES];
         wire.read_exact(&mut sent).await.unwrap();
         for changed in 0..=sent.len() {
             let mut bytes = sent.clone();
@@ -570,7 +595,7 @@ mod record_tests {
             wire.write_all(&bytes).await.unwrap();
             drop(wire);
             let mut received = Vec::new();
-            let mut server = Sealed::new(server, seals().1);
+            let mut server = AuthenticatedStream::new(server, authenticators().1);
             let ended = server.read_to_end(&mut received).await;
             assert_eq!(ended.is_ok(), changed == sent.len(), "byte {changed}");
             assert_eq!(received.is_empty(), ended.is_err());
@@ -578,7 +603,9 @@ mod record_tests {
         let (mut wire, server) = duplex(1000);
         wire.write_all(&sent[..10]).await.unwrap();
         drop(wire);
-        let cut = Sealed::new(server, seals().1).read_u8().await;
+        let cut = AuthenticatedStream::new(server, authenticators().1)
+            .read_u8()
+            .await;
         assert_eq!(cut.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
     }
 }

@@ -18,61 +18,63 @@ use tokio_util::sync::CancellationToken;
 
 use crate::networks::Networks;
 use crate::peer::connection::Security;
-use crate::peer::frames::{Frames, set_number, to_frame};
+use crate::peer::frames::{FramedStream, encode_frame, set_request_id};
 use crate::peer::identity::handshake::{
-    self, ConnectionRefusal, DEADLINE, FORMAT, HandshakeError, Introduction, Party, Sender, Welcome,
+    self, ConnectionRefusal, HANDSHAKE_TIMEOUT, HandshakeError, HandshakeRequest,
+    HandshakeResponse, PROTOCOL_VERSION, PeerIdentity, RemoteCaller,
 };
-use crate::peer::identity::lineage::Known;
-use crate::peer::message::{Class, Request, Response};
-use crate::peer::rate_limit::RateLimit;
-use limiter::SeatGroup;
+use crate::peer::identity::lineage::PeerRecord;
+use crate::peer::message::{ConnectionClass, Request, Response};
+use crate::peer::rate_limit::LogRateLimiter;
+use limiter::SlotGroup;
 
-pub(crate) use limiter::{Seat, Seats};
+pub(crate) use limiter::{ConnectionLimiter, Slot};
 
 /// Timeout for an idle connection, and for each of receiving a request, handling it and sending the response. It is
 /// longer than a peer keeps an idle connection, and longer than the slowest request takes: the last chunk of a
 /// snapshot.
-const PATIENCE: Duration = Duration::from_secs(60);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Pause after a failed accept, which is most likely caused by a lack of file descriptors.
-const PAUSE: Duration = Duration::from_millis(200);
+const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(200);
 
 /// Handles the requests of peers.
-pub(crate) trait Service: Send + Sync + 'static {
+pub(crate) trait RpcService: Send + Sync + 'static {
     /// The identity that this member presents in handshakes.
-    fn introduce(&self) -> Party;
+    fn identity(&self) -> PeerIdentity;
 
     /// Decides whether to accept a connection, and identifies its caller.
     fn admit(
         &self,
-        introduction: &Introduction,
-    ) -> impl Future<Output = Result<Sender, ConnectionRefusal>> + Send;
+        handshake_request: &HandshakeRequest,
+    ) -> impl Future<Output = Result<RemoteCaller, ConnectionRefusal>> + Send;
 
     /// This member's record of the member that has connected.
-    fn known(&self, introduction: &Introduction) -> Option<Known>;
+    fn peer_record(&self, handshake_request: &HandshakeRequest) -> Option<PeerRecord>;
 
     /// Whether the caller is still the verified process of its member. If not, its connection is closed.
-    fn is_current(&self, sender: Sender) -> bool;
+    fn is_still_verified(&self, sender: RemoteCaller) -> bool;
 
     /// Handles a request.
-    fn answer(&self, from: Sender, request: Request) -> impl Future<Output = Response> + Send;
+    fn handle(&self, from: RemoteCaller, request: Request)
+    -> impl Future<Output = Response> + Send;
 }
 
 /// The peer port of one member.
 pub(crate) struct Server<S> {
     service: S,
-    refusals: RateLimit,
-    denied: Arc<DeniedPeers>,
+    refusal_log_limiter: LogRateLimiter,
+    denied: Arc<DeniedConnections>,
 }
 
 /// Counts the connections to the peer port that were evicted by newer ones, or not allowed.
 #[derive(Debug, Default)]
-pub(crate) struct DeniedPeers {
+pub(crate) struct DeniedConnections {
     displaced: AtomicU64,
     not_allowed: AtomicU64,
 }
 
-impl DeniedPeers {
+impl DeniedConnections {
     /// The numbers, by reason.
     pub(crate) fn counts(&self) -> [(&'static str, u64); 2] {
         [
@@ -83,25 +85,25 @@ impl DeniedPeers {
 }
 
 /// The listener of a peer port, and the rules for who may connect.
-pub(crate) struct Doors {
+pub(crate) struct ListenerConfig {
     pub(crate) listener: TcpListener,
     /// Further connections wait in the listen backlog, so that evicted connections that are not closed yet cannot use
     /// up the file descriptors.
-    pub(crate) most: usize,
+    pub(crate) max_connections: usize,
     /// Limits the connections of clients that are not known to be members.
-    pub(crate) guests: usize,
+    pub(crate) max_guests: usize,
     /// The networks that may connect; `None` for all.
-    pub(crate) allowed: Option<Networks>,
+    pub(crate) allowed_networks: Option<Networks>,
     /// How clients must authenticate.
     pub(crate) security: Security,
 }
 
-impl<S: Service> Server<S> {
+impl<S: RpcService> Server<S> {
     /// Creates a server for this service.
     pub(crate) fn new(service: S) -> Arc<Self> {
         Arc::new(Server {
             service,
-            refusals: RateLimit::default(),
+            refusal_log_limiter: LogRateLimiter::default(),
             denied: Arc::default(),
         })
     }
@@ -112,7 +114,7 @@ impl<S: Service> Server<S> {
     }
 
     /// The denied connections.
-    pub(crate) fn denied(&self) -> &Arc<DeniedPeers> {
+    pub(crate) fn denied(&self) -> &Arc<DeniedConnections> {
         &self.denied
     }
 
@@ -120,31 +122,31 @@ impl<S: Service> Server<S> {
     /// peer keeps talking to a stopped member.
     pub(crate) async fn serve(
         self: Arc<Self>,
-        Doors {
+        ListenerConfig {
             listener,
-            most,
-            guests,
-            allowed,
+            max_connections,
+            max_guests,
+            allowed_networks,
             security,
-        }: Doors,
+        }: ListenerConfig,
         stop: CancellationToken,
     ) {
-        let seats = Seats::new(guests);
+        let limiter = ConnectionLimiter::new(max_guests);
         let mut connections = JoinSet::new();
         loop {
             let accepted = tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
                 Some(_) = connections.join_next() => continue,
-                accepted = listener.accept(), if connections.len() < most => accepted,
+                accepted = listener.accept(), if connections.len() < max_connections => accepted,
             };
             match accepted {
                 Ok((stream, remote)) => {
                     // A dual-stack listener reports IPv4 addresses as ::ffff:10.0.0.1.
                     let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
-                    if allowed
+                    if allowed_networks
                         .as_ref()
-                        .is_some_and(|allowed| !allowed.contains(remote.ip()))
+                        .is_some_and(|allowed_networks| !allowed_networks.contains(remote.ip()))
                     {
                         self.denied.not_allowed.fetch_add(1, Ordering::Relaxed);
                         let client = remote.ip().to_string();
@@ -155,19 +157,19 @@ impl<S: Service> Server<S> {
                         tracing::debug!(%remote, %error, "could not set TCP_NODELAY");
                     }
                     let (server, security) = (self.clone(), security.clone());
-                    let seat = seats.enter(remote.ip());
+                    let slot = limiter.acquire(remote.ip());
                     connections.spawn(async move {
-                        let served = server.serve_socket(stream, &security, seat, remote);
+                        let served = server.serve_socket(stream, &security, slot, remote);
                         if let Err(error) = served.await {
                             tracing::debug!(%remote, %error, "peer connection ended");
                         }
                     });
                 }
                 Err(error) => {
-                    if self.refusals.allows("accept", Instant::now()) {
+                    if self.refusal_log_limiter.allows("accept", Instant::now()) {
                         tracing::error!(%error, "PEERS: cannot accept connections");
                     }
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(ACCEPT_ERROR_BACKOFF).await;
                 }
             }
         }
@@ -178,12 +180,12 @@ impl<S: Service> Server<S> {
         &self,
         stream: TcpStream,
         security: &Security,
-        mut seat: Seat,
+        mut slot: Slot,
         remote: SocketAddr,
     ) -> io::Result<()> {
         let secured = tokio::select! {
-            secured = tokio::time::timeout(DEADLINE, security.accepted(stream)) => secured?,
-            () = seat.evicted() => return Err(self.evicted()),
+            secured = tokio::time::timeout(HANDSHAKE_TIMEOUT, security.accept(stream)) => secured?,
+            () = slot.wait_for_eviction() => return Err(self.eviction_error()),
         };
         if let Err(error) = &secured
             && is_refusal(error)
@@ -191,111 +193,115 @@ impl<S: Service> Server<S> {
             self.log_refusal(&remote.ip().to_string(), remote, &error.to_string());
         }
         let stream = secured?;
-        if security.is_on() {
-            seat.move_to(SeatGroup::Proven);
+        if security.is_enabled() {
+            slot.move_to(SlotGroup::Authenticated);
         }
-        self.serve_connection(stream, seat, remote).await
+        self.serve_connection(stream, slot, remote).await
     }
 
     /// Serves one connection until it ends, or a newer one evicts it.
     pub(crate) async fn serve_connection(
         &self,
         mut stream: impl AsyncRead + AsyncWrite + Unpin + Send,
-        mut seat: Seat,
+        mut slot: Slot,
         remote: SocketAddr,
     ) -> io::Result<()> {
-        let shaken = tokio::select! {
-            shaken = tokio::time::timeout(DEADLINE, self.shake_hands(&mut stream, remote)) => shaken,
-            () = seat.evicted() => return Err(self.evicted()),
+        let handshake_result = tokio::select! {
+            handshake_result = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.accept_handshake(&mut stream, remote)) => handshake_result,
+            () = slot.wait_for_eviction() => return Err(self.eviction_error()),
         };
-        let Some((introduction, sender)) = shaken?? else {
+        let Some((handshake_request, sender)) = handshake_result?? else {
             return Ok(());
         };
-        if let Sender::Member {
-            id, known: true, ..
+        if let RemoteCaller::Member {
+            id, is_known: true, ..
         } = sender
         {
-            seat.move_to(SeatGroup::Member(id, introduction.class));
+            slot.move_to(SlotGroup::Member(id, handshake_request.class));
         }
         let class = match sender {
-            Sender::Member { .. } => introduction.class,
+            RemoteCaller::Member { .. } => handshake_request.class,
             // A guest's requests are small. Some bulk requests take a hundred times their size once decoded.
-            Sender::Guest => Class::Small,
+            RemoteCaller::Guest => ConnectionClass::Small,
         };
-        let longest = class.longest_frame();
-        let frames = Frames::new(stream, longest);
+        let max_bytes = class.max_frame_bytes();
+        let frames = FramedStream::new(stream, max_bytes);
         tokio::select! {
             biased;
-            ended = self.answer_all(frames, sender, longest) => ended,
-            () = seat.evicted() => Err(self.evicted()),
+            ended = self.handle_requests(frames, sender, max_bytes) => ended,
+            () = slot.wait_for_eviction() => Err(self.eviction_error()),
         }
     }
 
     /// Performs the handshake; `None` if the connection was refused.
-    async fn shake_hands(
+    async fn accept_handshake(
         &self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin + Send),
         remote: SocketAddr,
-    ) -> io::Result<Option<(Introduction, Sender)>> {
-        let (format, introduction) = match handshake::receive::<Introduction>(stream).await {
-            Ok(received) => received,
-            Err(HandshakeError::Io(error)) => return Err(error),
-            Err(error) => {
-                let refusal = match error {
-                    HandshakeError::OtherFormat(found) => {
-                        Some(ConnectionRefusal::OtherFormat { found })
+    ) -> io::Result<Option<(HandshakeRequest, RemoteCaller)>> {
+        let (version, handshake_request) =
+            match handshake::receive::<HandshakeRequest>(stream).await {
+                Ok(received) => received,
+                Err(HandshakeError::Io(error)) => return Err(error),
+                Err(error) => {
+                    let refusal = match error {
+                        HandshakeError::UnsupportedVersion(found) => {
+                            Some(ConnectionRefusal::UnsupportedVersion { found })
+                        }
+                        HandshakeError::SecretOnOneSide => Some(ConnectionRefusal::SecretOnOneSide),
+                        _ => None,
+                    };
+                    if refusal.is_some() {
+                        self.send_handshake_response(stream, PROTOCOL_VERSION, None, refusal)
+                            .await?;
                     }
-                    HandshakeError::Secret => Some(ConnectionRefusal::OneSecret),
-                    _ => None,
-                };
-                if refusal.is_some() {
-                    self.welcome(stream, FORMAT, None, refusal).await?;
+                    // Without the port, which differs for each connection.
+                    self.log_refusal(&remote.ip().to_string(), remote, &error.to_string());
+                    return Ok(None);
                 }
-                // Without the port, which differs for each connection.
-                self.log_refusal(&remote.ip().to_string(), remote, &error.to_string());
-                return Ok(None);
-            }
-        };
-        let admitted = self.service.admit(&introduction).await;
-        let known = self.service.known(&introduction);
+            };
+        let admitted = self.service.admit(&handshake_request).await;
+        let record = self.service.peer_record(&handshake_request);
         match admitted {
             Ok(sender) => {
-                self.welcome(stream, format, known, None).await?;
-                Ok(Some((introduction, sender)))
+                self.send_handshake_response(stream, version, record, None)
+                    .await?;
+                Ok(Some((handshake_request, sender)))
             }
             Err(refusal) => {
                 // The peer is looking for this member as it was before it lost its disk. If the peer wanted a different
                 // member, it logs the refusal itself.
                 let replaced = matches!(
-                    (&refusal, introduction.to),
-                    (ConnectionRefusal::OtherMember { id }, Some(to)) if *id > to.id
+                    (&refusal, handshake_request.to),
+                    (ConnectionRefusal::WrongMember { id }, Some(to)) if *id > to.id
                 );
-                if !replaced && !refusal.is_passing() {
-                    self.log_refusal(&introduction.from.name, remote, &refusal.to_string());
+                if !replaced && !refusal.is_transient() {
+                    self.log_refusal(&handshake_request.from.name, remote, &refusal.to_string());
                 }
-                self.welcome(stream, format, known, Some(refusal)).await?;
+                self.send_handshake_response(stream, version, record, Some(refusal))
+                    .await?;
                 Ok(None)
             }
         }
     }
 
-    async fn welcome(
+    async fn send_handshake_response(
         &self,
         stream: &mut (impl AsyncWrite + Unpin),
-        format: u8,
-        known: Option<Known>,
-        refused: Option<ConnectionRefusal>,
+        version: u8,
+        record: Option<PeerRecord>,
+        rejection: Option<ConnectionRefusal>,
     ) -> io::Result<()> {
-        let welcome = Welcome {
-            from: self.service.introduce(),
-            refused: refused.map(|refusal| refusal.in_format(format).shortened()),
-            known,
+        let handshake_response = HandshakeResponse {
+            from: self.service.identity(),
+            refusal: rejection.map(|refusal| refusal.for_version(version).truncated()),
+            peer_record: record,
         };
-        handshake::send(stream, format, &welcome).await
+        handshake::send(stream, version, &handshake_response).await
     }
 
     /// Counts an evicted connection, and returns the error that ends it.
-    fn evicted(&self) -> io::Error {
+    fn eviction_error(&self) -> io::Error {
         self.denied.displaced.fetch_add(1, Ordering::Relaxed);
         io::Error::new(
             io::ErrorKind::ConnectionAborted,
@@ -305,34 +311,35 @@ impl<S: Service> Server<S> {
 
     fn log_refusal(&self, peer: &str, remote: SocketAddr, reason: &str) {
         if self
-            .refusals
+            .refusal_log_limiter
             .allows(&format!("{peer} {reason}"), Instant::now())
         {
-            let member = self.service.introduce().name;
+            let member = self.service.identity().name;
             tracing::error!(member, peer, %remote, reason, "refused a connection to the peer port");
         }
     }
 
-    async fn answer_all(
+    async fn handle_requests(
         &self,
-        mut frames: Frames<impl AsyncRead + AsyncWrite + Unpin + Send>,
-        sender: Sender,
-        longest: usize,
+        mut frames: FramedStream<impl AsyncRead + AsyncWrite + Unpin + Send>,
+        sender: RemoteCaller,
+        max_bytes: usize,
     ) -> io::Result<()> {
         loop {
-            let (number, request) = tokio::time::timeout(PATIENCE, frames.receive()).await??;
-            if !self.service.is_current(sender) {
-                return Err(replaced());
+            let (request_id, request) =
+                tokio::time::timeout(CONNECTION_TIMEOUT, frames.receive()).await??;
+            if !self.service.is_still_verified(sender) {
+                return Err(process_replaced_error());
             }
             let response = tokio::select! {
                 biased;
-                response = tokio::time::timeout(PATIENCE, self.service.answer(sender, request)) => response?,
+                response = tokio::time::timeout(CONNECTION_TIMEOUT, self.service.handle(sender, request)) => response?,
                 // The caller has timed out and will dial again. Without this branch, abandoned requests would pile up.
-                error = frames.closed() => return Err(error),
+                error = frames.wait_for_close() => return Err(error),
             };
-            let mut frame = to_frame(&response, longest)?;
-            set_number(&mut frame, number);
-            tokio::time::timeout(PATIENCE, frames.send(&frame)).await??;
+            let mut frame = encode_frame(&response, max_bytes)?;
+            set_request_id(&mut frame, request_id);
+            tokio::time::timeout(CONNECTION_TIMEOUT, frames.send(&frame)).await??;
         }
     }
 }
@@ -345,7 +352,7 @@ fn is_refusal(error: &io::Error) -> bool {
     )
 }
 
-fn replaced() -> io::Error {
+fn process_replaced_error() -> io::Error {
     io::Error::new(
         io::ErrorKind::ConnectionAborted,
         "another process acts for the member now",

@@ -25,46 +25,46 @@ use tokio::time::Instant;
 use crate::error::{Error, Result};
 use crate::tasks::Tasks;
 
-pub(crate) use read_index::{ReadAuthority, ReadRound};
+pub(crate) use read_index::{ReadIndexClient, ReadIndexSource};
 
 /// Pause after the first failed round. A leadership transfer takes only a few milliseconds, so the pause starts short
 /// and grows while rounds fail.
-const FIRST_RETRY: Duration = Duration::from_millis(2);
+const MIN_RETRY_BACKOFF: Duration = Duration::from_millis(2);
 
 /// The longest pause after a failed round, while callers wait.
-const RETRY: Duration = Duration::from_millis(20);
+const MAX_RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 /// A member that has not applied the read index within this time is too far behind to serve the read.
-const CATCH_UP: Duration = Duration::from_millis(500);
+const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// After this long without a successful round, requests fail immediately. It is longer than an election takes.
-const HOPELESS: Duration = Duration::from_secs(3);
+const FAIL_FAST_THRESHOLD: Duration = Duration::from_secs(3);
 
 /// Interval between rounds without callers, which continue after a failure until a round succeeds.
-const PROBE: Duration = Duration::from_millis(100);
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Obtains read indexes from the cluster.
-pub(crate) trait Rounds: Send + Sync + 'static {
+pub(crate) trait FetchReadIndex: Send + Sync + 'static {
     /// The index that must be applied before a read that starts now; `None` if no leader has confirmed one.
-    fn index(&self) -> impl Future<Output = Option<u64>> + Send;
+    fn fetch_read_index(&self) -> impl Future<Output = Option<u64>> + Send;
 }
 
 /// The read barrier of one member.
 pub(crate) struct Barrier {
     /// When this member began to serve reads.
-    started: Instant,
-    authority: ReadAuthority,
+    started_at: Instant,
+    source: ReadIndexSource,
     is_verified: AtomicBool,
     /// The number of reads under a lease.
-    leased: AtomicU64,
-    waiting: Mutex<Vec<oneshot::Sender<()>>>,
-    arrived: Notify,
-    progress: Mutex<Progress>,
+    leased_reads: AtomicU64,
+    waiters: Mutex<Vec<oneshot::Sender<()>>>,
+    waiter_arrived: Notify,
+    status: Mutex<RoundStatus>,
 }
 
-struct Progress {
+struct RoundStatus {
     /// The start of the last successful round. Local reads are at least as new as that.
-    confirmed: Option<Instant>,
+    last_confirmed: Option<Instant>,
     /// The time since which every round has failed.
     failing_since: Option<Instant>,
 }
@@ -73,24 +73,24 @@ impl Barrier {
     /// Starts the task that runs the rounds. The task runs on the callers' runtime, because waking a thread of another
     /// runtime takes longer than asking the leader.
     pub(crate) fn start(
-        rounds: impl Rounds,
-        authority: ReadAuthority,
+        client: impl FetchReadIndex,
+        source: ReadIndexSource,
         tasks: &mut Tasks,
-        readers: &Handle,
+        runtime: &Handle,
     ) -> Arc<Self> {
         let barrier = Arc::new(Barrier {
-            started: Instant::now(),
-            authority,
+            started_at: Instant::now(),
+            source,
             is_verified: AtomicBool::new(false),
-            leased: AtomicU64::new(0),
-            waiting: Mutex::default(),
-            arrived: Notify::new(),
-            progress: Mutex::new(Progress {
-                confirmed: None,
+            leased_reads: AtomicU64::new(0),
+            waiters: Mutex::default(),
+            waiter_arrived: Notify::new(),
+            status: Mutex::new(RoundStatus {
+                last_confirmed: None,
                 failing_since: None,
             }),
         });
-        tasks.spawn_on(barrier.clone().run(rounds), readers);
+        tasks.spawn_on(barrier.clone().run(client), runtime);
         barrier
     }
 
@@ -105,93 +105,93 @@ impl Barrier {
     }
 
     /// After `Ok`, a read includes everything acknowledged by any member before this call.
-    pub(crate) async fn wait(&self, deadline: Duration) -> Result<()> {
-        if self.authority.state.is_diverged() {
+    pub(crate) async fn wait(&self, timeout: Duration) -> Result<()> {
+        if self.source.state.is_diverged() {
             return Err(Error::NoQuorum);
         }
-        if self.authority.has_lease() {
-            self.leased.fetch_add(1, Ordering::Relaxed);
+        if self.source.has_lease() {
+            self.leased_reads.fetch_add(1, Ordering::Relaxed);
             return Ok(());
         }
-        self.next_round(deadline).await
+        self.wait_for_next_round(timeout).await
     }
 
     /// Like [`wait`](Self::wait), but ignores leases and waits for a round that begins after this call.
-    pub(crate) async fn next_round(&self, deadline: Duration) -> Result<()> {
-        let failing_since = self.progress.lock().failing_since;
-        if failing_since.is_some_and(|since| since.elapsed() > HOPELESS) {
+    pub(crate) async fn wait_for_next_round(&self, timeout: Duration) -> Result<()> {
+        let failing_since = self.status.lock().failing_since;
+        if failing_since.is_some_and(|since| since.elapsed() > FAIL_FAST_THRESHOLD) {
             return Err(Error::NoQuorum);
         }
         let (done, confirmed) = oneshot::channel();
-        self.waiting.lock().push(done);
-        self.arrived.notify_one();
-        match tokio::time::timeout(deadline, confirmed).await {
+        self.waiters.lock().push(done);
+        self.waiter_arrived.notify_one();
+        match tokio::time::timeout(timeout, confirmed).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) | Err(_) => Err(Error::NoQuorum),
         }
     }
 
     /// The last time at which this member is known to have been up to date, since it started.
-    pub(crate) fn confirmed(&self) -> Option<std::time::Instant> {
-        self.progress.lock().confirmed.map(Instant::into_std)
+    pub(crate) fn last_confirmed(&self) -> Option<std::time::Instant> {
+        self.status.lock().last_confirmed.map(Instant::into_std)
     }
 
     /// The number of reads that needed no round.
-    pub(crate) fn leased(&self) -> u64 {
-        self.leased.load(Ordering::Relaxed)
+    pub(crate) fn leased_reads(&self) -> u64 {
+        self.leased_reads.load(Ordering::Relaxed)
     }
 
     /// The time since this member began to serve reads.
-    pub(crate) fn age(&self) -> Duration {
-        self.started.elapsed()
+    pub(crate) fn uptime(&self) -> Duration {
+        self.started_at.elapsed()
     }
 
-    async fn run(self: Arc<Self>, rounds: impl Rounds) {
-        let mut joined = Vec::new();
+    async fn run(self: Arc<Self>, client: impl FetchReadIndex) {
+        let mut batch = Vec::new();
         loop {
-            let hopeless = self.progress.lock().failing_since.is_some();
-            joined.append(&mut self.waiting.lock());
-            joined.retain(|waiter| !waiter.is_closed());
-            if joined.is_empty() && !hopeless {
-                self.arrived.notified().await;
+            let is_failing = self.status.lock().failing_since.is_some();
+            batch.append(&mut self.waiters.lock());
+            batch.retain(|waiter| !waiter.is_closed());
+            if batch.is_empty() && !is_failing {
+                self.waiter_arrived.notified().await;
                 // Requests that have already arrived on other connections join this round, instead of
                 // waiting for the next one.
                 tokio::task::yield_now().await;
                 continue;
             }
             let started = Instant::now();
-            if self.round(&rounds).await {
-                let mut progress = self.progress.lock();
-                progress.confirmed = Some(started);
-                progress.failing_since = None;
-                drop(progress);
-                for waiter in joined.drain(..) {
+            if self.run_round(&client).await {
+                let mut status = self.status.lock();
+                status.last_confirmed = Some(started);
+                status.failing_since = None;
+                drop(status);
+                for waiter in batch.drain(..) {
                     // The caller may have given up.
                     let _ = waiter.send(());
                 }
             } else {
                 // Not the round's start: this process may have been suspended since.
                 let now = Instant::now();
-                let failing = now - *self.progress.lock().failing_since.get_or_insert(now);
-                let pause = if joined.is_empty() {
-                    PROBE
+                let failing = now - *self.status.lock().failing_since.get_or_insert(now);
+                let pause = if batch.is_empty() {
+                    PROBE_INTERVAL
                 } else {
-                    failing.clamp(FIRST_RETRY, RETRY)
+                    failing.clamp(MIN_RETRY_BACKOFF, MAX_RETRY_BACKOFF)
                 };
-                self.authority.view.leader_changed(pause).await;
+                self.source.view.wait_for_leader_change(pause).await;
             }
         }
     }
 
-    async fn round(&self, rounds: &impl Rounds) -> bool {
+    async fn run_round(&self, client: &impl FetchReadIndex) -> bool {
         if !self.is_verified() {
             return false;
         }
-        let Some(index) = rounds.index().await else {
+        let Some(index) = client.fetch_read_index().await else {
             return false;
         };
-        let applied = self.authority.state.wait_applied(index);
-        matches!(tokio::time::timeout(CATCH_UP, applied).await, Ok(true))
+        let applied = self.source.state.wait_applied(index);
+        matches!(tokio::time::timeout(APPLY_TIMEOUT, applied).await, Ok(true))
     }
 }
 

@@ -17,79 +17,84 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::cluster::view::View;
+use crate::cluster::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
-use crate::read::barrier::Rounds;
+use crate::read::barrier::FetchReadIndex;
 
 /// Pause before a leader is asked again, unless another one becomes known.
-const RETRY: Duration = Duration::from_millis(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Interval between requests that show whether the leader is still there.
-const CHECK: Duration = Duration::from_millis(250);
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A leader that provides no read index for this long has no quorum.
-const HOPELESS: Duration = Duration::from_secs(5);
+const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Interval between log lines.
-const REMIND: Duration = Duration::from_secs(10);
+const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Waits for the data of one member.
-pub(crate) struct CatchingUp<R> {
-    pub(crate) rounds: R,
-    pub(crate) view: View,
+pub(crate) struct CatchUp<R> {
+    pub(crate) read_index_client: R,
+    pub(crate) view: ClusterView,
     pub(crate) state: Arc<RegistryState>,
     /// A voter stops waiting after this long without contact with a leader.
-    pub(crate) patience: Duration,
+    pub(crate) leader_timeout: Duration,
 }
 
-impl<R: Rounds> CatchingUp<R> {
+impl<R: FetchReadIndex> CatchUp<R> {
     /// Returns when this member may serve reads.
     pub(crate) async fn run(self) {
-        let begun = Instant::now();
-        let (mut confirmed, mut reminded) = (begun, begun);
-        let mut wanted = None;
+        let started_at = Instant::now();
+        let (mut confirmed, mut last_logged) = (started_at, started_at);
+        let mut target_index = None;
         loop {
-            let index = self.rounds.index().await;
+            let index = self.read_index_client.fetch_read_index().await;
             if index.is_some() {
                 confirmed = Instant::now();
             }
-            wanted = wanted.or(index);
-            if let Some(wanted) = wanted
-                && self.applies(wanted).await
+            target_index = target_index.or(index);
+            if let Some(target_index) = target_index
+                && self.is_applied_soon(target_index).await
             {
                 return;
             }
-            let has_quorum = wanted.is_some() || begun.elapsed() < HOPELESS;
-            let is_heard =
-                self.heard().max(Some(confirmed)) > Instant::now().checked_sub(self.patience);
-            if self.view.voters().contains(&self.view.me()) && !(has_quorum && is_heard) {
+            let has_quorum = target_index.is_some() || started_at.elapsed() < NO_QUORUM_TIMEOUT;
+            let has_leader_contact = self.last_leader_contact().max(Some(confirmed))
+                > Instant::now().checked_sub(self.leader_timeout);
+            if self.view.voters().contains(&self.view.own_id())
+                && !(has_quorum && has_leader_contact)
+            {
                 tracing::warn!("no leader yet: serving reads from local state, which may be stale");
                 return;
             }
-            if reminded.elapsed() >= REMIND {
-                reminded = Instant::now();
-                let applied = self.state.applied();
+            if last_logged.elapsed() >= WAITING_LOG_INTERVAL {
+                last_logged = Instant::now();
+                let applied = self.state.applied_index();
                 tracing::info!(
                     applied,
-                    wanted,
+                    wanted = target_index,
                     "still loading: waiting for the leader's data"
                 );
             }
-            if wanted.is_none() {
-                self.view.leader_changed(RETRY).await;
+            if target_index.is_none() {
+                self.view.wait_for_leader_change(RETRY_INTERVAL).await;
             }
         }
     }
 
     /// Waits briefly for this index to be applied, and returns whether it is.
-    async fn applies(&self, index: u64) -> bool {
+    async fn is_applied_soon(&self, index: u64) -> bool {
         let applied = self.state.wait_applied(index);
-        tokio::time::timeout(CHECK, applied).await == Ok(true)
+        tokio::time::timeout(LEADER_CHECK_INTERVAL, applied).await == Ok(true)
     }
 
     /// When a leader last sent something.
-    fn heard(&self) -> Option<Instant> {
-        self.view.contacts().leader_heard().map(Instant::from_std)
+    fn last_leader_contact(&self) -> Option<Instant> {
+        self.view
+            .contacts()
+            .last_leader_contact()
+            .map(Instant::from_std)
     }
 }
 
@@ -104,110 +109,132 @@ mod tests {
 
     use super::*;
     use crate::consensus::registry_state::AppliedPoint;
-    use crate::testing::{FakeMetrics, applied, registry, run};
+    use crate::testing::{FakeMetrics, applied_point, empty_registry, run};
 
-    const PATIENCE: Duration = Duration::from_secs(1);
+    const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
     /// A leader that provides this read index.
     #[derive(Clone, Default)]
-    struct Leader(Arc<Mutex<Option<u64>>>);
+    struct FakeLeader(Arc<Mutex<Option<u64>>>);
 
-    impl Rounds for Leader {
-        async fn index(&self) -> Option<u64> {
+    impl FetchReadIndex for FakeLeader {
+        async fn fetch_read_index(&self) -> Option<u64> {
             *self.0.lock().unwrap()
         }
     }
 
     /// Member 1 after its start.
-    struct Scene {
-        leader: Leader,
+    struct Fixture {
+        leader: FakeLeader,
         applied: watch::Sender<AppliedPoint>,
-        view: View,
+        view: ClusterView,
         running: JoinHandle<()>,
     }
 
-    impl Scene {
-        fn new(voters: &[u64]) -> Scene {
-            let (state, progress) = registry();
-            let (leader, view) = (Leader::default(), FakeMetrics::new(&[voters], None).view());
-            let catching_up = CatchingUp {
-                rounds: leader.clone(),
+    impl Fixture {
+        fn new(voters: &[u64]) -> Fixture {
+            let (state, progress) = empty_registry();
+            let (leader, view) = (
+                FakeLeader::default(),
+                FakeMetrics::new(&[voters], None).view(),
+            );
+            let catch_up = CatchUp {
+                read_index_client: leader.clone(),
                 view: view.clone(),
                 state,
-                patience: PATIENCE,
+                leader_timeout: LEADER_TIMEOUT,
             };
-            Scene {
+            Fixture {
                 leader,
                 applied: progress,
                 view,
-                running: tokio::spawn(catching_up.run()),
+                running: tokio::spawn(catch_up.run()),
             }
         }
 
-        fn commits(&self, index: Option<u64>) {
+        fn set_read_index(&self, index: Option<u64>) {
             *self.leader.0.lock().unwrap() = index;
         }
 
         /// Whether the member serves reads after this time.
-        async fn answers_after(&self, time: Duration) -> bool {
+        async fn is_ready_after(&self, time: Duration) -> bool {
             tokio::time::sleep(time).await;
             self.running.is_finished()
         }
     }
 
     #[test]
-    fn a_member_answers_once_it_has_what_was_committed_when_it_joined() {
+    fn a_member_is_ready_once_it_has_applied_the_first_read_index() {
         run(async {
             for voters in [&[1, 2, 3][..], &[2, 3]] {
-                let scene = Scene::new(voters);
-                scene.commits(Some(10));
-                assert!(!scene.answers_after(CHECK).await);
+                let fixture = Fixture::new(voters);
+                fixture.set_read_index(Some(10));
+                assert!(!fixture.is_ready_after(LEADER_CHECK_INTERVAL).await);
                 // Others write faster than this member applies.
-                scene.commits(Some(1_000));
-                scene.applied.send_replace(applied(9));
-                assert!(!scene.answers_after(60 * PATIENCE).await, "however long");
-                scene.applied.send_replace(applied(10));
-                assert!(scene.answers_after(Duration::from_millis(1)).await);
+                fixture.set_read_index(Some(1_000));
+                fixture.applied.send_replace(applied_point(9));
+                assert!(
+                    !fixture.is_ready_after(60 * LEADER_TIMEOUT).await,
+                    "however long"
+                );
+                fixture.applied.send_replace(applied_point(10));
+                assert!(fixture.is_ready_after(Duration::from_millis(1)).await);
             }
         });
     }
 
     #[test]
-    fn a_voter_without_a_leader_answers_from_what_it_has() {
+    fn a_voter_without_a_leader_serves_its_local_state() {
         run(async {
-            let scene = Scene::new(&[1, 2, 3]);
-            assert!(!scene.answers_after(PATIENCE - RETRY).await);
-            assert!(scene.answers_after(3 * RETRY).await);
+            let fixture = Fixture::new(&[1, 2, 3]);
+            assert!(
+                !fixture
+                    .is_ready_after(LEADER_TIMEOUT - RETRY_INTERVAL)
+                    .await
+            );
+            assert!(fixture.is_ready_after(3 * RETRY_INTERVAL).await);
             // The leader is lost halfway.
-            let scene = Scene::new(&[1, 2, 3]);
-            scene.commits(Some(10));
-            assert!(!scene.answers_after(5 * PATIENCE).await);
-            scene.commits(None);
-            assert!(scene.answers_after(PATIENCE + 2 * CHECK).await);
+            let fixture = Fixture::new(&[1, 2, 3]);
+            fixture.set_read_index(Some(10));
+            assert!(!fixture.is_ready_after(5 * LEADER_TIMEOUT).await);
+            fixture.set_read_index(None);
+            assert!(
+                fixture
+                    .is_ready_after(LEADER_TIMEOUT + 2 * LEADER_CHECK_INTERVAL)
+                    .await
+            );
         });
     }
 
     #[test]
-    fn a_new_member_never_answers_without_data() {
+    fn a_new_member_is_never_ready_without_data() {
         run(async {
-            let scene = Scene::new(&[2, 3]);
-            assert!(!scene.answers_after(10 * HOPELESS).await);
+            let fixture = Fixture::new(&[2, 3]);
+            assert!(!fixture.is_ready_after(10 * NO_QUORUM_TIMEOUT).await);
         });
     }
 
     #[test]
-    fn a_leader_that_is_heard_but_has_no_quorum_is_given_up() {
+    fn a_voter_stops_waiting_for_a_leader_without_a_quorum() {
         run(async {
-            let scene = Scene::new(&[1, 2, 3]);
-            let view = scene.view.clone();
+            let fixture = Fixture::new(&[1, 2, 3]);
+            let view = fixture.view.clone();
             let heartbeats = tokio::spawn(async move {
                 loop {
-                    view.contacts().record_leader_heard();
-                    tokio::time::sleep(PATIENCE / 10).await;
+                    view.contacts().record_leader_contact();
+                    tokio::time::sleep(LEADER_TIMEOUT / 10).await;
                 }
             });
-            assert!(!scene.answers_after(HOPELESS - PATIENCE).await);
-            assert!(scene.answers_after(PATIENCE + 2 * RETRY).await);
+            assert!(
+                !fixture
+                    .is_ready_after(NO_QUORUM_TIMEOUT - LEADER_TIMEOUT)
+                    .await
+            );
+            assert!(
+                fixture
+                    .is_ready_after(LEADER_TIMEOUT + 2 * RETRY_INTERVAL)
+                    .await
+            );
             heartbeats.abort();
         });
     }

@@ -14,7 +14,7 @@ use raftlookupd_storage::registry::db::{HistoryFilter, RegistrationDb};
 use raftlookupd_storage::registry::values::UnixMillis;
 
 /// The leader's time changes its speed by at most one part in this many.
-const SLEW: u64 = 50;
+const SLEW_DIVISOR: u64 = 50;
 
 /// A recorded time that is further ahead of the wall clock than this came from a wrong clock. Slewing back from there
 /// would take more than two days.
@@ -22,19 +22,19 @@ const MAX_START_AHEAD: Duration = Duration::from_secs(60 * 60);
 
 /// The cluster's time as known to this member. It lags by the network delay from the leader.
 #[derive(Debug)]
-pub(crate) struct ClusterClock(Mutex<Reading>);
+pub(crate) struct ClusterClock(Mutex<ClockReading>);
 
 #[derive(Debug)]
-struct Reading {
+struct ClockReading {
     time: UnixMillis,
     at: Instant,
     /// The wall clock at that moment, towards which the time slews. Equal to `time` at a follower.
     wall: UnixMillis,
 }
 
-impl Reading {
-    fn of(time: UnixMillis) -> Self {
-        Reading {
+impl ClockReading {
+    fn new(time: UnixMillis) -> Self {
+        ClockReading {
             time,
             at: Instant::now(),
             wall: time,
@@ -42,11 +42,11 @@ impl Reading {
     }
 
     /// The time this long after the reading.
-    fn after(&self, elapsed: Duration) -> UnixMillis {
+    fn time_after(&self, elapsed: Duration) -> UnixMillis {
         let elapsed = millis(elapsed);
-        let most = elapsed / SLEW;
-        let ahead = self.time.saturating_sub(self.wall).min(most);
-        let behind = self.wall.saturating_sub(self.time).min(most);
+        let max_slew = elapsed / SLEW_DIVISOR;
+        let ahead = self.time.saturating_sub(self.wall).min(max_slew);
+        let behind = self.wall.saturating_sub(self.time).min(max_slew);
         self.time
             .saturating_add(elapsed)
             .saturating_add(behind)
@@ -57,30 +57,30 @@ impl Reading {
 impl ClusterClock {
     /// Starts at this time.
     pub(crate) fn starting_at(time: UnixMillis) -> Self {
-        ClusterClock(Mutex::new(Reading::of(time)))
+        ClusterClock(Mutex::new(ClockReading::new(time)))
     }
 
     pub(crate) fn now(&self) -> UnixMillis {
         let reading = self.reading();
-        reading.after(reading.at.elapsed())
+        reading.time_after(reading.at.elapsed())
     }
 
     /// Adopts the time that the leader has just reported.
-    pub(crate) fn adopt(&self, leaders: UnixMillis) {
-        *self.reading() = Reading::of(leaders);
+    pub(crate) fn adopt(&self, leader_time: UnixMillis) {
+        *self.reading() = ClockReading::new(leader_time);
     }
 
     /// Slews the time towards the wall clock until the next call. Only the leader calls this.
-    pub(crate) fn approach(&self, wall: UnixMillis) {
+    pub(crate) fn slew_towards(&self, wall: UnixMillis) {
         let mut reading = self.reading();
-        let time = reading.after(reading.at.elapsed());
-        *reading = Reading {
+        let time = reading.time_after(reading.at.elapsed());
+        *reading = ClockReading {
             wall,
-            ..Reading::of(time)
+            ..ClockReading::new(time)
         };
     }
 
-    fn reading(&self) -> MutexGuard<'_, Reading> {
+    fn reading(&self) -> MutexGuard<'_, ClockReading> {
         self.0.lock()
     }
 }
@@ -108,16 +108,16 @@ mod tests {
     use raftlookupd_storage::event::{Event, MemberBatch, Proposal};
 
     use super::*;
-    use crate::testing::create;
+    use crate::testing::create_topic;
 
     const HOUR: u64 = 3_600_000;
 
-    fn after(time: UnixMillis, wall: UnixMillis, elapsed: u64) -> UnixMillis {
-        let reading = Reading {
+    fn time_after(time: UnixMillis, wall: UnixMillis, elapsed: u64) -> UnixMillis {
+        let reading = ClockReading {
             wall,
-            ..Reading::of(time)
+            ..ClockReading::new(time)
         };
-        reading.after(Duration::from_millis(elapsed))
+        reading.time_after(Duration::from_millis(elapsed))
     }
 
     #[test]
@@ -132,9 +132,13 @@ mod tests {
             (0, 100 * HOUR, noon + 98 * HOUR),
             (u64::MAX, 49, noon + 49),
         ] {
-            assert_eq!(after(noon, wall, elapsed), expected, "{wall} {elapsed}");
+            assert_eq!(
+                time_after(noon, wall, elapsed),
+                expected,
+                "{wall} {elapsed}"
+            );
         }
-        let early = (0..200).map(|elapsed| after(noon, 0, elapsed));
+        let early = (0..200).map(|elapsed| time_after(noon, 0, elapsed));
         assert!(early.is_sorted(), "it never goes back");
     }
 
@@ -159,7 +163,7 @@ mod tests {
             incarnation: 1,
             sequence: 1,
             at: changed,
-            events: vec![create("orders")],
+            events: vec![create_topic("orders")],
         };
         db.apply(&Proposal {
             batches: vec![batch],
@@ -179,7 +183,7 @@ mod tests {
     #[test]
     fn a_follower_keeps_its_leaders_time() {
         let clock = ClusterClock::starting_at(HOUR);
-        clock.approach(2 * HOUR);
+        clock.slew_towards(2 * HOUR);
         assert!(clock.now() < HOUR + HOUR / 2);
         assert_eq!(clock.reading().wall, 2 * HOUR);
         clock.adopt(3 * HOUR);

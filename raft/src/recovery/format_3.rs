@@ -15,39 +15,39 @@ use raftlookupd_storage::store::Store;
 use raftlookupd_storage::store::conversion::{Conversion, LEGACY_FORMAT_VERSION};
 use serde::Deserialize;
 
-use super::Found;
+use super::StoredMember;
 use crate::cluster::identity::IdentityFile;
-use crate::consensus::applied_state::AppliedMark;
+use crate::consensus::applied_state::AppliedState;
 use crate::error::{Error, Result};
-use crate::restore::write_new;
+use crate::restore::initialize_data_path;
 use crate::types::{LogId, PeerNode};
 
 /// A log entry, as openraft encodes it.
 #[derive(Deserialize)]
-struct Entry3 {
+struct LegacyEntry {
     log_id: LogId,
-    payload: Payload3,
+    payload: LegacyPayload,
 }
 
 #[derive(Deserialize)]
-enum Payload3 {
+enum LegacyPayload {
     Blank,
     Normal(LegacyProposal),
     Membership(Membership<MemberId, PeerNode>),
 }
 
 /// A member in a data path of format 3.
-pub(super) struct Member3 {
+pub(super) struct LegacyMember {
     conversion: Conversion,
-    pub(super) found: Found,
+    pub(super) stored_member: StoredMember,
     registry: RegistrationDb,
 }
 
 /// Converts a data path of format 3 whose member was alone.
-pub(crate) fn convert_if_alone(data_path: &Path) -> Result<()> {
-    match Member3::open(data_path)? {
+pub(crate) fn convert_if_single_member(data_path: &Path) -> Result<()> {
+    match LegacyMember::open(data_path)? {
         None => Ok(()),
-        Some(member) if member.is_alone() => member.convert(),
+        Some(member) if member.is_single_member() => member.convert(),
         Some(_) => Err(Error::Storage(
             raftlookupd_storage::Error::OlderFormatInCluster {
                 path: data_path.to_path_buf(),
@@ -57,20 +57,20 @@ pub(crate) fn convert_if_alone(data_path: &Path) -> Result<()> {
     }
 }
 
-impl Member3 {
+impl LegacyMember {
     /// Reads the member; `None` if the data path has another format.
-    pub(super) fn open(data_path: &Path) -> Result<Option<Member3>> {
+    pub(super) fn open(data_path: &Path) -> Result<Option<LegacyMember>> {
         let Some(conversion) = Conversion::begin(data_path)? else {
             return Ok(None);
         };
         let mut stored = conversion.read()?;
-        let mark = stored
+        let applied_state = stored
             .applied_state
             .as_deref()
-            .map(AppliedMark::decode)
+            .map(AppliedState::decode)
             .transpose()?
             .unwrap_or_default();
-        let applied = mark.last_applied.map(|id| id.index);
+        let applied = applied_state.last_applied.map(|id| id.index);
         if applied < stored.purged {
             // sled silently drops what it cannot read.
             return Err(Error::Storage(raftlookupd_storage::Error::Corrupt {
@@ -82,48 +82,55 @@ impl Member3 {
                 ),
             }));
         }
-        let (mut membership, mut last) = (mark.membership, mark.last_applied);
+        let (mut membership, mut last) = (applied_state.membership, applied_state.last_applied);
         for bytes in stored.entries {
-            let entry: Entry3 = decode("a log entry", &bytes)?;
+            let entry: LegacyEntry = decode("a log entry", &bytes)?;
             let id = Some(entry.log_id);
             match entry.payload {
-                Payload3::Normal(proposal) if id > mark.last_applied => {
+                LegacyPayload::Normal(proposal) if id > applied_state.last_applied => {
                     stored.registry.apply(proposal)?;
                 }
-                Payload3::Membership(changed) => membership = Stored::new(id, changed),
-                Payload3::Normal(_) | Payload3::Blank => {}
+                LegacyPayload::Membership(changed) => membership = Stored::new(id, changed),
+                LegacyPayload::Normal(_) | LegacyPayload::Blank => {}
             }
             last = last.max(id);
         }
         let last_change = stored.registry.last_change();
         let registry = stored.registry.finish()?;
-        let mut found = Found {
+        let mut stored_member = StoredMember {
             identity: decode("an identity", &stored.identity)?,
             membership,
-            last,
-            voted_in: stored.vote.map_or(0, |vote| vote.term),
-            usable_id: None,
+            last_log_id: last,
+            vote_term: stored.vote.map_or(0, |vote| vote.term),
+            replacement_id: None,
             totals: Totals::default(),
             last_change,
         };
-        found.note_registry(&registry);
-        Ok(Some(Member3 {
+        stored_member.record_registry(&registry);
+        Ok(Some(LegacyMember {
             conversion,
-            found,
+            stored_member,
             registry,
         }))
     }
 
     /// Whether the cluster has no other member, as far as this one knows.
-    fn is_alone(&self) -> bool {
-        let Some(own) = &self.found.identity.membership else {
+    fn is_single_member(&self) -> bool {
+        let Some(own) = &self.stored_member.identity.membership else {
             return true;
         };
-        let mut members = self.found.membership.nodes().map(|(id, _)| *id).peekable();
-        match (members.peek(), &own.founding) {
+        let mut members = self
+            .stored_member
+            .membership
+            .nodes()
+            .map(|(id, _)| *id)
+            .peekable();
+        match (members.peek(), &own.initial_members) {
             (Some(_), _) => members.all(|id| id == own.id),
             // It was stopped before it wrote its first log entry.
-            (None, founding) => founding.as_ref().is_some_and(|first| first.len() == 1),
+            (None, initial_members) => initial_members
+                .as_ref()
+                .is_some_and(|first| first.len() == 1),
         }
     }
 
@@ -131,16 +138,16 @@ impl Member3 {
     pub(super) fn convert(self) -> Result<()> {
         let new = self.conversion.new_path();
         let store = Store::open(&new)?;
-        let identity = &self.found.identity;
-        if let (Some(last), Some(own)) = (self.found.last, &identity.membership) {
-            let membership = self.found.membership.membership().clone();
-            write_new(&store, &self.registry, last, membership, own.id)?;
+        let identity = &self.stored_member.identity;
+        if let (Some(last), Some(own)) = (self.stored_member.last_log_id, &identity.membership) {
+            let membership = self.stored_member.membership.membership().clone();
+            initialize_data_path(&store, &self.registry, last, membership, own.id)?;
         }
         store.close()?;
-        IdentityFile::at(&new).save(identity)?;
+        IdentityFile::new(&new).save(identity)?;
         let Totals {
             topics, channels, ..
-        } = self.found.totals;
+        } = self.stored_member.totals;
         let old_path = self.conversion.complete()?;
         let old = old_path.display();
         tracing::info!(topics, channels, %old, "converted the data of an earlier version, and kept it");

@@ -8,27 +8,27 @@ use std::time::{Duration, Instant};
 
 use raftlookupd_storage::registry::values::MemberId;
 
-use crate::health::SILENT;
+use crate::health::PEER_SILENCE_TIMEOUT;
 
 /// A leader that has made no check for this long was suspended.
-const STOPPED: Duration = Duration::from_millis(2_500);
+const SUSPENSION_THRESHOLD: Duration = Duration::from_millis(2_500);
 
 /// Minimum time between two records of the same member as away.
-const AGAIN: Duration = Duration::from_secs(3);
+const MIN_REPEAT_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A member, as seen by the leader.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ObservedMember {
     pub(crate) member: MemberId,
     /// The time of its last keep-alive, or of the last log message that it accepted.
-    pub(crate) heard: Option<Instant>,
+    pub(crate) last_contact: Option<Instant>,
     /// Whether it is already recorded as away, or has never proposed anything.
-    pub(crate) settled: bool,
+    pub(crate) is_exempt: bool,
 }
 
 /// A member to be recorded as away.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Absent {
+pub(crate) struct AbsentMember {
     pub(crate) member: MemberId,
     /// A lower bound of the time since the last contact.
     pub(crate) silence: Duration,
@@ -36,58 +36,65 @@ pub(crate) struct Absent {
 
 /// The leader's failure detector.
 #[derive(Debug, Default)]
-pub(crate) struct Absence {
-    leading: Option<Leading>,
-    recorded: BTreeMap<MemberId, Instant>,
+pub(crate) struct FailureDetector {
+    leadership: Option<LeadershipState>,
+    last_reported: BTreeMap<MemberId, Instant>,
 }
 
 #[derive(Debug)]
-struct Leading {
+struct LeadershipState {
     since: Instant,
-    looked: Instant,
+    last_check: Instant,
     /// When this member last heard from the previous leader, which would have recorded any earlier absence.
-    led_before: Option<Instant>,
+    previous_leader_contact: Option<Instant>,
 }
 
-impl Absence {
+impl FailureDetector {
     /// Records that this member does not lead, or has no quorum.
-    pub(crate) fn not_leading(&mut self) {
-        self.leading = None;
+    pub(crate) fn reset(&mut self) {
+        self.leadership = None;
     }
 
     /// Returns the other members that are newly away. `previous_leader_contact` is when this member last heard from the
     /// previous leader.
-    pub(crate) fn judge(
+    pub(crate) fn detect(
         &mut self,
         now: Instant,
-        led_before: Option<Instant>,
+        previous_leader_contact: Option<Instant>,
         members: &[ObservedMember],
-    ) -> Vec<Absent> {
-        let stopped = |leading: &Leading| now.duration_since(leading.looked) > STOPPED;
-        if self.leading.as_ref().is_none_or(stopped) {
-            self.leading = Some(Leading {
+    ) -> Vec<AbsentMember> {
+        let was_suspended = |leadership: &LeadershipState| {
+            now.duration_since(leadership.last_check) > SUSPENSION_THRESHOLD
+        };
+        if self.leadership.as_ref().is_none_or(was_suspended) {
+            self.leadership = Some(LeadershipState {
                 since: now,
-                looked: now,
-                led_before,
+                last_check: now,
+                previous_leader_contact,
             });
         }
-        let Some(leading) = &mut self.leading else {
+        let Some(leadership) = &mut self.leadership else {
             return Vec::new();
         };
-        leading.looked = now;
+        leadership.last_check = now;
         let mut absent = Vec::new();
-        for seen in members {
-            let heard = seen.heard.max(leading.led_before).unwrap_or(leading.since);
-            let quiet = now.duration_since(heard.max(leading.since)) > SILENT;
-            let recorded = self.recorded.get(&seen.member);
-            let again = recorded.is_some_and(|at| now.duration_since(*at) < AGAIN);
-            if seen.settled || !quiet || again {
+        for observed in members {
+            let last_contact = observed
+                .last_contact
+                .max(leadership.previous_leader_contact)
+                .unwrap_or(leadership.since);
+            let is_silent =
+                now.duration_since(last_contact.max(leadership.since)) > PEER_SILENCE_TIMEOUT;
+            let last_reported = self.last_reported.get(&observed.member);
+            let was_just_reported =
+                last_reported.is_some_and(|at| now.duration_since(*at) < MIN_REPEAT_INTERVAL);
+            if observed.is_exempt || !is_silent || was_just_reported {
                 continue;
             }
-            self.recorded.insert(seen.member, now);
-            absent.push(Absent {
-                member: seen.member,
-                silence: now.duration_since(heard),
+            self.last_reported.insert(observed.member, now);
+            absent.push(AbsentMember {
+                member: observed.member,
+                silence: now.duration_since(last_contact),
             });
         }
         absent
@@ -99,85 +106,87 @@ mod tests {
     use super::*;
 
     /// A detector that observes one member.
-    struct Story {
-        absence: Absence,
-        begin: Instant,
-        heard: Option<Instant>,
+    struct Fixture {
+        detector: FailureDetector,
+        start: Instant,
+        last_contact: Option<Instant>,
         away: bool,
     }
 
-    impl Story {
+    impl Fixture {
         fn new() -> Self {
-            Story {
-                absence: Absence::default(),
-                begin: Instant::now(),
-                heard: None,
+            Fixture {
+                detector: FailureDetector::default(),
+                start: Instant::now(),
+                last_contact: None,
                 away: false,
             }
         }
 
         fn at(&self, millis: u64) -> Instant {
-            self.begin + Duration::from_millis(millis)
+            self.start + Duration::from_millis(millis)
         }
 
-        fn hear(&mut self, millis: u64) {
-            self.heard = Some(self.at(millis));
+        fn record_contact(&mut self, millis: u64) {
+            self.last_contact = Some(self.at(millis));
         }
 
-        fn look(&mut self, millis: u64, led_before: Option<u64>) -> Option<u128> {
-            let seen = ObservedMember {
+        fn check(&mut self, millis: u64, previous_leader_contact: Option<u64>) -> Option<u128> {
+            let observed = ObservedMember {
                 member: 2,
-                heard: self.heard,
-                settled: self.away,
+                last_contact: self.last_contact,
+                is_exempt: self.away,
             };
-            let led_before = led_before.map(|millis| self.at(millis));
-            let absent = self.absence.judge(self.at(millis), led_before, &[seen]);
+            let previous_leader_contact = previous_leader_contact.map(|millis| self.at(millis));
+            let absent =
+                self.detector
+                    .detect(self.at(millis), previous_leader_contact, &[observed]);
             absent.first().map(|absent| absent.silence.as_millis())
         }
     }
 
     #[test]
     fn a_member_is_away_after_three_missed_keep_alives() {
-        let mut story = Story::new();
+        let mut fixture = Fixture::new();
         for second in 0..10 {
-            story.hear(1000 * second);
-            assert_eq!(story.look(1000 * second + 100, None), None);
+            fixture.record_contact(1000 * second);
+            assert_eq!(fixture.check(1000 * second + 100, None), None);
         }
         for second in 10..12 {
-            assert_eq!(story.look(1000 * second, None), None);
+            assert_eq!(fixture.check(1000 * second, None), None);
         }
-        assert_eq!(story.look(12_001, None), Some(3_001));
-        story.away = true;
-        assert_eq!(story.look(13_000, None), None);
+        assert_eq!(fixture.check(12_001, None), Some(3_001));
+        fixture.away = true;
+        assert_eq!(fixture.check(13_000, None), None);
     }
 
     #[test]
     fn a_refused_or_flapping_record_is_not_repeated_at_once() {
-        let mut story = Story::new();
+        let mut fixture = Fixture::new();
         let mut records = 0;
-        for look in 0..100 {
-            records += usize::from(story.look(100 * look, None).is_some());
+        for check in 0..100 {
+            records += usize::from(fixture.check(100 * check, None).is_some());
         }
         assert_eq!(records, 3, "in ten seconds, the first after three");
     }
 
     #[test]
     fn a_new_leader_grants_the_full_timeout_and_counts_from_the_previous_one() {
-        let mut story = Story::new();
-        story.hear(500);
+        let mut fixture = Fixture::new();
+        fixture.record_contact(500);
         for second in 10..14 {
-            assert_eq!(story.look(1000 * second, Some(9_000)), None);
+            assert_eq!(fixture.check(1000 * second, Some(9_000)), None);
         }
-        assert_eq!(story.look(13_001, Some(9_000)), Some(4_001));
+        assert_eq!(fixture.check(13_001, Some(9_000)), Some(4_001));
     }
 
     #[test]
     fn a_suspended_leader_records_no_one_as_away() {
-        let mut story = Story::new();
-        story.hear(0);
-        assert_eq!(story.look(100, None), None);
-        assert_eq!(story.look(3_600_000, None), None);
-        story.absence.not_leading();
-        assert_eq!(story.look(3_604_000, None), None);
+        let mut fixture = Fixture::new();
+        fixture.record_contact(0);
+        assert_eq!(fixture.check(100, None), None);
+        assert_eq!(fixture.check(3_600_000, None), None);
+        fixture.detector.reset();
+        assert_eq!(fixture.check(3_604_000, None), None);
     }
 }

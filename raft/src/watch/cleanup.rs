@@ -14,52 +14,56 @@ use raftlookupd_storage::registry::values::{RegistrationKey, UnixMillis};
 use tokio::time::Instant;
 
 use crate::cluster::leader_contact::LeaderContact;
-use crate::cluster::levels::Levels;
-use crate::cluster::view::View;
+use crate::cluster::levels::FeatureLevels;
+use crate::cluster::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
-use crate::health::{RaisedAlarm, SILENT};
+use crate::health::{PEER_SILENCE_TIMEOUT, RaisedAlarm};
 use crate::owner::GracePeriod;
 use crate::read::clock::{ClusterClock, millis};
 use crate::watch::reports::Reports;
 use crate::write::proposer::Proposer;
 
 /// Interval between checks for rows to sweep. Such rows are invisible in the meantime.
-const SWEEP: Duration = Duration::from_millis(100);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The number of sweeps in one log entry.
-const SWEEPS: usize = 8;
+const SWEEPS_PER_ENTRY: usize = 8;
 
 /// Interval between checks for expired producers and names.
-const EXPIRE: Duration = Duration::from_secs(1);
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The number of rows examined in one read of the registry.
-const PAGE: usize = 1000;
+const SCAN_PAGE_ROWS: usize = 1000;
 
-const AT_ONCE: usize = 256;
+const MAX_EVENTS_PER_ENTRY: usize = 256;
 
 /// The longest interval between two `Time` events, and between two scans for names without producers.
-const INTERVAL: Duration = Duration::from_secs(60);
+const MAX_TICK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The shortest such interval, for short retentions and while many names expire.
-const SHORTEST: Duration = Duration::from_millis(100);
+const MIN_TICK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Interval between attempts to start the history. A script that starts a member and creates topics expects to find
 /// them in the history.
-const START: Duration = Duration::from_millis(5);
+const HISTORY_START_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Interval between comparisons of the leader's time with its wall clock.
-const COMPARE: Duration = Duration::from_secs(1);
+const CLOCK_SLEW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Applying an `Idle` event searches all claims of a topic for each of its names.
-const MOST_MARKED: usize = 64;
+const MAX_NAMES_PER_IDLE_EVENT: usize = 64;
 
 /// Sweeps until the member stops.
-pub(crate) async fn sweep(view: View, state: Arc<RegistryState>, proposer: Arc<Proposer>) {
+pub(crate) async fn sweep_periodically(
+    view: ClusterView,
+    state: Arc<RegistryState>,
+    proposer: Arc<Proposer>,
+) {
     loop {
-        tokio::time::sleep(SWEEP).await;
-        while view.leads() && state.read(RegistrationDb::needs_sweep) {
-            let sweeps = vec![Event::Sweep; SWEEPS];
-            if let Err(error) = proposer.submit_own(sweeps).await {
+        tokio::time::sleep(SWEEP_INTERVAL).await;
+        while view.is_leader() && state.read(RegistrationDb::needs_sweep) {
+            let sweeps = vec![Event::Sweep; SWEEPS_PER_ENTRY];
+            if let Err(error) = proposer.submit_leader_events(sweeps).await {
                 tracing::debug!(%error, "sweep not committed; retrying");
                 break;
             }
@@ -68,51 +72,52 @@ pub(crate) async fn sweep(view: View, state: Arc<RegistryState>, proposer: Arc<P
 }
 
 /// Expires producers and names while this member leads.
-pub(crate) struct Expiry {
-    pub(crate) view: View,
+pub(crate) struct ExpiryTask {
+    pub(crate) view: ClusterView,
     pub(crate) state: Arc<RegistryState>,
     pub(crate) clock: Arc<ClusterClock>,
-    pub(crate) contact: Arc<LeaderContact>,
+    pub(crate) leader_contact: Arc<LeaderContact>,
     /// Also has the grace cutoffs that the other members report.
     pub(crate) reports: Arc<Reports>,
     pub(crate) proposer: Arc<Proposer>,
 }
 
-impl Expiry {
+impl ExpiryTask {
     /// Runs until the member stops.
     pub(crate) async fn run(self) {
-        let began = std::time::Instant::now();
+        let started_at = std::time::Instant::now();
         let mut grace = GracePeriod::default();
         loop {
-            tokio::time::sleep(EXPIRE).await;
-            let length = grace.check(began.elapsed(), self.has_quorum());
-            let own = length.map(|length| self.clock.now().saturating_sub(millis(length)));
-            self.reports.note_returned(self.view.me(), own);
-            if self.view.leads() && self.state.read(RegistrationDb::has_absent_attachments) {
+            tokio::time::sleep(EXPIRY_INTERVAL).await;
+            let length = grace.check(started_at.elapsed(), self.has_quorum());
+            let own_cutoff = length.map(|length| self.clock.now().saturating_sub(millis(length)));
+            self.reports
+                .record_grace_cutoff(self.view.own_id(), own_cutoff);
+            if self.view.is_leader() && self.state.read(RegistrationDb::has_absent_attachments) {
                 self.expire_names().await;
-                if let Some(returned_by) = self.reports.returned_by() {
-                    self.expire_producers(returned_by).await;
+                if let Some(cutoff) = self.reports.latest_grace_cutoff() {
+                    self.expire_producers(cutoff).await;
                 }
             }
         }
     }
 
     fn has_quorum(&self) -> bool {
-        if self.view.leads() {
-            return self.view.leads_with_quorum(SILENT);
+        if self.view.is_leader() {
+            return self.view.leads_with_quorum(PEER_SILENCE_TIMEOUT);
         }
-        self.contact
-            .current()
-            .is_some_and(|at| at.elapsed() < SILENT)
+        self.leader_contact
+            .up_to_date_at()
+            .is_some_and(|at| at.elapsed() < PEER_SILENCE_TIMEOUT)
     }
 
     /// Expires producers whose last session ended up to this time.
     async fn expire_producers(&self, until: UnixMillis) {
-        let mut behind = None;
+        let mut cursor = None;
         loop {
-            let (found, next) = self
+            let (found, next_cursor) = self
                 .state
-                .read(|db| db.expirable_producers(until, behind, PAGE));
+                .read(|db| db.expirable_producers(until, cursor, SCAN_PAGE_ROWS));
             let events = found
                 .into_iter()
                 .map(|(producer, ended)| Event::Expire { producer, ended });
@@ -125,8 +130,8 @@ impl Expiry {
                     "unlisted nsqds that stopped while a member that listed them was away"
                 );
             }
-            behind = next;
-            if behind.is_none() {
+            cursor = next_cursor;
+            if cursor.is_none() {
                 return;
             }
             // Other tasks must not wait for all pages.
@@ -135,21 +140,21 @@ impl Expiry {
     }
 
     async fn expire_names(&self) {
-        let mut behind: Option<ReleasedCursor> = None;
+        let mut cursor: Option<ReleasedCursor> = None;
         loop {
-            let (found, next) = self
+            let (found, next_cursor) = self
                 .state
-                .read(|db| db.expirable_names(behind.as_ref(), PAGE));
+                .read(|db| db.expirable_names(cursor.as_ref(), SCAN_PAGE_ROWS));
             let events = found.into_iter().map(|found| Event::ExpireName {
                 producer: found.producer,
                 topic: found.name.0.to_string(),
                 channel: found.name.1.as_deref().map(String::from),
                 released: found.released,
             });
-            if self.propose(events.collect()).await.is_none() || next.is_none() {
+            if self.propose(events.collect()).await.is_none() || next_cursor.is_none() {
                 return;
             }
-            behind = next;
+            cursor = next_cursor;
             tokio::task::yield_now().await;
         }
     }
@@ -157,8 +162,8 @@ impl Expiry {
     /// Proposes the events, and returns their number. Returns `None` if some were not committed; the next check finds
     /// them again.
     async fn propose(&self, events: Vec<Event>) -> Option<usize> {
-        for some in events.chunks(AT_ONCE) {
-            if let Err(error) = self.proposer.submit_own(some.to_vec()).await {
+        for chunk in events.chunks(MAX_EVENTS_PER_ENTRY) {
+            if let Err(error) = self.proposer.submit_leader_events(chunk.to_vec()).await {
                 tracing::debug!(%error, "expiry not committed; retrying");
                 return None;
             }
@@ -168,23 +173,23 @@ impl Expiry {
 }
 
 /// Slews the cluster's time towards this member's wall clock while it leads.
-pub(crate) async fn approach_wall_clock(
-    view: View,
+pub(crate) async fn slew_to_wall_clock(
+    view: ClusterView,
     clock: Arc<ClusterClock>,
     wall_clock: fn() -> UnixMillis,
 ) {
     loop {
-        if view.leads() {
-            clock.approach(wall_clock());
+        if view.is_leader() {
+            clock.slew_towards(wall_clock());
         }
-        tokio::time::sleep(COMPARE).await;
+        tokio::time::sleep(CLOCK_SLEW_INTERVAL).await;
     }
 }
 
 /// Records the time and marks idle names while this member leads.
-pub(crate) struct Timekeeping {
-    pub(crate) view: View,
-    pub(crate) levels: Levels,
+pub(crate) struct RetentionTask {
+    pub(crate) view: ClusterView,
+    pub(crate) feature_levels: FeatureLevels,
     pub(crate) state: Arc<RegistryState>,
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) proposer: Arc<Proposer>,
@@ -193,26 +198,32 @@ pub(crate) struct Timekeeping {
     pub(crate) retention: Duration,
 }
 
-impl Timekeeping {
+impl RetentionTask {
     /// Runs until the member stops.
     pub(crate) async fn run(self) {
-        let interval = interval(self.retention);
-        self.proposer.date_own_events(millis(self.retention));
-        let mut marked: Option<Instant> = None;
+        let interval = tick_interval(self.retention);
+        self.proposer
+            .enable_event_timestamps(millis(self.retention));
+        let mut last_scan: Option<Instant> = None;
         let mut was_paused = false;
         loop {
             // A read-only member refuses the registrations and pins that would keep a name, so that time must not count.
             let is_paused = self.is_any_member_read_only();
-            let counts = !std::mem::replace(&mut was_paused, is_paused) && !is_paused;
-            if self.view.leads() {
-                let longest = if counts { interval * 2 } else { Duration::ZERO };
-                self.record(longest).await;
-                if marked.is_none_or(|marked| marked.elapsed() >= interval) {
+            let counts_towards_retention =
+                !std::mem::replace(&mut was_paused, is_paused) && !is_paused;
+            if self.view.is_leader() {
+                let max_elapsed = if counts_towards_retention {
+                    interval * 2
+                } else {
+                    Duration::ZERO
+                };
+                self.propose_tick(max_elapsed).await;
+                if last_scan.is_none_or(|last_scan| last_scan.elapsed() >= interval) {
                     self.mark_idle().await;
-                    marked = Some(Instant::now());
+                    last_scan = Some(Instant::now());
                 }
             }
-            tokio::time::sleep(self.pause(interval, is_paused)).await;
+            tokio::time::sleep(self.next_tick_delay(interval, is_paused)).await;
         }
     }
 
@@ -224,7 +235,7 @@ impl Timekeeping {
     }
 
     /// The time until the next `Time` event, chosen so that names are removed on time.
-    fn pause(&self, interval: Duration, is_paused: bool) -> Duration {
+    fn next_tick_delay(&self, interval: Duration, is_paused: bool) -> Duration {
         let next = |db: &RegistrationDb| {
             (
                 db.keeps_history(),
@@ -232,21 +243,23 @@ impl Timekeeping {
             )
         };
         match self.state.read(next) {
-            (false, _) => START,
+            (false, _) => HISTORY_START_INTERVAL,
             (true, None) => interval,
-            (true, Some(left)) => Duration::from_millis(left).clamp(SHORTEST, interval),
+            (true, Some(remaining)) => {
+                Duration::from_millis(remaining).clamp(MIN_TICK_INTERVAL, interval)
+            }
         }
     }
 
     /// Records the time. At most `max_elapsed` of the time since the last `Time` event counts towards the retention.
-    async fn record(&self, longest: Duration) {
+    async fn propose_tick(&self, max_elapsed: Duration) {
         let time = Event::ClockTick {
             at: self.clock.now(),
-            max_elapsed_ms: millis(longest),
+            max_elapsed_ms: millis(max_elapsed),
             retention_ms: millis(self.retention),
         };
         // Not worth a warning: during a rolling upgrade, this is the normal state.
-        if self.levels.check(&time).is_ok() {
+        if self.feature_levels.check_supported(&time).is_ok() {
             self.propose(time).await;
         }
     }
@@ -254,37 +267,39 @@ impl Timekeeping {
     /// Marks names without producers, and removes the marks of names that are pinned or deleted.
     async fn mark_idle(&self) {
         if self.state.read(RegistrationDb::keeps_history)
-            && self.search(RegistrationDb::unmarked_idle_names_after).await
+            && self.scan(RegistrationDb::unmarked_idle_names_after).await
         {
-            self.search(RegistrationDb::stale_idle_marks_after).await;
+            self.scan(RegistrationDb::stale_idle_marks_after).await;
         }
     }
 
     /// Proposes `Idle` events for all names that a scan finds. Returns `false` if the scan was interrupted.
-    async fn search<C>(
+    async fn scan<C>(
         &self,
         find: impl Fn(&RegistrationDb, Option<&C>, usize) -> (Vec<RegistrationKey>, Option<C>),
     ) -> bool {
-        let mut behind = None;
+        let mut cursor = None;
         loop {
-            let (found, next) = self.state.read(|db| find(db, behind.as_ref(), PAGE));
-            for names in found.chunks(MOST_MARKED) {
+            let (found, next_cursor) = self
+                .state
+                .read(|db| find(db, cursor.as_ref(), SCAN_PAGE_ROWS));
+            for names in found.chunks(MAX_NAMES_PER_IDLE_EVENT) {
                 let names = names.to_vec();
                 if !self.propose(Event::UpdateIdle { names }).await {
                     return false;
                 }
             }
-            if next.is_none() {
+            if next_cursor.is_none() {
                 return true;
             }
-            behind = next;
+            cursor = next_cursor;
             // Most pages propose nothing; other tasks must not wait for all of them.
             tokio::task::yield_now().await;
         }
     }
 
     async fn propose(&self, event: Event) -> bool {
-        let outcome = self.proposer.submit_own(vec![event]).await;
+        let outcome = self.proposer.submit_leader_events(vec![event]).await;
         if let Err(error) = &outcome {
             tracing::debug!(%error, "not recorded; the next interval repeats it");
         }
@@ -293,9 +308,9 @@ impl Timekeeping {
 }
 
 /// The interval between `Time` events, short enough that a retention is accurate to a tenth.
-fn interval(retention: Duration) -> Duration {
+fn tick_interval(retention: Duration) -> Duration {
     match retention {
-        Duration::ZERO => INTERVAL,
-        retention => (retention / 10).clamp(SHORTEST, INTERVAL),
+        Duration::ZERO => MAX_TICK_INTERVAL,
+        retention => (retention / 10).clamp(MIN_TICK_INTERVAL, MAX_TICK_INTERVAL),
     }
 }

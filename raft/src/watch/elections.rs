@@ -12,95 +12,98 @@ use raftlookupd_storage::registry::values::MemberId;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::cluster::leader_contact::{Goodbye, LeaderContact, Resignation};
-use crate::cluster::view::View;
+use crate::cluster::leader_contact::{LeaderContact, StepDown, StepDownState};
+use crate::cluster::view::ClusterView;
 use crate::consensus::durable_index::DurableIndex;
-use crate::members::handover::Handover;
+use crate::members::handover::LeadershipTransfer;
 use crate::peer::client::{CallError, PeerClient};
 use crate::peer::contacts::now;
-use crate::peer::identity::lineage::Promises;
+use crate::peer::identity::lineage::AckWatermark;
 use crate::peer::message::{
     CommitProbeRequest, EarlyVoteRequest, Hello, PreVoteRequest, PreVoteResponse, ProbeEntryRequest,
 };
-use crate::peer::rate_limit::RateLimit;
-use crate::peer::speakers::Speakers;
+use crate::peer::rate_limit::LogRateLimiter;
+use crate::peer::speakers::PeerVerifier;
 use crate::types::{LeaderId, LogId, PeerNode, Raft, Vote};
 use crate::watch::leadership;
 use crate::watch::leadership::{
-    Attempt, Candidacy, ElectionStep, LeaderAction, LeaderCheck, LeaderState, Rules, STANDS_LAST,
-    Situation,
+    Campaign, ElectionPolicy, ElectionState, ElectionStep, LOW_PRIORITY_PERIOD, LeaderAction,
+    LeaderCheck, LeaderState, PriorityInputs,
 };
-use crate::watch::reports::StateReport;
+use crate::watch::reports::ComparisonTracker;
 use crate::write::proposer::Proposer;
-use crate::write::space::DiskSpace;
+use crate::write::space::ResourceLimits;
 
 /// After this many heartbeat intervals without a message, the leader may be down, so its port is probed. openraft sends
 /// heartbeats every 1.5 intervals.
-const MISSED: u32 = 3;
+const MISSED_HEARTBEATS_BEFORE_PROBE: u32 = 3;
 
 /// Interval between checks of the leader's quorum and writes.
-const INTERVAL: Duration = Duration::from_millis(100);
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A probe entry is larger than a packet, since a network may drop only large packets.
-const TRIAL_ENTRY: usize = 2048;
+const PROBE_ENTRY_BYTES: usize = 2048;
 
 /// Keeps a commit probe cheap.
-const TRIAL_PAUSE: Duration = Duration::from_millis(20);
+const MIN_PROBE_ENTRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How long to wait for the results of the other members after the end of a probe.
-const TRIAL_ANSWER: Duration = Duration::from_secs(1);
+const PROBE_RESULT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The longest probe that a leader may request.
-const LONGEST_TRIAL: Duration = Duration::from_secs(30);
+const MAX_PROBE_DURATION: Duration = Duration::from_secs(30);
 
 /// The operations of Raft that elections use.
-pub(crate) trait Core: Send + Sync + 'static {
+pub(crate) trait ElectionCore: Send + Sync + 'static {
     /// This member's state after all messages that have arrived; `None` if Raft has stopped.
-    fn situation(&self) -> impl Future<Output = Option<Situation>> + Send;
+    fn election_state(&self) -> impl Future<Output = Option<ElectionState>> + Send;
 
     /// Starts an election, and returns when it has begun. Otherwise further elections would queue up behind a slow
     /// disk, each in a higher term.
-    fn elect(&self) -> impl Future<Output = ()> + Send;
+    fn start_election(&self) -> impl Future<Output = ()> + Send;
 }
 
 /// openraft, and the log that its votes and entries are written to.
 pub(crate) struct RaftCore {
     pub(crate) me: MemberId,
     pub(crate) raft: Raft,
-    pub(crate) durable: DurableIndex,
+    pub(crate) durable_index: DurableIndex,
 }
 
-impl Core for RaftCore {
-    async fn situation(&self) -> Option<Situation> {
+impl ElectionCore for RaftCore {
+    async fn election_state(&self) -> Option<ElectionState> {
         let me = self.me;
-        let situation = self
+        let election_state = self
             .raft
             .with_raft_state(move |state| {
-                let heard = state.vote_last_modified();
+                let last_leader_contact = state.vote_last_modified();
                 let voters = state.membership_state.effective().get_joint_config();
-                Situation {
+                ElectionState {
                     me,
-                    leads: state.server_state == ServerState::Leader,
+                    is_leader: state.server_state == ServerState::Leader,
                     vote: *state.vote_ref(),
-                    silence: heard.map_or(Duration::MAX, |heard| heard.elapsed()),
-                    last_log: None,
+                    since_leader_contact: last_leader_contact
+                        .map_or(Duration::MAX, |last_leader_contact| {
+                            last_leader_contact.elapsed()
+                        }),
+                    last_log_id: None,
                     voters: voters
                         .iter()
                         .map(|ids| ids.iter().copied().collect())
                         .collect(),
-                    sync: Duration::ZERO,
+                    sync_time: Duration::ZERO,
                 }
             })
             .await
             .ok()?;
-        Some(Situation {
-            last_log: self.raft.data_metrics().borrow().last_log,
-            sync: self.durable.sync_time(),
-            ..situation
+        Some(ElectionState {
+            last_log_id: self.raft.data_metrics().borrow().last_log,
+            sync_time: self.durable_index.sync_time(),
+            ..election_state
         })
     }
 
-    async fn elect(&self) {
+    async fn start_election(&self) {
         // If Raft has stopped, the next call notices.
         if self.raft.trigger().elect().await.is_ok() {
             let _ = self.raft.with_raft_state(|_| ()).await;
@@ -109,26 +112,26 @@ impl Core for RaftCore {
 }
 
 /// This member's part in elections, as a candidate and as a voter.
-pub(crate) struct Elections<C> {
+pub(crate) struct ElectionDriver<C> {
     pub(crate) core: C,
-    pub(crate) rules: Rules,
+    pub(crate) policy: ElectionPolicy,
     /// Interval between heartbeats.
-    pub(crate) heartbeat: Duration,
+    pub(crate) heartbeat_interval: Duration,
     pub(crate) hello: Hello,
-    pub(crate) view: View,
+    pub(crate) view: ClusterView,
     pub(crate) peers: PeerClient,
-    pub(crate) speakers: Arc<Speakers>,
-    pub(crate) contact: Arc<LeaderContact>,
-    pub(crate) resignation: Arc<Resignation>,
-    pub(crate) compared: Arc<StateReport>,
-    pub(crate) collecting: Collecting,
+    pub(crate) verifier: Arc<PeerVerifier>,
+    pub(crate) leader_contact: Arc<LeaderContact>,
+    pub(crate) step_down: Arc<StepDownState>,
+    pub(crate) comparisons: Arc<ComparisonTracker>,
+    pub(crate) early_vote_round: EarlyVoteRound,
 }
 
 /// The vote for which this member is collecting early votes, if any.
 #[derive(Debug, Default)]
-pub(crate) struct Collecting(Mutex<Option<LeaderId>>);
+pub(crate) struct EarlyVoteRound(Mutex<Option<LeaderId>>);
 
-impl Collecting {
+impl EarlyVoteRound {
     fn vote(&self) -> MutexGuard<'_, Option<LeaderId>> {
         self.0.lock()
     }
@@ -136,180 +139,198 @@ impl Collecting {
 
 /// A leader that has stepped down, or whose process has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Gone {
+struct DepartedLeader {
     leader: LeaderId,
     /// Whether this member is its transferee.
-    is_heir: bool,
+    is_transferee: bool,
     since: Instant,
 }
 
-impl Gone {
-    fn now(leader: LeaderId, is_heir: bool) -> Gone {
+impl DepartedLeader {
+    fn new(leader: LeaderId, is_transferee: bool) -> DepartedLeader {
         let since = Instant::now();
-        Gone {
+        DepartedLeader {
             leader,
-            is_heir,
+            is_transferee,
             since,
         }
     }
 }
 
 /// A voter's response.
-enum Answer {
+enum VoterResponse {
     /// It grants the pre-vote, and has this vote.
-    Agrees(MemberId, Vote),
+    PreVoteGranted(MemberId, Vote),
     /// It denies the pre-vote, or did not respond.
-    Disagrees(MemberId),
+    PreVoteDenied(MemberId),
     /// It has voted for this member.
-    Votes(MemberId),
+    VoteGranted(MemberId),
     /// It has not voted for this member.
-    Refuses,
+    VoteDenied,
 }
 
-impl<C: Core> Elections<C> {
+impl<C: ElectionCore> ElectionDriver<C> {
     /// Runs until Raft stops.
-    pub(crate) async fn run(self: Arc<Self>, space: Arc<DiskSpace>) {
+    pub(crate) async fn run(self: Arc<Self>, space: Arc<ResourceLimits>) {
         let started = now();
-        let mut gone: Option<Gone> = None;
-        while let Some(situation) = self.core.situation().await {
-            let leader = situation.vote.leader_id;
+        let mut departed: Option<DepartedLeader> = None;
+        while let Some(election_state) = self.core.election_state().await {
+            let leader = election_state.vote.leader_id;
             // A leader that is heard from again has stayed, because no other member took over.
-            let is_silent = |gone: &Gone| {
-                gone.since.elapsed() < situation.silence.saturating_add(self.rules.lease)
+            let is_silent = |departed: &DepartedLeader| {
+                departed.since.elapsed()
+                    < election_state
+                        .since_leader_contact
+                        .saturating_add(self.policy.leader_lease)
             };
-            gone = gone.filter(|gone| gone.leader == leader && is_silent(gone));
-            let candidacy = Candidacy {
-                is_heir: gone.is_some_and(|gone| gone.is_heir),
-                is_silent: self.resignation.is_silent(),
-                was_slow: self.resignation.stands_last(),
-                takes_writes: space.state().takes_writes(),
-                is_called: self.rules.is_called(
-                    &situation,
+            departed = departed.filter(|departed| departed.leader == leader && is_silent(departed));
+            let candidacy = PriorityInputs {
+                is_transferee: departed.is_some_and(|departed| departed.is_transferee),
+                is_stepping_down: self.step_down.is_stepping_down(),
+                was_slow: self.step_down.has_low_priority(),
+                accepts_writes: space.disk_state().accepts_writes(),
+                is_reachable_by_quorum: self.policy.is_reachable_by_quorum(
+                    &election_state,
                     &self.view.contacts().snapshot(),
                     started,
                 ),
             };
-            let after = self
-                .rules
-                .stands_after(&situation, gone.is_some(), candidacy.turn());
-            let left = after.map(|after| after.saturating_sub(situation.silence));
-            if left == Some(Duration::ZERO) {
-                self.stand(situation).await;
+            let election_timeout = self.policy.election_timeout(
+                &election_state,
+                departed.is_some(),
+                candidacy.priority(),
+            );
+            let remaining = election_timeout.map(|election_timeout| {
+                election_timeout.saturating_sub(election_state.since_leader_contact)
+            });
+            if remaining == Some(Duration::ZERO) {
+                self.campaign(election_state).await;
                 continue;
             }
-            let has_leader = situation.vote.committed && !situation.leads;
-            let dial_after = (self.heartbeat * MISSED).saturating_sub(situation.silence);
-            let dials = has_leader && gone.is_none() && after.is_some();
+            let has_leader = election_state.vote.committed && !election_state.is_leader;
+            let probe_after = (self.heartbeat_interval * MISSED_HEARTBEATS_BEFORE_PROBE)
+                .saturating_sub(election_state.since_leader_contact);
+            let should_probe = has_leader && departed.is_none() && election_timeout.is_some();
             tokio::select! {
-                goodbye = self.contact.goodbye() => {
+                step_down = self.leader_contact.wait_for_step_down() => {
                     // The voters decide how the transferee is elected, and they may have changed during the wait.
-                    let Some(situation) = self.core.situation().await else {
+                    let Some(election_state) = self.core.election_state().await else {
                         break;
                     };
-                    gone = self.on_goodbye(goodbye, &situation).await.or(gone);
+                    departed = self.on_step_down(step_down, &election_state).await.or(departed);
                 }
-                () = tokio::time::sleep(dial_after.max(self.heartbeat / 4)), if dials => {
-                    if dial_after.is_zero() && self.has_ended(leader.node_id).await {
-                        gone = Some(Gone::now(leader, false));
+                () = tokio::time::sleep(probe_after.max(self.heartbeat_interval / 4)), if should_probe => {
+                    if probe_after.is_zero() && self.is_process_down(leader.node_id).await {
+                        departed = Some(DepartedLeader::new(leader, false));
                     }
                 }
                 // The timeout may shrink meanwhile, for example when the disk recovers.
-                () = tokio::time::sleep(left.unwrap_or(Duration::MAX).min(self.rules.lease)) => {}
+                () = tokio::time::sleep(remaining.unwrap_or(Duration::MAX).min(self.policy.leader_lease)) => {}
             }
         }
     }
 
     /// Handles a leader's announcement that it steps down. Returns the departed leader if this member must still wait
     /// for its election timeout.
-    async fn on_goodbye(&self, goodbye: Goodbye, situation: &Situation) -> Option<Gone> {
-        let leader = situation.vote.leader_id;
-        let has_leader = situation.vote.committed && !situation.leads;
-        if !has_leader || goodbye.leader != leader.node_id {
+    async fn on_step_down(
+        &self,
+        step_down: StepDown,
+        election_state: &ElectionState,
+    ) -> Option<DepartedLeader> {
+        let leader = election_state.vote.leader_id;
+        let has_leader = election_state.vote.committed && !election_state.is_leader;
+        if !has_leader || step_down.leader != leader.node_id {
             return None;
         }
-        let is_heir = goodbye.heir == Some(situation.me);
-        if is_heir && situation.needs_only(goodbye.leader) {
+        let is_transferee = step_down.transferee == Some(election_state.me);
+        if is_transferee && election_state.is_quorum_with(step_down.leader) {
             // The leader votes for its transferee at once.
             tracing::info!("taking over leadership");
-            self.core.elect().await;
+            self.core.start_election().await;
             return None;
         }
-        (is_heir || goodbye.heir.is_none()).then(|| Gone::now(leader, is_heir))
+        (is_transferee || step_down.transferee.is_none())
+            .then(|| DepartedLeader::new(leader, is_transferee))
     }
 
     /// Whether the process of a leader has ended: its port refuses connections.
-    async fn has_ended(&self, leader: MemberId) -> bool {
+    async fn is_process_down(&self, leader: MemberId) -> bool {
         let Some(node) = self.view.node(leader) else {
             return false;
         };
-        let answer = self
-            .peers
-            .ask(&node.address, self.hello.clone(), self.heartbeat);
-        matches!(answer.await, Err(CallError::Refused))
+        let response =
+            self.peers
+                .call_address(&node.address, self.hello.clone(), self.heartbeat_interval);
+        matches!(response.await, Err(CallError::ConnectionRefused))
     }
 
     /// Runs one campaign: pre-votes, early votes, and then openraft's election.
-    async fn stand(&self, mut situation: Situation) {
-        if !self.peers.me().may_elect(situation.last_log) {
+    async fn campaign(&self, mut election_state: ElectionState) {
+        if !self
+            .peers
+            .local_identity()
+            .may_vote_for(election_state.last_log_id)
+        {
             // It lacks entries that it may have acknowledged.
-            tokio::time::sleep(self.rules.lease).await;
+            tokio::time::sleep(self.policy.leader_lease).await;
             return;
         }
-        let mut attempt = Attempt::begin(&situation);
-        let begun = Instant::now();
-        let mut deadline = begun + self.rules.attempt(&situation);
-        let (mut calls, mut asked) = (JoinSet::new(), BTreeSet::new());
-        let mut ask_at = Instant::now();
+        let mut campaign = Campaign::new(&election_state);
+        let started_at = Instant::now();
+        let mut deadline = started_at + self.policy.campaign_timeout(&election_state);
+        let (mut calls, mut pre_votes_in_flight) = (JoinSet::new(), BTreeSet::new());
+        let mut next_pre_vote_at = Instant::now();
         loop {
-            match attempt.next(self.rules, &situation) {
+            match campaign.next_step(self.policy, &election_state) {
                 ElectionStep::Wait => {}
                 ElectionStep::GiveUp => break,
-                ElectionStep::Elect => {
-                    let silent_ms = situation.silence.as_millis();
+                ElectionStep::StartElection => {
+                    let silent_ms = election_state.since_leader_contact.as_millis();
                     tracing::info!(silent_ms, "there is no leader: starting an election");
-                    self.core.elect().await;
+                    self.core.start_election().await;
                     break;
                 }
-                ElectionStep::Request(voters) => {
-                    *self.collecting.vote() = attempt.collects();
-                    let request = VoteRequest::new(attempt.vote, situation.last_log);
+                ElectionStep::RequestVotes(voters) => {
+                    *self.early_vote_round.vote() = campaign.early_vote();
+                    let request = VoteRequest::new(campaign.vote, election_state.last_log_id);
                     for (id, node) in self.nodes(&voters) {
-                        calls.spawn(self.request(id, node, request.clone(), deadline));
+                        calls.spawn(self.request_vote(id, node, request.clone(), deadline));
                     }
                 }
             }
-            if Instant::now() >= ask_at {
-                ask_at = Instant::now() + self.rules.asks_again(&situation);
-                let last_log = situation.last_log;
-                for (id, node) in self.nodes(&attempt.missing()) {
-                    if !self.compared.differs(id) && asked.insert(id) {
-                        calls.spawn(self.ask(id, node, last_log, deadline));
+            if Instant::now() >= next_pre_vote_at {
+                next_pre_vote_at =
+                    Instant::now() + self.policy.pre_vote_retry_interval(&election_state);
+                let last_log = election_state.last_log_id;
+                for (id, node) in self.nodes(&campaign.missing_pre_votes()) {
+                    if !self.comparisons.differs(id) && pre_votes_in_flight.insert(id) {
+                        calls.spawn(self.request_pre_vote(id, node, last_log, deadline));
                     }
                 }
             }
             tokio::select! {
                 biased;
-                Some(Ok(answer)) = calls.join_next() => match answer {
-                    Answer::Agrees(voter, vote) => attempt.agreed(voter, vote),
-                    Answer::Votes(voter) => attempt.granted(voter),
-                    Answer::Disagrees(voter) => {
-                        asked.remove(&voter);
+                Some(Ok(handle_pre_vote)) = calls.join_next() => match handle_pre_vote {
+                    VoterResponse::PreVoteGranted(voter, vote) => campaign.record_pre_vote(voter, vote),
+                    VoterResponse::VoteGranted(voter) => campaign.record_vote(voter),
+                    VoterResponse::PreVoteDenied(voter) => {
+                        pre_votes_in_flight.remove(&voter);
                     }
-                    Answer::Refuses => {}
+                    VoterResponse::VoteDenied => {}
                 },
-                () = tokio::time::sleep_until(ask_at.min(deadline)) => {}
+                () = tokio::time::sleep_until(next_pre_vote_at.min(deadline)) => {}
             }
-            let Some(now) = self.core.situation().await else {
+            let Some(now) = self.core.election_state().await else {
                 break;
             };
             // The disk may have recovered.
-            deadline = deadline.min(begun + self.rules.attempt(&now));
+            deadline = deadline.min(started_at + self.policy.campaign_timeout(&now));
             if Instant::now() >= deadline {
                 break;
             }
-            situation = now;
+            election_state = now;
         }
-        *self.collecting.vote() = None;
+        *self.early_vote_round.vote() = None;
     }
 
     fn nodes<'a>(&self, ids: impl IntoIterator<Item = &'a MemberId>) -> Vec<(MemberId, PeerNode)> {
@@ -319,170 +340,196 @@ impl<C: Core> Elections<C> {
     }
 
     /// Requests a pre-vote.
-    fn ask(
+    fn request_pre_vote(
         &self,
         id: MemberId,
         node: PeerNode,
         last_log: Option<LogId>,
         deadline: Instant,
-    ) -> impl Future<Output = Answer> + Send + 'static {
+    ) -> impl Future<Output = VoterResponse> + Send + 'static {
         let peers = self.peers.clone();
         async move {
-            let left = deadline.saturating_duration_since(Instant::now());
+            let remaining = deadline.saturating_duration_since(Instant::now());
             match peers
-                .call(id, &node, PreVoteRequest { last_log }, left)
+                .call(
+                    id,
+                    &node,
+                    PreVoteRequest {
+                        last_log_id: last_log,
+                    },
+                    remaining,
+                )
                 .await
             {
-                Ok(PreVoteResponse { agrees: true, vote }) => Answer::Agrees(id, vote),
-                Ok(_) | Err(_) => Answer::Disagrees(id),
+                Ok(PreVoteResponse {
+                    granted: true,
+                    vote,
+                }) => VoterResponse::PreVoteGranted(id, vote),
+                Ok(_) | Err(_) => VoterResponse::PreVoteDenied(id),
             }
         }
     }
 
     /// Requests an early vote. The response may wait for the voter's disk.
-    fn request(
+    fn request_vote(
         &self,
         id: MemberId,
         node: PeerNode,
         request: VoteRequest<MemberId>,
         deadline: Instant,
-    ) -> impl Future<Output = Answer> + Send + 'static {
-        let (peers, speakers) = (self.peers.clone(), self.speakers.clone());
+    ) -> impl Future<Output = VoterResponse> + Send + 'static {
+        let (peers, verifier) = (self.peers.clone(), self.verifier.clone());
         async move {
             let candidate = request.vote.leader_id;
-            let left = deadline.saturating_duration_since(Instant::now());
-            match peers.call(id, &node, EarlyVoteRequest(request), left).await {
-                Ok(answer) if answer.vote_granted => {
-                    speakers.promised(id, Promises::to(candidate, 0));
-                    Answer::Votes(id)
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match peers
+                .call(id, &node, EarlyVoteRequest(request), remaining)
+                .await
+            {
+                Ok(response) if response.vote_granted => {
+                    verifier.raise_watermark(id, AckWatermark::new(candidate, 0));
+                    VoterResponse::VoteGranted(id)
                 }
-                Ok(_) | Err(_) => Answer::Refuses,
+                Ok(_) | Err(_) => VoterResponse::VoteDenied,
             }
         }
     }
 
     /// Handles a candidate's pre-vote request; `None` if Raft has stopped.
-    pub(crate) async fn answer(
+    pub(crate) async fn handle_pre_vote(
         &self,
         candidate: MemberId,
-        asked: PreVoteRequest,
+        request: PreVoteRequest,
     ) -> Option<PreVoteResponse> {
-        let situation = self.core.situation().await?;
-        let resigned = self.resignation.is_silent();
-        let agrees = self.rules.agrees(&situation, resigned, asked.last_log)
-            && !self.compared.differs(candidate);
-        tracing::trace!(candidate, agrees, "responded to a pre-vote request");
+        let election_state = self.core.election_state().await?;
+        let is_stepping_down = self.step_down.is_stepping_down();
+        let granted =
+            self.policy
+                .grants_pre_vote(&election_state, is_stepping_down, request.last_log_id)
+                && !self.comparisons.differs(candidate);
+        tracing::trace!(
+            candidate,
+            agrees = granted,
+            "responded to a pre-vote request"
+        );
         Some(PreVoteResponse {
-            agrees,
-            vote: situation.vote,
+            granted,
+            vote: election_state.vote,
         })
     }
 
     /// Whether this member must deny its vote to a candidate, because it is collecting early votes for a higher vote of
     /// its own.
-    pub(crate) fn opposes(&self, candidate: LeaderId) -> bool {
-        *self.collecting.vote() > Some(candidate)
+    pub(crate) fn outranks(&self, candidate: LeaderId) -> bool {
+        *self.early_vote_round.vote() > Some(candidate)
     }
 }
 
 /// Measures how many entries this member could commit as the leader.
 #[derive(Clone)]
-pub(crate) struct CommitTrial {
-    pub(crate) view: View,
+pub(crate) struct CommitProbe {
+    pub(crate) view: ClusterView,
     pub(crate) peers: PeerClient,
-    pub(crate) durable: DurableIndex,
+    pub(crate) durable_index: DurableIndex,
 }
 
-impl CommitTrial {
+impl CommitProbe {
     /// Sends dummy entries to all voters for this long, each after a majority has acknowledged the previous one.
     /// Returns how many entries a majority has acknowledged.
     pub(crate) async fn run(&self, duration: Duration) -> u32 {
-        let end = Instant::now() + duration.min(LONGEST_TRIAL);
-        let (mut calls, mut called) = (JoinSet::new(), BTreeSet::new());
-        let mut number = 0;
+        let end = Instant::now() + duration.min(MAX_PROBE_DURATION);
+        let (mut calls, mut in_flight) = (JoinSet::new(), BTreeSet::new());
+        let mut count = 0;
         loop {
-            let next = Instant::now() + TRIAL_PAUSE.max(self.durable.sync_time());
-            let mut acknowledged = BTreeSet::from([self.view.me()]);
+            let next =
+                Instant::now() + MIN_PROBE_ENTRY_INTERVAL.max(self.durable_index.sync_time());
+            let mut acknowledged = BTreeSet::from([self.view.own_id()]);
             while !self.view.is_quorum(&acknowledged) {
                 // Like openraft, send a follower one message at a time.
                 for (id, node) in self.view.other_voters() {
-                    if !acknowledged.contains(&id) && called.insert(id) {
+                    if !acknowledged.contains(&id) && in_flight.insert(id) {
                         let peers = self.peers.clone();
                         calls.spawn(async move {
-                            let entry = ProbeEntryRequest(vec![0; TRIAL_ENTRY]);
+                            let entry = ProbeEntryRequest(vec![0; PROBE_ENTRY_BYTES]);
                             // The timeout is longer than the probe, whose end must not count as a failure of the peer.
-                            let answer = peers.call(id, &node, entry, LONGEST_TRIAL).await;
-                            (id, answer.is_ok().then_some(number))
+                            let response = peers.call(id, &node, entry, MAX_PROBE_DURATION).await;
+                            (id, response.is_ok().then_some(count))
                         });
                     }
                 }
                 match tokio::time::timeout_at(end, calls.join_next()).await {
-                    Ok(Some(Ok((id, answered)))) => {
-                        called.remove(&id);
-                        if answered == Some(number) {
+                    Ok(Some(Ok((id, responded)))) => {
+                        in_flight.remove(&id);
+                        if responded == Some(count) {
                             acknowledged.insert(id);
-                        } else if answered.is_none() {
+                        } else if responded.is_none() {
                             // The peer does not respond, so avoid a busy loop.
-                            tokio::time::sleep(TRIAL_PAUSE).await;
+                            tokio::time::sleep(MIN_PROBE_ENTRY_INTERVAL).await;
                         }
                     }
                     Ok(Some(Err(_))) => {}
-                    Ok(None) | Err(_) => return number,
+                    Ok(None) | Err(_) => return count,
                 }
             }
             tokio::time::sleep_until(next).await;
             if Instant::now() >= end {
-                return number;
+                return count;
             }
-            number += 1;
+            count += 1;
         }
     }
 
     /// Acknowledges a probe entry after the time that an fsync would take.
     pub(crate) async fn acknowledge(&self) {
-        tokio::time::sleep(self.durable.sync_time()).await;
+        tokio::time::sleep(self.durable_index.sync_time()).await;
     }
 }
 
 /// Monitors the quorum and the write latency of this member while it leads.
-pub(crate) struct LeaderWatch {
-    pub(crate) rules: Rules,
-    pub(crate) trial: CommitTrial,
+pub(crate) struct LeaderMonitor {
+    pub(crate) policy: ElectionPolicy,
+    pub(crate) probe: CommitProbe,
     pub(crate) proposer: Arc<Proposer>,
-    pub(crate) handover: Arc<Handover>,
+    pub(crate) leadership_transfer: Arc<LeadershipTransfer>,
 }
 
-impl LeaderWatch {
+impl LeaderMonitor {
     /// Runs until the member stops.
     pub(crate) async fn run(self) {
-        let (view, resignation) = (&self.trial.view, &self.handover.resignation);
+        let (view, step_down) = (&self.probe.view, &self.leadership_transfer.step_down);
         let mut check = LeaderCheck::new(now());
         // While the cluster has no quorum, its leader may step down every few seconds.
-        let warnings = RateLimit::default();
+        let warnings = LogRateLimiter::default();
         loop {
-            tokio::time::sleep(INTERVAL).await;
-            if !view.leads() || resignation.is_silent() {
+            tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+            if !view.is_leader() || step_down.is_stepping_down() {
                 check = LeaderCheck::new(now());
                 continue;
             }
-            let reason = match check.next(self.rules, &self.state()) {
-                LeaderAction::Lead => continue,
-                LeaderAction::Resign => {
+            let reason = match check.next_action(self.policy, &self.state()) {
+                LeaderAction::KeepLeading => continue,
+                LeaderAction::StepDown => {
                     "no quorum is in contact with this member in both directions".into()
                 }
-                LeaderAction::Compare => {
-                    let Some(better) = self.find_better().await.filter(|_| view.leads()) else {
+                LeaderAction::ProbeCommits => {
+                    let Some(faster) = self.find_faster_voter().await.filter(|_| view.is_leader())
+                    else {
                         continue;
                     };
-                    resignation.stand_last_for(STANDS_LAST);
-                    format!("writes are slow, and {better} would be a faster leader")
+                    step_down.lower_priority_for(LOW_PRIORITY_PERIOD);
+                    format!("writes are slow, and {faster} would be a faster leader")
                 }
             };
             let is_logged = warnings.allows(&format!("{} {reason}", view.term()), now());
             if is_logged {
                 tracing::warn!(reason, "stepping down as leader");
             }
-            if !self.handover.resign(self.rules.resignation()).await && is_logged {
+            if !self
+                .leadership_transfer
+                .step_down(self.policy.step_down_timeout())
+                .await
+                && is_logged
+            {
                 tracing::warn!("no other member has taken over: continuing as leader");
             }
             check = LeaderCheck::new(now());
@@ -490,33 +537,33 @@ impl LeaderWatch {
     }
 
     fn state(&self) -> LeaderState {
-        let view = &self.trial.view;
+        let view = &self.probe.view;
         LeaderState {
-            me: view.me(),
+            me: view.own_id(),
             voters: view.voter_sets(),
             contacts: view.contacts().snapshot(),
-            slowest_write: self.proposer.slowest(),
+            slowest_write: self.proposer.slowest_write_time(),
         }
     }
 
     /// Finds a voter that could commit clearly more entries.
-    async fn find_better(&self) -> Option<String> {
-        let duration = self.rules.trial();
-        let mut trials = JoinSet::new();
-        for (id, node) in self.trial.view.other_voters() {
-            let peers = self.trial.peers.clone();
-            trials.spawn(async move {
-                let deadline = duration + TRIAL_ANSWER;
+    async fn find_faster_voter(&self) -> Option<String> {
+        let duration = self.policy.commit_probe_duration();
+        let mut probes = JoinSet::new();
+        for (id, node) in self.probe.view.other_voters() {
+            let peers = self.probe.peers.clone();
+            probes.spawn(async move {
+                let deadline = duration + PROBE_RESULT_TIMEOUT;
                 let count = peers
                     .call(id, &node, CommitProbeRequest { duration }, deadline)
                     .await;
                 (count.unwrap_or(0), node.name)
             });
         }
-        let own = self.trial.run(duration).await;
-        let (best, name) = trials.join_all().await.into_iter().max()?;
+        let own = self.probe.run(duration).await;
+        let (best, name) = probes.join_all().await.into_iter().max()?;
         tracing::debug!(own, best, name, "writes are slow: compared the members");
-        leadership::resigns(own, best).then_some(name)
+        leadership::should_step_down(own, best).then_some(name)
     }
 }
 
@@ -531,10 +578,10 @@ mod tests {
 
     use super::*;
     use crate::peer::message::{HelloResponse, Request, Response};
-    use crate::testing::{FakeMetrics, peers, run, settle, speakers};
+    use crate::testing::{FakeMetrics, empty_verifier, fake_peers, run, settle};
 
-    const RULES: Rules = Rules {
-        lease: Duration::from_millis(400),
+    const POLICY: ElectionPolicy = ElectionPolicy {
+        leader_lease: Duration::from_millis(400),
     };
 
     fn vote(term: u64, id: MemberId, committed: bool) -> Vote {
@@ -546,78 +593,78 @@ mod tests {
 
     /// A fake of the Raft operations that elections use.
     struct FakeCore {
-        heard: Mutex<Instant>,
-        leads: Mutex<bool>,
+        last_leader_contact: Mutex<Instant>,
+        is_leader: Mutex<bool>,
         voters: Mutex<BTreeSet<MemberId>>,
-        begun: Instant,
+        started_at: Instant,
         elections: Mutex<Vec<u128>>,
     }
 
-    impl Core for Arc<FakeCore> {
-        async fn situation(&self) -> Option<Situation> {
-            Some(Situation {
+    impl ElectionCore for Arc<FakeCore> {
+        async fn election_state(&self) -> Option<ElectionState> {
+            Some(ElectionState {
                 me: 1,
-                leads: *self.leads.lock(),
+                is_leader: *self.is_leader.lock(),
                 vote: vote(1, 2, true),
-                silence: self.heard.lock().elapsed(),
-                last_log: None,
+                since_leader_contact: self.last_leader_contact.lock().elapsed(),
+                last_log_id: None,
                 voters: vec![self.voters.lock().clone()],
-                sync: Duration::ZERO,
+                sync_time: Duration::ZERO,
             })
         }
 
-        async fn elect(&self) {
-            let at = self.begun.elapsed().as_millis();
+        async fn start_election(&self) {
+            let at = self.started_at.elapsed().as_millis();
             self.elections.lock().push(at);
-            *self.leads.lock() = true;
+            *self.is_leader.lock() = true;
         }
     }
 
     /// How the other voters respond.
     #[derive(Clone, Copy)]
-    struct Others {
-        agree: bool,
+    struct PeerBehaviour {
+        grants_pre_vote: bool,
         /// The duration of their disk syncs.
         sync: Duration,
     }
 
-    const GOOD: Others = Others {
-        agree: true,
+    const HEALTHY: PeerBehaviour = PeerBehaviour {
+        grants_pre_vote: true,
         sync: Duration::from_millis(1),
     };
 
     struct Follower {
         core: Arc<FakeCore>,
         /// How often it has dialled its leader.
-        dialled: Arc<AtomicUsize>,
-        elections: Arc<Elections<Arc<FakeCore>>>,
-        space: Arc<DiskSpace>,
+        dial_count: Arc<AtomicUsize>,
+        elections: Arc<ElectionDriver<Arc<FakeCore>>>,
+        space: Arc<ResourceLimits>,
     }
 
     impl Follower {
         /// One of this many voters. It has just heard its leader.
-        async fn start(voters: u64, others: Others) -> Follower {
-            Follower::of((1..=voters).collect(), others).await
+        async fn start(voters: u64, others: PeerBehaviour) -> Follower {
+            Follower::with_voters((1..=voters).collect(), others).await
         }
 
-        async fn of(voters: Vec<MemberId>, others: Others) -> Follower {
+        async fn with_voters(voters: Vec<MemberId>, others: PeerBehaviour) -> Follower {
             let core = Arc::new(FakeCore {
-                heard: Mutex::new(Instant::now()),
-                leads: Mutex::default(),
+                last_leader_contact: Mutex::new(Instant::now()),
+                is_leader: Mutex::default(),
                 voters: Mutex::new(voters.iter().copied().collect()),
-                begun: Instant::now(),
+                started_at: Instant::now(),
                 elections: Mutex::default(),
             });
             let hello = Hello {
                 name: "m1".into(),
                 instance: 10,
-                initial: Vec::new(),
+                initial_cluster: Vec::new(),
             };
-            let (theirs, dialled) = (hello.clone(), Arc::<AtomicUsize>::default());
-            let count = dialled.clone();
-            let answer = move |request: Request| match request {
+            let (theirs, dial_count) = (hello.clone(), Arc::<AtomicUsize>::default());
+            let count = dial_count.clone();
+            let handler = move |request: Request| match request {
                 Request::PreVote(_) => Response::PreVote(PreVoteResponse {
-                    agrees: others.agree,
+                    granted: others.grants_pre_vote,
                     vote: vote(1, 2, true),
                 }),
                 Request::EarlyVote(EarlyVoteRequest(request)) => {
@@ -627,81 +674,84 @@ mod tests {
                     count.fetch_add(1, Ordering::Relaxed);
                     // The leader's process is running.
                     Response::Hello(HelloResponse {
-                        me: theirs.clone(),
-                        belongs_to: None,
-                        votes: true,
-                        formed: None,
+                        identity: theirs.clone(),
+                        cluster_id: None,
+                        is_loaded: true,
+                        cluster: None,
                     })
                 }
             };
-            let peers = peers(move |_, request| {
+            let peers = fake_peers(move |_, request| {
                 let sync = match request {
                     Request::EarlyVote(_) => others.sync,
                     _ => Duration::ZERO,
                 };
-                let response = answer(request);
+                let response = handler(request);
                 async move {
                     tokio::time::sleep(sync).await;
                     response
                 }
             });
-            let space = Arc::new(DiskSpace::new(std::env::temp_dir(), Some(0), Some(0)));
-            let elections = Arc::new(Elections {
+            let space = Arc::new(ResourceLimits::new(std::env::temp_dir(), Some(0), Some(0)));
+            let elections = Arc::new(ElectionDriver {
                 core: core.clone(),
-                rules: RULES,
-                heartbeat: Duration::from_millis(100),
+                policy: POLICY,
+                heartbeat_interval: Duration::from_millis(100),
                 hello,
                 view: FakeMetrics::new(&[&voters], Some(2)).view(),
                 peers,
-                speakers: speakers(),
-                contact: Arc::default(),
-                resignation: Arc::default(),
-                compared: Arc::default(),
-                collecting: Collecting::default(),
+                verifier: empty_verifier(),
+                leader_contact: Arc::default(),
+                step_down: Arc::default(),
+                comparisons: Arc::default(),
+                early_vote_round: EarlyVoteRound::default(),
             });
             tokio::spawn(elections.clone().run(space.clone()));
             settle().await;
             Follower {
                 core,
-                dialled,
+                dial_count,
                 elections,
                 space,
             }
         }
 
         /// The leader announces its step-down after 50 ms. Its last heartbeat arrives a little later.
-        async fn is_left(&self, heir: Option<MemberId>) {
+        async fn receive_step_down(&self, transferee: Option<MemberId>) {
             tokio::time::sleep(Duration::from_millis(50)).await;
-            let goodbye = Goodbye { leader: 2, heir };
-            self.elections.contact.record_goodbye(goodbye);
+            let step_down = StepDown {
+                leader: 2,
+                transferee,
+            };
+            self.elections.leader_contact.record_step_down(step_down);
             tokio::task::yield_now().await;
-            *self.core.heard.lock() = Instant::now();
+            *self.core.last_leader_contact.lock() = Instant::now();
         }
 
         /// When the member has started elections, in milliseconds.
-        async fn elections(&self) -> Vec<u128> {
+        async fn election_times(&self) -> Vec<u128> {
             tokio::time::sleep(Duration::from_secs(5)).await;
             self.core.elections.lock().clone()
         }
     }
 
     #[test]
-    fn the_heir_stands_at_once_even_if_a_heartbeat_follows_the_goodbye() {
+    fn the_transferee_campaigns_at_once_even_if_a_heartbeat_follows_the_step_down() {
         run(async {
-            let heir = Follower::start(3, GOOD).await;
-            heir.is_left(Some(1)).await;
-            assert_eq!(heir.elections().await, [50]);
+            let transferee = Follower::start(3, HEALTHY).await;
+            transferee.receive_step_down(Some(1)).await;
+            assert_eq!(transferee.election_times().await, [50]);
         });
     }
 
     /// An immediate election would get only two votes, and raise the term of the other voters.
     #[test]
-    fn the_heir_waits_if_a_fourth_voter_has_just_joined() {
+    fn the_transferee_waits_if_a_fourth_voter_has_just_joined() {
         run(async {
-            let heir = Follower::start(3, GOOD).await;
-            heir.core.voters.lock().insert(4);
-            heir.is_left(Some(1)).await;
-            let elections = heir.elections().await;
+            let transferee = Follower::start(3, HEALTHY).await;
+            transferee.core.voters.lock().insert(4);
+            transferee.receive_step_down(Some(1)).await;
+            let elections = transferee.election_times().await;
             assert!(
                 elections.len() == 1 && (480..485).contains(&elections[0]),
                 "{elections:?}"
@@ -710,21 +760,21 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_stands_when_the_lease_has_expired_and_the_votes_are_collected() {
+    fn a_follower_starts_an_election_after_the_lease_and_the_early_votes() {
         run(async {
-            for (voters, heir, at) in [(3, None, 480), (5, Some(1), 480), (3, Some(3), 700)] {
-                let follower = Follower::start(voters, GOOD).await;
-                follower.is_left(heir).await;
-                let elections = follower.elections().await;
+            for (voters, transferee, at) in [(3, None, 480), (5, Some(1), 480), (3, Some(3), 700)] {
+                let follower = Follower::start(voters, HEALTHY).await;
+                follower.receive_step_down(transferee).await;
+                let elections = follower.election_times().await;
                 assert!(
                     elections.len() == 1 && (at..at + 5).contains(&elections[0]),
                     "{elections:?}"
                 );
             }
             let sync = Duration::from_millis(800);
-            let slow = Follower::start(3, Others { sync, ..GOOD }).await;
-            slow.is_left(None).await;
-            let elections = slow.elections().await;
+            let slow = Follower::start(3, PeerBehaviour { sync, ..HEALTHY }).await;
+            slow.receive_step_down(None).await;
+            let elections = slow.election_times().await;
             assert!(
                 elections.len() == 1 && elections[0] >= 1280,
                 "{elections:?}"
@@ -733,24 +783,24 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_nobody_calls_or_whose_disk_hangs_stands_last() {
+    fn a_member_that_nobody_calls_or_whose_disk_hangs_campaigns_last() {
         run(async {
             for (is_called, hangs, at) in [
                 (true, false, 4_480),
                 (false, false, 4_720),
                 (true, true, 4_720),
             ] {
-                let follower = Follower::start(3, GOOD).await;
-                follower.space.note_stuck(hangs);
+                let follower = Follower::start(3, HEALTHY).await;
+                follower.space.set_sync_hanging(hangs);
                 for _ in 0..40 {
                     tokio::time::sleep(Duration::from_millis(100)).await;
-                    *follower.core.heard.lock() = Instant::now();
+                    *follower.core.last_leader_contact.lock() = Instant::now();
                     if is_called {
                         follower.elections.view.contacts().record_request(3);
                     }
                 }
-                follower.is_left(None).await;
-                let elections = follower.elections().await;
+                follower.receive_step_down(None).await;
+                let elections = follower.election_times().await;
                 assert!(
                     elections.len() == 1 && (at..at + 5).contains(&elections[0]),
                     "{elections:?}"
@@ -761,26 +811,33 @@ mod tests {
 
     /// The member may have given its vote to the transferee.
     #[test]
-    fn a_member_that_hands_over_does_not_stand() {
+    fn a_member_that_transfers_leadership_does_not_campaign() {
         run(async {
-            let former = Follower::start(3, GOOD).await;
-            former.elections.resignation.begin();
-            assert!(former.elections().await.is_empty());
-            former.elections.resignation.end();
-            assert_eq!(former.elections().await.len(), 1);
+            let former = Follower::start(3, HEALTHY).await;
+            former.elections.step_down.begin();
+            assert!(former.election_times().await.is_empty());
+            former.elections.step_down.end();
+            assert_eq!(former.election_times().await.len(), 1);
         });
     }
 
     #[test]
-    fn a_follower_does_not_stand_while_others_have_a_leader() {
+    fn a_follower_starts_no_election_while_others_have_a_leader() {
         run(async {
-            let agree = false;
-            let cut_off = Follower::start(3, Others { agree, ..GOOD }).await;
-            assert!(cut_off.elections().await.is_empty());
-            let led = Follower::start(3, GOOD).await;
+            let grants_pre_vote = false;
+            let cut_off = Follower::start(
+                3,
+                PeerBehaviour {
+                    grants_pre_vote,
+                    ..HEALTHY
+                },
+            )
+            .await;
+            assert!(cut_off.election_times().await.is_empty());
+            let led = Follower::start(3, HEALTHY).await;
             for _ in 0..20 {
                 tokio::time::sleep(Duration::from_millis(150)).await;
-                *led.core.heard.lock() = Instant::now();
+                *led.core.last_leader_contact.lock() = Instant::now();
             }
             assert!(led.core.elections.lock().is_empty());
         });
@@ -789,31 +846,31 @@ mod tests {
     #[test]
     fn members_with_different_registries_do_not_elect_each_other() {
         run(async {
-            let member = Follower::start(3, GOOD).await;
+            let member = Follower::start(3, HEALTHY).await;
             for id in [2, 3] {
-                member.elections.compared.record_fork(id, "", false);
+                member.elections.comparisons.record_fork(id, "", false);
             }
-            assert!(member.elections().await.is_empty());
-            for (candidate, agrees) in [(3, false), (4, true)] {
-                let answer = member
+            assert!(member.election_times().await.is_empty());
+            for (candidate, granted) in [(3, false), (4, true)] {
+                let response = member
                     .elections
-                    .answer(candidate, PreVoteRequest { last_log: None });
-                assert_eq!(answer.await.unwrap().agrees, agrees);
+                    .handle_pre_vote(candidate, PreVoteRequest { last_log_id: None });
+                assert_eq!(response.await.unwrap().granted, granted);
             }
         });
     }
 
     #[test]
-    fn a_leader_that_has_said_goodbye_but_stays_is_followed_as_before() {
+    fn a_leader_that_announces_a_step_down_but_stays_is_followed_as_before() {
         run(async {
-            let follower = Follower::start(3, GOOD).await;
-            follower.is_left(None).await;
+            let follower = Follower::start(3, HEALTHY).await;
+            follower.receive_step_down(None).await;
             for _ in 0..20 {
                 tokio::time::sleep(Duration::from_millis(100)).await;
-                *follower.core.heard.lock() = Instant::now();
+                *follower.core.last_leader_contact.lock() = Instant::now();
             }
             // After 2050 ms, it falls silent, but its process still runs.
-            let elections = follower.elections().await;
+            let elections = follower.election_times().await;
             assert!(
                 elections.len() == 1 && (2_700..2_705).contains(&elections[0]),
                 "{elections:?}"
@@ -824,11 +881,11 @@ mod tests {
     #[test]
     fn only_a_voter_finds_out_whether_its_leader_is_gone() {
         run(async {
-            for (voters, dials) in [(vec![1, 2, 3], true), (vec![2, 3], false)] {
-                let follower = Follower::of(voters, GOOD).await;
-                follower.elections().await;
-                let dialled = follower.dialled.load(Ordering::Relaxed);
-                assert_eq!(dialled > 0, dials);
+            for (voters, should_probe) in [(vec![1, 2, 3], true), (vec![2, 3], false)] {
+                let follower = Follower::with_voters(voters, HEALTHY).await;
+                follower.election_times().await;
+                let dial_count = follower.dial_count.load(Ordering::Relaxed);
+                assert_eq!(dial_count > 0, should_probe);
             }
         });
     }

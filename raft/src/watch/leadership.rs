@@ -37,7 +37,7 @@ use std::time::{Duration, Instant};
 use raftlookupd_storage::registry::values::MemberId;
 
 use crate::cluster::view::is_majority;
-use crate::health::SILENT;
+use crate::health::PEER_SILENCE_TIMEOUT;
 use crate::peer::contacts::{ContactSnapshot, LastContact};
 use crate::types::{LeaderId, LogId, Vote};
 
@@ -46,53 +46,53 @@ mod simulation;
 
 /// A voter must be without a leader for this many times the duration of an fsync before it grants a pre-vote. An
 /// election takes three syncs.
-const SYNCS: u32 = 4;
+const MIN_TIMEOUT_IN_SYNCS: u32 = 4;
 
 /// The time from the end of the leader lease until the first member campaigns, if the leader is gone. The lease ends at
 /// slightly different moments at each voter.
-const AFTER_LEASE: Duration = Duration::from_millis(30);
+const LEASE_EXPIRY_MARGIN: Duration = Duration::from_millis(30);
 
 /// A voter that has acknowledged no message of its leader for this long does not count for check-quorum.
-const ACCEPT_TIMEOUT: Duration = Duration::from_secs(2);
+const MIN_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A leader whose writes were slow for this long starts a commit probe.
-const SLOW_FOR: Duration = Duration::from_secs(2);
+const SLOW_WRITES_THRESHOLD: Duration = Duration::from_secs(2);
 
 /// Pause between two commit probes.
-const COMPARES_AGAIN: Duration = Duration::from_secs(3);
+const COMMIT_PROBE_BACKOFF: Duration = Duration::from_secs(3);
 
 /// A voter that could commit no more entries than this in a probe is not worth an election, unless the leader could
 /// commit none.
-const FEWEST: u32 = 4;
+const MIN_PROBE_COMMITS: u32 = 4;
 
 /// For this long, a leader that has stepped down because of slow writes campaigns last.
-pub(crate) const STANDS_LAST: Duration = Duration::from_secs(60);
+pub(crate) const LOW_PRIORITY_PERIOD: Duration = Duration::from_secs(60);
 
 /// A member's state at one moment. It must be read after all messages that openraft has queued. Otherwise, a busy
 /// member would miss that its leader is alive.
 #[derive(Debug, Clone)]
-pub(crate) struct Situation {
+pub(crate) struct ElectionState {
     pub(crate) me: MemberId,
     /// Whether this member leads.
-    pub(crate) leads: bool,
+    pub(crate) is_leader: bool,
     /// The leader or candidate that it last voted for.
     pub(crate) vote: Vote,
     /// The time since the last message from a leader, the last vote, or the start of the process.
-    pub(crate) silence: Duration,
-    pub(crate) last_log: Option<LogId>,
+    pub(crate) since_leader_contact: Duration,
+    pub(crate) last_log_id: Option<LogId>,
     /// The voters; two sets during a membership change, none before the first entry.
     pub(crate) voters: Vec<BTreeSet<MemberId>>,
     /// The usual duration of a disk sync, or that of the running one if it is longer.
-    pub(crate) sync: Duration,
+    pub(crate) sync_time: Duration,
 }
 
-impl Situation {
+impl ElectionState {
     fn is_voter(&self, member: MemberId) -> bool {
         self.voters.iter().any(|voters| voters.contains(&member))
     }
 
     /// Whether this member and the leader are a quorum by themselves.
-    pub(crate) fn needs_only(&self, leader: MemberId) -> bool {
+    pub(crate) fn is_quorum_with(&self, leader: MemberId) -> bool {
         is_quorum(&self.voters, |id| id == self.me || id == leader)
     }
 }
@@ -124,147 +124,144 @@ impl ContactSnapshot {
 
 /// The election rules, with all timeouts derived from the leader lease.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Rules {
+pub(crate) struct ElectionPolicy {
     /// S in the table above.
-    pub(crate) lease: Duration,
+    pub(crate) leader_lease: Duration,
 }
 
-impl Rules {
+impl ElectionPolicy {
     /// How long a member must be without a leader before it grants pre-votes.
-    fn patience(&self, situation: &Situation) -> Duration {
-        let is_alone = situation
-            .voters
-            .iter()
-            .flatten()
-            .all(|id| *id == situation.me);
-        if situation.vote.leader_id.term == 0 || is_alone {
+    fn leaderless_threshold(&self, state: &ElectionState) -> Duration {
+        let is_alone = state.voters.iter().flatten().all(|id| *id == state.me);
+        if state.vote.leader_id.term == 0 || is_alone {
             Duration::ZERO
         } else {
-            self.lease.max(situation.sync * SYNCS)
+            self.leader_lease
+                .max(state.sync_time * MIN_TIMEOUT_IN_SYNCS)
         }
     }
 
     /// How long a member must be without a leader before it campaigns; `None` if it may not campaign. `is_leader_gone`
     /// means that the leader's process has ended, or that the leader has stepped down.
-    pub(crate) fn stands_after(
+    pub(crate) fn election_timeout(
         &self,
-        situation: &Situation,
-        gone: bool,
-        turn: Turn,
+        state: &ElectionState,
+        is_leader_gone: bool,
+        priority: Priority,
     ) -> Option<Duration> {
-        let me = situation.me;
-        if situation.leads || !situation.is_voter(me) || turn == Turn::Never {
+        let me = state.me;
+        if state.is_leader || !state.is_voter(me) || priority == Priority::Never {
             return None;
         }
-        let leader = situation.vote.leader_id.node_id;
-        let voters: BTreeSet<MemberId> = situation.voters.iter().flatten().copied().collect();
+        let leader = state.vote.leader_id.node_id;
+        let voters: BTreeSet<MemberId> = state.voters.iter().flatten().copied().collect();
         let others = voters.iter().filter(|id| **id != leader && **id != me);
         let lower = others.clone().filter(|id| **id < me).count();
-        let before = match turn {
-            Turn::First => 0,
-            Turn::ById => lower,
+        let before = match priority {
+            Priority::First => 0,
+            Priority::ById => lower,
             // Several members may have the lowest priority, so they are staggered too.
-            Turn::Last | Turn::Never => others.count() + 1 + lower,
+            Priority::Last | Priority::Never => others.count() + 1 + lower,
         };
         let before = u32::try_from(before).unwrap_or(u32::MAX);
-        let turn = self.lease * 3 / 10 * before;
-        let pause = if gone || !situation.vote.committed {
-            AFTER_LEASE
+        let priority = self.leader_lease * 3 / 10 * before;
+        let pause = if is_leader_gone || !state.vote.committed {
+            LEASE_EXPIRY_MARGIN
         } else {
-            self.lease * 5 / 8
+            self.leader_lease * 5 / 8
         };
-        Some(match self.patience(situation) {
-            Duration::ZERO => turn,
-            patience => patience + pause + turn,
+        Some(match self.leaderless_threshold(state) {
+            Duration::ZERO => priority,
+            threshold => threshold + pause + priority,
         })
     }
 
     /// Whether a quorum has called this member recently, or has had no time to do so since the member started. A leader
     /// that its followers cannot call would get no writes.
-    pub(crate) fn is_called(
+    pub(crate) fn is_reachable_by_quorum(
         &self,
-        situation: &Situation,
+        state: &ElectionState,
         contacts: &ContactSnapshot,
         started: Instant,
     ) -> bool {
         contacts.is_within(started, self.request_timeout())
-            || is_quorum(&situation.voters, |id| {
-                id == situation.me || self.calls(contacts, id)
+            || is_quorum(&state.voters, |id| {
+                id == state.me || self.has_recent_request(contacts, id)
             })
     }
 
     /// Whether a peer sends requests to this member.
-    fn calls(&self, contacts: &ContactSnapshot, peer: MemberId) -> bool {
-        contacts.is_recent(peer, |last| last.requested, self.request_timeout())
+    fn has_recent_request(&self, contacts: &ContactSnapshot, peer: MemberId) -> bool {
+        contacts.is_recent(peer, |last| last.last_request, self.request_timeout())
     }
 
     /// Whether a peer acknowledges the messages of this leader.
-    fn follows(&self, contacts: &ContactSnapshot, peer: MemberId) -> bool {
-        contacts.is_recent(peer, |last| last.accepted, self.accept_timeout())
+    fn has_recent_ack(&self, contacts: &ContactSnapshot, peer: MemberId) -> bool {
+        contacts.is_recent(peer, |last| last.last_ack, self.ack_timeout())
     }
 
     /// Long enough for a heartbeat interval and a round trip, whatever they are configured to be.
-    fn accept_timeout(&self) -> Duration {
-        ACCEPT_TIMEOUT.max(3 * self.lease)
+    fn ack_timeout(&self) -> Duration {
+        MIN_ACK_TIMEOUT.max(3 * self.leader_lease)
     }
 
     fn request_timeout(&self) -> Duration {
-        SILENT.max(self.accept_timeout())
+        PEER_SILENCE_TIMEOUT.max(self.ack_timeout())
     }
 
     /// Whether a voter grants a pre-vote to a candidate with this log. A removed member cannot disrupt the cluster,
     /// because the voters hear from their leader, and have entries that the removed member lacks.
-    pub(crate) fn agrees(
+    pub(crate) fn grants_pre_vote(
         &self,
-        situation: &Situation,
-        resigned: bool,
-        its_log: Option<LogId>,
+        state: &ElectionState,
+        is_stepping_down: bool,
+        candidate_log: Option<LogId>,
     ) -> bool {
-        let has_no_leader = if situation.leads {
-            resigned
+        let has_no_leader = if state.is_leader {
+            is_stepping_down
         } else {
-            situation.silence >= self.patience(situation)
+            state.since_leader_contact >= self.leaderless_threshold(state)
         };
-        has_no_leader && its_log >= situation.last_log
+        has_no_leader && candidate_log >= state.last_log_id
     }
 
     /// Whether a member still has no leader.
-    fn may_stand(&self, situation: &Situation) -> bool {
-        !situation.leads && situation.silence >= self.patience(situation)
+    fn is_leaderless(&self, state: &ElectionState) -> bool {
+        !state.is_leader && state.since_leader_contact >= self.leaderless_threshold(state)
     }
 
     /// Interval between pre-vote requests to a voter.
-    pub(crate) fn asks_again(&self, situation: &Situation) -> Duration {
-        match self.patience(situation) {
+    pub(crate) fn pre_vote_retry_interval(&self, state: &ElectionState) -> Duration {
+        match self.leaderless_threshold(state) {
             Duration::ZERO => Duration::from_millis(10),
-            _ => self.lease / 8,
+            _ => self.leader_lease / 8,
         }
     }
 
     /// Timeout for one campaign. The voters' disks may be as slow as this member's.
-    pub(crate) fn attempt(&self, situation: &Situation) -> Duration {
-        (2 * self.patience(situation)).max(Duration::from_secs(1))
+    pub(crate) fn campaign_timeout(&self, state: &ElectionState) -> Duration {
+        (2 * self.leaderless_threshold(state)).max(Duration::from_secs(1))
     }
 
     /// A write that takes longer is slow.
-    fn slow(&self) -> Duration {
-        self.lease / 2
+    fn slow_write_threshold(&self) -> Duration {
+        self.leader_lease / 2
     }
 
     /// The duration of a commit probe, which is long enough for several round trips.
-    pub(crate) fn trial(&self) -> Duration {
-        self.lease * 5 / 4
+    pub(crate) fn commit_probe_duration(&self) -> Duration {
+        self.leader_lease * 5 / 4
     }
 
     /// How long a leader that is stepping down waits for a successor.
-    pub(crate) fn resignation(&self) -> Duration {
-        (4 * self.lease).max(Duration::from_secs(3))
+    pub(crate) fn step_down_timeout(&self) -> Duration {
+        (4 * self.leader_lease).max(Duration::from_secs(3))
     }
 }
 
 /// When a member campaigns, compared with the other voters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Turn {
+pub(crate) enum Priority {
     /// It is the leader's transferee.
     First,
     ById,
@@ -276,29 +273,29 @@ pub(crate) enum Turn {
 
 /// The inputs that decide a member's [`Priority`].
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Candidacy {
+pub(crate) struct PriorityInputs {
     /// Whether the leader has named it as its transferee.
-    pub(crate) is_heir: bool,
+    pub(crate) is_transferee: bool,
     /// Whether it is transferring its leadership, or stepping down.
-    pub(crate) is_silent: bool,
+    pub(crate) is_stepping_down: bool,
     /// Whether it has stepped down because of slow writes within [`LOW_PRIORITY_PERIOD`].
     pub(crate) was_slow: bool,
     /// Whether its disk and its memory have space, and its disk does not hang.
-    pub(crate) takes_writes: bool,
-    /// See [`Rules::is_called`].
-    pub(crate) is_called: bool,
+    pub(crate) accepts_writes: bool,
+    /// See [`ElectionPolicy::is_reachable_by_quorum`].
+    pub(crate) is_reachable_by_quorum: bool,
 }
 
-impl Candidacy {
-    pub(crate) fn turn(self) -> Turn {
-        if self.is_heir {
-            Turn::First
-        } else if self.is_silent {
-            Turn::Never
-        } else if self.was_slow || !self.takes_writes || !self.is_called {
-            Turn::Last
+impl PriorityInputs {
+    pub(crate) fn priority(self) -> Priority {
+        if self.is_transferee {
+            Priority::First
+        } else if self.is_stepping_down {
+            Priority::Never
+        } else if self.was_slow || !self.accepts_writes || !self.is_reachable_by_quorum {
+            Priority::Last
         } else {
-            Turn::ById
+            Priority::ById
         }
     }
 }
@@ -309,91 +306,100 @@ pub(crate) enum ElectionStep {
     /// Wait for more responses.
     Wait,
     /// Request early votes from these members.
-    Request(Vec<MemberId>),
+    RequestVotes(Vec<MemberId>),
     /// Start the election.
-    Elect,
+    StartElection,
     /// End the campaign, because there is a leader or this member has voted for another candidate.
     GiveUp,
 }
 
 /// One attempt to be elected.
 #[derive(Debug)]
-pub(crate) struct Attempt {
+pub(crate) struct Campaign {
     /// The vote that the member asks for.
     pub(crate) vote: Vote,
     voters: Vec<BTreeSet<MemberId>>,
-    agreed: BTreeSet<MemberId>,
-    requested: BTreeSet<MemberId>,
-    granted: BTreeSet<MemberId>,
+    pre_votes: BTreeSet<MemberId>,
+    vote_requests: BTreeSet<MemberId>,
+    votes: BTreeSet<MemberId>,
     /// Whether a voter that granted the pre-vote has a higher vote than the one that this member asks for.
-    is_behind: bool,
+    has_stale_term: bool,
 }
 
-impl Attempt {
+impl Campaign {
     /// Begins with the member's own vote.
-    pub(crate) fn begin(situation: &Situation) -> Attempt {
-        let me = BTreeSet::from([situation.me]);
-        let term = situation.vote.leader_id.term + 1;
-        Attempt {
+    pub(crate) fn new(state: &ElectionState) -> Campaign {
+        let me = BTreeSet::from([state.me]);
+        let term = state.vote.leader_id.term + 1;
+        Campaign {
             vote: Vote {
-                leader_id: LeaderId::new(term, situation.me),
+                leader_id: LeaderId::new(term, state.me),
                 committed: false,
             },
-            voters: situation.voters.clone(),
-            agreed: me.clone(),
-            requested: me.clone(),
-            granted: me,
-            is_behind: false,
+            voters: state.voters.clone(),
+            pre_votes: me.clone(),
+            vote_requests: me.clone(),
+            votes: me,
+            has_stale_term: false,
         }
     }
 
     /// The voters that have not granted a pre-vote yet.
-    pub(crate) fn missing(&self) -> BTreeSet<MemberId> {
+    pub(crate) fn missing_pre_votes(&self) -> BTreeSet<MemberId> {
         self.voters
             .iter()
             .flatten()
             .copied()
-            .filter(|id| !self.agreed.contains(id))
+            .filter(|id| !self.pre_votes.contains(id))
             .collect()
     }
 
     /// Records that a voter has granted a pre-vote.
-    pub(crate) fn agreed(&mut self, voter: MemberId, its_vote: Vote) {
-        self.agreed.insert(voter);
-        self.is_behind |= its_vote.leader_id >= self.vote.leader_id;
+    pub(crate) fn record_pre_vote(&mut self, voter: MemberId, voter_vote: Vote) {
+        self.pre_votes.insert(voter);
+        self.has_stale_term |= voter_vote.leader_id >= self.vote.leader_id;
     }
 
     /// Records that a voter has granted its vote.
-    pub(crate) fn granted(&mut self, voter: MemberId) {
-        self.granted.insert(voter);
+    pub(crate) fn record_vote(&mut self, voter: MemberId) {
+        self.votes.insert(voter);
     }
 
     /// The next step after the responses so far.
-    pub(crate) fn next(&mut self, rules: Rules, situation: &Situation) -> ElectionStep {
-        let own = situation.vote.leader_id;
-        if own >= self.vote.leader_id || !(self.collects().is_some() || rules.may_stand(situation))
+    pub(crate) fn next_step(
+        &mut self,
+        policy: ElectionPolicy,
+        state: &ElectionState,
+    ) -> ElectionStep {
+        let own = state.vote.leader_id;
+        if own >= self.vote.leader_id
+            || !(self.early_vote().is_some() || policy.is_leaderless(state))
         {
             return ElectionStep::GiveUp;
         }
-        if !self.is_quorum(&self.agreed) {
+        if !self.is_quorum(&self.pre_votes) {
             return ElectionStep::Wait;
         }
-        if self.is_behind || self.is_quorum(&self.granted) {
-            return ElectionStep::Elect;
+        if self.has_stale_term || self.is_quorum(&self.votes) {
+            return ElectionStep::StartElection;
         }
-        let voters: Vec<MemberId> = self.agreed.difference(&self.requested).copied().collect();
-        self.requested.extend(&voters);
+        let voters: Vec<MemberId> = self
+            .pre_votes
+            .difference(&self.vote_requests)
+            .copied()
+            .collect();
+        self.vote_requests.extend(&voters);
         if voters.is_empty() {
             ElectionStep::Wait
         } else {
-            ElectionStep::Request(voters)
+            ElectionStep::RequestVotes(voters)
         }
     }
 
     /// The vote for which the member is collecting early votes, if it is. Meanwhile, the member must deny its own vote
     /// to a lower candidate.
-    pub(crate) fn collects(&self) -> Option<LeaderId> {
-        (self.requested.len() > 1).then_some(self.vote.leader_id)
+    pub(crate) fn early_vote(&self) -> Option<LeaderId> {
+        (self.vote_requests.len() > 1).then_some(self.vote.leader_id)
     }
 
     fn is_quorum(&self, members: &BTreeSet<MemberId>) -> bool {
@@ -415,11 +421,11 @@ pub(crate) struct LeaderState {
 /// What a leader must do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LeaderAction {
-    Lead,
+    KeepLeading,
     /// Run a commit probe, and step down if [`should_step_down`] says so.
-    Compare,
+    ProbeCommits,
     /// Step down without a probe, because the leader has no quorum.
-    Resign,
+    StepDown,
 }
 
 /// Decides whether a leader steps down. It is reset at the election, and after each failed attempt to step down.
@@ -427,52 +433,59 @@ pub(crate) enum LeaderAction {
 pub(crate) struct LeaderCheck {
     /// Since when the voters have had the chance to get in contact with this leader.
     since: Instant,
-    slowness: Slowness,
-    compares_after: Instant,
+    slow_writes: SlowWriteTracker,
+    next_probe_at: Instant,
 }
 
 impl LeaderCheck {
     pub(crate) fn new(now: Instant) -> LeaderCheck {
         LeaderCheck {
             since: now,
-            slowness: Slowness::new(now),
-            compares_after: now,
+            slow_writes: SlowWriteTracker::new(now),
+            next_probe_at: now,
         }
     }
 
     /// Must be called several times a second.
-    pub(crate) fn next(&mut self, rules: Rules, state: &LeaderState) -> LeaderAction {
-        if self.blocks_without_quorum(rules, state) {
-            return LeaderAction::Resign;
+    pub(crate) fn next_action(
+        &mut self,
+        policy: ElectionPolicy,
+        state: &LeaderState,
+    ) -> LeaderAction {
+        if self.blocks_without_quorum(policy, state) {
+            return LeaderAction::StepDown;
         }
         let now = state.contacts.now;
-        let is_slow = state.slowest_write > rules.slow();
-        self.slowness.check(now, is_slow);
-        if is_slow && self.slowness.is_lasting() && now >= self.compares_after {
-            self.compares_after = now + rules.trial() + COMPARES_AGAIN;
-            return LeaderAction::Compare;
+        let is_slow = state.slowest_write > policy.slow_write_threshold();
+        self.slow_writes.record(now, is_slow);
+        if is_slow && self.slow_writes.is_sustained() && now >= self.next_probe_at {
+            self.next_probe_at = now + policy.commit_probe_duration() + COMMIT_PROBE_BACKOFF;
+            return LeaderAction::ProbeCommits;
         }
-        LeaderAction::Lead
+        LeaderAction::KeepLeading
     }
 
     /// Whether this leader has no quorum, but keeps a voter from granting pre-votes to other candidates.
-    fn blocks_without_quorum(&mut self, rules: Rules, state: &LeaderState) -> bool {
+    fn blocks_without_quorum(&mut self, policy: ElectionPolicy, state: &LeaderState) -> bool {
         let contacts = &state.contacts;
         let voters = state.voters.iter().flatten().copied();
-        let followers: Vec<MemberId> = voters.filter(|id| rules.follows(contacts, *id)).collect();
+        let followers: Vec<MemberId> = voters
+            .filter(|id| policy.has_recent_ack(contacts, *id))
+            .collect();
         if followers.is_empty() {
             // The first follower that returns needs time to send a request.
             self.since = contacts.now;
         }
         // An acknowledgement is dated by when its message was sent, which over a slow link is more than a lease ago. So
         // use the time of the last response.
-        let hears = |id: &MemberId| contacts.is_recent(*id, |last| last.responded, rules.lease);
+        let is_responding =
+            |id: &MemberId| contacts.is_recent(*id, |last| last.last_response, policy.leader_lease);
         let is_in_contact = |id| {
-            (followers.contains(&id) || contacts.is_within(self.since, rules.accept_timeout()))
-                && (rules.calls(contacts, id)
-                    || contacts.is_within(self.since, rules.request_timeout()))
+            (followers.contains(&id) || contacts.is_within(self.since, policy.ack_timeout()))
+                && (policy.has_recent_request(contacts, id)
+                    || contacts.is_within(self.since, policy.request_timeout()))
         };
-        followers.iter().any(hears)
+        followers.iter().any(is_responding)
             && !is_quorum(&state.voters, |id| id == state.me || is_in_contact(id))
     }
 }
@@ -480,41 +493,41 @@ impl LeaderCheck {
 /// Decides whether a leader's writes are persistently slow. The slow time grows while writes are slow, and shrinks
 /// while they are not, because with packet loss some writes are fast by chance.
 #[derive(Debug, Clone, Copy)]
-struct Slowness {
-    lasts: Duration,
-    checked: Instant,
+struct SlowWriteTracker {
+    slow_time: Duration,
+    last_check: Instant,
 }
 
-impl Slowness {
-    fn new(now: Instant) -> Slowness {
-        Slowness {
-            lasts: Duration::ZERO,
-            checked: now,
+impl SlowWriteTracker {
+    fn new(now: Instant) -> SlowWriteTracker {
+        SlowWriteTracker {
+            slow_time: Duration::ZERO,
+            last_check: now,
         }
     }
 
     /// Checks the slowest write of the last second. Must be called several times a second.
-    fn check(&mut self, now: Instant, is_slow: bool) {
-        let passed = now.duration_since(self.checked);
-        self.checked = now;
-        self.lasts = if is_slow {
-            (self.lasts + passed).min(SLOW_FOR)
+    fn record(&mut self, now: Instant, is_slow: bool) {
+        let elapsed = now.duration_since(self.last_check);
+        self.last_check = now;
+        self.slow_time = if is_slow {
+            (self.slow_time + elapsed).min(SLOW_WRITES_THRESHOLD)
         } else {
-            self.lasts.saturating_sub(passed)
+            self.slow_time.saturating_sub(elapsed)
         };
     }
 
     /// Whether writes have been slow for so long that the leader starts a commit probe.
-    fn is_lasting(&self) -> bool {
-        self.lasts >= SLOW_FOR
+    fn is_sustained(&self) -> bool {
+        self.slow_time >= SLOW_WRITES_THRESHOLD
     }
 }
 
 /// Whether a leader steps down, given the number of entries that it and the best other voter could commit in a probe.
-pub(crate) fn resigns(own: u32, best: u32) -> bool {
+pub(crate) fn should_step_down(own: u32, best: u32) -> bool {
     match own {
         0 => best > 1,
-        _ => best > FEWEST && u64::from(best) * 2 > u64::from(own) * 3,
+        _ => best > MIN_PROBE_COMMITS && u64::from(best) * 2 > u64::from(own) * 3,
     }
 }
 
@@ -522,58 +535,68 @@ pub(crate) fn resigns(own: u32, best: u32) -> bool {
 mod tests {
     use super::*;
 
-    const RULES: Rules = Rules {
-        lease: Duration::from_millis(400),
+    const POLICY: ElectionPolicy = ElectionPolicy {
+        leader_lease: Duration::from_millis(400),
     };
 
     /// Member `me` of five, which follows member 2.
-    fn follower(me: MemberId) -> Situation {
-        Situation {
+    fn follower(me: MemberId) -> ElectionState {
+        ElectionState {
             me,
-            leads: false,
+            is_leader: false,
             vote: Vote {
                 leader_id: LeaderId::new(3, 2),
                 committed: true,
             },
-            silence: Duration::from_millis(400),
-            last_log: None,
+            since_leader_contact: Duration::from_millis(400),
+            last_log_id: None,
             voters: vec![(1..=5).collect()],
-            sync: Duration::from_millis(1),
+            sync_time: Duration::from_millis(1),
         }
     }
 
-    fn stands_after(situation: &Situation, gone: bool, turn: Turn) -> Option<u128> {
-        let after = RULES.stands_after(situation, gone, turn);
+    fn election_timeout(
+        state: &ElectionState,
+        is_leader_gone: bool,
+        priority: Priority,
+    ) -> Option<u128> {
+        let after = POLICY.election_timeout(state, is_leader_gone, priority);
         after.map(|after| after.as_millis())
     }
 
     #[test]
-    fn voters_stand_one_after_the_other() {
-        let turns = [1, 2, 3, 6].map(|me| stands_after(&follower(me), true, Turn::ById));
+    fn voters_have_staggered_election_timeouts() {
+        let turns = [1, 2, 3, 6].map(|me| election_timeout(&follower(me), true, Priority::ById));
         assert_eq!(turns, [Some(430), Some(550), Some(550), None]);
-        let others = [(false, Turn::ById), (true, Turn::First), (true, Turn::Last)];
-        let others = others.map(|(gone, turn)| stands_after(&follower(3), gone, turn));
+        let others = [
+            (false, Priority::ById),
+            (true, Priority::First),
+            (true, Priority::Last),
+        ];
+        let others = others.map(|(is_leader_gone, priority)| {
+            election_timeout(&follower(3), is_leader_gone, priority)
+        });
         assert_eq!(others, [Some(770), Some(430), Some(1030)]);
-        assert_eq!(stands_after(&follower(3), true, Turn::Never), None);
-        let slow = Situation {
-            sync: Duration::from_millis(300),
+        assert_eq!(election_timeout(&follower(3), true, Priority::Never), None);
+        let slow = ElectionState {
+            sync_time: Duration::from_millis(300),
             ..follower(1)
         };
-        assert_eq!(stands_after(&slow, true, Turn::ById), Some(1230));
-        let founder = Situation {
+        assert_eq!(election_timeout(&slow, true, Priority::ById), Some(1230));
+        let founder = ElectionState {
             vote: Vote::default(),
             ..follower(1)
         };
-        assert_eq!(stands_after(&founder, false, Turn::ById), Some(0));
-        let leader = Situation {
-            leads: true,
+        assert_eq!(election_timeout(&founder, false, Priority::ById), Some(0));
+        let leader = ElectionState {
+            is_leader: true,
             ..follower(2)
         };
-        assert_eq!(stands_after(&leader, false, Turn::ById), None);
+        assert_eq!(election_timeout(&leader, false, Priority::ById), None);
     }
 
     #[test]
-    fn the_leader_and_its_heir_are_a_majority_of_each_set_of_voters() {
+    fn the_leader_and_its_transferee_must_be_a_majority_of_each_voter_set() {
         for (voters, expected) in [
             (&[&[1, 2][..]][..], true),
             (&[&[1, 2, 3]], true),
@@ -582,49 +605,52 @@ mod tests {
             (&[&[1, 2, 3], &[1, 3]], false),
         ] {
             let sets = voters.iter().map(|ids| ids.iter().copied().collect());
-            let heir = Situation {
+            let transferee = ElectionState {
                 voters: sets.collect(),
                 ..follower(1)
             };
-            assert_eq!(heir.needs_only(2), expected, "{voters:?}");
+            assert_eq!(transferee.is_quorum_with(2), expected, "{voters:?}");
         }
     }
 
     #[test]
-    fn a_voter_agrees_to_a_good_candidate_when_it_has_no_leader() {
+    fn a_leaderless_voter_grants_a_pre_vote_to_an_up_to_date_candidate() {
         let voter = follower(3);
-        let agrees = |voter: &Situation| RULES.agrees(voter, false, None);
-        assert!(agrees(&voter));
-        let is_led = Situation {
-            silence: Duration::from_millis(399),
+        let grants = |voter: &ElectionState| POLICY.grants_pre_vote(voter, false, None);
+        assert!(grants(&voter));
+        let is_led = ElectionState {
+            since_leader_contact: Duration::from_millis(399),
             ..voter.clone()
         };
-        let knows_more = Situation {
-            last_log: Some(LogId::default()),
+        let knows_more = ElectionState {
+            last_log_id: Some(LogId::default()),
             ..voter.clone()
         };
-        assert!(!agrees(&is_led) && !agrees(&knows_more));
-        let leader = Situation {
-            leads: true,
+        assert!(!grants(&is_led) && !grants(&knows_more));
+        let leader = ElectionState {
+            is_leader: true,
             ..voter
         };
-        assert!(!agrees(&leader) && RULES.agrees(&leader, true, None));
+        assert!(!grants(&leader) && POLICY.grants_pre_vote(&leader, true, None));
     }
 
     /// After how many milliseconds leader 1 of three steps down, if it does within a minute. `ages` returns how many
     /// milliseconds before a given time a peer last acknowledged a message, responded, and sent a request.
-    fn resigns_after(rules: Rules, ages: impl Fn(MemberId, u64) -> [u64; 3]) -> Option<u64> {
+    fn steps_down_after(
+        policy: ElectionPolicy,
+        ages: impl Fn(MemberId, u64) -> [u64; 3],
+    ) -> Option<u64> {
         let elected = Instant::now();
-        let mut check = LeaderCheck::new(elected);
+        let mut record = LeaderCheck::new(elected);
         let at = |millis| elected + Duration::from_millis(millis);
         (0..60_000).step_by(100).find(|now: &u64| {
             let contact = |id| {
-                let [accepted, responded, requested] =
+                let [accepted, responded, vote_requests] =
                     ages(id, *now).map(|age| now.checked_sub(age).map(at));
                 let contact = LastContact {
-                    accepted,
-                    responded,
-                    requested,
+                    last_ack: accepted,
+                    last_response: responded,
+                    last_request: vote_requests,
                 };
                 (id, contact)
             };
@@ -637,7 +663,7 @@ mod tests {
                 },
                 slowest_write: Duration::ZERO,
             };
-            check.next(rules, &state) == LeaderAction::Resign
+            record.next_action(policy, &state) == LeaderAction::StepDown
         })
     }
 
@@ -656,7 +682,11 @@ mod tests {
             ([500, 0, NEVER], [NEVER; 3], Some(3_400)),
         ] {
             let ages = |id, _| if id == 2 { second } else { third };
-            assert_eq!(resigns_after(RULES, ages), expected, "{second:?} {third:?}");
+            assert_eq!(
+                steps_down_after(POLICY, ages),
+                expected,
+                "{second:?} {third:?}"
+            );
         }
     }
 
@@ -667,7 +697,7 @@ mod tests {
             20_000..22_000 => [0, 0, NEVER],
             _ => [0, 0, 0],
         };
-        assert_eq!(resigns_after(RULES, returns), None);
+        assert_eq!(steps_down_after(POLICY, returns), None);
     }
 
     /// The pauses are too short for an election.
@@ -677,21 +707,24 @@ mod tests {
             let age = (now % 2_000).saturating_sub(1_400);
             [age, age, NEVER]
         };
-        assert_eq!(resigns_after(RULES, pauses), Some(3_000));
+        assert_eq!(steps_down_after(POLICY, pauses), Some(3_000));
     }
 
     #[test]
     fn longer_election_timeouts_allow_for_rarer_contact() {
-        let distant = Rules {
-            lease: Duration::from_secs(2),
+        let distant = ElectionPolicy {
+            leader_lease: Duration::from_secs(2),
         };
-        assert_eq!(resigns_after(distant, |_, _| [4_000, 1_500, 4_000]), None);
-        assert_eq!(resigns_after(distant, |_, _| [0, 0, NEVER]), Some(6_000));
+        assert_eq!(
+            steps_down_after(distant, |_, _| [4_000, 1_500, 4_000]),
+            None
+        );
+        assert_eq!(steps_down_after(distant, |_, _| [0, 0, NEVER]), Some(6_000));
     }
 
     #[test]
-    fn a_leader_resigns_only_for_a_clearly_better_one() {
-        assert!(resigns(0, 2) && resigns(1, 5) && resigns(10, 16));
-        assert!(!resigns(0, 1) && !resigns(1, 4) && !resigns(10, 15));
+    fn a_leader_steps_down_only_for_a_clearly_faster_voter() {
+        assert!(should_step_down(0, 2) && should_step_down(1, 5) && should_step_down(10, 16));
+        assert!(!should_step_down(0, 1) && !should_step_down(1, 4) && !should_step_down(10, 15));
     }
 }

@@ -14,45 +14,45 @@ use raftlookupd_storage::registry::values::{MemberId, UnixMillis};
 use tokio::time::Instant;
 
 use crate::cluster::leader_contact::LeaderContact;
-use crate::cluster::view::View;
+use crate::cluster::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
-use crate::health::SILENT;
-use crate::peer::client::{ANSWER, PeerClient};
+use crate::health::PEER_SILENCE_TIMEOUT;
+use crate::peer::client::{PeerClient, RPC_TIMEOUT};
 use crate::peer::contacts::Contacts;
 use crate::peer::message::KeepAliveRequest;
 use crate::read::clock::{ClusterClock, millis};
-use crate::watch::absence::{Absence, ObservedMember};
+use crate::watch::absence::{FailureDetector, ObservedMember};
 use crate::write::proposer::Proposer;
 
 /// A leader without a quorum for this long records no absences: it may itself be cut off.
-const QUORUM: Duration = Duration::from_secs(1);
+const MAX_QUORUM_AGE: Duration = Duration::from_secs(1);
 
 /// Interval between keep-alives.
-const INTERVAL: Duration = Duration::from_secs(1);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval between checks while no leader is known. The response to the first keep-alive carries the
 /// cluster's time.
-const NO_LEADER: Duration = Duration::from_millis(50);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long after a silent period the first batch of a restarted member may arrive.
-const STARTS: Duration = Duration::from_secs(10);
+const FIRST_BATCH_WINDOW: Duration = Duration::from_secs(10);
 
 /// Returns the `Away` event for the absence before this batch, if the absence ended with a restart and was not recorded
 /// because the leader had no quorum. Without the event, the registry would assume that the member was alive until
 /// shortly before the restart, and would wait for nsqds that stopped during the absence.
-pub(crate) fn missed_absence(
+pub(crate) fn unrecorded_absence(
     contacts: &Contacts,
     batch: &MemberBatch,
     db: &RegistrationDb,
     at: UnixMillis,
 ) -> Option<Event> {
-    let known = db.member(batch.member)?;
-    if batch.sequence != 1 || batch.incarnation <= known.incarnation || known.away.is_some() {
+    let row = db.member(batch.member)?;
+    if batch.sequence != 1 || batch.incarnation <= row.incarnation || row.away.is_some() {
         return None;
     }
-    let silence = contacts.get(batch.member)?.silence?;
+    let silence = contacts.get(batch.member)?.last_silence?;
     let now = Instant::now().into_std();
-    let just_ended = now.duration_since(silence.end) < STARTS;
+    let just_ended = now.duration_since(silence.end) < FIRST_BATCH_WINDOW;
     just_ended.then(|| Event::Away {
         member: batch.member,
         last_heard: at.saturating_sub(millis(now.duration_since(silence.start))),
@@ -61,49 +61,49 @@ pub(crate) fn missed_absence(
 }
 
 /// Sends this member's keep-alives, and records absent members while it leads.
-pub(crate) struct Liveness {
-    pub(crate) view: View,
+pub(crate) struct KeepAliveTask {
+    pub(crate) view: ClusterView,
     pub(crate) peers: PeerClient,
     pub(crate) state: Arc<RegistryState>,
     pub(crate) proposer: Arc<Proposer>,
     /// Triggers a batch, which ends this member's absence.
-    pub(crate) show_presence: Box<dyn Fn() + Send + Sync>,
+    pub(crate) force_next_batch: Box<dyn Fn() + Send + Sync>,
     pub(crate) leader_contact: Arc<LeaderContact>,
     pub(crate) clock: Arc<ClusterClock>,
     /// How long a member may be away before its nsqds are hidden.
-    pub(crate) timeout: Duration,
+    pub(crate) member_timeout: Duration,
 }
 
 /// The absences that have been logged.
 #[derive(Default)]
-struct Logged {
+struct LoggedAbsences {
     away: BTreeSet<MemberId>,
     hidden: BTreeSet<MemberId>,
 }
 
-impl Liveness {
+impl KeepAliveTask {
     /// Runs until the member stops.
     pub(crate) async fn run(self) {
-        let mut absence = Absence::default();
-        let mut logged = Logged::default();
+        let mut detector = FailureDetector::default();
+        let mut logged = LoggedAbsences::default();
         loop {
-            if self.view.leads_with_quorum(QUORUM) {
-                self.judge(&mut absence).await;
+            if self.view.leads_with_quorum(MAX_QUORUM_AGE) {
+                self.record_absences(&mut detector).await;
             } else {
-                absence.not_leading();
+                detector.reset();
                 self.send_keep_alive().await;
             }
             self.log_absence(&mut logged);
             let is_away = |db: &RegistrationDb| {
-                db.member(self.view.me())
+                db.member(self.view.own_id())
                     .is_some_and(|row| row.away.is_some())
             };
             if self.state.read(is_away) {
-                (self.show_presence)();
+                (self.force_next_batch)();
             }
             let pause = match self.view.leader() {
-                Some(_) => INTERVAL,
-                None => NO_LEADER,
+                Some(_) => KEEP_ALIVE_INTERVAL,
+                None => LEADER_POLL_INTERVAL,
             };
             tokio::time::sleep(pause).await;
         }
@@ -111,30 +111,31 @@ impl Liveness {
 
     /// Sends a keep-alive to the leader, unless this member leads.
     async fn send_keep_alive(&self) {
-        let Some((leader, node)) = self.view.other_leader() else {
+        let Some((leader, node)) = self.view.remote_leader() else {
             return;
         };
-        let asked = Instant::now();
-        let answer = self
+        let sent_at = Instant::now();
+        let response = self
             .peers
-            .call(leader, &node, KeepAliveRequest, ANSWER)
+            .call(leader, &node, KeepAliveRequest, RPC_TIMEOUT)
             .await;
-        match answer {
+        match response {
             // The reply may have sat in the socket buffer while this process was suspended.
-            Ok(_) if asked.elapsed() > ANSWER => {}
-            Ok(word) => {
+            Ok(_) if sent_at.elapsed() > RPC_TIMEOUT => {}
+            Ok(status) => {
                 self.view
                     .contacts()
-                    .record_round_trip(leader, asked.elapsed());
-                self.clock.adopt(word.time);
-                let is_isolated = word.without_quorum > SILENT;
+                    .record_round_trip(leader, sent_at.elapsed());
+                self.clock.adopt(status.time);
+                let is_isolated = status.quorum_age > PEER_SILENCE_TIMEOUT;
                 self.leader_contact.record_isolation(leader, is_isolated);
                 // While other members write, the newest entries arrive a little later than the response.
-                let applied = tokio::time::timeout(ANSWER, self.state.wait_applied(word.index));
+                let applied =
+                    tokio::time::timeout(RPC_TIMEOUT, self.state.wait_applied(status.index));
                 if applied.await == Ok(true)
-                    && let Some(at) = asked.checked_sub(word.without_quorum)
+                    && let Some(at) = sent_at.checked_sub(status.quorum_age)
                 {
-                    self.leader_contact.record_current(at.into_std());
+                    self.leader_contact.record_up_to_date(at.into_std());
                 }
             }
             Err(error) => {
@@ -143,25 +144,29 @@ impl Liveness {
         }
     }
 
-    async fn judge(&self, absence: &mut Absence) {
+    async fn record_absences(&self, detector: &mut FailureDetector) {
         let mut others = self.view.nodes();
         let contacts = self.view.contacts();
         contacts.retain(|id| others.contains_key(&id));
-        others.remove(&self.view.me());
+        others.remove(&self.view.own_id());
         let others = others.into_keys().map(|id| (id, contacts.last(id)));
-        let seen: Vec<ObservedMember> = self.state.read(|db| {
+        let observed: Vec<ObservedMember> = self.state.read(|db| {
             others
                 .map(|(member, last)| ObservedMember {
                     member,
-                    heard: last.requested.max(last.accepted),
-                    settled: db.member(member).is_none_or(|row| row.away.is_some()),
+                    last_contact: last.last_request.max(last.last_ack),
+                    is_exempt: db.member(member).is_none_or(|row| row.away.is_some()),
                 })
                 .collect()
         });
-        let led_before = contacts.leader_heard();
-        let absent = absence.judge(Instant::now().into_std(), led_before, &seen);
+        let previous_leader_contact = contacts.last_leader_contact();
+        let absent = detector.detect(
+            Instant::now().into_std(),
+            previous_leader_contact,
+            &observed,
+        );
         let at = self.clock.now();
-        let mut noticed: Vec<Event> = absent
+        let mut events: Vec<Event> = absent
             .iter()
             .map(|absent| Event::Away {
                 member: absent.member,
@@ -169,25 +174,25 @@ impl Liveness {
                 at,
             })
             .collect();
-        for member in self.left_behind() {
+        for member in self.orphaned_members() {
             tracing::warn!(
                 member,
                 "member removed from the cluster: its nsqds are unlisted"
             );
-            noticed.push(Event::RemoveMember { member });
+            events.push(Event::RemoveMember { member });
         }
-        if noticed.is_empty() {
+        if events.is_empty() {
             return;
         }
         // If this fails, the next check repeats it. The events are idempotent.
-        if let Err(error) = self.proposer.submit_own(noticed).await {
+        if let Err(error) = self.proposer.submit_leader_events(events).await {
             tracing::warn!(%error, "could not record a member's absence; retrying");
         }
     }
 
     /// Members that are in the registry, but no longer in the cluster. The leader that removed them
     /// may have died before it recorded the removal.
-    fn left_behind(&self) -> Vec<MemberId> {
+    fn orphaned_members(&self) -> Vec<MemberId> {
         let members = self.view.nodes();
         self.state.read(|db| {
             let gone = |id: &MemberId| !members.contains_key(id);
@@ -196,11 +201,11 @@ impl Liveness {
     }
 
     /// Logs one line for each transition, at every member.
-    fn log_absence(&self, logged: &mut Logged) {
-        let lifetimes = QueryContext {
+    fn log_absence(&self, logged: &mut LoggedAbsences) {
+        let context = QueryContext {
             now: self.clock.now(),
             tombstone_lifetime_ms: 0,
-            away_timeout_ms: millis(self.timeout),
+            away_timeout_ms: millis(self.member_timeout),
         };
         let (mut away, mut hidden) = (BTreeSet::new(), BTreeSet::new());
         for (id, node) in &self.view.nodes() {
@@ -209,7 +214,7 @@ impl Liveness {
                 let is_away = db.member(*id).is_some_and(|row| row.away.is_some());
                 (
                     is_away,
-                    db.is_member_hidden(*id, lifetimes),
+                    db.is_member_hidden(*id, context),
                     db.attachment_count(*id),
                 )
             });
@@ -217,7 +222,7 @@ impl Liveness {
                 tracing::warn!(member, nsqds, "member away: its nsqds stay listed for now");
             }
             if is_hidden && !logged.hidden.contains(id) {
-                let timeout_s = self.timeout.as_secs();
+                let timeout_s = self.member_timeout.as_secs();
                 tracing::warn!(
                     member,
                     nsqds,
@@ -231,7 +236,7 @@ impl Liveness {
             away.extend(is_away.then_some(*id));
             hidden.extend(is_hidden.then_some(*id));
         }
-        *logged = Logged { away, hidden };
+        *logged = LoggedAbsences { away, hidden };
     }
 }
 
@@ -250,7 +255,9 @@ mod tests {
     use crate::consensus::registry_state::AppliedPoint;
     use crate::peer::message::{KeepAliveResponse, Request, Response};
     use crate::tasks::Tasks;
-    use crate::testing::{FakeMetrics, applied, levels, peers, registry, run, settle};
+    use crate::testing::{
+        FakeMetrics, applied_point, current_levels, empty_registry, fake_peers, run, settle,
+    };
     use crate::write::proposer::EntryWriter;
 
     /// Applies proposals to the registry, unless it has lost its quorum.
@@ -273,19 +280,19 @@ mod tests {
             Some(Vec::new())
         }
 
-        async fn leads(&self) -> bool {
+        async fn confirm_leadership(&self) -> bool {
             true
         }
     }
 
-    struct Scene {
+    struct Fixture {
         metrics: FakeMetrics,
-        view: View,
+        view: ClusterView,
         state: Arc<RegistryState>,
         applied: watch::Sender<AppliedPoint>,
         commits: Arc<AtomicBool>,
         proposed: Arc<Mutex<Vec<Event>>>,
-        shown: Arc<AtomicUsize>,
+        forced_batches: Arc<AtomicUsize>,
         leader_contact: Arc<LeaderContact>,
         clock: Arc<ClusterClock>,
         tasks: Tasks,
@@ -295,13 +302,13 @@ mod tests {
     const STATUS: KeepAliveResponse = KeepAliveResponse {
         time: 5_000_000,
         index: 3,
-        without_quorum: Duration::ZERO,
+        quorum_age: Duration::ZERO,
     };
 
-    impl Scene {
+    impl Fixture {
         /// Creates a cluster in which these members have proposed something.
-        fn new(leader: MemberId, members: &[MemberId]) -> Scene {
-            let (state, applied) = registry();
+        fn new(leader: MemberId, members: &[MemberId]) -> Fixture {
+            let (state, applied) = empty_registry();
             let fence = |member: &MemberId| MemberBatch {
                 member: *member,
                 incarnation: 1,
@@ -324,34 +331,34 @@ mod tests {
             let metrics = FakeMetrics::new(&[&[1, 2, 3]], Some(leader));
             let view = metrics.view();
             let clock = Arc::new(ClusterClock::starting_at(1_000_000));
-            let shown = Arc::<AtomicUsize>::default();
-            let count = shown.clone();
-            let liveness = Liveness {
+            let forced_batches = Arc::<AtomicUsize>::default();
+            let count = forced_batches.clone();
+            let task = KeepAliveTask {
                 view: view.clone(),
-                peers: peers(|id, request| async move {
+                peers: fake_peers(|id, request| async move {
                     assert!(id == 2 && matches!(request, Request::KeepAlive(_)));
                     Response::KeepAlive(STATUS)
                 }),
                 state: state.clone(),
-                proposer: Proposer::start(log, levels(), clock.clone(), &mut tasks),
-                show_presence: Box::new(move || {
+                proposer: Proposer::start(log, current_levels(), clock.clone(), &mut tasks),
+                force_next_batch: Box::new(move || {
                     count.fetch_add(1, Ordering::Relaxed);
                 }),
                 leader_contact: Arc::default(),
                 clock,
-                timeout: Duration::from_secs(300),
+                member_timeout: Duration::from_secs(300),
             };
-            let leader_contact = liveness.leader_contact.clone();
-            let clock = liveness.clock.clone();
-            tasks.spawn(liveness.run());
-            Scene {
+            let leader_contact = task.leader_contact.clone();
+            let clock = task.clock.clone();
+            tasks.spawn(task.run());
+            Fixture {
                 metrics,
                 view,
                 state,
                 applied,
                 commits,
                 proposed,
-                shown,
+                forced_batches,
                 leader_contact,
                 clock,
                 tasks,
@@ -359,12 +366,11 @@ mod tests {
         }
 
         /// Makes member 3 acknowledge this leader's messages from now on.
-        fn follow(&mut self) {
+        fn start_acks(&mut self) {
             let view = self.view.clone();
             self.tasks.spawn(async move {
                 loop {
-                    view.contacts()
-                        .record_accepted(3, Instant::now().into_std());
+                    view.contacts().record_ack(3, Instant::now().into_std());
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             });
@@ -390,7 +396,7 @@ mod tests {
             .collect()
     }
 
-    async fn seconds(seconds: u64) {
+    async fn advance_seconds(seconds: u64) {
         tokio::time::sleep(Duration::from_secs(seconds)).await;
         settle().await;
     }
@@ -398,107 +404,119 @@ mod tests {
     #[test]
     fn a_silent_member_is_recorded_once() {
         run(async {
-            let mut scene = Scene::new(1, &[1, 2, 3]);
-            scene.follow();
+            let mut fixture = Fixture::new(1, &[1, 2, 3]);
+            fixture.start_acks();
             for _ in 0..5 {
-                seconds(1).await;
-                scene.view.contacts().record_request(2);
+                advance_seconds(1).await;
+                fixture.view.contacts().record_request(2);
             }
-            seconds(2).await;
-            assert_eq!(scene.proposed(), []);
-            seconds(3).await;
-            let recorded = away(&scene.proposed());
+            advance_seconds(2).await;
+            assert_eq!(fixture.proposed(), []);
+            advance_seconds(3).await;
+            let recorded = away(&fixture.proposed());
             assert!(matches!(recorded[..], [(2, 3..=4)]), "{recorded:?}");
-            seconds(60).await;
-            assert_eq!(scene.proposed(), []);
-            assert!(scene.state.read(|db| db.member(2).unwrap().away.is_some()));
+            advance_seconds(60).await;
+            assert_eq!(fixture.proposed(), []);
+            assert!(
+                fixture
+                    .state
+                    .read(|db| db.member(2).unwrap().away.is_some())
+            );
         });
     }
 
     #[test]
     fn an_uncommitted_record_is_retried() {
         run(async {
-            let mut scene = Scene::new(1, &[1, 2, 3]);
-            scene.follow();
-            scene.commits.store(false, Ordering::Relaxed);
-            seconds(20).await;
-            let tried = away(&scene.proposed());
+            let mut fixture = Fixture::new(1, &[1, 2, 3]);
+            fixture.start_acks();
+            fixture.commits.store(false, Ordering::Relaxed);
+            advance_seconds(20).await;
+            let tried = away(&fixture.proposed());
             assert!((4..=6).contains(&tried.len()), "{tried:?}");
-            scene.commits.store(true, Ordering::Relaxed);
-            seconds(5).await;
-            assert!(scene.state.read(|db| db.member(2).unwrap().away.is_some()));
+            fixture.commits.store(true, Ordering::Relaxed);
+            advance_seconds(5).await;
+            assert!(
+                fixture
+                    .state
+                    .read(|db| db.member(2).unwrap().away.is_some())
+            );
         });
     }
 
     #[test]
     fn a_leader_without_a_quorum_records_no_absence() {
         run(async {
-            let mut scene = Scene::new(1, &[1, 2, 3]);
-            seconds(60).await;
-            assert_eq!(scene.proposed(), []);
+            let mut fixture = Fixture::new(1, &[1, 2, 3]);
+            advance_seconds(60).await;
+            assert_eq!(fixture.proposed(), []);
             // From then on, every member has the full timeout again.
-            scene.follow();
-            seconds(3).await;
-            assert_eq!(scene.proposed(), []);
-            seconds(3).await;
-            assert_eq!(away(&scene.proposed()).len(), 1);
+            fixture.start_acks();
+            advance_seconds(3).await;
+            assert_eq!(fixture.proposed(), []);
+            advance_seconds(3).await;
+            assert_eq!(away(&fixture.proposed()).len(), 1);
         });
     }
 
     #[test]
     fn a_follower_records_no_absence() {
         run(async {
-            let mut scene = Scene::new(2, &[1, 2, 3]);
-            scene.follow();
-            seconds(60).await;
-            assert_eq!(scene.proposed(), []);
+            let mut fixture = Fixture::new(2, &[1, 2, 3]);
+            fixture.start_acks();
+            advance_seconds(60).await;
+            assert_eq!(fixture.proposed(), []);
         });
     }
 
     #[test]
     fn removed_members_are_removed_from_the_registry() {
         run(async {
-            let mut scene = Scene::new(1, &[1, 2, 3, 12]);
-            scene.follow();
-            seconds(2).await;
-            assert_eq!(scene.proposed(), [Event::RemoveMember { member: 12 }]);
+            let mut fixture = Fixture::new(1, &[1, 2, 3, 12]);
+            fixture.start_acks();
+            advance_seconds(2).await;
+            assert_eq!(fixture.proposed(), [Event::RemoveMember { member: 12 }]);
         });
     }
 
     #[test]
     fn a_keep_alive_updates_the_clock_and_shows_whether_the_registry_is_current() {
         run(async {
-            let scene = Scene::new(2, &[1, 2, 3]);
-            seconds(2).await;
-            assert!(scene.clock.now() >= STATUS.time);
-            assert_eq!(scene.leader_contact.current(), None, "entry 3 is missing");
-            scene.applied.send_replace(applied(3));
+            let fixture = Fixture::new(2, &[1, 2, 3]);
+            advance_seconds(2).await;
+            assert!(fixture.clock.now() >= STATUS.time);
+            assert_eq!(
+                fixture.leader_contact.up_to_date_at(),
+                None,
+                "entry 3 is missing"
+            );
+            fixture.applied.send_replace(applied_point(3));
             let before = Instant::now().into_std();
-            seconds(2).await;
-            assert!(scene.leader_contact.current() > Some(before));
+            advance_seconds(2).await;
+            assert!(fixture.leader_contact.up_to_date_at() > Some(before));
         });
     }
 
     #[test]
     fn the_first_leader_is_contacted_soon() {
         run(async {
-            let scene = Scene::new(2, &[1, 2, 3]);
-            scene.metrics.lead(None);
-            seconds(2).await;
-            let before = scene.clock.now();
+            let fixture = Fixture::new(2, &[1, 2, 3]);
+            fixture.metrics.set_leader(None);
+            advance_seconds(2).await;
+            let before = fixture.clock.now();
             assert!(before < STATUS.time);
-            scene.metrics.lead(Some(2));
-            tokio::time::sleep(2 * NO_LEADER).await;
-            assert!(scene.clock.now() >= STATUS.time);
+            fixture.metrics.set_leader(Some(2));
+            tokio::time::sleep(2 * LEADER_POLL_INTERVAL).await;
+            assert!(fixture.clock.now() >= STATUS.time);
         });
     }
 
     #[test]
     fn a_member_recorded_as_away_reports_its_presence() {
         run(async {
-            let scene = Scene::new(2, &[1, 2, 3]);
-            seconds(5).await;
-            assert_eq!(scene.shown.load(Ordering::Relaxed), 0);
+            let fixture = Fixture::new(2, &[1, 2, 3]);
+            advance_seconds(5).await;
+            assert_eq!(fixture.forced_batches.load(Ordering::Relaxed), 0);
             let away = Event::Away {
                 member: 1,
                 last_heard: 0,
@@ -508,9 +526,9 @@ mod tests {
                 batches: Vec::new(),
                 leader_events: vec![away],
             };
-            scene.state.write(|db| db.apply(&entry)).unwrap();
-            seconds(2).await;
-            assert!(scene.shown.load(Ordering::Relaxed) > 0);
+            fixture.state.write(|db| db.apply(&entry)).unwrap();
+            advance_seconds(2).await;
+            assert!(fixture.forced_batches.load(Ordering::Relaxed) > 0);
         });
     }
 
@@ -518,7 +536,7 @@ mod tests {
     fn an_absence_that_nobody_recorded_is_known_when_the_member_restarts() {
         run(async {
             // Member 2 leads, so this one records nothing.
-            let scene = Scene::new(2, &[1, 2]);
+            let fixture = Fixture::new(2, &[1, 2]);
             let batch = |incarnation, sequence| MemberBatch {
                 member: 2,
                 incarnation,
@@ -527,18 +545,19 @@ mod tests {
                 events: Vec::new(),
             };
             let missed = |batch: &MemberBatch| {
-                let found =
-                    |db: &RegistrationDb| missed_absence(scene.view.contacts(), batch, db, 60_000);
-                scene.state.read(found)
+                let found = |db: &RegistrationDb| {
+                    unrecorded_absence(fixture.view.contacts(), batch, db, 60_000)
+                };
+                fixture.state.read(found)
             };
-            scene.view.contacts().record_request(2);
+            fixture.view.contacts().record_request(2);
             tokio::time::sleep(Duration::from_secs(2)).await;
-            scene.view.contacts().record_request(2);
+            fixture.view.contacts().record_request(2);
             assert_eq!(missed(&batch(2, 1)), None, "it was never away");
             tokio::time::sleep(Duration::from_secs(9)).await;
-            scene.view.contacts().record_request(2);
+            fixture.view.contacts().record_request(2);
             tokio::time::sleep(Duration::from_secs(1)).await;
-            scene.view.contacts().record_request(2);
+            fixture.view.contacts().record_request(2);
             let away = Event::Away {
                 member: 2,
                 last_heard: 50_000,
@@ -550,7 +569,7 @@ mod tests {
                 batches: Vec::new(),
                 leader_events: vec![away],
             };
-            scene.state.write(|db| db.apply(&recorded)).unwrap();
+            fixture.state.write(|db| db.apply(&recorded)).unwrap();
             assert_eq!(missed(&batch(2, 1)), None, "it is recorded");
         });
     }

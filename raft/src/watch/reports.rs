@@ -19,111 +19,119 @@ use raftlookupd_storage::registry::values::{MemberId, UnixMillis};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::change::Progress;
-use crate::cluster::levels::Levels;
-use crate::cluster::view::View;
+use crate::change::ReplicationProgress;
+use crate::cluster::levels::FeatureLevels;
+use crate::cluster::view::ClusterView;
 use crate::config::UnusableFiles;
 use crate::consensus::registry_state::RegistryState;
-use crate::health::{Alarm, CommonSetting, OtherSetting, RaisedAlarm, SILENT};
-use crate::peer::client::{ANSWER, PeerClient};
+use crate::health::{Alarm, CommonSetting, PEER_SILENCE_TIMEOUT, RaisedAlarm, SettingMismatch};
+use crate::peer::client::{PeerClient, RPC_TIMEOUT};
 use crate::peer::message::{ReportRequest, StateHashResponse};
-use crate::peer::speakers::Software;
+use crate::peer::speakers::SoftwareVersion;
 use crate::types::PeerNode;
-use crate::write::space::DiskSpace;
+use crate::write::space::ResourceLimits;
 
 /// Interval between requests to each member.
-const INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The shorter interval while the version of a member is unknown, for example after a start.
-const SOON: Duration = Duration::from_millis(500);
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a comparison waits for entries that the peer has applied. It delays the next reports.
-const CATCH_UP: Duration = Duration::from_millis(250);
+const APPLY_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Reports whether this member's writes are slow.
-pub(crate) type OwnWrites = Box<dyn Fn() -> Option<Alarm> + Send + Sync>;
+pub(crate) type SlowWritesCheck = Box<dyn Fn() -> Option<Alarm> + Send + Sync>;
 
 /// What this member reports, and what the others have last reported.
 pub(crate) struct Reports {
     /// This member's name.
     name: String,
-    space: Arc<DiskSpace>,
-    writes: OwnWrites,
+    resource_limits: Arc<ResourceLimits>,
+    slow_writes: SlowWritesCheck,
     /// Why scheduled backups fail.
-    backups: Mutex<Option<String>>,
-    files: UnusableFiles,
-    pub(crate) compared: Arc<StateReport>,
-    pub(crate) settings: SettingsReport,
+    backup_error: Mutex<Option<String>>,
+    unusable_files: UnusableFiles,
+    pub(crate) comparisons: Arc<ComparisonTracker>,
+    pub(crate) settings: SettingsComparison,
     /// Members that do not respond have no entry.
-    others: Mutex<BTreeMap<MemberId, Vec<RaisedAlarm>>>,
+    peer_alarms: Mutex<BTreeMap<MemberId, Vec<RaisedAlarm>>>,
     /// The last grace cutoff of each member. The grace period has expired for every nsqd whose last session ended up to
     /// that time.
-    returned_by: Mutex<BTreeMap<MemberId, UnixMillis>>,
+    grace_cutoffs: Mutex<BTreeMap<MemberId, UnixMillis>>,
     /// The address at which nsqds reach each member, as last reported.
     tcp_addresses: Mutex<BTreeMap<MemberId, String>>,
     /// What the leader has last reported, and when.
-    progress: Mutex<Option<(Instant, Vec<Progress>)>>,
+    leader_progress: Mutex<Option<(Instant, Vec<ReplicationProgress>)>>,
 }
 
 impl Reports {
     pub(crate) fn new(
         name: String,
-        space: Arc<DiskSpace>,
-        settings: SettingsReport,
-        writes: OwnWrites,
-        files: UnusableFiles,
+        space: Arc<ResourceLimits>,
+        settings: SettingsComparison,
+        slow_writes: SlowWritesCheck,
+        unusable_files: UnusableFiles,
     ) -> Reports {
         Reports {
             name,
-            space,
-            writes,
-            backups: Mutex::default(),
-            files,
-            compared: Arc::default(),
+            resource_limits: space,
+            slow_writes,
+            backup_error: Mutex::default(),
+            unusable_files,
+            comparisons: Arc::default(),
             settings,
-            others: Mutex::default(),
-            returned_by: Mutex::default(),
+            peer_alarms: Mutex::default(),
+            grace_cutoffs: Mutex::default(),
             tcp_addresses: Mutex::default(),
-            progress: Mutex::default(),
+            leader_progress: Mutex::default(),
         }
     }
 
     /// The progress of all members, as the leader has reported it in the last seconds.
-    pub(crate) fn progress(&self) -> Option<Vec<Progress>> {
-        let last = self.progress.lock().clone();
-        last.filter(|(at, _)| at.elapsed() < SILENT)
+    pub(crate) fn progress(&self) -> Option<Vec<ReplicationProgress>> {
+        let last = self.leader_progress.lock().clone();
+        last.filter(|(at, _)| at.elapsed() < PEER_SILENCE_TIMEOUT)
             .map(|(_, progress)| progress)
     }
 
     /// The problems of this member.
     pub(crate) fn own_alarms(&self) -> Vec<Alarm> {
         let raised = [
-            (self.space.is_memory_full(), Alarm::NoMemory),
-            (self.space.is_leader_low(), Alarm::LeaderNoSpace),
-            (self.space.state().hangs, Alarm::DiskHangs),
+            (self.resource_limits.is_memory_full(), Alarm::NoMemory),
+            (self.resource_limits.is_leader_low(), Alarm::LeaderNoSpace),
+            (
+                self.resource_limits.disk_state().is_hanging,
+                Alarm::DiskHangs,
+            ),
         ];
         let raised = raised
             .into_iter()
             .filter(|(is_raised, _)| *is_raised)
             .map(|(_, alarm)| alarm);
-        let mut raised: Vec<Alarm> = self.space.shortage().into_iter().chain(raised).collect();
-        let differing = self.compared.comparisons().differing;
+        let mut raised: Vec<Alarm> = self
+            .resource_limits
+            .low_disk_alarm()
+            .into_iter()
+            .chain(raised)
+            .collect();
+        let differing = self.comparisons.snapshot().differing_members;
         if !differing.is_empty() {
             raised.push(Alarm::StateDiffers(differing.into_values().collect()));
         }
-        let settings = self.settings.differing();
+        let settings = self.settings.all_differences();
         if !settings.is_empty() {
             raised.push(Alarm::SettingsDiffer(settings));
         }
-        raised.extend((self.writes)());
-        raised.extend(self.backups().clone().map(Alarm::BackupsFail));
-        raised.extend(self.files.alarms());
+        raised.extend((self.slow_writes)());
+        raised.extend(self.backup_error().clone().map(Alarm::BackupsFail));
+        raised.extend(self.unusable_files.alarms());
         raised
     }
 
     /// Why scheduled backups fail; `None` if they do not.
-    pub(crate) fn backups(&self) -> MutexGuard<'_, Option<String>> {
-        self.backups.lock()
+    pub(crate) fn backup_error(&self) -> MutexGuard<'_, Option<String>> {
+        self.backup_error.lock()
     }
 
     /// The alarms that this member reports to its peers. The leader reports its own disk.
@@ -142,8 +150,8 @@ impl Reports {
             .own_alarms()
             .into_iter()
             .map(|alarm| alarm.raised_by(&self.name));
-        let others = self.others.lock();
-        let mut all: Vec<_> = own.chain(others.values().flatten().cloned()).collect();
+        let peer_alarms = self.peer_alarms.lock();
+        let mut all: Vec<_> = own.chain(peer_alarms.values().flatten().cloned()).collect();
         let differ = Alarm::SettingsDiffer(Vec::new());
         let mut reported = false;
         all.retain(|alarm| alarm.kind != differ.kind() || !std::mem::replace(&mut reported, true));
@@ -152,8 +160,8 @@ impl Reports {
 
     /// Logs one line when this member's writes become slow, and one when they recover. Returns whether
     /// they are slow.
-    fn log_writes(&self, before: bool) -> bool {
-        match ((self.writes)(), before) {
+    fn log_slow_writes(&self, was_slow: bool) -> bool {
+        match ((self.slow_writes)(), was_slow) {
             (Some(slow), false) => {
                 let reason = slow.raised_by(&self.name).summary;
                 tracing::warn!(
@@ -166,31 +174,31 @@ impl Reports {
                 tracing::info!("writes are fast again");
                 false
             }
-            (_, before) => before,
+            (_, was_slow) => was_slow,
         }
     }
 
     /// Records a member's grace cutoff. A member that has just started reports none, and its previous cutoff still
     /// holds.
-    pub(crate) fn note_returned(&self, member: MemberId, by: Option<UnixMillis>) {
-        if let Some(by) = by {
-            self.returned_by.lock().insert(member, by);
+    pub(crate) fn record_grace_cutoff(&self, member: MemberId, cutoff: Option<UnixMillis>) {
+        if let Some(cutoff) = cutoff {
+            self.grace_cutoffs.lock().insert(member, cutoff);
         }
     }
 
     /// The latest grace cutoff of any member. A member that has just started cannot know by itself whether there was a
     /// quorum.
-    pub(crate) fn returned_by(&self) -> Option<UnixMillis> {
-        self.returned_by.lock().values().max().copied()
+    pub(crate) fn latest_grace_cutoff(&self) -> Option<UnixMillis> {
+        self.grace_cutoffs.lock().values().max().copied()
     }
 
     /// This member's own grace cutoff.
-    pub(crate) fn own_returned_by(&self, me: MemberId) -> Option<UnixMillis> {
-        self.returned_by.lock().get(&me).copied()
+    pub(crate) fn own_grace_cutoff(&self, me: MemberId) -> Option<UnixMillis> {
+        self.grace_cutoffs.lock().get(&me).copied()
     }
 
     /// Records where nsqds reach a member.
-    pub(crate) fn note_tcp_address(&self, member: MemberId, address: String) {
+    pub(crate) fn record_tcp_address(&self, member: MemberId, address: String) {
         if !address.is_empty() {
             self.tcp_addresses.lock().insert(member, address);
         }
@@ -203,12 +211,12 @@ impl Reports {
 
     /// Forgets what former members have reported.
     fn retain(&self, is_member: impl Fn(MemberId) -> bool) {
-        self.others.lock().retain(|id, _| is_member(*id));
-        self.returned_by.lock().retain(|id, _| is_member(*id));
+        self.peer_alarms.lock().retain(|id, _| is_member(*id));
+        self.grace_cutoffs.lock().retain(|id, _| is_member(*id));
         self.tcp_addresses.lock().retain(|id, _| is_member(*id));
-        let mut compared = self.compared.lock();
-        compared.differing.retain(|id, _| is_member(*id));
-        compared.agreeing.retain(|id| is_member(*id));
+        let mut compared = self.comparisons.lock();
+        compared.differing_members.retain(|id, _| is_member(*id));
+        compared.matching_members.retain(|id| is_member(*id));
         drop(compared);
         self.settings.retain(is_member);
     }
@@ -216,42 +224,42 @@ impl Reports {
 
 /// Polls the other members for their reports.
 #[derive(Clone)]
-pub(crate) struct ReportCollection {
-    pub(crate) levels: Levels,
+pub(crate) struct ReportCollector {
+    pub(crate) feature_levels: FeatureLevels,
     pub(crate) peers: PeerClient,
     pub(crate) state: Arc<RegistryState>,
     pub(crate) reports: Arc<Reports>,
 }
 
-impl ReportCollection {
+impl ReportCollector {
     /// Runs for as long as the member does.
     pub(crate) async fn run(self) {
         let mut slow = false;
         loop {
-            slow = self.reports.log_writes(slow);
+            slow = self.reports.log_slow_writes(slow);
             self.collect().await;
-            tokio::time::sleep(if self.levels.are_known() {
-                INTERVAL
+            tokio::time::sleep(if self.feature_levels.are_all_known() {
+                POLL_INTERVAL
             } else {
-                SOON
+                FAST_POLL_INTERVAL
             })
             .await;
         }
     }
 
     async fn collect(&self) {
-        let mut members = self.levels.view.nodes();
-        let me = self.levels.view.me();
+        let mut members = self.feature_levels.view.nodes();
+        let me = self.feature_levels.view.own_id();
         members.remove(&me);
         self.reports
             .retain(|id| id == me || members.contains_key(&id));
         // Poll concurrently, since some members may not respond.
-        let mut asked = JoinSet::new();
+        let mut requests = JoinSet::new();
         for (id, node) in members {
-            let collection = self.clone();
-            asked.spawn(async move { collection.note(id, &node).await });
+            let collector = self.clone();
+            requests.spawn(async move { collector.fetch_report(id, &node).await });
         }
-        while asked.join_next().await.is_some() {
+        while requests.join_next().await.is_some() {
             self.fence_if_diverged();
         }
         // The last member that differed may have been removed.
@@ -259,44 +267,44 @@ impl ReportCollection {
     }
 
     pub(super) fn fence_if_diverged(&self) {
-        let compared = &self.reports.compared;
-        compared.fence_if_diverged(&self.state, &self.levels.view);
+        let compared = &self.reports.comparisons;
+        compared.fence_if_diverged(&self.state, &self.feature_levels.view);
     }
 
-    async fn note(&self, id: MemberId, node: &PeerNode) {
+    async fn fetch_report(&self, id: MemberId, node: &PeerNode) {
         // Members that this one has not met are polled too. The handshake reveals their version, or why they reject
         // this member.
-        let Ok(report) = self.peers.call(id, node, ReportRequest, ANSWER).await else {
-            self.reports.others.lock().remove(&id);
+        let Ok(report) = self.peers.call(id, node, ReportRequest, RPC_TIMEOUT).await else {
+            self.reports.peer_alarms.lock().remove(&id);
             return;
         };
         self.reports
             .settings
             .compare(id, &node.name, &report.settings);
-        self.reports.note_returned(id, report.returned_by);
-        self.reports.note_tcp_address(id, report.tcp_address);
-        self.reports.others.lock().insert(id, report.alarms);
+        self.reports.record_grace_cutoff(id, report.grace_cutoff);
+        self.reports.record_tcp_address(id, report.tcp_address);
+        self.reports.peer_alarms.lock().insert(id, report.alarms);
         // A former leader may not know yet that it was replaced.
-        let leader = self.levels.view.other_leader();
+        let leader = self.feature_levels.view.remote_leader();
         if let Some(progress) = report.progress
             && leader.is_some_and(|(leader, _)| leader == id)
         {
-            *self.reports.progress.lock() = Some((Instant::now(), progress));
+            *self.reports.leader_progress.lock() = Some((Instant::now(), progress));
         }
         if let Some(theirs) = report.state
             && !self.has_other_version(id)
         {
-            self.compare(id, node, theirs, CATCH_UP).await;
+            self.compare(id, node, theirs, APPLY_TIMEOUT).await;
         }
     }
 
     /// Whether a peer runs another version, which may encode rows differently and so have another hash. The version of
     /// each peer that has responded is known.
     pub(super) fn has_other_version(&self, id: MemberId) -> bool {
-        self.levels
-            .software()
+        self.feature_levels
+            .software_versions()
             .get(&id)
-            .is_some_and(|its| *its != Software::own())
+            .is_some_and(|version| *version != SoftwareVersion::own())
     }
 
     /// Compares the registry with a peer's, and records the result. Returns whether they are known to be the same.
@@ -309,7 +317,13 @@ impl ReportCollection {
     ) -> bool {
         // The peer may be ahead. If it stays so, there is nothing to compare.
         let _ = tokio::time::timeout(timeout, self.state.wait_applied(theirs.index)).await;
-        judge(&self.state, &self.reports.compared, id, &node.name, theirs)
+        record_comparison(
+            &self.state,
+            &self.reports.comparisons,
+            id,
+            &node.name,
+            theirs,
+        )
     }
 }
 
@@ -317,28 +331,28 @@ impl ReportCollection {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StateComparisons {
     /// Comparisons that found the same registry.
-    pub same: u64,
+    pub matches: u64,
     /// Comparisons that found a difference.
-    pub different: u64,
+    pub mismatches: u64,
     /// The names of members that differed in their latest comparison.
-    pub differing: BTreeMap<MemberId, String>,
+    pub differing_members: BTreeMap<MemberId, String>,
     /// The members that had the same registry in their latest comparison.
-    agreeing: BTreeSet<MemberId>,
+    matching_members: BTreeSet<MemberId>,
     /// The last leader that has committed another history. This member may be unable to follow it.
     forked_leader: Option<MemberId>,
 }
 
 impl StateComparisons {
     /// Counts a comparison. Returns whether the result for this member has changed.
-    fn note(&mut self, id: MemberId, name: &str, agrees: bool) -> bool {
-        if agrees {
-            self.same += 1;
-            self.agreeing.insert(id);
-            self.differing.remove(&id).is_some()
+    fn record(&mut self, id: MemberId, name: &str, is_match: bool) -> bool {
+        if is_match {
+            self.matches += 1;
+            self.matching_members.insert(id);
+            self.differing_members.remove(&id).is_some()
         } else {
-            self.different += 1;
-            self.agreeing.remove(&id);
-            self.differing.insert(id, name.into()).is_none()
+            self.mismatches += 1;
+            self.matching_members.remove(&id);
+            self.differing_members.insert(id, name.into()).is_none()
         }
     }
 }
@@ -346,33 +360,33 @@ impl StateComparisons {
 /// Whether this member must stop serving linearizable reads. That is the case if so many voters differ from it that no
 /// majority can have its registry, or if the leader differs and no majority is known to have this member's registry.
 /// The second rule decides while members are down.
-fn is_diverged(comparisons: &StateComparisons, view: &View) -> bool {
-    let differs = |id: &MemberId| comparisons.differing.contains_key(id);
-    if comparisons.differing.is_empty() {
+fn is_diverged(comparisons: &StateComparisons, view: &ClusterView) -> bool {
+    let differs = |id: &MemberId| comparisons.differing_members.contains_key(id);
+    if comparisons.differing_members.is_empty() {
         return false;
     }
     let mut same = view.voters();
     same.retain(|id| !differs(id));
     let leaders = [view.leader(), comparisons.forked_leader];
     if leaders.iter().flatten().any(differs) {
-        same.retain(|id| *id == view.me() || comparisons.agreeing.contains(id));
+        same.retain(|id| *id == view.own_id() || comparisons.matching_members.contains(id));
     }
     !view.is_quorum(&same)
 }
 
 /// Shares the results of the comparisons with elections, metrics and health.
 #[derive(Debug, Default)]
-pub(crate) struct StateReport(Mutex<StateComparisons>);
+pub(crate) struct ComparisonTracker(Mutex<StateComparisons>);
 
-impl StateReport {
-    pub(crate) fn comparisons(&self) -> StateComparisons {
+impl ComparisonTracker {
+    pub(crate) fn snapshot(&self) -> StateComparisons {
         self.lock().clone()
     }
 
     /// Whether a peer had another registry in its latest comparison. Two such members do not elect each other: the winner
     /// would append entries of its own history to the other's log.
     pub(crate) fn differs(&self, id: MemberId) -> bool {
-        self.lock().differing.contains_key(&id)
+        self.lock().differing_members.contains_key(&id)
     }
 
     /// Records that a peer has committed different entries than this member has applied. The hashes of two such members
@@ -382,7 +396,7 @@ impl StateReport {
         if has_quorum {
             comparisons.forked_leader = Some(id);
         }
-        let is_new = comparisons.note(id, peer, false);
+        let is_new = comparisons.record(id, peer, false);
         drop(comparisons);
         if is_new {
             tracing::error!(
@@ -394,7 +408,7 @@ impl StateReport {
     }
 
     /// Marks the registry as diverged, or no longer diverged, according to the comparisons.
-    pub(crate) fn fence_if_diverged(&self, state: &RegistryState, view: &View) {
+    pub(crate) fn fence_if_diverged(&self, state: &RegistryState, view: &ClusterView) {
         let diverged = is_diverged(&self.lock(), view);
         if !state.set_diverged(diverged) {
             return;
@@ -416,19 +430,19 @@ impl StateReport {
 
 /// Records whether a peer has the same registry, unless the two members are too far apart to tell. Returns whether the
 /// registries are known to match.
-fn judge(
+fn record_comparison(
     state: &RegistryState,
-    report: &StateReport,
+    report: &ComparisonTracker,
     id: MemberId,
     peer: &str,
     theirs: StateHashResponse,
 ) -> bool {
     let StateHashResponse { index, state_hash } = theirs;
-    let Some(agrees) = state.agrees(index, state_hash) else {
+    let Some(is_match) = state.matches_hash(index, state_hash) else {
         return false;
     };
-    let changed = report.lock().note(id, peer, agrees);
-    if changed && agrees {
+    let changed = report.lock().record(id, peer, is_match);
+    if changed && is_match {
         tracing::info!(peer, index, "a peer has the same registry again");
     } else if changed {
         tracing::error!(
@@ -438,27 +452,27 @@ fn judge(
              all members, and replace the member that differs from the others"
         );
     }
-    agrees
+    is_match
 }
 
 /// The settings of this member, and how those of the other members differ.
 #[derive(Debug)]
-pub(crate) struct SettingsReport {
+pub(crate) struct SettingsComparison {
     own: Vec<CommonSetting>,
     /// This member's security settings. A difference in these is no alarm, so the caller of the crate compares them.
     security: Mutex<Vec<CommonSetting>>,
     /// All settings that the other members have last reported.
     reported: Mutex<BTreeMap<MemberId, (String, Vec<CommonSetting>)>>,
-    others: Mutex<BTreeMap<MemberId, Vec<OtherSetting>>>,
+    differences: Mutex<BTreeMap<MemberId, Vec<SettingMismatch>>>,
 }
 
-impl SettingsReport {
-    pub(crate) fn new(own: Vec<CommonSetting>) -> SettingsReport {
-        SettingsReport {
+impl SettingsComparison {
+    pub(crate) fn new(own: Vec<CommonSetting>) -> SettingsComparison {
+        SettingsComparison {
             own,
             security: Mutex::default(),
             reported: Mutex::default(),
-            others: Mutex::default(),
+            differences: Mutex::default(),
         }
     }
 
@@ -478,8 +492,13 @@ impl SettingsReport {
     }
 
     /// The values of other members that differ from this member's.
-    pub(crate) fn differing(&self) -> Vec<OtherSetting> {
-        self.others.lock().values().flatten().cloned().collect()
+    pub(crate) fn all_differences(&self) -> Vec<SettingMismatch> {
+        self.differences
+            .lock()
+            .values()
+            .flatten()
+            .cloned()
+            .collect()
     }
 
     /// Compares the settings of a member, and logs what has changed. Either may have settings that the
@@ -490,24 +509,30 @@ impl SettingsReport {
             let their = theirs.iter().find(|their| their.flag == own.flag)?;
             Some((own, their))
         });
-        let differing: Vec<OtherSetting> = both
+        let differing: Vec<SettingMismatch> = both
             .filter(|(own, their)| own.value != their.value)
-            .map(|(own, their)| OtherSetting {
+            .map(|(own, their)| SettingMismatch {
                 flag: own.flag.clone(),
-                own: own.value.clone(),
+                own_value: own.value.clone(),
                 peer: peer.into(),
-                its: their.value.clone(),
+                peer_value: their.value.clone(),
             })
             .collect();
-        let mut others = self.others.lock();
-        let before = others.remove(&id).unwrap_or_default();
-        for OtherSetting { flag, own, its, .. } in &differing {
+        let mut differences = self.differences.lock();
+        let before = differences.remove(&id).unwrap_or_default();
+        for SettingMismatch {
+            flag,
+            own_value: own,
+            peer_value,
+            ..
+        } in &differing
+        {
             if !before.iter().any(|known| known.flag == *flag) {
                 tracing::warn!(
                     peer,
                     flag,
                     own,
-                    its,
+                    its = peer_value,
                     "a setting that must be the same at all members differs: correct it, and restart that member"
                 );
             }
@@ -515,12 +540,12 @@ impl SettingsReport {
         if differing.is_empty() && !before.is_empty() {
             tracing::info!(peer, "a peer has the same settings again");
         }
-        others.insert(id, differing);
+        differences.insert(id, differing);
     }
 
     /// Forgets members that are no longer in the cluster.
     pub(crate) fn retain(&self, is_member: impl Fn(MemberId) -> bool) {
-        self.others.lock().retain(|id, _| is_member(*id));
+        self.differences.lock().retain(|id, _| is_member(*id));
         self.reported().retain(|id, _| is_member(*id));
     }
 }
@@ -536,26 +561,32 @@ mod tests {
     use crate::consensus::registry_state::AppliedPoint;
     use crate::peer::message::MemberReport;
     use crate::peer::message::{RemoteError, Response};
-    use crate::testing::{FakeMetrics, levels, peers, registry, run};
+    use crate::testing::{FakeMetrics, current_levels, empty_registry, fake_peers, run};
     use crate::types::{LeaderId, LogId};
 
-    const PROGRESS: [Progress; 1] = [Progress {
+    const PROGRESS: [ReplicationProgress; 1] = [ReplicationProgress {
         id: 3,
         lag: Some(9),
-        heard: None,
+        since_last_ack: None,
     }];
 
     #[test]
     fn a_difference_of_settings_is_shown_once() {
-        let folder = tempfile::tempdir().unwrap();
-        let space = Arc::new(DiskSpace::new(folder.path().into(), Some(0), Some(0)));
-        let settings = SettingsReport::new(Vec::new());
-        let files = UnusableFiles::default();
-        let reports = Reports::new("m1".into(), space, settings, Box::new(|| None), files);
+        let dir = tempfile::tempdir().unwrap();
+        let space = Arc::new(ResourceLimits::new(dir.path().into(), Some(0), Some(0)));
+        let settings = SettingsComparison::new(Vec::new());
+        let unusable_files = UnusableFiles::default();
+        let reports = Reports::new(
+            "m1".into(),
+            space,
+            settings,
+            Box::new(|| None),
+            unusable_files,
+        );
         let differ = Alarm::SettingsDiffer(Vec::new());
         for (id, name) in [(2, "m2"), (3, "m3")] {
             let raised = [&differ, &Alarm::NoMemory].map(|alarm| alarm.raised_by(name));
-            reports.others.lock().insert(id, raised.into());
+            reports.peer_alarms.lock().insert(id, raised.into());
         }
         let shown: Vec<_> = reports
             .all_alarms()
@@ -576,9 +607,9 @@ mod tests {
     #[test]
     fn reports_of_others_last_while_they_are_repeated() {
         run(async {
-            let answers = Arc::new(AtomicU8::new(0));
-            let answer = answers.clone();
-            let peers = peers(move |id, _| {
+            let responses = Arc::new(AtomicU8::new(0));
+            let response = responses.clone();
+            let peers = fake_peers(move |id, _| {
                 let report = |alarms| {
                     Response::Report(MemberReport {
                         alarms,
@@ -586,52 +617,52 @@ mod tests {
                         ..MemberReport::default()
                     })
                 };
-                let answer = answer.load(Ordering::Relaxed);
-                std::future::ready(match answer {
+                let response = response.load(Ordering::Relaxed);
+                std::future::ready(match response {
                     // It has not met this member yet.
                     0 if id == 3 => report(vec![Alarm::NoMemory.raised_by("m3")]),
                     0 | 1 => report(Vec::new()),
                     _ => Response::Error(RemoteError::Loading),
                 })
             });
-            let levels = Levels {
+            let feature_levels = FeatureLevels {
                 view: FakeMetrics::new(&[&[1, 2, 3]], Some(2)).view(),
-                ..levels()
+                ..current_levels()
             };
-            let folder = tempfile::tempdir().unwrap();
-            let space = Arc::new(DiskSpace::new(folder.path().into(), Some(0), Some(0)));
-            let settings = SettingsReport::new(Vec::new());
-            let files = UnusableFiles::default();
+            let dir = tempfile::tempdir().unwrap();
+            let space = Arc::new(ResourceLimits::new(dir.path().into(), Some(0), Some(0)));
+            let settings = SettingsComparison::new(Vec::new());
+            let unusable_files = UnusableFiles::default();
             let reports = Reports::new(
                 "m1".into(),
                 space.clone(),
                 settings,
                 Box::new(|| None),
-                files,
+                unusable_files,
             );
             let reports = Arc::new(reports);
-            let collection = ReportCollection {
-                levels,
+            let collector = ReportCollector {
+                feature_levels,
                 peers,
-                state: registry().0,
+                state: empty_registry().0,
                 reports: reports.clone(),
             };
             assert_eq!(reports.progress(), None);
-            for (answer, expected) in [(0, 1), (1, 0), (0, 1), (2, 0)] {
-                answers.store(answer, Ordering::Relaxed);
-                collection.collect().await;
-                assert_eq!(reports.all_alarms().len(), expected, "answer {answer}");
+            for (response, expected) in [(0, 1), (1, 0), (0, 1), (2, 0)] {
+                responses.store(response, Ordering::Relaxed);
+                collector.collect().await;
+                assert_eq!(reports.all_alarms().len(), expected, "answer {response}");
             }
             assert_eq!(reports.progress(), Some(PROGRESS.into()));
-            tokio::time::sleep(SILENT).await;
+            tokio::time::sleep(PEER_SILENCE_TIMEOUT).await;
             assert_eq!(reports.progress(), None, "the leader no longer reports it");
-            space.note_leader(true);
+            space.set_leader_low(true);
             assert_eq!(reports.all_alarms().len(), 1);
             assert!(
                 reports.alarms_for_peers().is_empty(),
                 "the leader reports it"
             );
-            space.note_stuck(true);
+            space.set_sync_hanging(true);
             let summaries = reports
                 .alarms_for_peers()
                 .into_iter()
@@ -661,7 +692,7 @@ mod tests {
         for (voters, leader, agreeing, differing, expected) in rows {
             let mut comparisons = StateComparisons::default();
             for id in agreeing.iter().chain(differing) {
-                comparisons.note(*id, "", agreeing.contains(id));
+                comparisons.record(*id, "", agreeing.contains(id));
             }
             let view = FakeMetrics::new(&[voters], Some(leader)).view();
             assert_eq!(
@@ -675,7 +706,7 @@ mod tests {
     #[test]
     fn a_member_is_fenced_by_a_leader_that_it_cannot_follow() {
         let view = FakeMetrics::new(&[&[1, 2, 3]], None).view();
-        let report = StateReport::default();
+        let report = ComparisonTracker::default();
         let is_fenced = || is_diverged(&report.lock(), &view);
         report.record_fork(2, "m2", false);
         assert!(
@@ -684,34 +715,34 @@ mod tests {
         );
         report.record_fork(2, "m2", true);
         assert!(is_fenced());
-        report.lock().note(3, "m3", true);
+        report.lock().record(3, "m3", true);
         assert!(!is_fenced(), "a majority has this member's registry");
     }
 
     #[test]
     fn a_peer_that_differs_is_named_until_it_agrees() {
-        let (_applied, its_end) = watch::channel(AppliedPoint::default());
-        let state = RegistryState::new(RegistrationDb::new(), its_end);
-        let report = StateReport::default();
+        let (_applied, applied_receiver) = watch::channel(AppliedPoint::default());
+        let state = RegistryState::new(RegistrationDb::new(), applied_receiver);
+        let report = ComparisonTracker::default();
         for index in 1..=9 {
-            state.note(AppliedPoint {
+            state.record_hash(AppliedPoint {
                 log_id: Some(LogId::new(LeaderId::new(1, 1), index)),
                 state_hash: 70 + u128::from(index),
             });
         }
         let compare = |index, state_hash| {
-            judge(
+            record_comparison(
                 &state,
                 &report,
                 2,
                 "b",
                 StateHashResponse { index, state_hash },
             );
-            let seen = report.comparisons();
+            let seen = report.snapshot();
             (
-                seen.same,
-                seen.different,
-                seen.differing.into_values().collect(),
+                seen.matches,
+                seen.mismatches,
+                seen.differing_members.into_values().collect(),
             )
         };
         let (nobody, b) = (Vec::<String>::new(), vec!["b".to_string()]);
@@ -735,24 +766,24 @@ mod tests {
     #[test]
     fn other_values_are_reported_until_they_are_corrected() {
         let report =
-            SettingsReport::new(settings(&[("--a", "1s"), ("--b", "2s"), ("--own", "3s")]));
+            SettingsComparison::new(settings(&[("--a", "1s"), ("--b", "2s"), ("--own", "3s")]));
         report.compare(
             2,
             "m2",
             &settings(&[("--a", "1s"), ("--b", "5s"), ("--new", "1s")]),
         );
         report.compare(3, "m3", &settings(&[("--a", "1s"), ("--b", "2s")]));
-        let expected = OtherSetting {
+        let expected = SettingMismatch {
             flag: "--b".into(),
-            own: "2s".into(),
+            own_value: "2s".into(),
             peer: "m2".into(),
-            its: "5s".into(),
+            peer_value: "5s".into(),
         };
-        assert_eq!(report.differing(), [expected]);
+        assert_eq!(report.all_differences(), [expected]);
         report.compare(2, "m2", &settings(&[("--a", "1s"), ("--b", "2s")]));
-        assert_eq!(report.differing(), []);
+        assert_eq!(report.all_differences(), []);
         report.compare(2, "m2", &settings(&[("--a", "9s")]));
         report.retain(|id| id != 2);
-        assert_eq!(report.differing(), []);
+        assert_eq!(report.all_differences(), []);
     }
 }

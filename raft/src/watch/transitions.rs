@@ -6,54 +6,54 @@ use std::time::{Duration, Instant};
 use openraft::error::Fatal;
 use raftlookupd_storage::registry::values::MemberId;
 
-use crate::cluster::view::View;
-use crate::error::{Ending, Failure, innermost};
+use crate::cluster::view::ClusterView;
+use crate::error::{FatalError, FatalSender, root_cause};
 use crate::types::{PeerNode, Raft};
 
 #[derive(PartialEq, Eq)]
 struct LoggedState {
     leader: Option<MemberId>,
-    quorum: bool,
+    has_quorum: bool,
     members: BTreeSet<MemberId>,
     voters: BTreeSet<MemberId>,
 }
 
 /// Logs changes until Raft stops.
 pub(crate) async fn log_transitions(
-    view: View,
+    view: ClusterView,
     raft: Raft,
     election_timeout: Duration,
-    failure: Failure,
+    fatal_sender: FatalSender,
 ) {
-    let mut watched = raft.server_metrics();
-    let mut seen = LoggedState {
+    let mut metrics = raft.server_metrics();
+    let mut logged = LoggedState {
         leader: None,
-        quorum: true,
+        has_quorum: true,
         members: BTreeSet::new(),
         voters: BTreeSet::new(),
     };
-    let mut led_since = Instant::now();
+    let mut leader_since = Instant::now();
     let mut warn_at = None;
     loop {
-        watched.mark_unchanged();
+        metrics.mark_unchanged();
         let leader = view.leader();
-        if leader != seen.leader {
-            led_since = Instant::now();
+        if leader != logged.leader {
+            leader_since = Instant::now();
             // A planned leadership transfer has no leader either, for a few milliseconds.
-            warn_at = leader.is_none().then(|| led_since + election_timeout);
+            warn_at = leader.is_none().then(|| leader_since + election_timeout);
         }
         if warn_at.take_if(|at| *at <= Instant::now()).is_some() {
             tracing::warn!(term = view.term(), "no leader is known");
         }
         let nodes = view.nodes();
-        let now = observe(&view, leader, nodes.keys(), led_since);
-        log_changes(&view, &nodes, &seen, &now);
-        seen = now;
+        let now = observe(&view, leader, nodes.keys(), leader_since);
+        log_changes(&view, &nodes, &logged, &now);
+        logged = now;
         // The time since the last quorum grows without a change in the metrics.
-        match tokio::time::timeout(election_timeout, watched.changed()).await {
+        match tokio::time::timeout(election_timeout, metrics.changed()).await {
             Ok(Ok(())) | Err(_) => {}
             Ok(Err(_)) => {
-                failure.send_replace(Some(reason(&raft)));
+                fatal_sender.send_replace(Some(fatal_error_of(&raft)));
                 return;
             }
         }
@@ -61,33 +61,33 @@ pub(crate) async fn log_transitions(
 }
 
 /// The reason why openraft's core has ended.
-fn reason(raft: &Raft) -> Ending {
+fn fatal_error_of(raft: &Raft) -> FatalError {
     match &raft.metrics().borrow().running_state {
-        Err(Fatal::StorageError(error)) => Ending::Storage(innermost(error).to_string()),
-        Err(Fatal::Panicked) => Ending::Other("raft's core panicked".into()),
-        Err(Fatal::Stopped) => Ending::Other("raft was stopped".into()),
-        Ok(()) => Ending::Other("raft's core has stopped".into()),
+        Err(Fatal::StorageError(error)) => FatalError::Storage(root_cause(error).to_string()),
+        Err(Fatal::Panicked) => FatalError::Other("raft's core panicked".into()),
+        Err(Fatal::Stopped) => FatalError::Other("raft was stopped".into()),
+        Ok(()) => FatalError::Other("raft's core has stopped".into()),
     }
 }
 
 fn observe<'a>(
-    view: &View,
+    view: &ClusterView,
     leader: Option<MemberId>,
     members: impl Iterator<Item = &'a MemberId>,
-    led_since: Instant,
+    leader_since: Instant,
 ) -> LoggedState {
     // A newly elected leader still has the time of its previous leadership.
-    let age = view.quorum_age().map(|age| age.min(led_since.elapsed()));
+    let age = view.quorum_age().map(|age| age.min(leader_since.elapsed()));
     LoggedState {
         leader,
-        quorum: !view.leads() || age.is_none_or(|age| age < view.lost_after()),
+        has_quorum: !view.is_leader() || age.is_none_or(|age| age < view.leader_loss_timeout()),
         members: members.copied().collect(),
-        voters: view.settled_voters(),
+        voters: view.stable_voters(),
     }
 }
 
 fn log_changes(
-    view: &View,
+    view: &ClusterView,
     nodes: &BTreeMap<MemberId, PeerNode>,
     before: &LoggedState,
     now: &LoggedState,
@@ -95,10 +95,10 @@ fn log_changes(
     let term = view.term();
     if now.leader != before.leader {
         if now.leader.is_some() {
-            view.note_leader_change();
+            view.record_leader_change();
         }
         match now.leader {
-            Some(leader) if leader == view.me() => {
+            Some(leader) if leader == view.own_id() => {
                 tracing::info!(term, "this member is now the leader")
             }
             Some(leader) => {
@@ -111,7 +111,7 @@ fn log_changes(
             None => tracing::info!(term, "waiting for an election"),
         }
     }
-    match (before.quorum, now.quorum) {
+    match (before.has_quorum, now.has_quorum) {
         (true, false) => tracing::warn!("quorum lost: the other members do not respond"),
         (false, true) => tracing::info!("quorum regained"),
         _ => {}

@@ -22,10 +22,10 @@ use std::time::Duration;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::task::JoinSet;
 
-use crate::peer::client::ANSWER;
+use crate::peer::client::RPC_TIMEOUT;
 use crate::peer::message::StateHashRequest;
-use crate::read::barrier::Rounds;
-use crate::watch::reports::ReportCollection;
+use crate::read::barrier::FetchReadIndex;
+use crate::watch::reports::ReportCollector;
 
 /// Pause before a peer is asked for the second time. It usually lacks only the announcement of the last commit.
 const MIN_BACKOFF: Duration = Duration::from_millis(5);
@@ -37,28 +37,28 @@ const MAX_BACKOFF: Duration = Duration::from_millis(250);
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Verifies the registry of one member.
-pub(crate) struct Verification<R> {
-    pub(crate) collection: ReportCollection,
-    pub(crate) rounds: R,
+pub(crate) struct StateVerification<R> {
+    pub(crate) collector: ReportCollector,
+    pub(crate) read_index_client: R,
     /// Returns the index of the last entry in the log; 0 if there is none.
     pub(crate) last_index: Box<dyn Fn() -> u64 + Send + Sync>,
 }
 
-impl<R: Rounds> Verification<R> {
+impl<R: FetchReadIndex> StateVerification<R> {
     /// Returns when the registry is verified.
     pub(crate) async fn run(self) {
-        let found = (self.last_index)();
-        if found == 0 {
+        let initial_last_index = (self.last_index)();
+        if initial_last_index == 0 {
             return;
         }
         let this = Arc::new(self);
-        let view = &this.collection.levels.view;
-        let (mut comparisons, mut asked) = (JoinSet::new(), BTreeSet::new());
-        let mut agreeing = BTreeSet::from([view.me()]);
-        while !view.is_quorum(&agreeing) {
+        let view = &this.collector.feature_levels.view;
+        let (mut comparisons, mut compared_peers) = (JoinSet::new(), BTreeSet::new());
+        let mut matching = BTreeSet::from([view.own_id()]);
+        while !view.is_quorum(&matching) {
             for (id, _) in view.other_voters() {
-                if asked.insert(id) {
-                    comparisons.spawn(this.clone().wait_for_agreement(id, found));
+                if compared_peers.insert(id) {
+                    comparisons.spawn(this.clone().wait_for_match(id, initial_last_index));
                 }
             }
             // Raft publishes the voters only once it runs.
@@ -68,9 +68,9 @@ impl<R: Rounds> Verification<R> {
                 MAX_BACKOFF
             };
             tokio::select! {
-                Some(Ok(id)) = comparisons.join_next() => agreeing.extend(id),
+                Some(Ok(id)) = comparisons.join_next() => matching.extend(id),
                 () = tokio::time::sleep(pause) => {
-                    if this.verified_leader().await.is_some_and(|id| agreeing.contains(&id)) {
+                    if this.verified_leader().await.is_some_and(|id| matching.contains(&id)) {
                         return;
                     }
                 }
@@ -78,33 +78,37 @@ impl<R: Rounds> Verification<R> {
         }
     }
 
-    /// Returns the peer once it has the same registry; `None` if it is no longer a member. `found` is the last index of
+    /// Returns the peer once it has the same registry; `None` if it is no longer a member. `initial_last_index` is the last index of
     /// the log at the start.
-    async fn wait_for_agreement(self: Arc<Self>, id: MemberId, found: u64) -> Option<MemberId> {
-        let collection = &self.collection;
-        let view = &collection.levels.view;
+    async fn wait_for_match(
+        self: Arc<Self>,
+        id: MemberId,
+        initial_last_index: u64,
+    ) -> Option<MemberId> {
+        let collector = &self.collector;
+        let view = &collector.feature_levels.view;
         let mut backoff = MIN_BACKOFF;
         loop {
             let (node, leader) = (view.node(id)?, view.leader());
-            if let Ok(theirs) = collection
+            if let Ok(theirs) = collector
                 .peers
-                .call(id, &node, StateHashRequest, ANSWER)
+                .call(id, &node, StateHashRequest, RPC_TIMEOUT)
                 .await
             {
-                if collection.has_other_version(id) {
+                if collector.has_other_version(id) {
                     return Some(id);
                 }
-                let agrees = collection.compare(id, &node, theirs, APPLY_TIMEOUT).await;
-                collection.fence_if_diverged();
+                let is_match = collector.compare(id, &node, theirs, APPLY_TIMEOUT).await;
+                collector.fence_if_diverged();
                 // Histories are equal up to their fork. Entries that a leader has replaced no longer count.
-                if agrees && theirs.index >= found.min((self.last_index)()) {
+                if is_match && theirs.index >= initial_last_index.min((self.last_index)()) {
                     return Some(id);
                 }
             } else {
                 backoff = MAX_BACKOFF;
             }
             if view.leader() == leader {
-                view.leader_changed(backoff).await;
+                view.wait_for_leader_change(backoff).await;
             }
             backoff = if view.leader() == leader {
                 (2 * backoff).min(MAX_BACKOFF)
@@ -116,18 +120,18 @@ impl<R: Rounds> Verification<R> {
 
     /// The leader, if it is another member and provides a read index, which shows that its own registry is verified.
     async fn verified_leader(&self) -> Option<MemberId> {
-        let collection = &self.collection;
-        let view = &collection.levels.view;
-        let (leader, node) = view.other_leader()?;
-        let applied = collection.state.applied();
-        let index = self.rounds.index().await?;
+        let collector = &self.collector;
+        let view = &collector.feature_levels.view;
+        let (leader, node) = view.remote_leader()?;
+        let applied = collector.state.applied_index();
+        let index = self.read_index_client.fetch_read_index().await?;
         if view.leader() != Some(leader) {
             return None;
         }
         if index < applied {
-            let compared = &collection.reports.compared;
+            let compared = &collector.reports.comparisons;
             compared.record_fork(leader, &node.name, true);
-            collection.fence_if_diverged();
+            collector.fence_if_diverged();
             return None;
         }
         Some(leader)
@@ -139,19 +143,21 @@ mod tests {
     //! Tests member 1, which has started with ten entries and follows member 2, in virtual time.
 
     use super::*;
-    use crate::cluster::levels::Levels;
+    use crate::cluster::levels::FeatureLevels;
     use crate::config::UnusableFiles;
     use crate::consensus::registry_state::AppliedPoint;
     use crate::peer::message::{RemoteError, Response, StateHashResponse};
-    use crate::testing::{FakeMetrics, applied, levels, peers, registry, run};
-    use crate::watch::reports::{Reports, SettingsReport};
-    use crate::write::space::DiskSpace;
+    use crate::testing::{
+        FakeMetrics, applied_point, current_levels, empty_registry, fake_peers, run,
+    };
+    use crate::watch::reports::{Reports, SettingsComparison};
+    use crate::write::space::ResourceLimits;
 
     /// A leader that provides this read index.
-    struct Leader(Option<u64>);
+    struct FakeLeader(Option<u64>);
 
-    impl Rounds for Leader {
-        async fn index(&self) -> Option<u64> {
+    impl FetchReadIndex for FakeLeader {
+        async fn fetch_read_index(&self) -> Option<u64> {
             self.0
         }
     }
@@ -167,16 +173,16 @@ mod tests {
     type Peers = &'static [Option<(u64, u128)>];
 
     async fn verify(others: Peers, read_index: Option<u64>) -> Outcome {
-        let (state, progress) = registry();
+        let (state, progress) = empty_registry();
         for index in 5..=10 {
             let point = AppliedPoint {
                 state_hash: index.into(),
-                ..applied(index)
+                ..applied_point(index)
             };
-            state.note(point);
+            state.record_hash(point);
             progress.send_replace(point);
         }
-        let peers = peers(move |id, _| async move {
+        let peers = fake_peers(move |id, _| async move {
             match others[id as usize - 2] {
                 Some((index, state_hash)) => {
                     Response::StateHash(StateHashResponse { index, state_hash })
@@ -188,22 +194,22 @@ mod tests {
         let metrics = FakeMetrics::new(&[&voters], Some(2));
         let reports = Reports::new(
             "m1".into(),
-            Arc::new(DiskSpace::new(std::env::temp_dir(), Some(0), Some(0))),
-            SettingsReport::new(Vec::new()),
+            Arc::new(ResourceLimits::new(std::env::temp_dir(), Some(0), Some(0))),
+            SettingsComparison::new(Vec::new()),
             Box::new(|| None),
             UnusableFiles::default(),
         );
-        let verification = Verification {
-            collection: ReportCollection {
-                levels: Levels {
+        let verification = StateVerification {
+            collector: ReportCollector {
+                feature_levels: FeatureLevels {
                     view: metrics.view(),
-                    ..levels()
+                    ..current_levels()
                 },
                 peers,
                 state: state.clone(),
                 reports: Arc::new(reports),
             },
-            rounds: Leader(read_index),
+            read_index_client: FakeLeader(read_index),
             last_index: Box::new(|| 10),
         };
         match tokio::time::timeout(Duration::from_secs(5), verification.run()).await {

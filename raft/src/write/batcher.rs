@@ -17,94 +17,94 @@ use raftlookupd_storage::registry::values::{MemberId, Requester};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::cluster::view::View;
+use crate::cluster::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
-use crate::error::{Ending, Failure, Result};
+use crate::error::{FatalError, FatalSender, Result};
 use crate::health::WriteTimes;
-use crate::owner::{Room, SharedOwner};
+use crate::owner::{BatchBudget, SharedOwner};
 use crate::peer::client::PeerClient;
 use crate::peer::message::SubmitBatchRequest;
 use crate::read::barrier::Barrier;
 use crate::read::clock::ClusterClock;
 use crate::tasks::Tasks;
-use crate::write::pace::{WritePace, registration_patience};
+use crate::write::pace::{WriteLatency, registration_timeout};
 use crate::write::proposer::Proposer;
-use crate::write::requests::{BatchRequests, Pending, Requests, Waiter, withdraw};
-use crate::write::space::{DiskSpace, SpaceLevel};
+use crate::write::requests::{BatchRequests, PendingEvent, RequestQueue, Waiter, withdraw};
+use crate::write::space::{ResourceLimits, SpaceLevel};
 
 /// The size of one batch. The entry that carries it must reach the followers within a heartbeat
 /// interval.
-const ROOM: Room = Room {
-    first: 0,
-    events: 4096,
-    bytes: 128 * 1024,
+const BATCH_BUDGET: BatchBudget = BatchBudget {
+    first_position: 0,
+    max_events: 4096,
+    max_bytes: 128 * 1024,
     removals_only: false,
 };
 
 /// Pause before a batch is retried, unless the leader changes.
-const RETRY: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// The sequence number of the first batch of an incarnation. Once that batch is applied, the registry rejects the
 /// batches of earlier incarnations.
-const FENCE: u64 = 1;
+const FENCE_SEQUENCE: u64 = 1;
 
 /// Timeout for one attempt to learn the cluster's time and state.
-const CATCH_UP: Duration = Duration::from_secs(1);
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time allowed for the removal of this member to appear in the local registry.
-const REMOVAL: Duration = Duration::from_secs(2);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for the leader's response, in round trips. A batch needs two round trips, and perhaps a third if it waits
 /// behind another entry. After the timeout, the batch is sent again to the leader known at that time.
-const ANSWER: u32 = 4;
+const SUBMIT_TIMEOUT_ROUND_TRIPS: u32 = 4;
 
 /// The upper bound of that timeout. The leader drops requests that are a little older than this.
-const LONGEST_ANSWER: Duration = Duration::from_secs(4);
+const MAX_SUBMIT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Sends batches to the leader.
-pub(crate) trait Link: Send + Sync + 'static {
+pub(crate) trait BatchSink: Send + Sync + 'static {
     /// Submits a batch. `None` if its outcome is unknown: retry it.
     fn submit(&self, batch: &MemberBatch) -> impl Future<Output = Option<BatchResult>> + Send;
 }
 
 /// The components that the batcher uses.
-pub(crate) struct Parts<L> {
+pub(crate) struct BatcherDeps<L> {
     pub(crate) member: MemberId,
     /// Raised when the process starts, and when a snapshot replaces the registry.
     pub(crate) incarnation: watch::Receiver<u64>,
     pub(crate) owner: SharedOwner,
     pub(crate) state: Arc<RegistryState>,
-    pub(crate) view: View,
-    pub(crate) link: L,
+    pub(crate) view: ClusterView,
+    pub(crate) sink: L,
     pub(crate) barrier: Arc<Barrier>,
     pub(crate) clock: Arc<ClusterClock>,
-    pub(crate) failure: Failure,
-    pub(crate) space: Arc<DiskSpace>,
+    pub(crate) fatal_sender: FatalSender,
+    pub(crate) resource_limits: Arc<ResourceLimits>,
 }
 
 /// A handle to the batcher.
 pub(crate) struct Batcher {
-    requests: Requests,
-    arrived: Arc<Notify>,
+    requests: RequestQueue,
+    wakeup: Arc<Notify>,
     /// Whether a batch must be proposed even if it is empty.
-    present: AtomicBool,
+    force_batch: AtomicBool,
     /// The number of events committed.
-    committed: AtomicU64,
+    committed_events: AtomicU64,
     /// The number of events in the batch in flight.
-    in_flight: AtomicU64,
+    in_flight_events: AtomicU64,
 }
 
 /// A batch in flight, and the callers that wait for its requests.
-struct Flight {
+struct InFlightBatch {
     batch: MemberBatch,
     /// Each waiter has the position of its event in the batch.
     waiters: Vec<(usize, Waiter)>,
 }
 
-impl Flight {
+impl InFlightBatch {
     /// Prepares the batch for its first transmission or a retry: withdraws the requests whose callers have stopped
     /// waiting, and refreshes the timestamp, which shows the leader that the other callers still wait.
-    fn renew(&mut self, clock: &ClusterClock) {
+    fn prepare_send(&mut self, clock: &ClusterClock) {
         let events = &mut self.batch.events;
         self.waiters.retain(|(position, waiter)| {
             if waiter.is_closed() {
@@ -121,63 +121,63 @@ impl Flight {
 impl Batcher {
     /// Starts the task that sends batches. The task ends with [`Batcher::close`], or when another process turns out to
     /// act for this member.
-    pub(crate) fn start(parts: Parts<impl Link>, tasks: &mut Tasks) -> Arc<Self> {
+    pub(crate) fn start(deps: BatcherDeps<impl BatchSink>, tasks: &mut Tasks) -> Arc<Self> {
         let batcher = Arc::new(Batcher {
-            requests: Requests::default(),
-            arrived: parts.owner.waker().clone(),
-            present: AtomicBool::new(false),
-            committed: AtomicU64::new(0),
-            in_flight: AtomicU64::new(0),
+            requests: RequestQueue::default(),
+            wakeup: deps.owner.waker().clone(),
+            force_batch: AtomicBool::new(false),
+            committed_events: AtomicU64::new(0),
+            in_flight_events: AtomicU64::new(0),
         });
-        tasks.spawn(batcher.clone().run(parts));
+        tasks.spawn(batcher.clone().run(deps));
         batcher
     }
 
     /// Queues an event after the earlier requests. `client` is recorded in the history.
-    pub(crate) fn submit(&self, event: Event, client: Option<Requester>) -> Result<Pending> {
+    pub(crate) fn submit(&self, event: Event, client: Option<Requester>) -> Result<PendingEvent> {
         let pending = self.requests.push(event, client)?;
-        self.arrived.notify_one();
+        self.wakeup.notify_one();
         Ok(pending)
     }
 
     /// Triggers a batch, even an empty one, which ends this member's absence.
-    pub(crate) fn show_presence(&self) {
-        self.present.store(true, Ordering::Release);
-        self.arrived.notify_one();
+    pub(crate) fn force_next_batch(&self) {
+        self.force_batch.store(true, Ordering::Release);
+        self.wakeup.notify_one();
     }
 
     /// Triggers the next batch: events that were held back may be allowed again.
     pub(crate) fn wake(&self) {
-        self.arrived.notify_one();
+        self.wakeup.notify_one();
     }
 
     /// Queues the record of a change that has already happened. It is proposed until it is committed.
-    pub(crate) fn record(&self, event: Event, client: Option<Requester>) -> Result<()> {
-        self.requests.record(event, client)?;
-        self.arrived.notify_one();
+    pub(crate) fn submit_detached(&self, event: Event, client: Option<Requester>) -> Result<()> {
+        self.requests.push_detached(event, client)?;
+        self.wakeup.notify_one();
         Ok(())
     }
 
     /// Accepts no more requests and sends no more batches.
     pub(crate) fn close(&self) {
         self.requests.close();
-        self.arrived.notify_one();
+        self.wakeup.notify_one();
     }
 
     /// The number of events waiting to be committed, and of events committed since the start.
-    pub(crate) fn counts(&self) -> (usize, u64) {
-        let in_flight = self.in_flight.load(Ordering::Relaxed);
-        let waiting = self.requests.len() + usize::try_from(in_flight).unwrap_or(usize::MAX);
-        (waiting, self.committed.load(Ordering::Relaxed))
+    pub(crate) fn event_counts(&self) -> (usize, u64) {
+        let in_flight_events = self.in_flight_events.load(Ordering::Relaxed);
+        let waiting = self.requests.len() + usize::try_from(in_flight_events).unwrap_or(usize::MAX);
+        (waiting, self.committed_events.load(Ordering::Relaxed))
     }
 
-    async fn run(self: Arc<Self>, parts: Parts<impl Link>) {
-        let mut incarnations = parts.incarnation.clone();
+    async fn run(self: Arc<Self>, deps: BatcherDeps<impl BatchSink>) {
+        let mut incarnations = deps.incarnation.clone();
         loop {
             let incarnation = *incarnations.borrow_and_update();
             let ended = tokio::select! {
                 biased;
-                ended = self.live(&parts, incarnation) => ended,
+                ended = self.run_incarnation(&deps, incarnation) => ended,
                 changed = incarnations.changed() => changed.is_err(),
             };
             if ended {
@@ -188,151 +188,164 @@ impl Batcher {
 
     /// Proposes batches under this incarnation. Returns `true` if no further batches may be
     /// proposed. Dropped when a new incarnation begins, whose first batch fences the one in flight.
-    async fn live(&self, parts: &Parts<impl Link>, incarnation: u64) -> bool {
+    async fn run_incarnation(&self, deps: &BatcherDeps<impl BatchSink>, incarnation: u64) -> bool {
         // The first batch carries the time, so the time must be known.
-        if !self.catch_up(parts).await || !self.fence(parts, incarnation).await {
+        if !self.wait_for_barrier(deps).await
+            || !self.fence_old_incarnations(deps, incarnation).await
+        {
             return true;
         }
         // Earlier incarnations can change nothing from here on, but their effects must be visible
         // here.
-        if !self.catch_up(parts).await {
+        if !self.wait_for_barrier(deps).await {
             return true;
         }
-        let mut sequence = FENCE;
+        let mut sequence = FENCE_SEQUENCE;
         loop {
             sequence += 1;
-            let Some(mut flight) = self.next_batch(parts, incarnation, sequence).await else {
+            let Some(mut pending_batch) = self.next_batch(deps, incarnation, sequence).await else {
                 return true;
             };
-            let Some(result) = self.deliver(parts, &mut flight).await else {
+            let Some(result) = self.submit_until_decided(deps, &mut pending_batch).await else {
                 return true;
             };
             match result {
-                BatchResult::Applied { refused } => self.settle(parts, flight, &refused),
-                BatchResult::Superseded => return !self.superseded(parts).await,
+                BatchResult::Applied { refused } => {
+                    self.complete_batch(deps, pending_batch, &refused)
+                }
+                BatchResult::Superseded => return !self.handle_superseded(deps).await,
             }
         }
     }
 
     /// Waits until this member knows the cluster's time and state. Returns `false` if closed.
-    async fn catch_up(&self, parts: &Parts<impl Link>) -> bool {
-        while parts.barrier.wait(CATCH_UP).await.is_err() {
+    async fn wait_for_barrier(&self, deps: &BatcherDeps<impl BatchSink>) -> bool {
+        while deps.barrier.wait(BARRIER_TIMEOUT).await.is_err() {
             if self.requests.is_closed() {
                 return false;
             }
-            parts.view.leader_changed(RETRY).await;
+            deps.view.wait_for_leader_change(RETRY_DELAY).await;
         }
         true
     }
 
     /// Proposes the first batch of an incarnation, without events. Returns `false` if no further
     /// batches may be proposed.
-    async fn fence(&self, parts: &Parts<impl Link>, incarnation: u64) -> bool {
+    async fn fence_old_incarnations(
+        &self,
+        deps: &BatcherDeps<impl BatchSink>,
+        incarnation: u64,
+    ) -> bool {
         let batch = MemberBatch {
-            member: parts.member,
+            member: deps.member,
             incarnation,
-            sequence: FENCE,
-            at: parts.clock.now(),
+            sequence: FENCE_SEQUENCE,
+            at: deps.clock.now(),
             events: Vec::new(),
         };
-        let mut flight = Flight {
+        let mut pending_batch = InFlightBatch {
             batch,
             waiters: Vec::new(),
         };
-        parts.state.proposes_under(incarnation);
-        match self.deliver(parts, &mut flight).await {
+        deps.state.set_proposing_incarnation(incarnation);
+        match self.submit_until_decided(deps, &mut pending_batch).await {
             Some(BatchResult::Applied { .. }) => true,
-            Some(BatchResult::Superseded) => self.superseded(parts).await,
+            Some(BatchResult::Superseded) => self.handle_superseded(deps).await,
             None => false,
         }
     }
 
     /// Stops the member, because another process acts for it or it was removed.
-    async fn superseded(&self, parts: &Parts<impl Link>) -> bool {
+    async fn handle_superseded(&self, deps: &BatcherDeps<impl BatchSink>) -> bool {
         self.close();
         // The leader may have applied the removal before this member does.
         let removed = async {
-            let row = |db: &RegistrationDb| db.member(parts.member).is_some_and(|row| row.removed);
-            while !parts.state.read(row) {
-                tokio::time::sleep(RETRY).await;
+            let row = |db: &RegistrationDb| db.member(deps.member).is_some_and(|row| row.removed);
+            while !deps.state.read(row) {
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         };
-        let ending = match tokio::time::timeout(REMOVAL, removed).await {
+        let fatal_error = match tokio::time::timeout(REMOVAL_TIMEOUT, removed).await {
             Ok(()) => {
-                let node = parts.view.node(parts.member);
-                Ending::removed(&node.unwrap_or_default().name)
+                let node = deps.view.node(deps.member);
+                FatalError::removed(&node.unwrap_or_default().name)
             }
             Err(_) => {
                 let reason = "this member was removed from the cluster, \
                               or another process runs on a copy of its data";
-                Ending::Member(reason.into())
+                FatalError::Membership(reason.into())
             }
         };
-        parts.failure.send_replace(Some(ending));
+        deps.fatal_sender.send_replace(Some(fatal_error));
         false
     }
 
     /// Waits for events; `None` if the batcher is closed.
     async fn next_batch(
         &self,
-        parts: &Parts<impl Link>,
+        deps: &BatcherDeps<impl BatchSink>,
         incarnation: u64,
         sequence: u64,
-    ) -> Option<Flight> {
+    ) -> Option<InFlightBatch> {
         loop {
             if self.requests.is_closed() {
                 return None;
             }
-            let present = self.present.swap(false, Ordering::AcqRel);
-            let at = parts.clock.now();
+            let force_batch = self.force_batch.swap(false, Ordering::AcqRel);
+            let at = deps.clock.now();
             // Requests come first: the owner's events may depend on a request that is not
             // acknowledged yet. A REGISTER that waits while its topic is deleted comes after the
             // delete.
-            let with_clients = parts.state.read(RegistrationDb::keeps_history);
+            let with_clients = deps.state.read(RegistrationDb::keeps_history);
             let BatchRequests {
                 mut events,
                 waiters,
-            } = self.requests.take(with_clients);
-            let room = Room {
-                first: events.len(),
-                removals_only: parts.space.is_read_only(),
-                ..ROOM
+            } = self.requests.take_batch(with_clients);
+            let budget = BatchBudget {
+                first_position: events.len(),
+                removals_only: deps.resource_limits.is_read_only(),
+                ..BATCH_BUDGET
             };
             // Requests were already checked against the free space, one by one.
-            let has_more = parts.space.level() < SpaceLevel::Exhausted && {
-                let mut owner = parts.owner.lock();
-                let propose = |db: &_| owner.propose(incarnation, sequence, at, room, db);
-                events.extend(parts.state.read(propose));
+            let has_more = deps.resource_limits.level() < SpaceLevel::Exhausted && {
+                let mut owner = deps.owner.lock();
+                let propose = |db: &_| owner.propose(incarnation, sequence, at, budget, db);
+                events.extend(deps.state.read(propose));
                 owner.has_more()
             };
-            if !events.is_empty() || present {
-                self.in_flight.store(events.len() as u64, Ordering::Relaxed);
+            if !events.is_empty() || force_batch {
+                self.in_flight_events
+                    .store(events.len() as u64, Ordering::Relaxed);
                 let batch = MemberBatch {
-                    member: parts.member,
+                    member: deps.member,
                     incarnation,
                     sequence,
                     at,
                     events,
                 };
-                return Some(Flight { batch, waiters });
+                return Some(InFlightBatch { batch, waiters });
             }
             if has_more {
                 tokio::task::yield_now().await
             } else {
-                self.arrived.notified().await
+                self.wakeup.notified().await
             }
         }
     }
 
     /// Retries the batch until a leader reports its outcome; `None` if closed. A new leader is
     /// tried as soon as it is known, since the old one may hang.
-    async fn deliver(&self, parts: &Parts<impl Link>, flight: &mut Flight) -> Option<BatchResult> {
+    async fn submit_until_decided(
+        &self,
+        deps: &BatcherDeps<impl BatchSink>,
+        pending_batch: &mut InFlightBatch,
+    ) -> Option<BatchResult> {
         loop {
-            flight.renew(&parts.clock);
-            let leader = parts.view.leader();
+            pending_batch.prepare_send(&deps.clock);
+            let leader = deps.view.leader();
             let result = tokio::select! {
-                result = parts.link.submit(&flight.batch) => result,
-                () = parts.view.another_leader(leader) => continue,
+                result = deps.sink.submit(&pending_batch.batch) => result,
+                () = deps.view.wait_for_other_leader(leader) => continue,
             };
             if let Some(result) = result {
                 return Some(result);
@@ -341,22 +354,28 @@ impl Batcher {
                 return None;
             }
             // The rejection may arrive together with the news of the next leader.
-            if parts.view.leader() == leader {
-                parts.view.leader_changed(RETRY).await;
+            if deps.view.leader() == leader {
+                deps.view.wait_for_leader_change(RETRY_DELAY).await;
             }
         }
     }
 
     /// Reports the outcomes of the requests, which come first in a batch.
-    fn settle(&self, parts: &Parts<impl Link>, flight: Flight, refused: &[(u32, Refusal)]) {
-        let count = flight.batch.events.len();
-        self.in_flight.store(0, Ordering::Relaxed);
-        self.committed.fetch_add(count as u64, Ordering::Relaxed);
-        let batch = &flight.batch;
-        let mut owner = parts.owner.lock();
-        owner.committed(batch.incarnation, batch.sequence, refused);
+    fn complete_batch(
+        &self,
+        deps: &BatcherDeps<impl BatchSink>,
+        pending_batch: InFlightBatch,
+        refused: &[(u32, Refusal)],
+    ) {
+        let count = pending_batch.batch.events.len();
+        self.in_flight_events.store(0, Ordering::Relaxed);
+        self.committed_events
+            .fetch_add(count as u64, Ordering::Relaxed);
+        let batch = &pending_batch.batch;
+        let mut owner = deps.owner.lock();
+        owner.on_committed(batch.incarnation, batch.sequence, refused);
         drop(owner);
-        for (position, waiter) in flight.waiters {
+        for (position, waiter) in pending_batch.waiters {
             let refusal = refused
                 .iter()
                 .find(|(refused, _)| usize::try_from(*refused).is_ok_and(|at| at == position));
@@ -368,51 +387,55 @@ impl Batcher {
 
 /// Submits batches to the leader, local or remote.
 #[derive(Clone)]
-pub(crate) struct LeaderLink {
-    view: View,
+pub(crate) struct LeaderClient {
+    view: ClusterView,
     proposer: Arc<Proposer>,
     peers: PeerClient,
-    pace: Arc<Mutex<WritePace>>,
+    latency: Arc<Mutex<WriteLatency>>,
 }
 
-impl LeaderLink {
-    pub(crate) fn new(view: View, proposer: Arc<Proposer>, peers: PeerClient) -> Self {
-        let pace = WritePace::new(registration_patience(view.round()));
-        LeaderLink {
+impl LeaderClient {
+    pub(crate) fn new(view: ClusterView, proposer: Arc<Proposer>, peers: PeerClient) -> Self {
+        let latency = WriteLatency::new(registration_timeout(view.rpc_timeout()));
+        LeaderClient {
             view,
             proposer,
             peers,
-            pace: Arc::new(Mutex::new(pace)),
+            latency: Arc::new(Mutex::new(latency)),
         }
     }
 
     /// How long the last batches took; `None` if there was none yet.
-    pub(crate) fn times(&self) -> Option<WriteTimes> {
-        self.with_pace(|pace, now| pace.judge(now))
+    pub(crate) fn write_times(&self) -> Option<WriteTimes> {
+        self.with_latency(|latency, now| latency.write_times(now))
     }
 
-    fn with_pace<T>(&self, act: impl FnOnce(&mut WritePace, std::time::Instant) -> T) -> T {
+    fn with_latency<T>(
+        &self,
+        action: impl FnOnce(&mut WriteLatency, std::time::Instant) -> T,
+    ) -> T {
         let leader = self.view.confirmed_leader();
         let now = Instant::now().into_std();
-        let mut pace = self.pace.lock();
-        pace.follow(leader, now);
-        act(&mut pace, now)
+        let mut latency = self.latency.lock();
+        latency.set_leader(leader, now);
+        action(&mut latency, now)
     }
 
     async fn send(&self, batch: &MemberBatch) -> Option<BatchResult> {
-        let waited = self.with_pace(|pace, now| pace.waited(now));
-        let deadline = (ANSWER * self.view.round()).min(LONGEST_ANSWER);
-        if self.view.leads() {
-            let answer = self.proposer.submit(batch.clone(), waited);
-            return tokio::time::timeout(deadline, answer).await.ok()?.ok();
+        let waited = self.with_latency(|latency, now| latency.max_wait(now));
+        let timeout =
+            (SUBMIT_TIMEOUT_ROUND_TRIPS * self.view.rpc_timeout()).min(MAX_SUBMIT_TIMEOUT);
+        if self.view.is_leader() {
+            let response = self.proposer.submit(batch.clone(), waited);
+            return tokio::time::timeout(timeout, response).await.ok()?.ok();
         }
-        let (id, leader) = self.view.other_leader()?;
-        let aged = SubmitBatchRequest {
+        let (id, leader) = self.view.remote_leader()?;
+        let request = SubmitBatchRequest {
             batch: batch.clone(),
             waited,
         };
         self.peers
-            .call(id, &leader, aged, deadline)
+            .call(id, &leader, request, timeout)
             .await
             .inspect_err(|error| {
                 tracing::debug!(leader = leader.name, %error, "the leader did not respond");
@@ -421,12 +444,12 @@ impl LeaderLink {
     }
 }
 
-impl Link for LeaderLink {
+impl BatchSink for LeaderClient {
     async fn submit(&self, batch: &MemberBatch) -> Option<BatchResult> {
-        self.with_pace(WritePace::begin);
+        self.with_latency(WriteLatency::start_batch);
         let result = self.send(batch).await;
         if result.is_some() {
-            self.with_pace(WritePace::end);
+            self.with_latency(WriteLatency::finish_batch);
         }
         result
     }
@@ -444,7 +467,7 @@ mod link_tests {
     use super::*;
     use crate::peer::message::{RemoteError, Request, Response};
     use crate::read::clock::ClusterClock;
-    use crate::testing::{FakeMetrics, levels, peers, run};
+    use crate::testing::{FakeMetrics, current_levels, fake_peers, run};
     use crate::write::proposer::EntryWriter;
 
     /// Commits every entry, or none in time.
@@ -460,14 +483,14 @@ mod link_tests {
             Some(vec![BatchResult::Superseded; entry.batches.len()])
         }
 
-        async fn leads(&self) -> bool {
+        async fn confirm_leadership(&self) -> bool {
             true
         }
     }
 
     /// The response of another leader.
     #[derive(Clone, Copy)]
-    enum Other {
+    enum RemoteLeader {
         Commits,
         Declines,
         Hangs,
@@ -484,42 +507,45 @@ mod link_tests {
     }
 
     /// Whether the batch's outcome was decided, and how long that took.
-    async fn submit(leader: Option<u64>, commits: bool, other: Other) -> (bool, Duration) {
+    async fn submit(leader: Option<u64>, commits: bool, other: RemoteLeader) -> (bool, Duration) {
         let mut tasks = Tasks::default();
         let clock = Arc::new(ClusterClock::starting_at(0));
-        let proposer = Proposer::start(FakeLog { commits }, levels(), clock, &mut tasks);
-        let peers = peers(move |_, request| async move {
+        let proposer = Proposer::start(FakeLog { commits }, current_levels(), clock, &mut tasks);
+        let peers = fake_peers(move |_, request| async move {
             let Request::SubmitBatch(submitted) = request else {
                 panic!("{request:?}");
             };
             assert_eq!(submitted.batch, batch());
             match other {
-                Other::Commits => Response::SubmitBatch(BatchResult::Superseded),
-                Other::Declines => Response::Error(RemoteError::NotLeader),
-                Other::Hangs => std::future::pending().await,
+                RemoteLeader::Commits => Response::SubmitBatch(BatchResult::Superseded),
+                RemoteLeader::Declines => Response::Error(RemoteError::NotLeader),
+                RemoteLeader::Hangs => std::future::pending().await,
             }
         });
         let view = FakeMetrics::new(&[&[1, 2, 3]], leader).view();
-        let link = LeaderLink::new(view, proposer, peers);
-        let begun = Instant::now();
+        let link = LeaderClient::new(view, proposer, peers);
+        let started_at = Instant::now();
         let result = link.submit(&batch()).await;
-        (result == Some(BatchResult::Superseded), begun.elapsed())
+        (
+            result == Some(BatchResult::Superseded),
+            started_at.elapsed(),
+        )
     }
 
     #[test]
     fn only_a_committing_leader_decides_the_outcome() {
         run(async {
-            let (at_once, late) = (
+            let (at_once, timeout) = (
                 Duration::ZERO,
-                ANSWER * FakeMetrics::new(&[], None).view().round(),
+                SUBMIT_TIMEOUT_ROUND_TRIPS * FakeMetrics::new(&[], None).view().rpc_timeout(),
             );
             for (leader, commits, other, expected) in [
-                (Some(1), true, Other::Hangs, (true, at_once)),
-                (Some(1), false, Other::Commits, (false, late)),
-                (Some(2), false, Other::Commits, (true, at_once)),
-                (Some(2), true, Other::Declines, (false, at_once)),
-                (Some(2), true, Other::Hangs, (false, late)),
-                (None, true, Other::Commits, (false, at_once)),
+                (Some(1), true, RemoteLeader::Hangs, (true, at_once)),
+                (Some(1), false, RemoteLeader::Commits, (false, timeout)),
+                (Some(2), false, RemoteLeader::Commits, (true, at_once)),
+                (Some(2), true, RemoteLeader::Declines, (false, at_once)),
+                (Some(2), true, RemoteLeader::Hangs, (false, timeout)),
+                (None, true, RemoteLeader::Commits, (false, at_once)),
             ] {
                 let (decided, took) = submit(leader, commits, other).await;
                 let about = Duration::from_millis(took.as_millis() as u64);

@@ -11,124 +11,131 @@ use crate::health::WriteTimes;
 
 /// The lower and upper bound of [`registration_timeout`]. nsqd times out after a second, which must also cover the
 /// transmission of the command and the response.
-const PATIENCE: [Duration; 2] = [Duration::from_millis(500), Duration::from_millis(700)];
+const REGISTRATION_TIMEOUT_BOUNDS: [Duration; 2] =
+    [Duration::from_millis(500), Duration::from_millis(700)];
 
 /// How long a registration may take before nsqd is told that it is delayed, given the round trip time between members.
 /// A registration at a follower takes two round trips.
-pub fn registration_patience(round_trip: Duration) -> Duration {
-    let [shortest, longest] = PATIENCE;
-    (2 * round_trip).clamp(shortest, longest)
+pub fn registration_timeout(round_trip: Duration) -> Duration {
+    let [min, max] = REGISTRATION_TIMEOUT_BOUNDS;
+    (2 * round_trip).clamp(min, max)
 }
 
 /// An election takes less time than this, so shorter periods of slow writes end by themselves.
-const SUSTAINED: Duration = Duration::from_secs(2);
+const MIN_SLOW_PERIOD: Duration = Duration::from_secs(2);
 
 /// Writes have recovered when none was slow for this long.
-const CALM: Duration = Duration::from_secs(5);
+const RECOVERY_PERIOD: Duration = Duration::from_secs(5);
 
 /// The latency of the slowest batch is remembered for this long, and then until the next batch.
-const MEMORY: Duration = Duration::from_secs(10);
+const SLOWEST_WRITE_TTL: Duration = Duration::from_secs(10);
 
 /// A batch that starts this soon after the previous batch had to wait for it.
-const FOLLOWS: Duration = Duration::from_millis(5);
+const BACK_TO_BACK_THRESHOLD: Duration = Duration::from_millis(5);
 
 /// The latency of one member's batches.
 #[derive(Debug)]
-pub(crate) struct WritePace {
+pub(crate) struct WriteLatency {
     /// A batch that takes longer is slow.
-    patience: Duration,
+    slow_threshold: Duration,
     /// The leader that commits the batches, if there is one with a quorum.
     leader: Option<MemberId>,
     /// When the batch in flight was first sent.
-    begun: Option<Instant>,
+    in_flight_since: Option<Instant>,
     /// How long the last batch took, and when it was decided.
-    last: Option<(Duration, Instant)>,
+    last_batch: Option<(Duration, Instant)>,
     /// The slowest of the last batches, and when it was committed.
     slowest: Option<(Duration, Instant)>,
     /// The start and the latest moment of a period in which batches were slow.
-    slow: Option<(Instant, Instant)>,
+    slow_period: Option<(Instant, Instant)>,
 }
 
-impl WritePace {
-    pub(crate) fn new(patience: Duration) -> WritePace {
-        WritePace {
-            patience,
+impl WriteLatency {
+    pub(crate) fn new(timeout: Duration) -> WriteLatency {
+        WriteLatency {
+            slow_threshold: timeout,
             leader: None,
-            begun: None,
-            last: None,
+            in_flight_since: None,
+            last_batch: None,
             slowest: None,
-            slow: None,
+            slow_period: None,
         }
     }
 
     /// Resets the measurements when the leader changes. A new leader is not to blame for its predecessor, or for the
     /// time without a leader.
-    pub(crate) fn follow(&mut self, leader: Option<MemberId>, now: Instant) {
+    pub(crate) fn set_leader(&mut self, leader: Option<MemberId>, now: Instant) {
         if leader.is_none() || leader != self.leader {
-            *self = WritePace {
+            *self = WriteLatency {
                 leader,
-                begun: self.begun.map(|_| now),
+                in_flight_since: self.in_flight_since.map(|_| now),
                 slowest: self.slowest,
-                ..WritePace::new(self.patience)
+                ..WriteLatency::new(self.slow_threshold)
             };
         }
     }
 
     /// Records that a batch is about to be sent, for the first time or again.
-    pub(crate) fn begin(&mut self, now: Instant) {
-        self.begun.get_or_insert(now);
+    pub(crate) fn start_batch(&mut self, now: Instant) {
+        self.in_flight_since.get_or_insert(now);
     }
 
     /// Records that the batch in flight was decided.
-    pub(crate) fn end(&mut self, now: Instant) {
-        let Some(begun) = self.begun.take() else {
+    pub(crate) fn finish_batch(&mut self, now: Instant) {
+        let Some(started_at) = self.in_flight_since.take() else {
             return;
         };
-        let took = now.duration_since(begun);
-        self.last = Some((took, now));
-        self.note(begun, now);
-        let outlasted =
-            |(slowest, at): (Duration, Instant)| took >= slowest || now.duration_since(at) > MEMORY;
-        if self.slowest.is_none_or(outlasted) {
-            self.slowest = Some((took, now));
+        let elapsed = now.duration_since(started_at);
+        self.last_batch = Some((elapsed, now));
+        self.record_if_slow(started_at, now);
+        let is_replaced = |(slowest, at): (Duration, Instant)| {
+            elapsed >= slowest || now.duration_since(at) > SLOWEST_WRITE_TTL
+        };
+        if self.slowest.is_none_or(is_replaced) {
+            self.slowest = Some((elapsed, now));
         }
     }
 
     /// The longest time that a write in the current batch may have waited. Writes that arrive during a batch wait for
     /// the next one.
-    pub(crate) fn waited(&self, now: Instant) -> Duration {
-        let Some(begun) = self.begun else {
+    pub(crate) fn max_wait(&self, now: Instant) -> Duration {
+        let Some(started_at) = self.in_flight_since else {
             return Duration::ZERO;
         };
-        let follows = |(_, ended): &(Duration, Instant)| begun.duration_since(*ended) <= FOLLOWS;
-        let before = self.last.filter(follows).map(|(took, _)| took);
-        now.duration_since(begun) + before.unwrap_or_default()
+        let follows = |(_, ended): &(Duration, Instant)| {
+            started_at.duration_since(*ended) <= BACK_TO_BACK_THRESHOLD
+        };
+        let before = self.last_batch.filter(follows).map(|(elapsed, _)| elapsed);
+        now.duration_since(started_at) + before.unwrap_or_default()
     }
 
     /// Extends or begins the slow period if the batch that started at `started_at` is slow.
-    fn note(&mut self, begun: Instant, now: Instant) {
-        if now.duration_since(begun) <= self.patience {
+    fn record_if_slow(&mut self, started_at: Instant, now: Instant) {
+        if now.duration_since(started_at) <= self.slow_threshold {
             return;
         }
-        let since = match self.slow {
-            Some((since, last)) if begun.duration_since(last) < CALM => since,
-            _ => begun,
+        let since = match self.slow_period {
+            Some((since, last)) if started_at.duration_since(last) < RECOVERY_PERIOD => since,
+            _ => started_at,
         };
-        self.slow = Some((since, now));
+        self.slow_period = Some((since, now));
     }
 
     /// Summarizes the latest writes; `None` if there has been none yet.
-    pub(crate) fn judge(&mut self, now: Instant) -> Option<WriteTimes> {
-        if let Some(begun) = self.begun {
-            self.note(begun, now);
+    pub(crate) fn write_times(&mut self, now: Instant) -> Option<WriteTimes> {
+        if let Some(started_at) = self.in_flight_since {
+            self.record_if_slow(started_at, now);
         }
-        let waits = self.begun.map(|begun| now.duration_since(begun));
-        let took = self.slowest.map(|(took, _)| took);
-        let slow = self.slow.filter(|(since, last)| {
-            last.duration_since(*since) >= SUSTAINED && now.duration_since(*last) < CALM
+        let waits = self
+            .in_flight_since
+            .map(|started_at| now.duration_since(started_at));
+        let elapsed = self.slowest.map(|(elapsed, _)| elapsed);
+        let slow = self.slow_period.filter(|(since, last)| {
+            last.duration_since(*since) >= MIN_SLOW_PERIOD
+                && now.duration_since(*last) < RECOVERY_PERIOD
         });
         Some(WriteTimes {
-            slowest: waits.max(took)?,
+            slowest: waits.max(elapsed)?,
             slow_for: slow.map(|(since, _)| now.duration_since(since)),
         })
     }
@@ -138,27 +145,27 @@ impl WritePace {
 mod tests {
     use super::*;
 
-    fn pace() -> WritePace {
-        WritePace::new(registration_patience(Duration::ZERO))
+    fn new_latency() -> WriteLatency {
+        WriteLatency::new(registration_timeout(Duration::ZERO))
     }
 
     /// Batches as (begin, end) in milliseconds, and whether writes are slow at a later moment.
     fn slow_at(batches: &[(u64, u64)], at: u64) -> bool {
         let start = Instant::now();
         let moment = |millis| start + Duration::from_millis(millis);
-        let mut pace = pace();
+        let mut latency = new_latency();
         for (begin, end) in batches {
-            pace.begin(moment(*begin));
+            latency.start_batch(moment(*begin));
             if *end <= at {
-                pace.end(moment(*end));
+                latency.finish_batch(moment(*end));
             }
         }
-        let writes = pace.judge(moment(at));
+        let writes = latency.write_times(moment(at));
         writes.is_some_and(|writes| writes.slow_for.is_some())
     }
 
     #[test]
-    fn writes_are_slow_once_that_lasts() {
+    fn writes_count_as_slow_only_after_a_sustained_period() {
         let never = u64::MAX;
         for (batches, at, expected, what) in [
             (&[][..], 9_000, false, "nothing was written"),
@@ -201,56 +208,57 @@ mod tests {
             (None, Some(1), false),
             (None, None, false),
         ] {
-            let mut pace = pace();
-            pace.follow(before, at(0));
-            pace.begin(at(0));
-            pace.follow(before, at(9_000));
-            pace.follow(leader, at(9_100));
-            pace.end(at(9_200));
-            let writes = pace.judge(at(9_200)).unwrap();
+            let mut latency = new_latency();
+            latency.set_leader(before, at(0));
+            latency.start_batch(at(0));
+            latency.set_leader(before, at(9_000));
+            latency.set_leader(leader, at(9_100));
+            latency.finish_batch(at(9_200));
+            let writes = latency.write_times(at(9_200)).unwrap();
             assert_eq!(writes.slow_for.is_some(), slow, "{before:?}, {leader:?}");
             assert_eq!(writes.slowest > Duration::from_secs(1), slow);
         }
     }
 
     #[test]
-    fn nsqds_are_answered_within_their_second_wherever_members_are() {
-        let patience =
-            |round_trip| registration_patience(Duration::from_millis(round_trip)).as_millis();
-        assert_eq!([1, 250, 290, 5_000].map(patience), [500, 500, 580, 700]);
+    fn the_registration_timeout_stays_below_the_timeout_of_nsqd() {
+        let timeout =
+            |round_trip| registration_timeout(Duration::from_millis(round_trip)).as_millis();
+        assert_eq!([1, 250, 290, 5_000].map(timeout), [500, 500, 580, 700]);
     }
 
     #[test]
     fn the_slowest_of_the_last_writes_is_shown() {
         let start = Instant::now();
         let moment = |millis| start + Duration::from_millis(millis);
-        let mut pace = pace();
+        let mut latency = new_latency();
         let mut slowest = |begin, end, at| {
-            pace.begin(moment(begin));
-            pace.end(moment(end));
-            pace.judge(moment(at))
+            latency.start_batch(moment(begin));
+            latency.finish_batch(moment(end));
+            latency
+                .write_times(moment(at))
                 .map(|writes| writes.slowest.as_millis())
         };
         assert_eq!(slowest(0, 300, 300), Some(300));
         assert_eq!(slowest(400, 410, 410), Some(300));
         assert_eq!(slowest(11_000, 11_020, 90_000), Some(20));
-        pace.begin(moment(90_000));
+        latency.start_batch(moment(90_000));
         assert_eq!(
-            pace.judge(moment(97_000)).unwrap().slowest,
+            latency.write_times(moment(97_000)).unwrap().slowest,
             Duration::from_secs(7)
         );
     }
 
     #[test]
     fn a_write_may_have_waited_for_the_batch_before() {
-        let (start, mut pace) = (Instant::now(), pace());
+        let (start, mut latency) = (Instant::now(), new_latency());
         let at = |millis| start + Duration::from_millis(millis);
-        pace.begin(at(0));
-        pace.end(at(100));
-        pace.begin(at(101));
-        assert_eq!(pace.waited(at(121)).as_millis(), 120);
-        pace.end(at(121));
-        pace.begin(at(500));
-        assert_eq!(pace.waited(at(510)).as_millis(), 10);
+        latency.start_batch(at(0));
+        latency.finish_batch(at(100));
+        latency.start_batch(at(101));
+        assert_eq!(latency.max_wait(at(121)).as_millis(), 120);
+        latency.finish_batch(at(121));
+        latency.start_batch(at(500));
+        assert_eq!(latency.max_wait(at(510)).as_millis(), 10);
     }
 }

@@ -15,23 +15,23 @@ use raftlookupd_storage::histogram::{Histogram, HistogramSnapshot, LATENCY_BUCKE
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::{Notify, oneshot};
 
-use crate::cluster::levels::Levels;
+use crate::cluster::levels::FeatureLevels;
 use crate::peer::message::{RemoteError, RpcResult};
-use crate::read::barrier::ReadRound;
+use crate::read::barrier::ReadIndexClient;
 use crate::read::clock::ClusterClock;
 use crate::tasks::Tasks;
 use crate::types::Raft;
-use crate::write::requests::{withdraw, withdraw_late};
+use crate::write::requests::{withdraw, withdraw_expired};
 
 /// Without a quorum, openraft may never respond. Giving up is safe, because members retry their batches and the
 /// registry recognizes duplicates.
-const GIVE_UP: Duration = Duration::from_secs(2);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Bucket bounds for the number of events in an entry: up to 4096 of each member.
-const EVENTS: &[u64] = &[1, 4, 16, 64, 256, 1_024, 4_096, 16_384];
+const EVENT_COUNT_BUCKETS: &[u64] = &[1, 4, 16, 64, 256, 1_024, 4_096, 16_384];
 
 /// How long the latency of the slowest write is remembered.
-const REMEMBERED: Duration = Duration::from_secs(1);
+const SLOWEST_WRITE_TTL: Duration = Duration::from_secs(1);
 
 type Waiter<T> = oneshot::Sender<RpcResult<T>>;
 
@@ -42,25 +42,28 @@ pub(crate) trait EntryWriter: Send + Sync + 'static {
     fn write(&self, entry: Proposal) -> impl Future<Output = Option<Vec<BatchResult>>> + Send;
 
     /// Whether this member leads with a quorum, confirmed after the call.
-    fn leads(&self) -> impl Future<Output = bool> + Send;
+    fn confirm_leadership(&self) -> impl Future<Output = bool> + Send;
 }
 
 /// The contents of the next entry.
 #[derive(Default)]
-struct Waiting {
+struct NextEntry {
     /// At most one batch per member, so it is limited by the size of the cluster.
     batches: BTreeMap<MemberId, (MemberBatch, Waiter<BatchResult>)>,
     /// When the oldest write began to wait.
-    since: Option<Instant>,
+    oldest_write_at: Option<Instant>,
     /// Bounded by the number of callers, each of which waits for its response.
-    own: Vec<(Vec<Event>, Waiter<()>)>,
+    leader_events: Vec<(Vec<Event>, Waiter<()>)>,
 }
 
-impl Waiting {
+impl NextEntry {
     fn add(&mut self, batch: MemberBatch, waiter: Waiter<BatchResult>, waited: Duration) {
         let now = Instant::now();
         let since = now.checked_sub(waited).unwrap_or(now);
-        self.since = Some(self.since.map_or(since, |oldest| oldest.min(since)));
+        self.oldest_write_at = Some(
+            self.oldest_write_at
+                .map_or(since, |oldest| oldest.min(since)),
+        );
         // A retried batch replaces the copy for which its member has stopped waiting.
         self.batches.insert(batch.member, (batch, waiter));
     }
@@ -68,35 +71,35 @@ impl Waiting {
 
 /// Proposes entries while this member leads.
 pub(crate) struct Proposer {
-    levels: Levels,
+    feature_levels: FeatureLevels,
     clock: Arc<ClusterClock>,
-    waiting: Mutex<Waiting>,
-    arrived: Notify,
-    held: AtomicBool,
+    next_entry: Mutex<NextEntry>,
+    wakeup: Notify,
+    is_paused: AtomicBool,
     /// Locked while an entry is in flight.
-    proposing: tokio::sync::Mutex<()>,
-    outcomes: Outcomes,
+    in_flight_lock: tokio::sync::Mutex<()>,
+    stats: ProposalStats,
     /// The retention that `Time` events carry, in milliseconds.
-    retention: OnceLock<u64>,
+    retention_ms: OnceLock<u64>,
 }
 
 impl Proposer {
     /// Starts the task that proposes.
     pub(crate) fn start(
         log: impl EntryWriter,
-        levels: Levels,
+        feature_levels: FeatureLevels,
         clock: Arc<ClusterClock>,
         tasks: &mut Tasks,
     ) -> Arc<Self> {
         let proposer = Arc::new(Proposer {
-            levels,
+            feature_levels,
             clock,
-            waiting: Mutex::default(),
-            arrived: Notify::new(),
-            held: AtomicBool::new(false),
-            proposing: tokio::sync::Mutex::const_new(()),
-            outcomes: Outcomes::default(),
-            retention: OnceLock::new(),
+            next_entry: Mutex::default(),
+            wakeup: Notify::new(),
+            is_paused: AtomicBool::new(false),
+            in_flight_lock: tokio::sync::Mutex::const_new(()),
+            stats: ProposalStats::default(),
+            retention_ms: OnceLock::new(),
         });
         tasks.spawn(proposer.clone().run(log));
         proposer
@@ -110,20 +113,20 @@ impl Proposer {
         mut batch: MemberBatch,
         waited: Duration,
     ) -> RpcResult<BatchResult> {
-        self.withdraw_too_new(&mut batch.events);
-        self.check(&batch.events)?;
-        let (waiter, answer) = oneshot::channel();
-        self.waiting.lock().add(batch, waiter, waited);
-        self.arrived.notify_one();
-        answer.await.unwrap_or(Err(RemoteError::NotLeader))
+        self.withdraw_unsupported(&mut batch.events);
+        self.check_supported(&batch.events)?;
+        let (waiter, response) = oneshot::channel();
+        self.next_entry.lock().add(batch, waiter, waited);
+        self.wakeup.notify_one();
+        response.await.unwrap_or(Err(RemoteError::NotLeader))
     }
 
     /// Proposes the leader's own events, and waits until they are committed. After [`RemoteError::NotLeader`], they
     /// will most likely never be committed.
-    pub(crate) async fn submit_own(&self, mut events: Vec<Event>) -> RpcResult<()> {
+    pub(crate) async fn submit_leader_events(&self, mut events: Vec<Event>) -> RpcResult<()> {
         let is_dated =
             |event: &Event| matches!(event, Event::RemoveMember { .. } | Event::Expire { .. });
-        if let Some(&retention) = self.retention.get()
+        if let Some(&retention_ms) = self.retention_ms.get()
             && events.iter().any(is_dated)
         {
             // Only the periodic `Time` events know whether the elapsed time may count towards the retention.
@@ -132,28 +135,28 @@ impl Proposer {
                 Event::ClockTick {
                     at: self.clock.now(),
                     max_elapsed_ms: 0,
-                    retention_ms: retention,
+                    retention_ms,
                 },
             );
         }
-        self.check(&events)?;
-        let (waiter, answer) = oneshot::channel();
-        self.waiting.lock().own.push((events, waiter));
-        self.arrived.notify_one();
-        answer.await.unwrap_or(Err(RemoteError::NotLeader))
+        self.check_supported(&events)?;
+        let (waiter, response) = oneshot::channel();
+        self.next_entry.lock().leader_events.push((events, waiter));
+        self.wakeup.notify_one();
+        response.await.unwrap_or(Err(RemoteError::NotLeader))
     }
 
     /// From now on, puts a `Time` event before those of the leader's events that appear in the history. The history
     /// dates them by the last `Time` event, which may otherwise be a minute old.
-    pub(crate) fn date_own_events(&self, retention: u64) {
-        self.retention.get_or_init(|| retention);
+    pub(crate) fn enable_event_timestamps(&self, retention_ms: u64) {
+        self.retention_ms.get_or_init(|| retention_ms);
     }
 
     /// Withdraws the HTTP requests that an older member could not read. Otherwise, they would hold up the registrations
     /// in the same batch.
-    fn withdraw_too_new(&self, events: &mut [Event]) {
+    fn withdraw_unsupported(&self, events: &mut [Event]) {
         for position in 0..events.len() {
-            if let Err(error) = self.levels.check(&events[position])
+            if let Err(error) = self.feature_levels.check_supported(&events[position])
                 && withdraw(events, position)
             {
                 tracing::warn!(%error, "request not proposed");
@@ -163,71 +166,71 @@ impl Proposer {
 
     /// Keeps events out of the log that a member could not read. The proposing member has already
     /// checked this, but a member with an older version may have joined since.
-    fn check(&self, events: &[Event]) -> RpcResult<()> {
+    fn check_supported(&self, events: &[Event]) -> RpcResult<()> {
         events
             .iter()
-            .try_for_each(|event| self.levels.check(event))
+            .try_for_each(|event| self.feature_levels.check_supported(event))
             .map_err(|error| {
                 tracing::warn!(%error, "event not proposed");
-                RemoteError::Refused(error.to_string())
+                RemoteError::Rejected(error.to_string())
             })
     }
 
     /// Rejects all batches until [`resume`](Self::resume), since another member is about to lead. The members will
     /// retry their batches at the new leader.
-    pub(crate) fn decline(&self) {
-        self.held.store(true, Ordering::Release);
-        self.arrived.notify_one();
+    pub(crate) fn pause(&self) {
+        self.is_paused.store(true, Ordering::Release);
+        self.wakeup.notify_one();
     }
 
     /// Like [`pause`](Self::pause), and also waits until the entry in flight is decided.
-    pub(crate) async fn hold(&self) {
-        self.decline();
-        drop(self.proposing.lock().await);
+    pub(crate) async fn pause_and_drain(&self) {
+        self.pause();
+        drop(self.in_flight_lock.lock().await);
     }
 
     /// Accepts batches again.
     pub(crate) fn resume(&self) {
-        self.held.store(false, Ordering::Release);
-        self.arrived.notify_one();
+        self.is_paused.store(false, Ordering::Release);
+        self.wakeup.notify_one();
     }
 
     /// How long the slowest write of about the last second took, or has waited so far.
-    pub(crate) fn slowest(&self) -> Duration {
-        self.outcomes.slowest()
+    pub(crate) fn slowest_write_time(&self) -> Duration {
+        self.stats.slowest_write_time()
     }
 
     /// Returns the outcomes of all proposals so far.
-    pub(crate) fn outcomes(&self) -> ProposalCounts {
-        self.outcomes.counts()
+    pub(crate) fn counts(&self) -> ProposalCounts {
+        self.stats.counts()
     }
 
     async fn run(self: Arc<Self>, log: impl EntryWriter) {
-        let mut doubtful = false;
+        let mut must_confirm_leadership = false;
         loop {
-            let proposing = self.proposing.lock().await;
-            let held = self.held.load(Ordering::Acquire);
-            if held || (doubtful && !log.leads().await) {
+            let proposing = self.in_flight_lock.lock().await;
+            let is_paused = self.is_paused.load(Ordering::Acquire);
+            if is_paused || (must_confirm_leadership && !log.confirm_leadership().await) {
                 drop(proposing);
-                self.decline_all().await;
+                self.reject_waiting().await;
                 continue;
             }
-            let mut taken = std::mem::take(&mut *self.waiting.lock());
-            if taken.batches.is_empty() && taken.own.is_empty() {
+            let mut next = std::mem::take(&mut *self.next_entry.lock());
+            if next.batches.is_empty() && next.leader_events.is_empty() {
                 drop(proposing);
-                self.arrived.notified().await;
+                self.wakeup.notified().await;
                 continue;
             }
-            self.withdraw_late(&mut taken);
-            doubtful = !propose(&log, taken, &self.outcomes).await;
+            self.drop_expired_requests(&mut next);
+            must_confirm_leadership = !propose(&log, next, &self.stats).await;
         }
     }
 
     /// Drops requests that are so old that their clients have given up.
-    fn withdraw_late(&self, taken: &mut Waiting) {
+    fn drop_expired_requests(&self, next: &mut NextEntry) {
         let now = self.clock.now();
-        for (batch, _) in taken.batches.values_mut() {
-            let requests = withdraw_late(batch, now);
+        for (batch, _) in next.batches.values_mut() {
+            let requests = withdraw_expired(batch, now);
             if requests > 0 {
                 let member = batch.member;
                 tracing::info!(member, requests, "dropped changes that arrived too late");
@@ -237,58 +240,58 @@ impl Proposer {
 
     /// Rejects the waiting batches while there is no quorum. A proposal would stay in the log, and each retry of its
     /// batches would add another entry.
-    async fn decline_all(&self) {
-        let arrived = self.arrived.notified();
-        let turned_away = std::mem::take(&mut *self.waiting.lock());
-        let count = turned_away.batches.len() + turned_away.own.len();
-        self.outcomes.refused(count);
-        for (_, waiter) in turned_away.batches.into_values() {
+    async fn reject_waiting(&self) {
+        let wakeup = self.wakeup.notified();
+        let rejected = std::mem::take(&mut *self.next_entry.lock());
+        let count = rejected.batches.len() + rejected.leader_events.len();
+        self.stats.record_rejected(count);
+        for (_, waiter) in rejected.batches.into_values() {
             let _ = waiter.send(Err(RemoteError::NotLeader));
         }
-        for (_, waiter) in turned_away.own {
+        for (_, waiter) in rejected.leader_events {
             let _ = waiter.send(Err(RemoteError::NotLeader));
         }
-        arrived.await;
+        wakeup.await;
     }
 }
 
 /// Proposes the collected batches as one entry, and responds to the callers. Returns whether the entry was committed.
-async fn propose(log: &impl EntryWriter, taken: Waiting, outcomes: &Outcomes) -> bool {
-    let (batches, waiters): (Vec<_>, Vec<_>) = taken.batches.into_values().unzip();
-    let (own, own_waiters): (Vec<_>, Vec<_>) = taken.own.into_iter().unzip();
+async fn propose(log: &impl EntryWriter, next: NextEntry, stats: &ProposalStats) -> bool {
+    let (batches, waiters): (Vec<_>, Vec<_>) = next.batches.into_values().unzip();
+    let (own, own_waiters): (Vec<_>, Vec<_>) = next.leader_events.into_iter().unzip();
     let own = own.concat();
     let entry = Proposal {
         batches,
         leader_events: own,
     };
-    let begun = Instant::now();
-    outcomes.proposed(&entry, taken.since.unwrap_or(begun));
-    let written = tokio::time::timeout(GIVE_UP, log.write(entry))
+    let started_at = Instant::now();
+    stats.record_proposed(&entry, next.oldest_write_at.unwrap_or(started_at));
+    let written = tokio::time::timeout(COMMIT_TIMEOUT, log.write(entry))
         .await
         .ok()
         .flatten();
     let committed = written.is_some();
-    outcomes.decided(committed, begun.elapsed());
+    stats.record_outcome(committed, started_at.elapsed());
     let mut results = written.unwrap_or_default().into_iter().map(Ok);
     for waiter in waiters {
-        let answer = results.next().unwrap_or(Err(RemoteError::NotLeader));
+        let response = results.next().unwrap_or(Err(RemoteError::NotLeader));
         // The member may have stopped waiting; it will retry the batch.
-        let _ = waiter.send(answer);
+        let _ = waiter.send(response);
     }
     for waiter in own_waiters {
-        let answer = committed.then_some(()).ok_or(RemoteError::NotLeader);
-        let _ = waiter.send(answer);
+        let response = committed.then_some(()).ok_or(RemoteError::NotLeader);
+        let _ = waiter.send(response);
     }
     committed
 }
 
 /// Writes entries through openraft.
-pub(crate) struct SharedLog {
+pub(crate) struct RaftEntryWriter {
     pub(crate) raft: Raft,
-    pub(crate) rounds: Arc<ReadRound>,
+    pub(crate) read_index_client: Arc<ReadIndexClient>,
 }
 
-impl EntryWriter for SharedLog {
+impl EntryWriter for RaftEntryWriter {
     async fn write(&self, entry: Proposal) -> Option<Vec<BatchResult>> {
         match self.raft.client_write(Arc::new(entry)).await {
             Ok(response) => Some(response.data.results),
@@ -299,8 +302,8 @@ impl EntryWriter for SharedLog {
         }
     }
 
-    async fn leads(&self) -> bool {
-        self.rounds.leads().await
+    async fn confirm_leadership(&self) -> bool {
+        self.read_index_client.confirm_leadership().await
     }
 }
 
@@ -316,121 +319,122 @@ pub struct ProposalCounts {
     /// Time from the proposal of an entry until it was applied here, in microseconds.
     pub durations: HistogramSnapshot,
     /// The number of events per entry.
-    pub events: HistogramSnapshot,
+    pub events_per_entry: HistogramSnapshot,
 }
 
 /// Finds the slowest write of about the last second, including those that still wait.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct SlowestWrite {
     /// When the oldest write that is not committed yet began to wait.
-    waits_since: Option<Instant>,
+    waiting_since: Option<Instant>,
     /// Whether an entry is in progress.
-    is_proposed: bool,
+    is_in_flight: bool,
     /// When writes were last rejected or timed out. Their members retry them immediately.
-    undecided: Option<Instant>,
+    last_undecided: Option<Instant>,
     /// How long the slowest write took, and when it was committed.
     slowest: Option<(Duration, Instant)>,
 }
 
 impl SlowestWrite {
     /// Records that an entry is proposed whose oldest write has waited since this time.
-    pub(crate) fn proposed(&mut self, since: Instant, now: Instant) {
-        let waits_since = self.waits_since(now).unwrap_or(since);
-        self.waits_since = Some(waits_since.min(since));
-        self.is_proposed = true;
+    pub(crate) fn record_proposed(&mut self, since: Instant, now: Instant) {
+        let waiting_since = self.waiting_since(now).unwrap_or(since);
+        self.waiting_since = Some(waiting_since.min(since));
+        self.is_in_flight = true;
     }
 
     /// Records that the entry is committed.
-    pub(crate) fn committed(&mut self, now: Instant) {
-        self.is_proposed = false;
-        let took = self
-            .waits_since
+    pub(crate) fn record_committed(&mut self, now: Instant) {
+        self.is_in_flight = false;
+        let elapsed = self
+            .waiting_since
             .take()
             .map(|since| now.duration_since(since));
-        if took >= self.remembered(now) {
-            self.slowest = took.map(|took| (took, now));
+        if elapsed >= self.recent_slowest(now) {
+            self.slowest = elapsed.map(|elapsed| (elapsed, now));
         }
     }
 
     /// Records that writes were refused for lack of a quorum, or that their outcome is unknown.
-    pub(crate) fn undecided(&mut self, now: Instant) {
-        self.waits_since = Some(self.waits_since(now).unwrap_or(now));
-        self.is_proposed = false;
-        self.undecided = Some(now);
+    pub(crate) fn record_undecided(&mut self, now: Instant) {
+        self.waiting_since = Some(self.waiting_since(now).unwrap_or(now));
+        self.is_in_flight = false;
+        self.last_undecided = Some(now);
     }
 
     /// How long the slowest write took, or has waited so far.
     pub(crate) fn get(&self, now: Instant) -> Duration {
-        self.waits_since(now)
+        self.waiting_since(now)
             .map(|since| now.duration_since(since))
-            .max(self.remembered(now))
+            .max(self.recent_slowest(now))
             .unwrap_or_default()
     }
 
     /// When the oldest write began to wait, unless its client has given up.
-    fn waits_since(&self, now: Instant) -> Option<Instant> {
+    fn waiting_since(&self, now: Instant) -> Option<Instant> {
         let is_repeated = self
-            .undecided
-            .is_some_and(|last| now.duration_since(last) <= REMEMBERED);
-        self.waits_since.filter(|_| self.is_proposed || is_repeated)
+            .last_undecided
+            .is_some_and(|last| now.duration_since(last) <= SLOWEST_WRITE_TTL);
+        self.waiting_since
+            .filter(|_| self.is_in_flight || is_repeated)
     }
 
-    fn remembered(&self, now: Instant) -> Option<Duration> {
-        let (took, committed) = self.slowest?;
-        (now.duration_since(committed) <= REMEMBERED).then_some(took)
+    fn recent_slowest(&self, now: Instant) -> Option<Duration> {
+        let (elapsed, committed) = self.slowest?;
+        (now.duration_since(committed) <= SLOWEST_WRITE_TTL).then_some(elapsed)
     }
 }
 
 /// Counts outcomes.
 #[derive(Debug)]
-struct Outcomes {
+struct ProposalStats {
     committed: AtomicU64,
     refused: AtomicU64,
     unknown: AtomicU64,
     durations: Histogram,
-    events: Histogram,
+    events_per_entry: Histogram,
     slowest: Mutex<SlowestWrite>,
 }
 
-impl Default for Outcomes {
+impl Default for ProposalStats {
     fn default() -> Self {
-        Outcomes {
+        ProposalStats {
             committed: AtomicU64::new(0),
             refused: AtomicU64::new(0),
             unknown: AtomicU64::new(0),
             durations: Histogram::new(LATENCY_BUCKETS_MICROS),
-            events: Histogram::new(EVENTS),
+            events_per_entry: Histogram::new(EVENT_COUNT_BUCKETS),
             slowest: Mutex::default(),
         }
     }
 }
 
-impl Outcomes {
+impl ProposalStats {
     /// Counts the events of an entry that is about to be proposed. Its oldest write has waited since
     /// this time.
-    fn proposed(&self, entry: &Proposal, since: Instant) {
-        self.slowest.lock().proposed(since, Instant::now());
+    fn record_proposed(&self, entry: &Proposal, since: Instant) {
+        self.slowest.lock().record_proposed(since, Instant::now());
         let batches = entry.batches.iter().map(|batch| batch.events.len());
         let events = batches.sum::<usize>() + entry.leader_events.len();
-        self.events.observe(events as u64);
+        self.events_per_entry.observe(events as u64);
     }
 
     /// Counts an outcome: committed or unknown.
-    fn decided(&self, committed: bool, took: Duration) {
+    fn record_outcome(&self, committed: bool, elapsed: Duration) {
         if committed {
-            self.slowest.lock().committed(Instant::now());
+            self.slowest.lock().record_committed(Instant::now());
             self.committed.fetch_add(1, Ordering::Relaxed);
-            self.durations.observe_micros(took);
+            self.durations.observe_micros(elapsed);
         } else {
-            self.slowest.lock().undecided(Instant::now());
+            self.slowest.lock().record_undecided(Instant::now());
             self.unknown.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Counts rejected batches.
-    fn refused(&self, batches: usize) {
+    fn record_rejected(&self, batches: usize) {
         if batches > 0 {
-            self.slowest.lock().undecided(Instant::now());
+            self.slowest.lock().record_undecided(Instant::now());
         }
         self.refused.fetch_add(batches as u64, Ordering::Relaxed);
     }
@@ -442,12 +446,12 @@ impl Outcomes {
             refused: self.refused.load(Ordering::Relaxed),
             unknown: self.unknown.load(Ordering::Relaxed),
             durations: self.durations.counts(),
-            events: self.events.counts(),
+            events_per_entry: self.events_per_entry.counts(),
         }
     }
 
     /// How long the slowest write of about the last second took, or has waited so far.
-    fn slowest(&self) -> Duration {
+    fn slowest_write_time(&self) -> Duration {
         self.slowest.lock().get(Instant::now())
     }
 }
@@ -460,7 +464,7 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
-    use crate::testing::{FakeMetrics, create, levels, run, settle};
+    use crate::testing::{FakeMetrics, create_topic, current_levels, run, settle};
 
     /// A proposed entry, and the sender for its outcome.
     type Proposed = (Proposal, oneshot::Sender<Option<Vec<BatchResult>>>);
@@ -481,13 +485,13 @@ mod tests {
             }
         }
 
-        async fn leads(&self) -> bool {
+        async fn confirm_leadership(&self) -> bool {
             self.leads.load(Ordering::Acquire)
         }
     }
 
     /// A proposer, and the log that it writes to.
-    struct Scene {
+    struct Fixture {
         proposer: Arc<Proposer>,
         proposed: mpsc::UnboundedReceiver<Proposed>,
         leads: Arc<AtomicBool>,
@@ -495,12 +499,12 @@ mod tests {
         tasks: Tasks,
     }
 
-    impl Scene {
-        fn new() -> Scene {
-            Scene::at(levels())
+    impl Fixture {
+        fn new() -> Fixture {
+            Fixture::at(current_levels())
         }
 
-        fn at(levels: Levels) -> Scene {
+        fn at(feature_levels: FeatureLevels) -> Fixture {
             let (sender, proposed) = mpsc::unbounded_channel();
             let leads = Arc::new(AtomicBool::new(true));
             let log = FakeLog {
@@ -509,8 +513,8 @@ mod tests {
             };
             let mut tasks = Tasks::default();
             let clock = Arc::new(ClusterClock::starting_at(0));
-            Scene {
-                proposer: Proposer::start(log, levels, clock.clone(), &mut tasks),
+            Fixture {
+                proposer: Proposer::start(log, feature_levels, clock.clone(), &mut tasks),
                 proposed,
                 leads,
                 clock,
@@ -518,16 +522,16 @@ mod tests {
             }
         }
 
-        fn lead(&self, leads: bool) {
+        fn set_leader(&self, leads: bool) {
             self.leads.store(leads, Ordering::Release);
         }
 
         /// Submits a member's batch. The response appears in the returned slot.
-        async fn submit(&mut self, member: MemberId, sequence: u64) -> Slot<BatchResult> {
-            let (slot, proposer) = (Slot::default(), self.proposer.clone());
-            let answer = slot.clone();
+        async fn submit(&mut self, member: MemberId, sequence: u64) -> ResponseSlot<BatchResult> {
+            let (slot, proposer) = (ResponseSlot::default(), self.proposer.clone());
+            let response = slot.clone();
             self.tasks.spawn(async move {
-                answer.set(
+                response.set(
                     proposer
                         .submit(batch(member, sequence), Duration::ZERO)
                         .await,
@@ -537,11 +541,11 @@ mod tests {
             slot
         }
 
-        async fn submit_own(&mut self, topic: &str) -> Slot<()> {
-            let (slot, proposer) = (Slot::default(), self.proposer.clone());
-            let (answer, events) = (slot.clone(), vec![create(topic)]);
+        async fn submit_leader_events(&mut self, topic: &str) -> ResponseSlot<()> {
+            let (slot, proposer) = (ResponseSlot::default(), self.proposer.clone());
+            let (response, events) = (slot.clone(), vec![create_topic(topic)]);
             self.tasks
-                .spawn(async move { answer.set(proposer.submit_own(events).await) });
+                .spawn(async move { response.set(proposer.submit_leader_events(events).await) });
             settle().await;
             slot
         }
@@ -557,23 +561,23 @@ mod tests {
     }
 
     /// The response to a caller, once there is one.
-    struct Slot<T>(Arc<Mutex<Option<RpcResult<T>>>>);
+    struct ResponseSlot<T>(Arc<Mutex<Option<RpcResult<T>>>>);
 
-    impl<T> Default for Slot<T> {
+    impl<T> Default for ResponseSlot<T> {
         fn default() -> Self {
-            Slot(Arc::default())
+            ResponseSlot(Arc::default())
         }
     }
 
-    impl<T> Clone for Slot<T> {
+    impl<T> Clone for ResponseSlot<T> {
         fn clone(&self) -> Self {
-            Slot(self.0.clone())
+            ResponseSlot(self.0.clone())
         }
     }
 
-    impl<T: Clone> Slot<T> {
-        fn set(&self, answer: RpcResult<T>) {
-            *self.0.lock() = Some(answer);
+    impl<T: Clone> ResponseSlot<T> {
+        fn set(&self, response: RpcResult<T>) {
+            *self.0.lock() = Some(response);
         }
 
         fn get(&self) -> Option<RpcResult<T>> {
@@ -587,7 +591,7 @@ mod tests {
             incarnation: 1,
             sequence,
             at: 0,
-            events: vec![create("t")],
+            events: vec![create_topic("t")],
         }
     }
 
@@ -610,14 +614,18 @@ mod tests {
     #[test]
     fn a_request_that_a_member_cannot_read_delays_no_others() {
         run(async {
-            let levels = Levels {
+            let feature_levels = FeatureLevels {
                 view: FakeMetrics::new(&[&[1, 2]], Some(1)).view(),
-                ..levels()
+                ..current_levels()
             };
-            let mut older = crate::testing::me(2).party();
-            older.level -= 1;
-            levels.speakers.met(2, &older, "").await.unwrap();
-            let mut scene = Scene::at(levels);
+            let mut older = crate::testing::local_identity(2).identity();
+            older.feature_level -= 1;
+            feature_levels
+                .verifier
+                .record_verified(2, &older, "")
+                .await
+                .unwrap();
+            let mut fixture = Fixture::at(feature_levels);
             let declared = Event::Declare {
                 set: "s".into(),
                 topic: "t".into(),
@@ -625,51 +633,60 @@ mod tests {
                 declared: true,
             };
             let mixed = MemberBatch {
-                events: vec![create("t"), declared],
+                events: vec![create_topic("t"), declared],
                 ..batch(1, 7)
             };
-            let proposer = scene.proposer.clone();
+            let proposer = fixture.proposer.clone();
             let submitted = async move { drop(proposer.submit(mixed, Duration::ZERO).await) };
-            scene.tasks.spawn(submitted);
-            let (entry, _) = scene.entry().await;
-            assert_eq!(entry.batches[0].events, [create("t"), Event::Sweep]);
+            fixture.tasks.spawn(submitted);
+            let (entry, _) = fixture.entry().await;
+            assert_eq!(entry.batches[0].events, [create_topic("t"), Event::Sweep]);
         });
     }
 
     #[test]
     fn batches_that_arrive_during_an_entry_form_the_next() {
         run(async {
-            let mut scene = Scene::new();
-            let first = scene.submit(1, 7).await;
-            let (entry, outcome) = scene.entry().await;
+            let mut fixture = Fixture::new();
+            let first = fixture.submit(1, 7).await;
+            let (entry, outcome) = fixture.entry().await;
             assert_eq!(batches(&entry), [(1, 7)]);
-            let others = [scene.submit(3, 1).await, scene.submit(2, 4).await];
-            let own = [scene.submit_own("a").await, scene.submit_own("b").await];
-            assert!(scene.is_idle(), "one entry at a time");
+            let others = [fixture.submit(3, 1).await, fixture.submit(2, 4).await];
+            let own = [
+                fixture.submit_leader_events("a").await,
+                fixture.submit_leader_events("b").await,
+            ];
+            assert!(fixture.is_idle(), "one entry at a time");
             outcome.send(Some(vec![applied(&[])])).unwrap();
-            let (entry, outcome) = scene.entry().await;
+            let (entry, outcome) = fixture.entry().await;
             assert_eq!(first.get(), Some(Ok(applied(&[]))));
             assert_eq!(batches(&entry), [(2, 4), (3, 1)]);
-            assert_eq!(entry.leader_events, [create("a"), create("b")]);
+            assert_eq!(entry.leader_events, [create_topic("a"), create_topic("b")]);
             let results = vec![applied(&[2]), BatchResult::Superseded];
             outcome.send(Some(results)).unwrap();
             settle().await;
             assert_eq!(others[0].get(), Some(Ok(BatchResult::Superseded)));
             assert_eq!(others[1].get(), Some(Ok(applied(&[2]))));
-            assert_eq!(own.map(|own| own.get()), [Some(Ok(())), Some(Ok(()))]);
+            assert_eq!(
+                own.map(|leader_events| leader_events.get()),
+                [Some(Ok(())), Some(Ok(()))]
+            );
         });
     }
 
     #[test]
-    fn no_caller_is_answered_before_the_entry_is_committed() {
+    fn no_caller_gets_a_response_before_the_entry_is_committed() {
         run(async {
-            let mut scene = Scene::new();
-            let (batch, own) = (scene.submit(1, 1).await, scene.submit_own("a").await);
-            let (_, first) = scene.entry().await;
-            tokio::time::sleep(GIVE_UP - Duration::from_millis(1)).await;
+            let mut fixture = Fixture::new();
+            let (batch, own) = (
+                fixture.submit(1, 1).await,
+                fixture.submit_leader_events("a").await,
+            );
+            let (_, first) = fixture.entry().await;
+            tokio::time::sleep(COMMIT_TIMEOUT - Duration::from_millis(1)).await;
             assert_eq!((batch.get(), own.get()), (None, None));
             first.send(Some(vec![applied(&[])])).unwrap();
-            let (_, second) = scene.entry().await;
+            let (_, second) = fixture.entry().await;
             settle().await;
             assert_eq!((batch.get(), own.get()), (Some(Ok(applied(&[]))), None));
             second.send(Some(Vec::new())).unwrap();
@@ -681,14 +698,14 @@ mod tests {
     #[test]
     fn a_repeated_batch_replaces_the_first() {
         run(async {
-            let mut scene = Scene::new();
-            scene.submit(1, 1).await;
-            let (_, outcome) = scene.entry().await;
-            let given_up = scene.submit(2, 5).await;
-            let repeated = scene.submit(2, 5).await;
+            let mut fixture = Fixture::new();
+            fixture.submit(1, 1).await;
+            let (_, outcome) = fixture.entry().await;
+            let given_up = fixture.submit(2, 5).await;
+            let repeated = fixture.submit(2, 5).await;
             assert_eq!(given_up.get(), Some(Err(RemoteError::NotLeader)));
             outcome.send(Some(vec![applied(&[])])).unwrap();
-            let (entry, outcome) = scene.entry().await;
+            let (entry, outcome) = fixture.entry().await;
             assert_eq!(batches(&entry), [(2, 5)]);
             outcome.send(Some(vec![applied(&[])])).unwrap();
             settle().await;
@@ -697,14 +714,14 @@ mod tests {
     }
 
     #[test]
-    fn all_batches_are_declined_after_losing_leadership() {
+    fn all_batches_are_rejected_after_losing_leadership() {
         run(async {
-            let mut scene = Scene::new();
-            let proposed = [scene.submit(1, 1).await];
-            let (_, outcome) = scene.entry().await;
-            let waiting = [scene.submit(2, 1).await, scene.submit(3, 1).await];
-            let own = scene.submit_own("a").await;
-            scene.lead(false);
+            let mut fixture = Fixture::new();
+            let proposed = [fixture.submit(1, 1).await];
+            let (_, outcome) = fixture.entry().await;
+            let waiting = [fixture.submit(2, 1).await, fixture.submit(3, 1).await];
+            let own = fixture.submit_leader_events("a").await;
+            fixture.set_leader(false);
             outcome.send(None).unwrap();
             settle().await;
             for slot in proposed.iter().chain(&waiting) {
@@ -712,88 +729,94 @@ mod tests {
             }
             assert_eq!(own.get(), Some(Err(RemoteError::NotLeader)));
             // A proposal would stay in the log, and each retry would add another one.
-            let repeated = scene.submit(1, 1).await;
+            let repeated = fixture.submit(1, 1).await;
             assert_eq!(repeated.get(), Some(Err(RemoteError::NotLeader)));
-            assert!(scene.is_idle());
-            scene.lead(true);
-            scene.submit(1, 1).await;
-            let (entry, outcome) = scene.entry().await;
+            assert!(fixture.is_idle());
+            fixture.set_leader(true);
+            fixture.submit(1, 1).await;
+            let (entry, outcome) = fixture.entry().await;
             assert_eq!(batches(&entry), [(1, 1)]);
             outcome.send(Some(vec![applied(&[])])).unwrap();
             settle().await;
-            let counts = scene.proposer.outcomes();
+            let counts = fixture.proposer.counts();
             assert_eq!(
                 (counts.committed, counts.refused, counts.unknown),
                 (1, 4, 1)
             );
-            assert_eq!((counts.durations.total(), counts.events.sum), (1, 2));
+            assert_eq!(
+                (counts.durations.total(), counts.events_per_entry.sum),
+                (1, 2)
+            );
         });
     }
 
     #[test]
     fn an_entry_without_an_outcome_is_abandoned() {
         run(async {
-            let mut scene = Scene::new();
-            let (batch, own) = (scene.submit(1, 1).await, scene.submit_own("a").await);
-            drop(scene.entry().await);
-            drop(scene.entry().await);
-            scene.lead(false);
-            tokio::time::sleep(GIVE_UP * 2).await;
+            let mut fixture = Fixture::new();
+            let (batch, own) = (
+                fixture.submit(1, 1).await,
+                fixture.submit_leader_events("a").await,
+            );
+            drop(fixture.entry().await);
+            drop(fixture.entry().await);
+            fixture.set_leader(false);
+            tokio::time::sleep(COMMIT_TIMEOUT * 2).await;
             let unknown =
                 BTreeSet::from([batch.get().unwrap().is_err(), own.get().unwrap().is_err()]);
             assert_eq!(unknown, BTreeSet::from([true]));
-            scene.submit(2, 1).await;
-            assert!(scene.is_idle(), "it may no longer lead");
+            fixture.submit(2, 1).await;
+            assert!(fixture.is_idle(), "it may no longer lead");
         });
     }
 
     #[test]
     fn nothing_is_proposed_while_another_member_is_about_to_lead() {
         run(async {
-            let mut scene = Scene::new();
-            scene.proposer.hold().await;
-            let declined = [scene.submit(1, 1).await, scene.submit(2, 1).await];
-            for slot in declined {
+            let mut fixture = Fixture::new();
+            fixture.proposer.pause_and_drain().await;
+            let remote_error = [fixture.submit(1, 1).await, fixture.submit(2, 1).await];
+            for slot in remote_error {
                 assert_eq!(slot.get(), Some(Err(RemoteError::NotLeader)));
             }
-            assert!(scene.is_idle());
-            scene.proposer.resume();
-            scene.submit(1, 1).await;
-            assert_eq!(batches(&scene.entry().await.0), [(1, 1)]);
+            assert!(fixture.is_idle());
+            fixture.proposer.resume();
+            fixture.submit(1, 1).await;
+            assert_eq!(batches(&fixture.entry().await.0), [(1, 1)]);
         });
     }
 
     #[test]
-    fn holding_waits_for_the_entry_in_flight() {
+    fn draining_waits_for_the_entry_in_flight() {
         run(async {
-            let mut scene = Scene::new();
-            scene.submit(1, 1).await;
-            let (_, outcome) = scene.entry().await;
-            let waiting = scene.submit(2, 1).await;
-            let proposer = scene.proposer.clone();
-            let held = tokio::spawn(async move { proposer.hold().await });
+            let mut fixture = Fixture::new();
+            fixture.submit(1, 1).await;
+            let (_, outcome) = fixture.entry().await;
+            let waiting = fixture.submit(2, 1).await;
+            let proposer = fixture.proposer.clone();
+            let is_paused = tokio::spawn(async move { proposer.pause_and_drain().await });
             settle().await;
-            assert!(!held.is_finished());
+            assert!(!is_paused.is_finished());
             outcome.send(Some(vec![applied(&[])])).unwrap();
-            held.await.unwrap();
+            is_paused.await.unwrap();
             settle().await;
             assert_eq!(waiting.get(), Some(Err(RemoteError::NotLeader)));
-            assert!(scene.is_idle());
+            assert!(fixture.is_idle());
         });
     }
 
     #[test]
     fn changes_that_waited_too_long_are_not_proposed() {
         run(async {
-            let mut scene = Scene::new();
-            scene.submit(1, 1).await;
-            let (entry, outcome) = scene.entry().await;
-            assert_eq!(entry.batches[0].events, [create("t")]);
+            let mut fixture = Fixture::new();
+            fixture.submit(1, 1).await;
+            let (entry, outcome) = fixture.entry().await;
+            assert_eq!(entry.batches[0].events, [create_topic("t")]);
             // The process is suspended, or the log is slow.
-            scene.submit(2, 1).await;
-            scene.clock.adopt(60_000);
+            fixture.submit(2, 1).await;
+            fixture.clock.adopt(60_000);
             outcome.send(Some(vec![applied(&[])])).unwrap();
-            let (entry, _) = scene.entry().await;
+            let (entry, _) = fixture.entry().await;
             assert_eq!(entry.batches[0].events, [Event::Sweep]);
         });
     }
@@ -802,11 +825,11 @@ mod tests {
     fn a_write_counts_while_it_waits_and_for_a_second_afterwards() {
         let (start, mut write) = (Instant::now(), SlowestWrite::default());
         let at = |millis| start + Duration::from_millis(millis);
-        write.proposed(at(0), at(100));
+        write.record_proposed(at(0), at(100));
         assert_eq!(write.get(at(300)).as_millis(), 300);
-        write.committed(at(400));
-        write.proposed(at(500), at(500));
-        write.committed(at(510));
+        write.record_committed(at(400));
+        write.record_proposed(at(500), at(500));
+        write.record_committed(at(510));
         assert_eq!(write.get(at(1_400)).as_millis(), 400);
         assert_eq!(write.get(at(1_401)), Duration::ZERO);
     }
@@ -816,11 +839,11 @@ mod tests {
         let (start, mut write) = (Instant::now(), SlowestWrite::default());
         let at = |millis| start + Duration::from_millis(millis);
         for again in 0..5 {
-            write.undecided(at(900 * again));
+            write.record_undecided(at(900 * again));
         }
-        write.proposed(at(4_000), at(4_000));
+        write.record_proposed(at(4_000), at(4_000));
         assert_eq!(write.get(at(4_100)).as_millis(), 4_100);
-        write.undecided(at(4_100));
+        write.record_undecided(at(4_100));
         assert_eq!(write.get(at(5_101)), Duration::ZERO, "its client gave up");
     }
 }

@@ -27,12 +27,12 @@ use tokio::sync::oneshot;
 use crate::error::{Error, Result};
 
 /// Limits the requests that wait for a leader. Further requests are rejected.
-const QUEUE_BYTES: usize = 4 * 1024 * 1024;
+const MAX_QUEUE_BYTES: usize = 4 * 1024 * 1024;
 
-const BATCH_REQUESTS: usize = 256;
+const MAX_REQUESTS_PER_BATCH: usize = 256;
 
 /// The approximate size of a request without its names, in bytes.
-const OVERHEAD: usize = 64;
+const REQUEST_OVERHEAD_BYTES: usize = 64;
 
 /// Reports the outcome of a request.
 pub(crate) type Waiter = oneshot::Sender<std::result::Result<(), Refusal>>;
@@ -49,13 +49,13 @@ pub(crate) struct BatchRequests {
 /// A future for the outcome of a request, which is `Ok` once the request is committed. Dropping the future withdraws
 /// the request.
 #[derive(Debug)]
-pub struct Pending {
+pub struct PendingEvent {
     outcome: oneshot::Receiver<std::result::Result<(), Refusal>>,
-    number: u64,
-    requests: Requests,
+    id: u64,
+    requests: RequestQueue,
 }
 
-impl Pending {
+impl PendingEvent {
     /// Cancels the request. Returns `true` if it was still queued, so it will certainly not be
     /// proposed.
     pub(crate) fn withdraw(&mut self) -> bool {
@@ -63,20 +63,20 @@ impl Pending {
         // The queue is in order.
         let position = queue
             .waiting
-            .binary_search_by_key(&self.number, |waiting| waiting.number);
+            .binary_search_by_key(&self.id, |waiting| waiting.id);
         let withdrawn = position.ok().and_then(|at| queue.waiting.remove(at));
         queue.bytes -= withdrawn.as_ref().map_or(0, |waiting| waiting.bytes);
         withdrawn.is_some()
     }
 }
 
-impl Drop for Pending {
+impl Drop for PendingEvent {
     fn drop(&mut self) {
         self.withdraw();
     }
 }
 
-impl Future for Pending {
+impl Future for PendingEvent {
     type Output = Result<()>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
@@ -84,8 +84,8 @@ impl Future for Pending {
             .poll(context)
             .map(|received| match received {
                 // The leader received it too late.
-                Ok(Err(WITHDRAWN)) => Err(Error::NoQuorum),
-                Ok(outcome) => outcome.map_err(Error::Refused),
+                Ok(Err(WITHDRAWN_REFUSAL)) => Err(Error::NoQuorum),
+                Ok(outcome) => outcome.map_err(Error::EventRejected),
                 Err(_) => Err(Error::OutcomeUnknown),
             })
     }
@@ -93,19 +93,19 @@ impl Future for Pending {
 
 /// The queued requests. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Requests(Arc<Mutex<Queue>>);
+pub(crate) struct RequestQueue(Arc<Mutex<QueueState>>);
 
 #[derive(Debug, Default)]
-struct Queue {
-    waiting: VecDeque<Waiting>,
+struct QueueState {
+    waiting: VecDeque<QueuedRequest>,
     bytes: usize,
-    number: u64,
+    last_id: u64,
     closed: bool,
 }
 
 #[derive(Debug)]
-struct Waiting {
-    number: u64,
+struct QueuedRequest {
+    id: u64,
     bytes: usize,
     event: Event,
     /// The HTTP client, for the history.
@@ -114,25 +114,25 @@ struct Waiting {
     waiter: Option<Waiter>,
 }
 
-impl Requests {
+impl RequestQueue {
     /// Queues a request, for as long as its client waits.
-    pub(crate) fn push(&self, event: Event, client: Option<Requester>) -> Result<Pending> {
+    pub(crate) fn push(&self, event: Event, client: Option<Requester>) -> Result<PendingEvent> {
         let (waiter, outcome) = oneshot::channel();
-        let number = self.queue_event(event, client, Some(waiter))?;
-        Ok(Pending {
+        let id = self.enqueue(event, client, Some(waiter))?;
+        Ok(PendingEvent {
             outcome,
-            number,
+            id,
             requests: self.clone(),
         })
     }
 
     /// Queues the record of a change that has already happened.
-    pub(crate) fn record(&self, event: Event, client: Option<Requester>) -> Result<()> {
-        self.queue_event(event, client, None).map(|_| ())
+    pub(crate) fn push_detached(&self, event: Event, client: Option<Requester>) -> Result<()> {
+        self.enqueue(event, client, None).map(|_| ())
     }
 
     /// Returns the number of the request.
-    fn queue_event(
+    fn enqueue(
         &self,
         event: Event,
         client: Option<Requester>,
@@ -142,28 +142,28 @@ impl Requests {
         if queue.closed {
             return Err(Error::Stopping);
         }
-        let bytes = size_of(&event);
-        if queue.bytes + bytes > QUEUE_BYTES {
+        let bytes = estimated_size(&event);
+        if queue.bytes + bytes > MAX_QUEUE_BYTES {
             return Err(Error::QueueFull);
         }
         queue.bytes += bytes;
-        queue.number += 1;
-        let number = queue.number;
-        queue.waiting.push_back(Waiting {
-            number,
+        queue.last_id += 1;
+        let id = queue.last_id;
+        queue.waiting.push_back(QueuedRequest {
+            id,
             bytes,
             event,
             client,
             waiter,
         });
-        Ok(number)
+        Ok(id)
     }
 
     /// Takes the requests for the next batch. Their clients are named only if `with_clients`.
-    pub(crate) fn take(&self, with_clients: bool) -> BatchRequests {
+    pub(crate) fn take_batch(&self, with_clients: bool) -> BatchRequests {
         let mut queue = self.queue();
-        let count = queue.waiting.len().min(BATCH_REQUESTS);
-        let waiting: Vec<Waiting> = queue.waiting.drain(..count).collect();
+        let count = queue.waiting.len().min(MAX_REQUESTS_PER_BATCH);
+        let waiting: Vec<QueuedRequest> = queue.waiting.drain(..count).collect();
         queue.bytes -= waiting.iter().map(|waiting| waiting.bytes).sum::<usize>();
         let mut taken = BatchRequests::default();
         for request in waiting {
@@ -192,13 +192,13 @@ impl Requests {
         self.queue().closed = true;
     }
 
-    fn queue(&self) -> MutexGuard<'_, Queue> {
+    fn queue(&self) -> MutexGuard<'_, QueueState> {
         self.0.lock()
     }
 }
 
 /// The approximate size of a request, in memory and on the wire.
-fn size_of(event: &Event) -> usize {
+fn estimated_size(event: &Event) -> usize {
     let names = match event {
         Event::CreateChannel { topic, channel } | Event::DeleteChannel { topic, channel } => {
             topic.len() + channel.len()
@@ -215,24 +215,24 @@ fn size_of(event: &Event) -> usize {
         // Never requested over HTTP.
         _ => 1024,
     };
-    names + OVERHEAD
+    names + REQUEST_OVERHEAD_BYTES
 }
 
 /// Takes the place of a withdrawn event. Only the leader may propose this event, so every version refuses it in a
 /// member's batch.
-const NOTHING: Event = Event::Sweep;
+const WITHDRAWN_EVENT: Event = Event::Sweep;
 
 /// The refusal of [`WITHDRAWN_EVENT`]. The registry must never refuse a real request in this way, or its client would
 /// be told that there is no quorum. A test checks that.
-const WITHDRAWN: Refusal = Refusal::NotAttached;
+const WITHDRAWN_REFUSAL: Refusal = Refusal::NotAttached;
 
 /// Older requests are dropped. While a client waits, its member resends the request with a new timestamp before it gets
 /// this old.
-const OLDEST: UnixMillis = 5_000;
+const MAX_REQUEST_AGE_MS: UnixMillis = 5_000;
 
 /// Whether a request was sent so long ago that its client has given up, by the cluster's clock.
-pub(crate) fn is_late(sent: UnixMillis, now: UnixMillis) -> bool {
-    now.saturating_sub(sent) > OLDEST
+pub(crate) fn is_expired(sent: UnixMillis, now: UnixMillis) -> bool {
+    now.saturating_sub(sent) > MAX_REQUEST_AGE_MS
 }
 
 /// Withdraws the request at this position, and the event that names its client. Returns `false` for an
@@ -241,19 +241,19 @@ pub(crate) fn withdraw(events: &mut [Event], position: usize) -> bool {
     let Some([before @ .., request]) = events.get_mut(..=position) else {
         return false;
     };
-    if !is_awaited(request) {
+    if !has_waiting_client(request) {
         return false;
     }
-    *request = NOTHING;
+    *request = WITHDRAWN_EVENT;
     if let [.., client @ Event::RequestedBy { .. }] = before {
-        *client = NOTHING;
+        *client = WITHDRAWN_EVENT;
     }
     true
 }
 
 /// Withdraws all requests of an expired batch. Returns their number.
-pub(crate) fn withdraw_late(batch: &mut MemberBatch, now: UnixMillis) -> usize {
-    if !is_late(batch.at, now) {
+pub(crate) fn withdraw_expired(batch: &mut MemberBatch, now: UnixMillis) -> usize {
+    if !is_expired(batch.at, now) {
         return 0;
     }
     let positions = 0..batch.events.len();
@@ -264,7 +264,7 @@ pub(crate) fn withdraw_late(batch: &mut MemberBatch, now: UnixMillis) -> usize {
 
 /// Whether a client waits for the outcome of this kind of event. The record of what an operator has already done is
 /// proposed however late it is.
-fn is_awaited(event: &Event) -> bool {
+fn has_waiting_client(event: &Event) -> bool {
     match event {
         Event::CreateTopic { .. }
         | Event::DeleteTopic { .. }
@@ -297,20 +297,25 @@ mod tests {
     use raftlookupd_storage::registry::db::RegistrationDb;
 
     use super::*;
-    use crate::testing::create;
+    use crate::testing::create_topic;
 
     #[test]
     fn a_request_withdrawn_in_time_leaves_nothing_behind() {
-        let requests = Requests::default();
-        let mut first = requests.push(create("first"), None).unwrap();
-        let mut second = requests.push(create("second"), None).unwrap();
-        let third = requests.push(create("third"), None).unwrap();
-        requests.record(create("recorded"), None).unwrap();
+        let requests = RequestQueue::default();
+        let mut first = requests.push(create_topic("first"), None).unwrap();
+        let mut second = requests.push(create_topic("second"), None).unwrap();
+        let third = requests.push(create_topic("third"), None).unwrap();
+        requests
+            .push_detached(create_topic("recorded"), None)
+            .unwrap();
         assert!(first.withdraw());
         // Its client has closed the connection.
         drop(third);
-        let taken = requests.take(true);
-        assert_eq!(taken.events, [create("second"), create("recorded")]);
+        let taken = requests.take_batch(true);
+        assert_eq!(
+            taken.events,
+            [create_topic("second"), create_topic("recorded")]
+        );
         assert_eq!(taken.waiters.len(), 1);
         assert!(!second.withdraw(), "it may be committed");
         assert_eq!(requests.queue().bytes, 0);
@@ -318,19 +323,19 @@ mod tests {
 
     #[test]
     fn the_queue_is_bounded() {
-        let requests = Requests::default();
+        let requests = RequestQueue::default();
         let mut kept = Vec::new();
         let refused = loop {
-            match requests.push(create(&"t".repeat(64)), None) {
+            match requests.push(create_topic(&"t".repeat(64)), None) {
                 Ok(pending) => kept.push(pending),
                 Err(error) => break error,
             }
         };
         assert!(matches!(refused, Error::QueueFull));
-        assert!(kept.len() * (64 + OVERHEAD) <= QUEUE_BYTES);
+        assert!(kept.len() * (64 + REQUEST_OVERHEAD_BYTES) <= MAX_QUEUE_BYTES);
         requests.close();
         assert!(matches!(
-            requests.push(create("t"), None),
+            requests.push(create_topic("t"), None),
             Err(Error::Stopping)
         ));
     }
@@ -345,15 +350,19 @@ mod tests {
         for (with_clients, expected, positions) in [
             (
                 true,
-                vec![create("a"), named.clone(), create("b")],
+                vec![create_topic("a"), named.clone(), create_topic("b")],
                 vec![0, 2],
             ),
-            (false, vec![create("a"), create("b")], vec![0, 1]),
+            (
+                false,
+                vec![create_topic("a"), create_topic("b")],
+                vec![0, 1],
+            ),
         ] {
-            let requests = Requests::default();
-            let _first = requests.push(create("a"), None).unwrap();
-            let _second = requests.push(create("b"), Some(client())).unwrap();
-            let taken = requests.take(with_clients);
+            let requests = RequestQueue::default();
+            let _first = requests.push(create_topic("a"), None).unwrap();
+            let _second = requests.push(create_topic("b"), Some(client())).unwrap();
+            let taken = requests.take_batch(with_clients);
             assert_eq!(taken.events, expected);
             let found = taken.waiters.iter().map(|(position, _)| *position);
             assert_eq!(found.collect::<Vec<_>>(), positions);
@@ -380,11 +389,42 @@ mod tests {
 
     #[test]
     fn a_request_is_withdrawn_with_its_client() {
-        let all = || vec![create("a"), requested_by(), create("b"), create("c")];
+        let all = || {
+            vec![
+                create_topic("a"),
+                requested_by(),
+                create_topic("b"),
+                create_topic("c"),
+            ]
+        };
         for (position, expected) in [
-            (0, vec![NOTHING, requested_by(), create("b"), create("c")]),
-            (2, vec![create("a"), NOTHING, NOTHING, create("c")]),
-            (3, vec![create("a"), requested_by(), create("b"), NOTHING]),
+            (
+                0,
+                vec![
+                    WITHDRAWN_EVENT,
+                    requested_by(),
+                    create_topic("b"),
+                    create_topic("c"),
+                ],
+            ),
+            (
+                2,
+                vec![
+                    create_topic("a"),
+                    WITHDRAWN_EVENT,
+                    WITHDRAWN_EVENT,
+                    create_topic("c"),
+                ],
+            ),
+            (
+                3,
+                vec![
+                    create_topic("a"),
+                    requested_by(),
+                    create_topic("b"),
+                    WITHDRAWN_EVENT,
+                ],
+            ),
             (4, all()),
         ] {
             let mut events = all();
@@ -395,9 +435,9 @@ mod tests {
 
     #[test]
     fn a_withdrawn_request_has_no_effect() {
-        let mut withdrawn = batch(vec![requested_by(), create("a"), create("b")]);
+        let mut withdrawn = batch(vec![requested_by(), create_topic("a"), create_topic("b")]);
         withdraw(&mut withdrawn.events, 1);
-        let only = batch(vec![create("b")]);
+        let only = batch(vec![create_topic("b")]);
         let apply = |batch: MemberBatch| {
             let mut db = RegistrationDb::new();
             let proposal = Proposal {
@@ -408,7 +448,7 @@ mod tests {
             let topics: Vec<String> = db.topics().map(String::from).collect();
             (applied.results, topics)
         };
-        let refused = vec![(0, WITHDRAWN), (1, WITHDRAWN)];
+        let refused = vec![(0, WITHDRAWN_REFUSAL), (1, WITHDRAWN_REFUSAL)];
         assert_eq!(
             apply(withdrawn),
             (vec![BatchResult::Applied { refused }], vec!["b".into()])
@@ -421,7 +461,7 @@ mod tests {
         let topic = || "orders".to_string();
         let channel = || "billing".to_string();
         vec![
-            create("a"),
+            create_topic("a"),
             Event::DeleteTopic { topic: topic() },
             Event::CreateChannel {
                 topic: topic(),
@@ -463,7 +503,9 @@ mod tests {
                 panic!("{results:?}");
             };
             assert!(
-                refused.iter().all(|(_, refusal)| *refusal != WITHDRAWN),
+                refused
+                    .iter()
+                    .all(|(_, refusal)| *refusal != WITHDRAWN_REFUSAL),
                 "{proposal:?}"
             );
         }
@@ -479,10 +521,19 @@ mod tests {
         let count = requests.len();
         let old = batch([kept(), requests].concat());
         let mut in_time = old.clone();
-        assert_eq!(withdraw_late(&mut in_time, 1_000 + OLDEST), 0);
+        assert_eq!(
+            withdraw_expired(&mut in_time, 1_000 + MAX_REQUEST_AGE_MS),
+            0
+        );
         assert_eq!(in_time, old);
-        let mut late = old;
-        assert_eq!(withdraw_late(&mut late, 1_001 + OLDEST), count);
-        assert_eq!(late.events, [kept(), vec![NOTHING; count]].concat());
+        let mut expired = old;
+        assert_eq!(
+            withdraw_expired(&mut expired, 1_001 + MAX_REQUEST_AGE_MS),
+            count
+        );
+        assert_eq!(
+            expired.events,
+            [kept(), vec![WITHDRAWN_EVENT; count]].concat()
+        );
     }
 }

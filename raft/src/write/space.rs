@@ -23,62 +23,64 @@ use raftlookupd_storage::store::DiskUsage;
 
 use crate::health::Alarm;
 use crate::peer::message::DiskState;
-use thresholds::{exceeds, is_removal, limit, next};
+use thresholds::{effective_min_free, exceeds_memory_limit, is_removal, next_level};
 
 pub(crate) use thresholds::SpaceLevel;
 
 /// Interval between measurements.
-const INTERVAL: Duration = Duration::from_millis(500);
+const MEASURE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The default memory limit, in quarters of the available memory. The rest is for responses and snapshots.
-const MEMORY_QUARTERS: u64 = 3;
+const DEFAULT_MAX_MEMORY_QUARTERS: u64 = 3;
 
 /// Tracks this member's free disk space and memory use against their limits.
-pub(crate) struct DiskSpace {
+pub(crate) struct ResourceLimits {
     data_path: PathBuf,
     /// The configured limit; `None` for the default.
-    limit: Option<u64>,
+    configured_min_free: Option<u64>,
     level: AtomicU8,
-    free: AtomicU64,
+    free_bytes: AtomicU64,
     /// The free bytes below which the member is read-only.
-    needed: AtomicU64,
+    min_free_bytes: AtomicU64,
     /// The memory that this process may use, in bytes; `None` for no limit.
-    most_memory: Option<u64>,
+    max_memory_bytes: Option<u64>,
     memory_full: AtomicBool,
     /// Whether the leader, if it is another member, has little space.
-    leader_low: AtomicBool,
+    is_leader_low: AtomicBool,
     /// Whether a disk sync hangs.
-    stuck: AtomicBool,
+    is_hanging: AtomicBool,
 }
 
-impl DiskSpace {
+impl ResourceLimits {
     /// `limit` is the number of bytes that must stay free on the disk of the data path, and `max_memory_bytes` is the
     /// memory that the process may use. `None` selects the default.
     pub(crate) fn new(
         data_path: PathBuf,
         limit: Option<u64>,
-        most_memory: Option<u64>,
-    ) -> DiskSpace {
-        let default = || memory::total_bytes().map(|total| total / 4 * MEMORY_QUARTERS);
-        let space = DiskSpace {
+        max_memory_bytes: Option<u64>,
+    ) -> ResourceLimits {
+        let default = || memory::total_bytes().map(|total| total / 4 * DEFAULT_MAX_MEMORY_QUARTERS);
+        let space = ResourceLimits {
             data_path,
-            limit,
+            configured_min_free: limit,
             level: AtomicU8::new(SpaceLevel::Enough as u8),
-            free: AtomicU64::new(0),
-            needed: AtomicU64::new(0),
-            most_memory: most_memory.or_else(default).filter(|most| *most > 0),
+            free_bytes: AtomicU64::new(0),
+            min_free_bytes: AtomicU64::new(0),
+            max_memory_bytes: max_memory_bytes
+                .or_else(default)
+                .filter(|max_bytes| *max_bytes > 0),
             memory_full: AtomicBool::new(false),
-            leader_low: AtomicBool::new(false),
-            stuck: AtomicBool::new(false),
+            is_leader_low: AtomicBool::new(false),
+            is_hanging: AtomicBool::new(false),
         };
         space.update();
         space
     }
 
     /// Measures periodically until the member stops. Calls `on_recovery` when more kinds of events are accepted again.
-    pub(crate) async fn watch(self: Arc<Self>, eased: impl Fn()) {
+    pub(crate) async fn monitor(self: Arc<Self>, on_recovery: impl Fn()) {
         loop {
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(MEASURE_INTERVAL).await;
             let before = self.level();
             // A network volume may take seconds to report its free space, and heartbeats must not wait for that.
             let space = self.clone();
@@ -86,7 +88,7 @@ impl DiskSpace {
                 tracing::debug!(%error, "free space was not measured");
             }
             if self.level() < before {
-                eased();
+                on_recovery();
             }
         }
     }
@@ -114,22 +116,22 @@ impl DiskSpace {
     }
 
     /// Records whether a disk sync hangs.
-    pub(crate) fn note_stuck(&self, stuck: bool) {
-        self.stuck.store(stuck, Ordering::Release);
+    pub(crate) fn set_sync_hanging(&self, is_hanging: bool) {
+        self.is_hanging.store(is_hanging, Ordering::Release);
     }
 
     /// The disk's state, as reported to other members.
-    pub(crate) fn state(&self) -> DiskState {
+    pub(crate) fn disk_state(&self) -> DiskState {
         DiskState {
             has_space: self.level() == SpaceLevel::Enough,
-            hangs: self.stuck.load(Ordering::Acquire),
+            is_hanging: self.is_hanging.load(Ordering::Acquire),
         }
     }
 
     /// Records whether the leader's disk is almost full. Returns whether more events are accepted
     /// again.
-    pub(crate) fn note_leader(&self, low: bool) -> bool {
-        let before = self.leader_low.swap(low, Ordering::AcqRel);
+    pub(crate) fn set_leader_low(&self, low: bool) -> bool {
+        let before = self.is_leader_low.swap(low, Ordering::AcqRel);
         if low && !before {
             tracing::warn!(
                 "the leader's disk or memory is almost full: refusing writes other than deletes"
@@ -140,7 +142,7 @@ impl DiskSpace {
 
     /// Whether the leader, if it is another member, has little space.
     pub(crate) fn is_leader_low(&self) -> bool {
-        self.leader_low.load(Ordering::Acquire)
+        self.is_leader_low.load(Ordering::Acquire)
     }
 
     /// Whether only removals are accepted, because of this disk or the leader's.
@@ -158,21 +160,21 @@ impl DiskSpace {
     }
 
     /// The free bytes at the last measurement.
-    pub(crate) fn free(&self) -> u64 {
-        self.free.load(Ordering::Relaxed)
+    pub(crate) fn free_bytes(&self) -> u64 {
+        self.free_bytes.load(Ordering::Relaxed)
     }
 
     /// The alarm while the disk is almost full.
-    pub(crate) fn shortage(&self) -> Option<Alarm> {
+    pub(crate) fn low_disk_alarm(&self) -> Option<Alarm> {
         (self.disk_level() > SpaceLevel::Enough).then(|| Alarm::NoSpace {
             path: self.data_path.display().to_string(),
-            free: self.free(),
-            needed: self.needed.load(Ordering::Relaxed),
+            free: self.free_bytes(),
+            needed: self.min_free_bytes.load(Ordering::Relaxed),
         })
     }
 
     /// The size of this member's files; `None` if they cannot be measured.
-    pub(crate) fn used(&self) -> Option<DiskUsage> {
+    pub(crate) fn disk_usage(&self) -> Option<DiskUsage> {
         DiskUsage::measure(&self.data_path).ok()
     }
 
@@ -185,11 +187,11 @@ impl DiskSpace {
                 return;
             }
         };
-        self.free.store(space.free_bytes, Ordering::Relaxed);
-        let limit = limit(self.limit, space);
-        self.needed.store(limit, Ordering::Relaxed);
+        self.free_bytes.store(space.free_bytes, Ordering::Relaxed);
+        let limit = effective_min_free(self.configured_min_free, space);
+        self.min_free_bytes.store(limit, Ordering::Relaxed);
         let before = self.disk_level();
-        let level = next(before, space.free_bytes, limit);
+        let level = next_level(before, space.free_bytes, limit);
         if level == before {
             return;
         }
@@ -213,16 +215,16 @@ impl DiskSpace {
     }
 
     fn update_memory(&self) {
-        let (Some(most), Some(used)) = (self.most_memory, memory::used_bytes()) else {
+        let (Some(max_bytes), Some(used)) = (self.max_memory_bytes, memory::used_bytes()) else {
             return;
         };
         let before = self.is_memory_full();
-        let full = exceeds(used, most, before);
+        let full = exceeds_memory_limit(used, max_bytes, before);
         self.memory_full.store(full, Ordering::Release);
         match (before, full) {
             (false, true) => tracing::warn!(
                 used,
-                limit = most,
+                limit = max_bytes,
                 "memory almost full: this member refuses writes other than deletes; delete topics, or give \
                  it more memory"
             ),
@@ -238,8 +240,8 @@ mod tests {
 
     #[test]
     fn deletes_are_accepted_while_space_is_low() {
-        let folder = tempfile::tempdir().unwrap();
-        let space = DiskSpace::new(folder.path().to_path_buf(), Some(0), Some(0));
+        let dir = tempfile::tempdir().unwrap();
+        let space = ResourceLimits::new(dir.path().to_path_buf(), Some(0), Some(0));
         let topic = || "orders".to_string();
         let create = Event::CreateTopic { topic: topic() };
         let delete = Event::DeleteTopic { topic: topic() };
@@ -257,13 +259,13 @@ mod tests {
         space.memory_full.store(true, Ordering::Release);
         assert!(!space.admits([&create]) && space.admits([&delete]));
         space.memory_full.store(false, Ordering::Release);
-        assert!(!space.note_leader(true));
+        assert!(!space.set_leader_low(true));
         assert!(space.is_read_only());
         assert!(!space.admits([&create]) && space.admits([&delete]));
-        assert!(space.note_leader(false));
+        assert!(space.set_leader_low(false));
         assert!(!space.is_read_only() && space.admits([&create]));
-        assert!(space.state().takes_writes());
-        space.note_stuck(true);
-        assert!(!space.state().takes_writes() && space.admits([&create]));
+        assert!(space.disk_state().accepts_writes());
+        space.set_sync_hanging(true);
+        assert!(!space.disk_state().accepts_writes() && space.admits([&create]));
     }
 }

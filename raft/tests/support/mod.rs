@@ -9,21 +9,21 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use raftlookupd_raft::owner::{Room, SessionOwner, SharedOwner};
+use raftlookupd_raft::owner::{BatchBudget, SessionOwner, SharedOwner};
 use raftlookupd_raft::storage::event::{Event, Refusal};
 use raftlookupd_raft::storage::registry::db::{Notification, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{MemberId, UnixMillis};
 use raftlookupd_raft::{
-    Changed, Error, Forming, MemberConfig, MembershipChange, Registry, Security, Startup,
-    UnusableFiles,
+    AffectedMember, BootstrapMode, Error, MemberConfig, MembershipChange, NodeHandle, Security,
+    StartupStatus, UnusableFiles,
 };
 use tempfile::TempDir;
 use tokio::sync::Notify;
 
-pub const DEADLINE: Duration = Duration::from_secs(20);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// No test takes this long unless it hangs.
-const WATCHDOG: Duration = Duration::from_secs(120);
+const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// An arbitrary time.
 pub const NOON: u64 = 1_700_000_000_000;
@@ -44,7 +44,7 @@ pub fn run(test: impl Future<Output = ()> + Send + 'static) {
         done.send(()).unwrap();
         runtime.shutdown_background();
     });
-    match ended.recv_timeout(WATCHDOG) {
+    match ended.recv_timeout(TEST_TIMEOUT) {
         Err(RecvTimeoutError::Timeout) => panic!("the test hangs"),
         Ok(()) | Err(RecvTimeoutError::Disconnected) => {
             if let Err(panic) = running.join() {
@@ -55,45 +55,48 @@ pub fn run(test: impl Future<Output = ()> + Send + 'static) {
 }
 
 /// Polls until the condition returns `Some`.
-pub async fn wait_for<T>(what: &str, mut question: impl FnMut() -> Option<T>) -> T {
-    let begun = Instant::now();
+pub async fn wait_for<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
+    let started_at = Instant::now();
     loop {
-        if let Some(answer) = question() {
-            return answer;
+        if let Some(response) = condition() {
+            return response;
         }
-        assert!(begun.elapsed() < DEADLINE, "timed out waiting until {what}");
+        assert!(
+            started_at.elapsed() < WAIT_TIMEOUT,
+            "timed out waiting until {what}"
+        );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
 /// Polls until the condition is true.
-pub async fn wait_until(what: &str, mut question: impl FnMut() -> bool) {
-    wait_for(what, || question().then_some(())).await;
+pub async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    wait_for(what, || condition().then_some(())).await;
 }
 
 /// Retries a barrier until it succeeds. On a busy machine, rounds may have been failing for seconds, and the barrier
 /// then fails immediately.
-pub async fn barrier(member: &Registry) {
-    let begun = Instant::now();
-    while let Err(error) = member.barrier(DEADLINE).await {
-        assert!(begun.elapsed() < DEADLINE, "{error}");
+pub async fn barrier(member: &NodeHandle) {
+    let started_at = Instant::now();
+    while let Err(error) = member.barrier(WAIT_TIMEOUT).await {
+        assert!(started_at.elapsed() < WAIT_TIMEOUT, "{error}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
 /// Writes to a member once it has a quorum.
-pub async fn write(member: &Registry, event: Event) -> Result<(), Error> {
+pub async fn write(member: &NodeHandle, event: Event) -> Result<(), Error> {
     barrier(member).await;
-    member.write(event, None, DEADLINE).await
+    member.write(event, None, WAIT_TIMEOUT).await
 }
 
-pub fn create(topic: &str) -> Event {
+pub fn create_topic(topic: &str) -> Event {
     Event::CreateTopic {
         topic: topic.into(),
     }
 }
 
-pub fn topics(registry: &Registry) -> Vec<String> {
+pub fn topics(registry: &NodeHandle) -> Vec<String> {
     registry.read(|db| db.topics().map(String::from).collect())
 }
 
@@ -105,16 +108,16 @@ pub struct Sessions {
     /// Blocks the next call of `propose`, after it has reported its arrival.
     pub hold: Option<(Sender<()>, Receiver<()>)>,
     /// The incarnations so far, and whether a snapshot started them.
-    pub begun: Vec<(u64, bool)>,
+    pub incarnations: Vec<(u64, bool)>,
 }
 
 impl SessionOwner for Sessions {
-    fn loaded(&mut self, _: MemberId, incarnation: u64, _: &RegistrationDb) {
-        self.begun.push((incarnation, false));
+    fn on_loaded(&mut self, _: MemberId, incarnation: u64, _: &RegistrationDb) {
+        self.incarnations.push((incarnation, false));
     }
 
-    fn replaced(&mut self, _: MemberId, incarnation: u64, _: &RegistrationDb) {
-        self.begun.push((incarnation, true));
+    fn on_replaced(&mut self, _: MemberId, incarnation: u64, _: &RegistrationDb) {
+        self.incarnations.push((incarnation, true));
     }
 
     fn propose(
@@ -122,7 +125,7 @@ impl SessionOwner for Sessions {
         _: u64,
         _: u64,
         _: UnixMillis,
-        _: Room,
+        _: BatchBudget,
         _: &RegistrationDb,
     ) -> Vec<Event> {
         if let Some((held, release)) = self.hold.take() {
@@ -137,41 +140,41 @@ impl SessionOwner for Sessions {
         false
     }
 
-    fn committed(&mut self, _: u64, _: u64, _: &[(u32, Refusal)]) {}
+    fn on_committed(&mut self, _: u64, _: u64, _: &[(u32, Refusal)]) {}
 
-    fn applied(&mut self, _: Vec<Notification>, _: &RegistrationDb) -> bool {
+    fn on_applied(&mut self, _: Vec<Notification>, _: &RegistrationDb) -> bool {
         false
     }
 }
 
 /// The name, address and data of a member, which can be started repeatedly.
-pub struct Place {
+pub struct MemberSpec {
     pub name: String,
     pub wall_clock: fn() -> u64,
     pub snapshot_count: u64,
     pub sessions: Arc<Mutex<Sessions>>,
     pub address: String,
-    folder: TempDir,
-    forming: Forming,
+    dir: TempDir,
+    bootstrap_mode: BootstrapMode,
 }
 
-impl Place {
-    fn new(name: &str, address: String, forming: Forming) -> Place {
-        Place {
+impl MemberSpec {
+    fn new(name: &str, address: String, bootstrap_mode: BootstrapMode) -> MemberSpec {
+        MemberSpec {
             name: name.into(),
             wall_clock: || NOON,
             snapshot_count: 5_000,
             sessions: Arc::default(),
             address,
-            folder: tempfile::tempdir().unwrap(),
-            forming,
+            dir: tempfile::tempdir().unwrap(),
+            bootstrap_mode,
         }
     }
 
     /// The only member of its cluster.
-    pub fn alone() -> Place {
+    pub fn single_member() -> MemberSpec {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        Place::new("only", address(&listener), Forming::Alone)
+        MemberSpec::new("only", address(&listener), BootstrapMode::SingleMember)
     }
 
     /// An idle connection to its peer port.
@@ -179,20 +182,20 @@ impl Place {
         TcpStream::connect(&self.address).unwrap()
     }
 
-    pub async fn start(&self) -> Registry {
+    pub async fn start(&self) -> NodeHandle {
         self.start_with(TcpListener::bind(&self.address).unwrap())
             .await
     }
 
-    async fn start_with(&self, peer_listener: TcpListener) -> Registry {
+    async fn start_with(&self, peer_listener: TcpListener) -> NodeHandle {
         let config = MemberConfig {
             name: self.name.clone(),
-            data_path: self.folder.path().to_path_buf(),
+            data_path: self.dir.path().to_path_buf(),
             peer_listener: Some(peer_listener),
             peer_broadcast_address: self.address.clone(),
             security: Security::default(),
-            forming: self.forming.clone(),
-            most_peer_connections: 64,
+            bootstrap_mode: self.bootstrap_mode.clone(),
+            max_peer_connections: 64,
             peer_allow: None,
             heartbeat_interval: Duration::from_millis(100),
             election_timeout: Duration::from_millis(250)..Duration::from_millis(400),
@@ -204,20 +207,20 @@ impl Place {
             max_memory_bytes: Some(0),
             scrub_interval: Duration::from_secs(3600),
             registration_retention: Duration::ZERO,
-            common: Vec::new(),
+            common_settings: Vec::new(),
             tcp_address: String::new(),
-            startup: Startup::default(),
-            files: UnusableFiles::default(),
+            startup: StartupStatus::default(),
+            unusable_files: UnusableFiles::default(),
         };
         let owner = SharedOwner::new(self.sessions.clone(), Arc::new(Notify::new()));
-        let registry = Registry::start(config, owner).await.unwrap();
-        registry.caught_up().await;
+        let registry = NodeHandle::start(config, owner).await.unwrap();
+        registry.wait_until_caught_up().await;
         registry
     }
 }
 
 /// Creates members a, b and c, with the listeners that reserve their ports.
-pub fn three_places() -> Vec<(Place, TcpListener)> {
+pub fn three_specs() -> Vec<(MemberSpec, TcpListener)> {
     let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let names = ["a", "b", "c"];
     let members: BTreeMap<String, String> = names
@@ -229,8 +232,11 @@ pub fn three_places() -> Vec<(Place, TcpListener)> {
         .into_iter()
         .zip(listeners)
         .map(|(name, listener)| {
-            let forming = Forming::Initial(members.clone());
-            (Place::new(name, address(&listener), forming), listener)
+            let bootstrap_mode = BootstrapMode::InitialCluster(members.clone());
+            (
+                MemberSpec::new(name, address(&listener), bootstrap_mode),
+                listener,
+            )
         })
         .collect()
 }
@@ -239,20 +245,20 @@ fn address(listener: &TcpListener) -> String {
     listener.local_addr().unwrap().to_string()
 }
 
-pub async fn start_three() -> Vec<(Place, Registry)> {
-    start_all(three_places()).await
+pub async fn start_three() -> Vec<(MemberSpec, NodeHandle)> {
+    start_all(three_specs()).await
 }
 
 /// Starts all members concurrently.
-pub async fn start_all(places: Vec<(Place, TcpListener)>) -> Vec<(Place, Registry)> {
+pub async fn start_all(specs: Vec<(MemberSpec, TcpListener)>) -> Vec<(MemberSpec, NodeHandle)> {
     let mut starting = tokio::task::JoinSet::new();
-    for (place, listener) in places {
+    for (spec, listener) in specs {
         starting.spawn(async move {
-            let registry = place.start_with(listener).await;
-            (place, registry)
+            let registry = spec.start_with(listener).await;
+            (spec, registry)
         });
     }
-    let mut members = tokio::time::timeout(DEADLINE, starting.join_all())
+    let mut members = tokio::time::timeout(WAIT_TIMEOUT, starting.join_all())
         .await
         .unwrap();
     members.sort_by(|a, b| a.0.name.cmp(&b.0.name));
@@ -261,7 +267,7 @@ pub async fn start_all(places: Vec<(Place, TcpListener)>) -> Vec<(Place, Registr
 
 /// Waits until the first batch of each member is applied at every member, so that nothing is in
 /// flight.
-pub async fn settled(members: &[(Place, Registry)]) {
+pub async fn wait_until_settled(members: &[(MemberSpec, NodeHandle)]) {
     for (_, at) in members {
         for (_, member) in members {
             let id = member.member_id();
@@ -273,7 +279,7 @@ pub async fn settled(members: &[(Place, Registry)]) {
 }
 
 /// Returns the leader, and the others.
-pub fn parted(members: &[(Place, Registry)]) -> (Registry, Vec<Registry>) {
+pub fn leader_and_followers(members: &[(MemberSpec, NodeHandle)]) -> (NodeHandle, Vec<NodeHandle>) {
     let leader = members
         .iter()
         .find_map(|(_, member)| member.status().leader);
@@ -285,44 +291,48 @@ pub fn parted(members: &[(Place, Registry)]) -> (Registry, Vec<Registry>) {
 }
 
 /// Blocks all changes to a member's registry until it is dropped. Reads continue.
-pub struct Held {
+pub struct ApplyBlocker {
     _release: Sender<()>,
 }
 
-impl Held {
+impl ApplyBlocker {
     /// A thread locks the sessions, which must be notified of each change.
-    pub fn registry_of(member: &Registry, members: &[(Place, Registry)]) -> Held {
+    pub fn block(member: &NodeHandle, members: &[(MemberSpec, NodeHandle)]) -> ApplyBlocker {
         let (release, released) = mpsc::channel::<()>();
         let (held, is_held) = mpsc::channel();
-        let is_meant = |(_, other): &&(Place, Registry)| other.member_id() == member.member_id();
-        let (place, _) = members.iter().find(is_meant).unwrap();
-        let sessions = place.sessions.clone();
+        let is_meant =
+            |(_, other): &&(MemberSpec, NodeHandle)| other.member_id() == member.member_id();
+        let (spec, _) = members.iter().find(is_meant).unwrap();
+        let sessions = spec.sessions.clone();
         thread::spawn(move || {
             let _sessions = sessions.lock().unwrap();
             held.send(()).unwrap();
             let _ = released.recv();
         });
         is_held.recv().unwrap();
-        Held { _release: release }
+        ApplyBlocker { _release: release }
     }
 }
 
 /// Creates another member for the cluster of these, with the listener that reserves its port.
-pub fn newcomer(name: &str, places: &[&Place]) -> (Place, TcpListener) {
+pub fn new_member_spec(name: &str, specs: &[&MemberSpec]) -> (MemberSpec, TcpListener) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let mut members: BTreeMap<String, String> = places
+    let mut members: BTreeMap<String, String> = specs
         .iter()
-        .map(|place| (place.name.clone(), place.address.clone()))
+        .map(|spec| (spec.name.clone(), spec.address.clone()))
         .collect();
     members.insert(name.into(), address(&listener));
-    let forming = Forming::Initial(members);
-    (Place::new(name, address(&listener), forming), listener)
+    let bootstrap_mode = BootstrapMode::InitialCluster(members);
+    (
+        MemberSpec::new(name, address(&listener), bootstrap_mode),
+        listener,
+    )
 }
 
 /// Retries a membership change until there is a quorum for it.
-pub async fn change(at: &Registry, change: MembershipChange) -> Result<Changed, Error> {
+pub async fn change(at: &NodeHandle, change: MembershipChange) -> Result<AffectedMember, Error> {
     loop {
-        match at.change_membership(change.clone(), DEADLINE).await {
+        match at.change_membership(change.clone(), WAIT_TIMEOUT).await {
             Err(Error::NoQuorum) => {}
             changed => return changed,
         }

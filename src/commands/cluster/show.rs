@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raftlookupd_raft::health::{MemberHealth, Role, SILENT, for_people};
+use raftlookupd_raft::health::{MemberHealth, PEER_SILENCE_TIMEOUT, Role, human_duration};
 use serde_json::Value;
 
 use crate::api::{Member, Members};
@@ -20,7 +20,7 @@ impl Member {
     /// Whether the leader has had contact with the member recently.
     pub(in crate::commands) fn has_recent_contact(&self) -> bool {
         self.heard_ms
-            .is_some_and(|ago| Duration::from_millis(ago) <= SILENT)
+            .is_some_and(|ago| Duration::from_millis(ago) <= PEER_SILENCE_TIMEOUT)
     }
 }
 
@@ -82,19 +82,19 @@ impl Members {
             id: member.id,
             name: member.name.clone(),
             address: member.peer_address.clone(),
-            answers: false,
-            refuses: None,
+            is_reachable: false,
+            refusal: None,
             role: match &*member.role {
                 "announced" => Role::Announced,
                 "learner" => Role::Learner,
                 _ => Role::Voter,
             },
             lag: member.lag,
-            heard: member.heard_ms.map(Duration::from_millis),
+            since_last_ack: member.heard_ms.map(Duration::from_millis),
             version: None,
             feature_level: 0,
         });
-        members.filter_map(|member| member.complaint()).collect()
+        members.filter_map(|member| member.problem()).collect()
     }
 
     pub(super) fn to_table(&self) -> String {
@@ -118,7 +118,7 @@ impl Members {
                 role,
                 member.lag.map_or_else(dash, |lag| lag.to_string()),
                 member.heard_ms.map_or_else(dash, |ms| {
-                    format!("{} ago", for_people(Duration::from_millis(ms)))
+                    format!("{} ago", human_duration(Duration::from_millis(ms)))
                 }),
                 member.version.clone().unwrap_or_else(dash),
                 format_level(member.feature_level),

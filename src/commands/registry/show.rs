@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raftlookupd_raft::health::for_people;
+use raftlookupd_raft::health::human_duration;
 
 use crate::api::{
     Explained, ExplainedConnection, ExplainedProducer, IdleNames, Lookup, Nodes, PinnedNames,
@@ -122,7 +122,7 @@ impl IdleNames {
                 format_utc(name.since_ms),
                 remaining.map_or_else(
                     || "never".into(),
-                    |remaining| format!("in {}", for_people(remaining)),
+                    |remaining| format!("in {}", human_duration(remaining)),
                 ),
             ]
         }));

@@ -57,7 +57,7 @@ async fn take_backup(
         .backup(version::RAFTLOOKUPD_VERSION, stale)
         .await
         .inspect_err(|error| tracing::warn!(%error, "a backup could not be taken"))?;
-    let (index, bytes) = (backup.origin.index, backup.bytes());
+    let (index, bytes) = (backup.origin.index, backup.total_bytes());
     tracing::info!(index, bytes, stale, "sending a backup over HTTP");
     requester.record(&registry, "backup");
     let response = ApiResponse::backup(axum::body::Body::new(BackupBody::new(backup, permit)));

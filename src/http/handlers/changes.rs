@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raftlookupd_raft::storage::event::{Event, Refusal};
 use raftlookupd_raft::storage::registry::values::is_ephemeral;
-use raftlookupd_raft::{Error, Registry};
+use raftlookupd_raft::{Error, NodeHandle};
 
 use crate::http::AppState;
 use crate::http::answer::ApiResponse;
@@ -115,7 +115,7 @@ pub(in crate::http) async fn submit_event(
         let deletes_pending = deletes_pending_channel(state, &registry, &event).await;
         let written = registry.write(event, Some(requester.to_stored()), state.write_timeout);
         match written.await {
-            Err(Error::Refused(Refusal::ChannelNotFound)) if deletes_pending => Ok(()),
+            Err(Error::EventRejected(Refusal::ChannelNotFound)) if deletes_pending => Ok(()),
             written => Ok(written?),
         }
     }
@@ -125,7 +125,7 @@ pub(in crate::http) async fn submit_event(
 }
 
 /// Whether the event deletes a channel that this member lists although the registry does not have it.
-async fn deletes_pending_channel(state: &AppState, registry: &Registry, event: &Event) -> bool {
+async fn deletes_pending_channel(state: &AppState, registry: &NodeHandle, event: &Event) -> bool {
     let Event::DeleteChannel { topic, channel } = event else {
         return false;
     };
@@ -144,7 +144,7 @@ async fn deletes_pending_channel(state: &AppState, registry: &Registry, event: &
 
 /// Completes and checks a change that depends on the registry.
 async fn prepare(
-    registry: &Registry,
+    registry: &NodeHandle,
     event: &mut Event,
     timeout: Duration,
 ) -> Result<(), HttpError> {

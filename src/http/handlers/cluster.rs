@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::extract::State;
 use raftlookupd_raft::health::Role;
-use raftlookupd_raft::{Changed, MembershipChange, Progress, Registry};
+use raftlookupd_raft::{AffectedMember, MembershipChange, NodeHandle, ReplicationProgress};
 
 use crate::api::{ChangedMember, Member, Members};
 use crate::config::{check_host_port, parse_member_name};
@@ -31,7 +31,7 @@ pub(in crate::http) async fn members(
     State(state): State<SharedState>,
 ) -> Result<ApiResponse, HttpError> {
     let registry = state.registry().await?;
-    let progress: BTreeMap<u64, Progress> = registry
+    let progress: BTreeMap<u64, ReplicationProgress> = registry
         .progress()
         .await
         .unwrap_or_default()
@@ -46,11 +46,13 @@ pub(in crate::http) async fn members(
     }
     let members = status.members.into_iter().map(|member| Member {
         id: member.id,
-        role: Role::of(member.joined, member.voter).name().into(),
+        role: Role::from_flags(member.has_joined, member.is_voter)
+            .name()
+            .into(),
         leader: status.leader == Some(member.id),
         lag: progress_of(member.id).and_then(|peer| peer.lag),
         heard_ms: progress_of(member.id)
-            .and_then(|peer| peer.heard)
+            .and_then(|peer| peer.since_last_ack)
             .map(|heard| heard.as_millis() as u64),
         version: member.version,
         feature_level: member.feature_level,
@@ -118,7 +120,7 @@ pub(in crate::http) async fn change_membership(
     change: MembershipChange,
 ) -> Result<ApiResponse, HttpError> {
     let command = format!("cluster {change}");
-    let changed: Result<Changed, HttpError> = async {
+    let changed: Result<AffectedMember, HttpError> = async {
         let registry = state.registry().await?;
         let removes_itself = removes_this_member(&change, &registry);
         if removes_itself {
@@ -134,12 +136,12 @@ pub(in crate::http) async fn change_membership(
     }
     .await;
     requester.log(command, &changed);
-    let Changed { id, name } = changed?;
+    let AffectedMember { id, name } = changed?;
     ApiResponse::json(&ChangedMember { id, name })
 }
 
 /// Whether the change removes this member, which can then no longer write to the registry.
-fn removes_this_member(change: &MembershipChange, registry: &Registry) -> bool {
+fn removes_this_member(change: &MembershipChange, registry: &NodeHandle) -> bool {
     let MembershipChange::Remove { member, .. } = change else {
         return false;
     };

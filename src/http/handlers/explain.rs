@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::extract::State;
-use raftlookupd_raft::Registry;
+use raftlookupd_raft::NodeHandle;
 use raftlookupd_raft::storage::registry::db::{
     HistoryFilter, ProducerExplanation, QueryContext, RegistrationDb,
 };
@@ -82,7 +82,7 @@ pub(in crate::http) async fn explain(
 
 /// Returns `None` if the topic is not listed. Removes all other nsqds from `pending`.
 fn explain_one(
-    registry: &Registry,
+    registry: &NodeHandle,
     owner: &OwnerHandle,
     pending: &mut PendingRegistrations,
     topic: &str,
@@ -124,7 +124,7 @@ fn explain_one(
 }
 
 /// The error for a topic that is not listed, with who deleted it if that is known.
-fn not_found(registry: &Registry, topic: &str, context: &ExplainContext) -> HttpError {
+fn not_found(registry: &NodeHandle, topic: &str, context: &ExplainContext) -> HttpError {
     let deletion = registry.read(|db| db.last_deletion(topic).cloned());
     deletion.map_or(HttpError::TopicNotFound, |deletion| {
         let member = deletion.member.map(|member| context.member_name(member));
@@ -134,7 +134,10 @@ fn not_found(registry: &Registry, topic: &str, context: &ExplainContext) -> Http
     })
 }
 
-pub(super) fn explain_context(registry: &Registry, query_context: QueryContext) -> ExplainContext {
+pub(super) fn explain_context(
+    registry: &NodeHandle,
+    query_context: QueryContext,
+) -> ExplainContext {
     let names: BTreeMap<_, _> = registry
         .status()
         .members

@@ -7,8 +7,8 @@ use std::fmt::Write;
 use std::time::Duration;
 
 use axum::extract::State;
-use raftlookupd_raft::Registry;
-use raftlookupd_raft::health::{Health, MemberHealth, for_people};
+use raftlookupd_raft::NodeHandle;
+use raftlookupd_raft::health::{Health, MemberHealth, human_duration};
 
 use crate::api::{ChangingVoters, ClusterHealth, HealthMember, MemberAlarm};
 use crate::http::SharedState;
@@ -82,17 +82,20 @@ pub(in crate::http) async fn readyz(
 }
 
 /// Why there is no leader with a quorum; `None` if there is one.
-async fn quorum_failure(registry: Option<&Registry>) -> Option<String> {
+async fn quorum_failure(registry: Option<&NodeHandle>) -> Option<String> {
     match registry {
         None => Some("no leader with a quorum is known".into()),
         Some(registry) if registry.status().leader.is_some() => None,
-        Some(registry) => registry.health(LEADER_REPORT_TIMEOUT).await.lost_quorum(),
+        Some(registry) => registry
+            .health(LEADER_REPORT_TIMEOUT)
+            .await
+            .quorum_problem(),
     }
 }
 
-fn sync_checks(registry: Option<&Registry>) -> [ProbeCheck; 2] {
-    let staleness = registry.map(Registry::staleness);
-    let writes = registry.and_then(Registry::write_times);
+fn sync_checks(registry: Option<&NodeHandle>) -> [ProbeCheck; 2] {
+    let staleness = registry.map(NodeHandle::staleness);
+    let writes = registry.and_then(NodeHandle::write_times);
     let slow = writes
         .filter(|writes| writes.slow_for.is_some())
         .map(|writes| writes.slowest);
@@ -105,14 +108,14 @@ fn sync_checks(registry: Option<&Registry>) -> [ProbeCheck; 2] {
             )
         }),
         ProbeCheck::new("writes", slow.is_none(), || {
-            format!("they take {}", for_people(slow.unwrap_or_default()))
+            format!("they take {}", human_duration(slow.unwrap_or_default()))
         }),
     ]
 }
 
 /// How stale the member is, and its alarms: one of them may be the reason, such as a full disk.
-fn describe_staleness(registry: &Registry) -> String {
-    let (time, name) = (for_people(registry.staleness()), registry.status().name);
+fn describe_staleness(registry: &NodeHandle) -> String {
+    let (time, name) = (human_duration(registry.staleness()), registry.status().name);
     let mut parts = vec![format!("changes of the last {time} may be missing")];
     parts.extend(
         registry
@@ -164,8 +167,8 @@ pub(in crate::http) async fn cluster_health(
         .clone()
         .ok_or_else(|| state.loading_error())?;
     let health = registry.health(LEADER_REPORT_TIMEOUT).await;
-    let problems = health.complaints();
-    let (healthy, writes) = (problems.is_empty(), health.writes);
+    let problems = health.problems();
+    let (healthy, writes) = (problems.is_empty(), health.write_times);
     let voter_change = health.voter_change.clone();
     let alarms = health.alarms.iter().cloned();
     let body = ClusterHealth {
@@ -194,13 +197,13 @@ pub(in crate::http) async fn cluster_health(
 }
 
 fn members(health: Health) -> Vec<HealthMember> {
-    let (leader, surveyed) = (health.leader, health.surveyed);
+    let (leader, surveyed) = (health.leader, health.has_progress);
     let to_api = |member: MemberHealth| HealthMember {
         id: member.id,
         role: member.role.name().into(),
         leader: leader == Some(member.id),
-        heard: surveyed.then(|| member.is_heard()),
-        heard_ms: member.heard.map(|ago| ago.as_millis() as u64),
+        heard: surveyed.then(|| member.has_recent_ack()),
+        heard_ms: member.since_last_ack.map(|ago| ago.as_millis() as u64),
         lag: member.lag,
         feature_level: member.feature_level,
         version: member.version,

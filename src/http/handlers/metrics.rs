@@ -6,7 +6,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, header};
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use raftlookupd_raft::Registry;
+use raftlookupd_raft::NodeHandle;
 use raftlookupd_raft::storage::registry::db::{ProducerCounter, ProducerStates, QueryContext};
 
 use crate::http::answer::ApiResponse;
@@ -51,7 +51,7 @@ pub(in crate::http) async fn metrics(
 
 fn scrape(
     state: &AppState,
-    registry: Option<&Registry>,
+    registry: Option<&NodeHandle>,
     producers: ProducerStates,
     format: MetricsFormat,
 ) -> String {
@@ -70,7 +70,7 @@ fn scrape(
 }
 
 /// Counts in steps. Between them, other tasks run, and the registry can change.
-async fn count_producers(registry: &Registry, query_context: QueryContext) -> ProducerStates {
+async fn count_producers(registry: &NodeHandle, query_context: QueryContext) -> ProducerStates {
     let mut count = ProducerCounter::default();
     loop {
         if let Some(states) = registry.read(|db| count.step(db, query_context)) {

@@ -35,7 +35,7 @@ pub(in crate::http) async fn cluster_status(
     let status: Status = registry.status();
     let totals = registry.read(|db| db.totals());
     let initial = status
-        .initial
+        .initial_cluster
         .iter()
         .map(|(name, address)| format!("{name}={address}"));
     ApiResponse::json(&ClusterStatus {
@@ -56,8 +56,8 @@ pub(in crate::http) async fn cluster_status(
         read_only: status.read_only,
         disk_free_bytes: status.disk_free_bytes,
         registry_rebuilt: status.registry_rebuilt,
-        scrubbed_at: status.scrubbed.finished,
-        damage_found: status.scrubbed.damage(),
+        scrubbed_at: status.scrub_counts.last_finished_at,
+        damage_found: status.scrub_counts.total_damage(),
         state_hash: status.state_hash,
         pending_events: status.pending_events,
         pending_registrations: state.owner.counts().pending,
@@ -79,8 +79,8 @@ impl From<MemberStatus> for StatusMember {
             id: member.id,
             name: member.name,
             peer_address: member.peer_address,
-            voter: member.voter,
-            joined: member.joined,
+            voter: member.is_voter,
+            joined: member.has_joined,
             version: member.version,
             feature_level: member.feature_level,
             last_contact_ms: member.last_contact.map(|ago| ago.as_millis() as u64),

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use raftlookupd_raft::RateLimit;
+use raftlookupd_raft::LogRateLimiter;
 
 use crate::accept::client_key;
 use crate::http::error::HttpError;
@@ -17,7 +17,7 @@ use crate::http::error::HttpError;
 #[derive(Debug)]
 pub(crate) struct RequestLimiter {
     limiter: Mutex<RateLimiter>,
-    log_limiter: RateLimit,
+    log_limiter: LogRateLimiter,
 }
 
 impl RequestLimiter {
@@ -25,7 +25,7 @@ impl RequestLimiter {
     pub(crate) fn new(per_second: u32) -> RequestLimiter {
         RequestLimiter {
             limiter: Mutex::new(RateLimiter::new(per_second, Instant::now())),
-            log_limiter: RateLimit::default(),
+            log_limiter: LogRateLimiter::default(),
         }
     }
 

@@ -5,7 +5,7 @@ use std::iter::Peekable;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd_raft::owner::Room;
+use raftlookupd_raft::owner::BatchBudget;
 use raftlookupd_raft::storage::event::{Event, Refusal};
 use raftlookupd_raft::storage::registry::db::{
     Notification, RegistrationDb, SharedRegistrationKey,
@@ -31,7 +31,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 struct BatchBuilder<'a> {
     db: &'a RegistrationDb,
-    budget: Room,
+    budget: BatchBudget,
     local: LocalMember,
     events: Vec<Event>,
     changes: Vec<ProposedChange>,
@@ -48,7 +48,7 @@ struct BatchBuilder<'a> {
 
 impl BatchBuilder<'_> {
     fn has_room(&self) -> bool {
-        self.events.len() < self.budget.events && self.bytes < self.budget.bytes
+        self.events.len() < self.budget.max_events && self.bytes < self.budget.max_bytes
     }
 }
 
@@ -58,7 +58,7 @@ impl Owner {
         &mut self,
         now: Now,
         sequence: u64,
-        budget: Room,
+        budget: BatchBudget,
         db: &RegistrationDb,
     ) -> Vec<Event> {
         self.now = now;
@@ -105,7 +105,7 @@ impl Owner {
         if !builder.changes.is_empty() {
             self.in_flight.push_back(InFlightBatch {
                 sequence,
-                first_position: budget.first,
+                first_position: budget.first_position,
                 changes: builder.changes,
                 last_register: self.last_register,
                 unconfirmed: builder.unconfirmed,
@@ -146,8 +146,8 @@ impl Owner {
         };
         let mut has_more = true;
         for _ in 0..MAX_CHANGES_PER_TURN {
-            if builder.events.len() >= builder.budget.events
-                || builder.bytes >= builder.budget.bytes
+            if builder.events.len() >= builder.budget.max_events
+                || builder.bytes >= builder.budget.max_bytes
             {
                 break;
             }

@@ -4,7 +4,7 @@
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
-use raftlookupd_raft::owner::Departed;
+use raftlookupd_raft::owner::DisconnectTimes;
 use raftlookupd_raft::storage::registry::db::RegistrationDb;
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
@@ -274,7 +274,7 @@ const MAX_DISCONNECT_CHECKS_PER_TICK: usize = 512;
 impl Owner {
     /// The nsqds whose last session has ended, but whose disconnect is not recorded. Some of them may never have been
     /// recorded at all.
-    pub fn pending_disconnects(&self) -> Departed {
+    pub fn pending_disconnects(&self) -> DisconnectTimes {
         let mut departed = self.pending_disconnects.clone();
         // Whatever is unrecorded waits for a batch.
         if !self.producer_queue.is_empty() || !self.in_flight.is_empty() {
@@ -288,7 +288,7 @@ impl Owner {
     }
 
     /// Restores the pending disconnects of an earlier process, except those of nsqds that have already reconnected.
-    pub fn restore_disconnects(&mut self, departed: Departed) {
+    pub fn restore_disconnects(&mut self, departed: DisconnectTimes) {
         let earlier = departed
             .into_iter()
             .filter(|(id, _)| !self.producers.contains_key(id));

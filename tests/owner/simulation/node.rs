@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use raftlookupd::nsqd::owner::{CloseReason, CommandReply, Effect, SessionId, Ticket, Verdict};
-use raftlookupd_raft::owner::{Departed, GracePeriod, Room};
+use raftlookupd_raft::owner::{BatchBudget, DisconnectTimes, GracePeriod};
 use raftlookupd_raft::storage::event::Proposal;
 use raftlookupd_raft::storage::registry::db::RegistrationDb;
 use raftlookupd_raft::storage::registry::values::MemberId;
@@ -61,7 +61,7 @@ pub struct Node {
     pub excuses: Exemptions,
     checkpoint: (RegistrationDb, usize),
     /// The disconnects that are stored on disk, because they are not committed yet.
-    pending_disconnects: Departed,
+    pending_disconnects: DisconnectTimes,
     incarnation: u64,
     is_proposal_scheduled: bool,
 }
@@ -102,7 +102,7 @@ impl Node {
             rng,
             excuses: Exemptions::default(),
             checkpoint: (RegistrationDb::new(), 0),
-            pending_disconnects: Departed::new(),
+            pending_disconnects: DisconnectTimes::new(),
             incarnation: 0,
             is_proposal_scheduled: false,
         }
@@ -339,7 +339,7 @@ impl World {
 
     pub fn propose(&mut self, node_index: usize) {
         let now = self.time_at(node_index);
-        let budget = Room {
+        let budget = BatchBudget {
             removals_only: self.nodes[node_index].read_only_until > self.now,
             ..self.budget
         };

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use raftlookupd::nsqd::owner::{Now, Ticket};
-use raftlookupd_raft::owner::Room;
+use raftlookupd_raft::owner::BatchBudget;
 use raftlookupd_raft::storage::event::{BatchResult, MemberBatch, Proposal};
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId};
 
@@ -105,7 +105,7 @@ pub struct World {
     /// The trace, if enabled.
     pub trace: Option<Vec<String>>,
     pub rng: Random,
-    pub budget: Room,
+    pub budget: BatchBudget,
     /// How many entries a member may lag behind before it gets a snapshot instead.
     pub max_lag_entries: usize,
     pub last_request_id: u32,
@@ -176,14 +176,14 @@ impl World {
             })
         });
         let small = rng.percent_chance(30);
-        let budget = Room {
-            first: 0,
-            events: if small {
+        let budget = BatchBudget {
+            first_position: 0,
+            max_events: if small {
                 rng.between(1, 3) as usize
             } else {
                 4096
             },
-            bytes: 128 * 1024,
+            max_bytes: 128 * 1024,
             removals_only: false,
         };
         let max_lag_entries = rng.between(10, 80) as usize;

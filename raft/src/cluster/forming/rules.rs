@@ -9,46 +9,49 @@ use crate::peer::message::{ClusterInfo, Hello, HelloResponse};
 use crate::types::PeerNode;
 
 /// The other members' responses, by name.
-pub(super) type Answers = BTreeMap<String, std::result::Result<HelloResponse, CallError>>;
+pub(super) type HelloResponses = BTreeMap<String, std::result::Result<HelloResponse, CallError>>;
 
 /// The responses of the other members, if all have responded and none belongs to a cluster.
 ///
 /// The lists are compared only if no member belongs to a cluster. Such a member may have been restarted with any list,
 /// and the fresh members are about to join it.
-pub(super) fn all_fresh<'a>(
+pub(super) fn responses_if_all_fresh<'a>(
     me: &Hello,
-    answers: &'a Answers,
+    responses: &'a HelloResponses,
 ) -> Result<Option<Vec<&'a HelloResponse>>> {
-    let there: Vec<_> = answers
+    let present: Vec<_> = responses
         .iter()
-        .filter_map(|(name, answer)| {
-            let answer = answer.as_ref().ok()?;
-            Some((name, answer))
+        .filter_map(|(name, response)| {
+            let response = response.as_ref().ok()?;
+            Some((name, response))
         })
         .collect();
-    if there.iter().any(|(_, answer)| answer.belongs_to.is_some()) {
+    if present
+        .iter()
+        .any(|(_, response)| response.cluster_id.is_some())
+    {
         return Ok(None);
     }
-    for (name, answer) in &there {
-        check_list(name, me, answer)?;
+    for (name, response) in &present {
+        check_initial_cluster(name, me, response)?;
     }
-    let all = there.len() == answers.len();
-    Ok(all.then(|| there.into_iter().map(|(_, answer)| answer).collect()))
+    let all = present.len() == responses.len();
+    Ok(all.then(|| present.into_iter().map(|(_, response)| response).collect()))
 }
 
 /// Describes the members that keep this one from bootstrapping or joining a cluster, with their addresses and the
 /// reasons.
-pub(super) fn missing(me: &Hello, answers: &Answers) -> String {
+pub(super) fn describe_missing(me: &Hello, responses: &HelloResponses) -> String {
     let missing = me
-        .initial
+        .initial_cluster
         .iter()
         .filter_map(|(name, address)| {
-            let why = match answers.get(name)? {
+            let why = match responses.get(name)? {
                 Err(error) => error.to_string(),
-                Ok(answer) if answer.formed.is_some() => {
+                Ok(response) if response.cluster.is_some() => {
                     "its cluster has no leader: see `raftlookupd status` there".into()
                 }
-                Ok(answer) if answer.belongs_to.is_some() => {
+                Ok(response) if response.cluster_id.is_some() => {
                     "it belongs to a cluster, and is still loading".into()
                 }
                 Ok(_) => return None,
@@ -57,7 +60,7 @@ pub(super) fn missing(me: &Hello, answers: &Answers) -> String {
         })
         .collect::<Vec<_>>()
         .join(", ");
-    match me.initial.first() {
+    match me.initial_cluster.first() {
         // Every member responds.
         Some((first, address)) if missing.is_empty() => {
             format!(
@@ -69,18 +72,22 @@ pub(super) fn missing(me: &Hello, answers: &Answers) -> String {
 }
 
 /// Describes what to do about members that do not respond. The other reasons already include a remedy.
-pub(super) fn next_step(answers: &Answers) -> String {
-    let silent: Vec<&str> = answers
+pub(super) fn describe_next_step(responses: &HelloResponses) -> String {
+    let silent: Vec<&str> = responses
         .iter()
-        .filter_map(|(name, answer)| {
-            matches!(answer, Err(CallError::Refused | CallError::Lost(_))).then_some(&**name)
+        .filter_map(|(name, response)| {
+            matches!(
+                response,
+                Err(CallError::ConnectionRefused | CallError::NoResponse(_))
+            )
+            .then_some(&**name)
         })
         .collect();
     if silent.is_empty() {
         return String::new();
     }
-    let mut present = answers.values().flatten();
-    let why = if present.any(|answer| answer.belongs_to.is_some()) {
+    let mut present = responses.values().flatten();
+    let why = if present.any(|response| response.cluster_id.is_some()) {
         ""
     } else {
         ": the first start needs all members of --initial-cluster"
@@ -89,7 +96,7 @@ pub(super) fn next_step(answers: &Answers) -> String {
 }
 
 /// An additional hint for a rejection by a cluster of one, whose first start may have lacked `--initial-cluster`.
-pub(super) fn if_alone(formed: &ClusterInfo) -> String {
+pub(super) fn single_member_hint(formed: &ClusterInfo) -> String {
     match &*formed.members {
         [(_, only)] => format!(
             ". If {0} was started alone by mistake, stop it, run `raftlookupd recover --set-aside` there, and start \
@@ -101,24 +108,24 @@ pub(super) fn if_alone(formed: &ClusterInfo) -> String {
 }
 
 /// This member's membership, if the cluster was bootstrapped with this instance.
-pub(super) fn place_in(formed: &ClusterInfo, me: &Hello) -> Option<OwnMembership> {
+pub(super) fn membership_in(formed: &ClusterInfo, me: &Hello) -> Option<OwnMembership> {
     let (id, _) = formed
         .members
         .iter()
         .find(|(_, node)| node.instance == me.instance)?;
     Some(OwnMembership {
-        cluster: formed.cluster,
+        cluster: formed.id,
         id: *id,
-        founding: None,
+        initial_members: None,
     })
 }
 
-pub(super) fn check_name(name: &str, me: &Hello, answer: &HelloResponse) -> Result<()> {
-    let found = &answer.me.name;
+pub(super) fn check_name(name: &str, me: &Hello, response: &HelloResponse) -> Result<()> {
+    let found = &response.identity.name;
     if *found == *name {
         return Ok(());
     }
-    let listed = me.initial.iter().find(|(listed, _)| listed == name);
+    let listed = me.initial_cluster.iter().find(|(listed, _)| listed == name);
     let address = listed.map_or("HOST:PORT", |(_, address)| address);
     Err(Error::Membership(format!(
         "--initial-cluster: the address of {name} leads to a member called {found}: if that is the right \
@@ -126,8 +133,8 @@ pub(super) fn check_name(name: &str, me: &Hello, answer: &HelloResponse) -> Resu
     )))
 }
 
-fn check_list(name: &str, me: &Hello, answer: &HelloResponse) -> Result<()> {
-    let (theirs, ours) = (&answer.me.initial, &me.initial);
+fn check_initial_cluster(name: &str, me: &Hello, response: &HelloResponse) -> Result<()> {
+    let (theirs, ours) = (&response.identity.initial_cluster, &me.initial_cluster);
     if theirs == ours {
         return Ok(());
     }
@@ -158,7 +165,11 @@ pub(super) fn has_port(node: &PeerNode) -> bool {
 /// Refuses a cluster whose recorded addresses differ from the local list. One wrong address must not make this member
 /// join another cluster.
 pub(super) fn check_addresses(me: &Hello, formed: &ClusterInfo) -> Result<()> {
-    for (name, address) in me.initial.iter().filter(|(name, _)| *name != me.name) {
+    for (name, address) in me
+        .initial_cluster
+        .iter()
+        .filter(|(name, _)| *name != me.name)
+    {
         let known = formed.members.iter().find(|(_, node)| node.name == *name);
         if let Some((_, node)) = known
             && node.address != *address

@@ -7,48 +7,50 @@ use std::sync::{Arc, Mutex};
 use tokio::io::duplex;
 
 use super::*;
-use crate::peer::connection::{Connecting, Stream};
-use crate::peer::identity::handshake::{ConnectionRefusal, Introduction, Me, Party, Sender};
-use crate::peer::identity::lineage::Known;
+use crate::peer::connection::{ConnectFuture, Stream};
+use crate::peer::identity::handshake::{
+    ConnectionRefusal, HandshakeRequest, LocalIdentity, PeerIdentity, RemoteCaller,
+};
+use crate::peer::identity::lineage::PeerRecord;
 use crate::peer::message::{Request, Response, RpcResult};
-use crate::peer::server::{Seats, Server, Service};
+use crate::peer::server::{ConnectionLimiter, RpcService, Server};
 
 const CLUSTER: u128 = 7;
 const REMOTE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
 
 /// Another member, with its responses to Hello and Join.
-struct Other {
-    me: Me,
+struct FakePeer {
+    me: LocalIdentity,
     hello: Mutex<HelloResponse>,
     join: RpcResult<JoinResponse>,
 }
 
-impl Service for Other {
-    fn introduce(&self) -> Party {
-        self.me.party()
+impl RpcService for FakePeer {
+    fn identity(&self) -> PeerIdentity {
+        self.me.identity()
     }
 
     async fn admit(
         &self,
-        introduction: &Introduction,
-    ) -> std::result::Result<Sender, ConnectionRefusal> {
-        self.me.admit(introduction, |_| None)
+        handshake_request: &HandshakeRequest,
+    ) -> std::result::Result<RemoteCaller, ConnectionRefusal> {
+        self.me.admit(handshake_request, |_| None)
     }
 
-    fn known(&self, _: &Introduction) -> Option<Known> {
+    fn peer_record(&self, _: &HandshakeRequest) -> Option<PeerRecord> {
         None
     }
 
-    fn is_current(&self, _: Sender) -> bool {
+    fn is_still_verified(&self, _: RemoteCaller) -> bool {
         true
     }
 
-    async fn answer(&self, _: Sender, request: Request) -> Response {
+    async fn handle(&self, _: RemoteCaller, request: Request) -> Response {
         match request {
             Request::Hello(_) => Response::Hello(self.hello.lock().unwrap().clone()),
             Request::Join(_) => match &self.join {
-                Ok(answer) => Response::Join(answer.clone()),
-                Err(declined) => Response::Error(declined.clone()),
+                Ok(response) => Response::Join(response.clone()),
+                Err(remote_error) => Response::Error(remote_error.clone()),
             },
             other => panic!("not asked while forming: {other:?}"),
         }
@@ -67,7 +69,7 @@ fn hello(name: &str) -> Hello {
     Hello {
         name: name.into(),
         instance: instance(name),
-        initial: ["a", "b", "c"]
+        initial_cluster: ["a", "b", "c"]
             .map(|name| (name.to_string(), address(name)))
             .into(),
     }
@@ -75,10 +77,10 @@ fn hello(name: &str) -> Hello {
 
 fn fresh(name: &str) -> HelloResponse {
     HelloResponse {
-        me: hello(name),
-        belongs_to: None,
-        votes: false,
-        formed: None,
+        identity: hello(name),
+        cluster_id: None,
+        is_loaded: false,
+        cluster: None,
     }
 }
 
@@ -97,11 +99,11 @@ fn formed(name: &str, instance_of_a: u128) -> HelloResponse {
         ..node("a")
     };
     HelloResponse {
-        me: hello(name),
-        belongs_to: Some(CLUSTER),
-        votes: false,
-        formed: Some(ClusterInfo {
-            cluster: CLUSTER,
+        identity: hello(name),
+        cluster_id: Some(CLUSTER),
+        is_loaded: false,
+        cluster: Some(ClusterInfo {
+            id: CLUSTER,
             members: vec![(1, a), (2, node("b")), (3, node("c"))],
             leader: Some(3),
         }),
@@ -109,62 +111,71 @@ fn formed(name: &str, instance_of_a: u128) -> HelloResponse {
 }
 
 /// Members b and c (or whatever responds at their addresses), as reached by a.
-struct World(BTreeMap<String, Arc<Server<Other>>>);
+struct Fixture(BTreeMap<String, Arc<Server<FakePeer>>>);
 
-impl World {
-    fn new(answers: [HelloResponse; 2], join: &RpcResult<JoinResponse>) -> World {
-        let others = ["b", "c"].into_iter().zip(answers).map(|(name, answer)| {
-            let other = Other {
-                me: Me::new(&answer.me.name, answer.me.instance).unwrap(),
-                hello: Mutex::new(answer),
-                join: join.clone(),
-            };
-            (address(name), Server::new(other))
-        });
-        World(others.collect())
+impl Fixture {
+    fn new(responses: [HelloResponse; 2], join: &RpcResult<JoinResponse>) -> Fixture {
+        let others = ["b", "c"]
+            .into_iter()
+            .zip(responses)
+            .map(|(name, response)| {
+                let other = FakePeer {
+                    me: LocalIdentity::new(&response.identity.name, response.identity.instance)
+                        .unwrap(),
+                    hello: Mutex::new(response),
+                    join: join.clone(),
+                };
+                (address(name), Server::new(other))
+            });
+        Fixture(others.collect())
     }
 
-    fn of(answers: [HelloResponse; 2]) -> World {
-        World::new(answers, &Err(RemoteError::NotLeader))
+    fn without_leader(responses: [HelloResponse; 2]) -> Fixture {
+        Fixture::new(responses, &Err(RemoteError::NotLeader))
     }
 
-    fn set(&self, name: &str, answer: HelloResponse) {
-        *self.0[&address(name)].service().hello.lock().unwrap() = answer;
+    fn set(&self, name: &str, response: HelloResponse) {
+        *self.0[&address(name)].service().hello.lock().unwrap() = response;
     }
 
     fn client(&self, me: &Hello) -> PeerClient {
         let servers = self.0.clone();
-        let seats = Seats::new(8);
+        let limiter = ConnectionLimiter::new(8);
         let connector = move |address: String, _| {
             let Some(server) = servers.get(&address).cloned() else {
-                let refused = std::io::ErrorKind::ConnectionRefused;
-                return Box::pin(std::future::ready(Err(refused.into()))) as Connecting;
+                let rejection = std::io::ErrorKind::ConnectionRefused;
+                return Box::pin(std::future::ready(Err(rejection.into()))) as ConnectFuture;
             };
-            let ((ours, theirs), seat) = (duplex(4096), seats.enter(REMOTE.ip()));
-            tokio::spawn(async move { server.serve_connection(theirs, seat, REMOTE).await });
-            Box::pin(std::future::ready(Ok(Box::new(ours) as Box<dyn Stream>))) as Connecting
+            let ((ours, theirs), slot) = (duplex(4096), limiter.acquire(REMOTE.ip()));
+            tokio::spawn(async move { server.serve_connection(theirs, slot, REMOTE).await });
+            Box::pin(std::future::ready(Ok(Box::new(ours) as Box<dyn Stream>))) as ConnectFuture
         };
-        let me = Me::new(&me.name, me.instance).unwrap();
-        PeerClient::over(Arc::new(me), Arc::new(connector))
+        let me = LocalIdentity::new(&me.name, me.instance).unwrap();
+        PeerClient::without_storage(Arc::new(me), Arc::new(connector))
     }
 
     /// The membership obtained within a minute, if any.
-    async fn form(&self, name: &str) -> Option<Result<OwnMembership>> {
-        self.form_showing(name, &Startup::default()).await
+    async fn bootstrap(&self, name: &str) -> Option<Result<OwnMembership>> {
+        self.bootstrap_with_status(name, &StartupStatus::default())
+            .await
     }
 
-    async fn form_showing(&self, name: &str, startup: &Startup) -> Option<Result<OwnMembership>> {
+    async fn bootstrap_with_status(
+        &self,
+        name: &str,
+        startup: &StartupStatus,
+    ) -> Option<Result<OwnMembership>> {
         let me = hello(name);
         let peers = self.client(&me);
         let address = address(name);
-        let formed = with_others(&me, &address, &peers, startup);
+        let formed = bootstrap_or_join(&me, &address, &peers, startup);
         tokio::time::timeout(Duration::from_secs(15), formed)
             .await
             .ok()
     }
 
-    async fn refusal(&self) -> String {
-        match self.form("a").await {
+    async fn bootstrap_error(&self) -> String {
+        match self.bootstrap("a").await {
             Some(Err(Error::Membership(reason))) => reason,
             other => panic!("{other:?}"),
         }
@@ -173,34 +184,34 @@ impl World {
 
 #[tokio::test(start_paused = true)]
 async fn the_first_by_name_forms_a_cluster_of_fresh_members() {
-    let world = World::of([fresh("b"), fresh("c")]);
-    let own = world.form("a").await.unwrap().unwrap();
-    let founding = own.founding.unwrap();
+    let fixture = Fixture::without_leader([fresh("b"), fresh("c")]);
+    let own = fixture.bootstrap("a").await.unwrap().unwrap();
+    let initial_members = own.initial_members.unwrap();
     let expected = [(1, node("a")), (2, node("b")), (3, node("c"))];
-    assert_eq!((own.id, founding), (1, expected.into()));
+    assert_eq!((own.id, initial_members), (1, expected.into()));
 }
 
 #[tokio::test(start_paused = true)]
 async fn no_cluster_is_formed_beside_one_that_is_loading() {
     let mut loading = fresh("b");
-    loading.belongs_to = Some(CLUSTER);
+    loading.cluster_id = Some(CLUSTER);
     let joined = JoinResponse {
         cluster: CLUSTER,
         id: 4,
     };
-    let world = World::new([loading, fresh("c")], &Ok(joined));
-    assert!(world.form("a").await.is_none());
+    let fixture = Fixture::new([loading, fresh("c")], &Ok(joined));
+    assert!(fixture.bootstrap("a").await.is_none());
     // a has lost its disk: the cluster has recorded another instance.
-    world.set("b", formed("b", 99));
-    let own = world.form("a").await.unwrap().unwrap();
+    fixture.set("b", formed("b", 99));
+    let own = fixture.bootstrap("a").await.unwrap().unwrap();
     assert_eq!((own.cluster, own.id), (CLUSTER, 4));
-    assert_eq!(own.founding, None);
+    assert_eq!(own.initial_members, None);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_recovers_its_place_in_the_cluster_it_helped_to_form() {
-    let world = World::of([fresh("b"), formed("c", instance("a"))]);
-    let own = world.form("a").await.unwrap().unwrap();
+async fn a_member_recovers_its_id_in_the_cluster_it_helped_to_bootstrap() {
+    let fixture = Fixture::without_leader([fresh("b"), formed("c", instance("a"))]);
+    let own = fixture.bootstrap("a").await.unwrap().unwrap();
     assert_eq!((own.cluster, own.id), (CLUSTER, 1));
 }
 
@@ -208,26 +219,31 @@ async fn a_member_recovers_its_place_in_the_cluster_it_helped_to_form() {
 #[tokio::test(start_paused = true)]
 async fn new_members_of_a_cluster_may_have_different_lists() {
     let mut other_list = fresh("b");
-    other_list.me.initial.pop();
+    other_list.identity.initial_cluster.pop();
     let mut loading = fresh("c");
-    loading.belongs_to = Some(CLUSTER);
-    assert!(World::of([other_list, loading]).form("a").await.is_none());
+    loading.cluster_id = Some(CLUSTER);
+    assert!(
+        Fixture::without_leader([other_list, loading])
+            .bootstrap("a")
+            .await
+            .is_none()
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_reason_for_waiting_is_shown() {
-    let refused = Err(RemoteError::Refused(
+    let rejection = Err(RemoteError::Rejected(
         "no member called a was announced".into(),
     ));
     let mut leaderless = formed("c", 99);
-    if let Some(formed) = &mut leaderless.formed {
+    if let Some(formed) = &mut leaderless.cluster {
         formed.leader = None;
     }
-    let mut without_c = World::of([fresh("b"), fresh("c")]);
+    let mut without_c = Fixture::without_leader([fresh("b"), fresh("c")]);
     without_c.0.remove(&address("c"));
-    for (world, expected) in [
+    for (fixture, expected) in [
         (
-            World::new([fresh("b"), formed("c", 99)], &refused),
+            Fixture::new([fresh("b"), formed("c", 99)], &rejection),
             "no member called a was announced",
         ),
         (
@@ -236,13 +252,13 @@ async fn the_reason_for_waiting_is_shown() {
              of --initial-cluster",
         ),
         (
-            World::of([fresh("b"), leaderless]),
+            Fixture::without_leader([fresh("b"), leaderless]),
             "c at c:4162: its cluster has no leader: see `raftlookupd status` there",
         ),
     ] {
-        let startup = Startup::default();
-        assert!(world.form_showing("a", &startup).await.is_none());
-        assert_eq!(startup.reason().unwrap().0, expected);
+        let startup = StartupStatus::default();
+        assert!(fixture.bootstrap_with_status("a", &startup).await.is_none());
+        assert_eq!(startup.wait_reason().unwrap().0, expected);
     }
 }
 
@@ -251,7 +267,7 @@ async fn the_reason_for_waiting_is_shown() {
 async fn a_member_that_was_started_alone_can_be_corrected() {
     let mut alone = formed("c", 99);
     let only_c = |address: String| ClusterInfo {
-        cluster: CLUSTER,
+        id: CLUSTER,
         members: vec![(
             3,
             PeerNode {
@@ -261,19 +277,19 @@ async fn a_member_that_was_started_alone_can_be_corrected() {
         )],
         leader: Some(3),
     };
-    alone.formed = Some(only_c("c:0".into()));
-    let refused = Err(RemoteError::Refused(
+    alone.cluster = Some(only_c("c:0".into()));
+    let rejection = Err(RemoteError::Rejected(
         "no member called a was announced".into(),
     ));
-    let world = World::new([fresh("b"), alone.clone()], &refused);
-    let startup = Startup::default();
-    assert!(world.form_showing("a", &startup).await.is_none());
+    let fixture = Fixture::new([fresh("b"), alone.clone()], &rejection);
+    let startup = StartupStatus::default();
+    assert!(fixture.bootstrap_with_status("a", &startup).await.is_none());
 
-    alone.formed = Some(only_c(address("c")));
-    world.set("c", alone);
-    assert!(world.form_showing("a", &startup).await.is_none());
+    alone.cluster = Some(only_c(address("c")));
+    fixture.set("c", alone);
+    assert!(fixture.bootstrap_with_status("a", &startup).await.is_none());
     assert_eq!(
-        startup.reason().unwrap().0,
+        startup.wait_reason().unwrap().0,
         "no member called a was announced. If c was started alone by mistake, stop it, run `raftlookupd recover \
          --set-aside` there, and start it again"
     );
@@ -285,32 +301,43 @@ async fn the_name_of_a_living_member_is_refused() {
         name: "a".into(),
         address: "elsewhere:4162".into(),
     };
-    let world = World::new([fresh("b"), formed("c", 99)], &Err(taken));
-    assert!(world.refusal().await.contains("running at elsewhere:4162"));
+    let fixture = Fixture::new([fresh("b"), formed("c", 99)], &Err(taken));
+    assert!(
+        fixture
+            .bootstrap_error()
+            .await
+            .contains("running at elsewhere:4162")
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn members_with_different_lists_are_refused() {
     let mut other_list = fresh("b");
-    other_list.me.initial[2].1 = "d:4162".into();
-    let reason = World::of([other_list, fresh("c")]).refusal().await;
+    other_list.identity.initial_cluster[2].1 = "d:4162".into();
+    let reason = Fixture::without_leader([other_list, fresh("c")])
+        .bootstrap_error()
+        .await;
     assert_eq!(
         reason,
         "--initial-cluster: b was started with a different list; it must be the same at every member. Only that \
          of b has c=d:4162. Only this member's has c=c:4162"
     );
 
-    let reason = World::of([fresh("d"), fresh("c")]).refusal().await;
+    let reason = Fixture::without_leader([fresh("d"), fresh("c")])
+        .bootstrap_error()
+        .await;
     assert!(
         reason.contains("the address of b leads to a member called d"),
         "{reason}"
     );
 
     let mut moved = formed("c", 99);
-    if let Some(formed) = &mut moved.formed {
+    if let Some(formed) = &mut moved.cluster {
         formed.members[1].1.address = "elsewhere:4162".into();
     }
-    let reason = World::of([fresh("b"), moved]).refusal().await;
+    let reason = Fixture::without_leader([fresh("b"), moved])
+        .bootstrap_error()
+        .await;
     assert!(
         reason.contains("b is listed at b:4162, but recorded at elsewhere:4162"),
         "{reason}"

@@ -13,17 +13,17 @@ use super::scrub::ScrubReport;
 use crate::types::{LogId, Raft, RaftMetrics};
 
 /// Interval between checks of the log's length.
-const INTERVAL: Duration = Duration::from_millis(100);
+const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long to wait for a snapshot before requesting it again, which is also the pause after a failed snapshot.
-const PATIENCE: Duration = Duration::from_secs(30);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Up to this size, a snapshot is taken as soon as there are enough new entries.
-const SMALL_SNAPSHOT: u64 = 1024 * 1024;
+const SMALL_SNAPSHOT_BYTES: u64 = 1024 * 1024;
 
 /// A larger snapshot is taken only after the log has grown by at least 1/4 of its size, so that
 /// snapshot I/O stays proportional to log I/O.
-const GROWTH: u64 = 4;
+const SNAPSHOT_TO_LOG_GROWTH_RATIO: u64 = 4;
 
 /// Takes snapshots and purges the log.
 pub(crate) struct Compaction {
@@ -31,11 +31,11 @@ pub(crate) struct Compaction {
     pub(crate) log: RaftLog,
     pub(crate) snapshots: SnapshotFiles,
     /// The number of entries between two snapshots.
-    pub(crate) entries: u64,
+    pub(crate) snapshot_entries: u64,
     /// The number of log bytes between two snapshots.
-    pub(crate) bytes: u64,
+    pub(crate) snapshot_log_bytes: u64,
     /// Damage that calls for a snapshot.
-    pub(crate) scrubbed: Arc<ScrubReport>,
+    pub(crate) scrub_report: Arc<ScrubReport>,
 }
 
 /// The number of entries applied since the last snapshot.
@@ -48,26 +48,28 @@ impl Compaction {
     /// Takes snapshots until the member stops.
     pub(crate) async fn run(self) {
         // Size of the log that is kept after the newest snapshot.
-        let mut kept = 0;
+        let mut retained_bytes = 0;
         loop {
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(COMPACTION_CHECK_INTERVAL).await;
             if self.purge_damaged().await.is_none() {
                 return;
             }
             let bytes = self.log.live_bytes();
-            kept = bytes.min(kept);
+            retained_bytes = bytes.min(retained_bytes);
             let metrics = self.raft.metrics().borrow().clone();
-            if !self.replaces_damaged(&metrics) && !self.is_due(&metrics, bytes - kept) {
+            if !self.needs_repair_snapshot(&metrics)
+                && !self.is_due(&metrics, bytes - retained_bytes)
+            {
                 continue;
             }
             if self.compact(&metrics).await.is_none() {
                 return;
             }
-            kept = self.log.live_bytes();
+            retained_bytes = self.log.live_bytes();
         }
     }
 
-    fn is_due(&self, metrics: &RaftMetrics, grown: u64) -> bool {
+    fn is_due(&self, metrics: &RaftMetrics, new_log_bytes: u64) -> bool {
         let entries = applied_since_snapshot(metrics);
         if entries == 0 {
             return false;
@@ -76,28 +78,29 @@ impl Compaction {
         let size = newest
             .and_then(|newest| self.snapshots.file_size(newest).ok())
             .unwrap_or(0);
-        let worthwhile = size <= SMALL_SNAPSHOT || grown >= size / GROWTH;
-        grown > self.bytes || (entries >= self.entries && worthwhile)
+        let worthwhile =
+            size <= SMALL_SNAPSHOT_BYTES || new_log_bytes >= size / SNAPSHOT_TO_LOG_GROWTH_RATIO;
+        new_log_bytes > self.snapshot_log_bytes || (entries >= self.snapshot_entries && worthwhile)
     }
 
     /// Whether a snapshot is needed to replace something damaged. openraft takes none if nothing
     /// was applied since the last one.
-    fn replaces_damaged(&self, metrics: &RaftMetrics) -> bool {
+    fn needs_repair_snapshot(&self, metrics: &RaftMetrics) -> bool {
         let applied = metrics.last_applied.map(|id| id.index);
-        let frees_log = |upto| applied >= Some(upto) && !self.snapshots.covers(upto);
+        let frees_log = |up_to| applied >= Some(up_to) && !self.snapshots.covers(up_to);
         applied_since_snapshot(metrics) > 0
-            && (self.scrubbed.wants_snapshot()
-                || self.scrubbed.wants_purge().is_some_and(frees_log))
+            && (self.scrub_report.wants_snapshot()
+                || self.scrub_report.pending_purge().is_some_and(frees_log))
     }
 
     /// Purges a damaged part of the log as soon as a snapshot includes it. `None` if Raft has
     /// stopped.
     async fn purge_damaged(&self) -> Option<()> {
-        if let Some(upto) = self.scrubbed.wants_purge()
-            && self.snapshots.covers(upto)
+        if let Some(up_to) = self.scrub_report.pending_purge()
+            && self.snapshots.covers(up_to)
         {
-            self.raft.trigger().purge_log(upto).await.ok()?;
-            self.scrubbed.purged();
+            self.raft.trigger().purge_log(up_to).await.ok()?;
+            self.scrub_report.record_purged();
         }
         Some(())
     }
@@ -105,7 +108,7 @@ impl Compaction {
     /// Takes a snapshot, and purges the log up to the previous one. `None` if Raft has stopped.
     async fn compact(&self, metrics: &RaftMetrics) -> Option<()> {
         self.raft.trigger().snapshot().await.ok()?;
-        let waiting = self.raft.wait(Some(PATIENCE));
+        let waiting = self.raft.wait(Some(SNAPSHOT_TIMEOUT));
         let applied = metrics.last_applied;
         let taken = waiting.metrics(
             |metrics| metrics.snapshot >= applied,
@@ -114,9 +117,9 @@ impl Compaction {
         if taken.await.is_err() {
             return Some(());
         }
-        self.scrubbed.snapshot_taken();
-        if let Some(upto) = self.snapshots.second_newest() {
-            self.raft.trigger().purge_log(upto).await.ok()?;
+        self.scrub_report.record_snapshot_taken();
+        if let Some(up_to) = self.snapshots.second_newest() {
+            self.raft.trigger().purge_log(up_to).await.ok()?;
         }
         Some(())
     }

@@ -17,7 +17,7 @@ use raftlookupd_storage::snapshots::SnapshotFiles;
 use tokio_util::sync::CancellationToken;
 
 /// The rate limit for reading, which is a small part of a disk's throughput.
-const BYTES_PER_SECOND: u64 = 16 << 20;
+const MAX_SCRUB_BYTES_PER_SECOND: u64 = 16 << 20;
 
 /// Pause before retrying a check that a resource shortage has interrupted.
 const SCRUB_RETRY_INTERVAL: Duration = Duration::from_secs(60);
@@ -26,21 +26,21 @@ const SCRUB_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ScrubCounts {
     /// When the last full check ended, in seconds since the Unix epoch; 0 if there was none.
-    pub finished: u64,
+    pub last_finished_at: u64,
     /// Bytes read.
-    pub bytes: u64,
+    pub bytes_read: u64,
     /// The number of damaged snapshot files.
-    pub snapshots: u64,
+    pub damaged_snapshots: u64,
     /// The number of times that the log was damaged.
-    pub log: u64,
+    pub log_damage: u64,
     /// The number of times that the registry's tables were damaged.
-    pub tables: u64,
+    pub table_damage: u64,
 }
 
 impl ScrubCounts {
     /// How often damage was found, in total.
-    pub fn damage(&self) -> u64 {
-        self.snapshots + self.log + self.tables
+    pub fn total_damage(&self) -> u64 {
+        self.damaged_snapshots + self.log_damage + self.table_damage
     }
 }
 
@@ -51,7 +51,7 @@ pub(crate) struct ScrubReport {
     /// Whether a new snapshot is needed.
     snapshot_wanted: AtomicBool,
     /// The last entry to purge, plus one; 0 for none.
-    purge: AtomicU64,
+    purge_end: AtomicU64,
     tables_damaged: AtomicBool,
 }
 
@@ -60,13 +60,13 @@ impl ScrubReport {
         *self.counts.lock()
     }
 
-    fn count(&self, count: impl FnOnce(&mut ScrubCounts)) {
+    fn update_counts(&self, count: impl FnOnce(&mut ScrubCounts)) {
         count(&mut self.counts.lock());
     }
 
     /// Records that a snapshot file was damaged and is no longer used.
-    pub(crate) fn snapshot_damaged(&self) {
-        self.count(|counts| counts.snapshots += 1);
+    pub(crate) fn record_snapshot_damage(&self) {
+        self.update_counts(|counts| counts.damaged_snapshots += 1);
         self.snapshot_wanted.store(true, Ordering::Release);
     }
 
@@ -76,33 +76,33 @@ impl ScrubReport {
     }
 
     /// Records that a snapshot was taken.
-    pub(crate) fn snapshot_taken(&self) {
+    pub(crate) fn record_snapshot_taken(&self) {
         self.snapshot_wanted.store(false, Ordering::Release);
     }
 
     /// The log was damaged.
-    pub(crate) fn log_damaged(&self) {
-        self.count(|counts| counts.log += 1);
+    pub(crate) fn record_log_damage(&self) {
+        self.update_counts(|counts| counts.log_damage += 1);
     }
 
     /// The last entry of a damaged part of the log, which must be purged.
-    pub(crate) fn wants_purge(&self) -> Option<u64> {
-        self.purge.load(Ordering::Acquire).checked_sub(1)
+    pub(crate) fn pending_purge(&self) -> Option<u64> {
+        self.purge_end.load(Ordering::Acquire).checked_sub(1)
     }
 
     /// Records that the damaged part of the log was purged.
-    pub(crate) fn purged(&self) {
-        self.purge.store(0, Ordering::Release);
+    pub(crate) fn record_purged(&self) {
+        self.purge_end.store(0, Ordering::Release);
     }
 
     /// Records that the tables cannot be read. They are rewritten before the next snapshot.
-    pub(crate) fn tables_damaged(&self) {
-        self.count(|counts| counts.tables += 1);
+    pub(crate) fn record_table_damage(&self) {
+        self.update_counts(|counts| counts.table_damage += 1);
         self.tables_damaged.store(true, Ordering::Release);
     }
 
     /// The tables were rewritten.
-    pub(crate) fn tables_replaced(&self) {
+    pub(crate) fn record_tables_rewritten(&self) {
         self.tables_damaged.store(false, Ordering::Release);
     }
 
@@ -114,7 +114,7 @@ impl ScrubReport {
 
 /// Checks the snapshot files and the log for damage.
 #[derive(Clone)]
-pub(crate) struct Scrub {
+pub(crate) struct Scrubber {
     pub(crate) log: RaftLog,
     pub(crate) snapshots: SnapshotFiles,
     pub(crate) report: Arc<ScrubReport>,
@@ -123,12 +123,12 @@ pub(crate) struct Scrub {
     pub(crate) stop: CancellationToken,
 }
 
-impl Scrub {
+impl Scrubber {
     /// Checks everything now, and again after each interval.
     pub(crate) async fn run(self) {
         while !self.interval.is_zero() {
-            let scrub = self.clone();
-            let read = tokio::task::spawn_blocking(move || scrub.read_all()).await;
+            let scrubber = self.clone();
+            let read = tokio::task::spawn_blocking(move || scrubber.scrub_once()).await;
             let mut pause = self.interval;
             if let Ok(Err(error)) = read {
                 tracing::warn!(%error, "could not check the data on disk");
@@ -140,25 +140,27 @@ impl Scrub {
         }
     }
 
-    fn read_all(&self) -> Result<()> {
+    fn scrub_once(&self) -> Result<()> {
         let stopped = || self.stop.is_cancelled();
-        let mut pace = Throttle::new(BYTES_PER_SECOND, &stopped);
-        let read = self.read_files(&mut pace);
-        let bytes = pace.bytes_read();
-        self.report.count(|counts| counts.bytes += bytes);
+        let mut throttle = Throttle::new(MAX_SCRUB_BYTES_PER_SECOND, &stopped);
+        let read = self.verify_files(&mut throttle);
+        let bytes = throttle.bytes_read();
+        self.report
+            .update_counts(|counts| counts.bytes_read += bytes);
         if stopped() {
             return Ok(());
         }
         read?;
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        self.report.count(|counts| counts.finished = now.as_secs());
+        self.report
+            .update_counts(|counts| counts.last_finished_at = now.as_secs());
         tracing::debug!(bytes, "checked the data on disk");
         Ok(())
     }
 
-    fn read_files(&self, pace: &mut Throttle<'_>) -> Result<()> {
+    fn verify_files(&self, throttle: &mut Throttle<'_>) -> Result<()> {
         for index in self.snapshots.newest_first() {
-            let Err(error) = self.snapshots.verify(index, pace) else {
+            let Err(error) = self.snapshots.verify(index, throttle) else {
                 continue;
             };
             // The file may have been removed meanwhile, as the oldest one.
@@ -174,19 +176,19 @@ impl Scrub {
                 "a snapshot file is damaged: taking a new one; check this member's disk"
             );
             self.snapshots.set_aside(index);
-            self.report.snapshot_damaged();
+            self.report.record_snapshot_damage();
         }
-        let Some(damage) = self.log.scrub(pace)? else {
+        let Some(damage) = self.log.scrub(throttle)? else {
             return Ok(());
         };
         tracing::error!(
             damage,
             "the log is damaged: purging that part after a new snapshot; check this member's disk"
         );
-        self.report.log_damaged();
+        self.report.record_log_damage();
         let last = self.log.rotate_segment()?;
-        let upto = last.map_or(0, |last| last.saturating_add(1));
-        self.report.purge.store(upto, Ordering::Release);
+        let up_to = last.map_or(0, |last| last.saturating_add(1));
+        self.report.purge_end.store(up_to, Ordering::Release);
         Ok(())
     }
 }

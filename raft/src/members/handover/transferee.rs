@@ -10,30 +10,30 @@ use std::time::Duration;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::task::JoinSet;
 
-use crate::cluster::view::View;
+use crate::cluster::view::ClusterView;
 use crate::peer::client::PeerClient;
 use crate::peer::message::{DiskState, DiskStateRequest, ProbeEntryRequest};
 
 /// A voter that lacks no more entries than this catches up in one round trip.
-const MAX_LAG: u64 = 16;
+const MAX_LAG_ENTRIES: u64 = 16;
 
 /// Voters whose disks take longer than this are considered equally slow.
-const TRIAL_ENTRY_TIMEOUT: Duration = Duration::from_secs(1);
+const PROBE_ENTRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the voter that should lead next; `None` if none can accept writes. `timeout` applies to requests that need
 /// no disk, and `lag` returns how many entries a member lacks.
 pub(super) async fn choose_transferee(
-    view: &View,
+    view: &ClusterView,
     peers: &PeerClient,
     timeout: Duration,
     lag: impl Fn(MemberId) -> Option<u64>,
 ) -> Option<MemberId> {
-    let change = view.voter_change();
+    let change = view.joint_voters();
     let mut probes = JoinSet::new();
     for (id, node) in view.other_voters() {
         if change
             .as_ref()
-            .is_some_and(|change| !change.after.contains(&id))
+            .is_some_and(|change| !change.new.contains(&id))
         {
             continue;
         }
@@ -41,14 +41,14 @@ pub(super) async fn choose_transferee(
         probes.spawn(async move {
             // A member that is shutting down or fenced rejects this request.
             let disk = peers.call(id, &node, DiskStateRequest, timeout).await;
-            if !disk.is_ok_and(DiskState::takes_writes) {
+            if !disk.is_ok_and(DiskState::accepts_writes) {
                 return None;
             }
             let entry = peers.call(
                 id,
                 &node,
                 ProbeEntryRequest(Vec::new()),
-                TRIAL_ENTRY_TIMEOUT,
+                PROBE_ENTRY_TIMEOUT,
             );
             Some((id, entry.await.is_err()))
         });
@@ -59,7 +59,7 @@ pub(super) async fn choose_transferee(
             continue;
         };
         let Some(lag) = lag(id) else { continue };
-        if !is_late && lag <= MAX_LAG {
+        if !is_late && lag <= MAX_LAG_ENTRIES {
             // A cancelled call would lose its connection.
             probes.detach_all();
             return Some(id);
@@ -75,14 +75,14 @@ mod tests {
 
     use super::*;
     use crate::peer::message::{RemoteError, Request, Response};
-    use crate::testing::{FakeMetrics, peers, run};
+    use crate::testing::{FakeMetrics, fake_peers, run};
 
     #[derive(Debug, Clone, Copy, PartialEq)]
     enum Voter {
         /// Its syncs take this many milliseconds.
-        Syncs(u64),
+        SyncMillis(u64),
         /// Its disk is fast, but it lacks this many entries.
-        Lags(u64),
+        LagEntries(u64),
         Full,
         DiskHangs,
         Stopping,
@@ -95,13 +95,13 @@ mod tests {
         match (voter, request) {
             (Silent, _) => std::future::pending().await,
             (Stopping, Request::DiskState(_)) => {
-                Response::Error(RemoteError::Refused("it is stopping".into()))
+                Response::Error(RemoteError::Rejected("it is stopping".into()))
             }
             (_, Request::DiskState(_)) => Response::DiskState(DiskState {
                 has_space: voter != Full,
-                hangs: voter == DiskHangs,
+                is_hanging: voter == DiskHangs,
             }),
-            (Syncs(millis), _) => {
+            (SyncMillis(millis), _) => {
                 tokio::time::sleep(Duration::from_millis(millis)).await;
                 Response::ProbeEntry(())
             }
@@ -116,22 +116,29 @@ mod tests {
         third: Voter,
     ) -> (Option<MemberId>, u128) {
         let voter = move |id| if id == 2 { second } else { third };
-        let peers = peers(move |id, request| respond(voter(id), request));
+        let peers = fake_peers(move |id, request| respond(voter(id), request));
         let lag = |id| match voter(id) {
-            Lags(entries) => Some(entries),
+            LagEntries(entries) => Some(entries),
             _ => Some(0),
         };
-        let (view, begun) = (FakeMetrics::new(configs, Some(1)).view(), Instant::now());
+        let (view, started_at) = (FakeMetrics::new(configs, Some(1)).view(), Instant::now());
         let chosen = choose_transferee(&view, &peers, Duration::from_millis(250), lag).await;
-        (chosen, begun.elapsed().as_millis())
+        (chosen, started_at.elapsed().as_millis())
     }
 
     #[test]
     fn the_fastest_voter_that_takes_writes_is_chosen_without_waiting_for_the_others() {
         run(async {
-            for worse in [Syncs(300), Lags(1_000), Full, DiskHangs, Stopping, Silent] {
+            for worse in [
+                SyncMillis(300),
+                LagEntries(1_000),
+                Full,
+                DiskHangs,
+                Stopping,
+                Silent,
+            ] {
                 assert_eq!(
-                    choose(&[&[1, 2, 3]], worse, Syncs(5)).await,
+                    choose(&[&[1, 2, 3]], worse, SyncMillis(5)).await,
                     (Some(3), 5),
                     "{worse:?}"
                 );
@@ -143,8 +150,8 @@ mod tests {
     fn a_slow_or_lagging_voter_is_better_than_none() {
         run(async {
             for (second, third, expected) in [
-                (Full, Syncs(5_000), Some(3)),
-                (Lags(1_000), Lags(100), Some(3)),
+                (Full, SyncMillis(5_000), Some(3)),
+                (LagEntries(1_000), LagEntries(100), Some(3)),
                 (Full, Stopping, None),
             ] {
                 assert_eq!(choose(&[&[1, 2, 3]], second, third).await.0, expected);
@@ -155,7 +162,7 @@ mod tests {
     #[test]
     fn a_voter_that_is_being_removed_is_not_chosen() {
         run(async {
-            let (chosen, _) = choose(&[&[1, 2, 3], &[1, 3]], Syncs(1), Syncs(50)).await;
+            let (chosen, _) = choose(&[&[1, 2, 3], &[1, 3]], SyncMillis(1), SyncMillis(50)).await;
             assert_eq!(chosen, Some(3));
         });
     }

@@ -13,57 +13,59 @@ use openraft::ChangeMembers;
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::registry::values::MemberId;
 
-use super::Membership;
+use super::MembershipCoordinator;
 use crate::peer::message::{RemoteError, RpcResult};
 
 /// Interval between checks for interrupted changes.
-const INTERVAL: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A leader without a quorum for this long cannot complete anything.
-const QUORUM: Duration = Duration::from_secs(1);
+const MAX_QUORUM_AGE: Duration = Duration::from_secs(1);
 
-impl Membership {
+impl MembershipCoordinator {
     /// Completes interrupted changes while this member leads. Runs for as long as the member does.
-    pub(crate) async fn complete_interrupted_changes(self: Arc<Self>) {
+    pub(crate) async fn monitor_interrupted_changes(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(INTERVAL).await;
-            let incomplete = self.view.voter_change().is_some() || !self.leaving().is_empty();
-            if !incomplete || !self.view.leads_with_quorum(QUORUM) {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let incomplete =
+                self.view.joint_voters().is_some() || !self.half_removed_members().is_empty();
+            if !incomplete || !self.view.leads_with_quorum(MAX_QUORUM_AGE) {
                 continue;
             }
             // Every change holds this lock until it is complete.
-            let _one_at_a_time = self.changing.lock().await;
-            if let Err(declined) = self.complete_change().await {
-                tracing::debug!(%declined, "an interrupted membership change is not complete yet");
+            let _guard = self.change_lock.lock().await;
+            if let Err(remote_error) = self.complete_interrupted_change().await {
+                tracing::debug!(declined = %remote_error, "an interrupted membership change is not complete yet");
             }
         }
     }
 
     /// Completes the last change, if it was interrupted. The caller holds `changing`.
-    pub(super) async fn complete_change(&self) -> RpcResult<()> {
-        let mut gone = self.leaving();
-        if let Some(change) = self.view.voter_change() {
-            if !change.after.contains(&self.view.me()) {
+    pub(super) async fn complete_interrupted_change(&self) -> RpcResult<()> {
+        let mut to_remove = self.half_removed_members();
+        if let Some(change) = self.view.joint_voters() {
+            if !change.new.contains(&self.view.own_id()) {
                 // A leader cannot remove itself, so the next leader completes the change (compare the thesis, 4.2.2).
-                let handed = self.handover.hand_over(None).await;
-                let stayed = handed.map_err(|stayed| RemoteError::Refused(stayed.to_string()));
-                return stayed.and(Err(RemoteError::NotLeader));
+                let result = self.leadership_transfer.transfer(None).await;
+                let transfer_error = result
+                    .map_err(|transfer_error| RemoteError::Rejected(transfer_error.to_string()));
+                return transfer_error.and(Err(RemoteError::NotLeader));
             }
             // A voter only loses its vote when it is removed or replaced.
-            gone.extend(change.before.difference(&change.after));
-            let voters = ChangeMembers::ReplaceAllVoters(change.after);
-            self.change_keeping(voters).await?;
+            to_remove.extend(change.old.difference(&change.new));
+            let voters = ChangeMembers::ReplaceAllVoters(change.new);
+            self.change_retaining_learners(voters).await?;
             tracing::info!("completed an interrupted change of the voters");
         }
-        for member in gone {
-            self.erase(member).await?;
+        for member in to_remove {
+            self.remove_learner(member).await?;
             tracing::info!(id = member, "completed the interrupted removal of a member");
         }
         Ok(())
     }
 
     /// Learners whose removal is recorded in the registry, but that are still in the membership.
-    fn leaving(&self) -> BTreeSet<MemberId> {
+    fn half_removed_members(&self) -> BTreeSet<MemberId> {
         let (members, voters) = (self.view.nodes(), self.view.voters());
         let others = members.into_keys().filter(|id| !voters.contains(id));
         self.state.read(|db| {
@@ -73,9 +75,9 @@ impl Membership {
     }
 
     /// Removes a learner. The registry records the removal first, so that the id is never reused.
-    pub(super) async fn erase(&self, member: MemberId) -> RpcResult<()> {
+    pub(super) async fn remove_learner(&self, member: MemberId) -> RpcResult<()> {
         let removal = vec![Event::RemoveMember { member }];
-        self.proposer.submit_own(removal).await?;
+        self.proposer.submit_leader_events(removal).await?;
         self.change(ChangeMembers::RemoveNodes(BTreeSet::from([member])))
             .await
     }

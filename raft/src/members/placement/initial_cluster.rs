@@ -4,47 +4,56 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::RETRY;
-use crate::cluster::view::View;
-use crate::peer::client::{FIRST_ANSWER, PeerClient};
+use super::RETRY_INTERVAL;
+use crate::cluster::view::ClusterView;
+use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, PeerClient};
 use crate::peer::message::Hello;
 
 /// The new address of a member that has moved is recorded within this time.
-const SETTLED: Duration = Duration::from_secs(10);
+const ADDRESS_UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Compares `--initial-cluster` with the membership until they match, and logs a difference that will not go away by
 /// itself.
-pub(crate) async fn report_difference(me: Hello, cluster: u128, view: View, peers: PeerClient) {
-    if me.initial.is_empty() {
+pub(crate) async fn warn_if_initial_cluster_differs(
+    hello: Hello,
+    cluster: u128,
+    view: ClusterView,
+    peers: PeerClient,
+) {
+    if hello.initial_cluster.is_empty() {
         return;
     }
-    let listed: BTreeMap<String, String> = me.initial.iter().cloned().collect();
-    let begun = std::time::Instant::now();
+    let listed: BTreeMap<String, String> = hello.initial_cluster.iter().cloned().collect();
+    let started_at = std::time::Instant::now();
     let recorded = loop {
         let nodes = view.nodes().into_values();
         let recorded: BTreeMap<_, _> = nodes.map(|node| (node.name, node.address)).collect();
         if recorded == listed {
             return;
         }
-        let may_settle = may_have_moved(&listed, &recorded) && begun.elapsed() < SETTLED;
+        let may_settle =
+            may_have_moved(&listed, &recorded) && started_at.elapsed() < ADDRESS_UPDATE_TIMEOUT;
         if !recorded.is_empty() && !may_settle {
             break recorded;
         }
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     };
     tracing::warn!(
-        listed = shown(&listed),
-        recorded = shown(&recorded),
+        listed = format_members(&listed),
+        recorded = format_members(&recorded),
         "--initial-cluster differs from the recorded members, and has no effect: the list is only \
          read while a cluster forms. Correct the list, or change the members with raftlookupd cluster \
          add, remove or move"
     );
-    for (name, address) in listed.iter().filter(|(name, _)| **name != me.name) {
-        let answer = peers.ask(address, me.clone(), FIRST_ANSWER).await.ok();
-        let theirs = answer.and_then(|answer| answer.belongs_to);
+    for (name, address) in listed.iter().filter(|(name, _)| **name != hello.name) {
+        let response = peers
+            .call_address(address, hello.clone(), CONNECT_AND_RPC_TIMEOUT)
+            .await
+            .ok();
+        let theirs = response.and_then(|response| response.cluster_id);
         if let Some(theirs) = theirs.filter(|theirs| *theirs != cluster) {
             tracing::error!(
-                member = me.name,
+                member = hello.name,
                 cluster = format!("{cluster:032x}"),
                 listed = name,
                 address,
@@ -62,7 +71,7 @@ fn may_have_moved(listed: &BTreeMap<String, String>, recorded: &BTreeMap<String,
     listed.keys().eq(recorded.keys())
 }
 
-fn shown(members: &BTreeMap<String, String>) -> String {
+fn format_members(members: &BTreeMap<String, String>) -> String {
     members
         .iter()
         .map(|(name, address)| format!("{name}={address}"))

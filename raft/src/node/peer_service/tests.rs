@@ -15,29 +15,29 @@ use crate::consensus::append_calls::ReadSignals;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::network::Network;
 use crate::consensus::state_machine::StateMachine;
-use crate::testing::{node, peers, run_in_real_time, speakers};
+use crate::testing::{empty_verifier, fake_peers, node, run_in_real_time};
 use crate::types::{Entry, LeaderId, LogId, Vote};
 
 /// Longer than any response takes that does not wait for the disk.
-const MOMENT: Duration = Duration::from_millis(100);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Member 1 of three, which follows member 2 and has entry 1.
-struct Scene {
+struct Fixture {
     raft: Raft,
     durable: DurableIndex,
     contacts: Contacts,
     store: Store,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
-impl Scene {
+impl Fixture {
     /// Creates the member. Its log syncs nothing until the sender is dropped.
-    async fn new() -> (Scene, Sender<()>) {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::open(folder.path()).unwrap();
+    async fn new() -> (Fixture, Sender<()>) {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path()).unwrap();
         let log = LogStore::new(store.log()).unwrap();
         let members = [1, 2, 3].map(|id| (id, node(id))).into();
-        log.found(&members).await.unwrap();
+        log.bootstrap(&members).await.unwrap();
         let (release, released) = mpsc::channel();
         stall(&store, released);
         let log = LogStore::new(store.log()).unwrap();
@@ -50,21 +50,21 @@ impl Scene {
         };
         let durable = log.durable_index();
         let raft = Raft::new(1, Arc::new(config), network, log, state_machine).await;
-        let scene = Scene {
+        let fixture = Fixture {
             raft: raft.unwrap(),
             durable,
             contacts: Contacts::default(),
             store,
-            _folder: folder,
+            _dir: dir,
         };
-        (scene, release)
+        (fixture, release)
     }
 
     async fn append(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> RpcResult<AppendEntriesResponse<MemberId>> {
-        super::append(&self.raft, &self.durable, &self.contacts, request).await
+        super::append_durably(&self.raft, &self.durable, &self.contacts, request).await
     }
 }
 
@@ -84,13 +84,13 @@ fn stall(store: &Store, released: Receiver<()>) {
 /// A network that is never used.
 fn network(log: &LogStore) -> Network {
     Network {
-        peers: peers(|_, request| async move { panic!("{request:?}") }),
-        durable: log.durable_index(),
-        facts: log.facts(),
-        heartbeat_interval: MOMENT,
-        speakers: speakers(),
+        peers: fake_peers(|_, request| async move { panic!("{request:?}") }),
+        durable_index: log.durable_index(),
+        read_state: log.read_state(),
+        heartbeat_interval: SHORT_TIMEOUT,
+        verifier: empty_verifier(),
         read_signals: ReadSignals::default(),
-        resignation: Arc::default(),
+        step_down: Arc::default(),
     }
 }
 
@@ -121,24 +121,30 @@ fn entries(previous: u64, last: u64) -> AppendEntriesRequest<TypeConfig> {
 #[test]
 fn entries_are_acknowledged_when_they_are_durable() {
     run_in_real_time(async {
-        let (scene, disk) = Scene::new().await;
-        let mut answer = pin!(scene.append(entries(1, 3)));
-        let early = tokio::time::timeout(MOMENT, answer.as_mut()).await;
+        let (fixture, disk) = Fixture::new().await;
+        let mut response = pin!(fixture.append(entries(1, 3)));
+        let early = tokio::time::timeout(SHORT_TIMEOUT, response.as_mut()).await;
         assert!(early.is_err(), "answered before the sync: {early:?}");
-        assert_eq!(scene.store.log().last_index(), Some(3), "they can be read");
+        assert_eq!(
+            fixture.store.log().last_index(),
+            Some(3),
+            "they can be read"
+        );
         // A retried request gets no earlier response either.
-        let repeated = scene.append(entries(1, 2));
-        tokio::time::timeout(MOMENT, repeated).await.unwrap_err();
+        let repeated = fixture.append(entries(1, 2));
+        tokio::time::timeout(SHORT_TIMEOUT, repeated)
+            .await
+            .unwrap_err();
         drop(disk);
-        assert_eq!(answer.await, Ok(AppendEntriesResponse::Success));
+        assert_eq!(response.await, Ok(AppendEntriesResponse::Success));
     });
 }
 
 #[test]
-fn a_conflict_is_answered_without_the_disk() {
+fn a_conflict_is_reported_without_waiting_for_the_disk() {
     run_in_real_time(async {
-        let (scene, _disk) = Scene::new().await;
-        let conflict = scene.append(entries(7, 8)).await;
+        let (fixture, _disk) = Fixture::new().await;
+        let conflict = fixture.append(entries(7, 8)).await;
         assert_eq!(conflict, Ok(AppendEntriesResponse::Conflict));
     });
 }
@@ -146,29 +152,29 @@ fn a_conflict_is_answered_without_the_disk() {
 #[test]
 fn entries_that_cannot_be_made_durable_are_refused() {
     run_in_real_time(async {
-        let (scene, _disk) = Scene::new().await;
+        let (fixture, _disk) = Fixture::new().await;
         let failed = std::io::Error::other("broken");
-        scene.durable.written(2)(Err(failed));
-        let refused = scene.append(entries(1, 2)).await;
-        assert_eq!(refused, Err(RemoteError::Refused("broken".into())));
+        fixture.durable.record_written(2)(Err(failed));
+        let refused = fixture.append(entries(1, 2)).await;
+        assert_eq!(refused, Err(RemoteError::Rejected("broken".into())));
     });
 }
 
 #[test]
-fn a_vote_is_answered_when_it_is_durable() {
+fn a_vote_is_granted_when_it_is_durable() {
     run_in_real_time(async {
-        let (scene, _disk) = Scene::new().await;
+        let (fixture, _disk) = Fixture::new().await;
         // Votes are written on this runtime's only blocking thread.
         let (release, released) = mpsc::channel::<()>();
         let blocked = tokio::task::spawn_blocking(move || released.recv().unwrap_err());
         let request = VoteRequest::new(Vote::new(5, 3), Some(id(1)));
-        let mut answer = pin!(scene.raft.vote(request));
-        let early = tokio::time::timeout(MOMENT, answer.as_mut()).await;
+        let mut response = pin!(fixture.raft.vote(request));
+        let early = tokio::time::timeout(SHORT_TIMEOUT, response.as_mut()).await;
         assert!(early.is_err(), "answered before the sync: {early:?}");
-        assert_eq!(scene.store.log().vote().unwrap(), None);
+        assert_eq!(fixture.store.log().vote().unwrap(), None);
         drop(release);
-        assert!(answer.await.unwrap().vote_granted);
-        let stored = scene.store.log().vote().unwrap().unwrap();
+        assert!(response.await.unwrap().vote_granted);
+        let stored = fixture.store.log().vote().unwrap().unwrap();
         assert_eq!((stored.term, stored.node_id), (5, 3));
         blocked.await.unwrap();
     });

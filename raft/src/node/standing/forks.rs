@@ -2,7 +2,7 @@
 //!
 //! Members that were restored from older copies may elect a leader while the members with newer records are down. From
 //! that election on, the two logs cannot be merged: see
-//! [`BootHistory::has_forked`](crate::peer::identity::lineage::Lineage::has_forked). A member that has forked and a
+//! [`BootHistory::has_forked`](crate::peer::identity::lineage::BootHistory::has_forked). A member that has forked and a
 //! peer with a record of its earlier history reject each other's connections. The first row that applies resolves the
 //! conflict:
 //!
@@ -22,13 +22,13 @@ use std::time::{Duration, Instant};
 
 use raftlookupd_storage::registry::values::MemberId;
 
-use super::{REMIND, RETRY, has_leader};
-use crate::config::Forming;
+use super::{RETRY_INTERVAL, WAITING_LOG_INTERVAL, cluster_has_leader};
+use crate::config::BootstrapMode;
 use crate::error::{Error, Result};
 use crate::node::Node;
-use crate::node::opening::Opened;
-use crate::peer::client::{FIRST_ANSWER, PeerClient};
-use crate::peer::identity::handshake::{ForkedPeer, Introduction, SpeakerBan};
+use crate::node::opening::OpenedMember;
+use crate::peer::client::{CONNECT_AND_RPC_TIMEOUT, PeerClient};
+use crate::peer::identity::handshake::{FenceReason, ForkedPeer, HandshakeRequest};
 use crate::peer::message::Hello;
 
 /// Interval at which a member without a leader checks whether the other side of a fork has one.
@@ -38,14 +38,21 @@ impl Node {
     /// Whether the cluster continues with this member's history, and the client has the history from which this member
     /// has forked. A client that is not in the local membership is never told so, because it may belong to a majority
     /// that this member knows nothing of.
-    pub(in crate::node) fn supersedes(&self, introduction: &Introduction) -> bool {
-        let (Some(client), Some(known)) = (introduction.from.place, &introduction.known) else {
+    pub(in crate::node) fn wins_fork_against(&self, handshake_request: &HandshakeRequest) -> bool {
+        let (Some(client), Some(known)) = (
+            handshake_request.from.cluster_node_id,
+            &handshake_request.peer_record,
+        ) else {
             return false;
         };
-        let mut accepting: BTreeSet<MemberId> = self.levels.software().into_keys().collect();
+        let mut accepting: BTreeSet<MemberId> = self
+            .feature_levels
+            .software_versions()
+            .into_keys()
+            .collect();
         accepting.remove(&client.id);
-        self.me.has_forked(known)
-            && self.view.knows(client.id)
+        self.local_identity.has_forked(known)
+            && self.view.is_member(client.id)
             && self
                 .view
                 .confirmed_leader()
@@ -55,56 +62,64 @@ impl Node {
 }
 
 /// Stops this member if it has forked and has no leader, while the other side has one. Runs as long as the member does.
-pub(in crate::node) async fn watch_forks(node: Weak<Node>) {
+pub(in crate::node) async fn monitor_forks(node: Weak<Node>) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         if let Some(node) = node.upgrade()
             && node.view.confirmed_leader().is_none()
         {
-            yield_to_leader(&node.hello, &node.peers).await;
+            fence_if_forked_from_leader(&node.hello, &node.peers).await;
         }
     }
 }
 
 /// Fences this process if it has forked from a peer that leads.
-pub(super) async fn yield_to_leader(hello: &Hello, peers: &PeerClient) {
-    for ForkedPeer { party, address } in peers.me().take_forked_peers() {
-        let answer = peers.ask(&address, hello.clone(), FIRST_ANSWER).await.ok();
-        let leader = answer.and_then(|answer| answer.formed?.leader);
-        if party.place.is_some_and(|place| Some(place.id) == leader) {
-            peers.me().condemn(SpeakerBan::Forked { from: party.name });
+pub(super) async fn fence_if_forked_from_leader(hello: &Hello, peers: &PeerClient) {
+    for ForkedPeer { identity, address } in peers.local_identity().take_forked_peers() {
+        let response = peers
+            .call_address(&address, hello.clone(), CONNECT_AND_RPC_TIMEOUT)
+            .await
+            .ok();
+        let leader = response.and_then(|response| response.cluster?.leader);
+        if identity
+            .cluster_node_id
+            .is_some_and(|place| Some(place.id) == leader)
+        {
+            peers.local_identity().fence(FenceReason::Forked {
+                from: identity.name,
+            });
         }
     }
 }
 
 /// Waits until there is a leader that can readmit this member, and sets its data aside.
-pub(super) async fn rejoin(opened: Opened, forked_from: &str) -> Result<()> {
+pub(super) async fn rejoin(opened: OpenedMember, forked_from: &str) -> Result<()> {
     let data_path = opened.config.data_path.display().to_string();
     let problem = format!(
         "the history in {data_path} has forked from that of member {forked_from}, because data paths were \
          restored from older copies, and the cluster continues with the other history"
     );
-    if opened.config.forming == Forming::Alone {
+    if opened.config.bootstrap_mode == BootstrapMode::SingleMember {
         return Err(Error::Membership(format!(
             "{problem}. Run raftlookupd recover --set-aside --data-path {data_path}, and start this member with \
              the --initial-cluster of the other members: it then rejoins as a new member"
         )));
     }
-    let mut reminded = Instant::now();
-    while !has_leader(&opened.hello, &opened.peers).await {
-        opened.config.startup.waits(&format!(
+    let mut last_logged = Instant::now();
+    while !cluster_has_leader(&opened.hello, &opened.peers).await {
+        opened.config.startup.set_waiting(&format!(
             "{problem}, but it has no leader that could readmit this member"
         ));
-        if reminded.elapsed() > REMIND {
-            reminded = Instant::now();
+        if last_logged.elapsed() > WAITING_LOG_INTERVAL {
+            last_logged = Instant::now();
             tracing::warn!(problem, "waiting for a leader, to rejoin as a new member");
         }
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
-    let kept = opened.set_aside().await?;
+    let set_aside_dir = opened.set_aside().await?;
     tracing::warn!(
         problem,
-        kept = %kept.display(),
+        kept = %set_aside_dir.display(),
         "the data path was set aside, and this member rejoins as a new one"
     );
     Ok(())

@@ -10,70 +10,70 @@ use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::peer::connection::{Connection, Connector, DialError, Greeted, Segments, dial};
-use crate::peer::identity::handshake::{Me, Recipient};
-use crate::peer::message::{Class, Response};
-use crate::peer::speakers::Speakers;
+use crate::peer::connection::{Connection, Connector, DialError, HandshakeOutcome, TcpMss, dial};
+use crate::peer::identity::handshake::{LocalIdentity, Recipient};
+use crate::peer::message::{ConnectionClass, Response};
+use crate::peer::speakers::PeerVerifier;
 use crate::types::PeerNode;
 
 /// A connection that was idle for longer may lead to a dead peer. It is replaced by a new connection, which also
 /// resolves the host name again. The server's timeout is longer.
-const IDLE: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Limits the idle connections per peer and class.
-const MOST_IDLE: usize = 4;
+const MAX_IDLE_CONNECTIONS: usize = 4;
 
 /// If all idle connections have outstanding responses and there are fewer than this, a new connection is dialled, so
 /// that the next request need not wait behind those responses.
-const ENOUGH: usize = 2;
+const MIN_CONNECTIONS_BEFORE_PIPELINING: usize = 2;
 
 /// The outcome of dialling. After `Ok`, the new connection is in the pool.
-type Dialled = Result<(), DialError>;
+type DialResult = Result<(), DialError>;
 
 #[derive(Default)]
-struct Connections {
+struct PoolState {
     /// Idle connections, the longest idle first.
-    idle: BTreeMap<(MemberId, Class), Vec<Connection>>,
+    idle: BTreeMap<(MemberId, ConnectionClass), Vec<Connection>>,
     /// Dialling attempts, at most one for each peer and class.
-    dialling: BTreeMap<(MemberId, Class), watch::Receiver<Option<Dialled>>>,
+    dials_in_progress: BTreeMap<(MemberId, ConnectionClass), watch::Receiver<Option<DialResult>>>,
     /// The peers and classes whose last connection timed out. The network may be dropping large packets.
-    late: BTreeSet<(MemberId, Class)>,
+    timed_out: BTreeSet<(MemberId, ConnectionClass)>,
 }
 
 /// Connections to the members of a cluster. Clones share them.
 #[derive(Clone)]
 pub(super) struct Pool {
-    me: Arc<Me>,
+    local: Arc<LocalIdentity>,
     connector: Arc<Connector>,
-    speakers: Arc<Speakers>,
-    connections: Arc<Mutex<Connections>>,
+    verifier: Arc<PeerVerifier>,
+    state: Arc<Mutex<PoolState>>,
 }
 
 /// A connection that is checked out of the pool. It returns to the pool when dropped, if it is still usable.
-struct Loan<'a> {
+struct PooledConnection<'a> {
     pool: &'a Pool,
     to: MemberId,
     connection: Option<Connection>,
 }
 
-impl Loan<'_> {
+impl PooledConnection<'_> {
     /// Checks that the peer supports a request that was introduced in this protocol version.
-    fn check(&self, since: u8) -> Result<(), DialError> {
+    fn check_supported(&self, min_version: u8) -> Result<(), DialError> {
         match &self.connection {
-            Some(connection) if connection.format < since => Err(DialError::Older),
+            Some(connection) if connection.version < min_version => Err(DialError::Unsupported),
             _ => Ok(()),
         }
     }
 
-    async fn ask(&mut self, frame: &mut [u8]) -> io::Result<Response> {
+    async fn send(&mut self, frame: &mut [u8]) -> io::Result<Response> {
         let connection = self
             .connection
             .as_mut()
             .ok_or(io::ErrorKind::NotConnected)?;
-        let response = connection.ask(frame).await?;
+        let response = connection.call(frame).await?;
         // Another process may have been verified for the member meanwhile. The acknowledgements of this process are
         // then worthless.
-        if self.pool.speakers.speaks(self.to, connection.start) {
+        if self.pool.verifier.is_verified(self.to, connection.boot_id) {
             Ok(response)
         } else {
             Err(io::ErrorKind::ConnectionAborted.into())
@@ -81,29 +81,29 @@ impl Loan<'_> {
     }
 
     /// Returns the connection to the pool although its response is still outstanding.
-    fn keep(&mut self) {
+    fn return_to_pool(&mut self) {
         if let Some(connection) = self.connection.take().filter(Connection::is_intact) {
-            if connection.class != Class::Small {
-                self.pool.note_late(self.to, connection.class);
+            if connection.class != ConnectionClass::Small {
+                self.pool.record_timeout(self.to, connection.class);
             }
-            self.pool.put(self.to, connection);
+            self.pool.check_in(self.to, connection);
         }
     }
 
     /// Closes the connection of a peer that did not respond in time.
     fn discard(&mut self) {
         if let Some(connection) = self.connection.take() {
-            self.pool.note_late(self.to, connection.class);
+            self.pool.record_timeout(self.to, connection.class);
         }
     }
 }
 
-impl Drop for Loan<'_> {
+impl Drop for PooledConnection<'_> {
     fn drop(&mut self) {
         match self.connection.take() {
-            Some(connection) if connection.is_reusable() => self.pool.put(self.to, connection),
+            Some(connection) if connection.is_reusable() => self.pool.check_in(self.to, connection),
             Some(connection) if connection.is_intact() => {
-                self.pool.note_late(self.to, connection.class)
+                self.pool.record_timeout(self.to, connection.class)
             }
             _ => {}
         }
@@ -111,38 +111,42 @@ impl Drop for Loan<'_> {
 }
 
 /// Marks a dial as in progress until dropped, so that the next caller can start a new dial even if the task panics.
-struct Attempt {
+struct DialGuard {
     pool: Pool,
-    key: (MemberId, Class),
+    key: (MemberId, ConnectionClass),
 }
 
-impl Drop for Attempt {
+impl Drop for DialGuard {
     fn drop(&mut self) {
-        self.pool.connections.lock().dialling.remove(&self.key);
+        self.pool.state.lock().dials_in_progress.remove(&self.key);
     }
 }
 
 impl Pool {
     /// Creates an empty pool whose connections present this identity.
-    pub(super) fn new(me: Arc<Me>, connector: Arc<Connector>, speakers: Arc<Speakers>) -> Self {
+    pub(super) fn new(
+        me: Arc<LocalIdentity>,
+        connector: Arc<Connector>,
+        verifier: Arc<PeerVerifier>,
+    ) -> Self {
         Pool {
-            me,
+            local: me,
             connector,
-            speakers,
-            connections: Arc::default(),
+            verifier,
+            state: Arc::default(),
         }
     }
 
     /// A copy of the pool without its connections.
-    pub(super) fn emptied(&self) -> Self {
+    pub(super) fn without_connections(&self) -> Self {
         Pool {
-            connections: Arc::default(),
+            state: Arc::default(),
             ..self.clone()
         }
     }
 
-    pub(super) fn speakers(&self) -> &Speakers {
-        &self.speakers
+    pub(super) fn verifier(&self) -> &PeerVerifier {
+        &self.verifier
     }
 
     /// Sends a request to a member, and waits until the deadline, or a little longer if the member has to be dialled
@@ -150,42 +154,42 @@ impl Pool {
     ///
     /// All requests are safe to retry, so a connection that turns out to be broken is replaced once. After an error,
     /// the request may have had an effect, unless the peer refused the connection.
-    pub(super) async fn ask(
+    pub(super) async fn send(
         &self,
         id: MemberId,
         node: &PeerNode,
-        class: Class,
-        since: u8,
+        class: ConnectionClass,
+        min_version: u8,
         frame: &mut [u8],
         deadline: Instant,
     ) -> Result<Response, DialError> {
-        if let Some(mut loan) = self.take(id, class, node) {
-            loan.check(since)?;
-            match tokio::time::timeout_at(deadline, loan.ask(frame)).await {
+        if let Some(mut pooled) = self.check_out(id, class, node) {
+            pooled.check_supported(min_version)?;
+            match tokio::time::timeout_at(deadline, pooled.send(frame)).await {
                 Ok(Ok(response)) => return Ok(response),
                 // The connection was closed or broke just now: retry on a new one.
                 Ok(Err(_)) => {}
-                Err(late) => {
-                    loan.discard();
-                    return Err(io::Error::from(late).into());
+                Err(elapsed) => {
+                    pooled.discard();
+                    return Err(io::Error::from(elapsed).into());
                 }
             }
         }
         loop {
-            let begun = Instant::now();
-            let dialled = self.dialled(id, node, class);
-            let dialled = tokio::time::timeout_at(deadline, dialled).await;
-            dialled.unwrap_or_else(|late| Err(io::Error::from(late).into()))?;
+            let started_at = Instant::now();
+            let result = self.wait_for_dial(id, node, class);
+            let result = tokio::time::timeout_at(deadline, result).await;
+            result.unwrap_or_else(|elapsed| Err(io::Error::from(elapsed).into()))?;
             // A response takes less time than dialling, so allow as much time as dialling took.
-            let deadline = deadline.max(Instant::now() + begun.elapsed());
+            let deadline = deadline.max(Instant::now() + started_at.elapsed());
             // Another caller may have taken the connection.
-            if let Some(mut loan) = self.take(id, class, node) {
-                loan.check(since)?;
-                let response = tokio::time::timeout_at(deadline, loan.ask(frame)).await;
+            if let Some(mut pooled) = self.check_out(id, class, node) {
+                pooled.check_supported(min_version)?;
+                let response = tokio::time::timeout_at(deadline, pooled.send(frame)).await;
                 if response.is_err() {
                     // Dialling took most of the time. Without this connection, the next call would have
                     // to dial as well, and a distant peer could not be reached again.
-                    loan.keep();
+                    pooled.return_to_pool();
                 }
                 return Ok(response.map_err(io::Error::from)??);
             }
@@ -193,13 +197,18 @@ impl Pool {
     }
 
     /// Dials a peer, or waits for the attempt in progress.
-    async fn dialled(&self, id: MemberId, node: &PeerNode, class: Class) -> Dialled {
+    async fn wait_for_dial(
+        &self,
+        id: MemberId,
+        node: &PeerNode,
+        class: ConnectionClass,
+    ) -> DialResult {
         let mut outcome = {
-            let mut connections = self.connections.lock();
-            connections
-                .dialling
+            let mut state = self.state.lock();
+            state
+                .dials_in_progress
                 .entry((id, class))
-                .or_insert_with(|| self.dial(id, node.clone(), class))
+                .or_insert_with(|| self.spawn_dial(id, node.clone(), class))
                 .clone()
         };
         let outcome = outcome.wait_for(Option::is_some).await;
@@ -208,19 +217,24 @@ impl Pool {
         outcome.unwrap_or_else(|| Err(io::Error::from(io::ErrorKind::Interrupted).into()))
     }
 
-    fn dial(&self, id: MemberId, node: PeerNode, class: Class) -> watch::Receiver<Option<Dialled>> {
+    fn spawn_dial(
+        &self,
+        id: MemberId,
+        node: PeerNode,
+        class: ConnectionClass,
+    ) -> watch::Receiver<Option<DialResult>> {
         let (done, outcome) = watch::channel(None);
         let pool = self.clone();
         let key = (id, class);
         tokio::spawn(async move {
-            let attempt = Attempt { pool, key };
-            let dialled = attempt
+            let guard = DialGuard { pool, key };
+            let result = guard
                 .pool
                 .dial_member(id, &node, class)
                 .await
-                .map(|connection| attempt.pool.put(id, connection));
-            drop(attempt);
-            done.send_replace(Some(dialled));
+                .map(|connection| guard.pool.check_in(id, connection));
+            drop(guard);
+            done.send_replace(Some(result));
         });
         outcome
     }
@@ -231,21 +245,23 @@ impl Pool {
         &self,
         id: MemberId,
         node: &PeerNode,
-        class: Class,
+        class: ConnectionClass,
     ) -> Result<Connection, DialError> {
-        let mut failed = None;
+        let mut last_error = None;
         for address in self
-            .speakers
-            .addresses_of(id, &node.name, Some(&node.address))
+            .verifier
+            .candidate_addresses(id, &node.name, Some(&node.address))
         {
             match self.dial_at(id, node, &address, class).await {
                 Ok(connection) => return Ok(connection),
                 // The error at the recorded address is the more helpful one.
-                Err(error) if failed.is_none() || address == node.address => failed = Some(error),
+                Err(error) if last_error.is_none() || address == node.address => {
+                    last_error = Some(error)
+                }
                 Err(_) => {}
             }
         }
-        Err(failed.unwrap_or_else(|| io::Error::from(io::ErrorKind::NotFound).into()))
+        Err(last_error.unwrap_or_else(|| io::Error::from(io::ErrorKind::NotFound).into()))
     }
 
     async fn dial_at(
@@ -253,74 +269,92 @@ impl Pool {
         id: MemberId,
         node: &PeerNode,
         address: &str,
-        class: Class,
+        class: ConnectionClass,
     ) -> Result<Connection, DialError> {
-        let known = self.speakers.known(id);
+        let record = self.verifier.peer_record(id);
         let to = Recipient {
             id,
             instance: node.instance,
         };
-        let segments = if self.connections.lock().late.contains(&(id, class)) {
-            Segments::Short
+        let mss = if self.state.lock().timed_out.contains(&(id, class)) {
+            TcpMss::Reduced
         } else {
-            Segments::Long
+            TcpMss::Default
         };
-        let dialled = dial(
+        let result = dial(
             &*self.connector,
-            &self.me,
-            known,
+            &self.local,
+            record,
             Some(to),
             address,
             class,
-            segments,
+            mss,
         )
         .await;
-        let (connection, Greeted { party, refused, .. }) = dialled?;
-        if let Some(refusal) = refused {
-            let peer = party.name;
-            return Err(DialError::Refused { peer, refusal });
+        let (
+            connection,
+            HandshakeOutcome {
+                identity,
+                refusal: rejection,
+                ..
+            },
+        ) = result?;
+        if let Some(refusal) = rejection {
+            let peer = identity.name;
+            return Err(DialError::Rejected { peer, refusal });
         }
-        self.speakers.met(id, &party, address).await?;
-        self.connections.lock().late.remove(&(id, class));
+        self.verifier
+            .record_verified(id, &identity, address)
+            .await?;
+        self.state.lock().timed_out.remove(&(id, class));
         Ok(connection)
     }
 
     /// Makes the next connection to this peer use a reduced MSS.
-    fn note_late(&self, to: MemberId, class: Class) {
-        self.connections.lock().late.insert((to, class));
+    fn record_timeout(&self, to: MemberId, class: ConnectionClass) {
+        self.state.lock().timed_out.insert((to, class));
     }
 
-    fn take(&self, to: MemberId, class: Class, node: &PeerNode) -> Option<Loan<'_>> {
-        let mut connections = self.connections.lock();
-        let idle = connections.idle.get_mut(&(to, class))?;
+    fn check_out(
+        &self,
+        to: MemberId,
+        class: ConnectionClass,
+        node: &PeerNode,
+    ) -> Option<PooledConnection<'_>> {
+        let mut state = self.state.lock();
+        let idle = state.idle.get_mut(&(to, class))?;
         idle.retain_mut(|connection| {
-            self.speakers.may_be_at(to, node, &connection.address)
-                && self.speakers.speaks(to, connection.start)
-                && connection.idle_since.elapsed() < IDLE
-                && connection.frames.is_open(&mut connection.unread)
+            self.verifier.may_be_at(to, node, &connection.address)
+                && self.verifier.is_verified(to, connection.boot_id)
+                && connection.idle_since.elapsed() < IDLE_TIMEOUT
+                && connection.frames.is_open(&mut connection.outstanding)
         });
-        let free = idle.iter().rposition(|connection| connection.unread == 0);
+        let free = idle
+            .iter()
+            .rposition(|connection| connection.outstanding == 0);
         let position = match free {
-            None if idle.len() >= ENOUGH => idle.iter().position(Connection::is_prompt)?,
+            None if idle.len() >= MIN_CONNECTIONS_BEFORE_PIPELINING => {
+                idle.iter().position(Connection::is_responsive)?
+            }
             free => free?,
         };
         let connection = Some(idle.remove(position));
-        Some(Loan {
+        Some(PooledConnection {
             pool: self,
             to,
             connection,
         })
     }
 
-    fn put(&self, to: MemberId, mut connection: Connection) {
+    fn check_in(&self, to: MemberId, mut connection: Connection) {
         connection.idle_since = Instant::now();
-        let mut connections = self.connections.lock();
-        connections.idle.retain(|_, idle| {
-            idle.retain(|connection| connection.idle_since.elapsed() < IDLE);
+        let mut state = self.state.lock();
+        state.idle.retain(|_, idle| {
+            idle.retain(|connection| connection.idle_since.elapsed() < IDLE_TIMEOUT);
             !idle.is_empty()
         });
-        let idle = connections.idle.entry((to, connection.class)).or_default();
-        if idle.len() == MOST_IDLE {
+        let idle = state.idle.entry((to, connection.class)).or_default();
+        if idle.len() == MAX_IDLE_CONNECTIONS {
             idle.remove(0);
         }
         idle.push(connection);

@@ -12,48 +12,48 @@ use tokio::sync::watch;
 
 /// A DNS query that takes longer than this continues in the background, and the caller uses the cached addresses. Calls
 /// to peers time out after a few hundred milliseconds.
-const SLOW_QUERY: Duration = Duration::from_millis(100);
+const SLOW_QUERY_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// Limits the cached host names, which are those of members and of processes that ask to join.
-const MOST_NAMES: usize = 64;
+const MAX_CACHED_NAMES: usize = 64;
 
 /// Queries the name service.
-type Query = dyn Fn(String) -> Querying + Send + Sync;
+type QueryFn = dyn Fn(String) -> QueryFuture + Send + Sync;
 
-type Querying = Pin<Box<dyn Future<Output = io::Result<Vec<SocketAddr>>> + Send>>;
+type QueryFuture = Pin<Box<dyn Future<Output = io::Result<Vec<SocketAddr>>> + Send>>;
 
 /// The result of a query. An error is kept as text, so that it can be cloned for all waiting callers.
-type Resolved = Result<Vec<SocketAddr>, (io::ErrorKind, String)>;
+type QueryResult = Result<Vec<SocketAddr>, (io::ErrorKind, String)>;
 
 /// Receives the result of a query.
-type Answer = watch::Receiver<Option<Resolved>>;
+type QueryReceiver = watch::Receiver<Option<QueryResult>>;
 
 #[derive(Default)]
-struct Name {
-    last: Vec<SocketAddr>,
+struct CacheEntry {
+    addresses: Vec<SocketAddr>,
     /// The query in progress. Each query occupies a thread until the system's resolver times out.
-    query: Option<Answer>,
+    pending_query: Option<QueryReceiver>,
 }
 
 /// Resolves the host names of peers, with at most one query per name in progress. While DNS is slow or unavailable, the
 /// cached addresses are used.
-pub(super) struct Names {
-    query: Box<Query>,
-    names: Mutex<HashMap<String, Name>>,
+pub(super) struct Resolver {
+    query: Box<QueryFn>,
+    cache: Mutex<HashMap<String, CacheEntry>>,
 }
 
-impl Names {
+impl Resolver {
     /// Uses the operating system's resolver.
-    pub(super) fn of_the_system() -> Arc<Self> {
-        Names::asking(|address| {
+    pub(super) fn system() -> Arc<Self> {
+        Resolver::with_query_fn(|address| {
             Box::pin(async move { Ok(tokio::net::lookup_host(address).await?.collect()) })
         })
     }
 
-    fn asking(query: impl Fn(String) -> Querying + Send + Sync + 'static) -> Arc<Self> {
-        Arc::new(Names {
+    fn with_query_fn(query: impl Fn(String) -> QueryFuture + Send + Sync + 'static) -> Arc<Self> {
+        Arc::new(Resolver {
             query: Box::new(query),
-            names: Mutex::default(),
+            cache: Mutex::default(),
         })
     }
 
@@ -62,15 +62,15 @@ impl Names {
         if let Ok(literal) = address.parse() {
             return Ok(vec![literal]);
         }
-        let (mut query, last) = self.ask(address)?;
-        let answered = async {
+        let (mut query, last) = self.start_query(address)?;
+        let wait_for_result = async {
             let resolved = query.wait_for(Option::is_some).await;
             resolved.ok().and_then(|resolved| resolved.clone())
         };
         let resolved = if last.is_empty() {
-            answered.await
+            wait_for_result.await
         } else {
-            tokio::time::timeout(SLOW_QUERY, answered)
+            tokio::time::timeout(SLOW_QUERY_THRESHOLD, wait_for_result)
                 .await
                 .ok()
                 .flatten()
@@ -84,38 +84,41 @@ impl Names {
     }
 
     /// Starts a query unless one is in progress. Also returns the cached addresses.
-    fn ask(self: &Arc<Self>, address: &str) -> io::Result<(Answer, Vec<SocketAddr>)> {
-        let mut names = self.names.lock();
-        if !names.contains_key(address) && names.len() >= MOST_NAMES {
-            names.retain(|_, name| name.query.is_some());
-            if names.len() >= MOST_NAMES {
+    fn start_query(
+        self: &Arc<Self>,
+        address: &str,
+    ) -> io::Result<(QueryReceiver, Vec<SocketAddr>)> {
+        let mut cache = self.cache.lock();
+        if !cache.contains_key(address) && cache.len() >= MAX_CACHED_NAMES {
+            cache.retain(|_, name| name.pending_query.is_some());
+            if cache.len() >= MAX_CACHED_NAMES {
                 return Err(io::Error::other("too many names are being resolved"));
             }
         }
-        let name = names.entry(address.to_string()).or_default();
-        if let Some(query) = &name.query {
-            return Ok((query.clone(), name.last.clone()));
+        let name = cache.entry(address.to_string()).or_default();
+        if let Some(query) = &name.pending_query {
+            return Ok((query.clone(), name.addresses.clone()));
         }
-        let (answer, query) = watch::channel(None);
-        name.query = Some(query.clone());
-        let last = name.last.clone();
+        let (sender, query) = watch::channel(None);
+        name.pending_query = Some(query.clone());
+        let last = name.addresses.clone();
         let (this, address) = (self.clone(), address.to_string());
         tokio::spawn(async move {
             let resolved = (this.query)(address.clone())
                 .await
                 .map_err(|error| (error.kind(), error.to_string()));
-            this.note(&address, &resolved);
-            answer.send_replace(Some(resolved));
+            this.finish_query(&address, &resolved);
+            sender.send_replace(Some(resolved));
         });
         Ok((query, last))
     }
 
-    fn note(&self, address: &str, resolved: &Resolved) {
-        let mut names = self.names.lock();
-        if let Some(name) = names.get_mut(address) {
-            name.query = None;
+    fn finish_query(&self, address: &str, resolved: &QueryResult) {
+        let mut cache = self.cache.lock();
+        if let Some(name) = cache.get_mut(address) {
+            name.pending_query = None;
             if let Ok(addresses) = resolved {
-                name.last.clone_from(addresses);
+                name.addresses.clone_from(addresses);
             }
         }
     }
@@ -133,77 +136,93 @@ mod tests {
     }
 
     /// A resolver whose queries return these results in order, each after the given milliseconds.
-    fn script(answers: Vec<(u64, io::Result<u8>)>) -> (Arc<Names>, Arc<AtomicUsize>) {
-        let asked = Arc::new(AtomicUsize::new(0));
-        let count = asked.clone();
-        let answers = Mutex::new(VecDeque::from(answers));
-        let names = Names::asking(move |_| {
+    fn scripted_resolver(
+        responses: Vec<(u64, io::Result<u8>)>,
+    ) -> (Arc<Resolver>, Arc<AtomicUsize>) {
+        let query_count = Arc::new(AtomicUsize::new(0));
+        let count = query_count.clone();
+        let responses = Mutex::new(VecDeque::from(responses));
+        let resolver = Resolver::with_query_fn(move |_| {
             count.fetch_add(1, Ordering::Relaxed);
-            let next = answers.lock().pop_front();
+            let next = responses.lock().pop_front();
             Box::pin(async move {
-                let (after, answer) = next.unwrap_or((3_600_000, Ok(0)));
+                let (after, response) = next.unwrap_or((3_600_000, Ok(0)));
                 tokio::time::sleep(Duration::from_millis(after)).await;
-                Ok(vec![address(answer?)])
+                Ok(vec![address(response?)])
             })
         });
-        (names, asked)
+        (resolver, query_count)
     }
 
-    async fn within(names: &Arc<Names>, milliseconds: u64) -> Option<io::Result<Vec<SocketAddr>>> {
-        let patience = Duration::from_millis(milliseconds);
-        tokio::time::timeout(patience, names.resolve("b:4162"))
+    async fn resolve_within(
+        resolver: &Arc<Resolver>,
+        milliseconds: u64,
+    ) -> Option<io::Result<Vec<SocketAddr>>> {
+        let timeout = Duration::from_millis(milliseconds);
+        tokio::time::timeout(timeout, resolver.resolve("b:4162"))
             .await
             .ok()
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_literal_address_needs_no_query() {
-        let (names, asked) = script(Vec::new());
-        assert_eq!(names.resolve("127.0.0.9:4162").await.unwrap(), [address(9)]);
-        assert_eq!(asked.load(Ordering::Relaxed), 0);
+        let (resolver, query_count) = scripted_resolver(Vec::new());
+        assert_eq!(
+            resolver.resolve("127.0.0.9:4162").await.unwrap(),
+            [address(9)]
+        );
+        assert_eq!(query_count.load(Ordering::Relaxed), 0);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_late_answer_serves_the_next_caller() {
-        let (names, asked) = script(vec![(2_000, Ok(1))]);
+    async fn a_late_response_serves_the_next_caller() {
+        let (resolver, query_count) = scripted_resolver(vec![(2_000, Ok(1))]);
         for _ in 0..3 {
-            assert!(within(&names, 500).await.is_none(), "too early");
+            assert!(resolve_within(&resolver, 500).await.is_none(), "too early");
         }
-        assert_eq!(asked.load(Ordering::Relaxed), 1, "one query at a time");
-        let answer = within(&names, 600).await.expect("the query in progress");
-        assert_eq!(answer.unwrap(), [address(1)]);
-        let answer = within(&names, 200).await.expect("the cached addresses");
-        assert_eq!(answer.unwrap(), [address(1)], "while the next is late");
+        assert_eq!(
+            query_count.load(Ordering::Relaxed),
+            1,
+            "one query at a time"
+        );
+        let response = resolve_within(&resolver, 600)
+            .await
+            .expect("the query in progress");
+        assert_eq!(response.unwrap(), [address(1)]);
+        let response = resolve_within(&resolver, 200)
+            .await
+            .expect("the cached addresses");
+        assert_eq!(response.unwrap(), [address(1)], "while the next is late");
     }
 
     #[tokio::test(start_paused = true)]
     async fn changed_addresses_are_adopted_and_errors_ignored() {
-        let (names, _) = script(vec![
+        let (resolver, _) = scripted_resolver(vec![
             (1, Ok(1)),
             (1, Ok(2)),
             (1, Err(io::Error::other("no such name"))),
         ]);
         for expected in [1, 2, 2] {
-            let answer = names.resolve("b:4162").await;
-            assert_eq!(answer.unwrap(), [address(expected)]);
+            let response = resolver.resolve("b:4162").await;
+            assert_eq!(response.unwrap(), [address(expected)]);
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_name_that_was_never_resolved_is_an_error() {
-        let (names, _) = script(vec![(1, Err(io::Error::other("no such name")))]);
-        let error = names.resolve("b:4162").await.unwrap_err();
+        let (resolver, _) = scripted_resolver(vec![(1, Err(io::Error::other("no such name")))]);
+        let error = resolver.resolve("b:4162").await.unwrap_err();
         assert_eq!(error.to_string(), "no such name");
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_number_of_names_is_bounded() {
-        let (names, asked) = script(Vec::new());
-        for number in 0..2 * MOST_NAMES {
-            let patience = Duration::from_millis(1);
-            let name = format!("host{number}:4162");
-            let _late = tokio::time::timeout(patience, names.resolve(&name)).await;
+        let (resolver, query_count) = scripted_resolver(Vec::new());
+        for request_id in 0..2 * MAX_CACHED_NAMES {
+            let timeout = Duration::from_millis(1);
+            let name = format!("host{request_id}:4162");
+            let _late = tokio::time::timeout(timeout, resolver.resolve(&name)).await;
         }
-        assert_eq!(asked.load(Ordering::Relaxed), MOST_NAMES);
+        assert_eq!(query_count.load(Ordering::Relaxed), MAX_CACHED_NAMES);
     }
 }

@@ -17,48 +17,48 @@ use raftlookupd_storage::feature_level::FeatureLevel;
 use raftlookupd_storage::registry::values::MemberId;
 use serde::{Deserialize, Serialize};
 
-use crate::peer::identity::lineage::Known;
-use crate::peer::message::Class;
+use crate::peer::identity::lineage::PeerRecord;
+use crate::peer::message::ConnectionClass;
 
-pub(crate) use admission::{ForkedPeer, Me, Sender, SpeakerBan};
-pub(crate) use wire::{HandshakeError, receive, receive_prelude, send, send_bytes, skip};
+pub(crate) use admission::{FenceReason, ForkedPeer, LocalIdentity, RemoteCaller};
+pub(crate) use wire::{HandshakeError, receive, receive_prelude, send, send_bytes, skip_body};
 
 /// Version of the handshake, the frames and the messages.
-pub(crate) const FORMAT: u8 = 10;
+pub(crate) const PROTOCOL_VERSION: u8 = 10;
 
 /// The oldest version that is still supported: that of the previous release, 0.2.0. Members that support no common
 /// version are refused.
-pub(crate) const OLDEST_FORMAT: u8 = 9;
+pub(crate) const MIN_PROTOCOL_VERSION: u8 = 9;
 
 /// The first version that has [`ConnectionRefusal::Forked`].
-const FORKED_SINCE: u8 = 10;
+const FORKED_REFUSAL_MIN_VERSION: u8 = 10;
 
 /// What to do about members that support no common version.
 const UPGRADE_ADVICE: &str = "Upgrade a cluster one release at a time: all members must run 0.2.0 before one of them \
     runs a later release";
 
 /// Limits the size of a handshake request or response.
-pub(crate) const LONGEST: usize = 1024;
+pub(crate) const MAX_HANDSHAKE_BYTES: usize = 1024;
 
 /// Takes the place of the protocol version in the messages that authenticate with the cluster secret, which precede the
 /// handshake. Members without a secret reject it with [`ConnectionRefusal::SecretOnOneSide`], and earlier releases as
 /// an unsupported version.
-pub(crate) const PROOF: u8 = 129;
+pub(crate) const AUTH_MARKER: u8 = 129;
 
 /// Limits the name of a member, so that it fits into a handshake request.
-const LONGEST_NAME: usize = 255;
+const MAX_NAME_BYTES: usize = 255;
 
 /// Limit the address and the reason in a refusal, so that they fit into a handshake response.
-const LONGEST_ADDRESS: usize = 300;
+const MAX_ADDRESS_BYTES: usize = 300;
 
-const LONGEST_REASON: usize = 200;
+const MAX_REASON_BYTES: usize = 200;
 
 /// Timeout for the handshake, after which the connection is closed.
-pub(crate) const DEADLINE: Duration = Duration::from_secs(5);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Identifies a member by its cluster and its node id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Place {
+pub(crate) struct ClusterNodeId {
     /// The cluster's id.
     pub(crate) cluster: u128,
     /// The member's Raft node id in it.
@@ -67,20 +67,20 @@ pub(crate) struct Place {
 
 /// The identity of one end of a connection. The name comes early, so that a packet capture shows the sender.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Party {
+pub(crate) struct PeerIdentity {
     /// Its feature level.
-    pub(crate) level: FeatureLevel,
+    pub(crate) feature_level: FeatureLevel,
     /// The member's name.
     pub(crate) name: String,
     /// Random; chosen once for each data path.
     pub(crate) instance: u128,
     /// Chosen at each start of the process: see [`new_boot_id`](super::lineage::new_boot_id).
-    pub(crate) start: u64,
+    pub(crate) boot_id: u64,
     /// The member's cluster and node id, if it has joined one. Sent as soon as the identity file is read, before the
     /// member has loaded.
-    pub(crate) place: Option<Place>,
+    pub(crate) cluster_node_id: Option<ClusterNodeId>,
     /// The version of its software.
-    pub(crate) software: String,
+    pub(crate) software_version: String,
 }
 
 /// The member that the client intends to reach.
@@ -94,26 +94,26 @@ pub(crate) struct Recipient {
 
 /// The first message of the client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Introduction {
+pub(crate) struct HandshakeRequest {
     /// The client.
-    pub(crate) from: Party,
+    pub(crate) from: PeerIdentity,
     /// The intended recipient; `None` to ask for the identity of any process.
     pub(crate) to: Option<Recipient>,
     /// The kind of messages that the connection is for.
-    pub(crate) class: Class,
+    pub(crate) class: ConnectionClass,
     /// The client's record of the intended recipient.
-    pub(crate) known: Option<Known>,
+    pub(crate) peer_record: Option<PeerRecord>,
 }
 
 /// The server's response to a [`HandshakeRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Welcome {
+pub(crate) struct HandshakeResponse {
     /// The server.
-    pub(crate) from: Party,
+    pub(crate) from: PeerIdentity,
     /// The reason why the connection is refused; `None` if it is accepted.
-    pub(crate) refused: Option<ConnectionRefusal>,
+    pub(crate) refusal: Option<ConnectionRefusal>,
     /// The server's record of the client.
-    pub(crate) known: Option<Known>,
+    pub(crate) peer_record: Option<PeerRecord>,
 }
 
 /// The reason why a connection was refused.
@@ -121,7 +121,7 @@ pub(crate) struct Welcome {
 pub(crate) enum ConnectionRefusal {
     /// The other side speaks another version of the protocol.
     #[error("it does not speak version {found} of the peer protocol. {UPGRADE_ADVICE}")]
-    OtherFormat {
+    UnsupportedVersion {
         /// The version that was refused.
         found: u8,
     },
@@ -138,13 +138,13 @@ pub(crate) enum ConnectionRefusal {
     ForeignCluster,
     /// The address leads to a different member than the intended one.
     #[error("the address leads to member {id}")]
-    OtherMember {
+    WrongMember {
         /// The member at that address.
         id: MemberId,
     },
     /// The server has the right node id, but another data path.
     #[error("the address leads to another data path of that member")]
-    OtherInstance,
+    WrongInstance,
     /// The client has the node id of a member, but another data path.
     #[error("the cluster knows member {id} by another data path")]
     UnknownInstance {
@@ -155,18 +155,18 @@ pub(crate) enum ConnectionRefusal {
     #[error(
         "its data path is an older copy: it lacks votes or log entries that this member remembers"
     )]
-    SenderForgot,
+    SenderRolledBack,
     /// The server's data path was rolled back: it does not cover the client's record of it.
     #[error(
         "the data path there is an older copy: it lacks votes or log entries that its peers remember"
     )]
-    ReceiverForgot,
+    ReceiverRolledBack,
     /// Another process with the client's node id and instance responds at the member's address.
     #[error(
         "another process of member {id} responds at {address}: one of the two runs on a copy of the other's \
          data path, and must be stopped"
     )]
-    Copy {
+    DuplicateNode {
         /// The node id of both processes.
         id: MemberId,
         /// The address at which the other process responds.
@@ -177,7 +177,7 @@ pub(crate) enum ConnectionRefusal {
         "member {id} is recorded at {address}, but cannot be reached there: {reason}. If the member has moved, \
          its new address is recorded once the leader has reached it"
     )]
-    NotAtItsAddress {
+    DialBackFailed {
         /// The client's node id.
         id: MemberId,
         /// The address that the server tried.
@@ -189,7 +189,7 @@ pub(crate) enum ConnectionRefusal {
     #[error(
         "only one of the two members has a cluster secret: start all members with the same --cluster-secret-file"
     )]
-    OneSecret,
+    SecretOnOneSide,
     /// The server does not cover the client's record of it, but continues with a majority that has no such record.
     #[error(
         "the histories of the two members have forked: a majority was restored from older copies and has \
@@ -200,28 +200,32 @@ pub(crate) enum ConnectionRefusal {
 
 impl ConnectionRefusal {
     /// Whether the refusal is normal while a cluster bootstraps, and not worth a log line.
-    pub(crate) fn is_passing(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         matches!(self, ConnectionRefusal::NoCluster)
     }
 
     /// The closest refusal that a peer of this protocol version knows.
-    pub(crate) fn in_format(self, format: u8) -> Self {
+    pub(crate) fn for_version(self, version: u8) -> Self {
         match self {
-            ConnectionRefusal::Forked if format < FORKED_SINCE => ConnectionRefusal::ReceiverForgot,
+            ConnectionRefusal::Forked if version < FORKED_REFUSAL_MIN_VERSION => {
+                ConnectionRefusal::ReceiverRolledBack
+            }
             known => known,
         }
     }
 
     /// Truncates the texts in the refusal, so that they fit into a handshake response.
-    pub(crate) fn shortened(mut self) -> Self {
+    pub(crate) fn truncated(mut self) -> Self {
         match &mut self {
-            ConnectionRefusal::NotAtItsAddress {
+            ConnectionRefusal::DialBackFailed {
                 address, reason, ..
             } => {
-                shorten(address, LONGEST_ADDRESS);
-                shorten(reason, LONGEST_REASON);
+                truncate_text(address, MAX_ADDRESS_BYTES);
+                truncate_text(reason, MAX_REASON_BYTES);
             }
-            ConnectionRefusal::Copy { address, .. } => shorten(address, LONGEST_ADDRESS),
+            ConnectionRefusal::DuplicateNode { address, .. } => {
+                truncate_text(address, MAX_ADDRESS_BYTES)
+            }
             _ => {}
         }
         self
@@ -229,9 +233,11 @@ impl ConnectionRefusal {
 }
 
 /// Truncates a text to at most this many bytes, at a character boundary.
-fn shorten(text: &mut String, most: usize) {
-    let end = (0..=most).rev().find(|end| text.is_char_boundary(*end));
-    if text.len() > most {
+fn truncate_text(text: &mut String, max_bytes: usize) {
+    let end = (0..=max_bytes)
+        .rev()
+        .find(|end| text.is_char_boundary(*end));
+    if text.len() > max_bytes {
         text.truncate(end.unwrap_or(0));
     }
 }

@@ -20,7 +20,7 @@ use crate::types::{LeaderId, LogId};
 
 /// Limits the length of the history. A peer that was out of contact for this many boots mistakes the data path for a
 /// rolled-back one.
-const MOST_STARTS: usize = 20_000;
+const MAX_BOOT_RECORDS: usize = 20_000;
 
 /// The number of random bits in a boot id.
 const RANDOM_BITS: u32 = 20;
@@ -28,7 +28,7 @@ const RANDOM_BITS: u32 = 20;
 /// Returns a boot id: the wall clock, followed by random bits. A restored data path lacks the boot that a peer has
 /// recorded, and only the order of the ids tells which of its own boots came later. The ids of release 0.2.0 are
 /// entirely random.
-pub(crate) fn start_id(wall_clock: UnixMillis, random: u64) -> u64 {
+pub(crate) fn new_boot_id(wall_clock: UnixMillis, random: u64) -> u64 {
     (wall_clock << RANDOM_BITS) | (random % (1 << RANDOM_BITS))
 }
 
@@ -38,103 +38,103 @@ pub(crate) fn start_id(wall_clock: UnixMillis, random: u64) -> u64 {
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-pub(crate) struct Promises {
+pub(crate) struct AckWatermark {
     /// The term of the last vote.
     pub(crate) term: u64,
     /// The candidate that got the vote.
     pub(crate) candidate: MemberId,
     /// The log has all entries before this index.
-    pub(crate) next: u64,
+    pub(crate) next_index: u64,
 }
 
-impl Promises {
+impl AckWatermark {
     /// The watermark of a vote for this candidate or leader, with all entries before `next_index`.
-    pub(crate) fn to(candidate: LeaderId, next: u64) -> Promises {
-        Promises {
+    pub(crate) fn new(candidate: LeaderId, next_index: u64) -> AckWatermark {
+        AckWatermark {
             term: candidate.term,
             candidate: candidate.node_id,
-            next,
+            next_index,
         }
     }
 }
 
 /// One start of a process on this data path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-struct Start {
+struct BootRecord {
     /// See [`new_boot_id`].
     id: u64,
     /// The watermark that earlier boots had left on disk.
-    found: Promises,
+    on_disk: AckWatermark,
 }
 
 /// The boots of a data path. The last one is this process.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Lineage {
-    starts: Vec<Start>,
+pub(crate) struct BootHistory {
+    boots: Vec<BootRecord>,
     /// The end of the newest log among the voters when this data path relearned its history.
-    relearnt: Option<LogId>,
+    relearned_log_end: Option<LogId>,
 }
 
 /// A peer's record of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Known {
+pub(crate) struct PeerRecord {
     /// The member's id.
     pub(crate) id: MemberId,
     /// The boot id of the process that the peer last talked to.
-    pub(crate) start: u64,
+    pub(crate) boot_id: u64,
     /// What that process acknowledged to the peer.
-    pub(crate) promised: Promises,
+    pub(crate) watermark: AckWatermark,
     /// The member's incarnation in the registry.
     pub(crate) incarnation: u64,
 }
 
-impl Lineage {
+impl BootHistory {
     /// Converts the history that was stored up to format 8 of the data path: for each boot, its id and the term and
     /// next index that it found. The candidates are unknown, so any watermark of the same term counts as covered.
-    pub(crate) fn of_format_8(starts: Vec<(u64, u64, u64)>) -> Lineage {
-        let starts = starts.into_iter().map(|(id, term, next)| {
+    pub(crate) fn from_format_8(boots: Vec<(u64, u64, u64)>) -> BootHistory {
+        let boots = boots.into_iter().map(|(id, term, next_index)| {
             let candidate = MemberId::MAX;
-            let found = Promises {
+            let on_disk = AckWatermark {
                 term,
                 candidate,
-                next,
+                next_index,
             };
-            Start { id, found }
+            BootRecord { id, on_disk }
         });
-        Lineage {
-            starts: starts.collect(),
-            relearnt: None,
+        BootHistory {
+            boots: boots.collect(),
+            relearned_log_end: None,
         }
     }
 
     /// Records a boot, and the watermark that it found on disk.
-    pub(crate) fn begin(&mut self, id: u64, found: Promises) {
-        self.starts.push(Start { id, found });
-        if self.starts.len() > MOST_STARTS {
-            self.starts.remove(0);
+    pub(crate) fn record_boot(&mut self, id: u64, on_disk: AckWatermark) {
+        self.boots.push(BootRecord { id, on_disk });
+        if self.boots.len() > MAX_BOOT_RECORDS {
+            self.boots.remove(0);
         }
     }
 
-    pub(crate) fn current(&self) -> Option<u64> {
-        self.starts.last().map(|start| start.id)
+    pub(crate) fn current_boot_id(&self) -> Option<u64> {
+        self.boots.last().map(|boot| boot.id)
     }
 
     /// Whether the data path has everything that a peer has recorded of it. What one boot has acknowledged must be on
     /// disk when the next boot begins.
-    pub(crate) fn remembers(&self, known: &Known) -> bool {
+    pub(crate) fn covers(&self, record: &PeerRecord) -> bool {
         // Search from the end: relearning appends a boot id a second time.
         let position = self
-            .starts
+            .boots
             .iter()
-            .rposition(|start| start.id == known.start);
+            .rposition(|boot| boot.id == record.boot_id);
         let Some(position) = position else {
             return false;
         };
-        self.starts
+        self.boots
             .iter()
             .skip(position + 1)
             .take(1)
-            .all(|next| next.found >= known.promised)
+            .all(|next| next.on_disk >= record.watermark)
     }
 
     /// Whether this data path, which does not cover a peer's record, has voted since it was restored. `vote` is the
@@ -143,33 +143,33 @@ impl Lineage {
     /// Every history that continues from a copy begins with an election, since a restart ends any leadership. That
     /// election may repeat a term of the lost history, with the same leader. The two logs then have different entries
     /// with equal log ids, which Raft can neither detect nor repair.
-    pub(crate) fn has_forked(&self, known: &Known, vote: Option<LeaderId>) -> bool {
-        let Some(current) = self.starts.last() else {
+    pub(crate) fn has_forked(&self, record: &PeerRecord, vote: Option<LeaderId>) -> bool {
+        let Some(current) = self.boots.last() else {
             return false;
         };
-        let restored = self.first_start_after_restore(known).unwrap_or(current);
-        let voted = vote.map_or(current.found, |vote| Promises::to(vote, 0));
-        (voted.term, voted.candidate) > (restored.found.term, restored.found.candidate)
+        let restored = self.first_boot_after_restore(record).unwrap_or(current);
+        let voted = vote.map_or(current.on_disk, |vote| AckWatermark::new(vote, 0));
+        (voted.term, voted.candidate) > (restored.on_disk.term, restored.on_disk.candidate)
     }
 
     /// The earliest boot that is known not to cover a peer's record. `None` if the history does not show it, for
     /// example because the wall clock was set back.
-    fn first_start_after_restore(&self, known: &Known) -> Option<&Start> {
+    fn first_boot_after_restore(&self, record: &PeerRecord) -> Option<&BootRecord> {
         if let Some(position) = self
-            .starts
+            .boots
             .iter()
-            .rposition(|start| start.id == known.start)
+            .rposition(|boot| boot.id == record.boot_id)
         {
             return self
-                .starts
+                .boots
                 .get(position + 1)
-                .filter(|next| next.found < known.promised);
+                .filter(|next| next.on_disk < record.watermark);
         }
-        let later = known.start..=self.current()?;
-        self.starts
+        let later = record.boot_id..=self.current_boot_id()?;
+        self.boots
             .iter()
             .rev()
-            .take_while(|start| later.contains(&start.id))
+            .take_while(|boot| later.contains(&boot.id))
             .last()
     }
 
@@ -181,19 +181,19 @@ impl Lineage {
     /// those terms again, nor votes [for a candidate](Self::may_vote_for) that lacks a part of that log.
     pub(crate) fn relearn(
         &mut self,
-        starts: impl IntoIterator<Item = u64>,
-        vote: Promises,
+        boots: impl IntoIterator<Item = u64>,
+        vote: AckWatermark,
         newest: Option<LogId>,
     ) {
-        for start in starts {
-            self.begin(start, vote);
+        for boot in boots {
+            self.record_boot(boot, vote);
         }
-        self.relearnt = self.relearnt.max(newest);
+        self.relearned_log_end = self.relearned_log_end.max(newest);
     }
 
     /// Whether this member may vote for a candidate, including itself, whose log ends at `last`.
-    pub(crate) fn may_elect(&self, last: Option<LogId>) -> bool {
-        last >= self.relearnt
+    pub(crate) fn may_vote_for(&self, last: Option<LogId>) -> bool {
+        last >= self.relearned_log_end
     }
 }
 
@@ -201,115 +201,131 @@ impl Lineage {
 mod tests {
     use super::*;
 
-    fn promises(term: u64, candidate: MemberId, next: u64) -> Promises {
-        Promises {
+    fn watermark_at(term: u64, candidate: MemberId, next_index: u64) -> AckWatermark {
+        AckWatermark {
             term,
             candidate,
-            next,
+            next_index,
         }
     }
 
-    fn known(start: u64, promised: Promises) -> Known {
-        Known {
+    fn peer_record(boot: u64, watermark: AckWatermark) -> PeerRecord {
+        PeerRecord {
             id: 1,
-            start,
-            promised,
+            boot_id: boot,
+            watermark,
             incarnation: 0,
         }
     }
 
     #[test]
-    fn promises_must_be_found_by_the_next_start() {
-        let mut lineage = Lineage::default();
-        lineage.begin(11, Promises::default());
-        lineage.begin(12, promises(3, 2, 100));
-        lineage.begin(13, promises(4, 2, 90));
-        assert_eq!(lineage.current(), Some(13));
-        for (start, promised, remembered) in [
-            (11, promises(3, 2, 100), true),
-            (11, promises(3, 2, 101), false),
-            (11, promises(2, 2, 500), true),
-            (11, promises(4, 2, 1), false),
+    fn the_next_boot_must_find_everything_acknowledged() {
+        let mut boot_history = BootHistory::default();
+        boot_history.record_boot(11, AckWatermark::default());
+        boot_history.record_boot(12, watermark_at(3, 2, 100));
+        boot_history.record_boot(13, watermark_at(4, 2, 90));
+        assert_eq!(boot_history.current_boot_id(), Some(13));
+        for (boot, watermark, remembered) in [
+            (11, watermark_at(3, 2, 100), true),
+            (11, watermark_at(3, 2, 101), false),
+            (11, watermark_at(2, 2, 500), true),
+            (11, watermark_at(4, 2, 1), false),
             // Another leader of the same term: before, and after the last vote.
-            (11, promises(3, 1, 500), true),
-            (11, promises(3, 3, 1), false),
-            (12, promises(3, 2, 500), true),
-            (12, promises(4, 2, 91), false),
+            (11, watermark_at(3, 1, 500), true),
+            (11, watermark_at(3, 3, 1), false),
+            (12, watermark_at(3, 2, 500), true),
+            (12, watermark_at(4, 2, 91), false),
             // The running process is always up to date.
-            (13, promises(9, 2, 900), true),
-            (14, Promises::default(), false),
+            (13, watermark_at(9, 2, 900), true),
+            (14, AckWatermark::default(), false),
         ] {
-            let known = known(start, promised);
-            assert_eq!(lineage.remembers(&known), remembered, "{known:?}");
+            let record = peer_record(boot, watermark);
+            assert_eq!(boot_history.covers(&record), remembered, "{record:?}");
         }
     }
 
     #[test]
-    fn two_starts_from_one_copy_differ() {
-        let mut copy = Lineage::default();
-        copy.begin(11, Promises::default());
+    fn two_boots_from_one_copy_differ() {
+        let mut copy = BootHistory::default();
+        copy.record_boot(11, AckWatermark::default());
         let mut original = copy.clone();
-        original.begin(12, promises(1, 1, 5));
-        copy.begin(13, promises(1, 1, 5));
-        assert!(!copy.remembers(&known(12, Promises::default())));
-        assert!(original.remembers(&known(12, Promises::default())));
+        original.record_boot(12, watermark_at(1, 1, 5));
+        copy.record_boot(13, watermark_at(1, 1, 5));
+        assert!(!copy.covers(&peer_record(12, AckWatermark::default())));
+        assert!(original.covers(&peer_record(12, AckWatermark::default())));
     }
 
     #[test]
     fn a_history_forks_with_the_first_vote_after_a_restore() {
         let vote = |term| Some(LeaderId::new(term, 1));
-        let id = |time| start_id(time, u64::MAX - time);
-        let mut copy = Lineage::default();
-        copy.begin(id(10), Promises::default());
-        copy.begin(id(20), promises(1, 1, 5));
+        let id = |time| new_boot_id(time, u64::MAX - time);
+        let mut copy = BootHistory::default();
+        copy.record_boot(id(10), AckWatermark::default());
+        copy.record_boot(id(20), watermark_at(1, 1, 5));
         // The peer has recorded a later boot, or a later watermark of the boot during which the copy was taken.
-        for known in [
-            known(id(30), promises(3, 1, 9)),
-            known(id(20), promises(2, 1, 9)),
+        for record in [
+            peer_record(id(30), watermark_at(3, 1, 9)),
+            peer_record(id(20), watermark_at(2, 1, 9)),
         ] {
-            let mut lineage = copy.clone();
+            let mut boot_history = copy.clone();
             for time in [40, 50] {
-                lineage.begin(id(time), promises(2, 1, 7));
-                assert!(!lineage.remembers(&known));
-                assert!(!lineage.has_forked(&known, None) && !lineage.has_forked(&known, vote(2)));
-                assert!(lineage.has_forked(&known, vote(3)));
+                boot_history.record_boot(id(time), watermark_at(2, 1, 7));
+                assert!(!boot_history.covers(&record));
+                assert!(
+                    !boot_history.has_forked(&record, None)
+                        && !boot_history.has_forked(&record, vote(2))
+                );
+                assert!(boot_history.has_forked(&record, vote(3)));
             }
-            lineage.begin(id(60), promises(3, 1, 8));
-            assert!(lineage.has_forked(&known, None) && lineage.has_forked(&known, vote(3)));
+            boot_history.record_boot(id(60), watermark_at(3, 1, 8));
+            assert!(
+                boot_history.has_forked(&record, None) && boot_history.has_forked(&record, vote(3))
+            );
         }
         // The clock was set back together with the data path.
-        copy.begin(id(21), promises(2, 1, 7));
-        assert!(copy.has_forked(&known(id(30), promises(3, 1, 9)), vote(3)));
+        copy.record_boot(id(21), watermark_at(2, 1, 7));
+        assert!(copy.has_forked(&peer_record(id(30), watermark_at(3, 1, 9)), vote(3)));
     }
 
     #[test]
-    fn forgotten_promises_can_be_learnt_again() {
+    fn a_rolled_back_history_can_be_relearned() {
         let id = |term, index| Some(LogId::new(LeaderId::new(term, 1), index));
-        let mut lineage = Lineage::default();
-        lineage.begin(11, promises(1, 1, 5));
-        assert!(lineage.may_elect(None));
+        let mut boot_history = BootHistory::default();
+        boot_history.record_boot(11, watermark_at(1, 1, 5));
+        assert!(boot_history.may_vote_for(None));
         // One peer has recorded a later watermark of that boot, and another peer a later boot.
-        lineage.begin(12, promises(1, 1, 5));
-        let forgotten = [known(11, promises(6, 1, 90)), known(17, promises(7, 2, 95))];
-        assert!(!forgotten.iter().any(|known| lineage.remembers(known)));
-        lineage.relearn([11, 17], promises(8, 1, 0), id(7, 94));
-        lineage.begin(18, promises(8, 1, 5));
-        assert!(forgotten.iter().all(|known| lineage.remembers(known)));
-        assert!(!lineage.may_elect(id(1, 4)) && !lineage.may_elect(id(7, 93)));
-        assert!(lineage.may_elect(id(7, 94)) && lineage.may_elect(id(8, 3)));
+        boot_history.record_boot(12, watermark_at(1, 1, 5));
+        let forgotten = [
+            peer_record(11, watermark_at(6, 1, 90)),
+            peer_record(17, watermark_at(7, 2, 95)),
+        ];
+        assert!(
+            !forgotten
+                .iter()
+                .any(|peer_record| boot_history.covers(peer_record))
+        );
+        boot_history.relearn([11, 17], watermark_at(8, 1, 0), id(7, 94));
+        boot_history.record_boot(18, watermark_at(8, 1, 5));
+        assert!(
+            forgotten
+                .iter()
+                .all(|peer_record| boot_history.covers(peer_record))
+        );
+        assert!(!boot_history.may_vote_for(id(1, 4)) && !boot_history.may_vote_for(id(7, 93)));
+        assert!(boot_history.may_vote_for(id(7, 94)) && boot_history.may_vote_for(id(8, 3)));
         // Relearning again from an older log changes nothing.
-        lineage.relearn([], promises(9, 1, 0), id(2, 7));
-        assert!(!lineage.may_elect(id(7, 93)));
+        boot_history.relearn([], watermark_at(9, 1, 0), id(2, 7));
+        assert!(!boot_history.may_vote_for(id(7, 93)));
     }
 
     #[test]
-    fn the_number_of_remembered_starts_is_limited() {
-        let mut lineage = Lineage::default();
-        for id in 0..=MOST_STARTS as u64 {
-            lineage.begin(id, Promises::default());
+    fn the_number_of_boot_records_is_limited() {
+        let mut boot_history = BootHistory::default();
+        for id in 0..=MAX_BOOT_RECORDS as u64 {
+            boot_history.record_boot(id, AckWatermark::default());
         }
-        assert_eq!(lineage.starts.len(), MOST_STARTS);
-        assert!(!lineage.remembers(&known(0, Promises::default())));
-        assert!(lineage.remembers(&known(1, Promises::default())));
+        assert_eq!(boot_history.boots.len(), MAX_BOOT_RECORDS);
+        assert!(!boot_history.covers(&peer_record(0, AckWatermark::default())));
+        assert!(boot_history.covers(&peer_record(1, AckWatermark::default())));
     }
 }

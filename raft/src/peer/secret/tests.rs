@@ -18,19 +18,19 @@ fn secret(lines: &[&str]) -> ClusterSecret {
 /// The progress of one end through the protocol.
 enum State {
     /// The client has sent its nonce, or the server waits for one.
-    Begun,
+    Started,
     /// The client has sent its proof.
-    Proved(BoundSecret),
+    ProofSent(SessionKey),
     /// The server has sent its nonce. It knows the client's.
     Challenged(Nonce),
     /// Both have proved the secret.
-    Open(Seal),
+    Open(RecordAuthenticator),
     Closed,
 }
 
 /// One end of one connection, and what it has sent and accepted since the proof.
-struct Party {
-    end: End,
+struct Endpoint {
+    side: Side,
     secret: ClusterSecret,
     nonce: Nonce,
     /// Both nonces, once they are known: the client's first.
@@ -42,21 +42,21 @@ struct Party {
 
 /// What the attacker can record and deliver.
 #[derive(Clone, Debug, PartialEq)]
-enum Wire {
+enum Message {
     Nonce(Nonce),
     Proof(Tag),
     Record(Vec<u8>, Tag),
 }
 
-impl Party {
-    fn new(end: End, random: &mut StdRng) -> Party {
+impl Endpoint {
+    fn new(end: Side, random: &mut StdRng) -> Endpoint {
         let secrets = [&[OLD][..], &[OLD, NEW], &[NEW, OLD], &[NEW]];
-        Party {
-            end,
+        Endpoint {
+            side: end,
             secret: secret(secrets.choose(random).unwrap()),
             nonce: random.random(),
             nonces: None,
-            state: State::Begun,
+            state: State::Started,
             sent: Vec::new(),
             accepted: Vec::new(),
         }
@@ -66,47 +66,47 @@ impl Party {
         matches!(self.state, State::Open(_))
     }
 
-    fn say(&mut self, record: Vec<u8>) -> Option<Wire> {
-        let State::Open(seal) = &mut self.state else {
+    fn send_record(&mut self, record: Vec<u8>) -> Option<Message> {
+        let State::Open(authenticator) = &mut self.state else {
             return None;
         };
-        let tag = seal.tag(&record);
+        let tag = authenticator.sign_next(&record);
         self.sent.push(record.clone());
-        Some(Wire::Record(record, tag))
+        Some(Message::Record(record, tag))
     }
 
     /// Handles a message as the real ends do, and returns the response.
-    fn receive(&mut self, wire: Wire) -> Option<Wire> {
+    fn receive(&mut self, message: Message) -> Option<Message> {
         let state = std::mem::replace(&mut self.state, State::Closed);
-        match (self.end, state, wire) {
-            (End::Client, State::Begun, Wire::Nonce(server)) => {
-                let session = self.secret.dialled(&self.nonce, &server);
-                let proof = session.proof(End::Client);
+        match (self.side, state, message) {
+            (Side::Client, State::Started, Message::Nonce(server)) => {
+                let session = self.secret.client_session(&self.nonce, &server);
+                let proof = session.proof(Side::Client);
                 self.nonces = Some((self.nonce, server));
-                self.state = State::Proved(session);
-                Some(Wire::Proof(proof))
+                self.state = State::ProofSent(session);
+                Some(Message::Proof(proof))
             }
-            (End::Client, State::Proved(session), Wire::Proof(proof)) => {
-                if session.is_proof(End::Server, &proof) {
-                    self.state = State::Open(session.into_seal(End::Client));
+            (Side::Client, State::ProofSent(session), Message::Proof(proof)) => {
+                if session.verify_proof(Side::Server, &proof) {
+                    self.state = State::Open(session.into_authenticator(Side::Client));
                 }
                 None
             }
-            (End::Server, State::Begun, Wire::Nonce(client)) => {
+            (Side::Server, State::Started, Message::Nonce(client)) => {
                 self.state = State::Challenged(client);
-                Some(Wire::Nonce(self.nonce))
+                Some(Message::Nonce(self.nonce))
             }
-            (End::Server, State::Challenged(client), Wire::Proof(proof)) => {
-                let session = self.secret.accepted(&client, &self.nonce, &proof)?;
-                let proof = session.proof(End::Server);
+            (Side::Server, State::Challenged(client), Message::Proof(proof)) => {
+                let session = self.secret.server_session(&client, &self.nonce, &proof)?;
+                let proof = session.proof(Side::Server);
                 self.nonces = Some((client, self.nonce));
-                self.state = State::Open(session.into_seal(End::Server));
-                Some(Wire::Proof(proof))
+                self.state = State::Open(session.into_authenticator(Side::Server));
+                Some(Message::Proof(proof))
             }
-            (_, State::Open(mut seal), Wire::Record(record, tag)) => {
-                if seal.is_next(&record, &tag) {
+            (_, State::Open(mut authenticator), Message::Record(record, tag)) => {
+                if authenticator.verify_next(&record, &tag) {
                     self.accepted.push(record);
-                    self.state = State::Open(seal);
+                    self.state = State::Open(authenticator);
                 }
                 None
             }
@@ -116,16 +116,18 @@ impl Party {
 }
 
 /// A message of the attacker: a recorded one, sometimes changed, or a nonce of its own.
-fn forge(said: &[Vec<Wire>], random: &mut StdRng) -> Wire {
-    let recorded: Vec<&Wire> = said.iter().flatten().collect();
+fn forge(sent_messages: &[Vec<Message>], random: &mut StdRng) -> Message {
+    let recorded: Vec<&Message> = sent_messages.iter().flatten().collect();
     let mut wire = match recorded.choose(random) {
         Some(wire) if random.random_ratio(9, 10) => (*wire).clone(),
-        _ => return Wire::Nonce(random.random()),
+        _ => return Message::Nonce(random.random()),
     };
     if random.random_ratio(1, 4) {
         match &mut wire {
-            Wire::Nonce(bytes) | Wire::Proof(bytes) => bytes[random.random_range(0..SIZE)] ^= 1,
-            Wire::Record(record, _) => record.push(b'!'),
+            Message::Nonce(bytes) | Message::Proof(bytes) => {
+                bytes[random.random_range(0..TOKEN_BYTES)] ^= 1
+            }
+            Message::Record(record, _) => record.push(b'!'),
         }
     }
     wire
@@ -135,48 +137,51 @@ fn forge(said: &[Vec<Wire>], random: &mut StdRng) -> Wire {
 /// progress. Returns the number of ends that have accepted a record.
 fn attack(seed: u64) -> usize {
     let mut random = StdRng::seed_from_u64(seed);
-    let ends = [End::Client, End::Server].into_iter().cycle().take(6);
-    let mut parties: Vec<Party> = ends.map(|end| Party::new(end, &mut random)).collect();
-    let mut said: Vec<Vec<Wire>> = vec![Vec::new(); parties.len()];
-    let mut delivered = vec![0; parties.len()];
-    for (party, said) in parties.iter().zip(&mut said) {
-        if party.end == End::Client {
-            said.push(Wire::Nonce(party.nonce));
+    let ends = [Side::Client, Side::Server].into_iter().cycle().take(6);
+    let mut endpoints: Vec<Endpoint> = ends.map(|end| Endpoint::new(end, &mut random)).collect();
+    let mut sent_messages: Vec<Vec<Message>> = vec![Vec::new(); endpoints.len()];
+    let mut delivered = vec![0; endpoints.len()];
+    for (endpoint, sent_messages) in endpoints.iter().zip(&mut sent_messages) {
+        if endpoint.side == Side::Client {
+            sent_messages.push(Message::Nonce(endpoint.nonce));
         }
     }
     for step in 0..120_u32 {
-        let at = random.random_range(0..parties.len());
-        let answer = if parties[at].is_open() && random.random_bool(0.5) {
-            parties[at].say(format!("{at} says {step}").into_bytes())
+        let at = random.random_range(0..endpoints.len());
+        let response = if endpoints[at].is_open() && random.random_bool(0.5) {
+            endpoints[at].send_record(format!("{at} says {step}").into_bytes())
         } else if random.random_ratio(1, 25) {
-            parties[at].receive(forge(&said, &mut random))
-        } else if let Some(next) = said[at ^ 1].get(delivered[at]) {
+            endpoints[at].receive(forge(&sent_messages, &mut random))
+        } else if let Some(next) = sent_messages[at ^ 1].get(delivered[at]) {
             delivered[at] += 1;
-            parties[at].receive(next.clone())
+            endpoints[at].receive(next.clone())
         } else {
             None
         };
-        said[at].extend(answer);
+        sent_messages[at].extend(response);
     }
-    check(&parties, seed)
+    check(&endpoints, seed)
 }
 
 /// An end has only accepted what the other end of the same connection has sent, in that order.
-fn check(parties: &[Party], seed: u64) -> usize {
+fn check(endpoints: &[Endpoint], seed: u64) -> usize {
     let mut pairs = 0;
-    for party in parties {
-        let counterparts: Vec<&Party> = parties
+    for endpoint in endpoints {
+        let counterparts: Vec<&Endpoint> = endpoints
             .iter()
             .filter(|other| {
-                other.end != party.end && other.nonces.is_some() && other.nonces == party.nonces
+                other.side != endpoint.side
+                    && other.nonces.is_some()
+                    && other.nonces == endpoint.nonces
             })
             .collect();
-        let proved = party.is_open() || !party.accepted.is_empty() || !party.sent.is_empty();
+        let proved =
+            endpoint.is_open() || !endpoint.accepted.is_empty() || !endpoint.sent.is_empty();
         if !proved {
             continue;
         }
         assert_eq!(counterparts.len(), 1, "seed {seed}: nobody has proved it");
-        let accepted = party.accepted.as_slice();
+        let accepted = endpoint.accepted.as_slice();
         let sent = &counterparts[0].sent;
         assert!(sent.starts_with(accepted), "seed {seed}: {accepted:?}");
         pairs += usize::from(!accepted.is_empty());
@@ -195,11 +200,11 @@ fn an_attacker_can_only_deliver_or_withhold() {
 
 /// Whether a client and a server with these secret files authenticate each other.
 fn reaches(client: &[&str], server: &[&str]) -> bool {
-    let (ours, theirs) = ([1; SIZE], [2; SIZE]);
-    let session = secret(client).dialled(&ours, &theirs);
+    let (ours, theirs) = ([1; TOKEN_BYTES], [2; TOKEN_BYTES]);
+    let session = secret(client).client_session(&ours, &theirs);
     secret(server)
-        .accepted(&ours, &theirs, &session.proof(End::Client))
-        .is_some_and(|theirs| session.is_proof(End::Server, &theirs.proof(End::Server)))
+        .server_session(&ours, &theirs, &session.proof(Side::Client))
+        .is_some_and(|theirs| session.verify_proof(Side::Server, &theirs.proof(Side::Server)))
 }
 
 #[test]
@@ -214,16 +219,20 @@ fn a_secret_changes_in_steps_without_an_outage() {
 }
 
 #[test]
-fn texts() {
+fn secret_files_are_parsed() {
     for text in [
         OLD,
         "\r\n an old secret with forty characters, yes \r\n\r\n",
     ] {
         let read = ClusterSecret::parse(text).unwrap();
-        assert!(read.other.is_none());
-        let (ours, theirs) = ([1; SIZE], [2; SIZE]);
-        let proof = read.dialled(&ours, &theirs).proof(End::Client);
-        assert!(secret(&[OLD]).accepted(&ours, &theirs, &proof).is_some());
+        assert!(read.alternate.is_none());
+        let (ours, theirs) = ([1; TOKEN_BYTES], [2; TOKEN_BYTES]);
+        let proof = read.client_session(&ours, &theirs).proof(Side::Client);
+        assert!(
+            secret(&[OLD])
+                .server_session(&ours, &theirs, &proof)
+                .is_some()
+        );
     }
     for (text, reason) in [
         ("", "it is empty"),
@@ -232,11 +241,11 @@ fn texts() {
         (&format!("{OLD}\nhunter2"), "secret 2 has fewer"),
         (&[OLD; 3].join("\n"), "it has 3 lines"),
     ] {
-        let said = ClusterSecret::parse(text).unwrap_err();
-        assert!(said.starts_with(reason), "{said}");
+        let sent_messages = ClusterSecret::parse(text).unwrap_err();
+        assert!(sent_messages.starts_with(reason), "{sent_messages}");
         assert!(
-            !said.contains("hunter2") && !said.contains("password"),
-            "{said}"
+            !sent_messages.contains("hunter2") && !sent_messages.contains("password"),
+            "{sent_messages}"
         );
     }
     assert_eq!(format!("{:?}", secret(&[OLD])), "ClusterSecret");
@@ -269,37 +278,40 @@ mod proof {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 
     use super::super::*;
-    use crate::peer::identity::handshake::{FORMAT, Introduction, Me};
-    use crate::peer::message::Class;
+    use crate::peer::identity::handshake::{HandshakeRequest, LocalIdentity, PROTOCOL_VERSION};
+    use crate::peer::message::ConnectionClass;
 
     fn secret(letter: &str) -> ClusterSecret {
         ClusterSecret::parse(&letter.repeat(64)).unwrap()
     }
 
-    fn introduction() -> Introduction {
-        Introduction {
-            from: Me::new("a", 10).unwrap().party(),
+    fn handshake_request() -> HandshakeRequest {
+        HandshakeRequest {
+            from: LocalIdentity::new("a", 10).unwrap().identity(),
             to: None,
-            class: Class::Small,
-            known: None,
+            class: ConnectionClass::Small,
+            peer_record: None,
         }
     }
 
-    async fn both(
+    async fn authenticate_both(
         ours: &str,
         theirs: &str,
     ) -> (
-        Result<Sealed<DuplexStream>, ProofError>,
-        Result<Sealed<DuplexStream>, ProofError>,
+        Result<AuthenticatedStream<DuplexStream>, AuthError>,
+        Result<AuthenticatedStream<DuplexStream>, AuthError>,
     ) {
         let (client, server) = duplex(1000);
         let (ours, theirs) = (secret(ours), secret(theirs));
-        tokio::join!(dialled(client, &ours), accepted(server, &theirs))
+        tokio::join!(
+            authenticate_as_client(client, &ours),
+            authenticate_as_server(server, &theirs)
+        )
     }
 
     #[tokio::test]
     async fn members_with_the_same_secret_can_talk() {
-        let (client, server) = both("a", "a").await;
+        let (client, server) = authenticate_both("a", "a").await;
         let (mut client, mut server) = (client.unwrap(), server.unwrap());
         client.write_all(b"vote").await.unwrap();
         client.flush().await.unwrap();
@@ -310,9 +322,9 @@ mod proof {
 
     #[tokio::test]
     async fn members_with_different_secrets_are_told_at_both_ends() {
-        let (client, server) = both("a", "b").await;
+        let (client, server) = authenticate_both("a", "b").await;
         for refused in [client.err().unwrap(), server.err().unwrap()] {
-            assert!(matches!(refused, ProofError::Different), "{refused}");
+            assert!(matches!(refused, AuthError::SecretMismatch), "{refused}");
         }
     }
 
@@ -321,17 +333,19 @@ mod proof {
         let (client, mut server) = duplex(1000);
         let without = async {
             let error =
-                crate::peer::identity::handshake::receive::<Introduction>(&mut server).await;
-            let welcome = Welcome {
-                from: introduction().from,
-                refused: None,
-                known: None,
+                crate::peer::identity::handshake::receive::<HandshakeRequest>(&mut server).await;
+            let handshake_response = HandshakeResponse {
+                from: handshake_request().from,
+                refusal: None,
+                peer_record: None,
             };
-            send(&mut server, FORMAT, &welcome).await.unwrap();
+            send(&mut server, PROTOCOL_VERSION, &handshake_response)
+                .await
+                .unwrap();
             error.unwrap_err().to_string()
         };
         let secret = secret("a");
-        let (refused, told) = tokio::join!(dialled(client, &secret), without);
+        let (refused, told) = tokio::join!(authenticate_as_client(client, &secret), without);
         let refused = refused.err().unwrap().to_string();
         assert!(refused.contains("--cluster-secret-file"), "{refused}");
         assert_eq!(refused, told);
@@ -341,43 +355,57 @@ mod proof {
     async fn a_client_without_a_secret_learns_only_that_it_needs_one() {
         let (mut client, server) = duplex(10_000);
         let secret = secret("a");
-        let asking = async {
-            send(&mut client, FORMAT, &introduction()).await.unwrap();
-            let (_, welcome): (u8, Welcome) =
+        let client_side = async {
+            send(&mut client, PROTOCOL_VERSION, &handshake_request())
+                .await
+                .unwrap();
+            let (_, handshake_response): (u8, HandshakeResponse) =
                 crate::peer::identity::handshake::receive(&mut client)
                     .await
                     .unwrap();
-            welcome
+            handshake_response
         };
-        let (welcome, refused) = tokio::join!(asking, accepted(server, &secret));
-        assert!(matches!(refused, Err(ProofError::None(_))));
-        assert_eq!(welcome.refused, Some(ConnectionRefusal::OneSecret));
-        let from = welcome.from;
-        assert_eq!(from.name, UNNAMED);
-        assert_eq!((from.instance, from.start, from.level), (0, 0, 0));
-        assert_eq!((from.place, from.software.as_str()), (None, ""));
+        let (handshake_response, refused) =
+            tokio::join!(client_side, authenticate_as_server(server, &secret));
+        assert!(matches!(refused, Err(AuthError::NoSecret(_))));
+        assert_eq!(
+            handshake_response.refusal,
+            Some(ConnectionRefusal::SecretOnOneSide)
+        );
+        let from = handshake_response.from;
+        assert_eq!(from.name, ANONYMOUS_NAME);
+        assert_eq!((from.instance, from.boot_id, from.feature_level), (0, 0, 0));
+        assert_eq!(
+            (from.cluster_node_id, from.software_version.as_str()),
+            (None, "")
+        );
     }
 
     #[tokio::test]
-    async fn a_stranger_receives_nothing_that_depends_on_the_secret() {
+    async fn an_unauthenticated_client_receives_nothing_that_depends_on_the_secret() {
         // A recorded proof, and garbage.
-        for sent in [&[PROOF; SIZE][..], &[], &[0; 3]] {
+        for sent in [&[AUTH_MARKER; TOKEN_BYTES][..], &[], &[0; 3]] {
             let (mut client, server) = duplex(10_000);
             let secret = secret("a");
-            let asking = async {
-                send_bytes(&mut client, PROOF, &[7; SIZE]).await.unwrap();
-                send_bytes(&mut client, PROOF, sent).await.unwrap();
+            let client_side = async {
+                send_bytes(&mut client, AUTH_MARKER, &[7; TOKEN_BYTES])
+                    .await
+                    .unwrap();
+                send_bytes(&mut client, AUTH_MARKER, sent).await.unwrap();
                 client.shutdown().await.unwrap();
                 let mut received = Vec::new();
                 client.read_to_end(&mut received).await.unwrap();
                 received
             };
-            let accepting = async { accepted(server, &secret).await.is_ok() };
-            let (received, accepted) = tokio::join!(asking, accepting);
+            let accepting = async { authenticate_as_server(server, &secret).await.is_ok() };
+            let (received, accepted) = tokio::join!(client_side, accepting);
             assert!(!accepted);
             // A random nonce, and perhaps an empty refusal.
             let prelude = 7;
-            assert!(received.len() <= prelude + SIZE + prelude, "{received:?}");
+            assert!(
+                received.len() <= prelude + TOKEN_BYTES + prelude,
+                "{received:?}"
+            );
         }
     }
 }

@@ -15,166 +15,168 @@ use parking_lot::Mutex;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::Notify;
 
-use crate::peer::message::Class;
-use crate::peer::rate_limit::RateLimit;
+use crate::peer::message::ConnectionClass;
+use crate::peer::rate_limit::LogRateLimiter;
 
 /// Bulk connections carry replication, snapshots and the member's batches.
-const BULK: usize = 4;
+const MAX_BULK_CONNECTIONS_PER_MEMBER: usize = 4;
 
-const SMALL: usize = 8;
+const MAX_SMALL_CONNECTIONS_PER_MEMBER: usize = 8;
 
 /// The group of slots that a connection competes for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum SeatGroup {
+pub(crate) enum SlotGroup {
     /// Clients that are not known to be members.
     Guests,
     /// Such clients, once they have authenticated with the cluster secret or a certificate.
-    Proven,
+    Authenticated,
     /// One member's connections of one class.
-    Member(MemberId, Class),
+    Member(MemberId, ConnectionClass),
 }
 
 /// Limits the connections to one peer port.
 #[derive(Debug)]
-pub(crate) struct Seats {
-    guests: usize,
-    taken: Mutex<Taken>,
-    lines: RateLimit,
+pub(crate) struct ConnectionLimiter {
+    max_guests: usize,
+    table: Mutex<SlotTable>,
+    log_limiter: LogRateLimiter,
 }
 
 #[derive(Debug, Default)]
-struct Taken {
-    next: u64,
+struct SlotTable {
+    last_id: u64,
     /// The occupied slots of each group, oldest first.
-    rows: BTreeMap<SeatGroup, VecDeque<Sitting>>,
+    groups: BTreeMap<SlotGroup, VecDeque<SlotEntry>>,
 }
 
 /// A connection's entry in the table.
 #[derive(Debug, Clone)]
-struct Sitting {
-    number: u64,
+struct SlotEntry {
+    id: u64,
     client: IpAddr,
     evicted: Arc<Notify>,
 }
 
 /// A connection's slot, which is freed when dropped.
 #[derive(Debug)]
-pub(crate) struct Seat {
-    seats: Arc<Seats>,
-    row: SeatGroup,
-    sitting: Sitting,
+pub(crate) struct Slot {
+    limiter: Arc<ConnectionLimiter>,
+    group: SlotGroup,
+    entry: SlotEntry,
 }
 
-impl Seats {
+impl ConnectionLimiter {
     /// Creates a limiter with this many slots for guests.
-    pub(crate) fn new(guests: usize) -> Arc<Self> {
-        Arc::new(Seats {
-            guests,
-            taken: Mutex::default(),
-            lines: RateLimit::default(),
+    pub(crate) fn new(max_guests: usize) -> Arc<Self> {
+        Arc::new(ConnectionLimiter {
+            max_guests,
+            table: Mutex::default(),
+            log_limiter: LogRateLimiter::default(),
         })
     }
 
     /// Gives a new connection from this address a guest slot.
-    pub(crate) fn enter(self: &Arc<Self>, client: IpAddr) -> Seat {
-        let mut taken = self.taken.lock();
-        taken.next += 1;
-        let sitting = Sitting {
-            number: taken.next,
+    pub(crate) fn acquire(self: &Arc<Self>, client: IpAddr) -> Slot {
+        let mut table = self.table.lock();
+        table.last_id += 1;
+        let entry = SlotEntry {
+            id: table.last_id,
             client,
             evicted: Arc::new(Notify::new()),
         };
-        let evicted = taken.push(
-            SeatGroup::Guests,
-            self.most(SeatGroup::Guests),
-            sitting.clone(),
+        let evicted = table.push(
+            SlotGroup::Guests,
+            self.capacity(SlotGroup::Guests),
+            entry.clone(),
         );
-        drop(taken);
+        drop(table);
         if let Some(client) = evicted
-            && self.lines.allows(&client.to_string(), Instant::now())
+            && self.log_limiter.allows(&client.to_string(), Instant::now())
         {
             tracing::warn!(
                 %client,
-                most = self.guests,
+                most = self.max_guests,
                 "PEERS: too many connections of clients that are not members, closing connections of the client \
                  that has the most"
             );
         }
-        Seat {
-            seats: self.clone(),
-            row: SeatGroup::Guests,
-            sitting,
+        Slot {
+            limiter: self.clone(),
+            group: SlotGroup::Guests,
+            entry,
         }
     }
 
-    fn most(&self, row: SeatGroup) -> usize {
-        match row {
-            SeatGroup::Guests | SeatGroup::Proven => self.guests,
-            SeatGroup::Member(_, Class::Bulk) => BULK,
-            SeatGroup::Member(_, Class::Small) => SMALL,
+    fn capacity(&self, group: SlotGroup) -> usize {
+        match group {
+            SlotGroup::Guests | SlotGroup::Authenticated => self.max_guests,
+            SlotGroup::Member(_, ConnectionClass::Bulk) => MAX_BULK_CONNECTIONS_PER_MEMBER,
+            SlotGroup::Member(_, ConnectionClass::Small) => MAX_SMALL_CONNECTIONS_PER_MEMBER,
         }
     }
 }
 
-impl Taken {
+impl SlotTable {
     /// Occupies a slot. Returns the address of the connection that was evicted, if any.
-    fn push(&mut self, row: SeatGroup, most: usize, sitting: Sitting) -> Option<IpAddr> {
-        let seats = self.rows.entry(row).or_default();
-        seats.push_back(sitting);
-        if seats.len() <= most {
+    fn push(
+        &mut self,
+        group: SlotGroup,
+        max_connections: usize,
+        entry: SlotEntry,
+    ) -> Option<IpAddr> {
+        let entries = self.groups.entry(group).or_default();
+        entries.push_back(entry);
+        if entries.len() <= max_connections {
             return None;
         }
-        let position = match row {
-            SeatGroup::Guests | SeatGroup::Proven => oldest_of_heaviest(seats),
-            SeatGroup::Member(..) => 0,
+        let position = match group {
+            SlotGroup::Guests | SlotGroup::Authenticated => oldest_of_busiest_address(entries),
+            SlotGroup::Member(..) => 0,
         };
-        let other = seats.remove(position)?;
+        let other = entries.remove(position)?;
         other.evicted.notify_one();
         Some(other.client)
     }
 
-    fn remove(&mut self, row: SeatGroup, number: u64) {
-        if let Some(seats) = self.rows.get_mut(&row) {
-            seats.retain(|other| other.number != number);
-            if seats.is_empty() {
-                self.rows.remove(&row);
+    fn remove(&mut self, group: SlotGroup, id: u64) {
+        if let Some(entries) = self.groups.get_mut(&group) {
+            entries.retain(|other| other.id != id);
+            if entries.is_empty() {
+                self.groups.remove(&group);
             }
         }
     }
 }
 
 /// The position of the oldest slot of the address that has the most. A linear search is enough, because guests are few.
-fn oldest_of_heaviest(seats: &VecDeque<Sitting>) -> usize {
-    let mut shares: BTreeMap<IpAddr, usize> = BTreeMap::new();
-    for sitting in seats {
-        *shares.entry(sitting.client).or_default() += 1;
+fn oldest_of_busiest_address(entries: &VecDeque<SlotEntry>) -> usize {
+    let mut counts: BTreeMap<IpAddr, usize> = BTreeMap::new();
+    for entry in entries {
+        *counts.entry(entry.client).or_default() += 1;
     }
-    let largest = shares.values().max().copied();
-    let is_heaviest = |sitting: &Sitting| shares.get(&sitting.client).copied() == largest;
-    seats.iter().position(is_heaviest).unwrap_or_default()
+    let largest = counts.values().max().copied();
+    let is_busiest = |entry: &SlotEntry| counts.get(&entry.client).copied() == largest;
+    entries.iter().position(is_busiest).unwrap_or_default()
 }
 
-impl Seat {
+impl Slot {
     /// Moves the connection to another group.
-    pub(crate) fn move_to(&mut self, row: SeatGroup) {
-        let mut taken = self.seats.taken.lock();
-        taken.remove(self.row, self.sitting.number);
-        taken.push(row, self.seats.most(row), self.sitting.clone());
-        self.row = row;
+    pub(crate) fn move_to(&mut self, group: SlotGroup) {
+        let mut table = self.limiter.table.lock();
+        table.remove(self.group, self.entry.id);
+        table.push(group, self.limiter.capacity(group), self.entry.clone());
+        self.group = group;
     }
 
     /// Waits until a newer connection takes the slot.
-    pub(crate) async fn evicted(&self) {
-        self.sitting.evicted.notified().await;
+    pub(crate) async fn wait_for_eviction(&self) {
+        self.entry.evicted.notified().await;
     }
 }
 
-impl Drop for Seat {
+impl Drop for Slot {
     fn drop(&mut self) {
-        self.seats
-            .taken
-            .lock()
-            .remove(self.row, self.sitting.number);
+        self.limiter.table.lock().remove(self.group, self.entry.id);
     }
 }
 
@@ -188,56 +190,60 @@ mod tests {
         IpAddr::from([10, 0, 0, last])
     }
 
-    fn is_evicted(seat: &Seat) -> bool {
+    fn is_evicted(slot: &Slot) -> bool {
         let mut context = Context::from_waker(Waker::noop());
-        pin!(seat.evicted()).poll(&mut context).is_ready()
+        pin!(slot.wait_for_eviction()).poll(&mut context).is_ready()
     }
 
     #[test]
     fn the_newest_guest_evicts_the_oldest() {
-        let seats = Seats::new(3);
-        let all: Vec<Seat> = (0..5).map(|_| seats.enter(ip(1))).collect();
+        let limiter = ConnectionLimiter::new(3);
+        let all: Vec<Slot> = (0..5).map(|_| limiter.acquire(ip(1))).collect();
         let evicted: Vec<bool> = all.iter().map(is_evicted).collect();
         assert_eq!(evicted, [true, true, false, false, false]);
         drop(all);
-        assert!(seats.taken.lock().rows.is_empty());
+        assert!(limiter.table.lock().groups.is_empty());
     }
 
     /// A member that has not sent its handshake yet is not evicted by a flood from one address.
     #[test]
     fn one_address_evicts_only_its_own_guests() {
-        let seats = Seats::new(3);
-        let flood: Vec<Seat> = (0..3).map(|_| seats.enter(ip(1))).collect();
-        let others = [seats.enter(ip(2)), seats.enter(ip(3))];
-        let more: Vec<Seat> = (0..100).map(|_| seats.enter(ip(1))).collect();
+        let limiter = ConnectionLimiter::new(3);
+        let flood: Vec<Slot> = (0..3).map(|_| limiter.acquire(ip(1))).collect();
+        let others = [limiter.acquire(ip(2)), limiter.acquire(ip(3))];
+        let more: Vec<Slot> = (0..100).map(|_| limiter.acquire(ip(1))).collect();
         assert!(!others.iter().any(is_evicted));
         assert!(flood.iter().all(is_evicted));
-        assert_eq!(more.iter().filter(|seat| !is_evicted(seat)).count(), 1);
+        assert_eq!(more.iter().filter(|slot| !is_evicted(slot)).count(), 1);
     }
 
     #[test]
     fn guests_never_evict_a_member() {
-        let seats = Seats::new(3);
-        let mut member = seats.enter(ip(1));
-        member.move_to(SeatGroup::Member(2, Class::Bulk));
-        let strangers: Vec<Seat> = (0..100).map(|_| seats.enter(ip(1))).collect();
+        let limiter = ConnectionLimiter::new(3);
+        let mut member = limiter.acquire(ip(1));
+        member.move_to(SlotGroup::Member(2, ConnectionClass::Bulk));
+        let strangers: Vec<Slot> = (0..100).map(|_| limiter.acquire(ip(1))).collect();
         assert!(!is_evicted(&member));
         assert!(is_evicted(&strangers[0]));
-        let mut late = seats.enter(ip(1));
-        late.move_to(SeatGroup::Member(3, Class::Small));
-        assert!(!is_evicted(&late) && !is_evicted(&member));
+        let mut elapsed = limiter.acquire(ip(1));
+        elapsed.move_to(SlotGroup::Member(3, ConnectionClass::Small));
+        assert!(!is_evicted(&elapsed) && !is_evicted(&member));
     }
 
     #[test]
-    fn a_member_has_a_limited_number_of_seats_per_class() {
-        let seats = Seats::new(3);
-        let sit = |class| {
-            let mut seat = seats.enter(ip(1));
-            seat.move_to(SeatGroup::Member(2, class));
-            seat
+    fn a_member_has_a_limited_number_of_slots_per_class() {
+        let limiter = ConnectionLimiter::new(3);
+        let acquire_slot = |class| {
+            let mut slot = limiter.acquire(ip(1));
+            slot.move_to(SlotGroup::Member(2, class));
+            slot
         };
-        let small: Vec<Seat> = (0..SMALL).map(|_| sit(Class::Small)).collect();
-        let bulk: Vec<Seat> = (0..=BULK).map(|_| sit(Class::Bulk)).collect();
+        let small: Vec<Slot> = (0..MAX_SMALL_CONNECTIONS_PER_MEMBER)
+            .map(|_| acquire_slot(ConnectionClass::Small))
+            .collect();
+        let bulk: Vec<Slot> = (0..=MAX_BULK_CONNECTIONS_PER_MEMBER)
+            .map(|_| acquire_slot(ConnectionClass::Bulk))
+            .collect();
         assert!(!small.iter().any(is_evicted));
         assert!(is_evicted(&bulk[0]) && !is_evicted(&bulk[1]));
     }

@@ -5,15 +5,15 @@ use tokio::task::JoinHandle;
 
 use super::*;
 use crate::consensus::registry_state::AppliedPoint;
-use crate::testing::{FakeMetrics, applied, registry, run, settle};
+use crate::testing::{FakeMetrics, applied_point, empty_registry, run, settle};
 
 /// Ends a round, with this read index or without one.
 type Outcome = oneshot::Sender<Option<u64>>;
 
-struct FakeRounds(mpsc::UnboundedSender<Outcome>);
+struct FakeReadIndexClient(mpsc::UnboundedSender<Outcome>);
 
-impl Rounds for FakeRounds {
-    async fn index(&self) -> Option<u64> {
+impl FetchReadIndex for FakeReadIndexClient {
+    async fn fetch_read_index(&self) -> Option<u64> {
         let (outcome, ended) = oneshot::channel();
         self.0.send(outcome).unwrap();
         ended.await.ok().flatten()
@@ -21,9 +21,9 @@ impl Rounds for FakeRounds {
 }
 
 /// A barrier, and the rounds that it makes.
-struct Scene {
+struct Fixture {
     barrier: Arc<Barrier>,
-    rounds: mpsc::UnboundedReceiver<Outcome>,
+    read_index_client: mpsc::UnboundedReceiver<Outcome>,
     metrics: FakeMetrics,
     applied: watch::Sender<AppliedPoint>,
     _tasks: Tasks,
@@ -31,33 +31,33 @@ struct Scene {
 
 type Caller = JoinHandle<Result<()>>;
 
-const DEADLINE: Duration = Duration::from_secs(1);
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Scene {
-    fn new() -> Scene {
-        let scene = Scene::unverified();
-        scene.barrier.record_verified();
-        scene
+impl Fixture {
+    fn new() -> Fixture {
+        let fixture = Fixture::unverified();
+        fixture.barrier.record_verified();
+        fixture
     }
 
-    fn unverified() -> Scene {
+    fn unverified() -> Fixture {
         let (sender, rounds) = mpsc::unbounded_channel();
         let metrics = FakeMetrics::new(&[&[1, 2, 3]], Some(2));
-        let (state, applied) = registry();
+        let (state, applied) = empty_registry();
         let mut tasks = Tasks::default();
-        let authority = ReadAuthority {
+        let source = ReadIndexSource {
             view: metrics.view(),
-            facts: Arc::default(),
+            read_state: Arc::default(),
             state,
         };
-        Scene {
+        Fixture {
             barrier: Barrier::start(
-                FakeRounds(sender),
-                authority,
+                FakeReadIndexClient(sender),
+                source,
                 &mut tasks,
                 &Handle::current(),
             ),
-            rounds,
+            read_index_client: rounds,
             metrics,
             applied,
             _tasks: tasks,
@@ -72,12 +72,12 @@ impl Scene {
     }
 
     async fn round(&mut self) -> Outcome {
-        self.rounds.recv().await.unwrap()
+        self.read_index_client.recv().await.unwrap()
     }
 
     /// Whether no further round is in progress.
     fn is_idle(&mut self) -> bool {
-        self.rounds.try_recv().is_err()
+        self.read_index_client.try_recv().is_err()
     }
 
     /// Makes all rounds fail for this long. Returns their number.
@@ -101,23 +101,26 @@ fn is_ok(caller: &Result<()>) -> bool {
 #[test]
 fn a_request_never_joins_a_round_in_progress() {
     run(async {
-        let mut scene = Scene::new();
-        let first = scene.call(DEADLINE).await;
-        let round = scene.round().await;
-        let late = [scene.call(DEADLINE).await, scene.call(DEADLINE).await];
-        assert!(scene.is_idle(), "one round at a time");
+        let mut fixture = Fixture::new();
+        let first = fixture.call(READ_TIMEOUT).await;
+        let round = fixture.round().await;
+        let should_hedge = [
+            fixture.call(READ_TIMEOUT).await,
+            fixture.call(READ_TIMEOUT).await,
+        ];
+        assert!(fixture.is_idle(), "one round at a time");
         round.send(Some(0)).unwrap();
         first.await.unwrap().unwrap();
-        let round = scene.round().await;
+        let round = fixture.round().await;
         settle().await;
-        assert!(late.iter().all(|caller| !caller.is_finished()));
+        assert!(should_hedge.iter().all(|caller| !caller.is_finished()));
         round.send(Some(0)).unwrap();
-        for caller in late {
+        for caller in should_hedge {
             caller.await.unwrap().unwrap();
         }
         settle().await;
         assert!(
-            scene.is_idle(),
+            fixture.is_idle(),
             "the two share a round, and no other follows"
         );
     });
@@ -126,43 +129,45 @@ fn a_request_never_joins_a_round_in_progress() {
 #[test]
 fn a_lease_replaces_rounds_until_it_ends() {
     run(async {
-        let mut scene = Scene::new();
-        let facts = scene.barrier.authority.facts.clone();
-        scene.applied.send_replace(applied(7));
-        for (last, after) in [(8, Duration::ZERO), (7, RETRY)] {
-            facts.leases().appended(7);
-            facts.leases().hold(7, Instant::now().into_std());
-            scene.barrier.wait(Duration::ZERO).await.unwrap();
-            assert!(scene.is_idle());
-            facts.leases().appended(last);
+        let mut fixture = Fixture::new();
+        let read_state = fixture.barrier.source.read_state.clone();
+        fixture.applied.send_replace(applied_point(7));
+        for (last, after) in [(8, Duration::ZERO), (7, MAX_RETRY_BACKOFF)] {
+            read_state.leases().set_last_index(7);
+            read_state
+                .leases()
+                .set_own_lease(7, Instant::now().into_std());
+            fixture.barrier.wait(Duration::ZERO).await.unwrap();
+            assert!(fixture.is_idle());
+            read_state.leases().set_last_index(last);
             tokio::time::advance(after).await;
-            let caller = scene.call(DEADLINE).await;
-            scene.round().await.send(Some(7)).unwrap();
+            let caller = fixture.call(READ_TIMEOUT).await;
+            fixture.round().await.send(Some(7)).unwrap();
             caller.await.unwrap().unwrap();
         }
-        assert_eq!(scene.barrier.leased(), 2);
+        assert_eq!(fixture.barrier.leased_reads(), 2);
     });
 }
 
 #[test]
 fn a_member_whose_registry_has_diverged_confirms_no_read() {
     run(async {
-        let mut scene = Scene::new();
-        scene.barrier.authority.state.set_diverged(true);
-        let refused = scene.call(DEADLINE).await.await.unwrap();
-        assert!(matches!(refused, Err(Error::NoQuorum)) && scene.is_idle());
+        let mut fixture = Fixture::new();
+        fixture.barrier.source.state.set_diverged(true);
+        let refused = fixture.call(READ_TIMEOUT).await.await.unwrap();
+        assert!(matches!(refused, Err(Error::NoQuorum)) && fixture.is_idle());
     });
 }
 
 #[test]
 fn a_read_waits_until_the_registry_is_verified() {
     run(async {
-        let mut scene = Scene::unverified();
-        let caller = scene.call(DEADLINE).await;
-        tokio::time::sleep(DEADLINE / 2).await;
-        assert!(scene.is_idle() && !caller.is_finished());
-        scene.barrier.record_verified();
-        scene.round().await.send(Some(0)).unwrap();
+        let mut fixture = Fixture::unverified();
+        let caller = fixture.call(READ_TIMEOUT).await;
+        tokio::time::sleep(READ_TIMEOUT / 2).await;
+        assert!(fixture.is_idle() && !caller.is_finished());
+        fixture.barrier.record_verified();
+        fixture.round().await.send(Some(0)).unwrap();
         caller.await.unwrap().unwrap();
     });
 }
@@ -170,13 +175,13 @@ fn a_read_waits_until_the_registry_is_verified() {
 #[test]
 fn a_read_waits_until_its_index_is_applied() {
     run(async {
-        let mut scene = Scene::new();
-        let caller = scene.call(DEADLINE).await;
-        scene.round().await.send(Some(7)).unwrap();
-        scene.applied.send_replace(applied(6));
+        let mut fixture = Fixture::new();
+        let caller = fixture.call(READ_TIMEOUT).await;
+        fixture.round().await.send(Some(7)).unwrap();
+        fixture.applied.send_replace(applied_point(6));
         settle().await;
         assert!(!caller.is_finished());
-        scene.applied.send_replace(applied(7));
+        fixture.applied.send_replace(applied_point(7));
         caller.await.unwrap().unwrap();
     });
 }
@@ -184,10 +189,10 @@ fn a_read_waits_until_its_index_is_applied() {
 #[test]
 fn a_member_that_is_too_far_behind_makes_another_round() {
     run(async {
-        let mut scene = Scene::new();
-        let caller = scene.call(DEADLINE).await;
-        scene.round().await.send(Some(7)).unwrap();
-        let again = scene.round().await;
+        let mut fixture = Fixture::new();
+        let caller = fixture.call(READ_TIMEOUT).await;
+        fixture.round().await.send(Some(7)).unwrap();
+        let again = fixture.round().await;
         assert!(!caller.is_finished());
         again.send(Some(0)).unwrap();
         caller.await.unwrap().unwrap();
@@ -197,13 +202,13 @@ fn a_member_that_is_too_far_behind_makes_another_round() {
 #[test]
 fn a_failed_round_is_repeated_until_the_deadline() {
     run(async {
-        let mut scene = Scene::new();
-        let begun = Instant::now();
-        let caller = scene.call(DEADLINE).await;
-        let rounds = scene.fail_for(DEADLINE).await;
+        let mut fixture = Fixture::new();
+        let started_at = Instant::now();
+        let caller = fixture.call(READ_TIMEOUT).await;
+        let rounds = fixture.fail_for(READ_TIMEOUT).await;
         assert!(rounds > 10, "{rounds}");
         assert!(matches!(caller.await.unwrap(), Err(Error::NoQuorum)));
-        assert_eq!(begun.elapsed(), DEADLINE);
+        assert_eq!(started_at.elapsed(), READ_TIMEOUT);
     });
 }
 
@@ -211,26 +216,26 @@ fn a_failed_round_is_repeated_until_the_deadline() {
 #[test]
 fn the_first_failed_round_is_repeated_soon() {
     run(async {
-        let mut scene = Scene::new();
-        let caller = scene.call(DEADLINE).await;
-        scene.round().await.send(None).unwrap();
+        let mut fixture = Fixture::new();
+        let caller = fixture.call(READ_TIMEOUT).await;
+        fixture.round().await.send(None).unwrap();
         let failed = Instant::now();
-        scene.round().await.send(Some(0)).unwrap();
+        fixture.round().await.send(Some(0)).unwrap();
         assert!(is_ok(&caller.await.unwrap()));
-        assert_eq!(failed.elapsed(), FIRST_RETRY);
+        assert_eq!(failed.elapsed(), MIN_RETRY_BACKOFF);
     });
 }
 
 #[test]
 fn a_new_leader_is_tried_at_once() {
     run(async {
-        let mut scene = Scene::new();
-        let caller = scene.call(DEADLINE).await;
-        scene.round().await.send(None).unwrap();
+        let mut fixture = Fixture::new();
+        let caller = fixture.call(READ_TIMEOUT).await;
+        fixture.round().await.send(None).unwrap();
         settle().await;
         let failed = Instant::now();
-        scene.metrics.lead(Some(3));
-        scene.round().await.send(Some(0)).unwrap();
+        fixture.metrics.set_leader(Some(3));
+        fixture.round().await.send(Some(0)).unwrap();
         assert!(is_ok(&caller.await.unwrap()));
         assert_eq!(failed.elapsed(), Duration::ZERO);
     });
@@ -239,14 +244,16 @@ fn a_new_leader_is_tried_at_once() {
 #[test]
 fn requests_are_refused_at_once_after_seconds_without_a_quorum() {
     run(async {
-        let mut scene = Scene::new();
-        let caller = scene.call(DEADLINE).await;
-        scene.fail_for(HOPELESS - Duration::from_millis(50)).await;
+        let mut fixture = Fixture::new();
+        let caller = fixture.call(READ_TIMEOUT).await;
+        fixture
+            .fail_for(FAIL_FAST_THRESHOLD - Duration::from_millis(50))
+            .await;
         assert!(matches!(caller.await.unwrap(), Err(Error::NoQuorum)));
-        let waits = scene.call(DEADLINE).await;
+        let waits = fixture.call(READ_TIMEOUT).await;
         assert!(!waits.is_finished());
-        scene.fail_for(DEADLINE).await;
-        let refused = scene.call(DEADLINE).await;
+        fixture.fail_for(READ_TIMEOUT).await;
+        let refused = fixture.call(READ_TIMEOUT).await;
         assert!(refused.is_finished());
         assert!(matches!(refused.await.unwrap(), Err(Error::NoQuorum)));
         drop(waits);
@@ -256,18 +263,18 @@ fn requests_are_refused_at_once_after_seconds_without_a_quorum() {
 #[test]
 fn probing_continues_until_a_round_succeeds() {
     run(async {
-        let mut scene = Scene::new();
-        drop(scene.call(Duration::from_millis(1)).await);
-        scene.round().await.send(None).unwrap();
-        scene.fail_for(2 * HOPELESS).await;
-        let probes = scene.fail_for(10 * PROBE).await;
+        let mut fixture = Fixture::new();
+        drop(fixture.call(Duration::from_millis(1)).await);
+        fixture.round().await.send(None).unwrap();
+        fixture.fail_for(2 * FAIL_FAST_THRESHOLD).await;
+        let probes = fixture.fail_for(10 * PROBE_INTERVAL).await;
         assert!((9..=11).contains(&probes), "{probes}");
-        scene.round().await.send(Some(0)).unwrap();
-        tokio::time::sleep(2 * PROBE).await;
-        assert!(scene.is_idle(), "probing must stop");
-        let caller = scene.call(DEADLINE).await;
+        fixture.round().await.send(Some(0)).unwrap();
+        tokio::time::sleep(2 * PROBE_INTERVAL).await;
+        assert!(fixture.is_idle(), "probing must stop");
+        let caller = fixture.call(READ_TIMEOUT).await;
         assert!(!caller.is_finished(), "it must wait, not fail at once");
-        scene.round().await.send(Some(0)).unwrap();
+        fixture.round().await.send(Some(0)).unwrap();
         caller.await.unwrap().unwrap();
     });
 }
@@ -275,28 +282,28 @@ fn probing_continues_until_a_round_succeeds() {
 #[test]
 fn abandoned_calls_cause_no_round() {
     run(async {
-        let mut scene = Scene::new();
-        let first = scene.call(DEADLINE).await;
-        let round = scene.round().await;
-        let late = scene.call(Duration::from_millis(1)).await;
-        assert!(late.await.unwrap().is_err());
+        let mut fixture = Fixture::new();
+        let first = fixture.call(READ_TIMEOUT).await;
+        let round = fixture.round().await;
+        let should_hedge = fixture.call(Duration::from_millis(1)).await;
+        assert!(should_hedge.await.unwrap().is_err());
         round.send(Some(0)).unwrap();
         first.await.unwrap().unwrap();
         settle().await;
-        assert!(scene.is_idle());
+        assert!(fixture.is_idle());
     });
 }
 
 #[test]
 fn a_read_is_as_new_as_the_start_of_its_round() {
     run(async {
-        let mut scene = Scene::new();
-        let caller = scene.call(DEADLINE).await;
-        let round = scene.round().await;
+        let mut fixture = Fixture::new();
+        let caller = fixture.call(READ_TIMEOUT).await;
+        let round = fixture.round().await;
         let started = Instant::now();
         tokio::time::sleep(Duration::from_millis(100)).await;
         round.send(Some(0)).unwrap();
         caller.await.unwrap().unwrap();
-        assert_eq!(scene.barrier.confirmed(), Some(started.into_std()));
+        assert_eq!(fixture.barrier.last_confirmed(), Some(started.into_std()));
     });
 }

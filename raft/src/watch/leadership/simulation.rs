@@ -26,8 +26,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{
-    Attempt, Candidacy, ContactSnapshot, ElectionStep, LastContact, LeaderAction, LeaderCheck,
-    LeaderState, Rules, STANDS_LAST, Situation, resigns,
+    Campaign, ContactSnapshot, ElectionPolicy, ElectionState, ElectionStep, LOW_PRIORITY_PERIOD,
+    LastContact, LeaderAction, LeaderCheck, LeaderState, PriorityInputs, should_step_down,
 };
 use crate::consensus::network::must_withhold;
 use crate::types::{LeaderId, LogId, Vote};
@@ -39,25 +39,25 @@ type Time = u64;
 const MS: Time = 1_000;
 const SECOND: Time = 1_000 * MS;
 
-const LEASE: Time = 400 * MS;
+const LEADER_LEASE: Time = 400 * MS;
 /// openraft sends heartbeats every 1.5 intervals.
-const TICK: Time = 150 * MS;
+const HEARTBEAT_INTERVAL: Time = 150 * MS;
 /// How long a client waits for its write.
-const PATIENCE: Time = 500 * MS;
+const CLIENT_TIMEOUT: Time = 500 * MS;
 
-type Act = Box<dyn FnOnce(&mut World)>;
+type Action = Box<dyn FnOnce(&mut World)>;
 
 struct Event {
     /// The member that acts, and how often it had been started.
-    by: Option<(usize, u32)>,
-    act: Act,
+    actor: Option<(usize, u32)>,
+    action: Action,
 }
 
 #[derive(Clone, Copy, PartialEq)]
 struct Entry {
     id: LogId,
     /// Whether the entry needs a large packet.
-    long: bool,
+    is_large: bool,
     /// The membership that is in effect with this entry.
     membership: Membership,
 }
@@ -76,38 +76,38 @@ struct Batch {
 
 struct Proposal {
     end: usize,
-    begun: Time,
+    started_at: Time,
     batches: Vec<Batch>,
 }
 
 /// The state of a process, which a restart resets.
 struct Process {
     vote: Vote,
-    heard: Time,
-    leads: bool,
-    candidate: Option<BTreeSet<usize>>,
-    messages: VecDeque<Act>,
-    notes: VecDeque<Act>,
-    busy: bool,
+    last_leader_contact: Time,
+    is_leader: bool,
+    votes_received: Option<BTreeSet<usize>>,
+    messages: VecDeque<Action>,
+    notifications: VecDeque<Action>,
+    is_busy: bool,
     started: Time,
     /// When the running sync of the log began.
-    syncing: Option<Time>,
+    sync_started_at: Option<Time>,
     /// What waits for the next sync of the log.
-    unsynced: Vec<Act>,
-    estimate: SyncEstimate,
+    sync_waiters: Vec<Action>,
+    sync_estimate: SyncEstimate,
     /// The durable end of the log, as of the last write of the hard state.
-    marked: usize,
+    hard_state_end: usize,
     contacts: BTreeMap<MemberId, LastContact>,
-    matching: Vec<usize>,
+    match_ends: Vec<usize>,
     in_flight: Vec<Option<Time>>,
     committed: usize,
     /// The campaign, with the time at which it began.
-    attempt: Option<(Time, Attempt)>,
+    campaign: Option<(Time, Campaign)>,
     slowest: SlowestWrite,
     check: LeaderCheck,
-    silent_until: Time,
-    held: bool,
-    trial: Option<BTreeMap<usize, u32>>,
+    stepping_down_until: Time,
+    is_paused: bool,
+    probe_results: Option<BTreeMap<usize, u32>>,
     waiting: Vec<Batch>,
     proposal: Option<Proposal>,
     queue: Vec<Write>,
@@ -116,13 +116,13 @@ struct Process {
 
 struct Member {
     is_up: bool,
-    starts: u32,
+    boot_count: u32,
     paused_until: Time,
     /// What is on disk.
-    saved: LeaderId,
+    saved_vote: LeaderId,
     log: Vec<Entry>,
     durable: usize,
-    last_until: Time,
+    low_priority_until: Time,
     disk: Disk,
     process: Process,
 }
@@ -145,14 +145,14 @@ struct Link {
     /// When it was cut.
     cut: Option<Time>,
     /// Large packets are dropped.
-    is_narrow: bool,
+    drops_large_packets: bool,
     /// Connections that are opened in this direction carry nothing, as behind a firewall. Those that the other member
     /// opens still work.
     is_blocked: bool,
 }
 
 struct World {
-    rules: Rules,
+    policy: ElectionPolicy,
     base: Instant,
     random: StdRng,
     now: Time,
@@ -161,13 +161,13 @@ struct World {
     members: Vec<Member>,
     links: Vec<Vec<Link>>,
     /// Interval between the writes of a member's clients.
-    load: Time,
+    write_interval: Time,
     /// Whether the clients pause.
     is_idle: bool,
     /// The share of entries that need a large packet.
-    long: f64,
+    large_entry_share: f64,
     /// Whether candidates use Pre-Vote. Without it, the runs must fail.
-    asks: bool,
+    uses_pre_vote: bool,
     committed: Vec<Entry>,
     /// What has happened: leaders, and each client's successes and failures.
     leaders: Vec<(Time, usize)>,
@@ -191,13 +191,13 @@ impl World {
             delay: millis(delay),
             loss: 0.0,
             cut: None,
-            is_narrow: false,
+            drops_large_packets: false,
             is_blocked: false,
         };
         let base = Instant::now();
         let mut world = World {
-            rules: Rules {
-                lease: Duration::from_micros(LEASE),
+            policy: ElectionPolicy {
+                leader_lease: Duration::from_micros(LEADER_LEASE),
             },
             base,
             random: StdRng::seed_from_u64(seed),
@@ -206,30 +206,30 @@ impl World {
             events: BTreeMap::new(),
             members: Vec::new(),
             links: vec![vec![link; count]; count],
-            load: 200 * MS,
+            write_interval: 200 * MS,
             is_idle: false,
-            long: 0.2,
-            asks: true,
+            large_entry_share: 0.2,
+            uses_pre_vote: true,
             committed: Vec::new(),
             leaders: Vec::new(),
             succeeded: Vec::new(),
             failed: Vec::new(),
         };
         for member in 0..count {
-            let founding = Entry {
+            let initial_members = Entry {
                 id: LogId::default(),
-                long: false,
-                membership: Membership::founding(voters),
+                is_large: false,
+                membership: Membership::initial(voters),
             };
-            let process = world.process(Vote::default(), count);
+            let process = world.new_process(Vote::default(), count);
             world.members.push(Member {
                 is_up: member < voters,
-                starts: 0,
+                boot_count: 0,
                 paused_until: 0,
-                saved: LeaderId::default(),
-                log: vec![founding],
+                saved_vote: LeaderId::default(),
+                log: vec![initial_members],
                 durable: 1,
-                last_until: 0,
+                low_priority_until: 0,
                 disk: Disk::Takes(millis(disk)),
                 process,
             });
@@ -240,30 +240,30 @@ impl World {
         world
     }
 
-    fn process(&self, vote: Vote, count: usize) -> Process {
+    fn new_process(&self, vote: Vote, count: usize) -> Process {
         Process {
             vote,
-            heard: self.now,
-            leads: false,
-            candidate: None,
+            last_leader_contact: self.now,
+            is_leader: false,
+            votes_received: None,
             messages: VecDeque::new(),
-            notes: VecDeque::new(),
-            busy: false,
+            notifications: VecDeque::new(),
+            is_busy: false,
             started: self.now,
-            syncing: None,
-            unsynced: Vec::new(),
-            estimate: SyncEstimate::default(),
-            marked: 0,
+            sync_started_at: None,
+            sync_waiters: Vec::new(),
+            sync_estimate: SyncEstimate::default(),
+            hard_state_end: 0,
             contacts: BTreeMap::new(),
-            matching: vec![0; count],
+            match_ends: vec![0; count],
             in_flight: vec![None; count],
             committed: 0,
-            attempt: None,
+            campaign: None,
             slowest: SlowestWrite::default(),
             check: LeaderCheck::new(self.instant()),
-            silent_until: 0,
-            held: false,
-            trial: None,
+            stepping_down_until: 0,
+            is_paused: false,
+            probe_results: None,
             waiting: Vec::new(),
             proposal: None,
             queue: Vec::new(),
@@ -279,15 +279,15 @@ impl World {
         self.base + Duration::from_micros(time)
     }
 
-    fn of(&mut self, member: usize) -> &mut Process {
+    fn process_mut(&mut self, member: usize) -> &mut Process {
         &mut self.members[member].process
     }
 
-    fn between(&mut self, low: f64, high: f64) -> f64 {
+    fn random_between(&mut self, low: f64, high: f64) -> f64 {
         self.random.random_range(low..high)
     }
 
-    fn draw(&mut self) -> u64 {
+    fn next_id(&mut self) -> u64 {
         self.number += 1;
         self.number
     }
@@ -298,11 +298,16 @@ impl World {
 
     // Time, processes, disks and links.
 
-    fn at(&mut self, after: Time, by: Option<usize>, act: impl FnOnce(&mut World) + 'static) {
-        let by = by.map(|member| (member, self.members[member].starts));
-        let key = (self.now + after, self.draw());
-        let act = Box::new(act);
-        self.events.insert(key, Event { by, act });
+    fn schedule(
+        &mut self,
+        after: Time,
+        actor: Option<usize>,
+        action: impl FnOnce(&mut World) + 'static,
+    ) {
+        let actor = actor.map(|member| (member, self.members[member].boot_count));
+        let key = (self.now + after, self.next_id());
+        let action = Box::new(action);
+        self.events.insert(key, Event { actor, action });
     }
 
     fn run(&mut self, until: Time) {
@@ -311,38 +316,41 @@ impl World {
         {
             let ((at, _), event) = next.remove_entry();
             self.now = at;
-            if let Some((member, starts)) = event.by {
+            if let Some((member, boot_count)) = event.actor {
                 let actor = &self.members[member];
-                if !actor.is_up || actor.starts != starts {
+                if !actor.is_up || actor.boot_count != boot_count {
                     continue;
                 }
                 if actor.paused_until > at {
                     // When the process continues, its sockets and timers race.
                     let after = actor.paused_until - at + self.random.random_range(0..MS);
-                    self.at(after, Some(member), event.act);
+                    self.schedule(after, Some(member), event.action);
                     continue;
                 }
             }
-            (event.act)(self);
+            (event.action)(self);
         }
         self.now = until;
     }
 
     fn start(&mut self, member: usize) {
-        let [tick, write] = [TICK, self.load].map(|end| self.random.random_range(0..end));
-        self.at(tick, Some(member), move |world| world.tick(member));
-        self.at(write, Some(member), move |world| world.write(member));
-        self.at(0, Some(member), move |world| world.consider(member));
+        let [tick, write] =
+            [HEARTBEAT_INTERVAL, self.write_interval].map(|end| self.random.random_range(0..end));
+        self.schedule(tick, Some(member), move |world| world.tick(member));
+        self.schedule(write, Some(member), move |world| world.write(member));
+        self.schedule(0, Some(member), move |world| {
+            world.run_election_timer(member)
+        });
         self.every(SECOND, member, World::keep_alive);
         self.every(2 * SECOND, member, World::request_reports);
-        self.every(SECOND, member, World::mark);
+        self.every(SECOND, member, World::write_hard_state);
     }
 
     /// Repeats a task of a member until its process ends.
     fn every(&mut self, interval: Time, member: usize, task: fn(&mut World, usize)) {
         let pause = interval + self.random.random_range(0..interval / 10);
         task(self, member);
-        self.at(pause, Some(member), move |world| {
+        self.schedule(pause, Some(member), move |world| {
             world.every(interval, member, task)
         });
     }
@@ -350,72 +358,72 @@ impl World {
     fn kill(&mut self, member: usize) {
         let member = &mut self.members[member];
         member.is_up = false;
-        member.starts += 1;
+        member.boot_count += 1;
         member.log.truncate(member.durable);
     }
 
     fn restart(&mut self, member: usize) {
         let vote = Vote {
-            leader_id: self.members[member].saved,
+            leader_id: self.members[member].saved_vote,
             committed: false,
         };
-        let process = self.process(vote, self.members.len());
+        let process = self.new_process(vote, self.members.len());
         self.members[member].process = process;
         self.members[member].is_up = true;
         self.start(member);
     }
 
     /// Makes one sync, of the log or of a vote.
-    fn sync(&mut self, member: usize, begun: Time, then: impl FnOnce(&mut World) + 'static) {
+    fn sync(&mut self, member: usize, started_at: Time, then: impl FnOnce(&mut World) + 'static) {
         let disk = self.members[member].disk;
         let takes = match disk {
-            Disk::Takes(usually) => (usually as f64 * self.between(0.8, 1.2)) as Time,
-            Disk::Stalls(chance, long) if self.random.random_bool(chance) => long,
+            Disk::Takes(usually) => (usually as f64 * self.random_between(0.8, 1.2)) as Time,
+            Disk::Stalls(chance, stall_time) if self.random.random_bool(chance) => stall_time,
             Disk::Stalls(..) => MS,
             Disk::Hangs => {
-                self.at(50 * MS, Some(member), move |world| {
-                    world.sync(member, begun, then)
+                self.schedule(50 * MS, Some(member), move |world| {
+                    world.sync(member, started_at, then)
                 });
                 return;
             }
         };
-        self.at(takes, Some(member), move |world| {
-            let took = Duration::from_micros(world.now - begun);
-            world.of(member).estimate.record(took);
+        self.schedule(takes, Some(member), move |world| {
+            let took = Duration::from_micros(world.now - started_at);
+            world.process_mut(member).sync_estimate.record(took);
             then(world);
         });
     }
 
     /// Syncs the log. One sync serves all that have waited for it.
     fn sync_log(&mut self, member: usize, then: impl FnOnce(&mut World) + 'static) {
-        self.of(member).unsynced.push(Box::new(then));
+        self.process_mut(member).sync_waiters.push(Box::new(then));
         self.sync_next(member);
     }
 
     fn sync_next(&mut self, member: usize) {
         let now = self.now;
-        let process = self.of(member);
-        if process.syncing.is_some() || process.unsynced.is_empty() {
+        let process = self.process_mut(member);
+        if process.sync_started_at.is_some() || process.sync_waiters.is_empty() {
             return;
         }
-        process.syncing = Some(now);
-        let waiting = std::mem::take(&mut process.unsynced);
+        process.sync_started_at = Some(now);
+        let waiting = std::mem::take(&mut process.sync_waiters);
         self.sync(member, now, move |world| {
             waiting.into_iter().for_each(|then| then(world));
-            world.of(member).syncing = None;
+            world.process_mut(member).sync_started_at = None;
             world.sync_next(member);
         });
     }
 
     /// Writes the hard state if it lags, or if the disk must be probed.
-    fn mark(&mut self, member: usize) {
+    fn write_hard_state(&mut self, member: usize) {
         let Member {
             process, durable, ..
         } = &mut self.members[member];
-        if process.syncing.is_none()
-            && (process.marked != *durable || process.estimate.needs_probe())
+        if process.sync_started_at.is_none()
+            && (process.hard_state_end != *durable || process.sync_estimate.needs_probe())
         {
-            process.marked = *durable;
+            process.hard_state_end = *durable;
             self.sync_log(member, |_| {});
         }
     }
@@ -428,10 +436,10 @@ impl World {
             ..
         } = &self.members[member];
         process
-            .syncing
+            .sync_started_at
             .filter(|_| *durable < log.len())
-            .map_or(0, |begun| self.now - begun)
-            .max(micros(process.estimate.get()))
+            .map_or(0, |started_at| self.now - started_at)
+            .max(micros(process.sync_estimate.get()))
     }
 
     /// Whether messages do not arrive. A connection also breaks if its responses do not.
@@ -445,15 +453,15 @@ impl World {
         &mut self,
         from: usize,
         to: usize,
-        is_long: bool,
+        is_large: bool,
         receive: impl FnOnce(&mut World) + 'static,
     ) {
         if self.links[from][to].is_blocked {
             return;
         }
-        self.send(from, to, is_long, move |world| {
+        self.send(from, to, is_large, move |world| {
             if world.membership(to).has(from) {
-                world.contact(to, from).requested = Some(world.instant());
+                world.contact(to, from).last_request = Some(world.instant());
             }
             receive(world);
         });
@@ -465,36 +473,42 @@ impl World {
             return;
         }
         self.send(from, to, false, move |world| {
-            world.contact(to, from).responded = Some(world.instant());
+            world.contact(to, from).last_response = Some(world.instant());
             receive(world);
         });
     }
 
     fn contact(&mut self, member: usize, peer: usize) -> &mut LastContact {
-        self.of(member).contacts.entry(id(peer)).or_default()
+        self.process_mut(member)
+            .contacts
+            .entry(id(peer))
+            .or_default()
     }
 
     fn send(
         &mut self,
         from: usize,
         to: usize,
-        is_long: bool,
+        is_large: bool,
         receive: impl FnOnce(&mut World) + 'static,
     ) {
         let link = self.links[from][to];
-        if self.is_cut(from, to) || (is_long && link.is_narrow) || !self.members[to].is_up {
+        if self.is_cut(from, to)
+            || (is_large && link.drops_large_packets)
+            || !self.members[to].is_up
+        {
             return;
         }
-        let mut delay = (link.delay as f64 * self.between(1.0, 1.2)) as Time;
-        let mut again = 200 * MS;
+        let mut delay = (link.delay as f64 * self.random_between(1.0, 1.2)) as Time;
+        let mut retransmit_delay = 200 * MS;
         while self.random.random_bool(link.loss) {
-            delay += again;
-            again *= 2;
-            if again > 1_600 * MS {
+            delay += retransmit_delay;
+            retransmit_delay *= 2;
+            if retransmit_delay > 1_600 * MS {
                 return;
             }
         }
-        self.at(delay, Some(to), receive);
+        self.schedule(delay, Some(to), receive);
     }
 }
 

@@ -12,16 +12,16 @@ use tokio::time::Instant;
 use super::*;
 use crate::error::Error;
 use crate::owner::SessionOwner;
-use crate::read::barrier::{ReadAuthority, Rounds};
-use crate::testing::{FakeMetrics, create, registry, run, settle};
+use crate::read::barrier::{FetchReadIndex, ReadIndexSource};
+use crate::testing::{FakeMetrics, create_topic, empty_registry, run, settle};
 use crate::write::space::SpaceLevel;
 
 /// A submitted batch, and the sender for its outcome. Dropping the sender makes the leader hang.
 type Submitted = (MemberBatch, oneshot::Sender<Option<BatchResult>>);
 
-struct FakeLink(mpsc::UnboundedSender<Submitted>);
+struct FakeSink(mpsc::UnboundedSender<Submitted>);
 
-impl Link for FakeLink {
+impl BatchSink for FakeSink {
     async fn submit(&self, batch: &MemberBatch) -> Option<BatchResult> {
         let (outcome, decided) = oneshot::channel();
         self.0.send((batch.clone(), outcome)).unwrap();
@@ -33,109 +33,109 @@ impl Link for FakeLink {
 }
 
 /// Confirms every read at once.
-struct Confirmed;
+struct AlwaysConfirmed;
 
-impl Rounds for Confirmed {
-    async fn index(&self) -> Option<u64> {
+impl FetchReadIndex for AlwaysConfirmed {
+    async fn fetch_read_index(&self) -> Option<u64> {
         Some(0)
     }
 }
 
 /// The owner of a session that wants one topic after the other.
 #[derive(Default)]
-struct Wants {
+struct FakeOwner {
     topics: Vec<&'static str>,
     committed: Vec<(u64, u64)>,
 }
 
-impl SessionOwner for Wants {
-    fn loaded(&mut self, _: MemberId, _: u64, _: &RegistrationDb) {}
-    fn replaced(&mut self, _: MemberId, _: u64, _: &RegistrationDb) {}
+impl SessionOwner for FakeOwner {
+    fn on_loaded(&mut self, _: MemberId, _: u64, _: &RegistrationDb) {}
+    fn on_replaced(&mut self, _: MemberId, _: u64, _: &RegistrationDb) {}
     fn propose(
         &mut self,
         _: u64,
         _: u64,
         _: UnixMillis,
-        room: Room,
+        budget: BatchBudget,
         _: &RegistrationDb,
     ) -> Vec<Event> {
-        if room.removals_only {
+        if budget.removals_only {
             return Vec::new();
         }
-        self.topics.drain(..).map(create).collect()
+        self.topics.drain(..).map(create_topic).collect()
     }
     fn has_more(&self) -> bool {
         false
     }
-    fn committed(&mut self, incarnation: u64, sequence: u64, _: &[(u32, Refusal)]) {
+    fn on_committed(&mut self, incarnation: u64, sequence: u64, _: &[(u32, Refusal)]) {
         self.committed.push((incarnation, sequence));
     }
-    fn applied(&mut self, _: Vec<Notification>, _: &RegistrationDb) -> bool {
+    fn on_applied(&mut self, _: Vec<Notification>, _: &RegistrationDb) -> bool {
         false
     }
 }
 
 /// The batcher of member 1, with member 2 as the leader.
-struct Scene {
+struct Fixture {
     batcher: Arc<Batcher>,
     submitted: mpsc::UnboundedReceiver<Submitted>,
     metrics: FakeMetrics,
     state: Arc<RegistryState>,
-    owner: Arc<Mutex<Wants>>,
+    owner: Arc<Mutex<FakeOwner>>,
     incarnation: watch::Sender<u64>,
-    failure: Failure,
-    _folder: TempDir,
+    fatal_sender: FatalSender,
+    _dir: TempDir,
     _tasks: Tasks,
 }
 
-impl Scene {
-    fn new(space: SpaceLevel) -> Scene {
+impl Fixture {
+    fn new(space: SpaceLevel) -> Fixture {
         let (sender, submitted) = mpsc::unbounded_channel();
         let metrics = FakeMetrics::new(&[&[1, 2, 3]], Some(2));
-        let (state, _) = registry();
-        let owner = Arc::new(Mutex::new(Wants::default()));
+        let (state, _) = empty_registry();
+        let owner = Arc::new(Mutex::new(FakeOwner::default()));
         let incarnation = watch::Sender::new(1);
-        let failure = watch::Sender::new(None);
+        let fatal_sender = watch::Sender::new(None);
         let mut tasks = Tasks::default();
         let (view, runtime) = (metrics.view(), Handle::current());
-        let authority = ReadAuthority {
+        let source = ReadIndexSource {
             view,
-            facts: Arc::default(),
+            read_state: Arc::default(),
             state: state.clone(),
         };
-        let barrier = Barrier::start(Confirmed, authority, &mut tasks, &runtime);
+        let barrier = Barrier::start(AlwaysConfirmed, source, &mut tasks, &runtime);
         barrier.record_verified();
-        let folder = tempfile::tempdir().unwrap();
-        let parts = Parts {
+        let dir = tempfile::tempdir().unwrap();
+        let deps = BatcherDeps {
             member: 1,
             incarnation: incarnation.subscribe(),
             owner: SharedOwner::new(owner.clone(), Arc::default()),
             state: state.clone(),
             view: metrics.view(),
-            link: FakeLink(sender),
+            sink: FakeSink(sender),
             barrier,
             clock: Arc::new(ClusterClock::starting_at(0)),
-            failure: failure.clone(),
-            space: Arc::new(disk(&folder, space)),
+            fatal_sender: fatal_sender.clone(),
+            resource_limits: Arc::new(disk(&dir, space)),
         };
-        Scene {
-            batcher: Batcher::start(parts, &mut tasks),
+        Fixture {
+            batcher: Batcher::start(deps, &mut tasks),
             submitted,
             metrics,
             state,
             owner,
             incarnation,
-            failure,
-            _folder: folder,
+            fatal_sender,
+            _dir: dir,
             _tasks: tasks,
         }
     }
 
     /// Creates a batcher whose first batch, the fence, is committed.
-    async fn fenced() -> Scene {
-        let mut scene = Scene::new(SpaceLevel::Enough);
-        scene.commits_next(1, &[]).await;
-        scene
+    async fn fenced() -> Fixture {
+        let mut fixture = Fixture::new(SpaceLevel::Enough);
+        fixture.commit_next_batch(1, &[]).await;
+        fixture
     }
 
     async fn next(&mut self) -> Submitted {
@@ -143,21 +143,21 @@ impl Scene {
     }
 
     /// Expects the next batch to have this sequence number and these topics, and commits it.
-    async fn commits_next(&mut self, sequence: u64, topics: &[&str]) {
+    async fn commit_next_batch(&mut self, sequence: u64, topics: &[&str]) {
         let (batch, outcome) = self.next().await;
-        check(&batch, sequence, topics);
+        assert_batch(&batch, sequence, topics);
         outcome.send(Some(applied(&[]))).unwrap();
         settle().await;
     }
 
-    fn submit(&self, topic: &str) -> Pending {
-        self.batcher.submit(create(topic), None).unwrap()
+    fn submit(&self, topic: &str) -> PendingEvent {
+        self.batcher.submit(create_topic(topic), None).unwrap()
     }
 }
 
-fn disk(folder: &TempDir, level: SpaceLevel) -> DiskSpace {
-    let at = |limit| DiskSpace::new(folder.path().to_path_buf(), Some(limit), Some(0));
-    let free = at(0).free();
+fn disk(dir: &TempDir, level: SpaceLevel) -> ResourceLimits {
+    let at = |limit| ResourceLimits::new(dir.path().to_path_buf(), Some(limit), Some(0));
+    let free = at(0).free_bytes();
     let space = match level {
         SpaceLevel::Enough => at(0),
         SpaceLevel::Low => at(free.saturating_mul(2)),
@@ -174,195 +174,205 @@ fn applied(refused: &[u32]) -> BatchResult {
     }
 }
 
-fn check(batch: &MemberBatch, sequence: u64, topics: &[&str]) {
-    let events: Vec<Event> = topics.iter().copied().map(create).collect();
+fn assert_batch(batch: &MemberBatch, sequence: u64, topics: &[&str]) {
+    let events: Vec<Event> = topics.iter().copied().map(create_topic).collect();
     assert_eq!((batch.sequence, &batch.events), (sequence, &events));
 }
 
 #[test]
 fn each_request_gets_its_own_outcome_once_it_is_committed() {
     run(async {
-        let mut scene = Scene::fenced().await;
-        let mut first = scene.submit("a");
-        let (batch, outcome) = scene.next().await;
-        check(&batch, 2, &["a"]);
-        let late = [scene.submit("b"), scene.submit("c")];
+        let mut fixture = Fixture::fenced().await;
+        let mut first = fixture.submit("a");
+        let (batch, outcome) = fixture.next().await;
+        assert_batch(&batch, 2, &["a"]);
+        let timeout = [fixture.submit("b"), fixture.submit("c")];
         let early = tokio::time::timeout(Duration::from_secs(60), &mut first);
         early.await.unwrap_err();
-        assert!(scene.submitted.try_recv().is_err(), "one batch at a time");
+        assert!(fixture.submitted.try_recv().is_err(), "one batch at a time");
         outcome.send(Some(applied(&[]))).unwrap();
         first.await.unwrap();
-        let (batch, outcome) = scene.next().await;
-        check(&batch, 3, &["b", "c"]);
-        assert_eq!(scene.batcher.counts(), (2, 1));
+        let (batch, outcome) = fixture.next().await;
+        assert_batch(&batch, 3, &["b", "c"]);
+        assert_eq!(fixture.batcher.event_counts(), (2, 1));
         outcome.send(Some(applied(&[0]))).unwrap();
-        let [refused, taken] = late;
+        let [refused, taken] = timeout;
         let refused = refused.await.unwrap_err();
-        assert!(matches!(refused, Error::Refused(Refusal::ChannelNotFound)));
+        assert!(matches!(
+            refused,
+            Error::EventRejected(Refusal::ChannelNotFound)
+        ));
         taken.await.unwrap();
-        assert_eq!(scene.batcher.counts(), (0, 3));
+        assert_eq!(fixture.batcher.event_counts(), (0, 3));
     });
 }
 
 #[test]
 fn a_batch_with_an_unknown_outcome_is_retried() {
     run(async {
-        let mut scene = Scene::fenced().await;
-        let mut request = scene.submit("a");
-        let (batch, outcome) = scene.next().await;
-        let _waits_b = scene.submit("b");
+        let mut fixture = Fixture::fenced().await;
+        let mut request = fixture.submit("a");
+        let (batch, outcome) = fixture.next().await;
+        let _waits_b = fixture.submit("b");
         let failed = Instant::now();
         outcome.send(None).unwrap();
         for _ in 0..100 {
-            let (again, outcome) = scene.next().await;
-            check(&again, 2, &["a"]);
+            let (again, outcome) = fixture.next().await;
+            assert_batch(&again, 2, &["a"]);
             assert!(again.at >= batch.at);
             outcome.send(None).unwrap();
         }
-        assert!(failed.elapsed() >= 100 * RETRY);
+        assert!(failed.elapsed() >= 100 * RETRY_DELAY);
         let early = tokio::time::timeout(Duration::ZERO, &mut request);
         early.await.unwrap_err();
-        scene.commits_next(2, &["a"]).await;
+        fixture.commit_next_batch(2, &["a"]).await;
         request.await.unwrap();
-        scene.commits_next(3, &["b"]).await;
+        fixture.commit_next_batch(3, &["b"]).await;
     });
 }
 
 #[test]
 fn a_request_that_no_client_waits_for_is_not_proposed_again() {
     run(async {
-        let mut scene = Scene::fenced().await;
-        scene.owner.lock().unwrap().topics = vec!["wanted"];
-        let abandoned = scene.submit("abandoned");
-        let awaited = scene.submit("awaited");
-        let (batch, outcome) = scene.next().await;
-        check(&batch, 2, &["abandoned", "awaited", "wanted"]);
+        let mut fixture = Fixture::fenced().await;
+        fixture.owner.lock().unwrap().topics = vec!["wanted"];
+        let abandoned = fixture.submit("abandoned");
+        let awaited = fixture.submit("awaited");
+        let (batch, outcome) = fixture.next().await;
+        assert_batch(&batch, 2, &["abandoned", "awaited", "wanted"]);
         drop(abandoned);
         outcome.send(None).unwrap();
-        let (batch, outcome) = scene.next().await;
-        let rest = [Event::Sweep, create("awaited"), create("wanted")];
+        let (batch, outcome) = fixture.next().await;
+        let rest = [
+            Event::Sweep,
+            create_topic("awaited"),
+            create_topic("wanted"),
+        ];
         assert_eq!((batch.sequence, &batch.events[..]), (2, &rest[..]));
         // The first version was committed after all.
         outcome.send(Some(applied(&[]))).unwrap();
         awaited.await.unwrap();
         // No client waits for an event that records what has already happened.
-        scene.batcher.record(create("recorded"), None).unwrap();
-        let (_, outcome) = scene.next().await;
+        fixture
+            .batcher
+            .submit_detached(create_topic("recorded"), None)
+            .unwrap();
+        let (_, outcome) = fixture.next().await;
         outcome.send(None).unwrap();
-        scene.commits_next(3, &["recorded"]).await;
+        fixture.commit_next_batch(3, &["recorded"]).await;
     });
 }
 
 #[test]
 fn a_new_leader_is_tried_as_soon_as_it_is_known() {
     run(async {
-        let mut scene = Scene::fenced().await;
-        let _waits_a = scene.submit("a");
-        let begun = Instant::now();
+        let mut fixture = Fixture::fenced().await;
+        let _waits_a = fixture.submit("a");
+        let started_at = Instant::now();
         // The first leader hangs.
-        let (batch, hangs) = scene.next().await;
+        let (batch, hangs) = fixture.next().await;
         settle().await;
-        scene.metrics.lead(None);
+        fixture.metrics.set_leader(None);
         settle().await;
-        assert!(scene.submitted.try_recv().is_err() && !hangs.is_closed());
-        scene.metrics.lead(Some(3));
-        let (again, declines) = scene.next().await;
+        assert!(fixture.submitted.try_recv().is_err() && !hangs.is_closed());
+        fixture.metrics.set_leader(Some(3));
+        let (again, declines) = fixture.next().await;
         assert_eq!(again.events, batch.events);
         assert!(hangs.is_closed());
         // The second leader steps down: the third is tried without waiting for the pause.
         declines.send(None).unwrap();
         settle().await;
-        scene.metrics.lead(Some(1));
-        let (again, _) = scene.next().await;
+        fixture.metrics.set_leader(Some(1));
+        let (again, _) = fixture.next().await;
         assert_eq!(again.events, batch.events);
-        assert_eq!(begun.elapsed(), Duration::ZERO);
+        assert_eq!(started_at.elapsed(), Duration::ZERO);
     });
 }
 
 #[test]
 fn requests_beyond_the_limit_are_refused() {
     run(async {
-        let mut scene = Scene::fenced().await;
-        scene.metrics.lead(None);
-        let _waits_first = scene.submit("first");
-        let (_, _hangs) = scene.next().await;
+        let mut fixture = Fixture::fenced().await;
+        fixture.metrics.set_leader(None);
+        let _waits_first = fixture.submit("first");
+        let (_, _hangs) = fixture.next().await;
         let mut kept = Vec::new();
         let refused = loop {
-            match scene.batcher.submit(create(&"t".repeat(64)), None) {
+            match fixture.batcher.submit(create_topic(&"t".repeat(64)), None) {
                 Ok(pending) => kept.push(pending),
                 Err(error) => break error,
             }
         };
         assert!(matches!(refused, Error::QueueFull));
-        assert_eq!(scene.batcher.counts().0, kept.len() + 1);
+        assert_eq!(fixture.batcher.event_counts().0, kept.len() + 1);
     });
 }
 
 #[test]
 fn session_events_come_after_requests() {
     run(async {
-        let mut scene = Scene::fenced().await;
-        scene.owner.lock().unwrap().topics = vec!["wanted"];
-        let _waits_requested = scene.submit("requested");
-        scene.commits_next(2, &["requested", "wanted"]).await;
-        assert_eq!(scene.owner.lock().unwrap().committed, [(1, 2)]);
+        let mut fixture = Fixture::fenced().await;
+        fixture.owner.lock().unwrap().topics = vec!["wanted"];
+        let _waits_requested = fixture.submit("requested");
+        fixture.commit_next_batch(2, &["requested", "wanted"]).await;
+        assert_eq!(fixture.owner.lock().unwrap().committed, [(1, 2)]);
     });
 }
 
 #[test]
 fn session_events_wait_while_the_disk_is_almost_full() {
     run(async {
-        let mut scene = Scene::new(SpaceLevel::Low);
-        scene.commits_next(1, &[]).await;
-        scene.owner.lock().unwrap().topics = vec!["wanted"];
-        scene.batcher.wake();
+        let mut fixture = Fixture::new(SpaceLevel::Low);
+        fixture.commit_next_batch(1, &[]).await;
+        fixture.owner.lock().unwrap().topics = vec!["wanted"];
+        fixture.batcher.wake();
         // Its caller has already admitted it, as it would a delete.
-        let _waits_requested = scene.submit("requested");
-        scene.commits_next(2, &["requested"]).await;
-        assert!(scene.submitted.try_recv().is_err());
+        let _waits_requested = fixture.submit("requested");
+        fixture.commit_next_batch(2, &["requested"]).await;
+        assert!(fixture.submitted.try_recv().is_err());
     });
 }
 
 #[test]
 fn an_empty_batch_reports_presence() {
     run(async {
-        let mut scene = Scene::fenced().await;
-        scene.batcher.wake();
+        let mut fixture = Fixture::fenced().await;
+        fixture.batcher.wake();
         settle().await;
-        assert!(scene.submitted.try_recv().is_err(), "no batch is needed");
-        scene.batcher.show_presence();
-        scene.commits_next(2, &[]).await;
-        assert!(scene.submitted.try_recv().is_err(), "once");
+        assert!(fixture.submitted.try_recv().is_err(), "no batch is needed");
+        fixture.batcher.force_next_batch();
+        fixture.commit_next_batch(2, &[]).await;
+        assert!(fixture.submitted.try_recv().is_err(), "once");
     });
 }
 
 #[test]
 fn a_new_incarnation_begins_with_a_fence() {
     run(async {
-        let mut scene = Scene::fenced().await;
-        let request = scene.submit("a");
-        let (_, hangs) = scene.next().await;
-        scene.incarnation.send_replace(2);
-        let (fence, outcome) = scene.next().await;
-        assert_eq!((fence.incarnation, fence.sequence), (2, FENCE));
+        let mut fixture = Fixture::fenced().await;
+        let request = fixture.submit("a");
+        let (_, hangs) = fixture.next().await;
+        fixture.incarnation.send_replace(2);
+        let (fence, outcome) = fixture.next().await;
+        assert_eq!((fence.incarnation, fence.sequence), (2, FENCE_SEQUENCE));
         assert!(hangs.is_closed() && fence.events.is_empty());
         assert!(matches!(request.await, Err(Error::OutcomeUnknown)));
         // Nothing else is proposed before the fence is committed.
-        let _waits_b = scene.submit("b");
+        let _waits_b = fixture.submit("b");
         outcome.send(None).unwrap();
-        scene.commits_next(FENCE, &[]).await;
-        scene.commits_next(2, &["b"]).await;
+        fixture.commit_next_batch(FENCE_SEQUENCE, &[]).await;
+        fixture.commit_next_batch(2, &["b"]).await;
     });
 }
 
 /// The reason for which the member stops when its batch is superseded.
-async fn superseded(removed: bool) -> Ending {
-    let mut scene = Scene::fenced().await;
-    let _waits_a = scene.submit("a");
-    let (_, outcome) = scene.next().await;
+async fn fatal_error_when_superseded(removed: bool) -> FatalError {
+    let mut fixture = Fixture::fenced().await;
+    let _waits_a = fixture.submit("a");
+    let (_, outcome) = fixture.next().await;
     outcome.send(Some(BatchResult::Superseded)).unwrap();
     settle().await;
-    let refused = scene.batcher.submit(create("b"), None);
+    let refused = fixture.batcher.submit(create_topic("b"), None);
     assert!(matches!(refused, Err(Error::Stopping)));
     // Applied here slightly later than at the leader.
     let removal = Proposal {
@@ -370,10 +380,10 @@ async fn superseded(removed: bool) -> Ending {
         leader_events: vec![Event::RemoveMember { member: 1 }],
     };
     if removed {
-        scene.state.write(|db| db.apply(&removal)).unwrap();
+        fixture.state.write(|db| db.apply(&removal)).unwrap();
     }
-    let mut ending = scene.failure.subscribe();
-    ending
+    let mut fatal_error = fixture.fatal_sender.subscribe();
+    fatal_error
         .wait_for(Option::is_some)
         .await
         .unwrap()
@@ -384,7 +394,13 @@ async fn superseded(removed: bool) -> Ending {
 #[test]
 fn a_member_stops_when_it_is_superseded_or_removed() {
     run(async {
-        assert!(matches!(superseded(false).await, Ending::Member(_)));
-        assert!(matches!(superseded(true).await, Ending::Removed(_)));
+        assert!(matches!(
+            fatal_error_when_superseded(false).await,
+            FatalError::Membership(_)
+        ));
+        assert!(matches!(
+            fatal_error_when_superseded(true).await,
+            FatalError::Removed(_)
+        ));
     });
 }

@@ -4,16 +4,16 @@ use raftlookupd_storage::disk::fs::FileSystemSpace;
 use raftlookupd_storage::event::Event;
 
 /// The default limit is this many bytes, or one part in [`DEFAULT_MIN_FREE_DIVISOR`] of the disk if that is less.
-const DEFAULT: u64 = 64 << 20;
+const DEFAULT_MIN_FREE_BYTES: u64 = 64 << 20;
 
-const SHARE: u64 = 20;
+const DEFAULT_MIN_FREE_DIVISOR: u64 = 20;
 
 /// Hysteresis: the member leaves a level only when the free space exceeds the limit by one part in this many, or when
 /// its memory use is that much below the limit.
-const MARGIN: u64 = 8;
+const HYSTERESIS_DIVISOR: u64 = 8;
 
 /// One part in this many of the limit is never used.
-const RESERVE: u64 = 4;
+const RESERVE_DIVISOR: u64 = 4;
 
 /// The amount of free space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,20 +26,25 @@ pub(crate) enum SpaceLevel {
 }
 
 /// Whether a process uses too much memory. `before` is the previous result, for hysteresis.
-pub(super) fn exceeds(used: u64, most: u64, before: bool) -> bool {
-    used > if before { most - most / MARGIN } else { most }
+pub(super) fn exceeds_memory_limit(used: u64, max_bytes: u64, before: bool) -> bool {
+    used > if before {
+        max_bytes - max_bytes / HYSTERESIS_DIVISOR
+    } else {
+        max_bytes
+    }
 }
 
-pub(super) fn limit(configured: Option<u64>, space: FileSystemSpace) -> u64 {
-    configured.unwrap_or_else(|| DEFAULT.min(space.total_bytes / SHARE))
+pub(super) fn effective_min_free(configured: Option<u64>, space: FileSystemSpace) -> u64 {
+    configured
+        .unwrap_or_else(|| DEFAULT_MIN_FREE_BYTES.min(space.total_bytes / DEFAULT_MIN_FREE_DIVISOR))
 }
 
-pub(super) fn next(before: SpaceLevel, free: u64, limit: u64) -> SpaceLevel {
+pub(super) fn next_level(before: SpaceLevel, free: u64, limit: u64) -> SpaceLevel {
     let margin = |level: u64| match before {
         SpaceLevel::Enough => level,
-        _ => level.saturating_add(level / MARGIN),
+        _ => level.saturating_add(level / HYSTERESIS_DIVISOR),
     };
-    if free < limit / RESERVE {
+    if free < limit / RESERVE_DIVISOR {
         SpaceLevel::Exhausted
     } else if free < margin(limit) {
         SpaceLevel::Low
@@ -90,10 +95,10 @@ mod tests {
             (0, SpaceLevel::Exhausted),
             (5000, SpaceLevel::Enough),
         ] {
-            level = next(level, free, 800);
+            level = next_level(level, free, 800);
             assert_eq!(level, expected, "{free} bytes");
         }
-        assert_eq!(next(SpaceLevel::Enough, 0, 0), SpaceLevel::Enough);
+        assert_eq!(next_level(SpaceLevel::Enough, 0, 0), SpaceLevel::Enough);
     }
 
     #[test]
@@ -106,7 +111,7 @@ mod tests {
             (700, false),
             (750, false),
         ] {
-            full = exceeds(used, 800, full);
+            full = exceeds_memory_limit(used, 800, full);
             assert_eq!(full, expected, "{used} bytes");
         }
     }
@@ -117,8 +122,11 @@ mod tests {
             free_bytes: 0,
             total_bytes: total,
         };
-        assert_eq!(limit(None, space(1 << 40)), DEFAULT);
-        assert_eq!(limit(None, space(40 << 20)), 2 << 20);
-        assert_eq!(limit(Some(7), space(1 << 40)), 7);
+        assert_eq!(
+            effective_min_free(None, space(1 << 40)),
+            DEFAULT_MIN_FREE_BYTES
+        );
+        assert_eq!(effective_min_free(None, space(40 << 20)), 2 << 20);
+        assert_eq!(effective_min_free(Some(7), space(1 << 40)), 7);
     }
 }

@@ -14,8 +14,8 @@ mod forks;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Acquaintances, Stored};
-use crate::peer::identity::lineage::{Lineage, Promises};
+use super::{KnownPeers, StoredPeers};
+use crate::peer::identity::lineage::{AckWatermark, BootHistory};
 use crate::types::{LeaderId, LogId};
 
 const SEEDS: u64 = 3_000;
@@ -24,12 +24,12 @@ const NODES: usize = 3;
 
 /// The rule that is switched off, to show that the model detects its absence.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Rules {
-    All,
+enum Flaw {
+    None,
     /// No member dials back.
-    NoAddress,
+    NoDialBack,
     /// No member checks for rollbacks.
-    NoMemory,
+    NoRollbackCheck,
     /// A member that has relearned its history votes for any candidate.
     AnyCandidate,
     /// A member that has relearned its history may vote in an earlier term.
@@ -37,9 +37,9 @@ enum Rules {
 }
 
 /// A small reproducible generator.
-struct Random(u64);
+struct TestRng(u64);
 
-impl Random {
+impl TestRng {
     fn below(&mut self, end: usize) -> usize {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -50,30 +50,30 @@ impl Random {
 
 #[derive(Clone, Default)]
 struct Disk {
-    lineage: Lineage,
+    boot_history: BootHistory,
     term: u64,
     /// (term, value)
     log: Vec<(u64, u64)>,
-    stored: Stored,
+    stored_peers: StoredPeers,
 }
 
 impl Disk {
-    fn promises(&self) -> Promises {
-        promises(self.term, self.log.len() as u64)
+    fn watermark(&self) -> AckWatermark {
+        watermark_at(self.term, self.log.len() as u64)
     }
 
-    fn last(&self) -> Option<LogId> {
+    fn last_log_id(&self) -> Option<LogId> {
         let (term, _) = self.log.last()?;
         Some(LogId::new(LeaderId::new(*term, 0), self.log.len() as u64))
     }
 }
 
 /// A watermark in a term. In this model, a term has only one leader.
-fn promises(term: u64, next: u64) -> Promises {
-    Promises {
+fn watermark_at(term: u64, next_index: u64) -> AckWatermark {
+    AckWatermark {
         term,
         candidate: 0,
-        next,
+        next_index,
     }
 }
 
@@ -82,19 +82,19 @@ struct Process {
     address: usize,
     alive: bool,
     /// Whether the process was found to be rolled back or a duplicate.
-    out: bool,
+    is_fenced: bool,
     disk: Disk,
-    peers: Acquaintances,
-    leads: Option<u64>,
+    peers: KnownPeers,
+    leader_term: Option<u64>,
 }
 
 struct World {
-    rules: Rules,
-    random: Random,
-    next: u64,
+    flaw: Flaw,
+    random: TestRng,
+    last_value: u64,
     processes: Vec<Process>,
     /// The process that is reached at each address. The recorded address of a node is its number.
-    at: BTreeMap<usize, usize>,
+    process_at: BTreeMap<usize, usize>,
     connections: BTreeSet<(usize, usize)>,
     cut_off: Option<usize>,
     /// The node that is restored from copies.
@@ -104,24 +104,24 @@ struct World {
     acknowledged: Vec<u64>,
     leaders: BTreeMap<u64, usize>,
     /// What each node has acknowledged to processes that accepted it.
-    promised: Vec<Promises>,
+    acknowledged_by: Vec<AckWatermark>,
 }
 
 impl World {
-    fn new(seed: u64, rules: Rules) -> World {
+    fn new(seed: u64, flaw: Flaw) -> World {
         let mut world = World {
-            rules,
-            random: Random(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1),
-            next: 1,
+            flaw,
+            random: TestRng(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1),
+            last_value: 1,
             processes: Vec::new(),
-            at: BTreeMap::new(),
+            process_at: BTreeMap::new(),
             connections: BTreeSet::new(),
             cut_off: None,
             restored: usize::try_from(seed).unwrap() % NODES,
             copies: Vec::new(),
             acknowledged: Vec::new(),
             leaders: BTreeMap::new(),
-            promised: vec![Promises::default(); NODES],
+            acknowledged_by: vec![AckWatermark::default(); NODES],
         };
         for node in 0..NODES {
             world.start(node, node, Disk::default());
@@ -129,41 +129,44 @@ impl World {
         world
     }
 
-    fn draw(&mut self) -> u64 {
-        self.next += 1;
-        self.next
+    fn next_value(&mut self) -> u64 {
+        self.last_value += 1;
+        self.last_value
     }
 
     /// Starts a process. Before it participates, it checks for a rollback with every member that it can reach.
     fn start(&mut self, node: usize, address: usize, mut disk: Disk) -> usize {
-        let found = disk.promises();
-        disk.lineage.begin(self.draw(), found);
+        let found = disk.watermark();
+        disk.boot_history.record_boot(self.next_value(), found);
         let process = Process {
             node,
             address,
             alive: true,
-            out: false,
-            peers: Acquaintances::from_stored(disk.stored.clone()),
+            is_fenced: false,
+            peers: KnownPeers::from_stored(disk.stored_peers.clone()),
             disk,
-            leads: None,
+            leader_term: None,
         };
         self.processes.push(process);
         let new = self.processes.len() - 1;
-        self.at.insert(address, new);
-        if self.reached(new, node).is_some_and(|target| target != new) {
-            self.processes[new].out = self.rules != Rules::NoAddress;
+        self.process_at.insert(address, new);
+        if self
+            .process_reached(new, node)
+            .is_some_and(|target| target != new)
+        {
+            self.processes[new].is_fenced = self.flaw != Flaw::NoDialBack;
         }
-        self.judge(new);
+        self.check_for_rollback(new);
         new
     }
 
     /// Fences a process if any reachable member has a record that the process does not cover.
-    fn judge(&mut self, process: usize) {
+    fn check_for_rollback(&mut self, process: usize) {
         for other in self.others(process) {
-            if let Some(target) = self.reached(process, other)
-                && !self.remembers(target, process)
+            if let Some(target) = self.process_reached(process, other)
+                && !self.covers_peer_record(target, process)
             {
-                self.processes[process].out = true;
+                self.processes[process].is_fenced = true;
             }
         }
     }
@@ -173,75 +176,81 @@ impl World {
         self.connections
             .retain(|(from, to)| *from != process && *to != process);
         let address = self.processes[process].address;
-        if self.at.get(&address) == Some(&process) {
-            self.at.remove(&address);
+        if self.process_at.get(&address) == Some(&process) {
+            self.process_at.remove(&address);
         }
     }
 
-    fn linked(&self, one: usize, other: usize) -> bool {
+    fn can_communicate(&self, index: usize, other: usize) -> bool {
         let cut = |process: usize| Some(self.processes[process].node) == self.cut_off;
-        one == other || !(cut(one) || cut(other))
+        index == other || !(cut(index) || cut(other))
     }
 
     /// The process that this one reaches at a node's address.
-    fn reached(&self, from: usize, node: usize) -> Option<usize> {
-        let target = *self.at.get(&node)?;
-        (self.processes[target].alive && self.linked(from, target)).then_some(target)
+    fn process_reached(&self, from: usize, node: usize) -> Option<usize> {
+        let target = *self.process_at.get(&node)?;
+        (self.processes[target].alive && self.can_communicate(from, target)).then_some(target)
     }
 
     /// Whether a process covers a peer's record of it.
-    fn remembers(&self, peer: usize, subject: usize) -> bool {
+    fn covers_peer_record(&self, peer: usize, subject: usize) -> bool {
         let (peer, subject) = (&self.processes[peer], &self.processes[subject]);
-        let known = peer.peers.known(subject.node as u64, 0);
-        self.rules == Rules::NoMemory
-            || known.is_none_or(|known| subject.disk.lineage.remembers(&known))
+        let record = peer.peers.peer_record(subject.node as u64, 0);
+        self.flaw == Flaw::NoRollbackCheck
+            || record.is_none_or(|record| subject.disk.boot_history.covers(&record))
     }
 
-    fn id(&self, process: usize) -> u64 {
-        self.processes[process].disk.lineage.current().unwrap()
+    fn boot_id(&self, process: usize) -> u64 {
+        self.processes[process]
+            .disk
+            .boot_history
+            .current_boot_id()
+            .unwrap()
     }
 
-    fn speaks(&self, to: usize, from: usize) -> bool {
+    fn is_verified(&self, to: usize, from: usize) -> bool {
         let node = self.processes[from].node as u64;
-        self.processes[to].peers.speaks(node, self.id(from))
+        self.processes[to]
+            .peers
+            .is_verified(node, self.boot_id(from))
     }
 
     /// Durably records a process as the verified process of its node.
-    fn note(&mut self, at: usize, of: usize) {
-        let (node, start) = (self.processes[of].node, self.id(of));
+    fn record_verified(&mut self, at: usize, of: usize) {
+        let (node, boot_id) = (self.processes[of].node, self.boot_id(of));
         let peers = &mut self.processes[at].peers;
-        peers.note(node as u64, start, "", "");
-        peers.reached(node as u64, start);
+        peers.record_process(node as u64, boot_id, "", "");
+        peers.mark_verified(node as u64, boot_id);
     }
 
     /// Dials a node. Both sides check the other.
     fn dial(&mut self, from: usize, node: usize) -> Option<usize> {
-        let target = self.reached(from, node)?;
-        if !self.remembers(from, target) {
-            self.processes[target].out = true;
+        let target = self.process_reached(from, node)?;
+        if !self.covers_peer_record(from, target) {
+            self.processes[target].is_fenced = true;
             return None;
         }
-        if !self.speaks(target, from) {
-            let back = self.reached(target, self.processes[from].node);
-            let is_there = back == Some(from) || self.rules == Rules::NoAddress;
-            if !is_there || !self.remembers(target, from) {
+        if !self.is_verified(target, from) {
+            let back = self.process_reached(target, self.processes[from].node);
+            let is_there = back == Some(from) || self.flaw == Flaw::NoDialBack;
+            if !is_there || !self.covers_peer_record(target, from) {
                 return None;
             }
-            self.note(target, from);
+            self.record_verified(target, from);
         }
-        self.note(from, target);
+        self.record_verified(from, target);
         self.connections.insert((from, target));
         Some(target)
     }
 
     /// The process that receives a node's messages: over the existing connection, or a new one.
-    fn connected(&mut self, from: usize, node: usize) -> Option<usize> {
+    fn connection_to(&mut self, from: usize, node: usize) -> Option<usize> {
         let usable = |to: usize| {
             self.processes[to].node == node
                 && self.processes[to].alive
-                && self.linked(from, to)
-                && self.speaks(from, to)
-                && self.speaks(to, from)
+                && self.can_communicate(from, to)
+                && self.is_verified(from, to)
+                && self.is_verified(to, from)
         };
         let mut open = self
             .connections
@@ -251,20 +260,22 @@ impl World {
             Some((_, to)) => Some(*to),
             None => self.dial(from, node),
         }
-        .filter(|to| !self.processes[*to].out)
+        .filter(|to| !self.processes[*to].is_fenced)
     }
 
     /// Records that one process has accepted an acknowledgement of another.
-    fn accept(&mut self, by: usize, of: usize, promised: Promises) {
+    fn record_ack(&mut self, by: usize, of: usize, watermark: AckWatermark) {
         let node = self.processes[of].node;
-        let had = self.processes[of].disk.promises();
+        let had = self.processes[of].disk.watermark();
         assert!(
-            had >= self.promised[node],
+            had >= self.acknowledged_by[node],
             "node {node} has forgotten {:?}, it has {had:?}",
-            self.promised[node]
+            self.acknowledged_by[node]
         );
-        self.promised[node] = self.promised[node].max(promised);
-        self.processes[by].peers.promised(node as u64, promised);
+        self.acknowledged_by[node] = self.acknowledged_by[node].max(watermark);
+        self.processes[by]
+            .peers
+            .raise_watermark(node as u64, watermark);
     }
 
     fn others(&self, process: usize) -> Vec<usize> {
@@ -275,37 +286,37 @@ impl World {
     fn campaign(&mut self, candidate: usize) {
         let process = &mut self.processes[candidate];
         process.disk.term += 1;
-        process.leads = None;
-        let (term, last) = (process.disk.term, process.disk.last());
-        if !process.disk.lineage.may_elect(last) && self.rules != Rules::AnyCandidate {
+        process.leader_term = None;
+        let (term, last) = (process.disk.term, process.disk.last_log_id());
+        if !process.disk.boot_history.may_vote_for(last) && self.flaw != Flaw::AnyCandidate {
             return;
         }
         let mut votes = 1;
         for node in self.others(candidate) {
-            let Some(voter) = self.connected(candidate, node) else {
+            let Some(voter) = self.connection_to(candidate, node) else {
                 continue;
             };
             // The candidate has voted for itself.
-            self.accept(voter, candidate, promises(term, 0));
-            let any = self.rules == Rules::AnyCandidate;
+            self.record_ack(voter, candidate, watermark_at(term, 0));
+            let any = self.flaw == Flaw::AnyCandidate;
             let disk = &mut self.processes[voter].disk;
-            if disk.term >= term || !(any || disk.lineage.may_elect(last)) {
+            if disk.term >= term || !(any || disk.boot_history.may_vote_for(last)) {
                 continue;
             }
             disk.term = term;
-            let granted = disk.last() <= last;
-            self.processes[voter].leads = None;
+            let granted = disk.last_log_id() <= last;
+            self.processes[voter].leader_term = None;
             if granted {
                 votes += 1;
-                self.accept(candidate, voter, promises(term, 0));
+                self.record_ack(candidate, voter, watermark_at(term, 0));
             }
         }
         if votes * 2 > NODES {
-            self.lead(candidate, term);
+            self.become_leader(candidate, term);
         }
     }
 
-    fn lead(&mut self, leader: usize, term: u64) {
+    fn become_leader(&mut self, leader: usize, term: u64) {
         let before = self.leaders.insert(term, leader);
         assert!(before.is_none(), "term {term} has two leaders");
         let log = &self.processes[leader].disk.log;
@@ -313,27 +324,27 @@ impl World {
             let is_logged = log.iter().any(|(_, logged)| logged == value);
             assert!(is_logged, "write {value} is lost in term {term}");
         }
-        self.processes[leader].leads = Some(term);
+        self.processes[leader].leader_term = Some(term);
         self.write(leader, term);
     }
 
     fn write(&mut self, leader: usize, term: u64) {
-        let value = self.draw();
+        let value = self.next_value();
         self.processes[leader].disk.log.push((term, value));
         let log = self.processes[leader].disk.log.clone();
-        let next = log.len() as u64;
+        let last_value = log.len() as u64;
         let mut followers = Vec::new();
         for node in self.others(leader) {
             // Some messages are late.
             if self.random.below(4) == 0 {
                 continue;
             }
-            let Some(follower) = self.connected(leader, node) else {
+            let Some(follower) = self.connection_to(leader, node) else {
                 continue;
             };
             let disk = &mut self.processes[follower].disk;
             if disk.term > term {
-                self.processes[leader].leads = None;
+                self.processes[leader].leader_term = None;
                 return;
             }
             disk.term = term;
@@ -344,8 +355,8 @@ impl World {
             if !disk.log.starts_with(&log) {
                 disk.log.clone_from(&log);
             }
-            self.processes[follower].leads = None;
-            self.accept(leader, follower, promises(term, next));
+            self.processes[follower].leader_term = None;
+            self.record_ack(leader, follower, watermark_at(term, last_value));
             followers.push(follower);
         }
         let committed = (followers.len() + 1) * 2 > NODES;
@@ -353,9 +364,9 @@ impl World {
             self.acknowledged.push(value);
         }
         // The next heartbeat announces the commit, which is durable at the leader.
-        let next = if committed { next } else { 0 };
+        let last_value = if committed { last_value } else { 0 };
         for follower in followers {
-            self.accept(follower, leader, promises(term, next));
+            self.record_ack(follower, leader, watermark_at(term, last_value));
         }
     }
 
@@ -370,33 +381,33 @@ impl World {
 
     /// The process at a node's recorded address, as opposed to a clone.
     fn member(&self, node: usize) -> Option<usize> {
-        let target = self.at.get(&node).copied();
+        let target = self.process_at.get(&node).copied();
         target.filter(|target| self.processes[*target].alive)
     }
 
     fn step(&mut self) {
         let all: Vec<usize> = (0..NODES).flat_map(|node| self.alive(node)).collect();
-        let one = all[self.random.below(all.len())];
-        let node = self.processes[one].node;
+        let index = all[self.random.below(all.len())];
+        let node = self.processes[index].node;
         let serves = |node| {
             self.member(node)
-                .is_some_and(|target| !self.processes[target].out)
+                .is_some_and(|target| !self.processes[target].is_fenced)
         };
-        let whole = self.cut_off.is_none() && (0..NODES).all(serves);
+        let is_healthy = self.cut_off.is_none() && (0..NODES).all(serves);
         match self.random.below(21) {
             0..=9 => {
-                if let Some(term) = self.processes[one].leads {
-                    self.write(one, term);
+                if let Some(term) = self.processes[index].leader_term {
+                    self.write(index, term);
                 }
             }
-            10 | 11 if !self.processes[one].out => self.campaign(one),
-            12 if whole => self.restart(node, false),
-            13 if whole => self.restart(self.restored, true),
-            14 if self.processes.len() < 12 => self.clone_of(one),
-            15 if whole => self.cut_off = Some(node),
+            10 | 11 if !self.processes[index].is_fenced => self.campaign(index),
+            12 if is_healthy => self.restart(node, false),
+            13 if is_healthy => self.restart(self.restored, true),
+            14 if self.processes.len() < 12 => self.start_clone(index),
+            15 if is_healthy => self.cut_off = Some(node),
             16 => self.cut_off = None,
-            17 | 18 => self.copy(one),
-            19 if whole => self.restore_several(),
+            17 | 18 => self.take_copy(index),
+            19 if is_healthy => self.restore_several(),
             _ => {}
         }
         // Real members retry this continuously.
@@ -418,7 +429,7 @@ impl World {
                 .filter(|(of, _)| *of == node)
                 .map(|(_, disk)| disk.clone())
                 .collect();
-            let now = self.member(node).map(|member| self.stored(member));
+            let now = self.member(node).map(|member| self.disk_image(member));
             let restored = restored.contains(&node) && !copies.is_empty();
             disks.push(match (restored, now) {
                 (false, Some(now)) => now,
@@ -436,13 +447,16 @@ impl World {
         });
         self.leaders.clear();
         self.copies.clear();
-        self.promised = disks.iter().map(|disk| promises(disk.term, 0)).collect();
+        self.acknowledged_by = disks
+            .iter()
+            .map(|disk| watermark_at(disk.term, 0))
+            .collect();
         for (node, disk) in disks.into_iter().enumerate() {
             self.start(node, node, disk);
         }
         for node in 0..NODES {
             let member = self.member(node).unwrap();
-            self.judge(member);
+            self.check_for_rollback(member);
         }
         for _ in 0..NODES {
             for node in 0..NODES {
@@ -450,7 +464,7 @@ impl World {
                 self.relearn(member);
             }
         }
-        let out = (0..NODES).filter(|node| self.processes[self.member(*node).unwrap()].out);
+        let out = (0..NODES).filter(|node| self.processes[self.member(*node).unwrap()].is_fenced);
         assert_eq!(out.count(), 0, "a member is excluded");
     }
 
@@ -459,34 +473,35 @@ impl World {
         let others: Vec<usize> = self
             .others(process)
             .into_iter()
-            .filter_map(|node| self.reached(process, node))
+            .filter_map(|node| self.process_reached(process, node))
             .collect();
         let led = others.iter().any(|other| {
             let other = &self.processes[*other];
-            other.leads.is_some() && !other.out
+            other.leader_term.is_some() && !other.is_fenced
         });
-        if !self.processes[process].out || others.len() + 1 < NODES || led {
+        if !self.processes[process].is_fenced || others.len() + 1 < NODES || led {
             return;
         }
         let node = self.processes[process].node;
         let disks = others.iter().map(|other| &self.processes[*other].disk);
         let (term, newest) = (
             disks.clone().map(|disk| disk.term).max().unwrap(),
-            disks.map(Disk::last).max().unwrap(),
+            disks.map(Disk::last_log_id).max().unwrap(),
         );
-        let known: Vec<u64> = others
+        let record: Vec<u64> = others
             .iter()
             .filter_map(|other| {
-                let known = self.processes[*other].peers.known(node as u64, 0);
-                known.map(|known| known.start)
+                let record = self.processes[*other].peers.peer_record(node as u64, 0);
+                record.map(|record| record.boot_id)
             })
             .collect();
-        let mut disk = self.stored(process);
-        if self.rules != Rules::AnyTerm {
+        let mut disk = self.disk_image(process);
+        if self.flaw != Flaw::AnyTerm {
             disk.term = disk.term.max(term) + 1;
         }
-        let vote = promises(disk.term, 0);
-        disk.lineage.relearn(known, vote, newest.max(disk.last()));
+        let vote = watermark_at(disk.term, 0);
+        disk.boot_history
+            .relearn(record, vote, newest.max(disk.last_log_id()));
         self.stop(process);
         self.start(node, node, disk);
     }
@@ -507,40 +522,40 @@ impl World {
         let disk = if restored {
             copies[self.random.below(copies.len())].clone()
         } else {
-            self.stored(member)
+            self.disk_image(member)
         };
         self.stop(member);
         self.start(node, node, disk);
     }
 
     /// Starts a clone at an address of its own. A clone that is fenced stops.
-    fn clone_of(&mut self, one: usize) {
-        let (node, disk) = (self.processes[one].node, self.stored(one));
+    fn start_clone(&mut self, index: usize) {
+        let (node, disk) = (self.processes[index].node, self.disk_image(index));
         let address = NODES + self.processes.len();
         let clone = self.start(node, address, disk);
-        if self.processes[clone].out {
+        if self.processes[clone].is_fenced {
             self.stop(clone);
         }
     }
 
     /// The state that a process leaves on disk.
-    fn stored(&self, one: usize) -> Disk {
-        let process = &self.processes[one];
+    fn disk_image(&self, index: usize) -> Disk {
+        let process = &self.processes[index];
         Disk {
-            stored: process.peers.to_stored(),
+            stored_peers: process.peers.to_stored(),
             ..process.disk.clone()
         }
     }
 
-    fn copy(&mut self, one: usize) {
-        let node = self.processes[one].node;
-        self.copies.push((node, self.stored(one)));
+    fn take_copy(&mut self, index: usize) {
+        let node = self.processes[index].node;
+        self.copies.push((node, self.disk_image(index)));
     }
 }
 
 /// The number of acknowledged writes. Panics if a rule is violated.
-fn run(seed: u64, rules: Rules) -> usize {
-    let mut world = World::new(seed, rules);
+fn run(seed: u64, flaw: Flaw) -> usize {
+    let mut world = World::new(seed, flaw);
     for _ in 0..STEPS {
         world.step();
     }
@@ -548,15 +563,15 @@ fn run(seed: u64, rules: Rules) -> usize {
 }
 
 /// The number of seeds that fail.
-fn wrong(rules: Rules, most: usize) -> usize {
+fn count_failing_seeds(flaw: Flaw, limit: usize) -> usize {
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| {}));
     let failed = (1..=1000)
         .filter(|seed| {
             let seed = *seed;
-            std::panic::catch_unwind(move || run(seed, rules)).is_err()
+            std::panic::catch_unwind(move || run(seed, flaw)).is_err()
         })
-        .take(most)
+        .take(limit)
         .count();
     std::panic::set_hook(hook);
     failed
@@ -566,7 +581,7 @@ fn wrong(rules: Rules, most: usize) -> usize {
 fn no_acknowledged_write_is_lost() {
     let acknowledged: usize = (1..=SEEDS)
         .map(|seed| {
-            std::panic::catch_unwind(move || run(seed, Rules::All))
+            std::panic::catch_unwind(move || run(seed, Flaw::None))
                 .unwrap_or_else(|_| panic!("seed {seed}"))
         })
         .sum();
@@ -575,12 +590,12 @@ fn no_acknowledged_write_is_lost() {
 
 #[test]
 fn without_any_of_the_rules_writes_are_lost() {
-    for rules in [
-        Rules::NoAddress,
-        Rules::NoMemory,
-        Rules::AnyCandidate,
-        Rules::AnyTerm,
+    for flaw in [
+        Flaw::NoDialBack,
+        Flaw::NoRollbackCheck,
+        Flaw::AnyCandidate,
+        Flaw::AnyTerm,
     ] {
-        assert_eq!(wrong(rules, 6), 6);
+        assert_eq!(count_failing_seeds(flaw, 6), 6);
     }
 }

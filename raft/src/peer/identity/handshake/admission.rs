@@ -9,18 +9,18 @@ use raftlookupd_storage::feature_level::CURRENT_LEVEL;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::watch;
 
-use super::{ConnectionRefusal, Introduction, LONGEST_NAME, Party, Place};
+use super::{ClusterNodeId, ConnectionRefusal, HandshakeRequest, MAX_NAME_BYTES, PeerIdentity};
 use crate::error::{Error, Result};
-use crate::peer::identity::lineage::{Known, Lineage};
+use crate::peer::identity::lineage::{BootHistory, PeerRecord};
 use crate::types::{LeaderId, LogId};
 
 /// The reason why this process is fenced, and must not act for its member.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum SpeakerBan {
+pub(crate) enum FenceReason {
     /// Its data path was rolled back: it does not cover a peer's record of it.
-    Forgotten {
+    RolledBack {
         /// The name of that peer.
-        by: String,
+        reported_by: String,
     },
     /// Its history has forked from a peer's, and the cluster continues with the peer's.
     Forked {
@@ -28,9 +28,9 @@ pub(crate) enum SpeakerBan {
         from: String,
     },
     /// Another process responds at the member's address.
-    Copy {
+    DuplicateNode {
         /// The name of the peer that reports it.
-        by: String,
+        reported_by: String,
         /// The address.
         address: String,
     },
@@ -38,15 +38,15 @@ pub(crate) enum SpeakerBan {
 
 /// The client of an accepted connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Sender {
+pub(crate) enum RemoteCaller {
     /// A member of our cluster.
     Member {
         /// Its Raft node id.
         id: MemberId,
         /// The boot id of its process.
-        start: u64,
+        boot_id: u64,
         /// Whether the client is in the local membership. If not, it has just joined or was removed.
-        known: bool,
+        is_known: bool,
     },
     /// Any other process. It may only send the requests that are open to non-members.
     Guest,
@@ -56,7 +56,7 @@ pub(crate) enum Sender {
 /// forked](BootHistory::has_forked).
 #[derive(Debug, Clone)]
 pub(crate) struct ForkedPeer {
-    pub(crate) party: Party,
+    pub(crate) identity: PeerIdentity,
     /// Where it was reached.
     pub(crate) address: String,
 }
@@ -65,47 +65,51 @@ pub(crate) struct ForkedPeer {
 type CurrentVote = dyn Fn() -> Option<LeaderId> + Send + Sync;
 
 /// The identity of this process, and whether it is fenced.
-pub(crate) struct Me {
+pub(crate) struct LocalIdentity {
     name: String,
     instance: u128,
-    lineage: Lineage,
+    boot_history: BootHistory,
     /// Raised when a snapshot replaces the registry.
     incarnation: AtomicU64,
-    place: OnceLock<Place>,
+    cluster_node_id: OnceLock<ClusterNodeId>,
     /// The addresses at which peers look for this member.
-    addresses: OnceLock<Vec<String>>,
-    verdict: watch::Sender<Option<SpeakerBan>>,
-    vote: OnceLock<Box<CurrentVote>>,
+    own_addresses: OnceLock<Vec<String>>,
+    fence_reason: watch::Sender<Option<FenceReason>>,
+    vote_source: OnceLock<Box<CurrentVote>>,
     /// By instance. Each attempt to dial such a peer adds it again.
     forked_peers: Mutex<BTreeMap<u128, ForkedPeer>>,
 }
 
-impl Me {
+impl LocalIdentity {
     /// A process that has just started on an empty data path.
     #[cfg(test)]
     pub(crate) fn new(name: &str, instance: u128) -> Result<Self> {
-        let mut lineage = Lineage::default();
-        lineage.begin(rand::random(), Default::default());
-        Me::remembering(name, instance, lineage)
+        let mut boot_history = BootHistory::default();
+        boot_history.record_boot(rand::random(), Default::default());
+        LocalIdentity::with_boot_history(name, instance, boot_history)
     }
 
     /// A process that has just started on a data path with this boot history.
-    pub(crate) fn remembering(name: &str, instance: u128, lineage: Lineage) -> Result<Self> {
-        if name.len() > LONGEST_NAME {
+    pub(crate) fn with_boot_history(
+        name: &str,
+        instance: u128,
+        boot_history: BootHistory,
+    ) -> Result<Self> {
+        if name.len() > MAX_NAME_BYTES {
             return Err(Error::Membership(format!(
-                "--name: the name has {} bytes, the limit is {LONGEST_NAME}",
+                "--name: the name has {} bytes, the limit is {MAX_NAME_BYTES}",
                 name.len()
             )));
         }
-        Ok(Me {
+        Ok(LocalIdentity {
             name: name.to_string(),
             instance,
-            lineage,
+            boot_history,
             incarnation: AtomicU64::new(0),
-            place: OnceLock::new(),
-            addresses: OnceLock::new(),
-            verdict: watch::Sender::new(None),
-            vote: OnceLock::new(),
+            cluster_node_id: OnceLock::new(),
+            own_addresses: OnceLock::new(),
+            fence_reason: watch::Sender::new(None),
+            vote_source: OnceLock::new(),
             forked_peers: Mutex::default(),
         })
     }
@@ -116,29 +120,34 @@ impl Me {
     }
 
     /// Whether the data path has everything that a peer has recorded of this member.
-    pub(crate) fn remembers(&self, known: &Known) -> bool {
-        let is_other_member = self.place().is_none_or(|place| place.id != known.id);
+    pub(crate) fn covers(&self, record: &PeerRecord) -> bool {
+        let is_other_member = self
+            .cluster_node_id()
+            .is_none_or(|place| place.id != record.id);
         is_other_member
-            || (self.lineage.remembers(known)
-                && known.incarnation <= self.incarnation.load(Ordering::Acquire))
+            || (self.boot_history.covers(record)
+                && record.incarnation <= self.incarnation.load(Ordering::Acquire))
     }
 
     /// Reads the member's vote with this function from now on. Only the first call has an effect.
-    pub(crate) fn track_vote(&self, vote: impl Fn() -> Option<LeaderId> + Send + Sync + 'static) {
-        let _ = self.vote.set(Box::new(vote));
+    pub(crate) fn set_vote_source(
+        &self,
+        vote: impl Fn() -> Option<LeaderId> + Send + Sync + 'static,
+    ) {
+        let _ = self.vote_source.set(Box::new(vote));
     }
 
     /// Whether the data path lacks something that a peer has recorded, and has continued without it: see
     /// [`BootHistory::has_forked`].
-    pub(crate) fn has_forked(&self, known: &Known) -> bool {
-        let vote = self.vote.get().and_then(|vote| vote());
-        !self.remembers(known) && self.lineage.has_forked(known, vote)
+    pub(crate) fn has_forked(&self, record: &PeerRecord) -> bool {
+        let vote = self.vote_source.get().and_then(|vote| vote());
+        !self.covers(record) && self.boot_history.has_forked(record, vote)
     }
 
     /// Records a peer from whose history this member's has forked.
     pub(crate) fn record_forked_peer(&self, peer: ForkedPeer) {
         let mut peers = self.forked_peers.lock();
-        peers.insert(peer.party.instance, peer);
+        peers.insert(peer.identity.instance, peer);
     }
 
     /// Returns the peers that were recorded since the last call.
@@ -148,110 +157,113 @@ impl Me {
     }
 
     /// Whether this member may vote for a candidate whose log ends at `last`: see [`BootHistory::may_vote_for`].
-    pub(crate) fn may_elect(&self, last: Option<LogId>) -> bool {
-        self.lineage.may_elect(last)
+    pub(crate) fn may_vote_for(&self, last: Option<LogId>) -> bool {
+        self.boot_history.may_vote_for(last)
     }
 
     /// Fences this process. The first reason is kept, except that a duplicate node takes precedence over the other
     /// reasons.
-    pub(crate) fn condemn(&self, verdict: SpeakerBan) {
-        self.verdict.send_if_modified(|known| {
-            let counts = match known {
+    pub(crate) fn fence(&self, fence_reason: FenceReason) {
+        self.fence_reason.send_if_modified(|current| {
+            let replaces = match current {
                 None => true,
-                Some(SpeakerBan::Forgotten { .. } | SpeakerBan::Forked { .. }) => {
-                    matches!(verdict, SpeakerBan::Copy { .. })
+                Some(FenceReason::RolledBack { .. } | FenceReason::Forked { .. }) => {
+                    matches!(fence_reason, FenceReason::DuplicateNode { .. })
                 }
-                Some(SpeakerBan::Copy { .. }) => false,
+                Some(FenceReason::DuplicateNode { .. }) => false,
             };
-            if counts {
-                *known = Some(verdict);
+            if replaces {
+                *current = Some(fence_reason);
             }
-            counts
+            replaces
         });
     }
 
     /// Subscribes to the reason why this process is fenced.
-    pub(crate) fn verdict(&self) -> watch::Receiver<Option<SpeakerBan>> {
-        self.verdict.subscribe()
+    pub(crate) fn fence_reason(&self) -> watch::Receiver<Option<FenceReason>> {
+        self.fence_reason.subscribe()
     }
 
     /// Sets the cluster and node id that handshakes report. Only the first call has an effect.
-    pub(crate) fn take_place(&self, place: Place) {
-        let _ = self.place.set(place);
+    pub(crate) fn set_cluster_node_id(&self, place: ClusterNodeId) {
+        let _ = self.cluster_node_id.set(place);
     }
 
     /// Records the addresses at which peers look for this member. Only the first call has an effect.
-    pub(crate) fn belongs_at(&self, addresses: Vec<String>) {
-        let _ = self.addresses.set(addresses);
+    pub(crate) fn set_addresses(&self, addresses: Vec<String>) {
+        let _ = self.own_addresses.set(addresses);
     }
 
     /// Whether a peer's response may fence this process. A duplicate of this member that runs at another member's
     /// address rejects this process too, but in that case the duplicate is the one at fault.
-    pub(crate) fn is_judged_by(&self, peer: &Party, address: &str) -> bool {
-        let own = self.addresses.get();
-        !self.is_twin(peer) || own.is_some_and(|own| own.iter().any(|own| own == address))
+    pub(crate) fn can_be_fenced_by(&self, peer: &PeerIdentity, address: &str) -> bool {
+        let own = self.own_addresses.get();
+        !self.is_duplicate(peer) || own.is_some_and(|own| own.iter().any(|own| own == address))
     }
 
     /// This member's cluster and node id, if it has joined a cluster.
-    pub(crate) fn place(&self) -> Option<Place> {
-        self.place.get().copied()
+    pub(crate) fn cluster_node_id(&self) -> Option<ClusterNodeId> {
+        self.cluster_node_id.get().copied()
     }
 
     /// Decides whether to accept a connection, and identifies its caller. `known` returns the instance that the cluster
     /// has recorded for a member.
     pub(crate) fn admit(
         &self,
-        introduction: &Introduction,
+        handshake_request: &HandshakeRequest,
         known: impl FnOnce(MemberId) -> Option<u128>,
-    ) -> std::result::Result<Sender, ConnectionRefusal> {
-        let (ours, theirs) = (self.place(), introduction.from.place);
+    ) -> std::result::Result<RemoteCaller, ConnectionRefusal> {
+        let (ours, theirs) = (
+            self.cluster_node_id(),
+            handshake_request.from.cluster_node_id,
+        );
         let theirs = theirs.filter(|place| ours.is_some_and(|ours| ours.cluster == place.cluster));
         if theirs.is_some()
-            && let Some(known) = &introduction.known
-            && !self.remembers(known)
+            && let Some(known) = &handshake_request.peer_record
+            && !self.covers(known)
         {
-            return Err(ConnectionRefusal::ReceiverForgot);
+            return Err(ConnectionRefusal::ReceiverRolledBack);
         }
-        let Some(to) = introduction.to else {
-            return Ok(Sender::Guest);
+        let Some(to) = handshake_request.to else {
+            return Ok(RemoteCaller::Guest);
         };
         let ours = ours.ok_or(ConnectionRefusal::NoCluster)?;
         let id = theirs.ok_or(ConnectionRefusal::ForeignCluster)?.id;
         if to.id != ours.id {
-            return Err(ConnectionRefusal::OtherMember { id: ours.id });
+            return Err(ConnectionRefusal::WrongMember { id: ours.id });
         }
         if to.instance != self.instance {
-            return Err(ConnectionRefusal::OtherInstance);
+            return Err(ConnectionRefusal::WrongInstance);
         }
         match known(id) {
-            Some(instance) if instance != introduction.from.instance => {
+            Some(instance) if instance != handshake_request.from.instance => {
                 Err(ConnectionRefusal::UnknownInstance { id })
             }
-            known => Ok(Sender::Member {
+            known => Ok(RemoteCaller::Member {
                 id,
-                start: introduction.from.start,
-                known: known.is_some(),
+                boot_id: handshake_request.from.boot_id,
+                is_known: known.is_some(),
             }),
         }
     }
 
     /// Whether the other process runs on the same data path, or on a copy of it.
-    pub(crate) fn is_twin(&self, other: &Party) -> bool {
-        let me = self.party();
-        me.place.is_some()
-            && (other.place, other.instance) == (me.place, me.instance)
-            && other.start != me.start
+    pub(crate) fn is_duplicate(&self, other: &PeerIdentity) -> bool {
+        let me = self.identity();
+        me.cluster_node_id.is_some()
+            && (other.cluster_node_id, other.instance) == (me.cluster_node_id, me.instance)
+            && other.boot_id != me.boot_id
     }
 
     /// The identity that this process presents in handshakes.
-    pub(crate) fn party(&self) -> Party {
-        Party {
+    pub(crate) fn identity(&self) -> PeerIdentity {
+        PeerIdentity {
             name: self.name.clone(),
             instance: self.instance,
-            start: self.lineage.current().unwrap_or_default(),
-            place: self.place(),
-            software: env!("CARGO_PKG_VERSION").to_string(),
-            level: CURRENT_LEVEL,
+            boot_id: self.boot_history.current_boot_id().unwrap_or_default(),
+            cluster_node_id: self.cluster_node_id(),
+            software_version: env!("CARGO_PKG_VERSION").to_string(),
+            feature_level: CURRENT_LEVEL,
         }
     }
 }

@@ -7,17 +7,20 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::{ConnectionRefusal, FORMAT, LONGEST, OLDEST_FORMAT, PROOF, Place, UPGRADE_ADVICE};
-use crate::peer::identity::lineage::Known;
+use super::{
+    AUTH_MARKER, ClusterNodeId, ConnectionRefusal, MAX_HANDSHAKE_BYTES, MIN_PROTOCOL_VERSION,
+    PROTOCOL_VERSION, UPGRADE_ADVICE,
+};
+use crate::peer::identity::lineage::PeerRecord;
 
 /// The first bytes in both directions.
 const MAGIC: [u8; 4] = *b"RLKP";
 
 /// The version in which release 0.2.0 refuses a member that has no cluster secret. The refusal has no feature level.
-const SECRET_REFUSAL_FORMAT: u8 = 5;
+const SECRET_REFUSAL_VERSION: u8 = 5;
 
 /// Size of the magic number, the protocol version and the length.
-pub(super) const PRELUDE: usize = MAGIC.len() + 1 + 2;
+pub(super) const PRELUDE_BYTES: usize = MAGIC.len() + 1 + 2;
 
 /// The reason why a handshake failed.
 #[derive(Debug, thiserror::Error)]
@@ -27,45 +30,45 @@ pub(crate) enum HandshakeError {
     Io(#[from] io::Error),
     /// The other side does not speak this protocol.
     #[error("it does not speak raftlookupd's peer protocol, or only an early version of it")]
-    Foreign,
+    UnknownProtocol,
     /// The other side speaks TLS.
     #[error(
         "only one of the two members uses TLS: start all members with --peer-tls-cert, or none"
     )]
-    Tls,
+    TlsOnOneSide,
     /// The other side wants to authenticate with a cluster secret, and this process has none.
-    #[error("{}", ConnectionRefusal::OneSecret)]
-    Secret,
+    #[error("{}", ConnectionRefusal::SecretOnOneSide)]
+    SecretOnOneSide,
     /// The other side speaks another version of the protocol.
     #[error(
-        "it speaks version {0} of the peer protocol, but this member speaks version {FORMAT}. {UPGRADE_ADVICE}"
+        "it speaks version {0} of the peer protocol, but this member speaks version {PROTOCOL_VERSION}. {UPGRADE_ADVICE}"
     )]
-    OtherFormat(u8),
+    UnsupportedVersion(u8),
     /// The message is too long, or cannot be decoded.
     #[error("its handshake cannot be read: {0}")]
-    Garbled(String),
+    Malformed(String),
 }
 
 /// Sends a handshake request or response in this protocol version.
 pub(crate) async fn send(
     stream: &mut (impl AsyncWrite + Unpin),
-    format: u8,
+    version: u8,
     value: &impl Serialize,
 ) -> io::Result<()> {
     let body = encode("a handshake", value).map_err(io::Error::other)?;
-    send_bytes(stream, format, &body).await
+    send_bytes(stream, version, &body).await
 }
 
 /// Sends a message of the handshake.
 pub(crate) async fn send_bytes(
     stream: &mut (impl AsyncWrite + Unpin),
-    format: u8,
+    version: u8,
     body: &[u8],
 ) -> io::Result<()> {
     let length = u16::try_from(body.len()).map_err(io::Error::other)?;
-    let mut bytes = Vec::with_capacity(PRELUDE + body.len());
+    let mut bytes = Vec::with_capacity(PRELUDE_BYTES + body.len());
     bytes.extend_from_slice(&MAGIC);
-    bytes.push(format);
+    bytes.push(version);
     bytes.extend_from_slice(&length.to_be_bytes());
     bytes.extend_from_slice(body);
     stream.write_all(&bytes).await?;
@@ -73,29 +76,32 @@ pub(crate) async fn send_bytes(
 }
 
 /// The first byte of a TLS handshake record, and of a TLS alert.
-const TLS: [u8; 2] = [0x16, 0x15];
+const TLS_RECORD_TYPES: [u8; 2] = [0x16, 0x15];
 
 /// Receives the beginning of a message: its protocol version, and the length of its body.
 pub(crate) async fn receive_prelude(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> std::result::Result<(u8, usize), HandshakeError> {
-    let mut prelude = [0; PRELUDE];
+    let mut prelude = [0; PRELUDE_BYTES];
     stream.read_exact(&mut prelude).await?;
-    let [m0, m1, m2, m3, format, high, low] = prelude;
+    let [m0, m1, m2, m3, version, high, low] = prelude;
     if [m0, m1, m2, m3] != MAGIC {
-        let is_tls = TLS.contains(&m0) && m1 == 3;
+        let is_tls = TLS_RECORD_TYPES.contains(&m0) && m1 == 3;
         return Err(if is_tls {
-            HandshakeError::Tls
+            HandshakeError::TlsOnOneSide
         } else {
-            HandshakeError::Foreign
+            HandshakeError::UnknownProtocol
         });
     }
-    Ok((format, usize::from(u16::from_be_bytes([high, low]))))
+    Ok((version, usize::from(u16::from_be_bytes([high, low]))))
 }
 
 /// Reads the body of a message that will be refused. Closing a socket with unread bytes could discard the response.
-pub(crate) async fn skip(stream: &mut (impl AsyncRead + Unpin), length: usize) -> io::Result<()> {
-    let mut ignored = [0; LONGEST];
+pub(crate) async fn skip_body(
+    stream: &mut (impl AsyncRead + Unpin),
+    length: usize,
+) -> io::Result<()> {
+    let mut ignored = [0; MAX_HANDSHAKE_BYTES];
     match ignored.get_mut(..length) {
         Some(rest) => stream.read_exact(rest).await.map(drop),
         None => Ok(()),
@@ -106,35 +112,41 @@ pub(crate) async fn skip(stream: &mut (impl AsyncRead + Unpin), length: usize) -
 pub(crate) async fn receive<T: DeserializeOwned>(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> std::result::Result<(u8, T), HandshakeError> {
-    let (format, length) = receive_prelude(stream).await?;
-    if format == PROOF {
-        skip(stream, length).await?;
-        return Err(HandshakeError::Secret);
+    let (version, length) = receive_prelude(stream).await?;
+    if version == AUTH_MARKER {
+        skip_body(stream, length).await?;
+        return Err(HandshakeError::SecretOnOneSide);
     }
-    if format != SECRET_REFUSAL_FORMAT && !(OLDEST_FORMAT..=FORMAT).contains(&format) {
-        return Err(HandshakeError::OtherFormat(format));
+    if version != SECRET_REFUSAL_VERSION
+        && !(MIN_PROTOCOL_VERSION..=PROTOCOL_VERSION).contains(&version)
+    {
+        return Err(HandshakeError::UnsupportedVersion(version));
     }
-    let mut bytes = [0; LONGEST - PRELUDE];
+    let mut bytes = [0; MAX_HANDSHAKE_BYTES - PRELUDE_BYTES];
     let Some(body) = bytes.get_mut(..length) else {
-        return Err(HandshakeError::Garbled(format!("it has {length} bytes")));
+        return Err(HandshakeError::Malformed(format!("it has {length} bytes")));
     };
     stream.read_exact(body).await?;
-    if format == SECRET_REFUSAL_FORMAT {
+    if version == SECRET_REFUSAL_VERSION {
         // Builds from before the first release use this version for everything.
         return Err(if is_secret_refusal(body) {
-            HandshakeError::Secret
+            HandshakeError::SecretOnOneSide
         } else {
-            HandshakeError::OtherFormat(format)
+            HandshakeError::UnsupportedVersion(version)
         });
     }
-    let value =
-        decode("a handshake", body).map_err(|error| HandshakeError::Garbled(error.to_string()))?;
-    Ok((format, value))
+    let value = decode("a handshake", body)
+        .map_err(|error| HandshakeError::Malformed(error.to_string()))?;
+    Ok((version, value))
 }
 
 /// Whether these bytes are a handshake response of [`SECRET_REFUSAL_VERSION`] that demands a cluster secret.
 fn is_secret_refusal(body: &[u8]) -> bool {
-    type PartyWithoutLevel = (String, u128, u64, Option<Place>, String);
-    let welcome = decode::<(PartyWithoutLevel, _, Option<Known>)>("a handshake", body);
-    matches!(welcome, Ok((_, Some(ConnectionRefusal::OneSecret), _)))
+    type IdentityWithoutLevel = (String, u128, u64, Option<ClusterNodeId>, String);
+    let handshake_response =
+        decode::<(IdentityWithoutLevel, _, Option<PeerRecord>)>("a handshake", body);
+    matches!(
+        handshake_response,
+        Ok((_, Some(ConnectionRefusal::SecretOnOneSide), _))
+    )
 }

@@ -1,7 +1,7 @@
 //! Tests the read index of member 1, given its vote, log and view.
 
 use super::*;
-use crate::testing::{FakeMetrics, applied, registry};
+use crate::testing::{FakeMetrics, applied_point, empty_registry};
 use crate::types::Vote;
 
 const FIRST: LeaderId = LeaderId {
@@ -10,32 +10,32 @@ const FIRST: LeaderId = LeaderId {
 };
 
 /// The state that member 1 bases a read index on.
-struct Facts {
+struct SourceInputs {
     vote: Option<Vote>,
     /// The last applied entry, which belongs to the first leader.
     applied: u64,
     committed: u64,
 }
 
-impl Facts {
-    fn authority(&self) -> ReadAuthority {
-        let (state, progress) = registry();
+impl SourceInputs {
+    fn source(&self) -> ReadIndexSource {
+        let (state, progress) = empty_registry();
         if self.applied > 0 {
-            progress.send_replace(applied(self.applied));
+            progress.send_replace(applied_point(self.applied));
         }
-        let facts = LogFacts::default();
-        facts.set_vote(self.vote);
-        facts.committed(self.committed);
-        ReadAuthority {
+        let read_state = ReadState::default();
+        read_state.set_vote(self.vote);
+        read_state.raise_commit_index(self.committed);
+        ReadIndexSource {
             view: FakeMetrics::new(&[&[1, 2, 3]], Some(1)).view(),
-            facts: Arc::new(facts),
+            read_state: Arc::new(read_state),
             state,
         }
     }
 }
 
-fn leading() -> Facts {
-    Facts {
+fn leading() -> SourceInputs {
+    SourceInputs {
         vote: Some(Vote::new_committed(1, 1)),
         applied: 5,
         committed: 5,
@@ -44,18 +44,18 @@ fn leading() -> Facts {
 
 #[test]
 fn a_leader_provides_its_committed_index() {
-    assert_eq!(leading().authority().index(FIRST), Some(5));
-    let ahead = Facts {
+    assert_eq!(leading().source().read_index(FIRST), Some(5));
+    let ahead = SourceInputs {
         committed: 9,
         ..leading()
     };
     // A session may already have got its response because of an entry that is still being applied.
-    assert_eq!(ahead.authority().index(FIRST), Some(9));
-    let unknown = Facts {
+    assert_eq!(ahead.source().read_index(FIRST), Some(9));
+    let unknown = SourceInputs {
         committed: 0,
         ..leading()
     };
-    assert_eq!(unknown.authority().index(FIRST), Some(5));
+    assert_eq!(unknown.source().read_index(FIRST), Some(5));
 }
 
 #[test]
@@ -64,10 +64,10 @@ fn no_other_member_provides_an_index() {
         term: 2,
         node_id: 1,
     };
-    for (what, facts, leader) in [
+    for (what, read_state, leader) in [
         (
             "a vote that is being replaced",
-            Facts {
+            SourceInputs {
                 vote: None,
                 ..leading()
             },
@@ -75,7 +75,7 @@ fn no_other_member_provides_an_index() {
         ),
         (
             "a candidate",
-            Facts {
+            SourceInputs {
                 vote: Some(Vote::new(1, 1)),
                 ..leading()
             },
@@ -83,7 +83,7 @@ fn no_other_member_provides_an_index() {
         ),
         (
             "a vote for another member",
-            Facts {
+            SourceInputs {
                 vote: Some(Vote::new(2, 3)),
                 ..leading()
             },
@@ -91,7 +91,7 @@ fn no_other_member_provides_an_index() {
         ),
         (
             "a leader that has applied no entry of its own",
-            Facts {
+            SourceInputs {
                 vote: Some(Vote::new_committed(2, 1)),
                 ..leading()
             },
@@ -99,7 +99,7 @@ fn no_other_member_provides_an_index() {
         ),
         (
             "nothing is applied",
-            Facts {
+            SourceInputs {
                 applied: 0,
                 ..leading()
             },
@@ -107,16 +107,20 @@ fn no_other_member_provides_an_index() {
         ),
         ("it led in an earlier term", leading(), second),
     ] {
-        assert_eq!(facts.authority().index(leader), None, "{what}");
+        assert_eq!(read_state.source().read_index(leader), None, "{what}");
     }
 }
 
 #[test]
 fn a_member_follows_the_leader_it_last_voted_for() {
     let follows = |vote| {
-        let authority = Facts { vote, ..leading() }.authority();
-        let voted_for = authority.voted_for().map(|leader| leader.node_id);
-        (authority.follows(FIRST), voted_for, authority.leader())
+        let source = SourceInputs { vote, ..leading() }.source();
+        let voted_for = source.voted_for().map(|leader| leader.node_id);
+        (
+            source.has_voted_for(FIRST),
+            voted_for,
+            source.committed_leader(),
+        )
     };
     let established = Some(Vote::new_committed(1, 1));
     assert_eq!(follows(established), (true, Some(1), Some(FIRST)));
@@ -127,11 +131,11 @@ fn a_member_follows_the_leader_it_last_voted_for() {
 
 #[test]
 fn no_set_of_members_is_a_quorum_while_a_newer_membership_is_unknown() {
-    let authority = leading().authority();
+    let source = leading().source();
     let both = BTreeSet::from([1, 2]);
-    assert!(authority.is_quorum(&both) && !authority.is_quorum(&BTreeSet::from([2])));
-    authority.facts.appended_membership(7);
-    assert!(!authority.is_quorum(&both));
-    authority.facts.truncated(7);
-    assert!(authority.is_quorum(&both));
+    assert!(source.is_quorum(&both) && !source.is_quorum(&BTreeSet::from([2])));
+    source.read_state.record_membership_entry(7);
+    assert!(!source.is_quorum(&both));
+    source.read_state.record_truncation(7);
+    assert!(source.is_quorum(&both));
 }

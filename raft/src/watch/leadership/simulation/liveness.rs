@@ -6,19 +6,19 @@ use super::scenarios::check;
 use super::*;
 
 /// The time in which a healthy majority must begin to accept writes.
-pub(super) const LIMIT: Time = 10 * SECOND;
+pub(super) const RECOVERY_TIMEOUT: Time = 10 * SECOND;
 
 /// For how long it must then accept every write: longer than a leader takes to notice that it has no quorum.
-const STEADY: Time = 4 * SECOND;
+const STEADY_PERIOD: Time = 4 * SECOND;
 
-const HEALTHY: Disk = Disk::Takes(MS);
+const HEALTHY_DISK: Disk = Disk::Takes(MS);
 
 /// A part of a history.
 #[derive(Debug, Clone, Copy)]
 enum Step {
     Kill,
     Restart,
-    HandOver,
+    Transfer,
     Stall,
     SlowDisk,
     /// Some connections of a member are blocked for a while.
@@ -32,7 +32,7 @@ enum Step {
 const STEPS: [Step; 11] = [
     Step::Kill,
     Step::Restart,
-    Step::HandOver,
+    Step::Transfer,
     Step::Stall,
     Step::SlowDisk,
     Step::Block,
@@ -45,7 +45,7 @@ const STEPS: [Step; 11] = [
 
 impl World {
     /// A cluster that has had a leader for a few seconds, and that leader.
-    pub(super) fn settled(voters: usize, seed: u64) -> (World, usize) {
+    pub(super) fn with_stable_leader(voters: usize, seed: u64) -> (World, usize) {
         let mut world = World::with_spares(voters, 2, seed, 1.0, 0.3);
         world.run(4 * SECOND + seed * 37 % 1_000 * MS);
         let leader = world.leader().unwrap();
@@ -67,21 +67,24 @@ impl World {
     }
 
     /// Gives a member another disk for some time.
-    pub(super) fn suffer(&mut self, member: usize, disk: Disk, time: Time) {
+    pub(super) fn with_disk_for(&mut self, member: usize, disk: Disk, time: Time) {
         self.members[member].disk = disk;
         self.wait(time);
-        self.members[member].disk = HEALTHY;
+        self.members[member].disk = HEALTHY_DISK;
     }
 
     /// Describes the failure, unless one of these members begins to accept every write within the limit.
     pub(super) fn require_writes(&mut self, members: &[usize], limit: Time) -> Option<String> {
-        let begun = self.now;
+        let started_at = self.now;
         self.is_idle = false;
-        self.wait(limit + STEADY + PATIENCE);
+        self.wait(limit + STEADY_PERIOD + CLIENT_TIMEOUT);
         let is_steady = |(at, member): &(Time, usize)| {
-            let is_during = |failed: Time| (*at..at + STEADY).contains(&(failed - PATIENCE));
-            let fails = |(failed, its): &(Time, usize)| its == member && is_during(*failed);
-            (begun..=begun + limit).contains(at)
+            let is_during =
+                |failed: Time| (*at..at + STEADY_PERIOD).contains(&(failed - CLIENT_TIMEOUT));
+            let fails = |(failed, failed_member): &(Time, usize)| {
+                failed_member == member && is_during(*failed)
+            };
+            (started_at..=started_at + limit).contains(at)
                 && members.contains(member)
                 && !self.failed.iter().any(fails)
         };
@@ -116,16 +119,16 @@ impl World {
                 self.kill(member);
                 self.restart(member);
             }
-            (Step::HandOver, _) if member != leader && is_running(member) => {
+            (Step::Transfer, _) if member != leader && is_running(member) => {
                 // With more voters, the transferee waits for its election timeout, as after a step-down.
                 if voters.len() > 3 {
-                    self.give_up(leader);
+                    self.step_down(leader);
                 } else {
-                    self.hand_over(leader, member);
+                    self.transfer_leadership(leader, member);
                 }
             }
-            (Step::Stall, _) => self.suffer(member, Disk::Hangs, time),
-            (Step::SlowDisk, _) => self.suffer(member, Disk::Takes(time / 4), time),
+            (Step::Stall, _) => self.with_disk_for(member, Disk::Hangs, time),
+            (Step::SlowDisk, _) => self.with_disk_for(member, Disk::Takes(time / 4), time),
             (Step::Block, _) => {
                 self.block_at_random(member);
                 self.wait(time);
@@ -136,7 +139,7 @@ impl World {
                 self.remove(leader, member)
             }
             (Step::Idle, _) => self.is_idle = !self.is_idle,
-            (Step::HandOver | Step::Add | Step::Remove, _) => {}
+            (Step::Transfer | Step::Add | Step::Remove, _) => {}
         }
         // The next step may interrupt this one.
         let pause = self.choose(&[MS, 100 * MS, 2 * SECOND]);
@@ -170,7 +173,7 @@ impl World {
     }
 
     /// Heals these members, and breaks all others for good.
-    fn split(&mut self, majority: &[usize]) {
+    fn break_minority(&mut self, majority: &[usize]) {
         for member in 0..self.members.len() {
             if majority.contains(&member) {
                 if !self.members[member].is_up {
@@ -192,13 +195,13 @@ impl World {
 #[test]
 fn a_healthy_majority_accepts_writes_after_any_history() {
     check(0.0, |seed| {
-        let (mut world, _) = World::settled([3, 3, 4, 5][seed as usize % 4], seed);
+        let (mut world, _) = World::with_stable_leader([3, 3, 4, 5][seed as usize % 4], seed);
         let length = world.random.random_range(0..7);
         let steps: Vec<Step> = (0..length).map(|_| world.choose(&STEPS)).collect();
         steps.iter().for_each(|step| world.step(*step));
         let majority = world.choose_majority();
-        world.split(&majority);
-        let failure = world.require_writes(&majority, LIMIT)?;
+        world.break_minority(&majority);
+        let failure = world.require_writes(&majority, RECOVERY_TIMEOUT)?;
         Some(format!("{steps:?}: {failure}"))
     });
 }

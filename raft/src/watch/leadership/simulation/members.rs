@@ -5,16 +5,16 @@ use std::cell::RefCell;
 use super::*;
 
 impl World {
-    pub(super) fn situation(&self, member: usize) -> Situation {
+    pub(super) fn election_state(&self, member: usize) -> ElectionState {
         let process = &self.members[member].process;
-        Situation {
+        ElectionState {
             me: id(member),
-            leads: process.leads,
+            is_leader: process.is_leader,
             vote: process.vote,
-            silence: Duration::from_micros(self.now - process.heard),
-            last_log: Some(self.last_log(member)),
+            since_leader_contact: Duration::from_micros(self.now - process.last_leader_contact),
+            last_log_id: Some(self.last_log(member)),
             voters: self.membership(member).voter_sets(),
-            sync: Duration::from_micros(self.sync_time(member)),
+            sync_time: Duration::from_micros(self.sync_time(member)),
         }
     }
 
@@ -26,8 +26,8 @@ impl World {
     }
 
     pub(super) fn keep_alive(&mut self, member: usize) {
-        let process = self.of(member);
-        if process.vote.committed && !process.leads {
+        let process = self.process_mut(member);
+        if process.vote.committed && !process.is_leader {
             let leader = index(process.vote.leader_id.node_id);
             self.ping(member, leader);
         }
@@ -46,72 +46,83 @@ impl World {
         });
     }
 
-    pub(super) fn consider(&mut self, member: usize) {
-        self.core(member, move |world| {
-            let after = world.stand(member);
-            world.at(after, Some(member), move |world| world.consider(member));
+    pub(super) fn run_election_timer(&mut self, member: usize) {
+        self.enqueue_message(member, move |world| {
+            let after = world.campaign_if_due(member);
+            world.schedule(after, Some(member), move |world| {
+                world.run_election_timer(member)
+            });
         });
     }
 
     /// Campaigns if the election timeout has expired. Returns when to check again.
-    pub(super) fn stand(&mut self, member: usize) -> Time {
-        let situation = self.situation(member);
-        let vote = situation.vote;
+    pub(super) fn campaign_if_due(&mut self, member: usize) -> Time {
+        let state = self.election_state(member);
+        let vote = state.vote;
         let leader = index(vote.leader_id.node_id.max(1));
         let has_ended = !self.members[leader].is_up && !self.links[member][leader].is_blocked;
-        let has_resigned = self.is_silent(leader) && !self.links[leader][member].is_blocked;
-        let gone = (has_ended || has_resigned) && !self.is_cut(member, leader);
+        let is_stepping_down =
+            self.is_stepping_down(leader) && !self.links[leader][member].is_blocked;
+        let gone = (has_ended || is_stepping_down) && !self.is_cut(member, leader);
         let started = self.instant_at(self.members[member].process.started);
-        let candidacy = Candidacy {
-            is_heir: false,
-            is_silent: self.is_silent(member),
-            was_slow: self.now < self.members[member].last_until,
-            takes_writes: true,
-            is_called: self
-                .rules
-                .is_called(&situation, &self.contacts(member), started),
+        let candidacy = PriorityInputs {
+            is_transferee: false,
+            is_stepping_down: self.is_stepping_down(member),
+            was_slow: self.now < self.members[member].low_priority_until,
+            accepts_writes: true,
+            is_reachable_by_quorum: self.policy.is_reachable_by_quorum(
+                &state,
+                &self.contacts(member),
+                started,
+            ),
         };
-        let (now, timeout) = (self.now, micros(self.rules.attempt(&situation)));
-        self.of(member)
-            .attempt
-            .take_if(|(begun, _)| now - *begun >= timeout);
-        let Some(after) = self.rules.stands_after(&situation, gone, candidacy.turn()) else {
+        let (now, timeout) = (self.now, micros(self.policy.campaign_timeout(&state)));
+        self.process_mut(member)
+            .campaign
+            .take_if(|(started_at, _)| now - *started_at >= timeout);
+        let Some(after) = self
+            .policy
+            .election_timeout(&state, gone, candidacy.priority())
+        else {
             return 200 * MS;
         };
-        let left = after.saturating_sub(situation.silence);
-        if !left.is_zero() && self.of(member).attempt.is_none() {
-            return micros(left).clamp(10 * MS, LEASE);
+        let remaining = after.saturating_sub(state.since_leader_contact);
+        if !remaining.is_zero() && self.process_mut(member).campaign.is_none() {
+            return micros(remaining).clamp(10 * MS, LEADER_LEASE);
         }
-        if !self.asks {
-            self.elect(member);
-            return TICK;
+        if !self.uses_pre_vote {
+            self.start_election(member);
+            return HEARTBEAT_INTERVAL;
         }
-        self.of(member)
-            .attempt
-            .get_or_insert_with(|| (now, Attempt::begin(&situation)));
-        self.ask(member);
-        micros(self.rules.asks_again(&situation))
+        self.process_mut(member)
+            .campaign
+            .get_or_insert_with(|| (now, Campaign::new(&state)));
+        self.request_pre_votes(member);
+        micros(self.policy.pre_vote_retry_interval(&state))
     }
 
     /// Requests pre-votes from the voters that have not granted one yet.
-    pub(super) fn ask(&mut self, member: usize) {
+    pub(super) fn request_pre_votes(&mut self, member: usize) {
         let last = self.last_log(member);
-        let Some((begun, attempt)) = &self.of(member).attempt else {
+        let Some((started_at, campaign)) = &self.process_mut(member).campaign else {
             return;
         };
-        let (begun, missing) = (*begun, attempt.missing());
+        let (started_at, missing) = (*started_at, campaign.missing_pre_votes());
         for voter in missing.into_iter().map(index) {
             self.request(member, voter, false, move |world| {
-                world.core(voter, move |world| {
-                    let situation = world.situation(voter);
-                    let resigned = world.is_silent(voter);
-                    let agrees = world.rules.agrees(&situation, resigned, Some(last));
-                    if !agrees {
+                world.enqueue_message(voter, move |world| {
+                    let state = world.election_state(voter);
+                    let is_stepping_down = world.is_stepping_down(voter);
+                    let granted =
+                        world
+                            .policy
+                            .grants_pre_vote(&state, is_stepping_down, Some(last));
+                    if !granted {
                         return;
                     }
                     world.respond(voter, member, move |world| {
-                        world.advance(member, begun, &|attempt| {
-                            attempt.agreed(id(voter), situation.vote);
+                        world.advance_campaign(member, started_at, &|campaign| {
+                            campaign.record_pre_vote(id(voter), state.vote);
                         });
                     });
                 });
@@ -119,34 +130,41 @@ impl World {
         }
     }
 
-    pub(super) fn advance(&mut self, member: usize, begun: Time, answer: &dyn Fn(&mut Attempt)) {
-        let situation = self.situation(member);
-        let rules = self.rules;
-        let Some((_, attempt)) = self
-            .of(member)
-            .attempt
+    pub(super) fn advance_campaign(
+        &mut self,
+        member: usize,
+        started_at: Time,
+        response: &dyn Fn(&mut Campaign),
+    ) {
+        let state = self.election_state(member);
+        let policy = self.policy;
+        let Some((_, campaign)) = self
+            .process_mut(member)
+            .campaign
             .as_mut()
-            .filter(|own| own.0 == begun)
+            .filter(|own| own.0 == started_at)
         else {
             return;
         };
-        answer(attempt);
-        let step = attempt.next(rules, &situation);
-        let vote = attempt.vote;
+        response(campaign);
+        let step = campaign.next_step(policy, &state);
+        let vote = campaign.vote;
         match step {
             ElectionStep::Wait => {}
-            ElectionStep::GiveUp => self.of(member).attempt = None,
-            ElectionStep::Elect => {
-                self.of(member).attempt = None;
-                self.core(member, move |world| world.elect(member));
+            ElectionStep::GiveUp => self.process_mut(member).campaign = None,
+            ElectionStep::StartElection => {
+                self.process_mut(member).campaign = None;
+                self.enqueue_message(member, move |world| world.start_election(member));
             }
-            ElectionStep::Request(voters) => {
+            ElectionStep::RequestVotes(voters) => {
                 let last = self.last_log(member);
                 for voter in voters.into_iter().map(index) {
                     self.request(member, voter, false, move |world| {
                         world.request_vote(voter, vote, last, move |world, granted, _| {
                             if granted {
-                                world.advance(member, begun, &|attempt| attempt.granted(id(voter)));
+                                world.advance_campaign(member, started_at, &|campaign| {
+                                    campaign.record_vote(id(voter))
+                                });
                             }
                         });
                     });
@@ -157,64 +175,69 @@ impl World {
 
     /// Checks the leader's quorum and its writes.
     pub(super) fn check_leader(&mut self, leader: usize) {
-        let (now, rules) = (self.instant(), self.rules);
-        if self.is_silent(leader) || self.of(leader).trial.is_some() {
+        let (now, policy) = (self.instant(), self.policy);
+        if self.is_stepping_down(leader) || self.process_mut(leader).probe_results.is_some() {
             return;
         }
         let state = LeaderState {
             me: id(leader),
             voters: self.membership(leader).voter_sets(),
             contacts: self.contacts(leader),
-            slowest_write: self.of(leader).slowest.get(now),
+            slowest_write: self.process_mut(leader).slowest.get(now),
         };
-        match self.of(leader).check.next(rules, &state) {
-            LeaderAction::Lead => {}
-            LeaderAction::Compare => self.compare(leader),
-            LeaderAction::Resign => self.give_up(leader),
+        match self.process_mut(leader).check.next_action(policy, &state) {
+            LeaderAction::KeepLeading => {}
+            LeaderAction::ProbeCommits => self.start_commit_probe(leader),
+            LeaderAction::StepDown => self.step_down(leader),
         }
     }
 
     /// Runs a commit probe at all voters.
-    fn compare(&mut self, leader: usize) {
-        self.of(leader).trial = Some(BTreeMap::new());
-        self.try_commits(leader, leader);
+    fn start_commit_probe(&mut self, leader: usize) {
+        self.process_mut(leader).probe_results = Some(BTreeMap::new());
+        self.run_commit_probe(leader, leader);
         for voter in self.other_voters(leader) {
             self.request(leader, voter, false, move |world| {
-                world.try_commits(voter, leader)
+                world.run_commit_probe(voter, leader)
             });
         }
-        let deadline = micros(self.rules.trial()) + SECOND;
-        self.at(deadline, Some(leader), move |world| world.judge(leader));
+        let deadline = micros(self.policy.commit_probe_duration()) + SECOND;
+        self.schedule(deadline, Some(leader), move |world| {
+            world.finish_commit_probe(leader)
+        });
     }
 
-    pub(super) fn judge(&mut self, leader: usize) {
+    pub(super) fn finish_commit_probe(&mut self, leader: usize) {
         let now = self.now;
-        let process = self.of(leader);
-        let Some(mut counts) = process.trial.take() else {
+        let process = self.process_mut(leader);
+        let Some(mut counts) = process.probe_results.take() else {
             return;
         };
         let own = counts.remove(&leader).unwrap_or(0);
-        if process.leads && resigns(own, counts.into_values().max().unwrap_or(0)) {
-            self.members[leader].last_until = now + micros(STANDS_LAST);
-            self.give_up(leader);
+        if process.is_leader && should_step_down(own, counts.into_values().max().unwrap_or(0)) {
+            self.members[leader].low_priority_until = now + micros(LOW_PRIORITY_PERIOD);
+            self.step_down(leader);
         }
     }
 
     /// Counts how many entries this member could commit.
-    fn try_commits(&mut self, member: usize, leader: usize) {
-        let (count, duration) = (Rc::new(Cell::new(0)), micros(self.rules.trial()));
+    fn run_commit_probe(&mut self, member: usize, leader: usize) {
+        let (count, duration) = (
+            Rc::new(Cell::new(0)),
+            micros(self.policy.commit_probe_duration()),
+        );
         let end = self.now + duration;
-        self.try_commit(member, end, count.clone());
-        self.at(duration, Some(member), move |world| {
+        self.send_probe_entry(member, end, count.clone());
+        self.schedule(duration, Some(member), move |world| {
             let report = move |world: &mut World| {
                 let all = world.membership(leader).voters().count();
-                let trial = world.of(leader).trial.as_mut();
-                let is_over = trial.is_some_and(|counts| {
+                let probe_results = world.process_mut(leader).probe_results.as_mut();
+                let is_over = probe_results.is_some_and(|counts| {
                     counts.insert(member, count.get());
                     counts.len() == all
                 });
                 if is_over {
-                    world.judge(leader);
+                    world.finish_commit_probe(leader);
                 }
             };
             if member == leader {
@@ -225,24 +248,24 @@ impl World {
         });
     }
 
-    fn try_commit(&mut self, member: usize, end: Time, count: Rc<Cell<u32>>) {
-        let begun = self.now;
-        let answers = Rc::new(Responses::new(self.membership(member), member));
+    fn send_probe_entry(&mut self, member: usize, end: Time, count: Rc<Cell<u32>>) {
+        let started_at = self.now;
+        let responses = Rc::new(Responses::new(self.membership(member), member));
         for other in self.other_voters(member) {
-            let (answers, count) = (answers.clone(), count.clone());
+            let (responses, count) = (responses.clone(), count.clone());
             self.request(member, other, true, move |world| {
                 let sync = world.sync_time(other);
-                world.at(sync, Some(other), move |world| {
+                world.schedule(sync, Some(other), move |world| {
                     world.respond(other, member, move |world| {
-                        if !answers.completes_quorum(other) {
+                        if !responses.completes_quorum(other) {
                             return;
                         }
-                        let done = begun + world.sync_time(member).max(20 * MS);
-                        let left = done.saturating_sub(world.now);
-                        world.at(left, Some(member), move |world| {
+                        let done = started_at + world.sync_time(member).max(20 * MS);
+                        let remaining = done.saturating_sub(world.now);
+                        world.schedule(remaining, Some(member), move |world| {
                             if world.now < end {
                                 count.set(count.get() + 1);
-                                world.try_commit(member, end, count);
+                                world.send_probe_entry(member, end, count);
                             }
                         });
                     });
@@ -252,35 +275,35 @@ impl World {
     }
 
     /// Sends nothing until another member leads, or the step-down times out.
-    pub(super) fn give_up(&mut self, leader: usize) {
-        let duration = micros(self.rules.resignation());
+    pub(super) fn step_down(&mut self, leader: usize) {
+        let duration = micros(self.policy.step_down_timeout());
         let process = &mut self.members[leader].process;
-        process.held = true;
-        process.silent_until = self.now + duration;
-        self.at(duration, Some(leader), move |world| {
+        process.is_paused = true;
+        process.stepping_down_until = self.now + duration;
+        self.schedule(duration, Some(leader), move |world| {
             let now = world.instant();
-            let process = world.of(leader);
-            process.held = false;
+            let process = world.process_mut(leader);
+            process.is_paused = false;
             process.check = LeaderCheck::new(now);
         });
     }
 
     /// Transfers leadership to a follower, which campaigns without a pre-vote.
-    pub(super) fn hand_over(&mut self, leader: usize, heir: usize) {
-        if !self.of(leader).leads {
+    pub(super) fn transfer_leadership(&mut self, leader: usize, transferee: usize) {
+        if !self.process_mut(leader).is_leader {
             return;
         }
-        self.of(leader).held = true;
+        self.process_mut(leader).is_paused = true;
         let Member { process, log, .. } = &self.members[leader];
-        if process.matching[heir] < log.len() {
-            self.at(2 * MS, Some(leader), move |world| {
-                world.hand_over(leader, heir)
+        if process.match_ends[transferee] < log.len() {
+            self.schedule(2 * MS, Some(leader), move |world| {
+                world.transfer_leadership(leader, transferee)
             });
             return;
         }
-        self.give_up(leader);
-        self.request(leader, heir, false, move |world| {
-            world.core(heir, move |world| world.elect(heir));
+        self.step_down(leader);
+        self.request(leader, transferee, false, move |world| {
+            world.enqueue_message(transferee, move |world| world.start_election(transferee));
         });
     }
 }
@@ -314,8 +337,8 @@ impl Responses {
 /// A member has one batch in flight, and so has the leader. A barrier comes first.
 impl World {
     pub(super) fn write(&mut self, member: usize) {
-        let next = (self.load as f64 * self.between(0.8, 1.2)) as Time;
-        self.at(next, Some(member), move |world| world.write(member));
+        let next = (self.write_interval as f64 * self.random_between(0.8, 1.2)) as Time;
+        self.schedule(next, Some(member), move |world| world.write(member));
         if self.is_idle {
             return;
         }
@@ -324,7 +347,7 @@ impl World {
             .process
             .queue
             .push((self.now, done.clone()));
-        self.at(PATIENCE, Some(member), move |world| {
+        self.schedule(CLIENT_TIMEOUT, Some(member), move |world| {
             if !done.get() {
                 world.failed.push((world.now, member));
             }
@@ -332,21 +355,21 @@ impl World {
         self.flush(member, false);
     }
 
-    pub(super) fn flush(&mut self, member: usize, again: bool) {
-        let (now, number) = (self.now, self.draw());
-        let process = self.of(member);
-        if !again
+    pub(super) fn flush(&mut self, member: usize, force: bool) {
+        let (now, number) = (self.now, self.next_id());
+        let process = self.process_mut(member);
+        if !force
             && process
                 .batch
                 .as_ref()
-                .is_some_and(|(begun, ..)| now - begun < SECOND)
+                .is_some_and(|(started_at, ..)| now - started_at < SECOND)
         {
             return;
         }
         let in_flight = process.batch.take().map(|(_, _, writes)| writes);
         let mut writes = in_flight.unwrap_or_default();
         writes.append(&mut process.queue);
-        writes.retain(|(at, _)| now - at < PATIENCE);
+        writes.retain(|(at, _)| now - at < CLIENT_TIMEOUT);
         let vote = process.vote;
         let (Some((first, _)), true) = (writes.first(), vote.committed) else {
             process.queue = writes;
@@ -360,12 +383,12 @@ impl World {
         process.batch = Some((now, number, writes));
         let leader = index(vote.leader_id.node_id);
         if leader == member {
-            self.confirm(leader, None, move |world| world.submit(leader, batch));
+            self.confirm_leadership(leader, None, move |world| world.submit(leader, batch));
             return;
         }
         self.request(member, leader, false, move |world| {
-            let read_index = world.of(leader).committed;
-            world.confirm(leader, Some(member), move |world| {
+            let read_index = world.process_mut(leader).committed;
+            world.confirm_leadership(leader, Some(member), move |world| {
                 world.respond(leader, member, move |world| {
                     world.forward(leader, read_index, batch)
                 });
@@ -374,7 +397,7 @@ impl World {
     }
 
     /// Confirms that a quorum still follows the leader. A follower that has asked for that counts as well.
-    fn confirm(
+    fn confirm_leadership(
         &mut self,
         leader: usize,
         follower: Option<usize>,
@@ -406,48 +429,48 @@ impl World {
                 let since = world.now - waited;
                 world.submit(leader, Batch { since, ..batch });
             });
-        } else if waited < PATIENCE {
-            self.at(5 * MS, Some(member), move |world| {
+        } else if waited < CLIENT_TIMEOUT {
+            self.schedule(5 * MS, Some(member), move |world| {
                 world.forward(leader, read_index, batch)
             });
         }
     }
 
     pub(super) fn submit(&mut self, leader: usize, batch: Batch) {
-        let process = self.of(leader);
-        if !process.leads || process.held {
-            self.answer(leader, &batch, false);
+        let process = self.process_mut(leader);
+        if !process.is_leader || process.is_paused {
+            self.respond_to_batch(leader, &batch, false);
             return;
         }
         process.waiting.push(batch);
         self.propose(leader);
     }
 
-    pub(super) fn answer(&mut self, leader: usize, batch: &Batch, committed: bool) {
+    pub(super) fn respond_to_batch(&mut self, leader: usize, batch: &Batch, committed: bool) {
         let (member, number) = (batch.from, batch.number);
-        let answer = move |world: &mut World| world.answered(member, number, committed);
+        let response = move |world: &mut World| world.on_batch_response(member, number, committed);
         if member == leader {
-            self.at(0, Some(member), answer)
+            self.schedule(0, Some(member), response)
         } else {
-            self.respond(leader, member, answer)
+            self.respond(leader, member, response)
         }
     }
 
-    pub(super) fn answered(&mut self, member: usize, number: u64, committed: bool) {
+    pub(super) fn on_batch_response(&mut self, member: usize, number: u64, committed: bool) {
         let now = self.now;
-        let process = self.of(member);
+        let process = self.process_mut(member);
         let Some((_, _, writes)) = process.batch.take_if(|batch| batch.1 == number) else {
             return;
         };
         if !committed {
             process.queue.splice(0..0, writes);
-            self.at(20 * MS, Some(member), move |world| {
+            self.schedule(20 * MS, Some(member), move |world| {
                 world.flush(member, false)
             });
             return;
         }
         for (at, done) in writes {
-            if now - at < PATIENCE {
+            if now - at < CLIENT_TIMEOUT {
                 done.set(true);
                 self.succeeded.push((now, member));
             }
@@ -457,13 +480,13 @@ impl World {
 
     pub(super) fn propose(&mut self, leader: usize) {
         let (now, at) = (self.now, self.instant());
-        let process = self.of(leader);
-        let is_unknown = |proposal: &mut Proposal| now - proposal.begun > 2 * SECOND;
+        let process = self.process_mut(leader);
+        let is_unknown = |proposal: &mut Proposal| now - proposal.started_at > 2 * SECOND;
         if process.proposal.take_if(is_unknown).is_some() {
-            process.slowest.undecided(at);
+            process.slowest.record_undecided(at);
         }
-        if !process.leads
-            || process.held
+        if !process.is_leader
+            || process.is_paused
             || process.proposal.is_some()
             || process.waiting.is_empty()
         {
@@ -472,15 +495,15 @@ impl World {
         let batches = std::mem::take(&mut process.waiting);
         let waited = batches.iter().map(|batch| now - batch.since).max();
         let since = at - Duration::from_micros(waited.unwrap_or(0));
-        process.slowest.proposed(since, at);
+        process.slowest.record_proposed(since, at);
         process.proposal = Some(Proposal {
             end: usize::MAX,
-            begun: now,
+            started_at: now,
             batches,
         });
-        let long = self.random.random_bool(self.long);
-        let end = self.append(leader, long, self.membership(leader));
-        if let Some(proposal) = &mut self.of(leader).proposal {
+        let is_large = self.random.random_bool(self.large_entry_share);
+        let end = self.append(leader, is_large, self.membership(leader));
+        if let Some(proposal) = &mut self.process_mut(leader).proposal {
             proposal.end = end;
         }
     }

@@ -20,7 +20,7 @@ pub(super) struct Membership {
 }
 
 impl Membership {
-    pub(super) fn founding(count: usize) -> Membership {
+    pub(super) fn initial(count: usize) -> Membership {
         let all = (1 << count) - 1;
         Membership {
             index: 0,
@@ -88,8 +88,8 @@ impl World {
     pub(super) fn may_change_members(&self, leader: usize) -> bool {
         let Member { is_up, process, .. } = &self.members[leader];
         *is_up
-            && process.leads
-            && !process.held
+            && process.is_leader
+            && !process.is_paused
             && process.committed > self.membership(leader).index
     }
 
@@ -134,7 +134,7 @@ impl World {
         let Member { process, log, .. } = &self.members[leader];
         let committed = process.committed.saturating_sub(1) as u64;
         let latest = self.membership(leader).index as u64;
-        (process.matching[follower]..log.len())
+        (process.match_ends[follower]..log.len())
             .find(|index| {
                 let membership = log[*index].membership;
                 membership.index == *index

@@ -9,62 +9,74 @@ use super::*;
 const HEARTBEAT_TIMEOUT: Time = 500 * MS;
 
 impl World {
-    pub(super) fn core(&mut self, member: usize, act: impl FnOnce(&mut World) + 'static) {
-        self.of(member).messages.push_back(Box::new(act));
-        self.pump(member);
+    pub(super) fn enqueue_message(
+        &mut self,
+        member: usize,
+        action: impl FnOnce(&mut World) + 'static,
+    ) {
+        self.process_mut(member)
+            .messages
+            .push_back(Box::new(action));
+        self.run_core(member);
     }
 
-    pub(super) fn note(&mut self, member: usize, act: impl FnOnce(&mut World) + 'static) {
-        self.of(member).notes.push_back(Box::new(act));
-        self.pump(member);
+    pub(super) fn enqueue_notification(
+        &mut self,
+        member: usize,
+        action: impl FnOnce(&mut World) + 'static,
+    ) {
+        self.process_mut(member)
+            .notifications
+            .push_back(Box::new(action));
+        self.run_core(member);
     }
 
-    pub(super) fn pump(&mut self, member: usize) {
-        while !self.of(member).busy {
-            let process = self.of(member);
-            let next = process.notes.pop_front();
-            let Some(act) = next.or_else(|| process.messages.pop_front()) else {
+    pub(super) fn run_core(&mut self, member: usize) {
+        while !self.process_mut(member).is_busy {
+            let process = self.process_mut(member);
+            let next = process.notifications.pop_front();
+            let Some(action) = next.or_else(|| process.messages.pop_front()) else {
                 return;
             };
-            act(self);
+            action(self);
         }
     }
 
     /// Accepts a vote that is at least as high, and saves it. Returns whether it did.
-    pub(super) fn accept(
+    pub(super) fn accept_vote(
         &mut self,
         member: usize,
         vote: Vote,
         then: impl FnOnce(&mut World) + 'static,
     ) -> bool {
         let now = self.now;
-        let process = self.of(member);
+        let process = self.process_mut(member);
         if (vote.leader_id, vote.committed) < (process.vote.leader_id, process.vote.committed) {
             return false;
         }
-        process.heard = now;
+        process.last_leader_contact = now;
         process.vote = vote;
         if vote.leader_id.node_id != id(member) {
-            process.candidate = None;
-            if std::mem::take(&mut process.leads) {
+            process.votes_received = None;
+            if std::mem::take(&mut process.is_leader) {
                 let mut batches = std::mem::take(&mut process.waiting);
                 let proposal = process.proposal.take();
                 batches.extend(proposal.into_iter().flat_map(|proposal| proposal.batches));
                 for batch in batches {
-                    self.answer(member, &batch, false);
+                    self.respond_to_batch(member, &batch, false);
                 }
             }
         }
-        if self.members[member].saved == vote.leader_id {
+        if self.members[member].saved_vote == vote.leader_id {
             then(self);
             return true;
         }
-        self.of(member).busy = true;
+        self.process_mut(member).is_busy = true;
         self.sync(member, now, move |world| {
-            world.members[member].saved = vote.leader_id;
-            world.of(member).busy = false;
+            world.members[member].saved_vote = vote.leader_id;
+            world.process_mut(member).is_busy = false;
             then(world);
-            world.pump(member);
+            world.run_core(member);
         });
         true
     }
@@ -73,25 +85,25 @@ impl World {
         self.members[member].log.last().unwrap().id
     }
 
-    pub(super) fn elect(&mut self, member: usize) {
-        if self.of(member).leads || !self.membership(member).is_voter(member) {
+    pub(super) fn start_election(&mut self, member: usize) {
+        if self.process_mut(member).is_leader || !self.membership(member).is_voter(member) {
             return;
         }
-        let term = self.of(member).vote.leader_id.term + 1;
+        let term = self.process_mut(member).vote.leader_id.term + 1;
         let vote = vote(term, member);
-        self.of(member).candidate = Some(BTreeSet::from([member]));
+        self.process_mut(member).votes_received = Some(BTreeSet::from([member]));
         let last = self.last_log(member);
-        self.accept(member, vote, move |world| {
+        self.accept_vote(member, vote, move |world| {
             let sent = world.now;
             for voter in world.other_voters(member) {
                 world.request(member, voter, false, move |world| {
-                    world.request_vote(voter, vote, last, move |world, granted, its_vote| {
+                    world.request_vote(voter, vote, last, move |world, granted, voter_vote| {
                         // openraft drops responses that take longer.
-                        if world.now - sent < LEASE - MS {
-                            let answer = move |world: &mut World| {
-                                world.voted(member, voter, vote, granted, its_vote)
+                        if world.now - sent < LEADER_LEASE - MS {
+                            let response = move |world: &mut World| {
+                                world.on_vote_response(member, voter, vote, granted, voter_vote)
                             };
-                            world.note(member, answer);
+                            world.enqueue_notification(member, response);
                         }
                     });
                 });
@@ -105,47 +117,52 @@ impl World {
         voter: usize,
         vote: Vote,
         last: LogId,
-        answer: impl FnOnce(&mut World, bool, Vote) + 'static,
+        response: impl FnOnce(&mut World, bool, Vote) + 'static,
     ) {
-        self.core(voter, move |world| {
+        self.enqueue_message(voter, move |world| {
             let candidate = index(vote.leader_id.node_id);
             let process = &world.members[voter].process;
-            let is_leased = process.vote.committed && world.now <= process.heard + LEASE;
+            let is_leased =
+                process.vote.committed && world.now <= process.last_leader_contact + LEADER_LEASE;
             let own = process.vote;
-            let attempt = process.attempt.as_ref();
-            let is_opposed = attempt.and_then(|own| own.1.collects()) > Some(vote.leader_id);
+            let campaign = process.campaign.as_ref();
+            let is_opposed = campaign.and_then(|own| own.1.early_vote()) > Some(vote.leader_id);
             let is_higher = !is_opposed
                 && vote.leader_id >= own.leader_id
                 && !(own.committed && vote.leader_id == own.leader_id);
             if is_leased || last < world.last_log(voter) || !is_higher {
-                world.respond(voter, candidate, move |world| answer(world, false, own));
+                world.respond(voter, candidate, move |world| response(world, false, own));
                 return;
             }
-            world.accept(voter, vote, move |world| {
-                world.respond(voter, candidate, move |world| answer(world, true, vote));
+            world.accept_vote(voter, vote, move |world| {
+                world.respond(voter, candidate, move |world| response(world, true, vote));
             });
         });
     }
 
-    pub(super) fn voted(
+    pub(super) fn on_vote_response(
         &mut self,
         member: usize,
         voter: usize,
         sent: Vote,
         granted: bool,
-        its_vote: Vote,
+        voter_vote: Vote,
     ) {
         let membership = self.membership(member);
-        let process = self.of(member);
-        let Some(votes) = process.candidate.as_mut().filter(|_| process.vote == sent) else {
+        let process = self.process_mut(member);
+        let Some(votes) = process
+            .votes_received
+            .as_mut()
+            .filter(|_| process.vote == sent)
+        else {
             return;
         };
         if !granted {
             let seen = Vote {
                 committed: false,
-                ..its_vote
+                ..voter_vote
             };
-            self.accept(member, seen, |_| {});
+            self.accept_vote(member, seen, |_| {});
             return;
         }
         votes.insert(voter);
@@ -153,17 +170,17 @@ impl World {
             return;
         }
         let (now, at, count) = (self.now, self.instant(), self.members.len());
-        let process = self.of(member);
-        process.candidate = None;
-        process.leads = true;
+        let process = self.process_mut(member);
+        process.votes_received = None;
+        process.is_leader = true;
         process.vote.committed = true;
-        process.heard = now;
-        process.matching = vec![0; count];
+        process.last_leader_contact = now;
+        process.match_ends = vec![0; count];
         process.in_flight = vec![None; count];
         process.proposal = None;
-        process.held = false;
-        process.silent_until = 0;
-        process.trial = None;
+        process.is_paused = false;
+        process.stepping_down_until = 0;
+        process.probe_results = None;
         process.slowest = SlowestWrite::default();
         process.check = LeaderCheck::new(at);
         process.committed = 0;
@@ -175,18 +192,20 @@ impl World {
     // Replication: one call with entries at a time for each follower, and heartbeats beside it.
 
     pub(super) fn tick(&mut self, member: usize) {
-        self.at(TICK, Some(member), move |world| world.tick(member));
-        if !self.of(member).leads {
+        self.schedule(HEARTBEAT_INTERVAL, Some(member), move |world| {
+            world.tick(member)
+        });
+        if !self.process_mut(member).is_leader {
             return;
         }
-        self.note(member, move |world| {
-            let process = world.of(member);
-            if process.leads && !world.is_silent(member) {
-                let (vote, sent) = (world.of(member).vote, world.now);
+        self.enqueue_notification(member, move |world| {
+            let process = world.process_mut(member);
+            if process.is_leader && !world.is_stepping_down(member) {
+                let (vote, sent) = (world.process_mut(member).vote, world.now);
                 for follower in world.peers(member) {
                     world.request(member, follower, false, move |world| {
-                        world.core(follower, move |world| {
-                            world.follow(follower, vote, sent, None)
+                        world.enqueue_message(follower, move |world| {
+                            world.on_append_entries(follower, vote, sent, None)
                         });
                     });
                 }
@@ -197,17 +216,22 @@ impl World {
         self.check_leader(member);
     }
 
-    pub(super) fn is_silent(&self, member: usize) -> bool {
-        self.now < self.members[member].process.silent_until
+    pub(super) fn is_stepping_down(&self, member: usize) -> bool {
+        self.now < self.members[member].process.stepping_down_until
     }
 
-    pub(super) fn append(&mut self, member: usize, long: bool, membership: Membership) -> usize {
-        let leader = self.of(member).vote.leader_id;
+    pub(super) fn append(
+        &mut self,
+        member: usize,
+        is_large: bool,
+        membership: Membership,
+    ) -> usize {
+        let leader = self.process_mut(member).vote.leader_id;
         let log = &mut self.members[member].log;
         let id = LogId::new(leader, log.len() as u64);
         log.push(Entry {
             id,
-            long,
+            is_large,
             membership,
         });
         let end = log.len();
@@ -216,14 +240,14 @@ impl World {
             if member_.log.get(end - 1).is_some_and(|entry| entry.id == id) {
                 member_.durable = member_.durable.max(end);
             }
-            world.progress(member);
+            world.advance_commit(member);
         });
         self.replicate(member);
         end
     }
 
     pub(super) fn replicate(&mut self, member: usize) {
-        if !self.of(member).leads || self.is_silent(member) {
+        if !self.process_mut(member).is_leader || self.is_stepping_down(member) {
             return;
         }
         for follower in self.peers(member) {
@@ -233,29 +257,29 @@ impl World {
             let (now, end) = (self.now, self.sendable(member, follower));
             let Member { process, log, .. } = &mut self.members[member];
             let log = &log[..end];
-            let matching = process.matching[follower];
-            let busy = process.in_flight[follower].is_some_and(|sent| now - sent < SECOND);
-            if busy || matching >= log.len() {
+            let match_ends = process.match_ends[follower];
+            let is_busy = process.in_flight[follower].is_some_and(|sent| now - sent < SECOND);
+            if is_busy || match_ends >= log.len() {
                 continue;
             }
             process.in_flight[follower] = Some(now);
             // A new leader first finds out what its followers have.
-            let sent = if matching == 0 {
+            let sent = if match_ends == 0 {
                 log.len() - 1
             } else {
-                matching
+                match_ends
             };
-            let long = log[sent..].iter().any(|entry| entry.long);
+            let is_large = log[sent..].iter().any(|entry| entry.is_large);
             let (log, vote) = (log.to_vec(), process.vote);
-            self.request(member, follower, long, move |world| {
-                world.core(follower, move |world| {
-                    world.follow(follower, vote, now, Some(log))
+            self.request(member, follower, is_large, move |world| {
+                world.enqueue_message(follower, move |world| {
+                    world.on_append_entries(follower, vote, now, Some(log))
                 });
             });
         }
     }
 
-    pub(super) fn follow(
+    pub(super) fn on_append_entries(
         &mut self,
         follower: usize,
         vote: Vote,
@@ -263,25 +287,25 @@ impl World {
         entries: Option<Vec<Entry>>,
     ) {
         let leader = index(vote.leader_id.node_id);
-        let before = self.of(follower).vote;
-        if !self.accept(follower, vote, |_| {}) {
+        let before = self.process_mut(follower).vote;
+        if !self.accept_vote(follower, vote, |_| {}) {
             self.respond(follower, leader, move |world| {
-                world.note(leader, move |world| {
-                    if world.of(leader).vote == vote {
-                        world.accept(leader, before, |_| {});
+                world.enqueue_notification(leader, move |world| {
+                    if world.process_mut(leader).vote == vote {
+                        world.accept_vote(leader, before, |_| {});
                     }
                 });
             });
             return;
         }
         if before != vote {
-            self.of(follower).silent_until = 0;
-            self.at(0, Some(follower), move |world| world.flush(follower, true));
+            self.process_mut(follower).stepping_down_until = 0;
+            self.schedule(0, Some(follower), move |world| world.flush(follower, true));
         }
         let Some(log) = entries else {
             self.respond(follower, leader, move |world| {
                 if world.now - sent < HEARTBEAT_TIMEOUT {
-                    world.accepted(leader, follower, sent);
+                    world.record_ack(leader, follower, sent);
                 }
             });
             return;
@@ -300,29 +324,29 @@ impl World {
         } else if member.durable < end {
             return;
         }
-        let answer = move |world: &mut World| {
+        let response = move |world: &mut World| {
             let member = &mut world.members[follower];
             if member.log.get(end - 1) == Some(&last) {
                 member.durable = member.durable.max(end);
                 world.respond(follower, leader, move |world| {
-                    world.acknowledged(leader, follower, vote, end, sent);
+                    world.on_append_response(leader, follower, vote, end, sent);
                 });
             }
         };
         if has_all {
-            answer(self);
+            response(self);
         } else {
-            self.sync_log(follower, answer);
+            self.sync_log(follower, response);
         }
     }
 
-    fn accepted(&mut self, leader: usize, follower: usize, sent: Time) {
+    fn record_ack(&mut self, leader: usize, follower: usize, sent: Time) {
         let sent = Some(self.instant_at(sent));
         let contact = self.contact(leader, follower);
-        contact.accepted = contact.accepted.max(sent);
+        contact.last_ack = contact.last_ack.max(sent);
     }
 
-    pub(super) fn acknowledged(
+    pub(super) fn on_append_response(
         &mut self,
         leader: usize,
         follower: usize,
@@ -330,20 +354,20 @@ impl World {
         end: usize,
         sent: Time,
     ) {
-        let process = self.of(leader);
-        if !process.leads || process.vote != vote {
+        let process = self.process_mut(leader);
+        if !process.is_leader || process.vote != vote {
             return;
         }
-        process.matching[follower] = process.matching[follower].max(end);
+        process.match_ends[follower] = process.match_ends[follower].max(end);
         if process.in_flight[follower] == Some(sent) {
             process.in_flight[follower] = None;
         }
-        self.accepted(leader, follower, sent);
-        self.progress(leader);
+        self.record_ack(leader, follower, sent);
+        self.advance_commit(leader);
         self.replicate(leader);
     }
 
-    pub(super) fn progress(&mut self, leader: usize) {
+    pub(super) fn advance_commit(&mut self, leader: usize) {
         let (membership, now) = (self.membership(leader), self.instant());
         let Member {
             process,
@@ -351,10 +375,10 @@ impl World {
             durable,
             ..
         } = &mut self.members[leader];
-        if !process.leads {
+        if !process.is_leader {
             return;
         }
-        let mut ends = process.matching.clone();
+        let mut ends = process.match_ends.clone();
         ends[leader] = log.len();
         let end = membership.quorum_reached(|voter| ends[voter]);
         if end > 0 && log[end - 1].id.leader_id == process.vote.leader_id {
@@ -376,9 +400,9 @@ impl World {
         let Some(proposal) = process.proposal.take_if(is_decided) else {
             return;
         };
-        process.slowest.committed(now);
+        process.slowest.record_committed(now);
         for batch in &proposal.batches {
-            self.answer(leader, batch, true);
+            self.respond_to_batch(leader, batch, true);
         }
         self.propose(leader);
     }

@@ -9,32 +9,40 @@ use super::{Disk, MS, SECOND, Time, World, millis};
 
 /// A lasting fault of one member.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Trouble {
+enum Fault {
     /// Each sync takes long.
     SlowDisk,
     /// Some syncs take seconds.
     Stalls,
     /// It is far from the others, in one or both directions.
-    Late,
-    Loss,
+    HighLatency,
+    PacketLoss,
     /// Large packets are dropped.
-    Narrow,
+    DropsLargePackets,
     Cut,
     /// It is cut off again and again.
     Flaps,
     Pauses,
     Restarts,
     /// Its core waits for the registry, as during the installation of a snapshot.
-    Installs,
+    InstallsSnapshot,
 }
 
-use Trouble::*;
+use Fault::*;
 
-const ALL: [Trouble; 9] = [
-    SlowDisk, Stalls, Late, Loss, Narrow, Cut, Flaps, Pauses, Restarts,
+const LASTING_FAULTS: [Fault; 9] = [
+    SlowDisk,
+    Stalls,
+    HighLatency,
+    PacketLoss,
+    DropsLargePackets,
+    Cut,
+    Flaps,
+    Pauses,
+    Restarts,
 ];
 
-const PASSING: [Trouble; 6] = [Flaps, Pauses, Restarts, Cut, Stalls, Installs];
+const TRANSIENT_FAULTS: [Fault; 6] = [Flaps, Pauses, Restarts, Cut, Stalls, InstallsSnapshot];
 
 /// Default number of runs; each takes some ten milliseconds without optimization.
 const SEEDS: u64 = 30;
@@ -50,7 +58,7 @@ impl World {
         *of.choose(&mut self.random).unwrap()
     }
 
-    fn trouble(&mut self, member: usize, trouble: Trouble) {
+    fn inject_fault(&mut self, member: usize, fault: Fault) {
         let mut others: Vec<usize> = self.others(member).collect();
         if self.random.random_ratio(1, 3) {
             others = vec![self.choose(&others)];
@@ -63,35 +71,38 @@ impl World {
             links.push(if outward { there } else { back });
             links.extend(both.then_some(if outward { back } else { there }));
         }
-        match trouble {
+        match fault {
             SlowDisk => {
-                let takes = millis(self.between(50.0, 600.0));
+                let takes = millis(self.random_between(50.0, 600.0));
                 self.members[member].disk = Disk::Takes(takes);
             }
             Stalls => {
-                let (chance, long) = (self.between(0.01, 0.3), self.between(500.0, 4_000.0));
-                self.members[member].disk = Disk::Stalls(chance, millis(long));
+                let (chance, stall_time) = (
+                    self.random_between(0.01, 0.3),
+                    self.random_between(500.0, 4_000.0),
+                );
+                self.members[member].disk = Disk::Stalls(chance, millis(stall_time));
             }
-            Late => {
-                let delay = millis(self.between(30.0, 300.0));
+            HighLatency => {
+                let delay = millis(self.random_between(30.0, 300.0));
                 links
                     .iter()
                     .for_each(|(from, to)| self.links[*from][*to].delay = delay);
             }
-            Loss => {
-                let loss = self.between(0.05, 0.4);
+            PacketLoss => {
+                let loss = self.random_between(0.05, 0.4);
                 links
                     .iter()
                     .for_each(|(from, to)| self.links[*from][*to].loss = loss);
             }
-            Narrow => links
+            DropsLargePackets => links
                 .iter()
-                .for_each(|(from, to)| self.links[*from][*to].is_narrow = true),
+                .for_each(|(from, to)| self.links[*from][*to].drops_large_packets = true),
             Cut => self.cut(&links, true),
-            Flaps | Pauses | Restarts | Installs => {
-                let on = millis(self.between(100.0, 3_000.0));
-                let off = millis(self.between(100.0, 5_000.0));
-                self.begin(member, trouble, links, [on, off]);
+            Flaps | Pauses | Restarts | InstallsSnapshot => {
+                let on = millis(self.random_between(100.0, 3_000.0));
+                let off = millis(self.random_between(100.0, 5_000.0));
+                self.start_recurring_fault(member, fault, links, [on, off]);
             }
         }
     }
@@ -102,31 +113,31 @@ impl World {
         }
     }
 
-    fn begin(
+    fn start_recurring_fault(
         &mut self,
         member: usize,
-        trouble: Trouble,
+        fault: Fault,
         links: Vec<(usize, usize)>,
         [on, off]: [Time; 2],
     ) {
-        match trouble {
+        match fault {
             Pauses => self.members[member].paused_until = self.now + on,
             Restarts => self.kill(member),
-            Installs => self.of(member).busy = true,
+            InstallsSnapshot => self.process_mut(member).is_busy = true,
             _ => self.cut(&links, true),
         }
-        self.at(on, None, move |world| {
-            match trouble {
+        self.schedule(on, None, move |world| {
+            match fault {
                 Pauses => {}
                 Restarts => world.restart(member),
-                Installs => {
-                    world.of(member).busy = false;
-                    world.pump(member);
+                InstallsSnapshot => {
+                    world.process_mut(member).is_busy = false;
+                    world.run_core(member);
                 }
                 _ => world.cut(&links, false),
             }
-            world.at(off, None, move |world| {
-                world.begin(member, trouble, links, [on, off])
+            world.schedule(off, None, move |world| {
+                world.start_recurring_fault(member, fault, links, [on, off])
             });
         });
     }
@@ -173,7 +184,7 @@ fn a_good_majority_writes_again_in_seconds_and_keeps_its_leader() {
         let mut world = World::new([3, 3, 5][seed as usize % 3], seed, 1.0, 0.3);
         let (disk, delay) = (
             world.choose(&[0.1, 1.0, 10.0, 40.0]),
-            world.between(0.1, 20.0),
+            world.random_between(0.1, 20.0),
         );
         world
             .members
@@ -184,9 +195,9 @@ fn a_good_majority_writes_again_in_seconds_and_keeps_its_leader() {
             .iter_mut()
             .flatten()
             .for_each(|link| link.delay = millis(delay));
-        world.long = world.choose(&[0.0, 0.2, 1.0]);
-        let begun = millis(world.between(4_000.0, 6_000.0));
-        world.run(begun);
+        world.large_entry_share = world.choose(&[0.0, 0.2, 1.0]);
+        let started_at = millis(world.random_between(4_000.0, 6_000.0));
+        world.run(started_at);
         let count = world.members.len();
         let mut bad: BTreeSet<usize> = BTreeSet::new();
         if world.random.random_bool(0.8) {
@@ -195,19 +206,21 @@ fn a_good_majority_writes_again_in_seconds_and_keeps_its_leader() {
         while bad.len() < count / 2 {
             bad.insert(world.random.random_range(0..count));
         }
-        let mut troubles = Vec::new();
+        let mut faults = Vec::new();
         for member in &bad {
-            troubles.push(world.choose(&ALL));
-            world.trouble(*member, troubles[troubles.len() - 1]);
+            faults.push(world.choose(&LASTING_FAULTS));
+            world.inject_fault(*member, faults[faults.len() - 1]);
         }
-        world.run(begun + 45 * SECOND);
+        world.run(started_at + 45 * SECOND);
         // A second is good if a good member has more writes succeed than fail.
         let mut balance: BTreeMap<(Time, usize), i32> = BTreeMap::new();
         let succeeded = world.succeeded.iter().map(|write| (write, 1));
         let failed = world.failed.iter().map(|write| (write, -1));
         for ((at, member), count) in succeeded.chain(failed) {
-            if *at >= begun && !bad.contains(member) {
-                *balance.entry(((at - begun) / SECOND, *member)).or_default() += count;
+            if *at >= started_at && !bad.contains(member) {
+                *balance
+                    .entry(((at - started_at) / SECOND, *member))
+                    .or_default() += count;
             }
         }
         let is_good = |second: Time| {
@@ -216,9 +229,9 @@ fn a_good_majority_writes_again_in_seconds_and_keeps_its_leader() {
                 .any(|(_, balance)| *balance > 0)
         };
         let without = (5..45).filter(|second| !is_good(*second)).count();
-        let changes = world.elected_after(begun + 5 * SECOND);
+        let changes = world.elected_after(started_at + 5 * SECOND);
         (without > 2 || changes > 2).then(|| {
-            format!("{troubles:?} of {count}: {without} seconds without writes, {changes} changes")
+            format!("{faults:?} of {count}: {without} seconds without writes, {changes} changes")
         })
     });
 }
@@ -232,32 +245,32 @@ fn slow_members_elect_a_leader_that_stays() {
         let count = world.members.len();
         for member in 0..count {
             if slow_disks {
-                let takes = world.between(50.0, 500.0);
+                let takes = world.random_between(50.0, 500.0);
                 let takes = world.choose(&[takes, 450.0]);
                 world.members[member].disk = Disk::Takes(millis(takes));
             }
             for other in (0..member).filter(|_| slow_links) {
-                let delay = millis(world.between(50.0, 125.0));
+                let delay = millis(world.random_between(50.0, 125.0));
                 world.links[member][other].delay = delay;
                 world.links[other][member].delay = delay;
             }
         }
         world.run(90 * SECOND);
         let first = world.leaders.first().map(|(at, _)| at / MS);
-        let late = world.elected_after(30 * SECOND);
-        (first.is_none_or(|at| at > 30_000) || late > 2)
-            .then(|| format!("first leader after {first:?} ms, {late} after 30 s"))
+        let elapsed = world.elected_after(30 * SECOND);
+        (first.is_none_or(|at| at > 30_000) || elapsed > 2)
+            .then(|| format!("first leader after {first:?} ms, {elapsed} after 30 s"))
     });
 }
 
-fn follower_returns(seed: u64, asks: bool) -> Option<String> {
+fn follower_returns(seed: u64, uses_pre_vote: bool) -> Option<String> {
     let mut world = World::new([3, 5][seed as usize % 2], seed, 1.0, 5.0);
-    world.asks = asks;
+    world.uses_pre_vote = uses_pre_vote;
     world.run(5 * SECOND);
     let (elections, leader) = (world.leaders.len(), world.leader()?);
     let others: Vec<usize> = world.others(leader).collect();
-    let (follower, trouble) = (world.choose(&others), world.choose(&PASSING));
-    world.trouble(follower, trouble);
+    let (follower, fault) = (world.choose(&others), world.choose(&TRANSIENT_FAULTS));
+    world.inject_fault(follower, fault);
     world.run(20 * SECOND);
     world
         .links
@@ -266,7 +279,7 @@ fn follower_returns(seed: u64, asks: bool) -> Option<String> {
         .for_each(|link| link.cut = None);
     world.run(30 * SECOND);
     let more = world.leaders.len() - elections;
-    (more > 0).then(|| format!("{trouble:?}: {more} elections"))
+    (more > 0).then(|| format!("{fault:?}: {more} elections"))
 }
 
 #[test]
@@ -277,17 +290,17 @@ fn a_follower_that_returns_does_not_depose_the_leader() {
 }
 
 /// The longest time between two writes when the leader dies or transfers its leadership.
-fn pause(seed: u64, dies: bool) -> Time {
+fn longest_write_gap(seed: u64, dies: bool) -> Time {
     let mut world = World::new(3, seed, 1.0, 0.3);
-    world.load = 10 * MS;
+    world.write_interval = 10 * MS;
     world.run(5 * SECOND + seed % 150 * MS);
     let leader = world.leader().unwrap();
     let others: Vec<usize> = world.others(leader).collect();
     if dies {
         world.kill(leader)
     } else {
-        let heir = world.choose(&others);
-        world.hand_over(leader, heir);
+        let transferee = world.choose(&others);
+        world.transfer_leadership(leader, transferee);
     }
     world.run(8 * SECOND);
     let counts = |(at, member): &&(Time, usize)| *at > 4_500 * MS && !(dies && *member == leader);
@@ -306,22 +319,22 @@ fn pause(seed: u64, dies: bool) -> Time {
 }
 
 #[test]
-fn a_dead_leader_is_replaced_after_its_lease_and_an_heir_leads_at_once() {
-    for (dies, most, allowed) in [(true, 460 * MS, 0.03), (false, 50 * MS, 0.0)] {
+fn a_dead_leader_is_replaced_after_its_lease_and_a_transferee_leads_at_once() {
+    for (dies, max_gap, allowed) in [(true, 460 * MS, 0.03), (false, 50 * MS, 0.0)] {
         check(allowed, |seed| {
-            let pause = pause(seed, dies);
-            (pause > most).then(|| format!("{} ms without writes", pause / MS))
+            let pause = longest_write_gap(seed, dies);
+            (pause > max_gap).then(|| format!("{} ms without writes", pause / MS))
         });
     }
 }
 
 /// Only the leader is slow, so another one must lead.
 #[test]
-fn a_leader_that_cannot_commit_in_time_resigns() {
-    for (trouble, amount) in [
-        (Narrow, 0.0),
-        (Late, 75.0),
-        (Late, 150.0),
+fn a_leader_that_cannot_commit_in_time_steps_down() {
+    for (fault, amount) in [
+        (DropsLargePackets, 0.0),
+        (HighLatency, 75.0),
+        (HighLatency, 150.0),
         (SlowDisk, 250.0),
         (SlowDisk, 300.0),
     ] {
@@ -329,11 +342,11 @@ fn a_leader_that_cannot_commit_in_time_resigns() {
             let mut world = World::new(3, seed, 1.0, 0.3);
             world.run(5 * SECOND + seed % 150 * MS);
             let leader = world.leader()?;
-            match trouble {
+            match fault {
                 SlowDisk => world.members[leader].disk = Disk::Takes(millis(amount)),
                 _ => {
                     for link in &mut world.links[leader] {
-                        link.is_narrow = trouble == Narrow;
+                        link.drops_large_packets = fault == DropsLargePackets;
                         link.delay += millis(amount);
                     }
                 }
@@ -342,7 +355,7 @@ fn a_leader_that_cannot_commit_in_time_resigns() {
             let elsewhere = world.failed.iter().filter(|(_, member)| *member != leader);
             let last = elsewhere.map(|(at, _)| *at).max().unwrap_or(0);
             let lasted = last.saturating_sub(5 * SECOND) / MS;
-            (lasted > 5_000).then(|| format!("{trouble:?} {amount}: writes failed for {lasted} ms"))
+            (lasted > 5_000).then(|| format!("{fault:?} {amount}: writes failed for {lasted} ms"))
         });
     }
 }

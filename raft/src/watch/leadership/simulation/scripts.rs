@@ -1,21 +1,21 @@
 //! Plays the histories in which a simpler rule loses liveness. Each test quotes the rule that it refutes.
 
-use super::liveness::LIMIT;
+use super::liveness::RECOVERY_TIMEOUT;
 use super::scenarios::check_seeds;
 use super::*;
 
 /// The time in which writes resume if a leader has to step down first.
-const AFTER_RESIGNATION: Time = 5 * SECOND;
+const STEP_DOWN_RECOVERY_TIMEOUT: Time = 5 * SECOND;
 
 /// The time in which writes resume if nothing but an election is needed.
-const AFTER_ELECTION: Time = 2 * SECOND;
+const ELECTION_RECOVERY_TIMEOUT: Time = 2 * SECOND;
 
 /// Plays a script with a few timings. It gets the leader and its followers, and describes its failure.
 fn play<const FOLLOWERS: usize>(
     script: impl Fn(&mut World, usize, [usize; FOLLOWERS]) -> Option<String>,
 ) {
     check_seeds(0..5, 0.0, |seed| {
-        let (mut world, leader) = World::settled(FOLLOWERS + 1, seed);
+        let (mut world, leader) = World::with_stable_leader(FOLLOWERS + 1, seed);
         let followers: Vec<usize> = world.other_voters(leader).collect();
         script(&mut world, leader, followers.try_into().unwrap())
     });
@@ -23,49 +23,49 @@ fn play<const FOLLOWERS: usize>(
 
 /// "A leader steps down if no quorum accepts its messages."
 #[test]
-fn a_leader_that_nobody_can_call_resigns() {
+fn a_leader_that_nobody_can_call_steps_down() {
     play(|world, leader, [a, b]| {
         world.block(a, leader);
         world.block(b, leader);
-        world.require_writes(&[a, b], AFTER_RESIGNATION)
+        world.require_writes(&[a, b], STEP_DOWN_RECOVERY_TIMEOUT)
     });
 }
 
 /// "A leader steps down if no quorum calls it."
 #[test]
-fn a_leader_that_reaches_only_one_follower_resigns() {
-    play(|world, leader, [dead, faithful, a, b]| {
+fn a_leader_that_reaches_only_one_follower_steps_down() {
+    play(|world, leader, [dead, reachable, a, b]| {
         world.kill(dead);
         world.block(leader, a);
         world.block(leader, b);
-        world.require_writes(&[faithful, a, b], AFTER_RESIGNATION)
+        world.require_writes(&[reachable, a, b], STEP_DOWN_RECOVERY_TIMEOUT)
     });
 }
 
 /// "A leader needs one quorum that accepts its messages, and one that calls it."
 #[test]
-fn a_leader_that_reaches_one_follower_and_is_called_by_the_other_resigns() {
+fn a_leader_that_reaches_one_follower_and_is_called_by_the_other_steps_down() {
     play(|world, leader, [a, b]| {
         world.block(a, leader);
         world.block(leader, b);
-        world.require_writes(&[a, b], AFTER_RESIGNATION)
+        world.require_writes(&[a, b], STEP_DOWN_RECOVERY_TIMEOUT)
     });
 }
 
 /// "A leader that has stepped down is silent until another member leads."
 #[test]
-fn a_leader_with_the_longest_log_leads_on_after_its_resignation() {
-    play(|world, leader, [a, b, c, faithful]| {
+fn a_leader_with_the_longest_log_resumes_after_stepping_down() {
+    play(|world, leader, [a, b, c, reachable]| {
         for member in [a, b, c] {
             world.kill(member);
         }
         world.append(leader, false, world.membership(leader));
         world.wait(3 * SECOND);
-        assert!(world.is_silent(leader));
-        world.kill(faithful);
+        assert!(world.is_stepping_down(leader));
+        world.kill(reachable);
         world.restart(a);
         world.restart(b);
-        world.require_writes(&[leader, a, b], AFTER_RESIGNATION)
+        world.require_writes(&[leader, a, b], STEP_DOWN_RECOVERY_TIMEOUT)
     });
 }
 
@@ -86,33 +86,33 @@ fn a_leader_that_nobody_hears_is_ready_when_a_follower_returns() {
 
 /// "Check-quorum is enough": each of the three would lead for three seconds in turn.
 #[test]
-fn members_that_the_majority_cannot_call_stand_last() {
+fn members_that_the_majority_cannot_call_campaign_last() {
     play(|world, leader, [a, b, majority @ ..]: [usize; 6]| {
         for from in majority {
             for to in [leader, a, b] {
                 world.block(from, to);
             }
         }
-        world.require_writes(&majority, AFTER_RESIGNATION)
+        world.require_writes(&majority, STEP_DOWN_RECOVERY_TIMEOUT)
     });
 }
 
 /// "A transferee keeps the leadership for a minute."
 #[test]
-fn an_heir_whose_disk_turns_slow_resigns() {
-    play(|world, leader, [heir, other]| {
-        world.hand_over(leader, heir);
+fn a_transferee_whose_disk_turns_slow_steps_down() {
+    play(|world, leader, [transferee, other]| {
+        world.transfer_leadership(leader, transferee);
         world.wait(SECOND);
-        assert_eq!(world.leader(), Some(heir));
-        world.members[heir].disk = Disk::Takes(600 * MS);
-        world.require_writes(&[leader, other], LIMIT)
+        assert_eq!(world.leader(), Some(transferee));
+        world.members[transferee].disk = Disk::Takes(600 * MS);
+        world.require_writes(&[leader, other], RECOVERY_TIMEOUT)
     });
 }
 
 /// "A voter grants pre-votes only to candidates that are voters in its own log." And: "A member that no quorum calls
 /// does not campaign."
 #[test]
-fn a_voter_agrees_to_a_candidate_that_it_has_never_heard_of() {
+fn a_voter_grants_a_pre_vote_to_an_unknown_candidate() {
     play(|world, leader, [absent, old]| {
         world.kill(absent);
         for new in [3, 4] {
@@ -122,7 +122,7 @@ fn a_voter_agrees_to_a_candidate_that_it_has_never_heard_of() {
         world.kill(leader);
         world.kill(old);
         world.restart(absent);
-        world.require_writes(&[absent, 3, 4], AFTER_ELECTION)
+        world.require_writes(&[absent, 3, 4], ELECTION_RECOVERY_TIMEOUT)
     });
 }
 
@@ -133,10 +133,10 @@ fn a_disk_that_has_recovered_in_an_idle_cluster_does_not_delay_an_election() {
         world.members[slow].disk = Disk::Takes(3 * SECOND);
         world.wait(SECOND);
         world.is_idle = true;
-        world.suffer(slow, Disk::Takes(3 * SECOND), 16 * SECOND);
+        world.with_disk_for(slow, Disk::Takes(3 * SECOND), 16 * SECOND);
         world.wait(5 * SECOND);
         world.kill(leader);
-        world.require_writes(&[slow, other], AFTER_ELECTION)
+        world.require_writes(&[slow, other], ELECTION_RECOVERY_TIMEOUT)
     });
 }
 
@@ -150,10 +150,10 @@ fn the_last_entry_of_a_removal_cannot_reach_only_the_leaving_member() {
         }
         world.block(leader, a);
         world.block(leader, b);
-        world.wait(2 * TICK);
+        world.wait(2 * HEARTBEAT_INTERVAL);
         assert!(!world.membership(leader).is_joint());
         world.kill(leader);
-        world.require_writes(&[a, b, leaving], AFTER_ELECTION)
+        world.require_writes(&[a, b, leaving], ELECTION_RECOVERY_TIMEOUT)
     });
 }
 
@@ -167,6 +167,6 @@ fn a_new_leader_sends_a_new_voter_the_entry_that_made_it_a_learner() {
         world.wait(SECOND);
         assert!(world.membership(a).is_voter(new));
         world.kill(leader);
-        world.require_writes(&[a, b, new], AFTER_ELECTION)
+        world.require_writes(&[a, b, new], ELECTION_RECOVERY_TIMEOUT)
     });
 }

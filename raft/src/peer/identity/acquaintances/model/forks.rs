@@ -6,9 +6,9 @@
 
 use std::collections::BTreeSet;
 
-use super::Random;
-use crate::peer::identity::acquaintances::Acquaintances;
-use crate::peer::identity::lineage::{Known, Lineage, Promises, start_id};
+use super::TestRng;
+use crate::peer::identity::acquaintances::KnownPeers;
+use crate::peer::identity::lineage::{AckWatermark, BootHistory, PeerRecord, new_boot_id};
 use crate::types::{LeaderId, LogId};
 
 const SEEDS: u64 = 500;
@@ -18,16 +18,16 @@ const STEPS: usize = 40;
 enum State {
     #[default]
     Down,
-    Serves,
+    Serving,
     /// It was restored, and waits for a leader or for all other members.
-    Forgotten,
+    RolledBack,
     /// It is on the losing side of a fork, and waits for a leader.
     Forked,
 }
 
 #[derive(Clone, Default)]
 struct Disk {
-    lineage: Lineage,
+    boot_history: BootHistory,
     vote: LeaderId,
     /// (leader, value)
     log: Vec<(LeaderId, u64)>,
@@ -36,29 +36,29 @@ struct Disk {
 #[derive(Default)]
 struct Member {
     disk: Disk,
-    peers: Acquaintances,
+    peers: KnownPeers,
     state: State,
-    leads: bool,
+    is_leader: bool,
 }
 
 impl Member {
-    fn last(&self) -> Option<LogId> {
+    fn last_log_id(&self) -> Option<LogId> {
         let (leader, _) = self.disk.log.last()?;
         Some(LogId::new(*leader, self.disk.log.len() as u64))
     }
 
-    fn copy(&self) -> Member {
+    fn take_copy(&self) -> Member {
         Member {
             disk: self.disk.clone(),
-            peers: Acquaintances::from_stored(self.peers.to_stored()),
+            peers: KnownPeers::from_stored(self.peers.to_stored()),
             ..Member::default()
         }
     }
 }
 
 struct World {
-    notices_forks: bool,
-    random: Random,
+    detects_forks: bool,
+    random: TestRng,
     /// Orders starts, and makes each written value unique.
     time: u64,
     members: Vec<Member>,
@@ -80,23 +80,23 @@ impl World {
     }
 
     /// A peer's record of a member, if the member does not cover it.
-    fn forgotten(&self, member: usize, peer: usize) -> Option<Known> {
-        let known = self.members[peer].peers.known(member as u64, 0)?;
-        (!self.members[member].disk.lineage.remembers(&known)).then_some(known)
+    fn uncovered_record(&self, member: usize, peer: usize) -> Option<PeerRecord> {
+        let record = self.members[peer].peers.peer_record(member as u64, 0)?;
+        (!self.members[member].disk.boot_history.covers(&record)).then_some(record)
     }
 
     fn has_forked(&self, member: usize, peer: usize) -> bool {
         let disk = &self.members[member].disk;
-        let forked = |known| disk.lineage.has_forked(&known, Some(disk.vote));
-        self.notices_forks && self.forgotten(member, peer).is_some_and(forked)
+        let forked = |record| disk.boot_history.has_forked(&record, Some(disk.vote));
+        self.detects_forks && self.uncovered_record(member, peer).is_some_and(forked)
     }
 
     /// The serving members that accept this one and are accepted by it, itself included.
-    fn connected(&self, member: usize) -> Vec<usize> {
-        let serves = |one: usize| self.members[one].state == State::Serves;
+    fn connected_members(&self, member: usize) -> Vec<usize> {
+        let serves = |index: usize| self.members[index].state == State::Serving;
         let accepts = |peer| {
-            self.forgotten(member, peer)
-                .or(self.forgotten(peer, member))
+            self.uncovered_record(member, peer)
+                .or(self.uncovered_record(peer, member))
                 .is_none()
         };
         self.all()
@@ -106,21 +106,22 @@ impl World {
 
     /// A leader with a quorum.
     fn leader(&self) -> Option<usize> {
-        self.all()
-            .find(|one| self.members[*one].leads && self.is_majority(self.connected(*one).len()))
+        self.all().find(|index| {
+            self.members[*index].is_leader && self.is_majority(self.connected_members(*index).len())
+        })
     }
 
     fn stop(&mut self, member: usize) {
-        self.members[member] = self.members[member].copy();
+        self.members[member] = self.members[member].take_copy();
     }
 
     fn start(&mut self, member: usize) {
         self.stop(member);
-        let id = start_id(self.tick(), self.random.below(usize::MAX) as u64);
+        let id = new_boot_id(self.tick(), self.random.below(usize::MAX) as u64);
         let Member { disk, state, .. } = &mut self.members[member];
-        disk.lineage
-            .begin(id, Promises::to(disk.vote, disk.log.len() as u64));
-        *state = State::Serves;
+        disk.boot_history
+            .record_boot(id, AckWatermark::new(disk.vote, disk.log.len() as u64));
+        *state = State::Serving;
         self.shake_hands();
     }
 
@@ -128,34 +129,42 @@ impl World {
     fn shake_hands(&mut self) {
         let running: Vec<usize> = self
             .all()
-            .filter(|one| self.members[*one].state != State::Down)
+            .filter(|index| self.members[*index].state != State::Down)
             .collect();
         for &member in &running {
             for &peer in running.iter().filter(|peer| **peer != member) {
-                self.judge(member, peer);
+                self.check_for_rollback(member, peer);
             }
         }
         for member in running {
-            let start = self.members[member].disk.lineage.current().unwrap();
+            let boot_id = self.members[member]
+                .disk
+                .boot_history
+                .current_boot_id()
+                .unwrap();
             for peer in self
-                .connected(member)
+                .connected_members(member)
                 .into_iter()
                 .filter(|peer| *peer != member)
             {
-                self.members[peer].peers.note(member as u64, start, "", "");
+                self.members[peer]
+                    .peers
+                    .record_process(member as u64, boot_id, "", "");
             }
         }
     }
 
     /// Fences one side if a member does not cover a peer's record of it.
-    fn judge(&mut self, member: usize, peer: usize) {
-        if self.members[member].state != State::Serves || self.forgotten(member, peer).is_none() {
+    fn check_for_rollback(&mut self, member: usize, peer: usize) {
+        if self.members[member].state != State::Serving
+            || self.uncovered_record(member, peer).is_none()
+        {
             return;
         }
-        let (leader, accepting) = (self.leader(), self.connected(member));
+        let (leader, accepting) = (self.leader(), self.connected_members(member));
         let has_leader = leader.is_some_and(|leader| accepting.contains(&leader));
-        let (banned, state) = if !self.has_forked(member, peer) {
-            (member, State::Forgotten)
+        let (fenced, state) = if !self.has_forked(member, peer) {
+            (member, State::RolledBack)
         } else if has_leader && self.is_majority(accepting.len()) {
             (peer, State::Forked)
         } else if leader == Some(peer) {
@@ -163,16 +172,16 @@ impl World {
         } else {
             return;
         };
-        self.members[banned].state = state;
-        self.members[banned].leads = false;
+        self.members[fenced].state = state;
+        self.members[fenced].is_leader = false;
     }
 
     /// Lets a fenced member rejoin or relearn its history, if it can.
     fn recover(&mut self, member: usize) {
-        let all_run = self.members.iter().all(|one| one.state != State::Down);
+        let all_run = self.members.iter().all(|index| index.state != State::Down);
         match (self.members[member].state, self.leader()) {
-            (State::Forgotten | State::Forked, Some(leader)) => self.rejoin(member, leader),
-            (State::Forgotten, None) if all_run => self.relearn(member),
+            (State::RolledBack | State::Forked, Some(leader)) => self.rejoin(member, leader),
+            (State::RolledBack, None) if all_run => self.relearn(member),
             _ => {}
         }
     }
@@ -180,15 +189,15 @@ impl World {
     /// Replaces a member by a new one that has caught up. The model reuses the id, so the others forget it.
     fn rejoin(&mut self, member: usize, leader: usize) {
         let disk = Disk {
-            lineage: Lineage::default(),
+            boot_history: BootHistory::default(),
             ..self.members[leader].disk.clone()
         };
         self.members[member] = Member {
             disk,
             ..Member::default()
         };
-        for one in &mut self.members {
-            one.peers.stored.0.remove(&(member as u64));
+        for index in &mut self.members {
+            index.peers.stored.0.remove(&(member as u64));
         }
         self.start(member);
     }
@@ -199,26 +208,30 @@ impl World {
             .filter(|peer| !self.has_forked(member, *peer))
             .map(|peer| &self.members[peer])
             .collect();
-        let term = sources.iter().map(|one| one.disk.vote.term).max().unwrap();
-        let newest = sources.iter().filter_map(|one| one.last()).max();
-        let known = sources
+        let term = sources
             .iter()
-            .filter_map(|one| one.peers.known(member as u64, 0));
-        let starts: Vec<u64> = known.map(|known| known.start).collect();
+            .map(|index| index.disk.vote.term)
+            .max()
+            .unwrap();
+        let newest = sources.iter().filter_map(|index| index.last_log_id()).max();
+        let record = sources
+            .iter()
+            .filter_map(|index| index.peers.peer_record(member as u64, 0));
+        let starts: Vec<u64> = record.map(|record| record.boot_id).collect();
         let disk = &mut self.members[member].disk;
         disk.vote = LeaderId::new(term + 1, member as u64);
-        disk.lineage
-            .relearn(starts, Promises::to(disk.vote, 0), newest);
+        disk.boot_history
+            .relearn(starts, AckWatermark::new(disk.vote, 0), newest);
         self.start(member);
     }
 
     /// Campaigns after a pre-vote. Some requests for votes are lost.
     fn campaign(&mut self, candidate: usize) {
-        let last = self.members[candidate].last();
-        let mut voters = self.connected(candidate);
+        let last = self.members[candidate].last_log_id();
+        let mut voters = self.connected_members(candidate);
         voters.retain(|voter| {
             let voter = &self.members[*voter];
-            voter.last() <= last && voter.disk.lineage.may_elect(last)
+            voter.last_log_id() <= last && voter.disk.boot_history.may_vote_for(last)
         });
         if self.leader().is_some()
             || !voters.contains(&candidate)
@@ -227,29 +240,29 @@ impl World {
             return;
         }
         let term = self
-            .connected(candidate)
+            .connected_members(candidate)
             .into_iter()
-            .map(|one| self.members[one].disk.vote.term)
+            .map(|index| self.members[index].disk.vote.term)
             .max()
             .unwrap();
         voters.retain(|voter| *voter == candidate || self.random.below(8) > 0);
         for voter in &voters {
             self.members[*voter].disk.vote = LeaderId::new(term + 1, candidate as u64);
-            self.members[*voter].leads = false;
+            self.members[*voter].is_leader = false;
         }
-        self.members[candidate].leads = self.is_majority(voters.len());
+        self.members[candidate].is_leader = self.is_majority(voters.len());
         self.write();
     }
 
     fn write(&mut self) {
         let Some(leader) = self.leader() else { return };
         let (value, vote) = (self.tick(), self.members[leader].disk.vote);
-        let followers = self.connected(leader);
+        let followers = self.connected_members(leader);
         if followers
             .iter()
-            .any(|one| self.members[*one].disk.vote > vote)
+            .any(|index| self.members[*index].disk.vote > vote)
         {
-            self.members[leader].leads = false;
+            self.members[leader].is_leader = false;
             return;
         }
         self.members[leader].disk.log.push((vote, value));
@@ -263,7 +276,7 @@ impl World {
             );
             member.disk.log.clone_from(&log);
             member.disk.vote = vote;
-            member.leads = follower == leader;
+            member.is_leader = follower == leader;
         }
         self.acknowledged.push(value);
     }
@@ -298,16 +311,16 @@ impl World {
             }
             if self
                 .leader()
-                .is_some_and(|leader| self.connected(leader).len() == self.members.len())
+                .is_some_and(|leader| self.connected_members(leader).len() == self.members.len())
             {
                 break;
             }
         }
         self.write();
-        let logs: BTreeSet<_> = self.members.iter().map(|one| &one.disk.log).collect();
-        let states: Vec<State> = self.members.iter().map(|one| one.state).collect();
+        let logs: BTreeSet<_> = self.members.iter().map(|index| &index.disk.log).collect();
+        let states: Vec<State> = self.members.iter().map(|index| index.state).collect();
         assert!(
-            logs.len() == 1 && states.iter().all(|state| *state == State::Serves),
+            logs.len() == 1 && states.iter().all(|state| *state == State::Serving),
             "{states:?}"
         );
         let values: BTreeSet<u64> = self.members[0]
@@ -323,17 +336,17 @@ impl World {
     }
 }
 
-fn run(seed: u64, notices_forks: bool) {
+fn run(seed: u64, detects_forks: bool) {
     let size = if seed.is_multiple_of(2) { 3 } else { 5 };
     let mut world = World {
-        notices_forks,
-        random: Random(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1),
+        detects_forks,
+        random: TestRng(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1),
         time: 0,
         members: (0..size).map(|_| Member::default()).collect(),
         acknowledged: Vec::new(),
     };
     world.settle();
-    let mut copies: Vec<Member> = world.members.iter().map(Member::copy).collect();
+    let mut copies: Vec<Member> = world.members.iter().map(Member::take_copy).collect();
     for _ in 0..2 {
         world.all().for_each(|member| world.stop(member));
         world.run_at_random();
@@ -341,7 +354,7 @@ fn run(seed: u64, notices_forks: bool) {
         world.settle();
         let newer = world.random.below(2 * size);
         if newer < size {
-            copies[newer] = world.members[newer].copy();
+            copies[newer] = world.members[newer].take_copy();
         }
     }
     world.all().for_each(|member| world.start(member));
