@@ -38,7 +38,7 @@ use crate::nsqd::protocol::is_valid_name;
 use crate::suggestion::closest_match;
 pub use output::print_text;
 
-/// All commands, apart from `help_action` and `version`. Each is described where its flags are declared.
+/// All commands, apart from `help` and `version`. Each is described where its flags are declared.
 #[derive(Debug, Parser)]
 #[command(
     name = "raftlookupd",
@@ -264,7 +264,7 @@ fn move_command_first(mut args: Vec<OsString>) -> Result<Vec<OsString>> {
     Ok(args)
 }
 
-/// `help_action`, or `help COMMAND`.
+/// `help`, or `help COMMAND`.
 fn help_action(command: Option<&OsString>) -> Result<CliAction> {
     let arg = command.map_or("help".into(), |arg| arg.to_string_lossy());
     match &*arg {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use raftlookupd_raft::health::CommonSetting;
-use raftlookupd_raft::storage::store::is_in_use;
+use raftlookupd_raft::storage::data_dir::is_in_use;
 use raftlookupd_raft::{
     BootstrapMode, MemberConfig, Networks, NodeHandle, StartupStatus, Tasks, UnusableFiles,
     registration_timeout,

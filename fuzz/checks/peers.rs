@@ -159,8 +159,8 @@ mod tests {
             class,
             peer_record: Some(PeerRecord {
                 id: 2,
-                start: 5,
-                promised: AckWatermark {
+                boot_id: 5,
+                watermark: AckWatermark {
                     term: 3,
                     candidate: 1,
                     next_index: 8,

@@ -7,12 +7,12 @@ use std::path::Path;
 use crate::backup::{BackupReader, encode_header};
 use crate::encoding::{decode, encode};
 use crate::error::Result;
-use crate::log::durable_mark::HardState;
-pub use crate::log::fuzzing::log_segment;
 use crate::registry::db::RegistrationDb;
 use crate::registry::event::Proposal;
 use crate::registry::rows::Row;
-use crate::snapshots::format::{self, DecodedSnapshot, SnapshotWriter};
+use crate::snapshot::format::{self, DecodedSnapshot, SnapshotWriter};
+pub use crate::wal::fuzzing::log_segment;
+use crate::wal::hard_state::HardState;
 
 /// Decodes a row of the registry, and the hard state. The first byte is the length of the row's key.
 pub fn stored_value(input: &[u8]) {
@@ -166,9 +166,9 @@ mod seeds;
 mod tests {
     use super::*;
     use crate::backup::BackupOrigin;
-    use crate::log::durable_mark::StoredVote;
     use crate::registry::event::{Event, MemberBatch};
     use crate::registry::values::{PeerInfo, ProducerId, Requester};
+    use crate::wal::hard_state::StoredVote;
 
     #[test]
     fn seeds() {

@@ -11,9 +11,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use raftlookupd_storage::backup::{BackupOrigin, encode_header};
-use raftlookupd_storage::disk::fs::AtomicFile;
+use raftlookupd_storage::fs::durable::AtomicFile;
 use raftlookupd_storage::registry::values::UnixMillis;
-use raftlookupd_storage::snapshots::SnapshotFiles;
+use raftlookupd_storage::snapshot::SnapshotFiles;
 
 use crate::consensus::applied_state::AppliedState;
 use crate::error::{Error, Result};

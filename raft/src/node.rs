@@ -18,8 +18,8 @@ mod standing;
 
 use std::sync::Arc;
 
-use raftlookupd_storage::log::RaftLog;
-use raftlookupd_storage::snapshots::SnapshotFiles;
+use raftlookupd_storage::snapshot::SnapshotFiles;
+use raftlookupd_storage::wal::RaftLog;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

@@ -12,12 +12,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use openraft::{EntryPayload, Membership, StoredMembership as Stored};
-use raftlookupd_storage::disk::fs::disk_space;
+use raftlookupd_storage::data_dir::{FORMAT_FILE, Store};
 use raftlookupd_storage::encoding::{decode, encode};
-use raftlookupd_storage::log::StoredVote;
+use raftlookupd_storage::fs::durable::disk_space;
 use raftlookupd_storage::registry::db::{RegistrationDb, Totals};
 use raftlookupd_storage::registry::values::{MemberId, UnixMillis};
-use raftlookupd_storage::store::{FORMAT_FILE, Store};
+use raftlookupd_storage::wal::StoredVote;
 use tokio::sync::oneshot;
 
 use crate::cluster::identity::{self, Identity, IdentityFile};

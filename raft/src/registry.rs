@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use raftlookupd_storage::data_dir::Store;
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::feature_level::UNKNOWN_LEVEL;
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::{MemberId, Requester, UnixMillis};
-use raftlookupd_storage::store::Store;
 use tokio::runtime::Handle;
 
 use crate::backup::{self, BackupSource, ReadyBackup};

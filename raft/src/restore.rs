@@ -20,12 +20,13 @@ use std::path::{Path, PathBuf};
 
 use openraft::Membership;
 use raftlookupd_storage::backup::{BackupOrigin, BackupReader};
+use raftlookupd_storage::data_dir::Store;
 use raftlookupd_storage::encoding::encode;
-use raftlookupd_storage::log::StoredVote;
+use raftlookupd_storage::own_files;
 use raftlookupd_storage::registry::db::{RegistrationDb, Totals};
 use raftlookupd_storage::registry::values::MemberId;
 use raftlookupd_storage::rows::row_hash;
-use raftlookupd_storage::store::{Store, own_files};
+use raftlookupd_storage::wal::StoredVote;
 
 use crate::cluster::identity::{Identity, IdentityFile, OwnMembership};
 use crate::consensus::applied_state::AppliedState;

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use raftlookupd_storage::data_dir::DiskUsage;
 use raftlookupd_storage::feature_level::FeatureLevel;
 use raftlookupd_storage::histogram::HistogramSnapshot;
 use raftlookupd_storage::registry::values::MemberId;
-use raftlookupd_storage::snapshots::SnapshotCounts;
-use raftlookupd_storage::store::DiskUsage;
+use raftlookupd_storage::snapshot::SnapshotCounts;
 
 use crate::consensus::upkeep::scrub::ScrubCounts;
 use crate::health::PEER_SILENCE_TIMEOUT;

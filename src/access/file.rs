@@ -184,7 +184,7 @@ mod tests {
         }
     }
 
-    /// `TOKEN_VAR` stands wherever an operator could paste one.
+    /// `TOKEN` stands wherever an operator could paste one.
     #[test]
     fn errors_name_the_line_without_quoting_the_file() {
         let token = format!("rlk_{}", "7c".repeat(32));

@@ -14,7 +14,7 @@ use clap::{Args, Subcommand};
 use raftlookupd_raft::restore::{RestorePlan, RestoreSummary, restore};
 use raftlookupd_raft::storage::Error as StorageError;
 use raftlookupd_raft::storage::backup::BackupReader;
-use raftlookupd_raft::storage::disk::fs::AtomicFile;
+use raftlookupd_raft::storage::fs::durable::AtomicFile;
 
 use crate::commands::address::Address;
 use crate::commands::credentials::{TlsArgs, authorization};

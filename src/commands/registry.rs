@@ -1,10 +1,10 @@
 //! Runs the commands that show and change what the registry holds: `raftlookupd lookup`, `watch`,
-//! `fetch_explanation`, `topic create` and others, and `status`.
+//! `explain`, `topic create` and others, and `status`.
 //!
 //! As with `raftlookupd cluster`, all requests go to the HTTP interface of the first endpoint that responds, and the
 //! exit status says what happened.
 //!
-//! - `print_response` formats results as text. PURE.
+//! - `show` formats results as text. PURE.
 //! - `events` prints and follows the history.
 //! - `watch` follows the changes of a topic.
 

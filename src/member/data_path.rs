@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 
 use raftlookupd_raft as raft;
 use raftlookupd_raft::storage;
-use raftlookupd_raft::storage::store::is_in_use;
+use raftlookupd_raft::storage::data_dir::is_in_use;
 
 use crate::config::Config;
 use crate::error::{Error, Result};

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use chrono::{DateTime, NaiveDateTime};
 use raftlookupd_raft::storage::backup::BackupOrigin;
-use raftlookupd_raft::storage::disk::fs::TEMP_SUFFIX;
+use raftlookupd_raft::storage::fs::durable::TEMP_SUFFIX;
 use raftlookupd_raft::{Error, NodeHandle};
 
 use crate::config::BackupSchedule;

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 use raftlookupd_raft::storage::error::IoErrorCounts;
 use raftlookupd_raft::storage::memory::parse_proc_size;
-use raftlookupd_raft::storage::snapshots::SnapshotCounts;
+use raftlookupd_raft::storage::snapshot::SnapshotCounts;
 use raftlookupd_raft::{NodeMetrics, Status};
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};

@@ -83,11 +83,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftlookupd_raft::owner::{DisconnectTimes, GracePeriod};
-use raftlookupd_raft::storage::hashed_map::SortedHashMap;
 use raftlookupd_raft::storage::registry::db::{
     InheritedCursor, RegistrationDb, SharedRegistrationKey,
 };
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
+use raftlookupd_raft::storage::sorted_hash_map::SortedHashMap;
 
 use budget::{LatencyTracker, SampleStart};
 use pending::OverdueProducers;

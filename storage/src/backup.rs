@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::encoding::{decode, encode};
 use crate::error::{Error, Result};
 use crate::registry::values::UnixMillis;
-use crate::snapshots::format::{self, DecodedSnapshot};
+use crate::snapshot::format::{self, DecodedSnapshot};
 
 const MAGIC: &[u8; 8] = b"RLBACKUP";
 
@@ -286,7 +286,7 @@ mod tests {
     use super::*;
     use crate::registry::db::RegistrationDb;
     use crate::registry::event::{Event, MemberBatch, Proposal};
-    use crate::snapshots::format::SnapshotWriter;
+    use crate::snapshot::format::SnapshotWriter;
 
     fn path() -> &'static Path {
         Path::new("a.backup")

@@ -10,8 +10,8 @@ use std::path::Path;
 
 use crate::backup::{BackupOrigin, encode_header};
 use crate::encoding::{decode, encode};
-use crate::log::StoredVote;
-use crate::log::durable_mark::HardStateFile;
+use crate::wal::StoredVote;
+use crate::wal::hard_state::HardStateFile;
 use crate::registry::db::RegistrationDb;
 use crate::registry::event::{BatchResult, Event, MemberBatch, Proposal, Refusal};
 use crate::registry::history::{Action, Cause, HistoryEntry, ActionKind};
@@ -19,8 +19,8 @@ use crate::registry::rows::{
     AttachmentRow, AwayState, ClockRow, DeletedChannelRow, IdleRow, MemberRow, Pin, ProducerRow, Row, IncarnationStart, TopicRow, row_hash,
 };
 use crate::registry::values::{PeerInfo, ProducerId, Requester};
-use crate::snapshots::format::SnapshotWriter;
-use crate::store::Store;
+use crate::snapshot::format::SnapshotWriter;
+use crate::data_dir::Store;
 use lines::{GoldenCase, check, check_all_variants, line};
 
 fn t() -> String {

@@ -13,22 +13,23 @@
 //!    `topics` the HTTP writes. `queries` and `pages` implement the reads.
 //! 3. [`registry::rows`]: the registry's encoding, and the state hash that shows whether two
 //!    members have the same registry.
-//! 4. [`log`]: the write-ahead log (WAL) with Raft's entries, and the hard state with its vote.
-//!    [`RaftLog`](log::RaftLog) has the operations; `record` and `segments` define the files; `writer`, `sync_thread`
-//!    and `hard_state` make appends durable; `recovery` and `replay` open a log.
-//! 5. [`snapshots`]: complete registries in checksummed files. A snapshot and the log after it are the source of truth.
+//! 4. [`wal`]: the write-ahead log with Raft's entries, and the hard state with its vote. [`RaftLog`](wal::RaftLog) has
+//!    the operations; `record` and `segments` define the files; `sync_thread` and `hard_state` make appends durable;
+//!    `recovery` and `replay` open a log.
+//! 5. [`snapshot`]: complete registries in checksummed files. A snapshot and the log after it are the source of truth.
 //! 6. [`backup`]: a snapshot for use outside the cluster, with a header that describes its origin.
-//! 7. [`store`]: the [`Store`](store::Store) opens a data path and provides the log, the snapshot files and the
-//!    [`CheckpointStore`](store::registration_store::CheckpointStore). The last one writes a checkpoint of the
-//!    registry to sled (the *tables*), which lags behind the applied index. No other code uses sled. `loading` recovers
-//!    the registry at startup, and rebuilds the tables if they are damaged.
-//! 8. [`disk`]: shared file handling: durable directories, small atomic files, and the gate that blocks all writes to a
+//! 7. [`checkpoint`]: a copy of the registry in sled (the *tables*), which lags behind the applied index. No other code
+//!    uses sled.
+//! 8. [`data_dir`]: the [`Store`](data_dir::Store) opens a data path and provides the log, the snapshot files and the
+//!    checkpoint. `loading` recovers the registry at startup, and rebuilds the tables if they are damaged.
+//!    [`own_files`] lists everything that a member stores there.
+//! 9. [`fs`]: shared file handling: durable directories, small atomic files, and the gate that blocks all writes to a
 //!    data path after the first failure.
 //!
 //! [`encoding`] prefixes every stored or sent value with a version. [`error`] defines and counts the errors.
-//! [`compact_map`] is an ordered map that saves memory while it is small, and [`hashed_map`] is an ordered map with
-//! fast lookups when it is large. [`histogram`] counts durations and sizes for metrics, and [`memory`] measures the
-//! process.
+//! [`compact_map`] is an ordered map that saves memory while it is small, and [`sorted_hash_map`] is an ordered map
+//! with fast lookups when it is large. [`histogram`] counts durations and sizes for metrics, and [`memory`] measures
+//! the process.
 //!
 //! Imports point one way: the data directory uses all other modules except backups; backups use snapshots; snapshots
 //! use the registry and the file handling; the WAL uses the file handling; the registry and the file handling use none
@@ -58,27 +59,28 @@
 //!   the preconditions of each transition.
 
 pub mod backup;
+pub mod checkpoint;
 pub mod compact_map;
-pub mod disk;
 pub mod encoding;
 pub mod error;
+pub mod fs;
 #[cfg(any(test, fuzzing))]
 #[path = "../../fuzz/checks/storage.rs"]
 pub mod fuzzing;
+pub mod own_files;
 #[cfg(test)]
 #[rustfmt::skip] // one line for each value
 mod golden_bytes;
-pub mod hashed_map;
+pub mod data_dir;
 pub mod histogram;
-pub mod log;
 pub mod memory;
 pub mod panics;
 pub mod registry;
-pub mod snapshots;
-pub mod store;
+pub mod snapshot;
+pub mod sorted_hash_map;
+pub mod wal;
 
 // Short paths for what the other crates import.
-pub use disk::record_file;
 pub use error::{Error, ErrorClass, Result};
+pub use fs::record_file;
 pub use registry::{event, feature_level, history, rows};
-pub use store::registration_store;

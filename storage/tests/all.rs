@@ -8,7 +8,7 @@ mod damage;
 mod disk_growth;
 mod expendable_tables;
 mod log_files;
-mod mended_log;
+mod log_repair;
 mod model;
 mod raft_log;
 mod registration_db;

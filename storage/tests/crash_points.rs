@@ -13,9 +13,9 @@ use crate::support::{
     open_with_repair, release,
 };
 use raftlookupd_storage::Error;
+use raftlookupd_storage::data_dir::Store;
 use raftlookupd_storage::encoding::{decode, encode};
 use raftlookupd_storage::event::Event;
-use raftlookupd_storage::store::Store;
 use tempfile::TempDir;
 
 const STEPS: u64 = 40;

@@ -10,8 +10,8 @@ use crate::support::{
     PURGE_POINT, RegistryDriver, TestRng, append, attach, claim, copy_dir, entry, open_with_repair,
 };
 use raftlookupd_storage::Result;
-use raftlookupd_storage::log::StoredVote;
-use raftlookupd_storage::store::Store;
+use raftlookupd_storage::data_dir::Store;
+use raftlookupd_storage::wal::StoredVote;
 
 const LAST_INDEX: u64 = 299;
 const PURGED_INDEX: u64 = 199;

@@ -4,7 +4,7 @@
 //! Two well-known projects dropped sled over disk growth.
 
 use crate::support::{RegistryDriver, append, attach, claim, entry, release};
-use raftlookupd_storage::store::{DiskUsage, Store};
+use raftlookupd_storage::data_dir::{DiskUsage, Store};
 
 /// The number of entries that stay in the log.
 const RETAINED_ENTRIES: u64 = 100;

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::support::{RegistryDriver, append, attach, claim, copy_dir, entry, load};
+use raftlookupd_storage::data_dir::{FORMAT_VERSION, MIN_FORMAT_VERSION, Store};
 use raftlookupd_storage::record_file::RecordFile;
-use raftlookupd_storage::store::{FORMAT_VERSION, MIN_FORMAT_VERSION, Store};
 use tempfile::TempDir;
 
 /// The number of batches applied to the registry, and of entries in the log.

@@ -13,8 +13,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
 
-use raftlookupd_storage::log::StoredVote;
-use raftlookupd_storage::store::Store;
+use raftlookupd_storage::data_dir::Store;
+use raftlookupd_storage::wal::StoredVote;
 use support::{RegistryDriver, TestRng, attach, claim, entry, flush, load, release};
 
 /// The child's data path; set only for the child.

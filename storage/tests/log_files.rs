@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use crate::support::{TestRng, append, copy_dir, copy_open_store, entry, flush};
 use raftlookupd_storage::Error;
-use raftlookupd_storage::log::RaftLog;
-use raftlookupd_storage::store::{DiskUsage, Store};
+use raftlookupd_storage::data_dir::{DiskUsage, Store};
+use raftlookupd_storage::wal::RaftLog;
 
 /// One more entry than this would make a segment longer than 4 MiB.
 const LARGE_ENTRY_BYTES: usize = 1_000_000;

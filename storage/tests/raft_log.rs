@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::mpsc;
 
 use crate::support::{append, entry};
-use raftlookupd_storage::log::{RaftLog, StoredVote};
-use raftlookupd_storage::store::Store;
+use raftlookupd_storage::data_dir::Store;
+use raftlookupd_storage::wal::{RaftLog, StoredVote};
 
 fn open(path: &Path) -> (Store, RaftLog) {
     let store = Store::open(path).unwrap();

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use crate::support::{RegistryDriver, append, attach, claim, copy_dir, entry, load};
 use raftlookupd_storage::Error;
-use raftlookupd_storage::log::{LogValue, StoredVote};
+use raftlookupd_storage::data_dir::{DiskUsage, FORMAT_VERSION, MIN_FORMAT_VERSION, Store};
 use raftlookupd_storage::record_file::RecordFile;
-use raftlookupd_storage::store::{DiskUsage, FORMAT_VERSION, MIN_FORMAT_VERSION, Store};
+use raftlookupd_storage::wal::{LogValue, StoredVote};
 
 /// A store with entries up to `last` and a vote for `term`.
 fn write_store(path: &Path, last: u64, term: u64) {

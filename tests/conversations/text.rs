@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 /// The remote address of each connection as seen by the server, by the connection's name.
 pub type RemoteAddresses = BTreeMap<String, String>;
 
-/// Expands every `<TEXT*NAME_COUNT>`.
+/// Expands every `<TEXT*COUNT>`.
 pub fn expand_repeats(line: &str) -> String {
     let mut expanded = String::new();
     let mut rest = line;

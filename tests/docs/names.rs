@@ -120,7 +120,7 @@ fn invocations(code: &str) -> Vec<Vec<String>> {
     commands.collect()
 }
 
-/// Removes placeholders such as `TAG_TOPIC` or `$E`. A variable that is the value of a flag becomes an address.
+/// Removes placeholders such as `TOPIC` or `$E`. A variable that is the value of a flag becomes an address.
 fn without_placeholders<'a>(words: impl Iterator<Item = &'a str>) -> Vec<String> {
     let is_name = |part: &str| {
         let is_upper = |c: char| c.is_ascii_uppercase() || c.is_ascii_digit();

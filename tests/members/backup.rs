@@ -12,7 +12,7 @@ use crate::support::member::Member;
 use crate::support::operator::CommandOutput;
 use crate::support::wait_until;
 
-/// Runs `run_command` with these arguments and this standard input.
+/// Runs `raftlookupd` with these arguments and this standard input.
 fn run_with_input(args: &[&str], input: &[u8]) -> (CommandOutput, Vec<u8>) {
     let mut process = Command::new(env!("CARGO_BIN_EXE_raftlookupd"))
         .args(args)

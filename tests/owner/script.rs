@@ -29,7 +29,7 @@
 //! | `1 adds nodes: h1 h2/t` | the same for /nodes, with the missing topics of each nsqd |
 //! | `log: tombstone t/h1` | commits a tombstone for an nsqd |
 //! | `1 records h1: t t/c` | expects these recorded names for an nsqd at a member; also `nothing` |
-//! | `marked_log_len`, `2 more entries` | expects this growth of the log since the mark |
+//! | `mark`, `2 more entries` | expects this growth of the log since the mark |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

@@ -1,4 +1,4 @@
-//! Runs the subcommands of `run_cli`, and captures their output.
+//! Runs the subcommands of `raftlookupd`, and captures their output.
 
 use std::process::{Child, Command, Stdio};
 

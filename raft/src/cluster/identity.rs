@@ -5,11 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use raftlookupd_storage::data_dir::{Store, conversion};
 use raftlookupd_storage::encoding::{decode, encode};
-use raftlookupd_storage::log::StoredVote;
+use raftlookupd_storage::own_files;
 use raftlookupd_storage::record_file::RecordFile;
 use raftlookupd_storage::registry::values::MemberId;
-use raftlookupd_storage::store::{Store, conversion, own_files};
+use raftlookupd_storage::wal::StoredVote;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use raftlookupd_storage::Result;
+use raftlookupd_storage::data_dir::Store;
 use raftlookupd_storage::encoding::decode;
-use raftlookupd_storage::log::LogValue;
-use raftlookupd_storage::store::Store;
+use raftlookupd_storage::wal::LogValue;
 
 use crate::consensus::applied_state::AppliedState;
 use crate::types::{Entry, LogId};

@@ -18,7 +18,7 @@ use std::io::Result as IoResult;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd_storage::log::RaftLog;
+use raftlookupd_storage::wal::RaftLog;
 use tokio::sync::watch;
 use tokio::time::Instant;
 

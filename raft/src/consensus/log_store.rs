@@ -12,9 +12,9 @@ use openraft::{
 };
 use parking_lot::Mutex;
 use raftlookupd_storage::encoding::{decode, encode};
-use raftlookupd_storage::log::{RaftLog, StoredVote};
 use raftlookupd_storage::registry::values::MemberId;
-use raftlookupd_storage::snapshots::SnapshotFiles;
+use raftlookupd_storage::snapshot::SnapshotFiles;
+use raftlookupd_storage::wal::{RaftLog, StoredVote};
 
 use crate::consensus::blocking::block_in_place;
 use crate::consensus::durable_index::DurableIndex;
@@ -492,8 +492,8 @@ mod tests {
     use std::time::Duration;
 
     use crate::consensus::registry_state::AppliedPoint;
+    use raftlookupd_storage::data_dir::Store;
     use raftlookupd_storage::registry::db::RegistrationDb;
-    use raftlookupd_storage::store::Store;
     use tokio::sync::watch;
 
     /// Fails if the test hangs.

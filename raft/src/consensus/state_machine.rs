@@ -13,12 +13,12 @@ use openraft::{
     AnyError, EntryPayload, ErrorSubject, ErrorVerb, OptionalSend, RaftSnapshotBuilder,
     StorageIOError,
 };
+use raftlookupd_storage::checkpoint::FrozenCheckpoint;
+use raftlookupd_storage::data_dir::{LoadedRegistry, Store};
 use raftlookupd_storage::event::{BatchResult, Proposal};
-use raftlookupd_storage::registration_store::FrozenCheckpoint;
 use raftlookupd_storage::registry::db::{Change, ProposalApplier, RegistrationDb, StepResult};
 use raftlookupd_storage::registry::values::MemberId;
-use raftlookupd_storage::snapshots::{SnapshotFiles, SnapshotHeader};
-use raftlookupd_storage::store::{LoadedRegistry, Store};
+use raftlookupd_storage::snapshot::{SnapshotFiles, SnapshotHeader};
 use raftlookupd_storage::{Error, ErrorClass, Result};
 use tokio::fs::File;
 use tokio::sync::watch;

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd_storage::registration_store::{CheckpointStore, FrozenCheckpoint};
+use raftlookupd_storage::checkpoint::{CheckpointStore, FrozenCheckpoint};
 use raftlookupd_storage::registry::db::{Change, RegistrationDb};
 use raftlookupd_storage::{Error, Result};
 use tokio::task::JoinHandle;
@@ -139,7 +139,7 @@ pub(super) fn record_table_damage(report: &ScrubReport, error: Error) -> Result<
 
 #[cfg(test)]
 mod tests {
-    use raftlookupd_storage::store::Store;
+    use raftlookupd_storage::data_dir::Store;
     use std::pin::pin;
 
     use raftlookupd_storage::event::{MemberBatch, Proposal};

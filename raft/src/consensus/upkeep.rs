@@ -6,7 +6,7 @@ pub(crate) mod scrub;
 
 use std::time::Duration;
 
-use raftlookupd_storage::log::RaftLog;
+use raftlookupd_storage::wal::RaftLog;
 
 use crate::error::{FatalError, FatalSender};
 

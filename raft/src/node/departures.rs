@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raftlookupd_storage::disk::record_file::RecordFile;
 use raftlookupd_storage::encoding::{decode, encode};
+use raftlookupd_storage::fs::record_file::RecordFile;
+use raftlookupd_storage::own_files;
 use raftlookupd_storage::registry::values::{ProducerId, UnixMillis};
-use raftlookupd_storage::store::own_files;
 
 use crate::error::Result;
 use crate::node::runtime::run_blocking;

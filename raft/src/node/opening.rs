@@ -5,8 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
+use raftlookupd_storage::data_dir::{FORMAT_FILE, Store};
 use raftlookupd_storage::registry::db::RegistrationDb;
-use raftlookupd_storage::store::{FORMAT_FILE, Store};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::watch;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raftlookupd_storage::store::Store;
+use raftlookupd_storage::data_dir::Store;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 

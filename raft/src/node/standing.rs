@@ -16,8 +16,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use raftlookupd_storage::data_dir::{Store, set_aside};
 use raftlookupd_storage::registry::values::MemberId;
-use raftlookupd_storage::store::{Store, set_aside};
 use tokio::task::JoinSet;
 
 use crate::cluster::identity::{OwnMembership, relearn};

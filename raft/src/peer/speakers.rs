@@ -29,9 +29,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use raftlookupd_storage::encoding::encode;
 use raftlookupd_storage::feature_level::{CURRENT_LEVEL, FeatureLevel};
+use raftlookupd_storage::own_files;
 use raftlookupd_storage::record_file::RecordFile;
 use raftlookupd_storage::registry::values::MemberId;
-use raftlookupd_storage::store::own_files;
 
 use crate::peer::connection::{Connector, DialError, HandshakeOutcome, identify};
 use crate::peer::identity::acquaintances::{KnownPeers, StoredPeers};

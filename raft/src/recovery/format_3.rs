@@ -7,12 +7,12 @@
 use std::path::Path;
 
 use openraft::{Membership, StoredMembership as Stored};
+use raftlookupd_storage::data_dir::Store;
+use raftlookupd_storage::data_dir::conversion::{Conversion, LEGACY_FORMAT_VERSION};
 use raftlookupd_storage::encoding::decode;
 use raftlookupd_storage::registry::db::{RegistrationDb, Totals};
 use raftlookupd_storage::registry::format_3::LegacyProposal;
 use raftlookupd_storage::registry::values::MemberId;
-use raftlookupd_storage::store::Store;
-use raftlookupd_storage::store::conversion::{Conversion, LEGACY_FORMAT_VERSION};
 use serde::Deserialize;
 
 use super::StoredMember;

@@ -22,7 +22,7 @@
 //!
 //! The goal is liveness: if a majority of the voters run, have healthy disks and reach each other, one of them accepts
 //! writes within ten seconds, whatever happened before and whatever the other members do. That also requires a [sync
-//! estimate](raftlookupd_storage::log::SyncEstimate) that forgets past stalls, and
+//! estimate](raftlookupd_storage::wal::SyncEstimate) that forgets past stalls, and
 //! [`must_withhold`](crate::consensus::network::must_withhold).
 //!
 //! The [`simulation`] refutes several simpler rules. If voters granted pre-votes before S, openraft would still deny

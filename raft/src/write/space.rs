@@ -16,10 +16,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
-use raftlookupd_storage::disk::fs::disk_space;
+use raftlookupd_storage::data_dir::DiskUsage;
 use raftlookupd_storage::event::Event;
+use raftlookupd_storage::fs::durable::disk_space;
 use raftlookupd_storage::memory;
-use raftlookupd_storage::store::DiskUsage;
 
 use crate::health::Alarm;
 use crate::peer::message::DiskState;

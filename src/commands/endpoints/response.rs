@@ -1,7 +1,7 @@
 //! Interprets the response of an endpoint, or the lack of one. PURE.
 //!
 //! There are two levels of errors. An endpoint that has served the request, if only by rejecting it, gives an
-//! [`EndpointResponse`]. Otherwise the result is `Stderr`, and the caller should try another endpoint.
+//! [`EndpointResponse`]. Otherwise the result is `Err`, and the caller should try another endpoint.
 
 use std::time::Duration;
 

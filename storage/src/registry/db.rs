@@ -46,21 +46,21 @@
 //! [`Event::Sweep`]: crate::registry::event::Event::Sweep
 
 mod absence;
-mod applying;
+mod apply;
 mod attachments;
+mod change_set;
 mod channels;
 mod check;
 mod claims;
 mod explain;
 mod history;
 mod load;
+mod member_queries;
 mod members;
-mod owned;
 mod pages;
 mod queries;
 mod retention;
 mod revisions;
-mod row_log;
 mod topic;
 mod topics;
 
@@ -70,23 +70,25 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
-use crate::hashed_map::SortedHashMap;
 use crate::registry::event::Refusal;
 use crate::registry::rows::{
     AttachmentNumber, AttachmentRow, ClockRow, ProducerNumber, ProducerRow,
 };
 use crate::registry::values::{MemberId, ProducerId, Requester, UnixMillis};
+use crate::sorted_hash_map::SortedHashMap;
 pub use absence::{ExpirableName, ReleasedCursor};
-pub use applying::{ApplyResult, ProposalApplier, StepResult};
+pub use apply::{ApplyResult, ProposalApplier, StepResult};
 use attachments::NumberPool;
+use change_set::ChangeSet;
+pub use change_set::{Change, Garbage, Invalidations};
 pub use explain::{
     ChannelDeletion, ExplainedAttachment, ProducerExplanation, TopicExplanation, TopicLoss,
 };
 use history::History;
 pub use history::HistoryFilter;
 pub(crate) use load::{Loader, topic_hash};
+pub use member_queries::{InheritedCursor, RecordedAttachment, SharedRegistrationKey};
 use members::Member;
-pub use owned::{InheritedCursor, RecordedAttachment, SharedRegistrationKey};
 pub use pages::{NodePage, OwnedProducer};
 pub use queries::{
     HiddenReason, ProducerCounter, ProducerStates, ProducerView, QueryContext, Totals,
@@ -95,8 +97,6 @@ use retention::Retention;
 pub use retention::{IdleMark, IdleName, RetentionStatus};
 pub use revisions::Revision;
 use revisions::Revisions;
-use row_log::ChangeSet;
-pub use row_log::{Change, Garbage, Invalidations};
 use topic::Topic;
 use topics::DeletedChannels;
 

@@ -6,12 +6,12 @@ use std::path::Path;
 use std::sync::mpsc;
 
 use raftlookupd_storage::Result;
+use raftlookupd_storage::checkpoint::CheckpointStore;
+use raftlookupd_storage::data_dir::{LoadedRegistry, Store};
 use raftlookupd_storage::event::{Event, MemberBatch, Proposal};
-use raftlookupd_storage::log::RaftLog;
-use raftlookupd_storage::registration_store::CheckpointStore;
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::{PeerInfo, ProducerId};
-use raftlookupd_storage::store::{LoadedRegistry, Store};
+use raftlookupd_storage::wal::RaftLog;
 
 /// Appends, and waits until the entries are durable.
 pub fn append(log: &RaftLog, entries: Vec<(u64, Vec<u8>)>) {

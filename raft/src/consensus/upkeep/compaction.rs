@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd_storage::log::RaftLog;
-use raftlookupd_storage::snapshots::SnapshotFiles;
+use raftlookupd_storage::snapshot::SnapshotFiles;
+use raftlookupd_storage::wal::RaftLog;
 
 use super::scrub::ScrubReport;
 use crate::types::{LogId, Raft, RaftMetrics};

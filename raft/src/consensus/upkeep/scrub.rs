@@ -11,9 +11,9 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use raftlookupd_storage::Result;
-use raftlookupd_storage::disk::pace::Throttle;
-use raftlookupd_storage::log::RaftLog;
-use raftlookupd_storage::snapshots::SnapshotFiles;
+use raftlookupd_storage::fs::throttle::Throttle;
+use raftlookupd_storage::snapshot::SnapshotFiles;
+use raftlookupd_storage::wal::RaftLog;
 use tokio_util::sync::CancellationToken;
 
 /// The rate limit for reading, which is a small part of a disk's throughput.

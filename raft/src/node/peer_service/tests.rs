@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use openraft::raft::VoteRequest;
 use openraft::{Config, EntryPayload};
+use raftlookupd_storage::data_dir::Store;
 use raftlookupd_storage::encoding::encode;
-use raftlookupd_storage::store::Store;
 use tempfile::TempDir;
 
 use super::*;

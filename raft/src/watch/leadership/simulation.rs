@@ -20,8 +20,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use raftlookupd_storage::log::SyncEstimate;
 use raftlookupd_storage::registry::values::MemberId;
+use raftlookupd_storage::wal::SyncEstimate;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 

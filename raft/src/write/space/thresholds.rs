@@ -1,7 +1,7 @@
 //! Decides when the disk or the memory counts as almost full, and which events are still accepted then. PURE.
 
-use raftlookupd_storage::disk::fs::FileSystemSpace;
 use raftlookupd_storage::event::Event;
+use raftlookupd_storage::fs::durable::FileSystemSpace;
 
 /// The default limit is this many bytes, or one part in [`DEFAULT_MIN_FREE_DIVISOR`] of the disk if that is less.
 const DEFAULT_MIN_FREE_BYTES: u64 = 64 << 20;

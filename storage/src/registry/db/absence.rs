@@ -14,7 +14,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
 use crate::error::Result;
-use crate::registry::db::row_log::ChangeSet;
+use crate::registry::db::change_set::ChangeSet;
 use crate::registry::db::topic::{ReleaseKey, Topic};
 use crate::registry::db::topics::topic_mut;
 use crate::registry::db::{

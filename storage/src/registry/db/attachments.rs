@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
-use crate::registry::db::row_log::ChangeSet;
+use crate::registry::db::change_set::ChangeSet;
 use crate::registry::db::{Attachment, Producer, RegistrationDb, expect_entry, expect_entry_mut};
 use crate::registry::rows::{AttachmentNumber, AttachmentRow, ProducerNumber, ProducerRow, Row};
 use crate::registry::values::{MemberId, ProducerId, UnixMillis};

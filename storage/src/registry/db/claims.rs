@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
-use crate::registry::db::row_log::ChangeSet;
+use crate::registry::db::change_set::ChangeSet;
 use crate::registry::db::topic::{ReleaseKey, Topic, TopicClaim};
 use crate::registry::db::topics::{find_or_create, topic_mut};
 use crate::registry::db::{

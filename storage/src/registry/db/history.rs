@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::{EventContext, RegistrationDb};
 use crate::error::Result;
-use crate::registry::db::row_log::ChangeSet;
+use crate::registry::db::change_set::ChangeSet;
 use crate::registry::event::Event;
 use crate::registry::feature_level::{
     BASE_LEVEL, DECLARED_SETS_LEVEL, FeatureLevel, HISTORY_LEVEL,

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::RegistrationDb;
 use crate::error::Result;
+use crate::registry::db::change_set::ChangeSet;
 use crate::registry::db::expect_entry_mut;
-use crate::registry::db::row_log::ChangeSet;
 use crate::registry::event::{BatchResult, MemberBatch, Refusal};
 use crate::registry::history::Action;
 use crate::registry::rows::{AttachmentNumber, IncarnationStart, MemberRow, Row};

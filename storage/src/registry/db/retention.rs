@@ -13,7 +13,7 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use super::RegistrationDb;
 use crate::error::Result;
-use crate::registry::db::row_log::ChangeSet;
+use crate::registry::db::change_set::ChangeSet;
 use crate::registry::db::topics::topic_mut;
 use crate::registry::history::{Action, Cause, HistoryEntry};
 use crate::registry::rows::{ClockRow, IdleRow, Pin, Row};

@@ -9,8 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
-use crate::hashed_map::SortedHashMap;
-use crate::registry::db::row_log::ChangeSet;
+use crate::registry::db::change_set::ChangeSet;
 use crate::registry::db::topic::Topic;
 use crate::registry::db::{
     BatchOrigin, EventContext, EventResult, Notification, RegistrationDb, expect_entry,
@@ -19,6 +18,7 @@ use crate::registry::db::{
 use crate::registry::event::Refusal;
 use crate::registry::rows::{DeletedChannelRow, ProducerNumber, Row};
 use crate::registry::values::{ProducerId, UnixMillis};
+use crate::sorted_hash_map::SortedHashMap;
 
 /// The topic with this name and its shared name. Creates it if it is not listed.
 pub(super) fn find_or_create<'a>(

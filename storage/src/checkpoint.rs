@@ -1,0 +1,453 @@
+//! Stores a checkpoint of the registry in one sled table, which is written in the background. Logs and metrics call the
+//! checkpoint *the tables*.
+//!
+//! Topics, each with everything that belongs to it, are stored together in *blocks* (`topic_blocks`); every other row
+//! is a separate value. Changes are collected (`table`) and later written in one batch, together with the head row,
+//! which contains the applied state and the resulting state hash.
+//!
+//! Writes are not synced unless a function says so, and sled's files are expendable: whatever a crash loses or damages
+//! is rebuilt from a snapshot file and the log. So installing a snapshot simply replaces the files. To take a snapshot,
+//! the table is *frozen*: it stays unchanged while it is copied into a file, and changes are collected in the meantime.
+
+pub(crate) mod expendable;
+pub(super) mod format_3;
+mod sled_engine;
+mod table;
+mod topic_blocks;
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
+
+use crate::error::{Error, Result};
+use crate::fs::record_file::unseal;
+use crate::fs::write_gate::WriteGate;
+use crate::registry::db::{Change as RegistryChange, Loader, RegistrationDb};
+use crate::snapshot::SnapshotFiles;
+use expendable::close_if_failed;
+use sled_engine::{Engine, KeyChange, Table, catch_corruption};
+use table::{DirtySet, Record, RegistryTable, TableView};
+
+/// The directory of the tables in the data path.
+pub(crate) const DIR: &str = expendable::DIR;
+
+/// The name of the registry's table.
+const TABLE_NAME: &str = "registrations";
+
+/// Earlier formats put a number into the table's name, and stored that number under this key.
+const LEGACY_TABLE_NUMBER_KEY: &[u8] = b"generation";
+
+const REASON_HASH_MISMATCH: &str = "registry rows are missing or changed";
+
+/// The registry on disk. Clones share it.
+#[derive(Clone)]
+pub struct CheckpointStore(Arc<Inner>);
+
+struct Inner {
+    gate: WriteGate,
+    /// Locked while changes are collected or written.
+    state: Mutex<CheckpointState>,
+    /// Notified when a pending write has finished.
+    write_finished: Condvar,
+    /// Whether a snapshot that is being written should be abandoned.
+    is_stopping: AtomicBool,
+}
+
+struct CheckpointState {
+    engine: Engine,
+    table: RegistryTable,
+    dirty: DirtySet,
+    /// Whether the table is frozen: nothing is written.
+    is_frozen: bool,
+    /// Whether a pending write holds changes that are not in the table yet.
+    is_writing: bool,
+}
+
+/// A registry that was loaded from disk.
+#[derive(Debug)]
+pub struct Checkpoint {
+    /// The registry.
+    pub db: RegistrationDb,
+    /// The applied state that was written with the registry: see [`record_changes`](CheckpointStore::record_changes) and
+    /// [`install`](CheckpointStore::install).
+    pub applied_state: Vec<u8>,
+    /// The length of all keys and values.
+    pub(crate) size_bytes: u64,
+}
+
+impl CheckpointState {
+    /// Opens or creates the tables in the gate's data path.
+    fn open(gate: &WriteGate) -> Result<CheckpointState> {
+        let engine = Engine::open(gate)?;
+        let data_path = gate.data_path();
+        let table = catch_corruption(data_path, || RegistryTable::open(&engine, data_path))?;
+        Ok(CheckpointState {
+            engine,
+            table,
+            dirty: DirtySet::default(),
+            is_frozen: false,
+            is_writing: false,
+        })
+    }
+}
+
+impl CheckpointStore {
+    /// Opens or creates the tables in the gate's data path.
+    pub(crate) fn open(gate: &WriteGate) -> Result<CheckpointStore> {
+        Ok(CheckpointStore(Arc::new(Inner {
+            gate: gate.clone(),
+            state: Mutex::new(CheckpointState::open(gate)?),
+            write_finished: Condvar::new(),
+            is_stopping: AtomicBool::new(false),
+        })))
+    }
+
+    /// Calls `remove_dir` to remove the tables' directory, and starts with empty tables. Collected changes are dropped.
+    pub(crate) fn reset(&self, remove_dir: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+        let gate = &self.0.gate;
+        let mut state = self.0.lock_when_idle();
+        // The old tables are still open. sled uses file names only while it opens, so it cannot
+        // interfere with the new ones.
+        remove_dir(gate.data_path())?;
+        *state = CheckpointState::open(gate)?;
+        Ok(())
+    }
+
+    /// Loads the registry and its applied state; `None` if nothing was ever written.
+    ///
+    /// # Errors
+    /// [`Error::Corrupt`] if rows are missing or changed, [`Error::Io`] if reading fails.
+    pub fn load(&self) -> Result<Option<Checkpoint>> {
+        let mut state = self.0.lock_when_idle();
+        let data_path = self.0.data_path();
+        let table = &mut state.table;
+        catch_corruption(data_path, || {
+            let head = table.read_head(data_path);
+            let Some(head) = head.map_err(|error| to_corruption(data_path, error))? else {
+                return Ok(None);
+            };
+            let mut loader = Loader::default();
+            let mut bytes = 0;
+            let read = table.load(&head, |record| match record {
+                Record::Topic(name, packed) => {
+                    bytes += (name.len() + packed.len()) as u64;
+                    loader.add_topic(name.clone(), packed)
+                }
+                Record::Row(key, value) => {
+                    bytes += (key.len() + value.len()) as u64;
+                    loader.add_row(key, value)
+                }
+            });
+            let db = read
+                .and_then(|()| loader.finish())
+                .map_err(|error| to_corruption(data_path, error))?;
+            if db.state_hash() != head.state_hash {
+                return Err(Error::corrupt(data_path, REASON_HASH_MISMATCH));
+            }
+            let applied_state = head.applied_state;
+            Ok(Some(Checkpoint {
+                db,
+                applied_state,
+                size_bytes: bytes,
+            }))
+        })
+    }
+
+    /// Collects the changes of this registry, which has applied the log up to `applied_state`. Returns whether there
+    /// are enough to [write](Self::begin_write).
+    #[must_use]
+    pub fn record_changes(
+        &self,
+        db: &RegistrationDb,
+        changes: Vec<RegistryChange>,
+        applied_state: &[u8],
+    ) -> bool {
+        let mut state = self.0.state.lock();
+        state.dirty.record(changes, applied_state);
+        !state.is_frozen && state.dirty.is_write_due(db)
+    }
+
+    /// Takes the collected changes and the last applied state for a [write](PendingWrite), during which further changes may
+    /// be collected. `db` is the registry last passed to [`record_changes`](Self::record_changes), unchanged since. Returns `None` if there
+    /// is nothing to write, or the tables are frozen. Waits for the previous write to finish.
+    ///
+    /// # Errors
+    /// [`Error::Corrupt`] if the tables are damaged. The changes will never reach the tables, so the caller must
+    /// [replace](Self::replace_damaged) the tables. [`Error::Io`] if they cannot be read or written; the member must
+    /// stop then.
+    pub fn begin_write(&self, db: &RegistrationDb) -> Result<Option<PendingWrite>> {
+        let mut state = self.0.lock_when_idle();
+        if state.is_frozen {
+            return Ok(None);
+        }
+        let pending = self.0.take_batch(&mut state, db);
+        let pending = close_if_failed(&self.0.gate, pending)?;
+        let Some(batch) = pending else {
+            return Ok(None);
+        };
+        state.is_writing = true;
+        Ok(Some(PendingWrite::new(
+            self,
+            state.table.rows.clone(),
+            batch,
+        )))
+    }
+
+    /// Writes the collected changes, and freezes the tables for a snapshot; `None` if they are already frozen. `db` is
+    /// as for [`begin_write`](Self::begin_write), and has applied the log up to `applied_state`.
+    ///
+    /// # Errors
+    /// As [`begin_write`](Self::begin_write).
+    pub fn freeze(
+        &self,
+        db: &RegistrationDb,
+        applied_state: &[u8],
+    ) -> Result<Option<FrozenCheckpoint>> {
+        let mut state = self.0.lock_when_idle();
+        if state.is_frozen {
+            return Ok(None);
+        }
+        let data_path = self.0.data_path();
+        let damaged = |error| to_corruption(data_path, error);
+        // The applied entries may have changed nothing.
+        let head = catch_corruption(data_path, || state.table.read_head(data_path));
+        if head.map_err(damaged)?.is_none() {
+            state.dirty.record(Vec::new(), applied_state);
+        }
+        self.0.write(&mut state, db)?;
+        let view = catch_corruption(data_path, || state.table.view(data_path)).map_err(damaged)?;
+        let frozen = FrozenCheckpoint::new(self, &state.engine, view, db, applied_state);
+        state.is_frozen = true;
+        Ok(Some(frozen))
+    }
+
+    /// Whether the tables are frozen for a snapshot.
+    pub fn is_frozen(&self) -> bool {
+        self.0.state.lock().is_frozen
+    }
+
+    /// Replaces the whole registry, durably. The table must not be frozen. After a crash during this call, the registry
+    /// is rebuilt, so a snapshot file or the log must contain it.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if it cannot be written.
+    pub fn install(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
+        self.reset(expendable::discard)?;
+        self.write_all(db, applied_state)
+    }
+
+    /// Writes the whole registry to an empty table, durably.
+    pub(crate) fn write_all(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
+        let mut state = self.0.lock_when_idle();
+        state.table.write_all(db, applied_state)?;
+        state.engine.sync()
+    }
+
+    /// Sets damaged tables aside while the member runs, and writes the registry to new ones, durably. `db` is as for
+    /// [`begin_write`](Self::begin_write), and has applied the log up to `applied_state`. The tables must not be
+    /// frozen.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if the new tables cannot be written. The next start rebuilds them.
+    pub fn replace_damaged(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
+        self.reset(|data_path| expendable::set_aside(data_path).map(drop))?;
+        self.write_all(db, applied_state)
+    }
+
+    /// Makes everything written so far survive a power failure.
+    pub(crate) fn sync(&self) -> Result<()> {
+        let engine = self.0.state.lock().engine.clone();
+        engine.sync()
+    }
+
+    /// The size of the tables' files.
+    pub(crate) fn disk_bytes(&self) -> Result<u64> {
+        self.0.state.lock().engine.size_on_disk()
+    }
+
+    /// Cancels the snapshot that is being written, if any.
+    pub(crate) fn shut_down(&self) {
+        self.0.is_stopping.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Inner {
+    fn data_path(&self) -> &Path {
+        self.gate.data_path()
+    }
+
+    /// Waits until no write is pending, and returns the locked state.
+    fn lock_when_idle(&self) -> MutexGuard<'_, CheckpointState> {
+        let mut state = self.state.lock();
+        self.write_finished
+            .wait_while(&mut state, |state| state.is_writing);
+        state
+    }
+
+    /// Writes the collected changes. If that fails, they are lost from memory, so all further
+    /// writes must stop.
+    fn write(&self, state: &mut CheckpointState, db: &RegistrationDb) -> Result<()> {
+        let pending = self.take_batch(state, db);
+        let result = pending.and_then(|pending| match pending {
+            Some(batch) => state.table.rows.apply_batch(batch),
+            None => Ok(()),
+        });
+        close_if_failed(&self.gate, result)
+    }
+
+    /// Takes the collected changes, and encodes them as a batch.
+    fn take_batch(
+        &self,
+        state: &mut CheckpointState,
+        db: &RegistrationDb,
+    ) -> Result<Option<Vec<KeyChange>>> {
+        let Some(pending) = state.dirty.take() else {
+            return Ok(None);
+        };
+        let data_path = self.data_path();
+        let batch = catch_corruption(data_path, || {
+            state.table.build_batch(data_path, pending, db)
+        });
+        batch
+            .map(Some)
+            .map_err(|error| to_corruption(data_path, error))
+    }
+}
+
+/// Encoding errors found while loading the registry mean that the store is damaged.
+fn to_corruption(data_path: &Path, error: Error) -> Error {
+    match error {
+        Error::Encoding { .. } => Error::corrupt(data_path, error.to_string()),
+        other => other,
+    }
+}
+
+fn read_sealed(data_path: &Path, table: &Table, key: &[u8]) -> Result<Option<Vec<u8>>> {
+    let Some(sealed) = table.get(key)? else {
+        return Ok(None);
+    };
+    match unseal(key, &sealed) {
+        Ok(bytes) => Ok(Some(bytes.to_vec())),
+        Err(damage) => {
+            let name = key.escape_ascii();
+            let what = format!("the registry's `{name}` {damage}");
+            Err(Error::corrupt(data_path, what))
+        }
+    }
+}
+
+/// A batch of changes, including the applied state that they lead to. It is written on drop at the latest, because no
+/// later changes may be written before it.
+pub struct PendingWrite {
+    store: CheckpointStore,
+    rows: Table,
+    batch: Option<Vec<KeyChange>>,
+}
+
+impl PendingWrite {
+    fn new(store: &CheckpointStore, rows: Table, batch: Vec<KeyChange>) -> PendingWrite {
+        PendingWrite {
+            store: store.clone(),
+            rows,
+            batch: Some(batch),
+        }
+    }
+
+    /// Writes the changes, which takes milliseconds. Not synced.
+    ///
+    /// # Errors
+    /// [`Error::Corrupt`] if the tables are damaged: the caller must
+    /// [replace](CheckpointStore::replace_damaged) them.
+    /// [`Error::Io`] if the changes cannot be written. Later writes are refused,
+    /// and the member must stop.
+    pub fn finish(mut self) -> Result<()> {
+        self.write()
+    }
+
+    fn write(&mut self) -> Result<()> {
+        let Some(batch) = self.batch.take() else {
+            return Ok(());
+        };
+        // The changes are lost from memory: after a failure, no later ones may be written.
+        close_if_failed(&self.store.0.gate, self.rows.apply_batch(batch))
+    }
+}
+
+impl Drop for PendingWrite {
+    fn drop(&mut self) {
+        // If this fails, the gate is closed, so the next write reports it.
+        let _ = self.write();
+        let inner = &*self.store.0;
+        inner.state.lock().is_writing = false;
+        inner.write_finished.notify_all();
+    }
+}
+
+/// Tables that keep the registry as it was when they were frozen. Dropping this unfreezes them.
+pub struct FrozenCheckpoint {
+    store: CheckpointStore,
+    engine: Engine,
+    view: TableView,
+    state_hash: u128,
+    applied_state: Vec<u8>,
+}
+
+impl FrozenCheckpoint {
+    fn new(
+        store: &CheckpointStore,
+        engine: &Engine,
+        view: TableView,
+        db: &RegistrationDb,
+        applied_state: &[u8],
+    ) -> FrozenCheckpoint {
+        FrozenCheckpoint {
+            store: store.clone(),
+            engine: engine.clone(),
+            view,
+            state_hash: db.state_hash(),
+            applied_state: applied_state.to_vec(),
+        }
+    }
+
+    /// Writes a snapshot file of the registry up to the entry at `index`, durably. Returns its
+    /// length. The tables are durable up to there as well.
+    ///
+    /// # Errors
+    /// [`Error::Corrupt`] if the tables are damaged, [`Error::Io`] if the file cannot be written or
+    /// the store is being closed.
+    pub fn write_snapshot(self, files: &SnapshotFiles, index: u64) -> Result<u64> {
+        // The tables are synced first, because tables that end before the newest snapshot are rebuilt after a power
+        // failure.
+        self.engine.sync()?;
+        let data_path = self.store.0.data_path();
+        let is_stopping = &self.store.0.is_stopping;
+        let written = files.write(index, self.state_hash, &self.applied_state, |writer| {
+            catch_corruption(data_path, || {
+                self.view.for_each(|record| {
+                    if is_stopping.load(Ordering::Relaxed) {
+                        let stopped = std::io::Error::other("the store is being closed");
+                        return Err(Error::io("copy", data_path)(stopped));
+                    }
+                    match record {
+                        Record::Row(key, value) => writer.write_row(key, value),
+                        Record::Topic(name, packed) => writer.write_topic(name, packed),
+                    }
+                })
+            })
+        });
+        // Encoding errors and hash mismatches mean that the tables are damaged.
+        written.map_err(|error| to_corruption(data_path, error))
+    }
+}
+
+impl Drop for FrozenCheckpoint {
+    fn drop(&mut self) {
+        self.view.release_index();
+        self.store.0.state.lock().is_frozen = false;
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,389 @@
+//! Collects the changes to the registry, and reads and writes the table with all its rows and the matching head row.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+
+use foldhash::HashSet;
+use serde::{Deserialize, Serialize};
+
+use crate::checkpoint::sled_engine::{Engine, KeyChange, Table};
+use crate::checkpoint::topic_blocks::TopicIndex;
+use crate::checkpoint::{LEGACY_TABLE_NUMBER_KEY, TABLE_NAME, read_sealed, topic_blocks};
+use crate::encoding::{decode, encode};
+use crate::error::{Error, Result};
+use crate::fs::record_file::seal;
+use crate::registry::db::{Change, RegistrationDb};
+use crate::registry::rows::RowChange;
+
+/// Key of the head row, which contains the log position and the state hash. No other row has
+/// this key.
+pub(super) const HEAD_KEY: &[u8] = b"h";
+
+/// A batch blocks all other writers, so a whole registry is written in small batches: of this many values that belong
+/// to no topic, or of topics with this many rows.
+const MAX_BATCH_VALUES: usize = 256;
+const MAX_BATCH_TOPIC_ROWS: usize = 8 * 1024;
+
+/// The end of the rows that belong to no topic. The topic blocks come after them.
+const ROWS_END_KEY: &[u8] = topic_blocks::FIRST_KEY;
+
+/// The table that holds the registry.
+pub(super) struct RegistryTable {
+    pub(super) rows: Table,
+    /// Shared with the snapshot that is being copied; `None` until it is first needed.
+    topic_index: Option<Arc<TopicIndex>>,
+}
+
+/// The row that says how far the registry has applied the log.
+#[derive(Serialize, Deserialize)]
+pub(super) struct HeadRow {
+    /// The log position.
+    pub(super) applied_state: Vec<u8>,
+    pub(super) state_hash: u128,
+    /// The numbers of the blocks that hold the topics.
+    blocks: Range<u64>,
+}
+
+/// A record of a table, except its head.
+pub(super) enum Record<'a> {
+    /// Key and value of a row that belongs to no topic.
+    Row(&'a [u8], &'a [u8]),
+    /// The name and the encoding of a topic.
+    Topic(&'a Arc<str>, &'a [u8]),
+}
+
+impl RegistryTable {
+    /// Opens the table, creating it if necessary.
+    pub(super) fn open(engine: &Engine, data_path: &Path) -> Result<RegistryTable> {
+        let mut rows = engine.table(TABLE_NAME)?;
+        // Up to format 8, it was one of several tables, and this one only had its number.
+        if let Some(number) = read_sealed(data_path, &rows, LEGACY_TABLE_NUMBER_KEY)? {
+            let number: u64 = decode("a table's number", &number)?;
+            rows = engine.table(&format!("{TABLE_NAME}-{number}"))?;
+        }
+        Ok(RegistryTable {
+            rows,
+            topic_index: None,
+        })
+    }
+
+    /// Reads the head; `None` if nothing was ever written.
+    pub(super) fn read_head(&self, data_path: &Path) -> Result<Option<HeadRow>> {
+        match read_sealed(data_path, &self.rows, HEAD_KEY)? {
+            Some(head) => decode("the registry's head", &head).map(Some),
+            None if self.rows.range(b"", None).next().is_none() => Ok(None),
+            None => Err(Error::corrupt(data_path, "the registry has no head row")),
+        }
+    }
+
+    /// Reads all records.
+    pub(super) fn load(
+        &mut self,
+        head: &HeadRow,
+        mut visit: impl FnMut(Record<'_>) -> Result<()>,
+    ) -> Result<()> {
+        for_each_row(&self.rows, &mut visit)?;
+        let read = |number| read_block(&self.rows, number);
+        let visit = |name: &_, packed: &_| visit(Record::Topic(name, packed));
+        let topics = TopicIndex::load(head.blocks.clone(), read, visit)?;
+        self.topic_index = Some(Arc::new(topics));
+        Ok(())
+    }
+
+    /// Builds the batch that writes these changes of the registry. Every batch must be applied, in the order of the
+    /// calls.
+    pub(super) fn build_batch(
+        &mut self,
+        data_path: &Path,
+        pending: DirtyBatch,
+        db: &RegistrationDb,
+    ) -> Result<Vec<KeyChange>> {
+        self.ensure_topic_index(data_path)?;
+        let mut batch: Vec<KeyChange> = pending.rows.into_iter().collect();
+        batch.extend(self.write_topics(db, pending.topics)?);
+        batch.push(self.head_row(&pending.applied_state, db)?);
+        Ok(batch)
+    }
+
+    /// Writes a whole registry to an empty table, with its head last. Not synced.
+    pub(super) fn write_all(&mut self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
+        self.topic_index = Some(Arc::default());
+        let mut batch: Vec<KeyChange> = Vec::new();
+        for row in db.rows() {
+            batch.push((row.key(), Some(row.value()?)));
+            if batch.len() >= MAX_BATCH_VALUES {
+                self.rows.apply_batch(batch.drain(..))?;
+            }
+        }
+        self.rows.apply_batch(batch)?;
+        let mut topics = Vec::new();
+        let mut rows = 0;
+        for topic in db.topics_after(None, usize::MAX) {
+            rows += db.topic_row_count(&topic);
+            topics.push(topic);
+            if rows >= MAX_BATCH_TOPIC_ROWS {
+                rows = 0;
+                let changes = self.write_topics(db, topics.drain(..))?;
+                self.rows.apply_batch(changes)?;
+            }
+        }
+        let mut last = self.write_topics(db, topics)?;
+        last.push(self.head_row(applied_state, db)?);
+        self.rows.apply_batch(last)
+    }
+
+    /// A view of the current contents. It must be read before anything else is written.
+    pub(super) fn view(&mut self, data_path: &Path) -> Result<TableView> {
+        self.ensure_topic_index(data_path)?;
+        Ok(TableView {
+            rows: self.rows.clone(),
+            topic_index: self.topic_index_mut()?.clone(),
+        })
+    }
+
+    /// Loads the topic index, unless it is loaded already.
+    fn ensure_topic_index(&mut self, data_path: &Path) -> Result<()> {
+        if self.topic_index.is_some() {
+            return Ok(());
+        }
+        match self.read_head(data_path)? {
+            Some(head) => self.load(&head, |_| Ok(())),
+            None => {
+                self.topic_index = Some(Arc::default());
+                Ok(())
+            }
+        }
+    }
+
+    fn write_topics(
+        &mut self,
+        db: &RegistrationDb,
+        names: impl IntoIterator<Item = Arc<str>>,
+    ) -> Result<Vec<KeyChange>> {
+        let mut names: Vec<Arc<str>> = names.into_iter().collect();
+        // A registry is loaded faster from sorted names.
+        names.sort_unstable();
+        let topics = names.into_iter().map(|name| {
+            let packed = db.encode_topic(&name)?;
+            Ok((name, packed))
+        });
+        let rows = self.rows.clone();
+        let index = Arc::make_mut(self.topic_index_mut()?);
+        index.write(topics, |number| read_block(&rows, number))
+    }
+
+    fn topic_index_mut(&mut self) -> Result<&mut Arc<TopicIndex>> {
+        let topics = self.topic_index.as_mut();
+        topics.ok_or_else(|| Error::invariant("it is not known where the topics are stored"))
+    }
+
+    fn head_row(&mut self, applied_state: &[u8], db: &RegistrationDb) -> Result<KeyChange> {
+        let head = HeadRow {
+            applied_state: applied_state.to_vec(),
+            state_hash: db.state_hash(),
+            blocks: self.topic_index_mut()?.blocks(),
+        };
+        let head = encode("the registry's head", &head)?;
+        Ok((HEAD_KEY.to_vec(), Some(seal(HEAD_KEY, &head))))
+    }
+}
+
+/// The contents of the table while nothing is written to it.
+pub(super) struct TableView {
+    rows: Table,
+    topic_index: Arc<TopicIndex>,
+}
+
+impl TableView {
+    /// Drops the reference to the topic index, so that the next write need not clone it.
+    pub(super) fn release_index(&mut self) {
+        self.topic_index = Arc::default();
+    }
+
+    /// Reads all records.
+    pub(super) fn for_each(&self, mut visit: impl FnMut(Record<'_>) -> Result<()>) -> Result<()> {
+        for_each_row(&self.rows, &mut visit)?;
+        let read = |number| read_block(&self.rows, number);
+        let topics = &self.topic_index;
+        topics.for_each(read, |name, packed| visit(Record::Topic(name, packed)))
+    }
+}
+
+fn for_each_row(rows: &Table, visit: &mut impl FnMut(Record<'_>) -> Result<()>) -> Result<()> {
+    for pair in rows.range(b"", Some(ROWS_END_KEY)) {
+        let (key, value) = pair?;
+        if key != HEAD_KEY {
+            visit(Record::Row(&key, &value))?;
+        }
+    }
+    Ok(())
+}
+
+fn read_block(rows: &Table, number: u64) -> Result<Vec<u8>> {
+    let keys = topic_blocks::key_range(number);
+    let mut block = Vec::new();
+    for chunk in rows.range(&keys.start, Some(&keys.end)) {
+        block.extend(chunk?.1);
+    }
+    Ok(block)
+}
+
+/// The number of changes that are always collected before a write. A crash loses none of them,
+/// since the log replays them, and a topic that changes often is written only once.
+const MIN_CHANGES_PER_WRITE: usize = 4 * 1024;
+
+/// A topic is always rewritten as a whole. To bound write amplification, a write is postponed until it rewrites at most
+/// this many rows per change.
+const MAX_REWRITTEN_ROWS_PER_CHANGE: usize = 8;
+
+/// The maximum number of changes that are collected, however large the topics are.
+const MAX_CHANGES_PER_WRITE: usize = 256 * 1024;
+
+/// The topics and other rows that have changed.
+#[derive(Default)]
+pub(super) struct DirtySet {
+    /// The log position of the last change; `None` if nothing has changed.
+    applied_state: Option<Vec<u8>>,
+    topics: HashSet<Arc<str>>,
+    rows: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    /// The changed topics that existed before.
+    rewritten_topics: Vec<Arc<str>>,
+    change_count: usize,
+    /// The number of changes at which a write is due, as last computed.
+    write_threshold: Option<usize>,
+}
+
+/// The changes to write.
+pub(super) struct DirtyBatch {
+    pub(super) applied_state: Vec<u8>,
+    pub(super) topics: HashSet<Arc<str>>,
+    pub(super) rows: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+}
+
+impl DirtySet {
+    /// Collects changes, and the log position that they lead to.
+    pub(super) fn record(&mut self, changes: Vec<Change>, applied_state: &[u8]) {
+        self.applied_state = Some(applied_state.to_vec());
+        self.change_count += changes.len();
+        for change in changes {
+            match change {
+                Change::Topic { name, created } => {
+                    if self.topics.insert(name.clone()) && !created {
+                        self.rewritten_topics.push(name);
+                    }
+                }
+                Change::Row(RowChange { key, value }) => drop(self.rows.insert(key, value)),
+            }
+        }
+    }
+
+    /// Whether there are enough changes for a write.
+    pub(super) fn is_write_due(&mut self, db: &RegistrationDb) -> bool {
+        if self.change_count < self.write_threshold.unwrap_or(MIN_CHANGES_PER_WRITE) {
+            return false;
+        }
+        let rows: usize = self
+            .rewritten_topics
+            .iter()
+            .map(|topic| db.topic_row_count(topic))
+            .sum();
+        let due = (rows / MAX_REWRITTEN_ROWS_PER_CHANGE)
+            .clamp(MIN_CHANGES_PER_WRITE, MAX_CHANGES_PER_WRITE);
+        self.write_threshold = Some(due);
+        self.change_count >= due
+    }
+
+    /// Takes everything; `None` if nothing has changed.
+    pub(super) fn take(&mut self) -> Option<DirtyBatch> {
+        let DirtySet {
+            applied_state,
+            topics,
+            rows,
+            ..
+        } = std::mem::take(self);
+        Some(DirtyBatch {
+            applied_state: applied_state?,
+            topics,
+            rows,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::registry::event::{Event, MemberBatch, Proposal};
+
+    /// Creates channels, one event at a time, until writing is due. Returns the number of changes.
+    fn create_until_due(
+        db: &mut RegistrationDb,
+        dirty: &mut DirtySet,
+        channels: impl Iterator<Item = (String, String)>,
+    ) -> Option<usize> {
+        let mut changes = 0;
+        for (topic, channel) in channels {
+            let sequence = db.member(1).map_or(0, |member| member.sequence) + 1;
+            changes += create(db, dirty, sequence, vec![(topic, channel)]);
+            if dirty.is_write_due(db) {
+                return Some(changes);
+            }
+        }
+        None
+    }
+
+    fn create(
+        db: &mut RegistrationDb,
+        dirty: &mut DirtySet,
+        sequence: u64,
+        channels: Vec<(String, String)>,
+    ) -> usize {
+        let events = channels
+            .into_iter()
+            .map(|(topic, channel)| Event::CreateChannel { topic, channel });
+        let batch = MemberBatch {
+            member: 1,
+            incarnation: 1,
+            sequence,
+            at: 0,
+            events: events.collect(),
+        };
+        let proposal = Proposal {
+            batches: vec![batch],
+            ..Proposal::default()
+        };
+        let applied = db.apply(&proposal).unwrap();
+        let changes = applied.changes.len();
+        dirty.record(applied.changes, &sequence.to_be_bytes());
+        changes
+    }
+
+    #[test]
+    fn small_topics_are_written_often() {
+        let (mut db, mut dirty) = (RegistrationDb::new(), DirtySet::default());
+        let topics = (0..10_000).map(|number| (format!("topic-{number}"), "channel".into()));
+        let due = create_until_due(&mut db, &mut dirty, topics).unwrap();
+        assert!(
+            (MIN_CHANGES_PER_WRITE..MIN_CHANGES_PER_WRITE + 10).contains(&due),
+            "{due}"
+        );
+        let pending = dirty.take().unwrap();
+        assert!(pending.topics.len() > 1000 && pending.rows.len() == 1);
+        assert!(dirty.take().is_none());
+    }
+
+    #[test]
+    fn large_topics_are_written_rarely() {
+        let (mut db, mut dirty) = (RegistrationDb::new(), DirtySet::default());
+        let channels = |numbers: std::ops::Range<u32>| {
+            numbers.map(|number| ("large".to_string(), format!("channel-{number}")))
+        };
+        let large = channels(0..80_000).collect();
+        create(&mut db, &mut dirty, 1, large);
+        dirty.take();
+        let more = channels(80_000..100_000);
+        let due = create_until_due(&mut db, &mut dirty, more).unwrap();
+        assert!(due > 2 * MIN_CHANGES_PER_WRITE, "{due}");
+    }
+}

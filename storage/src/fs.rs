@@ -1,0 +1,13 @@
+//! Provides the crash-safe files and directories that everything in a data path is built on.
+//!
+//! - [`record_file`]: one small value, replaced atomically.
+//! - `slot_file`: one small value, replaced with a single sync.
+//! - `write_gate`: the exclusive right to write to a data path, revoked by the first failure.
+//! - [`throttle`]: rate-limited background reads.
+//! - [`durable`]: durable directories, free space, and files that are renamed into place when they are complete.
+
+pub mod durable;
+pub mod record_file;
+pub(crate) mod slot_file;
+pub mod throttle;
+pub(crate) mod write_gate;

@@ -1,0 +1,96 @@
+//! Closes a data path to writes after the first I/O failure.
+//!
+//! After a failed write or sync, the kernel may have dropped the dirty pages and may report the
+//! next `fsync` as a success ("fsyncgate"). Only a restart shows what is stored, since it reads the disk again
+//! (see [`read_uncached`](super::durable::read_uncached)). So every writer to the data path checks the same gate, and one
+//! failure anywhere closes it until the restart.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+
+use crate::error::{Error, Result};
+
+/// The right to write to a data path. Clones share it; the data path stays locked until the last
+/// one is dropped.
+#[derive(Clone)]
+pub(crate) struct WriteGate(Arc<Inner>);
+
+struct Inner {
+    data_path: PathBuf,
+    /// The reason why writes are refused; set once.
+    close_reason: OnceLock<String>,
+    _lock: File,
+}
+
+impl WriteGate {
+    /// Creates an open gate. `lock` is the data path's lock file.
+    pub(crate) fn new(data_path: &Path, lock: File) -> WriteGate {
+        WriteGate(Arc::new(Inner {
+            data_path: data_path.to_path_buf(),
+            close_reason: OnceLock::new(),
+            _lock: lock,
+        }))
+    }
+
+    /// The data path that the gate protects.
+    pub(crate) fn data_path(&self) -> &Path {
+        &self.0.data_path
+    }
+
+    /// Fails if the gate is closed.
+    pub(crate) fn check_open(&self) -> Result<()> {
+        match self.0.close_reason.get() {
+            None => Ok(()),
+            Some(reason) => Err(Error::Io {
+                action: "write to",
+                path: self.0.data_path.clone(),
+                source: std::io::Error::other(reason.clone()),
+            }),
+        }
+    }
+
+    /// Returns the outcome of a write or sync unchanged, and closes the gate if it failed.
+    pub(crate) fn close_if_failed<T>(&self, result: Result<T>) -> Result<T> {
+        if let Err(error) = &result {
+            self.close(&format!("{error}; no further writes until a restart"));
+        }
+        result
+    }
+
+    /// Refuses all further writes, with this reason.
+    pub(crate) fn close(&self, reason: &str) {
+        // Keeps only the first reason, since later failures are its consequences.
+        let _ = self.0.close_reason.set(reason.to_string());
+    }
+}
+
+#[cfg(test)]
+impl WriteGate {
+    /// A gate with a lock file of its own, for tests.
+    pub(crate) fn for_tests(data_path: &Path) -> WriteGate {
+        let lock = File::create(data_path.join("LOCK")).unwrap();
+        WriteGate::new(data_path, lock)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_failure_closes_the_gate_for_every_clone() {
+        let dir = tempfile::tempdir().unwrap();
+        let gate = WriteGate::for_tests(dir.path());
+        let other = gate.clone();
+        gate.close_if_failed(Ok(())).unwrap();
+        other.check_open().unwrap();
+        let failed = std::io::Error::other("no space left");
+        let failed: Result<()> = Err(Error::io("sync", dir.path())(failed));
+        gate.close_if_failed(failed).unwrap_err();
+        gate.close("the store is closed");
+        let reason = other.check_open().unwrap_err().to_string();
+        assert!(reason.contains("no space left"), "{reason}");
+        assert!(reason.ends_with("until a restart"), "{reason}");
+    }
+}

@@ -1,0 +1,490 @@
+//! Stores snapshots of the registry in checksummed files (Raft thesis, 5.1). A snapshot and the log after it are the
+//! source of truth.
+//!
+//! The tables in sled can be rebuilt from the newest file and the log, so a member can afford to
+//! lose them. In return, the log is purged only up to the last entry in a file.
+//!
+//! `format` defines the bytes of a snapshot, which are written and read as a stream. Peers send each other the same
+//! bytes.
+//!
+//! A file is named after the index of its last entry, and is renamed into place only when it is complete and durable.
+//! So it is intact unless the disk has damaged it since. The last two files are kept, so that the registry survives one
+//! damaged file if the log reaches back to the other.
+
+pub(crate) mod format;
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{BufReader, BufWriter, ErrorKind, Seek};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use parking_lot::Mutex;
+
+use crate::error::{Error, Result};
+use crate::fs::durable::{
+    create_private_dir, evict_from_page_cache, list_file_names, numbered_file_name,
+    parse_file_number, sync_dir,
+};
+use crate::fs::throttle::{Throttle, ThrottledReader};
+use crate::fs::write_gate::WriteGate;
+use crate::histogram::{Histogram, HistogramSnapshot};
+use format::SnapshotWriter;
+pub use format::{DecodedSnapshot, SnapshotHeader};
+
+/// The name of the snapshot directory in the data path.
+pub(crate) const DIR: &str = "snapshots";
+
+const EXTENSION: &str = "snapshot";
+
+/// Name of the file that is being written.
+const WRITE_TEMP_FILE: &str = "written.tmp";
+
+/// Name of the file that is being received from another member.
+const RECEIVE_TEMP_FILE: &str = "received.tmp";
+
+/// Name of the copy of a received file that a later transfer has unlinked. It is a separate name because a snapshot may
+/// be written at the same time.
+const COPY_TEMP_FILE: &str = "copied.tmp";
+
+/// Name of the file that last turned out to be damaged.
+const DAMAGED_FILE: &str = "damaged";
+
+/// The number of files kept.
+const MAX_SNAPSHOT_FILES: usize = 2;
+
+/// The snapshot files of one data path. Clones share them.
+#[derive(Clone)]
+pub struct SnapshotFiles(Arc<Inner>);
+
+struct Inner {
+    gate: WriteGate,
+    dir: PathBuf,
+    /// The index of each file. Locked while files are renamed or removed.
+    indexes: Mutex<BTreeSet<u64>>,
+    counters: Counters,
+}
+
+/// Bucket bounds for the time to write a snapshot, in microseconds: from 1 ms to 5 minutes.
+const WRITE_TIME_BUCKETS_MICROS: &[u64] = &[
+    1_000,
+    5_000,
+    25_000,
+    100_000,
+    500_000,
+    1_000_000,
+    5_000_000,
+    30_000_000,
+    300_000_000,
+];
+
+/// Counts of snapshots since the start.
+#[derive(Debug, Clone)]
+pub struct SnapshotCounts {
+    /// Time to write each snapshot that was taken, in microseconds.
+    pub write_times: HistogramSnapshot,
+    /// Snapshots that could not be written.
+    pub failed: u64,
+    /// Snapshots received from other members and installed.
+    pub installed: u64,
+}
+
+struct Counters {
+    write_times: Histogram,
+    failed: AtomicU64,
+    installed: AtomicU64,
+}
+
+impl SnapshotFiles {
+    /// Lists the files in the gate's data path, without modifying them. Evicts them from the page cache: see
+    /// [`read_uncached`](crate::fs::durable::read_uncached).
+    pub(crate) fn list(gate: &WriteGate) -> Result<SnapshotFiles> {
+        let dir = gate.data_path().join(DIR);
+        let names = list_file_names(&dir)?;
+        let indexes: BTreeSet<u64> = names
+            .iter()
+            .filter_map(|name| parse_file_number(name, EXTENSION))
+            .collect();
+        for index in &indexes {
+            // A failure to open the file is reported when the file is needed.
+            if let Ok(file) = File::open(dir.join(numbered_file_name(*index, EXTENSION))) {
+                evict_from_page_cache(&file);
+            }
+        }
+        Ok(SnapshotFiles(Arc::new(Inner {
+            gate: gate.clone(),
+            dir,
+            indexes: Mutex::new(indexes),
+            counters: Counters {
+                write_times: Histogram::new(WRITE_TIME_BUCKETS_MICROS),
+                failed: AtomicU64::new(0),
+                installed: AtomicU64::new(0),
+            },
+        })))
+    }
+
+    /// Creates the directory, removes temporary files, and syncs the directory, since purging the log relies on these
+    /// files. Must be called before anything is written.
+    pub(crate) fn prepare(&self) -> Result<()> {
+        create_private_dir(&self.0.dir)?;
+        for temp_file in [WRITE_TEMP_FILE, RECEIVE_TEMP_FILE, COPY_TEMP_FILE] {
+            remove_if_exists(&self.0.dir.join(temp_file))?;
+        }
+        sync_dir(&self.0.dir)
+    }
+
+    /// The index of the last entry that the newest file contains.
+    pub fn newest(&self) -> Option<u64> {
+        self.0.indexes.lock().last().copied()
+    }
+
+    /// The index of the file before the newest one.
+    pub fn second_newest(&self) -> Option<u64> {
+        self.0.indexes.lock().iter().nth_back(1).copied()
+    }
+
+    /// Whether a file includes the entries up to this index, so that the log need not keep them.
+    pub fn covers(&self, up_to: u64) -> bool {
+        self.newest() >= Some(up_to)
+    }
+
+    /// The indexes of all files, newest first.
+    pub fn newest_first(&self) -> Vec<u64> {
+        self.0.indexes.lock().iter().rev().copied().collect()
+    }
+
+    /// Writes a snapshot of the registry up to the entry at `index`, atomically and durably. Returns its length. After
+    /// an error, the temporary file is removed.
+    pub(crate) fn write(
+        &self,
+        index: u64,
+        state_hash: u128,
+        applied_state: &[u8],
+        write_records: impl FnOnce(&mut SnapshotWriter<'_, BufWriter<File>>) -> Result<()>,
+    ) -> Result<u64> {
+        let path = self.0.dir.join(WRITE_TEMP_FILE);
+        let started_at = Instant::now();
+        let result = self.write_to(&path, index, state_hash, applied_state, write_records);
+        if result.is_err() {
+            // The file may be what fills the disk. If this fails, the next start removes it.
+            let _ = std::fs::remove_file(&path);
+            self.0.counters.failed.fetch_add(1, Ordering::Relaxed);
+        } else {
+            self.0
+                .counters
+                .write_times
+                .observe_micros(started_at.elapsed());
+        }
+        result
+    }
+
+    /// Returns the counts since the start.
+    pub fn counts(&self) -> SnapshotCounts {
+        let counters = &self.0.counters;
+        SnapshotCounts {
+            write_times: counters.write_times.counts(),
+            failed: counters.failed.load(Ordering::Relaxed),
+            installed: counters.installed.load(Ordering::Relaxed),
+        }
+    }
+
+    fn write_to(
+        &self,
+        path: &Path,
+        index: u64,
+        state_hash: u128,
+        applied_state: &[u8],
+        write_records: impl FnOnce(&mut SnapshotWriter<'_, BufWriter<File>>) -> Result<()>,
+    ) -> Result<u64> {
+        self.0.gate.check_open()?;
+        let file = File::create(path).map_err(Error::io("create", path))?;
+        let buffered = BufWriter::with_capacity(256 << 10, file);
+        let mut writer = SnapshotWriter::begin(buffered, path, state_hash, applied_state)?;
+        write_records(&mut writer)?;
+        let (buffered, length) = writer.finish()?;
+        let file = buffered
+            .into_inner()
+            .map_err(|error| Error::io("write", path)(error.into_error()))?;
+        self.commit_file(path, &file, index)?;
+        Ok(length)
+    }
+
+    /// Creates the file for a snapshot from another member. It replaces an earlier one.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if it cannot be created.
+    pub fn create_receive_file(&self) -> Result<File> {
+        self.0.gate.check_open()?;
+        let path = self.0.dir.join(RECEIVE_TEMP_FILE);
+        remove_if_exists(&path)?;
+        File::options()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .open(&path)
+            .map_err(Error::io("create", &path))
+    }
+
+    /// Syncs and decodes the received file. The file is not used before [`install_received`](Self::install_received).
+    ///
+    /// # Errors
+    /// [`Error::Encoding`] if it is not a complete snapshot, [`Error::Io`] if it cannot be written
+    /// or read.
+    pub fn read_received(&self, file: &mut File) -> Result<DecodedSnapshot> {
+        let path = self.0.dir.join(RECEIVE_TEMP_FILE);
+        file.sync_all().map_err(Error::io("sync", &path))?;
+        let (input, length) = rewind_reader(file, &path)?;
+        format::read(input, length, &path)
+    }
+
+    /// Makes the received file the snapshot of the registry up to the entry at `index`, durably.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if it cannot be written.
+    pub fn install_received(&self, file: &mut File, index: u64) -> Result<()> {
+        self.0.gate.check_open()?;
+        let path = self.0.dir.join(RECEIVE_TEMP_FILE);
+        if is_file_at(file, &path) {
+            self.commit_file(&path, file, index)?;
+        } else {
+            self.install_copy(file, index)?;
+        }
+        self.0.counters.installed.fetch_add(1, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Installs a copy of a received file that was unlinked.
+    fn install_copy(&self, file: &mut File, index: u64) -> Result<()> {
+        let path = self.0.dir.join(COPY_TEMP_FILE);
+        let copy = File::create(&path).and_then(|mut copy| {
+            file.rewind()?;
+            std::io::copy(file, &mut copy)?;
+            Ok(copy)
+        });
+        self.commit_file(&path, &copy.map_err(Error::io("write", &path))?, index)
+    }
+
+    /// Opens a file after verifying its checksum. Also returns its header.
+    ///
+    /// # Errors
+    /// [`Error::Encoding`] if it is damaged, [`Error::Io`] if it cannot be read.
+    pub fn open_verified(&self, index: u64) -> Result<(File, SnapshotHeader)> {
+        let path = self.path(index);
+        let mut file = File::open(&path).map_err(Error::io("open", &path))?;
+        let (input, length) = rewind_reader(&mut file, &path)?;
+        format::verify(input, length, &path)?;
+        let (input, length) = rewind_reader(&mut file, &path)?;
+        let header = format::read_header(input, length, &path)?;
+        file.rewind().map_err(Error::io("read", &path))?;
+        Ok((file, header))
+    }
+
+    /// The index and header of the newest intact file that covers the entries up to `up_to`.
+    pub(crate) fn newest_intact(&self, up_to: u64) -> Result<Option<(u64, SnapshotHeader)>> {
+        let indexes = self.newest_first().into_iter();
+        first_intact(indexes.take_while(|index| *index >= up_to), |index| {
+            Ok(self.open_verified(index)?.1)
+        })
+    }
+
+    /// Verifies a file's checksum, at the rate that the throttle allows.
+    ///
+    /// # Errors
+    /// [`Error::Encoding`] if it is damaged, [`Error::Io`] if it cannot be read or reading was
+    /// stopped.
+    pub fn verify(&self, index: u64, throttle: &mut Throttle<'_>) -> Result<()> {
+        let path = self.path(index);
+        let mut file = File::open(&path).map_err(Error::io("open", &path))?;
+        evict_from_page_cache(&file);
+        let (input, length) = rewind_reader(&mut file, &path)?;
+        format::verify(ThrottledReader { input, throttle }, length, &path)
+    }
+
+    /// Reads a file.
+    pub(crate) fn load(&self, index: u64) -> Result<DecodedSnapshot> {
+        let path = self.path(index);
+        let mut file = File::open(&path).map_err(Error::io("open", &path))?;
+        let (input, length) = rewind_reader(&mut file, &path)?;
+        format::read(input, length, &path)
+    }
+
+    /// Stops using a file that turned out to be damaged. It is renamed for inspection, replacing an
+    /// earlier one.
+    pub fn set_aside(&self, index: u64) {
+        let mut indexes = self.0.indexes.lock();
+        let to = self.0.dir.join(DAMAGED_FILE);
+        if let Err(error) = std::fs::rename(self.path(index), &to) {
+            tracing::warn!(%error, index, "could not rename a damaged snapshot file");
+        }
+        indexes.remove(&index);
+    }
+
+    /// Whether there is no file because the last one was damaged.
+    pub fn all_damaged(&self) -> bool {
+        self.newest().is_none() && self.0.dir.join(DAMAGED_FILE).exists()
+    }
+
+    /// The size of a file.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if it cannot be measured.
+    pub fn file_size(&self, index: u64) -> Result<u64> {
+        let path = self.path(index);
+        let measured = std::fs::metadata(&path);
+        Ok(measured.map_err(Error::io("measure", &path))?.len())
+    }
+
+    /// Syncs a temporary file, renames it into place, and removes the oldest files beyond the limit.
+    fn commit_file(&self, temp_file: &Path, file: &File, index: u64) -> Result<()> {
+        file.sync_all().map_err(Error::io("sync", temp_file))?;
+        let mut indexes = self.0.indexes.lock();
+        let path = self.path(index);
+        std::fs::rename(temp_file, &path).map_err(Error::io("create", &path))?;
+        sync_dir(&self.0.dir)?;
+        indexes.insert(index);
+        while indexes.len() > MAX_SNAPSHOT_FILES
+            && let Some(oldest) = indexes.pop_first()
+        {
+            if let Err(error) = remove_if_exists(&self.path(oldest)) {
+                // An old file only takes space.
+                tracing::warn!(%error, "could not remove an old snapshot file");
+            }
+        }
+        Ok(())
+    }
+
+    fn path(&self, index: u64) -> PathBuf {
+        self.0.dir.join(numbered_file_name(index, EXTENSION))
+    }
+}
+
+/// The first of these files that is not damaged.
+fn first_intact<T>(
+    indexes: impl Iterator<Item = u64>,
+    mut open: impl FnMut(u64) -> Result<T>,
+) -> Result<Option<(u64, T)>> {
+    for index in indexes {
+        match open(index) {
+            Ok(opened) => return Ok(Some((index, opened))),
+            Err(error) if error.is_damage() => {
+                tracing::warn!(index, %error, "a snapshot file is damaged");
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(None)
+}
+
+/// A reader that starts at the beginning of the file, and the file's length.
+fn rewind_reader<'a>(file: &'a mut File, path: &Path) -> Result<(BufReader<&'a mut File>, u64)> {
+    let length = file
+        .rewind()
+        .and_then(|()| file.metadata())
+        .map_err(Error::io("read", path))?
+        .len();
+    Ok((BufReader::with_capacity(256 << 10, file), length))
+}
+
+/// Whether this is the name of a file that this module writes.
+pub(crate) fn is_snapshot_file(name: &str) -> bool {
+    [
+        WRITE_TEMP_FILE,
+        RECEIVE_TEMP_FILE,
+        COPY_TEMP_FILE,
+        DAMAGED_FILE,
+    ]
+    .contains(&name)
+        || parse_file_number(name, EXTENSION).is_some()
+}
+
+/// Whether this path still leads to the open file.
+pub(crate) fn is_file_at(file: &File, path: &Path) -> bool {
+    match (file.metadata(), std::fs::metadata(path)) {
+        (Ok(file), Ok(named)) => (file.dev(), file.ino()) == (named.dev(), named.ino()),
+        _ => false,
+    }
+}
+
+fn remove_if_exists(path: &Path) -> Result<()> {
+    match std::fs::remove_file(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => result.map_err(Error::io("remove", path)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use rustix::io::Errno;
+
+    use super::*;
+
+    #[test]
+    fn a_received_file_is_installed_while_a_snapshot_is_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = SnapshotFiles::list(&WriteGate::for_tests(dir.path())).unwrap();
+        files.prepare().unwrap();
+        let mut received = files.create_receive_file().unwrap();
+        received.write_all(b"received").unwrap();
+        // Another transfer replaces the temporary file.
+        let _other = files.create_receive_file().unwrap();
+        let write = files.write(9, 0, b"mark", |_| files.install_received(&mut received, 5));
+        write.unwrap();
+        assert_eq!(files.newest_first(), [9, 5]);
+        assert_eq!(files.open_verified(9).unwrap().1.applied_state, b"mark");
+        assert_eq!(std::fs::read(files.path(5)).unwrap(), b"received");
+    }
+
+    #[test]
+    fn only_own_files_are_listed_and_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let own = dir.path().join(DIR);
+        std::fs::create_dir(&own).unwrap();
+        let all = [
+            "monday.snapshot",
+            "12.snapshot",
+            "x.tmp",
+            WRITE_TEMP_FILE,
+            "0000000000000007.snapshot",
+        ];
+        for name in all {
+            std::fs::write(own.join(name), "").unwrap();
+        }
+        let files = SnapshotFiles::list(&WriteGate::for_tests(dir.path())).unwrap();
+        assert_eq!(files.newest_first(), [7]);
+        files.prepare().unwrap();
+        let left = list_file_names(&own).unwrap();
+        assert!(
+            all.iter()
+                .all(|commit_file| left.iter().any(|left| left == commit_file)
+                    != (*commit_file == WRITE_TEMP_FILE))
+        );
+    }
+
+    #[test]
+    fn an_older_file_is_used_only_if_the_newest_is_damaged() {
+        let failed = |errno: Errno| Err(Error::io("read", Path::new("9.snapshot"))(errno.into()));
+        let damaged = Err(Error::Encoding {
+            what: "a snapshot",
+            reason: "it is truncated".into(),
+        });
+        let results = [
+            (Ok(()), Some(9)),
+            (damaged, Some(4)),
+            (failed(Errno::IO), Some(4)),
+            (failed(Errno::MFILE), None),
+        ];
+        for (newest, expected) in results {
+            let mut opened = [newest, Ok(())].into_iter();
+            let found = first_intact([9, 4].into_iter(), |_| opened.next().unwrap())
+                .ok()
+                .flatten()
+                .map(|(index, ())| index);
+            assert_eq!(found, expected);
+        }
+    }
+}

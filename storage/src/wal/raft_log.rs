@@ -1,0 +1,493 @@
+//! Implements the log's operations: append, read, truncate, purge, scrub; and saving the vote.
+//!
+//! Changes take effect in memory, and the sync thread writes them in the same order. So only saving the vote waits for
+//! the disk.
+
+use std::fs::File;
+use std::io::Result as IoResult;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use crate::error::{Error, Result};
+use crate::fs::durable::evict_from_page_cache;
+use crate::fs::throttle::{MAX_READ_BYTES, Throttle};
+use crate::fs::write_gate::WriteGate;
+use crate::histogram::HistogramSnapshot;
+use crate::wal::hard_state::{HardState, HardStateFile, StoredVote};
+use crate::wal::record::{Position, Record};
+use crate::wal::recovery::{FindCoveringSnapshot, RecoveredLog, ScannedLog};
+use crate::wal::shared::SharedLog;
+use crate::wal::state::{EntryLocation, PendingWrite};
+use crate::wal::{recovery, sync_thread};
+
+/// The log of one member. Clones share it.
+#[derive(Clone)]
+pub struct RaftLog {
+    pub(super) shared: Arc<SharedLog>,
+}
+
+/// Keeps all later changes of the log from being written. If the hold is dropped without being released, they are never
+/// written.
+pub struct WriteHold {
+    shared: Arc<SharedLog>,
+    released: Arc<AtomicBool>,
+}
+
+impl WriteHold {
+    /// Lets the later changes be written.
+    pub fn release(self) {
+        self.released.store(true, Ordering::Release);
+        self.shared.wake_thread();
+    }
+
+    /// Stops all writes to the data path, for this reason.
+    pub fn fail(self, reason: &str) {
+        self.shared.gate.close(reason);
+    }
+}
+
+impl RaftLog {
+    /// Reads and validates the log without modifying any file.
+    pub(crate) fn scan(
+        data_path: &Path,
+        hard_state: HardState,
+        find_snapshot: FindCoveringSnapshot<'_>,
+    ) -> Result<ScannedLog> {
+        recovery::scan(data_path, hard_state, find_snapshot)
+    }
+
+    /// Opens a log that was scanned, and purges damaged parts that a snapshot covers. Returns the log, and whether
+    /// there was such damage.
+    pub(crate) fn open(
+        gate: &WriteGate,
+        hard_state: HardStateFile,
+        log: ScannedLog,
+    ) -> Result<(RaftLog, bool)> {
+        let recovered = recovery::open(gate, log)?;
+        let purged = recovered.state.purged.clone();
+        let RecoveredLog {
+            state,
+            segments,
+            writer,
+            damage,
+        } = recovered;
+        let shared = Arc::new(SharedLog::new(gate, hard_state, state, segments, writer));
+        let log = RaftLog { shared };
+        let Some(damage) = damage else {
+            return Ok((log, false));
+        };
+        if let Some((up_to, point)) = &purged {
+            log.purge(*up_to, point)?;
+        }
+        tracing::warn!(
+            damage,
+            snapshot = purged.map(|(up_to, _)| up_to),
+            "the log is damaged, but a snapshot covers every entry that may be missing: continuing from the \
+             snapshot; check this member's disk"
+        );
+        Ok((log, true))
+    }
+
+    /// Starts the thread that writes all changes.
+    pub(crate) fn start_sync_thread(&self) -> Result<JoinHandle<Result<()>>> {
+        sync_thread::start(self.shared.clone())
+    }
+
+    /// Appends entries with ascending indexes. They are readable when this returns. `callback` is called on another
+    /// thread, when they are durable or could not be made durable.
+    ///
+    /// # Errors
+    /// [`Io`](crate::Error::Io) if the entries do not continue the log, or an earlier write or sync failed. `callback`
+    /// is not called then.
+    pub fn append(
+        &self,
+        entries: Vec<(u64, Vec<u8>)>,
+        callback: impl FnOnce(IoResult<()>) + Send + 'static,
+    ) -> Result<()> {
+        let shared = &*self.shared;
+        shared.gate.check_open()?;
+        let mut state = shared.state.lock();
+        shared.validate_append(&state, &entries)?;
+        let entries: Vec<_> = entries
+            .into_iter()
+            .map(|(index, bytes)| (index, Arc::new(bytes)))
+            .collect();
+        for (index, bytes) in &entries {
+            state.add(*index, EntryLocation::Memory(bytes.clone()));
+        }
+        let callback = Box::new(callback);
+        shared.enqueue(state, PendingWrite::Append { entries, callback });
+        Ok(())
+    }
+
+    /// Reads the entries in `start..end`: as many as fit into `max_bytes`, but at least one if there is any. Purged
+    /// entries at the front are skipped.
+    ///
+    /// # Errors
+    /// [`Corrupt`](crate::Error::Corrupt) if an entry is missing or fails its checksum,
+    /// [`Io`](crate::Error::Io) if reading fails.
+    pub fn read(&self, start: u64, end: u64, max_bytes: usize) -> Result<Vec<(u64, Vec<u8>)>> {
+        let shared = &*self.shared;
+        loop {
+            let (selected, truncation_count) = {
+                let state = shared.state.lock();
+                (state.select(start, end, max_bytes), state.truncation_count)
+            };
+            let Some(first) = selected.first().map(|(first, _)| *first) else {
+                return Ok(Vec::new());
+            };
+            let result = shared.read_entries(&selected);
+            // A concurrent purge or truncation may have removed the selected entries: a missing one
+            // is then not damage, and a found one may be obsolete.
+            let state = shared.state.lock();
+            if state.truncation_count == truncation_count && state.is_live(first) {
+                return result;
+            }
+        }
+    }
+
+    /// The last entry; `None` if the log is empty.
+    ///
+    /// # Errors
+    /// As [`read`](Self::read).
+    pub fn last_entry(&self) -> Result<Option<(u64, Vec<u8>)>> {
+        loop {
+            let Some(last) = self.shared.state.lock().last_index() else {
+                return Ok(None);
+            };
+            // Empty if the log was truncated in between.
+            let entry = self.read(last, last.saturating_add(1), usize::MAX)?.pop();
+            if entry.is_some() {
+                return Ok(entry);
+            }
+        }
+    }
+
+    /// The index of the last entry; `None` if the log is empty.
+    pub fn last_index(&self) -> Option<u64> {
+        self.shared.state.lock().last_index()
+    }
+
+    /// The index up to which the log was purged, and the `point` passed to [`purge`](Self::purge).
+    ///
+    /// # Errors
+    /// Never fails today; callers must not rely on that.
+    pub fn purge_point(&self) -> Result<Option<(u64, Vec<u8>)>> {
+        Ok(self.shared.state.lock().purged.clone())
+    }
+
+    /// Removes the entries from `from` on. The truncation becomes durable before any later append does.
+    ///
+    /// # Errors
+    /// [`Io`](crate::Error::Io) if an earlier write or sync failed. If writing the truncation fails, the member must
+    /// stop, since the entries may still be on disk.
+    pub fn truncate(&self, from: u64) -> Result<()> {
+        let shared = &*self.shared;
+        shared.gate.check_open()?;
+        let mut state = shared.state.lock();
+        // Purged entries are gone already.
+        let from = from.max(state.first_index());
+        state.truncate(from);
+        shared.enqueue(state, PendingWrite::Truncate { from });
+        Ok(())
+    }
+
+    /// Purges the log up to `up_to` and stores `point`. `up_to` may be beyond the last entry, as
+    /// after installing a snapshot: the log then continues after it.
+    ///
+    /// By the time that the purge record is written, a durable snapshot file must include these entries, because the
+    /// record may reach the disk without a sync: see [`hold_writes`](Self::hold_writes). The purge is durable before the sync thread
+    /// removes any segment.
+    ///
+    /// # Errors
+    /// [`Io`](crate::Error::Io) if an earlier write or sync failed.
+    pub fn purge(&self, up_to: u64, point: &[u8]) -> Result<()> {
+        let shared = &*self.shared;
+        shared.gate.check_open()?;
+        let mut state = shared.state.lock();
+        if state.purged_index() > Some(up_to) {
+            return Ok(());
+        }
+        let point = point.to_vec();
+        state.purge(up_to, point.clone());
+        shared.enqueue(state, PendingWrite::Purge { up_to, point });
+        Ok(())
+    }
+
+    /// Keeps all later changes from being written until the returned hold is released.
+    pub fn hold_writes(&self) -> WriteHold {
+        let released = Arc::new(AtomicBool::new(false));
+        let shared = &*self.shared;
+        shared.enqueue(shared.state.lock(), PendingWrite::Hold(released.clone()));
+        WriteHold {
+            shared: self.shared.clone(),
+            released,
+        }
+    }
+
+    /// Saves the vote. It is durable when this returns.
+    ///
+    /// # Errors
+    /// [`Io`](crate::Error::Io) if it cannot be made durable, or an earlier sync failed.
+    pub fn save_vote(&self, vote: StoredVote) -> Result<()> {
+        let shared = &*self.shared;
+        shared.gate.check_open()?;
+        let saved = shared
+            .sync_timer
+            .measure_hard_state_write(|| shared.hard_state.set_vote(vote));
+        // If the sync was slow, the thread must probe the disk.
+        shared.wake_thread();
+        // After a failure it is unknown which vote a restart would find.
+        shared.gate.close_if_failed(saved)
+    }
+
+    /// The vote that was saved last.
+    ///
+    /// # Errors
+    /// Never fails today; callers must not rely on that.
+    pub fn vote(&self) -> Result<Option<StoredVote>> {
+        Ok(self.shared.hard_state.get().vote)
+    }
+
+    /// Saves the committed position. Not synced: after a crash, an older value is good enough.
+    ///
+    /// # Errors
+    /// [`Io`](crate::Error::Io) if an earlier write or sync failed.
+    pub fn save_committed(&self, bytes: &[u8]) -> Result<()> {
+        let shared = &*self.shared;
+        shared.gate.check_open()?;
+        let mut state = shared.state.lock();
+        if state.committed.as_deref() != Some(bytes) {
+            state.committed = Some(bytes.to_vec());
+            shared.enqueue(state, PendingWrite::Commit(bytes.to_vec()));
+        }
+        Ok(())
+    }
+
+    /// The value last passed to [`save_committed`](Self::save_committed).
+    ///
+    /// # Errors
+    /// Never fails today; callers must not rely on that.
+    pub fn committed(&self) -> Result<Option<Vec<u8>>> {
+        Ok(self.shared.state.lock().committed.clone())
+    }
+
+    /// The reason why writes are refused; `None` if they are not.
+    pub fn write_failure(&self) -> Option<String> {
+        let writable = self.shared.gate.check_open();
+        writable.err().map(|error| error.to_string())
+    }
+
+    /// The size of all entries between the purge point and the end.
+    pub fn live_bytes(&self) -> u64 {
+        self.shared.live_bytes()
+    }
+
+    /// The number of entries between the purge point and the end.
+    pub fn live_entries(&self) -> u64 {
+        self.shared.live_entries()
+    }
+
+    /// The distribution of sync durations.
+    pub fn sync_histogram(&self) -> HistogramSnapshot {
+        self.shared.sync_timer.histogram()
+    }
+
+    /// The expected duration of the next sync: see [`SyncEstimate`](super::SyncEstimate).
+    pub fn estimated_sync_time(&self) -> Duration {
+        self.shared.sync_timer.estimate.lock().get()
+    }
+
+    /// For how long the current sync has been running; `None` if none is.
+    pub fn current_sync_elapsed(&self) -> Option<Duration> {
+        self.shared.sync_timer.current_sync_elapsed()
+    }
+
+    /// Tells the sync thread to write and sync pending changes, save the hard state, and exit.
+    pub(crate) fn shut_down(&self) {
+        self.shared.state.lock().is_closing = true;
+        self.shared.wakeup.notify_one();
+    }
+}
+
+impl RaftLog {
+    /// Verifies all segments, at the rate that the throttle allows. Returns a description of the first damage.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if a segment cannot be read, or reading was stopped.
+    pub fn scrub(&self, throttle: &mut Throttle<'_>) -> Result<Option<String>> {
+        // After a failed write, the files end before the writer's offset.
+        self.shared.gate.check_open()?;
+        let (last, end) = {
+            let writer = self.shared.writer.lock();
+            (writer.active.number, writer.active.end)
+        };
+        for (number, file) in self.shared.segments.all() {
+            let end = (number == last).then_some(end);
+            // This segment was created after the scrub began.
+            if number > last {
+                break;
+            }
+            let path = self.shared.segments.path(number);
+            let data = match read_segment(&file, end, throttle).map_err(Error::io("read", &path)) {
+                Err(error) if error.is_damage() => return Ok(Some(error.to_string())),
+                data => data?,
+            };
+            if let Some(damage) = find_damage(number, &data, end.is_some()) {
+                return Ok(Some(format!("segment {number} of the log: {damage}")));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Starts a new segment, so that earlier ones can be removed as soon as they are purged. Returns the index up to
+    /// which the log must be purged for that; `None` if the log has always been empty.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if the segment cannot be created.
+    pub fn rotate_segment(&self) -> Result<Option<u64>> {
+        self.shared.writer.lock().rotate_segment(&self.shared)?;
+        let end = self.shared.state.lock().last_or_purged_index();
+        // The earlier segments may be unneeded already.
+        self.shared.wakeup.notify_one();
+        Ok(end)
+    }
+}
+
+/// Reads a segment, completely or up to `end`.
+fn read_segment(
+    file: &Arc<File>,
+    end: Option<u64>,
+    throttle: &mut Throttle<'_>,
+) -> std::io::Result<Vec<u8>> {
+    evict_from_page_cache(file);
+    let end = match end {
+        Some(end) => end,
+        None => file.metadata()?.len(),
+    };
+    let mut data = vec![0; usize::try_from(end).map_err(std::io::Error::other)?];
+    let mut offset = 0;
+    for step in data.chunks_mut(MAX_READ_BYTES) {
+        file.read_exact_at(step, offset)?;
+        offset += step.len() as u64;
+        throttle.consume(step.len())?;
+    }
+    Ok(data)
+}
+
+/// Describes the damage in a segment, if any. Zeros may follow the last record, except in the last segment, which was
+/// read only up to the end of its records.
+fn find_damage(number: u64, data: &[u8], is_last: bool) -> Option<String> {
+    let mut end = 0;
+    loop {
+        let position = Position {
+            segment: number,
+            offset: end as u64,
+        };
+        match Record::decode(position, &data[end..]) {
+            Ok(Some((_, length))) => end += length,
+            Ok(None) if is_last && end < data.len() => {
+                return Some(format!("the record at byte {end} is missing"));
+            }
+            Ok(None) => {
+                let zeros = data[end..].iter().all(|byte| *byte == 0);
+                return (!zeros).then(|| format!("the record at byte {end} is missing"));
+            }
+            Err(damage) => return Some(format!("the record at byte {end} {damage}")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
+
+#[cfg(test)]
+mod scrub_tests {
+    use super::*;
+    use crate::data_dir::Store;
+    use std::path::Path;
+    use std::sync::mpsc;
+
+    const NEVER_CANCELLED: &dyn Fn() -> bool = &|| false;
+
+    fn append(store: &Store, indexes: std::ops::Range<u64>) {
+        let (sender, receiver) = mpsc::channel();
+        let entries = indexes.map(|index| (index, vec![7; 1000])).collect();
+        let log = store.log();
+        log.append(entries, move |result| sender.send(result).unwrap())
+            .unwrap();
+        receiver.recv().unwrap().unwrap();
+    }
+
+    fn flip_bit(dir: &Path, name: &str, offset: u64) {
+        let path = dir.join("log").join(name);
+        let file = File::options().read(true).write(true).open(path).unwrap();
+        let mut byte = [0];
+        file.read_exact_at(&mut byte, offset).unwrap();
+        file.write_all_at(&[byte[0] ^ 4], offset).unwrap();
+    }
+
+    fn segment_names(dir: &Path) -> Vec<String> {
+        let entries = std::fs::read_dir(dir.join("log")).unwrap();
+        let mut names: Vec<_> = entries
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+            .collect();
+        names.sort();
+        names
+    }
+
+    #[test]
+    fn damage_is_found_and_removed_with_its_segment() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path()).unwrap();
+        let log = store.log();
+        append(&store, 0..100);
+        let scrub = || {
+            log.scrub(&mut Throttle::new(u64::MAX, NEVER_CANCELLED))
+                .unwrap()
+        };
+        assert_eq!(scrub(), None);
+        let [damaged] = &segment_names(dir.path())[..] else {
+            panic!("there are several segments");
+        };
+        flip_bit(dir.path(), damaged, 50_000);
+        let found = scrub().unwrap();
+        assert!(found.contains("fails its checksum"), "{found}");
+
+        assert_eq!(log.rotate_segment().unwrap(), Some(99));
+        append(&store, 100..150);
+        assert!(scrub().is_some());
+        log.purge(99, b"point").unwrap();
+        while segment_names(dir.path()).contains(damaged) {
+            std::thread::yield_now();
+        }
+        assert_eq!(scrub(), None);
+        drop(log);
+        store.close().unwrap();
+        let store = Store::open(dir.path()).unwrap();
+        assert_eq!(
+            store.log().purge_point().unwrap(),
+            Some((99, b"point".to_vec()))
+        );
+        assert_eq!(store.log().read(0, 200, usize::MAX).unwrap().len(), 50);
+    }
+
+    #[test]
+    fn a_zeroed_end_is_damage() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path()).unwrap();
+        append(&store, 0..3);
+        let path = dir.path().join("log").join(&segment_names(dir.path())[0]);
+        let file = File::options().write(true).open(path).unwrap();
+        file.write_all_at(&[0; 500], store.log().shared.writer.lock().active.end - 500)
+            .unwrap();
+        let found = store
+            .log()
+            .scrub(&mut Throttle::new(u64::MAX, NEVER_CANCELLED));
+        assert!(found.unwrap().is_some());
+    }
+}

@@ -1,0 +1,441 @@
+//! Tests failures that need access to the log's internals: a failing disk, an interrupted step.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use super::*;
+use crate::data_dir::Store;
+use crate::wal::record::Record;
+use crate::wal::segments;
+use crate::wal::state::SegmentLocation;
+
+fn append_bytes(log: &RaftLog, entries: Vec<(u64, Vec<u8>)>) -> IoResult<()> {
+    let (sender, receiver) = mpsc::channel();
+    log.append(entries, move |result| sender.send(result).unwrap())
+        .unwrap();
+    receiver.recv_timeout(Duration::from_secs(20)).unwrap()
+}
+
+fn append(log: &RaftLog, index: u64) -> IoResult<()> {
+    append_bytes(log, vec![(index, vec![1])])
+}
+
+fn wait_until(condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(20);
+    while !condition() {
+        assert!(Instant::now() < deadline);
+        std::thread::yield_now();
+    }
+}
+
+#[test]
+fn an_idle_log_detects_that_its_disk_has_recovered() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = Store::open(directory.path()).unwrap();
+    let log = store.log();
+    for _ in 0..2 {
+        log.shared.sync_timer.estimate.lock().record(Duration::MAX);
+    }
+    log.shared.wake_thread();
+    wait_until(|| log.estimated_sync_time() < Duration::MAX);
+}
+
+#[test]
+fn the_sync_of_a_vote_counts_for_the_estimate() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = Store::open(directory.path()).unwrap();
+    let log = store.log();
+    for term in 1..=2 {
+        let vote = StoredVote {
+            term,
+            node_id: 1,
+            committed: false,
+        };
+        log.save_vote(vote).unwrap();
+    }
+    assert!(log.estimated_sync_time() > Duration::ZERO);
+}
+
+/// Modifies the first segment.
+fn modify_first_segment(data_path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+    let path = segments::log_dir(data_path).join("0000000000000001.log");
+    let mut data = std::fs::read(&path).unwrap();
+    change(&mut data);
+    std::fs::write(path, data).unwrap();
+}
+
+/// Makes every later sync of the last segment fail: /dev/null cannot be synced.
+fn break_sync(log: &RaftLog) {
+    let null = File::options().write(true).open("/dev/null").unwrap();
+    log.shared.writer.lock().active.file = Arc::new(null);
+}
+
+fn segment_location(log: &RaftLog, index: u64) -> SegmentLocation {
+    match &log.shared.state.lock().entries[&index] {
+        EntryLocation::Segment(data) => *data,
+        EntryLocation::Memory(_) => panic!("entry {index} is not written"),
+    }
+}
+
+const VOTE: StoredVote = StoredVote {
+    term: 1,
+    node_id: 1,
+    committed: false,
+};
+
+fn assert_writes_fail(log: &RaftLog) {
+    for error in [
+        log.append(vec![(2, vec![1])], |_| panic!("not appended"))
+            .unwrap_err(),
+        log.save_vote(VOTE).unwrap_err(),
+        log.save_committed(b"new").unwrap_err(),
+        log.purge(0, b"").unwrap_err(),
+        log.truncate(0).unwrap_err(),
+    ] {
+        assert!(error.to_string().contains("until a restart"), "{error}");
+    }
+}
+
+#[test]
+fn after_a_failed_sync_nothing_is_reported_durable() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    let log = store.log();
+    append(&log, 0).unwrap();
+    break_sync(&log);
+    append(&log, 1).unwrap_err();
+    assert_writes_fail(&log);
+    store.close().unwrap_err();
+    let hard_state = log.shared.hard_state.get();
+    assert!(
+        hard_state.durable_index <= Some(0) && hard_state.vote.is_none(),
+        "{hard_state:?}"
+    );
+}
+
+#[test]
+fn a_log_that_was_deleted_is_not_durable() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    let log = store.log();
+    append(&log, 0).unwrap();
+    std::fs::remove_dir_all(segments::log_dir(dir.path())).unwrap();
+    let error = append(&log, 1).unwrap_err().to_string();
+    assert!(error.contains("deleted while this member ran"), "{error}");
+    assert_writes_fail(&log);
+}
+
+#[test]
+fn after_a_failed_write_nothing_is_written() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    let log = store.log();
+    append(&log, 0).unwrap();
+    let full = File::options().write(true).open("/dev/full").unwrap();
+    log.shared.writer.lock().active.file = Arc::new(full);
+    append(&log, 1).unwrap_err();
+    assert_writes_fail(&log);
+    assert_eq!(log.shared.writer.lock().durable_index(), Some(0));
+}
+
+#[test]
+fn a_segment_that_cannot_be_created_stops_all_writes() {
+    for damage in [
+        |log: &RaftLog, _: &Path| break_sync(log),
+        |_: &RaftLog, path: &Path| std::fs::remove_dir_all(path).unwrap(),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path()).unwrap();
+        let log = store.log();
+        append(&log, 0).unwrap();
+        damage(&log, &segments::log_dir(dir.path()));
+        append_bytes(&log, vec![(1, vec![1; 5 << 20])]).unwrap_err();
+        assert_writes_fail(&log);
+    }
+}
+
+#[test]
+fn a_vote_that_cannot_be_saved_stops_all_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    let log = store.log();
+    log.shared.hard_state.set_failing(true);
+    log.save_vote(VOTE).unwrap_err();
+    assert_eq!(log.vote().unwrap(), None);
+    assert_writes_fail(&log);
+}
+
+#[test]
+fn a_failing_hard_state_write_delays_no_append() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    let log = store.log();
+    log.shared.hard_state.set_failing(true);
+    let started = Instant::now();
+    let mut last = 0;
+    // Long enough for the hard state to be overdue more than once.
+    while started.elapsed() < Duration::from_millis(2500) {
+        append(&log, last).unwrap();
+        last += 1;
+    }
+    assert_eq!(log.shared.hard_state.get().durable_index, None);
+    log.shared.hard_state.set_failing(false);
+    wait_until(|| log.shared.hard_state.get().durable_index == Some(last - 1));
+    store.close().unwrap();
+}
+
+#[test]
+fn the_hard_state_follows_the_durable_index() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    let log = store.log();
+    append(&log, 0).unwrap();
+    wait_until(|| log.shared.hard_state.get().durable_index == Some(0));
+}
+
+#[test]
+fn a_truncation_lowers_the_stored_durable_index_first() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    let log = store.log();
+    for index in 0..5 {
+        append(&log, index).unwrap();
+    }
+    log.shared.hard_state.raise_durable_index(Some(4)).unwrap();
+    log.truncate(2).unwrap();
+    wait_until(|| log.shared.hard_state.get().durable_index == Some(1));
+    append(&log, 2).unwrap();
+    assert_eq!(log.shared.writer.lock().durable_index(), Some(2));
+}
+
+/// A power failure can leave the last write incomplete. That is not damage, even if an append started the segment.
+#[test]
+fn a_torn_tail_is_truncated_after_an_append_rotated_the_segment() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    let log = store.log();
+    for (index, length) in [(0, 4_000_000), (1, 300_000)] {
+        append_bytes(&log, vec![(index, vec![1; length])]).unwrap();
+    }
+    let shared = &log.shared;
+    let end = {
+        let tail = &shared.writer.lock().active;
+        assert_eq!(tail.number, 2, "the second entry begins a segment");
+        tail.end
+    };
+    File::options()
+        .write(true)
+        .open(shared.segments.path(2))
+        .unwrap()
+        .write_all_at(&[7; 40], end + 100)
+        .unwrap();
+    drop((log, store));
+    let log = Store::open(dir.path()).unwrap().log();
+    assert_eq!(log.last_entry().unwrap().unwrap().0, 1);
+}
+
+/// Copies the files of a running store, as a killed process would leave them.
+fn copy_files(from: &Path, to: &Path) {
+    std::fs::create_dir_all(to).unwrap();
+    for entry in std::fs::read_dir(from).unwrap() {
+        let path = entry.unwrap().path();
+        let copy = to.join(path.file_name().unwrap());
+        if path.is_dir() {
+            copy_files(&path, &copy);
+        } else {
+            std::fs::copy(path, copy).unwrap();
+        }
+    }
+}
+
+#[test]
+fn an_interrupted_truncation_leaves_a_log_that_can_be_opened() {
+    let dir = tempfile::tempdir().unwrap();
+    for (steps, expected) in [(0, 59), (1, 59), (2, 9), (3, 9)] {
+        let alive = dir.path().join(format!("{steps}-alive"));
+        let store = Store::open(&alive).unwrap();
+        let log = store.log();
+        // Three segments.
+        let entries = (0..60).map(|index| (index, vec![1; index as usize * 5000]));
+        append_bytes(&log, entries.collect()).unwrap();
+        let inner = &*log.shared;
+        inner.hard_state.raise_durable_index(Some(59)).unwrap();
+        if steps >= 1 {
+            inner.hard_state.lower_durable_index(10).unwrap();
+        }
+        if steps >= 2 {
+            let truncated = Record::Truncated { from: 10 };
+            let mut writer = inner.writer.lock();
+            writer.add_record(inner, &truncated).unwrap();
+            writer.flush(inner).unwrap();
+        }
+        if steps >= 3 {
+            inner.writer.lock().rotate_segment(inner).unwrap();
+        }
+        let killed = dir.path().join(format!("{steps}-killed"));
+        copy_files(&alive, &killed);
+        let log = Store::open(&killed).unwrap().log();
+        let end = log.last_entry().unwrap().unwrap().0;
+        assert_eq!(end, expected, "after {steps} steps");
+        let found = log.read(0, 100, usize::MAX).unwrap();
+        assert_eq!(found.len() as u64, expected + 1);
+    }
+}
+
+#[test]
+fn changes_after_a_write_hold_are_visible_but_not_written() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(&dir.path().join("alive")).unwrap();
+    let log = store.log();
+    append(&log, 0).unwrap();
+    // A snapshot is being installed.
+    let hold = log.hold_writes();
+    log.purge(7, b"seven").unwrap();
+    let (sender, receiver) = mpsc::channel();
+    log.append(vec![(8, vec![1])], move |result| {
+        sender.send(result).unwrap()
+    })
+    .unwrap();
+    assert_eq!(log.read(0, 9, usize::MAX).unwrap(), [(8, vec![1])]);
+    log.save_vote(VOTE).unwrap();
+    let killed = dir.path().join("killed");
+    copy_files(store.data_path(), &killed);
+    let found = Store::open(&killed).unwrap().log();
+    assert_eq!(
+        (found.purge_point().unwrap(), found.last_index()),
+        (None, Some(0))
+    );
+    assert!(receiver.try_recv().is_err());
+    hold.release();
+    receiver
+        .recv_timeout(Duration::from_secs(20))
+        .unwrap()
+        .unwrap();
+
+    // A hold that is never released does not prevent the store from closing.
+    drop(log.hold_writes());
+    let (sender, receiver) = mpsc::channel();
+    log.append(vec![(9, vec![1])], move |result| {
+        sender.send(result).unwrap()
+    })
+    .unwrap();
+    let path = store.data_path().to_path_buf();
+    store.close().unwrap();
+    receiver.recv().unwrap().unwrap_err();
+    drop(log);
+    let log = Store::open(&path).unwrap().log();
+    assert_eq!(log.read(0, 10, usize::MAX).unwrap(), [(8, vec![1])]);
+}
+
+#[test]
+fn a_slow_disk_delays_no_change_in_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    let log = store.log();
+    append(&log, 0).unwrap();
+    // As during a sync.
+    let busy = log.shared.writer.lock();
+    let (sender, receiver) = mpsc::channel();
+    for index in 1..9 {
+        let sender = sender.clone();
+        log.append(vec![(index, vec![1; 1 << 20])], move |result| {
+            sender.send(result).unwrap();
+        })
+        .unwrap();
+    }
+    log.truncate(5).unwrap();
+    log.purge(2, b"two").unwrap();
+    log.save_committed(b"four").unwrap();
+    assert_eq!(log.read(0, 9, usize::MAX).unwrap().len(), 2);
+    drop(busy);
+    for _ in 1..9 {
+        receiver
+            .recv_timeout(Duration::from_secs(20))
+            .unwrap()
+            .unwrap();
+    }
+}
+
+#[test]
+fn a_hole_is_tolerated_until_the_log_is_opened() {
+    for (indexes, expected) in [
+        ([0, 1, 3], "log entry 2 is missing"),
+        ([1, 2, 3], "log entry 0 is missing"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path()).unwrap();
+        for index in indexes {
+            append(&store.log(), index).unwrap();
+        }
+        store.close().unwrap();
+        let error = Store::open(dir.path()).err().expect(expected);
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn a_damaged_entry_is_detected_when_read_and_when_opened() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    let log = store.log();
+    for index in 0..4 {
+        append(&log, index).unwrap();
+    }
+    let entry = (segment_location(&log, 1).position.offset as usize)..;
+    for (byte, expected) in [
+        (12, "log entry 1 fails its checksum"),
+        (2, "log entry 1 is truncated"),
+    ] {
+        let flip = |data: &mut Vec<u8>| data[entry.clone()][byte] ^= 1;
+        modify_first_segment(dir.path(), flip);
+        assert_eq!(log.read(0, 1, usize::MAX).unwrap().len(), 1);
+        let error = log.read(0, 4, usize::MAX).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+        modify_first_segment(dir.path(), flip);
+    }
+    modify_first_segment(dir.path(), |data| data[entry.clone()][..26].fill(0));
+    let error = log.read(1, 2, usize::MAX).unwrap_err().to_string();
+    assert!(error.contains("log entry 1 is missing"), "{error}");
+
+    store.close().unwrap();
+    drop(log);
+    for _ in 0..2 {
+        let error = Store::open(dir.path()).err().unwrap().to_string();
+        let expected = "segment 1 of the log: the record at byte";
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn purged_segments_are_removed() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    let log = store.log();
+    for index in 0..100 {
+        append_bytes(&log, vec![(index, vec![1; 200_000])]).unwrap();
+    }
+    assert_eq!(log.shared.segments.number_range(), (1, 5));
+    let first_of = |segment| {
+        let state = log.shared.state.lock();
+        let mut entries = state.entries.iter();
+        let is_there = |location: &EntryLocation| matches!(location, EntryLocation::Segment(at) if at.position.segment == segment);
+        *entries.find(|(_, location)| is_there(location)).unwrap().0
+    };
+    let (second, fourth) = (first_of(2), first_of(4));
+    // All but the last entry of a segment.
+    log.purge(second - 2, b"").unwrap();
+    log.purge(fourth - 1, b"").unwrap();
+    // The files are removed after the range has moved.
+    let files = segments::log_dir(dir.path());
+    wait_until(|| segments::list_numbers(&files).unwrap() == [4, 5]);
+    assert_eq!(log.shared.segments.number_range(), (4, 5));
+    let kept = log.read(0, 100, usize::MAX).unwrap();
+    assert_eq!(kept.len() as u64, 100 - fourth);
+    assert_eq!(kept[0].0, fourth);
+    // The last segment is never removed, even if none of its entries is needed.
+    log.purge(99, b"").unwrap();
+    wait_until(|| log.shared.segments.number_range() == (5, 5));
+}

@@ -1,0 +1,143 @@
+//! Times the syncs of the log, for metrics, for the estimate of the next sync, and to detect a stalled disk.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::histogram::{Histogram, HistogramSnapshot, LATENCY_BUCKETS_MICROS};
+use crate::wal::sync_estimate::SyncEstimate;
+
+/// A sync that takes longer is logged.
+const SLOW_SYNC_THRESHOLD: Duration = Duration::from_secs(1);
+
+/// Times the syncs of segments, of which only one runs at a time. The estimate also includes syncs of the hard state.
+pub(super) struct SyncTimer {
+    created_at: Instant,
+    /// Microseconds from `created_at` to the start of the running sync, plus one; 0 if none is running.
+    sync_start_micros: AtomicU64,
+    durations: Histogram,
+    pub(super) estimate: Mutex<SyncEstimate>,
+}
+
+impl SyncTimer {
+    pub(super) fn new() -> SyncTimer {
+        SyncTimer {
+            created_at: Instant::now(),
+            sync_start_micros: AtomicU64::new(0),
+            durations: Histogram::new(LATENCY_BUCKETS_MICROS),
+            estimate: Mutex::default(),
+        }
+    }
+
+    /// Runs a sync and records its duration.
+    pub(super) fn measure<T>(&self, sync: impl FnOnce() -> T) -> T {
+        let started = Instant::now();
+        let since = micros(started.duration_since(self.created_at)).saturating_add(1);
+        self.sync_start_micros.store(since, Ordering::Relaxed);
+        let result = sync();
+        self.sync_start_micros.store(0, Ordering::Relaxed);
+        self.record(started.elapsed());
+        result
+    }
+
+    /// Runs a write of the hard state, which takes one sync, and adds its duration to the estimate.
+    pub(super) fn measure_hard_state_write<T>(&self, write: impl FnOnce() -> T) -> T {
+        let started = Instant::now();
+        let result = write();
+        self.estimate.lock().record(started.elapsed());
+        result
+    }
+
+    /// The time since the running sync started; `None` if none is running.
+    pub(super) fn current_sync_elapsed(&self) -> Option<Duration> {
+        let since = self
+            .sync_start_micros
+            .load(Ordering::Relaxed)
+            .checked_sub(1)?;
+        let since = Duration::from_micros(since);
+        Some(self.created_at.elapsed().saturating_sub(since))
+    }
+
+    /// The distribution of sync durations, in microseconds.
+    pub(super) fn histogram(&self) -> HistogramSnapshot {
+        self.durations.counts()
+    }
+
+    fn record(&self, elapsed: Duration) {
+        self.durations.observe_micros(elapsed);
+        self.estimate.lock().record(elapsed);
+        if elapsed > SLOW_SYNC_THRESHOLD {
+            tracing::warn!(took_ms = elapsed.as_millis(), "disk sync was slow");
+        }
+    }
+}
+
+fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fmt::Debug;
+    use std::sync::{Arc, Mutex};
+    use tracing::field::{Field, Visit};
+    use tracing::span::{Attributes, Id, Record};
+    use tracing::{Event, Metadata, Subscriber};
+
+    /// Collects log lines.
+    #[derive(Clone, Default)]
+    struct LogCapture(Arc<Mutex<String>>);
+
+    impl Visit for LogCapture {
+        fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
+            *self.0.lock().unwrap() += &format!("{field}={value:?};");
+        }
+    }
+
+    impl Subscriber for LogCapture {
+        fn enabled(&self, _: &Metadata<'_>) -> bool {
+            true
+        }
+
+        fn new_span(&self, _: &Attributes<'_>) -> Id {
+            Id::from_u64(1)
+        }
+
+        fn record(&self, _: &Id, _: &Record<'_>) {}
+
+        fn record_follows_from(&self, _: &Id, _: &Id) {}
+
+        fn event(&self, event: &Event<'_>) {
+            event.record(&mut self.clone());
+        }
+
+        fn enter(&self, _: &Id) {}
+
+        fn exit(&self, _: &Id) {}
+    }
+
+    #[test]
+    fn a_slow_sync_is_logged_with_its_duration_and_counted() {
+        let (lines, timer) = (LogCapture::default(), SyncTimer::new());
+        tracing::subscriber::with_default(lines.clone(), || {
+            timer.record(SLOW_SYNC_THRESHOLD);
+            assert_eq!(*lines.0.lock().unwrap(), "");
+            timer.record(Duration::from_millis(1234));
+        });
+        let logged = lines.0.lock().unwrap().clone();
+        assert_eq!(logged, "message=disk sync was slow;took_ms=1234;");
+        let counts = timer.histogram();
+        assert_eq!((counts.total(), counts.sum), (2, 2_234_000));
+    }
+
+    #[test]
+    fn a_running_sync_reports_its_elapsed_time() {
+        let timer = SyncTimer::new();
+        assert_eq!(timer.current_sync_elapsed(), None);
+        timer.measure(|| assert!(timer.current_sync_elapsed().is_some()));
+        assert_eq!(timer.current_sync_elapsed(), None);
+        assert_eq!(timer.histogram().total(), 1);
+    }
+}
